@@ -20,7 +20,6 @@ from msgspec.structs import replace
 
 from agents import fingerprint, lease
 from agents.data_dir import DataDir
-from agents.disk_pressure import DiskCollector, DiskPressure, is_full
 from agents.errors import BadFrame, ForeignDirectory, NotAdmitted, SessionRejected, run_in_task, unwrap_group
 from agents.exec import ExecService
 from agents.faults.endpoint import ChaosEndpoint
@@ -33,7 +32,6 @@ from agents.hooks import Hook
 from agents.images.hook import ImageHook
 from agents.images.pinning import PinningHook
 from agents.images.pull import missing_packages
-from agents.local_volumes import LocalVolumes
 from agents.logs import LogFiles, LogService, ReadOutput
 from agents.metrics import MetricsTracker, Operations
 from agents.migration.transfer import Endpoint, TlsEndpoint
@@ -48,7 +46,9 @@ from agents.secret_files import SecretFiles
 from agents.secrets import SecretsHook
 from agents.session import Dialer
 from agents.settings import AgentSettings, settings_from
-from agents.volumes import VolumeDirectory, Volumes
+from agents.storage.disk_pressure import DiskCollector, DiskPressure, is_full
+from agents.storage.local_volumes import LocalVolumes
+from agents.storage.volumes import VolumeDirectory, Volumes
 from cluster.config.loader import LoadedConfig
 from cluster.errors import ConfigError
 from cluster.identity.certificates import Credentials

@@ -16,7 +16,6 @@ import structlog
 from msgspec.structs import replace
 
 from agents import pid_pressure
-from agents.disk_pressure import DiskCollector
 from agents.health.actions import RunAction
 from agents.health.monitor import HealthMonitor, health_of
 from agents.hooks import Hook, Launch, NodeFault, PrestartDelayed, PrestartFailed
@@ -41,7 +40,8 @@ from agents.sandboxer.faults import is_node_error
 from agents.sandboxer.protocol import init_name, split_name
 from agents.sandboxer_client import SandboxClient, SandboxerRefused, WorkloadRecord
 from agents.security_context import apply_security_context
-from agents.volumes import Volumes
+from agents.storage.disk_pressure import DiskCollector
+from agents.storage.volumes import Volumes
 from cluster.runtime.clock import Pacer, WallClock
 from cluster.telemetry import spans
 from scheduler.model.agent_protocol import PROGRESS_CHARS_MAX, PROGRESS_MAX, Assignment, Key

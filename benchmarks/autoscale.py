@@ -23,7 +23,7 @@ from typing import Any
 import aiohttp
 
 from cluster.net.tcp import tcp_connector
-from scheduler.autoscaling.measurements import WINDOW_S
+from scheduler.features.autoscaling.measurements import WINDOW_S
 from skerry.client.client import Client
 
 EXAMPLE = Path(__file__).resolve().parents[1] / "examples" / "autoscaling"

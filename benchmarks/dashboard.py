@@ -20,7 +20,7 @@ import aiohttp
 
 from skerry.cli.output import print_table, progress
 from skerry.client.client import Client
-from skerry.dev.detached import start_detached, stop_detached
+from skerry.lab.dev.detached import start_detached, stop_detached
 
 PAGES = {"closed": (), "Cluster": ("state",), "Jobs": ("state", "jobs")}
 

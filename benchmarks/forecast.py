@@ -17,10 +17,17 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from benchmarks.policies.baselines import simple_forecasts
-from scheduler.autoscaling.forecast import Forecast
-from scheduler.autoscaling.predictor import Predictor
-from scheduler.autoscaling.recommender import Recommender
-from scheduler.model.autoscaling import Autoscaling, Behavior, MetricStatus, MetricTarget, Predictive, ScalingRules
+from scheduler.features.autoscaling.recommender import Recommender
+from scheduler.model.features.autoscaling import (
+    Autoscaling,
+    Behavior,
+    MetricStatus,
+    MetricTarget,
+    Predictive,
+    ScalingRules,
+)
+from scheduler.usage.forecast import Forecast
+from scheduler.usage.predictor import Predictor
 from skerry.errors import UsageError
 
 TICK_S = 15

@@ -41,10 +41,10 @@ from scheduler.api.usage import render_node_metrics
 from scheduler.controllers.worker import PlanStats
 from scheduler.jobspec.routes import RouteDocument
 from scheduler.jobspec.schema import JobSpec
-from scheduler.model.autoscaling import Autoscaling
 from scheduler.model.catalog import Catalog
 from scheduler.model.commands import RegisterNode, encode
 from scheduler.model.drivers import DRIVERS, FEATURES
+from scheduler.model.features.autoscaling import Autoscaling
 from scheduler.model.limits import FIXED_LIMITS, LIMITS, Unit
 from scheduler.model.routes import Backend, RouteSpec
 from scheduler.model.types import Capacity, Gpus

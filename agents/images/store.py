@@ -38,7 +38,6 @@ import structlog
 from msgspec import Struct
 from msgspec.structs import replace
 
-from agents.disk_pressure import HEADROOM_PERCENT, is_full
 from agents.images.local_registry import LocalRegistry
 from agents.images.pull import (
     BLOBS,
@@ -55,6 +54,7 @@ from agents.images.pull import (
 from agents.metrics import Operations
 from agents.sandboxer.drivers.microvm import disk as microvm_disk
 from agents.sandboxer.protocol import directory_name
+from agents.storage.disk_pressure import HEADROOM_PERCENT, is_full
 from cluster.config.settings import ImagesSection
 from scheduler.model.agent_protocol import Key
 from scheduler.model.images import NODE_IMAGES_MAX, ImageReference

@@ -25,7 +25,7 @@ from agents.sandboxer.spec import Function
 from agents.wasm import cgi
 from agents.wasm.engine import Instance, Program
 from agents.wasm.types import Directory, Settings, TimedOut, Trapped
-from scheduler.model.warm_pool import PoolSizer
+from scheduler.model.features.warm_pool import PoolSizer
 
 RATE_WINDOW_S: Final = 10.0
 REFILLS_MAX: Final = 8

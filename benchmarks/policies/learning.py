@@ -13,14 +13,14 @@ from msgspec.structs import replace
 
 from benchmarks.forecast import TRACES, read_load
 from benchmarks.policies.planetlab import read_days
-from scheduler.autoscaling.forecast import MAX_HISTORY_STEPS, SEASONS_MS, History, forecast
-from scheduler.autoscaling.lstm import forecast_with
 from scheduler.model.resources import Overcommit
+from scheduler.usage.forecast import MAX_HISTORY_STEPS, SEASONS_MS, History, forecast
+from scheduler.usage.lstm import forecast_with
 from skerry.errors import UsageError
-from skerry.learning.environment import SIMPLE, ClusterEnv, Score, chooser, evaluate
-from skerry.learning.training import train
-from skerry.replay.description import Cpu, Description, Memory, Node, Size, WorkloadOptions
-from skerry.replay.workloads import Workload, read_workload
+from skerry.lab.replay.description import Cpu, Description, Memory, Node, Size, WorkloadOptions
+from skerry.lab.replay.workloads import Workload, read_workload
+from skerry.lab.training.environment import SIMPLE, ClusterEnv, Score, chooser, evaluate
+from skerry.lab.training.training import train
 
 DAY_MS: Final = 86_400_000
 VMS: Final = 48
@@ -88,7 +88,7 @@ def policies(traces: Path, algorithms: Sequence[str], episodes: int, seed: int, 
 
 def forecasters(traces: Path, stride: int, seed: int, say: Callable[[str], None]) -> str:
     """Return a Markdown table of the P95 relative error one step ahead, at every `stride`-th held-out step."""
-    from skerry.learning.lstm import train_lstm
+    from skerry.lab.training.lstm import train_lstm
 
     lines = ["| trace | forecasts | last value | seasonal naive | regression | LSTM |", "| --- |" + " ---: |" * 5]
     for trace in TRACES:

@@ -14,15 +14,15 @@ from msgspec.structs import replace
 from benchmarks.policies.baselines import hottest_to_coldest
 from benchmarks.policies.planetlab import CLOUDSIM, demand_of, first_fit, read_days
 from benchmarks.policies.results import Cell, Measured, against_first, complete_figures
-from scheduler.model.rebalancing import RebalancePolicy
+from scheduler.model.features.rebalancing import RebalancePolicy
+from scheduler.model.features.sites import HOUR_MS
 from scheduler.model.resources import Overcommit
-from scheduler.model.sites import HOUR_MS
 from skerry.errors import UsageError
-from skerry.replay.description import Description, Node
-from skerry.replay.policies import Job, Policy
-from skerry.replay.simulation import Replay
-from skerry.replay.summary import mean
-from skerry.replay.workloads import Arrival, Workload
+from skerry.lab.replay.description import Description, Node
+from skerry.lab.replay.policies import Job, Policy
+from skerry.lab.replay.simulation import Replay
+from skerry.lab.replay.summary import mean
+from skerry.lab.replay.workloads import Arrival, Workload
 
 MIB: Final = 1 << 20
 GIB: Final = 1 << 30

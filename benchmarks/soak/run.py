@@ -26,8 +26,8 @@ from chaos.backends.protocols import LiveBackend
 from chaos.faults.links import LinkFault, both_ways
 from raft.errors import SkerryError
 from skerry.client import Client
-from skerry.dev.control import DevCluster
-from skerry.dev.detached import start_detached, stop_detached
+from skerry.lab.dev.control import DevCluster
+from skerry.lab.dev.detached import start_detached, stop_detached
 
 REPLICAS, AGENTS = ("n1", "n2", "n3"), ("a1", "a2")
 SURVIVORS: Final = ("n1", "n2", "a1")

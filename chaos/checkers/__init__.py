@@ -48,8 +48,8 @@ from chaos.checkers.provisional import (
     later_edit_wins,
     revoked_edit_rejected,
 )
-from chaos.checkers.raft_disks import full_leader_hands_over
-from chaos.checkers.raft_elections import (
+from chaos.checkers.raft.disks import full_leader_hands_over
+from chaos.checkers.raft.elections import (
     ElectedByQuorum,
     ElectionSafety,
     LeaderAppendOnly,
@@ -64,7 +64,7 @@ from chaos.checkers.raft_elections import (
     VoteOnce,
     VotesUpToDate,
 )
-from chaos.checkers.raft_log import (
+from chaos.checkers.raft.log import (
     BoundedCatchUp,
     CommitByQuorum,
     CommitContiguous,
@@ -75,12 +75,12 @@ from chaos.checkers.raft_log import (
     StateMachineSafety,
     cut_off_leader_steps_down,
 )
-from chaos.checkers.raft_membership import ConfigurationAgreement, PromotedLearnerCaughtUp
-from chaos.checkers.raft_reads import LeaderLeaseWait, no_stale_read
-from chaos.checkers.scheduler_autoscaling import no_scale_down_without_metrics, scaling_decision_current
-from chaos.checkers.scheduler_isolation import minimum_isolation
-from chaos.checkers.scheduler_limits import namespace_share
-from chaos.checkers.scheduler_placement import (
+from chaos.checkers.raft.membership import ConfigurationAgreement, PromotedLearnerCaughtUp
+from chaos.checkers.raft.reads import LeaderLeaseWait, no_stale_read
+from chaos.checkers.scheduler.autoscaling import no_scale_down_without_metrics, scaling_decision_current
+from chaos.checkers.scheduler.isolation import minimum_isolation
+from chaos.checkers.scheduler.limits import namespace_share
+from chaos.checkers.scheduler.placement import (
     AppliedOnce,
     NoSlotLeaked,
     capacity,
@@ -92,7 +92,7 @@ from chaos.checkers.scheduler_placement import (
     start_requires_placement,
     virtual_ips,
 )
-from chaos.checkers.scheduler_policies import (
+from chaos.checkers.scheduler.policies import (
     TolerationSeconds,
     booking_respected,
     concurrency_policy,
@@ -102,8 +102,8 @@ from chaos.checkers.scheduler_policies import (
     rollout_limits,
     surge_limits,
 )
-from chaos.checkers.scheduler_shards import MinimalShardMovement, NoStaleOwner, OneOwnerPerShard
-from chaos.checkers.scheduler_volumes import local_volumes
+from chaos.checkers.scheduler.shards import MinimalShardMovement, NoStaleOwner, OneOwnerPerShard
+from chaos.checkers.scheduler.volumes import local_volumes
 from chaos.checkers.secrets import revision_keeps_its_values, secrets_only_where_needed
 from chaos.checkers.timestamps import atomic_submission, external_consistency, repeatable_reads, timestamps_increase
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from chaos.checkers.base import Finding, Verdict
-from chaos.checkers.scheduler_placement import applied_streams
+from chaos.checkers.scheduler.placement import applied_streams
 from chaos.trace.attempts import Attempt, attempts, overlap_ms
 from chaos.trace.events import Event, Trace
 

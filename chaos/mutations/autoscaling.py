@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from scheduler.autoscaling.measurements import Attempt, Measurements
+from scheduler.features.autoscaling.measurements import Attempt, Measurements
 from scheduler.model.commands import AutoscaleJob
 from scheduler.state.tables.jobs import JobRecord
 

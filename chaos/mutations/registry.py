@@ -379,19 +379,19 @@ ALL = (
     Mutation(
         "silent-gateway-is-idle",
         "a gateway that is cut off from the replicas still sends its traffic to the service",
-        _REPLICA, "scheduler.autoscaling.measurements", "Measurements.missing_gateways", autoscaling.no_gateway_missing,
-        "no-scale-down-without-metrics",
+        _REPLICA, "scheduler.features.autoscaling.measurements", "Measurements.missing_gateways",
+        autoscaling.no_gateway_missing, "no-scale-down-without-metrics",
     ),
     Mutation(
         "silent-allocation-is-idle",
         "an allocation on a partitioned node may be as busy as before",
-        _REPLICA, "scheduler.autoscaling.measurements", "Measurements.missing_allocations",
+        _REPLICA, "scheduler.features.autoscaling.measurements", "Measurements.missing_allocations",
         autoscaling.no_allocation_missing, "no-scale-down-without-metrics",
     ),
     Mutation(
         "rebalancer-ignores-budget",
         "a move may be a restart, so it must not begin while the job has no allocation to spare",
-        _REPLICA, "scheduler.state.apply.rebalancing", "check_budget", rebalancing.no_budget, "rebalancing-limits",
+        _REPLICA, "scheduler.features.rebalancing.rules", "check_budget", rebalancing.no_budget, "rebalancing-limits",
     ),
     Mutation(
         "stale-scaling-applied",

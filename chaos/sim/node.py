@@ -15,11 +15,11 @@ from typing import Any, Final
 from agents.agent import Agent
 from agents.data_dir import DataDir
 from agents.health.actions import Action
-from agents.local_volumes import LocalVolumes
 from agents.logs import Chunk, Cursor
 from agents.sandboxer.linux.syscalls import TICK_NS
 from agents.sandboxer_client import CONNECT_TIMEOUT_S, SandboxClient, SandboxerUnavailable, WorkloadRecord
 from agents.settings import AgentSettings
+from agents.storage.local_volumes import LocalVolumes
 from chaos.sim.addresses import NetworkFiles, SimNodeNetwork
 from chaos.sim.effects import EffectStore
 from chaos.sim.loop.incarnation import INCARNATION

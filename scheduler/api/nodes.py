@@ -45,7 +45,7 @@ from scheduler.model.types import (
     job_id,
 )
 from scheduler.state import FSM, views
-from scheduler.state.apply.handover import HINTS, check_source
+from scheduler.state.apply.migrations import HINTS, check_source
 from scheduler.state.apply.plan_apply import ignoring_attempts
 from scheduler.state.results import MigrationResult, NodeResult
 from scheduler.state.tables.allocations import NONE

@@ -13,12 +13,12 @@ from cluster.errors import BadRequest
 from cluster.http.server import Call
 from scheduler.api.services import WRITE_S, ReadQuery, Services, read_page
 from scheduler.errors import CommandRejected, PoolNotFound
+from scheduler.features.rebalancing.planner import command_for
+from scheduler.features.rebalancing.rules import HINTS, check_pool
 from scheduler.model.commands import RemovePool, SetPool
-from scheduler.model.rebalancing import RebalancePolicy, Strategy
+from scheduler.model.features.rebalancing import RebalancePolicy, Strategy
 from scheduler.model.resources import parse_factor
 from scheduler.model.types import ALL_POOLS, NAME_PATTERN
-from scheduler.planner.rebalance import command_for
-from scheduler.state.apply.rebalancing import HINTS, check_pool
 from scheduler.state.views import pool, pool_names
 
 _NAME = re.compile(NAME_PATTERN)

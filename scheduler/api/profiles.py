@@ -14,7 +14,7 @@ from scheduler.api.services import Services
 from scheduler.engine.profiles import SPREAD
 from scheduler.errors import JobFileError
 from scheduler.model.commands import SetLearnedPolicy, SetProfile
-from scheduler.model.learning import Deployment, Mode, QTable
+from scheduler.model.features.learning import Deployment, Mode, QTable
 from scheduler.model.types import Name, ResolvedJob
 
 

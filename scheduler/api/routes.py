@@ -20,7 +20,6 @@ from cluster.net.interfaces import ListenLimits, Response
 from cluster.telemetry.audit import AuditQuery
 from cluster.telemetry.metrics import CONTENT_TYPE, Metrics
 from raft.errors import MembershipRefused, NoQuorum, OutcomeUnknown, SkerryError, SnapshotLate, StateDiverged
-from scheduler.api.autoscaling import AutoscalingHandlers
 from scheduler.api.backup import BACKUP_MEDIA_TYPE, BackupHandler
 from scheduler.api.catalog import CatalogHandlers, CatalogQuery, NamespaceQuery, NetworkPolicyHandlers, RouteHandlers
 from scheduler.api.events import NDJSON, EventsQuery, EventStreamHandler
@@ -70,7 +69,6 @@ from scheduler.api.services import (
     ReadQuery,
     Services,
 )
-from scheduler.api.sites import NodeFactsRequest, SetSiteRequest, SiteHandlers
 from scheduler.api.status import StatusHandler, StatusQuery
 from scheduler.api.trace import TRACE_MEDIA_TYPE, TraceHandlers, TraceQuery
 from scheduler.api.transactions import AtomicRequest, AtomicResponse, AtQuery, TransactionHandlers
@@ -100,14 +98,16 @@ from scheduler.errors import (
     TokenNotFound,
     TraceNotFound,
 )
+from scheduler.features.autoscaling.routes import AutoscalingHandlers
+from scheduler.features.sites.routes import NodeFactsRequest, SetSiteRequest, SiteHandlers
 from scheduler.jobspec.routes import RouteDocument, route_schemas
 from scheduler.jobspec.schema import job_schemas
 from scheduler.model.agent_protocol import ExecStart, ExecStep
-from scheduler.model.autoscaling import AutoscalingStatus
 from scheduler.model.catalog import NetworkPolicySpec, ServiceSpec
-from scheduler.model.learning import LearnedPolicy
+from scheduler.model.features.autoscaling import AutoscalingStatus
+from scheduler.model.features.learning import LearnedPolicy
+from scheduler.model.features.traffic import TrafficReport
 from scheduler.model.secrets import CONFIG_MAP, SECRET, Kind
-from scheduler.model.traffic import TrafficReport
 
 SCHEDULER_STATUSES: dict[str, int] = {
     "bad-job": 422,

@@ -20,11 +20,11 @@ from raft.protocols import File
 from scheduler.api.heavy_reads import Turns, dry_run_turns, explanation_turns
 from scheduler.api.security.audit import AuditReader
 from scheduler.api.usage import UsageHandlers
-from scheduler.controllers.autoscaler import Autoscaler
-from scheduler.controllers.rebalancer import Rebalancer
 from scheduler.encryption import Keyring
 from scheduler.errors import JobError, JobNotFound
 from scheduler.explain.merges import lost_edit
+from scheduler.features.autoscaling.controller import Autoscaler
+from scheduler.features.rebalancing.controller import Rebalancer
 from scheduler.leases.clients import ClientSessions
 from scheduler.model.commands import Command, NodeChange, Serial
 from scheduler.protocols import Trace

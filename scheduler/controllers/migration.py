@@ -6,7 +6,7 @@ import asyncio
 
 from scheduler.controllers.leader import Controller
 from scheduler.model.commands import AbortMigration
-from scheduler.state.apply.handover import can_abort
+from scheduler.state.apply.migrations import can_abort
 
 IDLE_S = 30.0
 POLL_S = 0.5

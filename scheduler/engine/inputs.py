@@ -15,8 +15,8 @@ from scheduler.engine.rules.domain_counts import WorkloadIndex
 from scheduler.engine.rules.gpus import FragmentationModel
 from scheduler.engine.rules.pod_affinity import IncomingWorkload
 from scheduler.engine.rules.selectors import ByResource, Int32s, Int64s, Mask, Topology
+from scheduler.model.features.sites import NodeFacts, Site
 from scheduler.model.resources import RESOURCES
-from scheduler.model.sites import NodeFacts, Site
 from scheduler.model.types import ALL_POOLS, NO_RULES, PlacementRules, Taint, Toleration
 
 PREFERENCE_WEIGHT: Final = 256

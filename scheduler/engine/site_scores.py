@@ -19,7 +19,7 @@ from scheduler.engine.inputs import ClusterView, PlacementRequest, ScoreParts
 from scheduler.engine.rules import taints
 from scheduler.engine.rules.selectors import Topology
 from scheduler.engine.scores import UNIT
-from scheduler.model.sites import NO_FACTS, SITE_LABEL, WEIGHT_MAX, NodeFacts, SitePreferences
+from scheduler.model.features.sites import NO_FACTS, SITE_LABEL, WEIGHT_MAX, NodeFacts, SitePreferences
 
 Floats = NDArray[np.float64]
 

@@ -32,13 +32,13 @@ from scheduler.explain.reasons import (
     reason,
     replacements,
 )
+from scheduler.features.rebalancing.planner import describe_load_score
 from scheduler.jobspec.affinity import RESERVED_PREFIX
 from scheduler.model import drivers
 from scheduler.model.resources import RESOURCES, STORAGE, requests_of
 from scheduler.model.types import ALL_POOLS, NodeTerm, ResolvedJob, format_taint, job_id
 from scheduler.model.units import format_cpu, format_memory
 from scheduler.planner import gang
-from scheduler.planner.rebalance import describe_load_score
 from scheduler.state import views
 from scheduler.state.apply.dependencies import describe_awaited
 from scheduler.state.apply.preemption import valid_nominations

@@ -11,6 +11,7 @@ from scheduler.engine import filters
 from scheduler.engine.constraints import has_workload_rules
 from scheduler.engine.filters import FITS, Verdicts
 from scheduler.engine.inputs import ClusterView, PlacementRequest
+from scheduler.features.rebalancing.rules import check_pool, may_benefit
 from scheduler.model.resources import RESOURCES
 from scheduler.model.rollout import Phase
 from scheduler.model.types import DISK_PRESSURE, LEAVING, NO_CRON, Exit, ExitReason, RestartPolicy
@@ -20,7 +21,6 @@ from scheduler.state import views
 from scheduler.state.apply.deployment import step_of
 from scheduler.state.apply.labels_taints import describe_evictions
 from scheduler.state.apply.preemption import valid_nominations
-from scheduler.state.apply.rebalancing import check_pool, may_benefit
 from scheduler.state.fsm import FSM
 from scheduler.state.store import StateStore
 from scheduler.state.tables.allocations import NONE, UNKNOWN_CODE

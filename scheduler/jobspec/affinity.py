@@ -9,8 +9,8 @@ from msgspec.structs import replace
 
 from scheduler.errors import JobFileError
 from scheduler.jobspec.schema import PREFERRED, REQUIRED, Affinity, JobSpec, NodeAffinity, WorkloadAffinity
+from scheduler.model.features.sites import SitePreferences
 from scheduler.model.limits import JOB_REQUIREMENTS_MAX, JOB_TERMS_MAX, JOB_VALUES_MAX
-from scheduler.model.sites import SitePreferences
 from scheduler.model.types import (
     CPU_POLICY_LABEL,
     NAMESPACE_NAME,

@@ -11,9 +11,9 @@ import msgspec
 from msgspec import UNSET, Meta, Struct, UnsetType, field
 
 from cluster.config.quantities import QUANTITY_PATTERN
-from scheduler.model.autoscaling import Autoscaling
 from scheduler.model.catalog import DYNAMIC_PORTS
-from scheduler.model.sites import SitePreferences
+from scheduler.model.features.autoscaling import Autoscaling
+from scheduler.model.features.sites import SitePreferences
 from scheduler.model.task import InitContainer, Quantity, Task
 from scheduler.model.types import (
     BACKOFF_LIMIT_MAX,

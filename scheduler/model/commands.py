@@ -16,17 +16,17 @@ from raft.messages import DECODE_ERRORS
 from scheduler.errors import REASON_MAX, BadCommand, CommandTooNew
 from scheduler.model.catalog import NetworkPolicySpec, ServiceSpec
 from scheduler.model.drivers import Isolation
+from scheduler.model.features.learning import LearnedPolicy, Mode, PolicyDecision
+from scheduler.model.features.rebalancing import MOVES_MAX, PlannedMove, RebalancePolicy, Strategy
+from scheduler.model.features.sites import CarbonSeries, Latencies, NodeFacts
 from scheduler.model.images import ImageNames
-from scheduler.model.learning import LearnedPolicy, Mode, PolicyDecision
 from scheduler.model.migration import REPORTS_MAX, TIMEOUT_MS, TIMEOUT_MS_MAX, MigrationReport, Why
 from scheduler.model.network import ClusterNetwork
 from scheduler.model.pins import ImageDigest, ImageName
 from scheduler.model.provisional import JobMerge, ProvisionalIndex
-from scheduler.model.rebalancing import MOVES_MAX, PlannedMove, RebalancePolicy, Strategy
 from scheduler.model.resources import CpuPercent, MemoryPercent
 from scheduler.model.routes import RouteSpec
 from scheduler.model.secrets import Kind
-from scheduler.model.sites import CarbonSeries, Latencies, NodeFacts
 from scheduler.model.task import KEYS_MAX, DataKey, ObjectName, VolumeName, task_fields
 from scheduler.model.types import (
     DEFAULT_POOL,

@@ -15,9 +15,9 @@ from typing import Annotated, Final, Literal
 from msgspec import UNSET, Meta, Struct, UnsetType, field
 
 from cluster.config.quantities import UnitError
-from scheduler.model.autoscaling import Autoscaling
+from scheduler.model.features.autoscaling import Autoscaling
+from scheduler.model.features.sites import SitePreferences
 from scheduler.model.pins import NO_PINS, Pins
-from scheduler.model.sites import SitePreferences
 from scheduler.model.task import NAME_PATTERN as NAME_PATTERN
 from scheduler.model.task import Name as Name
 from scheduler.model.task import PortNumber as PortNumber

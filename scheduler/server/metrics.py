@@ -16,11 +16,11 @@ from cluster.telemetry.metrics import Durations, Metrics, family, histogram_fami
 from cluster.transport.transport import PeerTransport
 from raft.node.driver import Driver
 from raft.node.telemetry import ConsistencyStatus, Counters
-from scheduler.controllers.autoscaler import Autoscaler
-from scheduler.controllers.rebalancer import Rebalancer
 from scheduler.controllers.worker import PlanStats, SchedulingService
 from scheduler.engine.rules.gpus import WHOLE, FragmentationModel, sum_devices
 from scheduler.engine.usage import fragmented, stranded_shares, utilisation
+from scheduler.features.autoscaling.controller import Autoscaler
+from scheduler.features.rebalancing.controller import Rebalancer
 from scheduler.model.resources import GPU
 from scheduler.replication.overload import SubmissionLimiter
 from scheduler.replication.proposals import Proposals

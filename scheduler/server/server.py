@@ -43,8 +43,6 @@ from scheduler.api.routes import api_limits, make_api, make_streams, problem
 from scheduler.api.security import audit
 from scheduler.api.services import Services
 from scheduler.api.usage import UsageHandlers
-from scheduler.controllers import autoscaler, rebalancer
-from scheduler.controllers.autoscaler import AUTOSCALER_RPC, Autoscaler
 from scheduler.controllers.clock import ClockController
 from scheduler.controllers.deployment import DeploymentController
 from scheduler.controllers.eviction import EvictionController
@@ -52,13 +50,16 @@ from scheduler.controllers.gc import GcController
 from scheduler.controllers.leader import LeaderLoop
 from scheduler.controllers.migration import MigrationController
 from scheduler.controllers.periodic import PeriodicController
-from scheduler.controllers.rebalancer import REBALANCER_RPC, Rebalancer
 from scheduler.controllers.reservation import ReservationController
 from scheduler.controllers.shards import ShardController
 from scheduler.controllers.worker import SchedulingService
 from scheduler.encryption import Keyring, read_key_file
 from scheduler.engine.inputs import Profile
 from scheduler.engine.profiles import BUILT_IN
+from scheduler.features.autoscaling import controller as autoscaler
+from scheduler.features.autoscaling.controller import AUTOSCALER_RPC, Autoscaler
+from scheduler.features.rebalancing import controller as rebalancer
+from scheduler.features.rebalancing.controller import REBALANCER_RPC, Rebalancer
 from scheduler.leases import renewals
 from scheduler.leases.clients import ClientLeaseManager, ClientSessions
 from scheduler.leases.nodes import NodeLeaseManager

@@ -13,6 +13,10 @@ from msgspec.structs import replace
 from raft.messages import DECODE_ERRORS
 from scheduler.engine.inputs import NO_LOAD_SCORES, NO_SITES, ClusterView, Profile
 from scheduler.engine.profiles import BUILT_IN
+from scheduler.features.deadlines import rules as deadlines
+from scheduler.features.learning import rules as learning
+from scheduler.features.rebalancing import rules as rebalancing
+from scheduler.features.sites import rules as sites
 from scheduler.model import commands
 from scheduler.model.agent_protocol import Assignment, StopOrder
 from scheduler.model.commands import Command
@@ -22,24 +26,20 @@ from scheduler.state import views
 from scheduler.state.apply import (
     atomic,
     clock_steps,
-    deadlines,
     dependencies,
     deployment,
     gc,
-    handover,
     isolation,
     job_lifecycle,
     labels_taints,
-    learning,
     merge,
+    migrations,
     node_lifecycle,
     pinning,
     plan_apply,
     preemption,
-    rebalancing,
     reservation,
     services,
-    sites,
     status_reports,
     system_jobs,
 )
@@ -128,7 +128,7 @@ class FSM:
             result = self._apply(index, envelope.command)
             if self.store.migrations.active:
                 timed = getattr(envelope.command, "command", envelope.command)
-                changes = handover.follow(self.store, index, getattr(timed, "time_ms", 0))
+                changes = migrations.follow(self.store, index, getattr(timed, "time_ms", 0))
                 result = replace(result, changes=(*result.changes, *changes))
             self._propagate(index, envelope.command, result)
             if self.store.jobs.released:
@@ -294,11 +294,11 @@ class FSM:
             case commands.Reserve():
                 return reservation.reserve(store, index, command)
             case commands.Migrate():
-                return handover.migrate(store, index, command)
+                return migrations.migrate(store, index, command)
             case commands.ReportMigration():
-                return handover.report(store, index, command)
+                return migrations.report(store, index, command)
             case commands.AbortMigration():
-                return handover.abort(store, index, command)
+                return migrations.abort(store, index, command)
             case commands.Rebalance():
                 return rebalancing.start_round(store, index, command)
             case commands.AdvanceRound():

@@ -2,7 +2,7 @@
 
 Every live attempt is allocated on exactly one node and counted in exactly one job. It is the newest attempt of its
 allocation, unless it was left behind on a lost node or replaced by a merge. Those have stop orders, so an allocation
-never has two attempts that are both wanted, apart from the destination of a migration (see `apply.handover`).
+never has two attempts that are both wanted, apart from the destination of a migration (see `apply.migrations`).
 """
 
 from __future__ import annotations
@@ -18,6 +18,8 @@ from msgspec.structs import replace
 from scheduler.engine.rules.cpus import CpuPool
 from scheduler.engine.rules.resources import Amounts, port_key
 from scheduler.engine.usage import allocation_usage
+from scheduler.features.autoscaling.table import GatewayTable
+from scheduler.features.sites.table import SiteTable
 from scheduler.model.drivers import AUTO, PROCESS, choose, driver_of
 from scheduler.model.lifecycle import (
     HOLDING,
@@ -46,7 +48,6 @@ from scheduler.state.tables.allocations import (
 )
 from scheduler.state.tables.bookings import Bookings
 from scheduler.state.tables.budgets import Budgets
-from scheduler.state.tables.gateways import GatewayTable
 from scheduler.state.tables.identities import IdentityTable
 from scheduler.state.tables.jobs import JobRecord, JobTable, is_ordinal, resource_fields_of
 from scheduler.state.tables.merges import MergeTable
@@ -60,7 +61,6 @@ from scheduler.state.tables.secrets import ObjectTable
 from scheduler.state.tables.services import DynamicPorts, ServiceTable
 from scheduler.state.tables.sessions_locks import LockTable, SessionTable
 from scheduler.state.tables.shards import ShardTable
-from scheduler.state.tables.sites import SiteTable
 from scheduler.state.tables.usage import LimitUsage
 from scheduler.state.tables.volumes import VolumeTable, claims_of
 

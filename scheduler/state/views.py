@@ -19,12 +19,12 @@ from scheduler.engine.usage import UNIT, dominant_share, total_capacity
 from scheduler.jobspec.schema import default_min_ready_s, min_ready_ms
 from scheduler.model.agent_protocol import Assignment, StopOrder
 from scheduler.model.drivers import AUTO, PROCESS
+from scheduler.model.features.sites import SITE_LABEL
 from scheduler.model.images import full_name
 from scheduler.model.lifecycle import JobState, job_state
 from scheduler.model.limits import LIMITS
 from scheduler.model.provisional import PROVISIONAL_BASE
 from scheduler.model.resources import amounts_of, capacity_fields, vector
-from scheduler.model.sites import SITE_LABEL
 from scheduler.model.task import shown_task_fields
 from scheduler.model.types import (
     DEFAULT_POOL,

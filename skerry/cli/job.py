@@ -17,7 +17,7 @@ import msgspec
 from cluster.config.quantities import duration
 from scheduler.jobspec import resolve
 from scheduler.jobspec.schema import DEFAULT_MIN_READY_S, JobSpec
-from scheduler.model.autoscaling import format_amount
+from scheduler.model.features.autoscaling import format_amount
 from scheduler.model.lifecycle import JobState
 from scheduler.model.types import REPLICAS_MAX, AllocationState
 from scheduler.model.units import format_cpu, format_memory

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 TOPICS = {
     "Get started": {
         "dev": ("skerry.cli.testing.dev", "dev", "Run a local development cluster."),
-        "doctor": ("skerry.cli.doctor", "doctor", "Check this machine and the cluster for problems."),
+        "doctor": ("skerry.cli.admin.doctor", "doctor", "Check this machine and the cluster for problems."),
         "ui": ("skerry.cli.testing.ui", "ui", "Serve the dashboard."),
         "completion": ("skerry.cli.completion", "completion", "Print a shell completion script."),
     },
@@ -55,19 +55,23 @@ TOPICS = {
         "policy": ("skerry.cli.optimise.policy", "policy", "Train, evaluate and run learned scheduling policies."),
     },
     "Operate the cluster": {
-        "replica": ("skerry.cli.daemons", "replica", "Run one scheduler replica."),
-        "agent": ("skerry.cli.daemons", "agent", "Run one node agent."),
-        "gateway": ("skerry.cli.daemons", "gateway", "Run an HTTP gateway for the cluster's routes."),
-        "member": ("skerry.cli.cluster_admin", "member", "Manage replicas and transfer leadership."),
-        "config": ("skerry.cli.config", "config", "Show the configuration and where each value came from."),
-        "backup": ("skerry.cli.cluster_admin", "backup", "Save the state of a running cluster to a file."),
-        "restore": ("skerry.cli.cluster_admin", "restore", "Restore a cluster from a backup."),
-        "recover": ("skerry.cli.cluster_admin", "recover", "Rebuild a cluster from one replica after losing quorum."),
+        "replica": ("skerry.cli.admin.daemons", "replica", "Run one scheduler replica."),
+        "agent": ("skerry.cli.admin.daemons", "agent", "Run one node agent."),
+        "gateway": ("skerry.cli.admin.daemons", "gateway", "Run an HTTP gateway for the cluster's routes."),
+        "member": ("skerry.cli.admin.cluster_admin", "member", "Manage replicas and transfer leadership."),
+        "config": ("skerry.cli.admin.config", "config", "Show the configuration and where each value came from."),
+        "backup": ("skerry.cli.admin.cluster_admin", "backup", "Save the state of a running cluster to a file."),
+        "restore": ("skerry.cli.admin.cluster_admin", "restore", "Restore a cluster from a backup."),
+        "recover": (
+            "skerry.cli.admin.cluster_admin",
+            "recover",
+            "Rebuild a cluster from one replica after losing quorum.",
+        ),
     },
     "Security": {
-        "tls": ("skerry.cli.tls", "tls", "Create a CA, enrol machines and revoke certificates."),
-        "token": ("skerry.cli.tls", "api_token", "Create, list and revoke API tokens."),
-        "audit": ("skerry.cli.tls", "audit", "Show who changed what, and which requests were refused."),
+        "tls": ("skerry.cli.admin.tls", "tls", "Create a CA, enrol machines and revoke certificates."),
+        "token": ("skerry.cli.admin.tls", "api_token", "Create, list and revoke API tokens."),
+        "audit": ("skerry.cli.admin.tls", "audit", "Show who changed what, and which requests were refused."),
     },
     "Test with faults": {
         "chaos": ("skerry.cli.testing.chaos", "chaos", "Inject faults into a cluster, and heal it."),

@@ -25,8 +25,8 @@ from cluster.runtime.clock import SystemClock
 from raft.errors import OutcomeUnknown, SkerryError
 from scheduler.errors import LockLost
 from scheduler.leases.lock_client import RELEASE_SERIAL, Lock, lock_path
+from scheduler.model.features.traffic import TrafficReport
 from scheduler.model.provisional import is_provisional
-from scheduler.model.traffic import TrafficReport
 from skerry.client.connection import Connection
 from skerry.client.discovery import discover, split_addresses
 from skerry.client.exec import ExecSession
@@ -249,7 +249,7 @@ class Client:
         return await self._call("GET", f"{_job_path(job)}/history", query=PREFER_QUORUM)
 
     async def autoscaling(self, job: str) -> dict[str, Any]:
-        """Get a job's metrics, forecast and scaling decisions: a `scheduler.model.autoscaling.AutoscalingStatus`."""
+        """Get a job's metrics, forecast and scaling decisions: an `AutoscalingStatus`."""
         return await self._call("GET", f"{_job_path(job)}/autoscaling")
 
     async def report_traffic(self, report: TrafficReport, *, timeout_s: float = 3.0) -> dict[str, Any]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 
-from scheduler.model.traffic import SERVICES_MAX, ServiceTraffic, TrafficReport
+from scheduler.model.features.traffic import SERVICES_MAX, ServiceTraffic, TrafficReport
 
 INTERVAL_MS_MAX = 3_600_000
 

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from skerry.client.sync import SyncClient
-from skerry.dev.control import DevControl
+from skerry.lab.dev.control import DevControl
 from tests.e2e.test_migration import cluster_with_counter, served, until
 from tests.support.isolated_cluster import IsolatedCluster
 

@@ -11,15 +11,15 @@ import stable_baselines3
 import torch
 from click.testing import CliRunner
 
-from scheduler.autoscaling.forecast import History
-from scheduler.autoscaling.lstm import changes_ahead, forecast_with
-from scheduler.model.learning import ACTIONS, FEATURES, LstmModel
-from scheduler.planner.learned import choose
+from scheduler.features.learning.policy import choose
+from scheduler.model.features.learning import ACTIONS, FEATURES, LstmModel
+from scheduler.usage.forecast import History
+from scheduler.usage.lstm import changes_ahead, forecast_with
 from skerry.cli.optimise.policy import policy
-from skerry.learning.environment import ClusterEnv
-from skerry.learning.lstm import layer_of
-from skerry.learning.training import train
-from tests.unit.skerry.learning.test_environment import CLUSTER, services
+from skerry.lab.training.environment import ClusterEnv
+from skerry.lab.training.lstm import layer_of
+from skerry.lab.training.training import train
+from tests.unit.skerry.lab.training.test_environment import CLUSTER, services
 
 
 def test_exported_ppo_network_chooses_what_the_agent_chooses(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -16,7 +16,7 @@ import pytest
 from raft.errors import SkerryError
 from scheduler.model.provisional import is_provisional
 from skerry.client.client import PREFER_QUORUM, Client
-from skerry.dev.control import DevCluster
+from skerry.lab.dev.control import DevCluster
 from tests.integration.sandbox_rig import alive
 from tests.support.dev_cluster import COMMAND_S, Cluster
 

@@ -15,7 +15,7 @@ import msgspec
 import pytest
 
 from chaos.scenario.results import RunResult
-from skerry.ui.access import login_token
+from skerry.lab.ui.access import login_token
 from tests.support.browser import chromium, tab
 from tests.support.compose_cluster import (
     SERVICES,
@@ -282,7 +282,7 @@ sometimes = ["process-restarted"]
 WITHOUT_LEASES = """
 import asyncio
 from pathlib import Path
-from skerry.dev.control import RemoteCluster
+from skerry.lab.dev.control import RemoteCluster
 token = Path("/run/skerry/token").read_text().strip()
 cluster = RemoteCluster({}, token=token, chaos_api="", chaos_token=None, trace=Path())
 asyncio.run(cluster.kill("a4"))

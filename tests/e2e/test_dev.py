@@ -15,7 +15,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from skerry.dev.layout import ClusterLayout, make_layout
+from skerry.lab.dev.layout import ClusterLayout, make_layout
 from tests.support.dev_cluster import COMMAND_S, EXAMPLES, Cluster
 
 pytestmark = pytest.mark.root

@@ -19,7 +19,7 @@ from typing import Any
 
 import pytest
 
-from skerry.dev.control import DevControl
+from skerry.lab.dev.control import DevControl
 from tests.support.isolated_cluster import isolated_cluster
 
 pytestmark = [pytest.mark.root, pytest.mark.netns, pytest.mark.skipif(not shutil.which("wrk"), reason="needs wrk")]

@@ -11,7 +11,7 @@ import pytest
 from chaos.backends.live import run_scenario
 from chaos.scenario.results import RunResult
 from chaos.scenario.schema import parse_scenario
-from skerry.dev.control import DevCluster
+from skerry.lab.dev.control import DevCluster
 from tests.support.dev_cluster import Cluster
 
 pytestmark = pytest.mark.root

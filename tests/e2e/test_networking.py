@@ -23,7 +23,7 @@ import pytest
 from agents.sandboxer.linux import firewall
 from agents.sandboxer.linux.network import bridge_name
 from chaos.backends.netns.namespaces import Namespace
-from skerry.dev.control import DevControl
+from skerry.lab.dev.control import DevControl
 from tests.integration.sandbox_rig import alive
 from tests.support.isolated_cluster import RESOLVER, IsolatedCluster, isolated_cluster, isolated_network
 

@@ -21,7 +21,7 @@ from typing import Any
 import pytest
 
 from cluster.config.settings import LeaseSection
-from skerry.dev.control import DevControl
+from skerry.lab.dev.control import DevControl
 from tests.integration.sandbox_rig import alive
 from tests.support import images
 from tests.support.dev_cluster import EXAMPLES

@@ -26,7 +26,7 @@ from cluster.net.interfaces import DialFailed, DialRefused
 from cluster.net.tcp import AiohttpNetwork
 from scheduler.server.identity import LINK_ROUTES, PUBLIC, PUBLIC_EXCHANGES_MAX
 from skerry.client.client import Client
-from skerry.dev.layout import free_ports, load_or_make_layout
+from skerry.lab.dev.layout import free_ports, load_or_make_layout
 from tests.support.dev_cluster import Cluster
 
 pytestmark = pytest.mark.root

@@ -10,7 +10,7 @@ import uuid
 from pathlib import Path
 from typing import Any
 
-from skerry.dev.layout import free_ports
+from skerry.lab.dev.layout import free_ports
 
 ROOT = Path(__file__).resolve().parents[2]
 IMAGE = "skerry:test"

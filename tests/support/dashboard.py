@@ -11,8 +11,8 @@ from aiohttp.test_utils import TestClient, TestServer
 
 from chaos.backends.links import LinkFault, LinkMatrix, Pair
 from chaos.backends.protocols import ApiResponse, LiveBackend, NotSent
-from skerry.ui.access import login_token
-from skerry.ui.server import Dashboard
+from skerry.lab.ui.access import login_token
+from skerry.lab.ui.server import Dashboard
 
 API_TOKEN = "the-api-token"
 TOKEN = login_token(API_TOKEN)

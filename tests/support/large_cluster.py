@@ -17,8 +17,8 @@ from scheduler.jobspec.resolve import resolve_object
 from scheduler.jobspec.routes import parse_route
 from scheduler.model import commands
 from scheduler.model.catalog import NetworkPolicySpec, ServicePort, ServiceSpec
+from scheduler.model.features.sites import SITE_LABEL
 from scheduler.model.secrets import CONFIG_MAP, SECRET
-from scheduler.model.sites import SITE_LABEL
 from scheduler.server.server import Replica
 from scheduler.state.tables.secrets import ObjectRow
 from scheduler.state.tables.sessions_locks import LockRow

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from scheduler.model.learning import ACTIONS, Action, Bins, Layer, LstmModel, PolicyModel, QTable
+from scheduler.model.features.learning import ACTIONS, Action, Bins, Layer, LstmModel, PolicyModel, QTable
 
 
 def always(action: Action, interval_seconds: int = 1) -> PolicyModel:

@@ -21,7 +21,7 @@ from chaos.sim.os.disk import FaultyDisk
 from chaos.sim.profile import stream
 from raft.errors import SkerryError
 from scheduler.model.types import OUT_OF_SERVICE
-from scheduler.replication.restore import read_backup
+from scheduler.server.restore import read_backup
 
 BACKUP_ATTEMPTS_MAX: Final = 4
 BACKUP_TIMEOUT_S: Final = 4.0

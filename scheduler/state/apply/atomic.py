@@ -11,10 +11,12 @@ from collections.abc import Iterator, Mapping
 from msgspec.structs import replace
 
 from scheduler.engine.usage import allocation_usage
+from scheduler.features.deadlines import rules as deadlines
+from scheduler.features.sites import rules as sites
 from scheduler.model.commands import SubmitJob, SubmitJobs
 from scheduler.model.resources import requests_of
 from scheduler.model.types import ResolvedJob, job_id
-from scheduler.state.apply import admission, deadlines, gc, job_lifecycle, sites
+from scheduler.state.apply import admission, gc, job_lifecycle
 from scheduler.state.apply.dependencies import check_cycle
 from scheduler.state.results import AtomicResult, JobResult
 from scheduler.state.store import StateStore

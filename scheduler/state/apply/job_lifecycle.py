@@ -16,7 +16,8 @@ import msgspec
 from msgspec.structs import replace
 
 from scheduler.engine.usage import allocation_usage
-from scheduler.model.autoscaling import DECISIONS_KEPT, Decision
+from scheduler.features.deadlines import rules as deadlines
+from scheduler.features.sites import rules as sites
 from scheduler.model.commands import (
     AutoscaleJob,
     QuarantineJob,
@@ -27,11 +28,12 @@ from scheduler.model.commands import (
     StopJob,
     SubmitJob,
 )
+from scheduler.model.features.autoscaling import DECISIONS_KEPT, Decision
 from scheduler.model.lifecycle import BACKOFF_MAX_MS
 from scheduler.model.proportions import scaled
 from scheduler.model.resources import requests_of
 from scheduler.model.types import NO_CRON, ResolvedJob, job_id
-from scheduler.state.apply import admission, deadlines, deployment, gc, isolation, pinning, services, sites
+from scheduler.state.apply import admission, deployment, gc, isolation, pinning, services
 from scheduler.state.apply.dependencies import check_cycle
 from scheduler.state.evaluations import due_ms
 from scheduler.state.results import Change, JobResult, Result

@@ -20,11 +20,11 @@ from msgspec.structs import replace
 
 from scheduler.engine.capacity import NAMES_MAX
 from scheduler.model.commands import Loss, NodeSettled, NodesLost, RegisterNode, RemoveNode, SetNodeState
+from scheduler.model.features.sites import NO_FACTS
 from scheduler.model.lifecycle import AttemptEvent, next_state
 from scheduler.model.limits import NODES_MAX
 from scheduler.model.provisional import is_provisional
 from scheduler.model.resources import capacity_fields
-from scheduler.model.sites import NO_FACTS
 from scheduler.model.types import AllocationState, Exit, NodeState
 from scheduler.state.apply.labels_taints import evict, labels_taints_event, no_such_node, with_taint_times
 from scheduler.state.apply.volumes import lose_volumes

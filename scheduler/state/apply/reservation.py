@@ -22,9 +22,10 @@ from scheduler.engine import filters
 from scheduler.engine.profiles import BUILT_IN, profile_name
 from scheduler.engine.rules import gpus
 from scheduler.errors import JobError
+from scheduler.features.deadlines import rules as deadlines
 from scheduler.model.commands import DelayJob, Reserve
 from scheduler.model.types import RestartPolicy
-from scheduler.state.apply import deadlines, gang_lifecycle
+from scheduler.state.apply import gang_lifecycle
 from scheduler.state.apply.preemption import valid_nominations, valid_nominations_on
 from scheduler.state.evaluations import due_ms
 from scheduler.state.results import Change, Result

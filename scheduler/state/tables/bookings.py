@@ -1,7 +1,7 @@
 """Bookings: reservations with a start time, one for each unfinished job with a deadline.
 
 Other work may use booked capacity only if, by its estimate, it ends before the booking needs it. This is conservative
-backfilling (Mu'alem and Feitelson, IEEE TPDS 2001). `scheduler.state.apply.deadlines` makes the bookings.
+backfilling (Mu'alem and Feitelson, IEEE TPDS 2001). `scheduler.features.deadlines.rules` makes the bookings.
 """
 
 from __future__ import annotations

@@ -16,7 +16,7 @@ from scheduler.engine.rules.pod_affinity import IncomingWorkload
 from scheduler.engine.rules.resources import Amounts, format_port, port_key
 from scheduler.engine.usage import allocation_usage
 from scheduler.errors import JobError
-from scheduler.model.autoscaling import Decision
+from scheduler.model.features.autoscaling import Decision
 from scheduler.model.pins import Pins
 from scheduler.model.resources import capacity_fields, requests_of
 from scheduler.model.task import has_local_volumes

@@ -17,7 +17,7 @@ from scheduler.engine.rules.resources import Amounts
 from scheduler.engine.usage import DIMENSIONS, Usage, count_within_limits, in_order, is_dimension
 from scheduler.model.commands import QUOTAS_MAX, SetNamespace, SetProfile
 from scheduler.model.drivers import Isolation
-from scheduler.model.learning import Deployment
+from scheduler.model.features.learning import Deployment
 from scheduler.model.limits import LIMITS, NAMESPACES_MAX
 from scheduler.model.resources import STORAGE
 from scheduler.model.units import (

@@ -23,9 +23,9 @@ from scheduler.engine.rules.resources import port_number
 from scheduler.engine.rules.selectors import Mask, Topology
 from scheduler.model.catalog import DYNAMIC_PORTS
 from scheduler.model.commands import RemovePool, SetPool
+from scheduler.model.features.rebalancing import NO_REBALANCING, RebalancePolicy, Round
 from scheduler.model.limits import POOLS_MAX
 from scheduler.model.network import ClusterNetwork
-from scheduler.model.rebalancing import NO_REBALANCING, RebalancePolicy, Round
 from scheduler.model.resources import EXTENDED_FROM, NO_OVERCOMMIT, Overcommit, amounts_of, vector
 from scheduler.model.types import (
     CPU_POLICY_LABEL,

@@ -16,7 +16,7 @@ from skerry.cli.output import echo, print_json, print_note, print_table, progres
 from skerry.errors import UsageError
 
 if TYPE_CHECKING:
-    from skerry.learning.environment import ClusterEnv
+    from skerry.lab.training.environment import ClusterEnv
 
 _PATH = click.Path(path_type=Path)
 _SEED = click.IntRange(0, (1 << 32) - 1)
@@ -67,7 +67,7 @@ def train(
     if not alpha + beta > 0:
         raise UsageError("--alpha and --beta give no reward", hint="set one of them above zero")
     with _ml_extra():
-        from skerry.learning import training
+        from skerry.lab.training import training
 
         env, digests = _environment(cluster, episodes, alpha, beta)
         _write(out, training.train(env, algorithm, count, seed, progress, list(digests)))
@@ -88,12 +88,12 @@ def evaluate(file: Path, episodes: Sequence[str], cluster: Path, allow_seen: boo
     """
     import msgspec
 
-    from scheduler.model.learning import PolicyModel
-    from skerry.replay.files import read_model
+    from scheduler.model.features.learning import PolicyModel
+    from skerry.lab.replay.files import read_model
 
     model = read_model(file, PolicyModel)
     with _ml_extra():
-        from skerry.learning import environment
+        from skerry.lab.training import environment
     env, digests = _environment(cluster, episodes, model.alpha, model.beta)
     if not allow_seen and (seen := [name for digest, name in digests.items() if digest in model.trained_on]):
         raise UsageError(f"{file} was trained on {seen[0]}", hint="evaluate on other days, or add --allow-seen")
@@ -140,7 +140,7 @@ def train_forecast(
     """
     from itertools import islice
 
-    from skerry.replay.files import read_csv
+    from skerry.lab.replay.files import read_csv
 
     _check_output(out)
     load = [row.number(column) for row in islice(read_csv(file, (column,)), _VALUES_MAX + 1)]
@@ -152,7 +152,7 @@ def train_forecast(
         hint = f"give one to four --season values of {least} to {most} whole steps"
         raise UsageError(f"{len(periods)} of the seasons fit {file}", hint=hint)
     with _ml_extra():
-        from skerry.learning.lstm import train_lstm
+        from skerry.lab.training.lstm import train_lstm
     progress(f"training on {len(load):,} steps, with seasons of {', '.join(map(str, periods))} steps")
     _write(out, train_lstm(load, step, periods, horizon, updates, seed))
 
@@ -173,8 +173,8 @@ def deploy(target: Target, file: Path, pool: str, interval: int | None) -> int:
     """
     import msgspec
 
-    from scheduler.model.learning import PolicyModel
-    from skerry.replay.files import read_model
+    from scheduler.model.features.learning import PolicyModel
+    from skerry.lab.replay.files import read_model
 
     model = msgspec.to_builtins(read_model(file, PolicyModel))
     response = call(target, lambda client: client.deploy_policy(model, pool=pool, interval_seconds=interval))
@@ -236,9 +236,9 @@ def _environment(
     cluster: Path, episodes: Sequence[str], alpha: float, beta: float
 ) -> tuple[ClusterEnv, dict[str, Path]]:
     """Return the environment, and the workload files by their digests."""
-    from skerry.learning.environment import ClusterEnv
-    from skerry.replay.description import read_description
-    from skerry.replay.workloads import read_workload
+    from skerry.lab.replay.description import read_description
+    from skerry.lab.replay.workloads import read_workload
+    from skerry.lab.training.environment import ClusterEnv
 
     groups = [[Path(name) for name in episode.split(",")] for episode in episodes]
     if sum(map(len, groups)) > _EPISODES_MAX:

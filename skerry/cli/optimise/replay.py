@@ -16,8 +16,8 @@ from skerry.errors import UsageError
 
 if TYPE_CHECKING:
     from scheduler.engine.inputs import Profile
-    from skerry.replay.policies import Policy
-    from skerry.replay.summary import Result
+    from skerry.lab.replay.policies import Policy
+    from skerry.lab.replay.summary import Result
 
 _PATH = click.Path(path_type=Path)
 
@@ -46,12 +46,12 @@ def replay(
       skerry replay --example
       skerry replay jobs.swf.gz --cluster cluster.toml --policy spread --policy binpack
     """
-    from skerry.replay.description import read_description
-    from skerry.replay.example import write_example
-    from skerry.replay.report import render
-    from skerry.replay.simulation import Replay
-    from skerry.replay.summary import summarise
-    from skerry.replay.workloads import read_workload
+    from skerry.lab.replay.description import read_description
+    from skerry.lab.replay.example import write_example
+    from skerry.lab.replay.report import render
+    from skerry.lab.replay.simulation import Replay
+    from skerry.lab.replay.summary import summarise
+    from skerry.lab.replay.workloads import read_workload
 
     if example and not workloads and cluster is None:
         with _writing(directory := Path("replay-example")):
@@ -91,8 +91,8 @@ def _writing(path: Path) -> Iterator[None]:
 def _select(defined: Sequence[Policy], names: Sequence[str]) -> tuple[list[Policy], Mapping[str, Profile]]:
     """Return the named policies and the available profiles. Plugins are loaded only if a policy needs one."""
     from scheduler.engine.profiles import BUILT_IN
-    from skerry.replay.description import POLICIES_MAX
-    from skerry.replay.policies import Policy
+    from skerry.lab.replay.description import POLICIES_MAX
+    from skerry.lab.replay.policies import Policy
 
     by_name = {policy.name: policy for policy in defined}
     wanted = dict.fromkeys(names or by_name or ("spread", "binpack"))
@@ -114,7 +114,7 @@ def _select(defined: Sequence[Policy], names: Sequence[str]) -> tuple[list[Polic
 
 
 def _show(results: Sequence[Result], output: str) -> None:
-    from skerry.replay.summary import change_percent, comparison
+    from skerry.lab.replay.summary import change_percent, comparison
 
     if output == "json":
         base = results[0].figures

@@ -81,7 +81,7 @@ def assign(
     """
     import msgspec
 
-    from scheduler.model.sites import NodeFacts
+    from scheduler.model.features.sites import NodeFacts
 
     if (reserved and price is None) or not (name or watts or clear or price is not None):
         raise UsageError(
@@ -115,7 +115,7 @@ def load_latency(target: Target, file: Path, names: tuple[str, ...]) -> int:
       skerry site latency examples/sites/latency.csv
       skerry site latency rtt.csv --site europe-west1 --site us-east1
     """
-    from skerry.replay.description import read_latencies
+    from skerry.lab.replay.description import read_latencies
 
     table = read_latencies(file)
     if missing := [name for name in names if name not in table]:
@@ -147,7 +147,7 @@ def load_carbon(target: Target, name: str, file: Path, column: str | None, forec
     """
     import msgspec
 
-    from skerry.replay.description import read_carbon
+    from skerry.lab.replay.description import read_carbon
 
     series = msgspec.to_builtins(read_carbon(file, column or name))
     if not series["times_ms"]:

@@ -15,6 +15,7 @@ import msgspec
 
 from chaos.faults.parameters import PARAMETERS, parse_seconds
 from chaos.faults.registry import BACKENDS, FAULTS, WORKLOAD_BACKENDS, FaultSpec, check_supported, find_fault
+from skerry.cli.admin.daemons import break_option, die_with, die_with_option, raise_open_file_limit
 from skerry.cli.common import (
     check_listener,
     directory_option,
@@ -23,7 +24,6 @@ from skerry.cli.common import (
     tls_options,
     verbose_option,
 )
-from skerry.cli.daemons import break_option, die_with, die_with_option, raise_open_file_limit
 from skerry.cli.output import print_json, print_table, progress
 from skerry.client.discovery import DEV_DIRECTORY, read_cluster_info, token_from_environment
 from skerry.errors import FAILED, OK, UNKNOWN, NoProcessControl, UsageError
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from chaos.scenario.proof import Proof
     from chaos.scenario.results import RunResult
     from chaos.scenario.schema import Scenario
-    from skerry.experiments.runs import Experiment, Overrides, Runner
+    from skerry.lab.experiments.runs import Experiment, Overrides, Runner
 
 PROCESS_FAULTS = ("kill", "pause")
 TOKEN_LENGTH_MAX = 4096
@@ -172,7 +172,7 @@ class ExperimentOptions(msgspec.Struct, frozen=True):
 
     def overrides(self) -> Overrides:
         """Return what the options change in the scenario."""
-        from skerry.experiments.runs import Overrides
+        from skerry.lab.experiments.runs import Overrides
 
         params, settings = _assignments("--param", self.params), _assignments("--set", self.settings)
         return Overrides(params, settings, self.breaks, self.job_files)
@@ -192,7 +192,7 @@ class ExperimentOptions(msgspec.Struct, frozen=True):
 
     def runner(self, experiment: Experiment, say: Callable[[str], None]) -> Runner:
         """Choose the cluster for an experiment. Raise UsageError if the one that the user named cannot run it."""
-        from skerry.experiments.runs import Runner, dev_cluster, push_images
+        from skerry.lab.experiments.runs import Runner, dev_cluster, push_images
 
         if self.images and self.backend == "sim":
             raise UsageError("the simulator does not run images", hint="pass --backend proxy, or leave --image out")
@@ -259,7 +259,7 @@ def run_scenario(scenario: str, runs: int, verbose: bool, **shared: Any) -> int:
       skerry chaos run leader-killed --backend sim --runs 10
     """
     from chaos.scenario.results import prepare_run_directory, worst_verdict
-    from skerry.experiments.runs import prepare
+    from skerry.lab.experiments.runs import prepare
 
     options = ExperimentOptions(**shared)
     experiment = prepare(scenario, options.overrides(), options.backend)
@@ -310,7 +310,14 @@ def sweep_scenario(scenario: str, vary: str, seeds: int, metrics: tuple[str, ...
     It prints the medians, and writes sweep.html, sweep.csv, sweep.json and a directory for each run. The exit code is
     that of the worst run, as in `chaos run`.
     """
-    from skerry.experiments.sweep import DEFAULT_METRICS, check_metrics, prepare_sweep, run_sweep, table, write_sweep
+    from skerry.lab.experiments.sweep import (
+        DEFAULT_METRICS,
+        check_metrics,
+        prepare_sweep,
+        run_sweep,
+        table,
+        write_sweep,
+    )
 
     options = ExperimentOptions(**shared)
     experiments = prepare_sweep(scenario, vary, options.overrides(), options.backend)
@@ -331,7 +338,7 @@ def sweep_scenario(scenario: str, vary: str, seeds: int, metrics: tuple[str, ...
 def _summary(results: list[RunResult]) -> dict[str, Any]:
     """Summarize several runs: the worst verdict, each run's result, and the range of each metric."""
     from chaos.scenario.results import worst_verdict
-    from skerry.experiments.runs import spread
+    from skerry.lab.experiments.runs import spread
 
     return {
         "scenario": results[0].scenario,
@@ -375,7 +382,7 @@ def _remote_credentials(token: str | None, chaos_api: str | None) -> tuple[str, 
 async def _remote_cluster(
     address: str, token: str | None, chaos_api: str | None, trace_dir: Path, *, degraded: bool = False
 ) -> Any:
-    from skerry.dev.control import connect_remote
+    from skerry.lab.dev.control import connect_remote
 
     secret, chaos_api = _remote_credentials(token, chaos_api)
     addresses = [part.strip() for part in address.split(",") if part.strip()]
@@ -535,8 +542,8 @@ def inject(
     from chaos.backends.live import hold_fault
     from chaos.scenario.schema import Step, check_fault, check_steps_supported
     from chaos.scenario.selectors import check_role
-    from skerry.dev.control import DevCluster
-    from skerry.experiments.runs import run_with_cleanup
+    from skerry.lab.dev.control import DevCluster
+    from skerry.lab.experiments.runs import run_with_cleanup
 
     step = msgspec.convert({"t": "0s", "fault": find_fault(fault).name, **parameters}, Step)
     if not (duration_s := parse_seconds(duration, "--for")):
@@ -587,7 +594,7 @@ def heal(address: str | None, token: str | None, chaos_api: str | None, director
       skerry chaos heal
     """
     from chaos.backends.live import heal_everything
-    from skerry.dev.control import DevCluster, RemoteCluster, chaos_token_for
+    from skerry.lab.dev.control import DevCluster, RemoteCluster, chaos_token_for
 
     if chaos_api is not None:
         secret = token or token_from_environment()

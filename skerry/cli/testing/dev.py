@@ -11,13 +11,13 @@ import click
 from msgspec.structs import replace
 
 from chaos.explain.sentence import pluralise
+from skerry.cli.admin.daemons import break_option, die_with, die_with_option, mutations_by_role
 from skerry.cli.common import output_option
-from skerry.cli.daemons import break_option, die_with, die_with_option, mutations_by_role
 from skerry.cli.output import print_json, progress, spinner
 from skerry.client.discovery import DEV_DIRECTORY
-from skerry.dev.detached import start_detached, stop_detached
-from skerry.dev.layout import AGENTS_MAX, REPLICAS_MAX, ClusterLayout, load_or_make_layout
 from skerry.errors import UsageError
+from skerry.lab.dev.detached import start_detached, stop_detached
+from skerry.lab.dev.layout import AGENTS_MAX, REPLICAS_MAX, ClusterLayout, load_or_make_layout
 
 
 @click.group(invoke_without_command=True)
@@ -168,7 +168,7 @@ def dev(
 def _agent_subnet(layout: ClusterLayout) -> str:
     from chaos.backends.netns.namespaces import check_requirements
     from chaos.errors import NetnsUnavailable
-    from skerry.dev.network import free_subnet
+    from skerry.lab.dev.network import free_subnet
 
     try:
         check_requirements()
@@ -225,7 +225,7 @@ def _run(
 ) -> int:
     import uvloop
 
-    from skerry.dev.supervisor import Supervisor
+    from skerry.lab.dev.supervisor import Supervisor
 
     supervisor = Supervisor(directory, layout, extra, progress, mutations_by_role(breaks), ui_port, gateway_port)
     uvloop.run(supervisor.run(lambda info: _announce(info, output)))

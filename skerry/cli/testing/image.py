@@ -42,7 +42,7 @@ def push_image(source: str, name: str | None, directory: Path | None, output: st
       skerry image push ./layout --name myapp:dev
       docker save myapp:dev | docker-compose exec -T cli skerry image push -
     """
-    from skerry.dev.push import find_registry, push
+    from skerry.lab.dev.push import find_registry, push
 
     is_remote = directory is None and bool(os.environ.get("SKERRY_ADDRESS"))
     pushed = push(find_registry(None if is_remote else directory or Path(DEV_DIRECTORY)), source, name)

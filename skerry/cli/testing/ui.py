@@ -12,14 +12,14 @@ from urllib.parse import urlsplit
 
 import click
 
+from skerry.cli.admin.daemons import die_with, die_with_option
 from skerry.cli.common import check_listener, directory_option, output_option
-from skerry.cli.daemons import die_with, die_with_option
 from skerry.cli.output import print_json
 from skerry.cli.testing.chaos import remote_options
 from skerry.client.connection import clear_text_allowed
 from skerry.client.discovery import DEV_DIRECTORY, read_cluster_info, token_from_environment
 from skerry.errors import OK, UsageError
-from skerry.ui.access import login_url
+from skerry.lab.ui.access import login_url
 
 
 @click.command()
@@ -67,8 +67,8 @@ def ui(
     """
     from chaos.scenario.results import RUNS
     from cluster.telemetry.log import configure
-    from skerry.dev.control import DevCluster, connect_remote
-    from skerry.ui.server import serve
+    from skerry.lab.dev.control import DevCluster, connect_remote
+    from skerry.lab.ui.server import serve
 
     die_with(parent_pid)
     configure()

@@ -234,7 +234,7 @@ def test_lstm_from_a_config_map_scales_out_before_a_peak(service: Service) -> No
 def test_error_in_a_forecast_is_shown_and_does_not_stop_scaling(
     service: Service, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("scheduler.autoscaling.predictor.forecast", lambda *_, **__: 1 / 0)
+    monkeypatch.setattr("scheduler.usage.predictor.forecast", lambda *_, **__: 1 / 0)
     service.gateways["g1"] = lambda: 10
     service.submit(REQUESTS, predictive={"stepSeconds": 1, "seasonSeconds": [20], "leadSeconds": 6})
     service.cluster.until(lambda: "internal error while forecasting" in str(service.status()))

@@ -4,7 +4,7 @@ import pytest
 
 from benchmarks.__main__ import main
 from benchmarks.forecast import START_S, Trace, accuracy, replay
-from scheduler.model.autoscaling import Predictive
+from scheduler.model.features.autoscaling import Predictive
 
 TRACE = Trace("square", step_s=600, season=6, first=48)
 LOAD = [90.0, 90.0, 90.0, 130.0, 130.0, 130.0] * 10

@@ -12,8 +12,8 @@ from benchmarks.policies import baselines, rebalance, sites, warm_pool
 from benchmarks.policies.baselines import QueuedJob
 from benchmarks.policies.planetlab import CLOUDSIM, read_days
 from benchmarks.policies.results import Measured, against_first, markdown_tables
-from scheduler.model.rebalancing import RebalancePolicy
-from scheduler.model.sites import DAY_MS, HOUR_MS, CarbonSeries, Site
+from scheduler.model.features.rebalancing import RebalancePolicy
+from scheduler.model.features.sites import DAY_MS, HOUR_MS, CarbonSeries, Site
 from skerry.errors import UsageError
 
 TWO_NODES = replace(rebalance.EQUAL_NODES, nodes=rebalance.EQUAL_NODES.nodes[:2])

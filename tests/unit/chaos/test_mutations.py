@@ -13,7 +13,7 @@ from cluster.telemetry.trace import PROCESS_META
 from scheduler.model.agent_protocol import Assignment, Desired, StopOrder
 from scheduler.model.task import Task
 from scheduler.model.types import Limits, Workload
-from skerry.cli.daemons import mutations_by_role
+from skerry.cli.admin.daemons import mutations_by_role
 from skerry.cli.main import root
 from skerry.errors import UsageError
 

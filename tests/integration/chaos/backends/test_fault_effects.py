@@ -17,7 +17,7 @@ from chaos.backends.protocols import LiveBackend, NoResponse, NotSent
 from chaos.faults.registry import BACKENDS, FAULTS
 from chaos.scenario.cluster_status import StatusReader, until
 from chaos.scenario.nemesis import Nemesis
-from skerry.dev.control import DevCluster
+from skerry.lab.dev.control import DevCluster
 from tests.support.dev_cluster import Cluster
 from tests.support.faults.live_networks import namespaced_network, proxied_network
 from tests.support.faults.network_effects import measure, network_faults

@@ -21,7 +21,7 @@ from chaos.scenario.runner import ended_early
 from chaos.scenario.schema import ScheduledFault, Step, parse_scenario
 from chaos.trace.faults import fault_intervals
 from chaos.trace.reader import read_trace
-from skerry.dev.control import DevCluster, RemoteCluster
+from skerry.lab.dev.control import DevCluster, RemoteCluster
 from tests.support.dev_cluster import Cluster
 from tests.support.toxiproxy import stock_toxiproxy
 
@@ -74,7 +74,7 @@ from chaos.backends.live import open_backend
 from chaos.scenario.cluster_status import StatusReader
 from chaos.scenario.nemesis import Nemesis
 from chaos.scenario.schema import ScheduledFault, Step
-from skerry.dev.control import DevCluster
+from skerry.lab.dev.control import DevCluster
 from skerry.client.discovery import read_cluster_info
 
 async def main():

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from agents.disk_pressure import TAINT_HOLD_S
+from agents.storage.disk_pressure import TAINT_HOLD_S
 from chaos.faults import parameters
 from chaos.mutations import MUTATIONS
 from chaos.sim.net.links import CUT

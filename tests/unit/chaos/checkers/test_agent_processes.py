@@ -7,8 +7,8 @@ import pytest
 from chaos.checkers.agent_processes import at_most_one_process, freed_by_exit, no_unrequested_stop, surplus_copy_stops
 from chaos.checkers.base import RuleChecker
 from chaos.checkers.node_leases import Fencing
-from chaos.checkers.raft_elections import TermMonotonic
-from chaos.checkers.scheduler_placement import capacity, one_bind_per_attempt
+from chaos.checkers.raft.elections import TermMonotonic
+from chaos.checkers.scheduler.placement import capacity, one_bind_per_attempt
 from chaos.explain import workloads
 from chaos.scenario.metrics import metrics, sometimes
 from chaos.trace.attempts import attempts, gap_ms, overlap_ms, successions

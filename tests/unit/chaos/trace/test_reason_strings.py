@@ -16,7 +16,7 @@ COVERAGE = "chaos/trace/coverage.py"
 @pytest.mark.parametrize(
     ("text", "reader", "writer"),
     [
-        ("hands its leadership over", "chaos/checkers/raft_reads.py", "raft/core/election.py"),
+        ("hands its leadership over", "chaos/checkers/raft/reads.py", "raft/core/election.py"),
         ('"sandboxer stops its workloads"', "chaos/checkers/agent_processes.py", "agents/sandboxer/runtime.py"),
         ('"no majority answered within', COVERAGE, "raft/core/replication.py"),
         ('"its own write hangs', COVERAGE, "raft/core/replication.py"),

@@ -99,5 +99,5 @@ def test_client_sends_no_token_in_clear_text_beyond_loopback(tmp_path: Path, mon
 
 
 def test_ordinary_commands_do_not_import_cryptography() -> None:
-    program = "import sys, skerry.cli.cluster_admin, skerry.cli.job; sys.exit('cryptography' in sys.modules)"
+    program = "import sys, skerry.cli.admin.cluster_admin, skerry.cli.job; sys.exit('cryptography' in sys.modules)"
     assert subprocess.run([sys.executable, "-c", program]).returncode == 0

@@ -14,15 +14,16 @@ from scheduler.controllers import periodic
 from scheduler.controllers.deployment import DeploymentController
 from scheduler.controllers.eviction import EvictionController
 from scheduler.controllers.periodic import PeriodicController
-from scheduler.controllers.rebalancer import Rebalancer
 from scheduler.controllers.reservation import ReservationController
 from scheduler.controllers.worker import StateEngine
 from scheduler.engine.rules.domain_counts import DomainCounter
 from scheduler.engine.selection import NodePicker
 from scheduler.errors import JobError
 from scheduler.explain.placement import explain
+from scheduler.features.rebalancing import planner as rebalance
+from scheduler.features.rebalancing.controller import Rebalancer
 from scheduler.model import commands
-from scheduler.model.rebalancing import RebalancePolicy
+from scheduler.model.features.rebalancing import RebalancePolicy
 from scheduler.model.types import (
     CronSchedule,
     Gpus,
@@ -34,7 +35,6 @@ from scheduler.model.types import (
     Toleration,
     UpdatePolicy,
 )
-from scheduler.planner import rebalance
 from scheduler.state import FSM
 from scheduler.state.apply import deployment, labels_taints, reservation
 from tests.support.scheduler_world import BAD, World, job

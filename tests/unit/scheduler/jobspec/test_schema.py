@@ -17,15 +17,15 @@ from typing import Any
 import msgspec
 import pytest
 
-from scheduler.autoscaling.load import Loads
 from scheduler.engine.profiles import BUILT_IN
 from scheduler.errors import JobFileError
 from scheduler.explain.placement import check_feasible, explain
+from scheduler.features.rebalancing.planner import plan_round
 from scheduler.jobspec.cron import last_ms, next_ms
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.jobspec.schema import job_schemas
 from scheduler.model import commands
-from scheduler.model.rebalancing import RebalancePolicy
+from scheduler.model.features.rebalancing import RebalancePolicy
 from scheduler.model.types import (
     GANG_MAX,
     NO_CRON,
@@ -36,9 +36,9 @@ from scheduler.model.types import (
     TaintEffect,
 )
 from scheduler.planner.planner import Planner
-from scheduler.planner.rebalance import plan_round
 from scheduler.state import FSM
 from scheduler.state.apply import deployment, labels_taints, reservation
+from scheduler.usage.load import Loads
 from tests.support.scheduler_world import BAD, STOPPED, World
 
 EXAMPLES = int(os.environ.get("SKERRY_JOB_EXAMPLES", "150"))

@@ -18,12 +18,12 @@ from scheduler.jobspec.cron import next_ms
 from scheduler.model import commands
 from scheduler.model.agent_protocol import Desired, Frame, decode_frame, encode_frame
 from scheduler.model.catalog import NetworkPolicySpec, ServicePort, ServiceSpec
-from scheduler.model.learning import LearnedPolicy, PolicyDecision
+from scheduler.model.features.learning import LearnedPolicy, PolicyDecision
+from scheduler.model.features.rebalancing import PlannedMove
+from scheduler.model.features.sites import CarbonSeries, NodeFacts, PowerCurve, Price
 from scheduler.model.migration import MigrationReport, Step
 from scheduler.model.provisional import PROVISIONAL_BASE, Edit, JobMerge, ProvisionalAttempt
-from scheduler.model.rebalancing import PlannedMove
 from scheduler.model.routes import Backend, RouteSpec
-from scheduler.model.sites import CarbonSeries, NodeFacts, PowerCurve, Price
 from scheduler.model.types import Capacity, CronSchedule, Gpus, Taint, TaintEffect, UpdatePolicy
 from scheduler.replication.versions import VersionGate
 from scheduler.state import FSM

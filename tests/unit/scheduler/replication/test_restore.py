@@ -28,7 +28,7 @@ from raft.storage.log_store import LogStore
 from raft.storage.segments import SEGMENT_HEADER_BYTES, segment_name
 from raft.storage.snapshots import SnapshotStore, file_name
 from scheduler.model.commands import SetOwners, encode
-from scheduler.replication.restore import (
+from scheduler.server.restore import (
     DirectoryOwner,
     RestoreError,
     inspect,

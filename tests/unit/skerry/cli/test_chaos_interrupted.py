@@ -8,7 +8,7 @@ import signal
 
 import pytest
 
-from skerry.experiments.runs import run_with_cleanup
+from skerry.lab.experiments.runs import run_with_cleanup
 
 
 @pytest.mark.parametrize("first", [signal.SIGINT, signal.SIGTERM])

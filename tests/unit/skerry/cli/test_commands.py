@@ -234,7 +234,7 @@ def test_failed_backup_does_not_touch_a_concurrent_backup(monkeypatch, tmp_path)
 
     other = tmp_path / "backup.part"
     other.touch()
-    monkeypatch.setattr("skerry.cli.cluster_admin.call", fails)
+    monkeypatch.setattr("skerry.cli.admin.cluster_admin.call", fails)
     asked = ["backup", "--out", str(tmp_path / "backup"), "--address", "http://127.0.0.1:1", "--token", "x"]
     assert root.run(asked) == 4
     assert other.exists()
@@ -588,7 +588,7 @@ def test_wait_does_not_take_a_restarted_attempt_for_ready(ended, monkeypatch):
 
 def test_restore_takes_the_cluster_name_from_the_certificate_or_warns(monkeypatch, tmp_path, capsys):
     restore = Mock(return_value=Mock(generation=2, index=9))
-    monkeypatch.setattr("scheduler.replication.restore.restore", restore)
+    monkeypatch.setattr("scheduler.server.restore.restore", restore)
     assert root.run(["tls", "init", "--cluster", "prod", "--out", str(tmp_path / "tls"), "n1=192.0.2.1"]) == 0
     asked = ["restore", "backup", "--id", "n1", "--dir", str(tmp_path / "data")]
     assert root.run([*asked, "--tls-dir", str(tmp_path / "tls" / "n1")]) == 0

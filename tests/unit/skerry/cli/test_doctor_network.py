@@ -10,8 +10,8 @@ import pytest
 
 from scheduler.errors import NodeUnreachable
 from scheduler.model.agent_protocol import PROBE_PEERS_MAX, PeerPath, ProbeReply
-from skerry.cli import doctor
-from skerry.cli.doctor_paths import NODES_MAX, check_paths, choose_peers, judge_paths
+from skerry.cli.admin import doctor
+from skerry.cli.admin.doctor_paths import NODES_MAX, check_paths, choose_peers, judge_paths
 from tests.support.isolated_cluster import isolated_network
 
 ADDRESSES = {"a1": "10.0.0.1", "a2": "10.0.0.2"}

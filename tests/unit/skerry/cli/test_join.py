@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from cluster.config.loader import load
-from skerry.cli import join
+from skerry.cli.admin import join
 from skerry.errors import Unreachable
 
 

@@ -10,7 +10,8 @@ from pathlib import Path
 import click
 import pytest
 
-from skerry.cli import doctor, output
+from skerry.cli import output
+from skerry.cli.admin import doctor
 from skerry.cli.main import show_error
 from skerry.cli.monitor import format_event, matches, read_events
 from skerry.errors import Unreachable, UsageError

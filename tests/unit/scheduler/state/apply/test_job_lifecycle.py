@@ -10,10 +10,10 @@ from msgspec.structs import replace
 
 from scheduler.errors import CommandTooNew
 from scheduler.model import commands
-from scheduler.model.learning import PolicyDecision
+from scheduler.model.features.learning import PolicyDecision
+from scheduler.model.features.rebalancing import PlannedMove
+from scheduler.model.features.sites import NodeFacts
 from scheduler.model.migration import MigrationReport, Step
-from scheduler.model.rebalancing import PlannedMove
-from scheduler.model.sites import NodeFacts
 from scheduler.model.types import Capacity
 from scheduler.state.tables.jobs import REQUESTS_KEPT
 from tests.support.scheduler_world import BAD, OK, World, job

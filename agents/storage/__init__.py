@@ -1,0 +1,1 @@
+"""The volumes of workloads, and the node's disk space."""

@@ -1,0 +1,389 @@
+"""Provide ``emptyDir``, ``hostPath`` and local volumes, and measure workloads against their storage limits.
+
+Under the agent's data directory, ``volumes/local/NAMESPACE/NAME/data`` holds a local volume, with its index in the file
+``epoch`` beside it, and ``volumes/empty/ATTEMPT/NAME`` an ``emptyDir``. Those in memory are under `SHARED_MEMORY`,
+which needs no mount that could outlive the agent. A directory is deleted by renaming it into a trash directory, which a
+subprocess empties.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import hashlib
+import os
+import re
+import stat
+import subprocess
+import tempfile
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import ExitStack, suppress
+from itertools import islice
+from pathlib import Path
+from typing import Final
+
+import structlog
+
+from agents.hooks import Launch, NodeFault, PrestartFailed
+from agents.sandboxer.faults import is_node_error
+from agents.sandboxer.linux import mounts, syscalls
+from agents.sandboxer.protocol import OUTPUT_DIRECTORY, directory_name, init_name
+from agents.sandboxer.spec import Mount
+from agents.security_context import apply_security_context
+from agents.storage.local_volumes import volume_ids
+from scheduler.model.agent_protocol import Assignment, Key
+from scheduler.model.task import HostPath, SecurityContext, Volume, writes_volume
+from scheduler.model.units import format_memory, parse_memory_bytes
+from scheduler.model.volumes import ABSENT, INDEX_MAX, UNLABELLED, VOLUME_ID_PATTERN
+
+log = structlog.get_logger(__name__)
+
+SHARED_MEMORY: Final = Path("/dev/shm")  # noqa: S108 - used only through a private directory
+TRASH: Final = "trash"
+TOOL_TIMEOUT_S: Final = 300.0
+"""Longest time for one walk over a directory tree."""
+DEPTH_MAX: Final = 256
+FILES_PER_STEP: Final = 1000
+MARK: Final = "user.skerry.volume"
+"""An extended attribute that tells a volume that is empty from an empty mount point. A file in the volume would do the
+same, but programs such as initdb refuse a directory that is not empty.
+"""
+_TYPES: Final = {"Directory": stat.S_ISDIR, "File": stat.S_ISREG, "Socket": stat.S_ISSOCK}
+
+
+class VolumeDirectory:
+    """The local volumes under the agent's data directory. Implements `VolumeFiles`."""
+
+    def __init__(self, directory: Path) -> None:
+        self._disk = directory.resolve() / "volumes"
+        self._local = self._disk / "local"
+
+    async def scan(self) -> dict[str, int]:
+        """See `VolumeFiles.scan`."""
+        return await asyncio.to_thread(self._scan)
+
+    def _scan(self) -> dict[str, int]:
+        names = (f"{path.parent.name}/{path.name}" for path in self._local.glob("*/*"))
+        found = {name: _index_of(self._local / name) for name in names if re.match(VOLUME_ID_PATTERN, name)}
+        return {name: index for name, index in found.items() if index != ABSENT}
+
+    async def read(self, volume: str) -> int:
+        """See `VolumeFiles.read`."""
+        return await asyncio.to_thread(_index_of, self._local / volume)
+
+    async def create(self, volume: str, index: int, launch: Launch) -> None:
+        """See `VolumeFiles.create`."""
+        await asyncio.to_thread(self._create, self._local / volume, index, _owner(launch))
+
+    def _create(self, path: Path, index: int, owner: tuple[int, int]) -> None:
+        _private(self._disk)
+        path.mkdir(parents=True, exist_ok=True)
+        data = path / "data"
+        if data.exists() and _has_files(data):  # `read` could not see them, so do not give them a new index
+            raise OSError(f"{data} is not empty")
+        (path / "epoch").write_text(str(index))
+        _sync(path / "epoch")
+        _create_volume(data, owner)
+        try:
+            os.setxattr(data, MARK, b"")
+        except OSError as error:
+            if error.errno != errno.ENOTSUP:
+                raise
+        for directory in (data, path, path.parent, self._local, self._disk, self._disk.parent):
+            _sync(directory)
+
+    def remove(self, volume: str, index: int) -> None:
+        """See `VolumeFiles.remove`. `Volumes.collect` frees the disk space."""
+        try:
+            if re.match(VOLUME_ID_PATTERN, volume) and _index_of(self._local / volume) == index:
+                _discard(self._local / volume, self._disk)
+                log.info("volume deleted", volume=volume)
+        except OSError as error:
+            log.warning("cannot delete a volume", volume=volume, why=str(error))
+
+
+class Volumes:
+    """The prestart hook that mounts volumes. `LocalVolumes` has checked or created the local ones.
+
+    Args:
+        directory: The agent's data directory.
+        host_paths: The paths at or below which ``hostPath`` volumes may lie.
+        system_paths: Further directories that workloads without an image see read-only.
+    """
+
+    def __init__(self, directory: Path, host_paths: Sequence[str] = (), system_paths: Sequence[str] = ()) -> None:
+        self._directory = directory.resolve()
+        self._disk = self._directory / "volumes"
+        self._memory = SHARED_MEMORY / f"skerry-{hashlib.blake2b(bytes(self._directory), digest_size=8).hexdigest()}"
+        self._host_paths = [Path(path).resolve() for path in host_paths]
+        self._system_paths = system_paths
+
+    async def prestart(self, launch: Launch) -> None:
+        """Create the volumes that the container mounts, and add the mounts. Raises PrestartFailed."""
+        if launch.container.image is None:
+            for path in self._system_paths:
+                launch.mounts.append(Mount(path, path, read_only=True, optional=True))
+        volumes = {volume.name: volume for volume in launch.assignment.workload.task.volumes}
+        for wanted in launch.container.volume_mounts:
+            volume = volumes[wanted.name]
+            try:
+                if volume.host_path is not None:
+                    root, below = await asyncio.to_thread(self._host_path, volume.host_path, _owner(launch))
+                    sub_path = "/".join(filter(None, (below, wanted.sub_path)))
+                    launch.mounts.append(Mount(root, wanted.mount_path, wanted.read_only, sub_path))
+                elif volume.empty_dir is not None or volume.local is not None:
+                    source = await self._own_directory(launch, volume)
+                    launch.mounts.append(Mount(str(source), wanted.mount_path, wanted.read_only, wanted.sub_path))
+            except OSError as error:
+                failure = NodeFault if is_node_error(error) else PrestartFailed
+                raise failure(f"volume {volume.name}: {error}") from None
+
+    def _host_path(self, wanted: HostPath, owner: tuple[int, int]) -> tuple[str, str]:
+        """Return (allowed root, path below it). The sandboxer resolves the second beneath the first again."""
+        path = Path(os.path.realpath(wanted.path))
+        roots = [root for root in self._host_paths if path.is_relative_to(root)]
+        if not roots or mounts.belongs_to_agent(f"{path}/", str(self._directory)):
+            shown = wanted.path if path == Path(wanted.path) else f"{wanted.path}, which leads to {path},"
+            if roots:
+                raise OSError(f"hostPath {shown} is inside the agent's data directory or shared memory")
+            raise OSError(
+                f"hostPath {shown} is not allowed on this node; add it to agent.host_paths,"
+                " or start `skerry dev` with --host-path"
+            )
+        root = min(roots, key=lambda each: len(each.parts))
+        below = str(path.relative_to(root)) if path != root else ""
+        if wanted.type.endswith("OrCreate") and not path.exists():
+            _create_beneath(root if below else root.parent, below or root.name, wanted.type == "FileOrCreate", owner)
+        if not path.exists():
+            raise OSError(f"hostPath {wanted.path} does not exist; create it, or set type: DirectoryOrCreate")
+        kind = wanted.type.removesuffix("OrCreate")
+        if kind and not _TYPES[kind](path.stat().st_mode):
+            raise OSError(f"hostPath {wanted.path} is not a {kind.lower()}")
+        return str(root), below
+
+    async def _own_directory(self, launch: Launch, volume: Volume) -> Path:
+        """Return the directory of an ``emptyDir``, creating it on first use, or of a local volume."""
+        assignment = launch.assignment
+        if volume.local is None:
+            path = self._empty_dir(assignment, volume)
+            _private(path.parents[2])
+            if not path.exists():
+                await asyncio.to_thread(_create_volume, path, _owner(launch))
+        else:
+            path = _private(self._disk) / "local" / volume_ids(launch)[volume.name] / "data"
+        group = _fs_group(launch)
+        if group is not None and path.stat().st_gid != group and writes_volume(assignment.workload.task, volume.name):
+            await _give_to_group(path, group)
+        return path
+
+    def _empty_dir(self, assignment: Assignment, volume: Volume) -> Path:
+        root = self._memory if volume.empty_dir and volume.empty_dir.medium else self._disk
+        return root / "empty" / directory_name(assignment.allocation, assignment.epoch) / volume.name
+
+    async def collect(self, live: frozenset[Key]) -> None:
+        """Delete the ``emptyDir`` volumes of ended attempts, and empty the trash. Errors are logged, not raised."""
+        kept = {directory_name(*key) for key in live}
+        roots = [root for root in (self._disk, self._memory) if _is_private(root)]
+        try:
+            for root in roots:  # before the first await, while `live` is current
+                for path in list((root / "empty").glob("*")):
+                    if path.name not in kept:
+                        _discard(path, root)
+            for trash in (root / TRASH for root in roots if (root / TRASH).exists()):
+                await _run("rm", "-rf", "--one-file-system", "--", str(trash))
+                if os.geteuid() != 0 and trash.exists():
+                    await _run("chmod", "-R", "u+rwX", "--", str(trash))
+        except OSError as error:
+            log.warning("cannot delete the files of a volume", why=repr(error))
+        if not live and self._memory in roots:
+            for path in (self._memory / "empty", self._memory):
+                with suppress(OSError):
+                    path.rmdir()
+
+    async def over_limit(self, assignments: Iterable[Assignment]) -> dict[Key, str]:
+        """Return the attempts that exceed ``ephemeral-storage`` or a ``sizeLimit``, each with the reason."""
+        limits = [
+            ((assignment.allocation, assignment.epoch), *limit)
+            for assignment in assignments
+            for limit in self._limits(assignment)
+        ]
+        used: dict[Path, int] = {}
+        if paths := sorted({str(path) for *_, paths in limits for path in paths}):
+            try:
+                _, output = await _run("du", "--summarize", "--one-file-system", "--block-size=1", "-0", "--", *paths)
+            except OSError as error:
+                log.warning("cannot measure storage", why=repr(error))
+                return {}
+            lines = (line.partition("\t") for line in os.fsdecode(output).split("\0") if line)
+            used = {Path(path): int(size) for size, _, path in lines}
+        return {
+            key: f"{what} of {format_memory(limit)}: it held {-(-total >> 20)}Mi"
+            for key, what, limit, paths in limits
+            if (total := sum(used.get(path, 0) for path in paths)) > limit
+        }
+
+    def _limits(self, assignment: Assignment) -> list[tuple[str, int, list[Path]]]:
+        """Return (description, bytes, directories that count) for each limit of an attempt."""
+        found = []
+        inits = (init_name(assignment.allocation, each.name) for each in assignment.workload.task.init_containers)
+        names = (directory_name(name, assignment.epoch) for name in (assignment.allocation, *inits))
+        on_disk = [self._directory / OUTPUT_DIRECTORY / name for name in names]
+        for volume in assignment.workload.task.volumes:
+            if volume.empty_dir is not None:
+                path = self._empty_dir(assignment, volume)
+                on_disk += [] if volume.empty_dir.medium else [path]
+                if volume.empty_dir.size_limit is not None:
+                    what = f"the storage in volume {volume.name} exceeded its sizeLimit"
+                    found.append((what, parse_memory_bytes(volume.empty_dir.size_limit), [path]))
+        if limit := assignment.workload.limits.storage_bytes or assignment.requests.storage_bytes:
+            found.append(("it exceeded its ephemeral-storage", limit, on_disk))
+        return found
+
+
+def _owner(launch: Launch) -> tuple[int, int]:
+    """Return the host UID and GID for a new volume: the main process's, even if an init container mounts it first."""
+    if os.geteuid() != 0:
+        return -1, -1
+    apply_security_context(launch)
+    main = launch.assignment.workload.task.security_context or SecurityContext()
+    user = launch.spec.get("user", {})
+    uid = user.get("uid", 0) if main.run_as_user is None else main.run_as_user
+    return launch.uid_base + uid, launch.uid_base + user.get("gid", 0)
+
+
+def _fs_group(launch: Launch) -> int | None:
+    """Return the host GID of ``fsGroup``, or None. Without root, the workload's only user owns everything anyway."""
+    contexts = (launch.container.security_context, launch.assignment.workload.task.security_context)
+    groups = [context.fs_group for context in contexts if context is not None and context.fs_group is not None]
+    return launch.uid_base + groups[0] if groups and os.geteuid() == 0 else None
+
+
+def _is_private(path: Path) -> bool:
+    try:
+        found = path.lstat()
+    except OSError:
+        return False
+    return stat.S_ISDIR(found.st_mode) and found.st_uid == os.geteuid()
+
+
+def _private(path: Path) -> Path:
+    """Create a directory that only the agent's user may enter. Raises OSError if another user made it first."""
+    path.mkdir(mode=0o700, exist_ok=True)
+    if not _is_private(path):
+        raise OSError(f"{path} belongs to another user")
+    return path
+
+
+def _create_volume(path: Path, owner: tuple[int, int]) -> None:
+    """Create a directory that every user of the workload may write. An existing one may be a mount point, and stays."""
+    fresh = path if path.exists() else path.with_name(f".{path.name}")
+    fresh.mkdir(parents=True, exist_ok=True)
+    os.chown(fresh, *owner)
+    fresh.chmod(0o777)
+    if fresh != path:
+        fresh.rename(path)
+
+
+def _sync(path: Path) -> None:
+    descriptor = os.open(path, os.O_RDONLY)
+    try:
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)
+
+
+def _index_of(path: Path) -> int:
+    """Return the index of the local volume in this directory, or `ABSENT` if its data is gone or cannot be read."""
+    try:
+        if not _is_marked(path / "data") and not _has_files(path / "data"):
+            return ABSENT
+    except PermissionError:
+        pass  # without root, a workload can lock the agent out of its own directory
+    except OSError:
+        return ABSENT
+    try:
+        index = int((path / "epoch").read_text())
+    except (FileNotFoundError, ValueError):
+        return UNLABELLED
+    except OSError:
+        return ABSENT
+    return index if UNLABELLED < index <= INDEX_MAX else UNLABELLED
+
+
+def _is_marked(data: Path) -> bool:
+    """Return whether a directory has `MARK`, or its file system cannot store it. Raises OSError."""
+    try:
+        os.getxattr(data, MARK)
+    except OSError as error:
+        if error.errno not in (errno.ENODATA, errno.ENOTSUP):
+            raise
+        if error.errno == errno.ENODATA and _has_files(data):
+            with suppress(OSError):  # it was copied back, and its workload may empty it later
+                os.setxattr(data, MARK, b"")
+        return error.errno == errno.ENOTSUP
+    return True
+
+
+def _has_files(data: Path) -> bool:
+    """Return whether a directory holds more than a newly formatted file system does. Raises OSError."""
+    with os.scandir(data) as entries:
+        return any(entry.name != "lost+found" for entry in entries)
+
+
+def _create_beneath(root: Path, below: str, is_file: bool, owner: tuple[int, int]) -> None:
+    """Create a file or directory for `owner`, without following a symlink out of `root`."""
+    parent_path, _, name = below.rpartition("/")
+    with ExitStack() as stack, suppress(FileExistsError):
+        stack.callback(os.close, top := os.open(root, os.O_PATH))
+        stack.callback(os.close, parent := mounts.open_or_create(top, parent_path, syscalls.RESOLVE_BENEATH))
+        if not is_file:
+            os.mkdir(name, 0o755, dir_fd=parent)
+        flags = os.O_CREAT | os.O_EXCL if is_file else os.O_DIRECTORY | os.O_NOFOLLOW
+        stack.callback(os.close, created := os.open(name, flags, 0o644, dir_fd=parent))
+        os.fchown(created, *owner)
+
+
+async def _give_to_group(path: Path, group: int) -> None:
+    """Let `group` write the whole volume. The top directory changes last, so an interrupted walk is repeated."""
+    steps = _change_group(str(path), None, group, 0)
+    try:
+        async with asyncio.timeout(TOOL_TIMEOUT_S):
+            while await asyncio.to_thread(lambda: len(list(islice(steps, FILES_PER_STEP)))):
+                pass
+    except OSError as error:
+        raise OSError(f"cannot give its files to fsGroup: {error.strerror or 'it took too long'}") from None
+
+
+def _change_group(name: str, parent: int | None, group: int, depth: int) -> Iterator[None]:
+    """Change a file or tree, and yield after each file. Descriptors keep a workload from swapping in symlinks."""
+    if depth > DEPTH_MAX:
+        raise OSError(errno.ELOOP, f"they are more than {DEPTH_MAX} directories deep")
+    with ExitStack() as stack, suppress(FileNotFoundError):
+        stack.callback(os.close, fd := os.open(name, os.O_PATH | os.O_NOFOLLOW, dir_fd=parent))
+        mode, opened = os.fstat(fd).st_mode, f"/proc/self/fd/{fd}"
+        if stat.S_ISDIR(mode):
+            for entry in stack.enter_context(os.scandir(opened)):
+                yield from _change_group(entry.name, fd, group, depth + 1)
+        if stat.S_ISDIR(mode) or stat.S_ISREG(mode):
+            os.chmod(opened, stat.S_IMODE(mode) | (0o2070 if stat.S_ISDIR(mode) else 0o060))
+        os.chown(opened, -1, group)  # this link leads to the symlink itself, if the file is one
+    yield
+
+
+def _discard(path: Path, root: Path) -> None:
+    (root / TRASH).mkdir(exist_ok=True)
+    path.rename(tempfile.mkdtemp(dir=root / TRASH))
+
+
+async def _run(*command: str) -> tuple[int, bytes]:
+    """Run a tool that walks directories, and return its exit status and output. Raises OSError, also on a timeout."""
+    process = await asyncio.create_subprocess_exec(
+        *command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL
+    )
+    try:
+        async with asyncio.timeout(TOOL_TIMEOUT_S):
+            output, _ = await process.communicate()
+            return await process.wait(), output
+    finally:
+        with suppress(ProcessLookupError):
+            process.kill()

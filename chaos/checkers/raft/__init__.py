@@ -1,0 +1,1 @@
+"""Checkers for Raft: elections, the log, membership, reads and disks."""

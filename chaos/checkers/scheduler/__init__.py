@@ -1,0 +1,1 @@
+"""Checkers for the scheduler's decisions: placement, policies, limits, shards and volumes."""

@@ -1,0 +1,1 @@
+"""Autoscaling: adjust a service's replicas to its measured or forecast load."""

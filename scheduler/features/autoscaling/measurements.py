@@ -1,0 +1,118 @@
+"""The leader's recent measurements of autoscaled jobs, and which of them are missing. Times are monotonic seconds."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any, Final
+
+from msgspec import Struct
+
+from scheduler.model.features.traffic import ServiceTraffic
+
+WINDOW_S: Final = 5.0
+"""Measurements are averaged over this time."""
+FRESH_S: Final = 3.0
+"""A gateway or allocation is missing if nothing has arrived for this long."""
+REPORTS_KEPT: Final = 32
+"""Per gateway. Only a gateway that reports much more often than once a second reaches it."""
+NAMES_SHOWN: Final = 3
+
+Attempt = tuple[str, int]
+"""(allocation ID, epoch)"""
+
+
+class Traffic(Struct, frozen=True):
+    """The sum over the gateways that have reported recently."""
+
+    requests_per_s: float = 0.0
+    errors_per_s: float = 0.0
+    concurrency: float = 0.0
+    queued: int = 0
+
+    @property
+    def in_use(self) -> bool:
+        """Whether there is any request. The rate misses long ones, and the concurrency very short ones."""
+        return bool(self.requests_per_s or self.concurrency or self.queued)
+
+    @property
+    def mostly_fails(self) -> bool:
+        """Whether most requests fail. Rejected ones are never in flight, so the concurrency understates the demand."""
+        return self.errors_per_s * 2 > self.requests_per_s
+
+
+class Measurements:
+    """Reports by gateway, and CPU and memory samples by attempt."""
+
+    def __init__(self) -> None:
+        self._reports: dict[str, deque[tuple[float, float, dict[str, ServiceTraffic]]]] = {}
+        """(arrival, interval in seconds, traffic by service), oldest first."""
+        self._samples: dict[Attempt, deque[tuple[float, int, int]]] = {}
+        """(time, millicores, bytes), oldest first."""
+
+    def add_report(self, now_s: float, gateway: str, interval_s: float, services: Iterable[ServiceTraffic]) -> None:
+        """Record a gateway's report. A duplicate counts its interval twice too, so it does not inflate a rate."""
+        reports = self._reports.setdefault(gateway, deque(maxlen=REPORTS_KEPT))
+        reports.append((now_s, interval_s, {each.service: each for each in services}))
+
+    def add_sample(self, now_s: float, attempt: Attempt, cpu_millicores: int, memory_bytes: int) -> None:
+        """Record an attempt's usage."""
+        self._samples.setdefault(attempt, deque()).append((now_s, cpu_millicores, memory_bytes))
+
+    def expire(self, now_s: float) -> None:
+        """Drop what is outside the window, and the sources that are no longer fresh. Call this before reading."""
+        self._reports = {name: each for name, each in self._reports.items() if each[-1][0] > now_s - FRESH_S}
+        self._samples = {name: each for name, each in self._samples.items() if each[-1][0] > now_s - FRESH_S}
+        sources: list[deque[Any]] = [*self._reports.values(), *self._samples.values()]
+        for rows in sources:
+            while rows[0][0] <= now_s - WINDOW_S:
+                rows.popleft()
+
+    @property
+    def gateways(self) -> list[str]:
+        """The gateways that have reported recently."""
+        return list(self._reports)
+
+    def has_sample(self, attempt: Attempt) -> bool:
+        """Return whether an attempt was measured recently."""
+        return attempt in self._samples
+
+    def traffic(self, shares: Mapping[str, float]) -> Traffic:
+        """Return a job's traffic, given the fraction that it gets of each of its services."""
+        requests = errors = concurrency = 0.0
+        queued = 0
+        for reports in self._reports.values():
+            covered_s = max(1.0, sum(interval_s for _, interval_s, _ in reports))
+            for service, share in shares.items():
+                for _, interval_s, services in reports:
+                    if (each := services.get(service)) is not None:
+                        requests += share * each.requests / covered_s
+                        errors += share * each.errors / covered_s
+                        concurrency += share * each.concurrency * interval_s / covered_s
+                if (latest := reports[-1][2].get(service)) is not None:
+                    queued += latest.queued
+        return Traffic(requests, errors, concurrency, queued)
+
+    def missing_gateways(self, known: Sequence[str]) -> str:
+        """Say why the traffic is incomplete, or return "" if every known gateway has reported."""
+        if not known:
+            return "no gateway has reported"
+        return _without("no report from gateway", [name for name in known if name not in self._reports])
+
+    def usage(self, attempts: Iterable[Attempt]) -> tuple[float, float]:
+        """Return the total (cores, bytes) of those attempts that were measured."""
+        cores = memory_bytes = 0.0
+        for samples in filter(None, map(self._samples.get, attempts)):
+            cores += sum(each[1] for each in samples) / len(samples) / 1000
+            memory_bytes += sum(each[2] for each in samples) / len(samples)
+        return cores, memory_bytes
+
+    def missing_allocations(self, ready: Sequence[Attempt], unready: Sequence[str]) -> str:
+        """Say why the usage is incomplete, or return "" if every live allocation is ready and was measured."""
+        silent = [attempt[0] for attempt in ready if attempt not in self._samples]
+        return _without("no steady usage from", silent) or _without("waiting for the readiness of", unready)
+
+
+def _without(problem: str, names: Sequence[str]) -> str:
+    more = f" and {len(names) - NAMES_SHOWN} more" if len(names) > NAMES_SHOWN else ""
+    return f"{problem} {', '.join(names[:NAMES_SHOWN])}{more}" if names else ""

@@ -1,0 +1,55 @@
+"""The endpoints of the autoscaler: traffic reports from gateways, and a job's autoscaling status."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from cluster.errors import NotFound
+from cluster.http.server import Call
+from scheduler.api.jobs import job_path
+from scheduler.api.services import READ_S, WRITE_S, Services
+from scheduler.model.commands import AddGateway, RemoveGateway
+from scheduler.model.features.autoscaling import AutoscalingStatus
+from scheduler.model.features.traffic import TrafficReport
+from scheduler.model.types import job_id
+
+
+class AutoscalingHandlers:
+    """Handlers for `/v1/traffic`, `/v1/gateways` and a job's `/autoscaling`."""
+
+    def __init__(self, services: Services) -> None:
+        self._services = services
+
+    async def report(self, call: Call) -> dict[str, Any]:
+        """Accept a gateway's report. Its first report registers the gateway, and its final one removes it."""
+        services, report = self._services, call.body
+        assert isinstance(report, TrafficReport), "the route declares its body"
+        if not report.final and report.gateway not in services.state.store.gateways.named:
+            (await services.proposer.propose(AddGateway(report.gateway), timeout_s=WRITE_S)).checked_result()
+        await services.autoscaler.report(report)
+        if report.final:
+            await self._remove(report.gateway)
+        return {"v": 1}
+
+    async def forget(self, call: Call) -> dict[str, Any]:
+        """Stop waiting for the reports of a gateway that is gone."""
+        name = call.path["gateway"]
+        if not await self._remove(name):
+            known = ", ".join(row.name for row in self._services.state.store.gateways.named)
+            raise NotFound(f"there is no gateway {name[:128]}", hint=f"known gateways: {known or 'none'}")
+        return {"v": 1, "gateway": name}
+
+    async def _remove(self, name: str) -> bool:
+        proposer = self._services.proposer
+        await proposer.barrier(timeout_s=READ_S)
+        if (row := self._services.state.store.gateways.named.get(name)) is not None:
+            (await proposer.propose(RemoveGateway(name, row.index), timeout_s=WRITE_S)).checked_result()
+        return row is not None
+
+    async def show(self, call: Call) -> AutoscalingStatus:
+        """Return a job's autoscaling status."""
+        await self._services.read_barrier(call.query)
+        key = job_id(*job_path(call))
+        if (job := self._services.state.store.jobs.get(key)) is None:
+            raise self._services.job_not_found(key)
+        return await self._services.autoscaler.status(job)

@@ -1,0 +1,1 @@
+"""Rebalancing: move running allocations to defragment, balance or consolidate a pool."""

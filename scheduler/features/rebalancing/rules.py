@@ -1,0 +1,232 @@
+"""Apply Rebalance and AdvanceRound: accept a round of voluntary moves, and start them one by one as migrations.
+
+A round only records its moves. Each then begins in a log entry of its own, where every rule is checked again. A move
+waits while its job or one of its nodes is busy with another migration, and is skipped for any other obstacle.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+from msgspec.structs import replace
+
+from scheduler.model.commands import AdvanceRound, Migrate, Placement, Rebalance
+from scheduler.model.features.rebalancing import PlannedMove, Round, Strategy
+from scheduler.model.migration import Phase
+from scheduler.model.types import ALL_POOLS, RestartPolicy
+from scheduler.state.apply import migrations
+from scheduler.state.apply.plan_apply import check_constraints, check_job, check_node, check_quota
+from scheduler.state.apply.preemption import Rejection, check_capacity, check_gpus, valid_nominations
+from scheduler.state.evaluations import next_attempt
+from scheduler.state.results import Change, Result
+from scheduler.state.store import StateStore
+from scheduler.state.tables.jobs import JobRecord
+from scheduler.state.tables.reservations import Nomination
+
+STALLED_MS: Final = 600_000
+"""The remaining moves of a round are skipped once none has started for this long."""
+RETRY_MS: Final = 600_000
+"""An attempt whose migration failed is left alone for this long."""
+HINTS: Final = {
+    "rebalancing-off": "enable the strategy with `skerry pool rebalancing`, or add --dry-run",
+    "round-too-soon": "retry later; see `skerry pool show`",
+    "round-outdated": "the cluster changed while the round was planned; retry",
+}
+_BUSY: Final = "migration-busy"
+
+
+def start_round(store: StateStore, index: int, command: Rebalance) -> Result:
+    """Record a round and nominate its beneficiary, or change nothing."""
+    found = check_pool(store, command.pool, command.strategy, command.time_ms)
+    if found is None and (obstacle := _check_round(store, command)) is not None:
+        found = "round-outdated", obstacle[1]
+    if found is not None:
+        return Result(index=index, code=found[0], message=found[1], hint=HINTS[found[0]])
+    moves = command.moves
+    _save(store, command.pool, Round(index, command.time_ms, command.strategy, moves, moves, command.beneficiary))
+    job, ordinal = store.locate(command.beneficiary)
+    if job is not None:
+        slot = store.nodes.slot_of[moves[0].source]
+        store.nominations.put(job.number, Nomination(ordinal, slot, store.nodes.entries[slot].generation, job.version))
+        store.reservations.end(job)
+    fields = {"do": "round", "index": index, "pool": command.pool, "strategy": command.strategy, "moves": len(moves)}
+    return Result(index=index, changes=(("rebalance", {**fields, "at_ms": command.time_ms}),))
+
+
+def check_pool(store: StateStore, pool: str, strategy: Strategy | None, time_ms: int) -> Rejection | None:
+    """Return why the pool allows no round of this strategy, or of any, at `time_ms` (Unix milliseconds)."""
+    row = store.pools.row(pool)
+    policy, last = row.rebalance, row.last_round
+    if not (strategy in policy.strategies if strategy else policy.strategies):
+        return "rebalancing-off", f"{strategy or 'rebalancing'} is not enabled in pool {pool}"
+    if last is None:
+        return None
+    if last.waiting or any(store.migrations.of(move.allocation, move.epoch) for move in last.moves):
+        return "round-too-soon", f"the last round of pool {pool} is still in progress"
+    if abs(time_ms - last.time_ms) < 1000 * policy.cooldown_seconds:  # in either direction: a clock may have been wrong
+        return "round-too-soon", f"pool {pool} is in its cooldown of {policy.cooldown_seconds} s"
+    return None
+
+
+def _check_round(store: StateStore, command: Rebalance) -> Rejection | None:
+    moves, most = command.moves, store.pools.row(command.pool).rebalance.max_moves
+    if len(moves) > most or len({move.allocation: None for move in moves}) < len(moves):
+        return "too-many-moves", f"a round moves at most {most} different allocations"
+    for move in moves:
+        if (found := check_move(store, command.pool, move, command.time_ms)) is not None:
+            return found
+    if command.strategy != "defragment" and not command.beneficiary:
+        return None
+    (job, ordinal), rows = (
+        store.locate(command.beneficiary),
+        [store.find(each.allocation, each.epoch) for each in moves],
+    )
+    if job is None or not may_benefit(job, command.pool) or any(each.source != moves[0].source for each in moves):
+        return "may-not-move", f"nothing is moved for {command.beneficiary}"
+    return check_beneficiary(store, job, ordinal, store.nodes.slot_of[moves[0].source], rows)
+
+
+def advance(store: StateStore, index: int, command: AdvanceRound) -> Result:
+    """Start the next move of a pool's round that can begin, and skip those before it that never will."""
+    last = store.pools.row(command.pool).last_round
+    if last is None or last.index != command.round:
+        return Result(index=index)
+    move, skipped = _next_move(store, command.pool, last, command.time_ms)
+    changes = [_event("skip", index, command.pool, last, each, why) for each, why in skipped.items()]
+    after = replace(last, waiting=tuple(each for each in last.waiting if each != move and each not in skipped))
+    if move is not None:
+        after = replace(after, time_ms=command.time_ms)
+        policy = store.job_of(store.find(move.allocation, move.epoch)).spec.workload.on_disconnect
+        changes.append(
+            _event("move", index, command.pool, last, move, move.reason, on_disconnect=policy, at_ms=command.time_ms)
+        )
+        migrate = Migrate(move.allocation, move.epoch, move.target, move.reason, command.time_ms)
+        changes += migrations.migrate(store, index, migrate).changes
+    _save(store, command.pool, after)
+    return Result(index=index, changes=tuple(changes))
+
+
+def advance_due(store: StateStore, pool: str, now_ms: int) -> AdvanceRound | None:
+    """Return the command that starts or skips moves of the pool's round at `now_ms` (Unix milliseconds), if any."""
+    last = store.pools.row(pool).last_round
+    if last is None or not any(_next_move(store, pool, last, now_ms)):
+        return None
+    return AdvanceRound(pool, last.index, now_ms)
+
+
+def _next_move(
+    store: StateStore, pool: str, last: Round, time_ms: int
+) -> tuple[PlannedMove | None, dict[PlannedMove, str]]:
+    """Return the first waiting move that can begin, and the moves to skip with the reason."""
+    skipped: dict[PlannedMove, str] = {}
+    if why := _why_abandoned(store, pool, last, time_ms) if last.waiting else "":
+        return None, dict.fromkeys(last.waiting, why)
+    for move in last.waiting:
+        if (found := check_move(store, pool, move, time_ms)) is None:
+            return move, skipped
+        if found[0] != _BUSY:
+            if last.beneficiary:  # the other moves alone do not make enough room
+                return None, dict.fromkeys(last.waiting, found[1])
+            skipped[move] = found[1]
+    return None, skipped
+
+
+def _why_abandoned(store: StateStore, pool: str, last: Round, time_ms: int) -> str:
+    if last.strategy not in store.pools.row(pool).rebalance.strategies:
+        return f"{last.strategy} was turned off"
+    if abs(time_ms - last.time_ms) >= STALLED_MS:
+        return "the round has stalled"
+    job, ordinal = store.locate(last.beneficiary)
+    if last.beneficiary and (job is None or ordinal not in job.pending):
+        return f"{last.beneficiary} is no longer pending"
+    return ""
+
+
+def check_move(store: StateStore, pool: str, move: PlannedMove, time_ms: int) -> Rejection | None:
+    """Return why a move cannot begin now, or None."""
+    row, slots = store.find(move.allocation, move.epoch), store.nodes.slot_of
+    if not store.is_live(row) or store.attempts.node[row] != slots.get(move.source):
+        return "cannot-migrate", f"that attempt of {move.allocation} is no longer on {move.source}"
+    if any(node not in slots or store.nodes.entries[slots[node]].pool != pool for node in (move.source, move.target)):
+        return "other-pool", f"{move.source} and {move.target} are not both in pool {pool}"
+    return check_source(store, row, time_ms) or check_target(store, row, slots[move.target])
+
+
+def check_source(store: StateStore, row: int, time_ms: int) -> Rejection | None:
+    """Return why a live attempt may not be moved voluntarily at `time_ms`, or None.
+
+    Only the node knows whether a migration can be live, so this assumes a restart.
+    """
+    job, attempts = store.job_of(row), store.attempts
+    allocation, epoch = store.allocation_of(row), attempts.epoch[row]
+    if job.spec.workload.kind != "service" or job.policy is RestartPolicy.NEVER:
+        return "may-not-move", f"{allocation} would lose its progress"
+    if job.status.rolling_out:
+        return "job-not-ready", f"{job.id} is being updated"
+    if (found := migrations.check_source(store, allocation, epoch) or check_budget(store, job, row)) is not None:
+        return found
+    ready_ms = job.spec.update.ready_ms
+    if ready_ms and attempts.ready_since_ms(job.replica_rows).max() + ready_ms > time_ms:
+        return _BUSY, f"not all of {job.id} has been ready for minReadySeconds"
+    for each in store.migrations.all():
+        is_same = each.source_epoch == epoch and each.allocation == allocation
+        if is_same and each.phase is Phase.FAILED and abs(time_ms - each.began_ms) < RETRY_MS:
+            return "failed-lately", f"the last migration of {allocation} failed"
+    return None
+
+
+def check_budget(store: StateStore, job: JobRecord, row: int) -> Rejection | None:
+    """Check that the job is fully available, and that its budget allows a restart unless the new copy starts first."""
+    if store.budgets.status(job).available < job.replicas:
+        return "job-not-ready", f"not all of {job.id} is ready"
+    if job.spec.workload.on_disconnect != "replace" and (violation := store.budgets.violation([row])):
+        return "budget-used-up", f"it would violate {violation}"
+    return None
+
+
+def check_target(store: StateStore, row: int, slot: int) -> Rejection | None:
+    """Return why a live attempt cannot be migrated to a node now, or None."""
+    command = Migrate(store.allocation_of(row), store.attempts.epoch[row], store.nodes.names[slot], "", 0)
+    return migrations.check_migrate(store, command)
+
+
+def may_benefit(job: JobRecord, pool: str) -> bool:
+    """Return whether allocations in a pool may be moved for this job. A nomination cannot guarantee a whole gang."""
+    spec = job.spec
+    return spec.pool in (pool, ALL_POOLS) and spec.preemption != "Never" and not (spec.gang or job.is_pinned)
+
+
+def check_beneficiary(
+    store: StateStore, job: JobRecord, ordinal: int, slot: int, rows: Sequence[int]
+) -> Rejection | None:
+    """Check that a pending allocation fits on a node once these attempts have left, and that it may displace them."""
+    if any(store.attempts.priority[row] > job.spec.priority for row in rows):
+        return "may-not-move", f"nothing of a higher priority is moved for {job.id}"
+    if any(holder is job for holder, _ in valid_nominations(store)):
+        return "already-nominated", f"{job.id} is already nominated to a node"
+    entry, leaving = (
+        store.nodes.entries[slot],
+        tuple((store.allocation_of(row), store.attempts.epoch[row]) for row in rows),
+    )
+    attempt = next_attempt(job, store.attempts, ordinal)
+    placement = Placement(job.allocation(ordinal), attempt, job.version, entry.node, entry.generation, leaving)
+    return (
+        check_job(store, job, ordinal, placement)
+        or check_quota(store, job)
+        or check_node(store, job, ordinal, placement, None)
+        or check_gpus(store, job, ordinal, placement, 0)
+        or check_capacity(store, job, ordinal, placement, 0)
+        or check_constraints(store, job, placement.node)
+    )
+
+
+def _save(store: StateStore, pool: str, last: Round) -> None:
+    store.pools.named.put(replace(store.pools.row(pool), last_round=last))
+
+
+def _event(do: str, index: int, pool: str, last: Round, move: PlannedMove, why: str, **more: str | int) -> Change:
+    return "rebalance", {
+        "do": do, "index": index, "pool": pool, "round": last.index, "allocation": move.allocation,
+        "job": move.allocation.rpartition(".")[0], "node": move.source, "target": move.target, "why": why, **more,
+    }  # fmt: skip

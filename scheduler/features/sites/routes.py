@@ -1,0 +1,107 @@
+"""Site endpoints: list sites, update their latencies and carbon data, and set nodes' sites, prices and power curves."""
+
+from __future__ import annotations
+
+import re
+from typing import Any
+
+from msgspec import Struct
+
+from cluster.errors import BadRequest
+from cluster.http.server import Call
+from scheduler.api.services import NAMES_LISTED_MAX, Services, read_page
+from scheduler.engine.site_scores import node_sites
+from scheduler.model.commands import NodeNames, RemoveSite, SetNodeFacts, SetSite
+from scheduler.model.features.sites import NO_FACTS, CarbonSeries, Latencies, NodeFacts, Site
+from scheduler.model.types import NAME_PATTERN
+
+
+class SetSiteRequest(Struct, frozen=True, forbid_unknown_fields=True):
+    """Request to create or update a site. None leaves a part unchanged."""
+
+    latency_ms: Latencies | None = None
+    """Replaces the round-trip times."""
+    carbon: CarbonSeries | None = None
+    """Adds measurements. Only those of the last seven days are kept."""
+    forecast: CarbonSeries | None = None
+    """Replaces the published forecast. An empty series removes it."""
+
+
+class NodeFactsRequest(Struct, frozen=True, forbid_unknown_fields=True):
+    """Request to set the site, price or power curve of nodes."""
+
+    nodes: NodeNames
+    facts: NodeFacts = NO_FACTS
+    clear: bool = False
+    """Whether the facts that are not given are removed."""
+
+
+class SiteHandlers:
+    """Handlers for `/v1/sites` and `/v1/node-facts`."""
+
+    def __init__(self, services: Services) -> None:
+        self._services = services
+
+    async def ls(self, call: Call) -> dict[str, Any]:
+        """List the sites that have data or nodes."""
+        await self._services.read_barrier(call.query)
+        state, now_ms = self._services.state, self._services.wall_ms()
+        view = state.cluster_view(now_ms=now_ms)
+        members: dict[str, list[str]] = {name: [] for name in view.sites.sites}
+        site_of = node_sites(view)
+        for node, slot in sorted(state.store.nodes.slot_of.items()):
+            if site_of[slot]:
+                members.setdefault(site_of[slot], []).append(node)
+
+        def describe(name: str) -> dict[str, Any]:
+            return _describe(view.sites.sites.get(name) or Site(name), members[name], now_ms)
+
+        return {"v": 1, "index": state.index, **await read_page(call.query, "sites", members, describe)}
+
+    async def set(self, call: Call) -> dict[str, Any]:
+        """Create or update a site. Values outside the retained periods never reach the log."""
+        body: SetSiteRequest = call.body
+        name, now_ms = _name(call), self._services.wall_ms()
+        carbon = body.carbon and body.carbon.history(now_ms)
+        forecast = body.forecast and body.forecast.outlook(now_ms)
+        if body.carbon and body.carbon.times_ms and carbon == CarbonSeries():
+            hint = "check the times, which are UTC; give future values as a forecast"
+            raise BadRequest(f"no measurement for {name} lies in the last seven days", hint=hint)
+        if body.forecast and body.forecast.times_ms and forecast == CarbonSeries():
+            hint = "check the times, which are UTC; give past values as measurements"
+            raise BadRequest(f"no value of the forecast for {name} lies in the next seven days", hint=hint)
+        kept = sum(len(series.times_ms) for series in (carbon, forecast) if series)
+        written = await self._services.write(SetSite(name, body.latency_ms, carbon, forecast, now_ms))
+        return {"v": 1, "site": name, "carbon_values": kept, **written}
+
+    async def remove(self, call: Call) -> dict[str, Any]:
+        """Remove a site's latencies and carbon data."""
+        name = _name(call)
+        return {"v": 1, "site": name, **await self._services.write(RemoveSite(name, self._services.wall_ms()))}
+
+    async def set_node_facts(self, call: Call) -> dict[str, Any]:
+        """Set the site, price or power curve of nodes. Running allocations are not moved."""
+        body: NodeFactsRequest = call.body
+        written = await self._services.write(SetNodeFacts(body.nodes, body.facts, body.clear))
+        return {"v": 1, "nodes": list(body.nodes), **written}
+
+
+def _describe(site: Site, nodes: list[str], now_ms: int) -> dict[str, Any]:
+    return {
+        "site": site.name,
+        "nodes": nodes[:NAMES_LISTED_MAX],
+        "node_count": len(nodes),
+        "latency_ms": site.latency_ms,
+        "grams_per_kwh": site.intensity(now_ms),
+        "measured_ms": max(site.carbon.times_ms, default=None),
+        "forecast_until_ms": max(site.forecast.times_ms, default=None),
+    }
+
+
+def _name(call: Call) -> str:
+    name = call.path["site"]
+    if not re.fullmatch(NAME_PATTERN, name):
+        raise BadRequest(
+            f"{name[:64]!r} is not a valid site name", hint="use at most 63 lowercase letters, digits and -"
+        )
+    return name

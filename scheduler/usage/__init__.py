@@ -1,0 +1,1 @@
+"""The measured CPU and memory usage of allocations, and its forecast."""

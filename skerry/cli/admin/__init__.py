@@ -1,0 +1,1 @@
+"""Commands that run and administer a cluster: daemons, members, backups, certificates and ``doctor``."""

@@ -1,0 +1,340 @@
+"""Cluster administration commands: ``skerry member``, ``backup``, ``restore`` and ``recover``."""
+
+from __future__ import annotations
+
+import os
+import re
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from cluster.config.loader import DEFAULT_ORIGIN, LoadedConfig
+from cluster.config.settings import ADDRESS_PATTERN, ID_PATTERN
+from cluster.runtime.rng import SystemRng
+from skerry.cli.admin.config import load_settings, settings_options
+from skerry.cli.common import Target, call, output_option, print_result, target_options, watch_option
+from skerry.cli.output import echo, print_json, print_table, progress, spinner, update_spinner
+from skerry.client.client import Client
+from skerry.errors import UsageError
+
+if TYPE_CHECKING:  # imported lazily, to keep `skerry member` fast
+    from scheduler.server.restore import DirectoryOwner, RestoreResult
+
+
+def data_dir_options(command: Callable[..., Any]) -> Callable[..., Any]:
+    """Add the options that identify a replica's data directory."""
+    command = click.option("--id", "id_", help="The replica's ID, such as n1.  [config: replica.id]")(command)
+    command = click.option(
+        "--dir", "directory", type=click.Path(path_type=Path), help="Data directory.  [config: replica.data_dir]"
+    )(command)
+    command = click.option(
+        "--tls-dir", help="The replica's TLS directory, which names the cluster.  [config: security.tls_dir]"
+    )(command)
+    return settings_options(output_option(command))
+
+
+@click.command()
+@click.option("--out", required=True, type=click.Path(path_type=Path, dir_okay=False), help="File to write.")
+@target_options
+def backup(target: Target, out: Path) -> int:
+    """Save the state of a running cluster to a file.
+
+    The backup contains every write acknowledged before it started. It is verified before it is moved into place.
+    Secrets in it are encrypted: restoring them needs the replicas' key file, which is not part of the backup.
+
+    \b
+    Examples:
+      skerry backup --out cluster.backup
+    """
+    from scheduler.server.restore import inspect
+
+    if out.exists():
+        raise UsageError(f"{out} exists", hint="choose another file; backups are never overwritten")
+    temporary = out.with_name(f"{out.name}.{os.getpid()}.part")  # unique, in case the command runs twice at once
+    try:
+        with spinner("waiting for a snapshot"):
+            call(target, lambda client: _download_backup(client, temporary))
+            update_spinner("verifying the backup")
+            snapshot, _ = inspect(temporary)
+        os.rename(temporary, out)
+    except OSError as error:
+        raise UsageError(f"{out} cannot be written: {error.strerror}", hint="pass another --out") from None
+    finally:
+        temporary.unlink(missing_ok=True)
+    progress("note: restoring secrets needs the replicas' key file (security.secrets_key_file); save it separately")
+    summary = {"file": str(out), "index": snapshot.index, "bytes": snapshot.size_bytes}
+    return print_result(target, summary, f"{out}: state up to index {snapshot.index}, {snapshot.size_bytes} bytes")
+
+
+@click.command()
+@click.argument("file", type=click.Path(path_type=Path, dir_okay=False))
+@data_dir_options
+def restore(
+    file: Path,
+    config: Path | None,
+    settings: tuple[str, ...],
+    id_: str | None,
+    directory: Path | None,
+    tls_dir: str | None,
+    output: str,
+) -> int:
+    """Restore a backup into an empty data directory, as a one-replica cluster.
+
+    Then start the replica and let others join it. The old replicas are rejected; agents and their workloads are kept.
+    A backup does not name its cluster, so pass the replica's --config or --tls-dir, or set cluster.name.
+
+    Local volumes that are newer than the backup are kept. Once their agents connect, `skerry volume ls` lists them as
+    unknown.
+
+    \b
+    Examples:
+      skerry restore cluster.backup --config replica.toml
+      skerry restore cluster.backup --id n1 --dir data --tls-dir tls
+    """
+    from scheduler.server import restore as recovery
+
+    loaded = _replica_settings(config, settings, id_, directory, tls_dir)
+    owner = _owner(loaded)
+    result = recovery.restore(file, Path(loaded.config.replica.data_dir), owner, SystemRng(), _wall_us())
+    if loaded.origin("cluster.name") == DEFAULT_ORIGIN and not loaded.config.security.tls_dir:
+        progress(
+            f"warning: the cluster has the default name {owner.cluster!r}; if it had another, empty the directory "
+            "and restore again with --tls-dir or --set cluster.name=NAME"
+        )
+    return _print_restored(owner, result, output)
+
+
+@click.command()
+@click.option("--accept-data-loss", is_flag=True, help="Proceed, losing all writes that this replica lacks.")
+@click.option(
+    "--until-index",
+    type=click.IntRange(min=1),
+    metavar="INDEX",
+    help="Keep the log up to and including this index, and discard later entries.  [default: the whole log]",
+)
+@data_dir_options
+def recover(
+    config: Path | None,
+    settings: tuple[str, ...],
+    id_: str | None,
+    directory: Path | None,
+    tls_dir: str | None,
+    output: str,
+    *,
+    accept_data_loss: bool,
+    until_index: int | None,
+) -> int:
+    """Rebuild the cluster from one surviving replica after permanently losing quorum.
+
+    Stop the replica first. Without --accept-data-loss, the command only reports what would be lost. The other replicas
+    are rejected afterwards: empty their data directories and let them join again.
+
+    If the replica's files are damaged, a snapshot replaces the part of the log that it covers. The log is cut off at
+    any later damage, and the damaged files are kept in a subdirectory.
+
+    If a log entry crashes every replica, pass the index before it as --until-index.
+
+    \b
+    Examples:
+      skerry recover --config replica.toml
+      skerry recover --id n1 --dir data --tls-dir tls
+    """
+    from raft.storage.salvage import Salvage
+    from scheduler.server import restore as recovery
+
+    loaded = _replica_settings(config, settings, id_, directory, tls_dir)
+    owner, directory = _owner(loaded), Path(loaded.config.replica.data_dir)
+    store, previous = recovery.open_survivor(directory, owner, SystemRng(), until_index, salvage=True)
+    try:
+        if isinstance(store, Salvage):
+            lost = f"entries {store.last_index + 1} to {store.seen_index} are lost"
+            if store.seen_index <= store.last_index:
+                lost = "no later entry was found"
+            progress(f"warning: {store.damage}; everything up to index {store.last_index} is intact, and {lost}")
+        elif store.torn_bytes:
+            progress(f"warning: the record after index {store.last_index} was incomplete, and has been discarded")
+        if not accept_data_loss:
+            others = ", ".join(each for each in sorted(previous.configuration.voters) if each != owner.node) or "others"
+            kept, last = previous.end.index, store.last_index
+            discarded = f"entries {kept + 1} to {last} would be discarded; " if kept < last else ""
+            raise UsageError(
+                f"{owner.node} has the log up to index {last} (term {store.last_term}); {discarded}"
+                f"writes that only {others} had would be lost, and {others} could not rejoin",
+                hint="restore a majority if you can; otherwise pick the survivor with the highest term, "
+                "then index, and repeat with --accept-data-loss",
+            )
+        if isinstance(store, Salvage):
+            result = recovery.recover_damaged(store, previous, directory, owner, SystemRng(), _wall_us())
+        else:
+            result = recovery.recover(store, previous, owner, _wall_us())
+        return _print_restored(owner, result, output)
+    finally:
+        store.close()
+
+
+async def _download_backup(client: Client, temporary: Path) -> None:
+    # job specs may contain secrets
+    private = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
+    with os.fdopen(private, "wb") as file:
+        async for chunk in client.backup():
+            file.write(chunk)
+            update_spinner(f"downloaded {file.tell() / (1 << 20):.1f} MiB")
+        file.flush()
+        os.fsync(file.fileno())
+
+
+def _replica_settings(
+    config: Path | None, settings: tuple[str, ...], id_: str | None, directory: Path | None, tls_dir: str | None
+) -> LoadedConfig:
+    """Load the settings as `skerry replica` does, so that the cluster name may come from the certificate."""
+    from cluster.identity.principal import Role
+    from skerry.cli.admin.tls import with_identity
+
+    named = {"replica.id": id_, "replica.data_dir": directory, "security.tls_dir": tls_dir}
+    return with_identity(lambda: load_settings(config, settings, named), Role.REPLICA, None)
+
+
+def _owner(loaded: LoadedConfig) -> DirectoryOwner:
+    from scheduler.server.restore import DirectoryOwner
+
+    loaded.require("replica.id", "replica.data_dir")
+    return DirectoryOwner(loaded.config.replica.id, loaded.config.cluster.name, loaded.config.raft.segment_bytes)
+
+
+def _wall_us() -> int:
+    return time.time_ns() // 1000
+
+
+def _print_restored(owner: DirectoryOwner, result: RestoreResult, output: str) -> int:
+    if output == "json":
+        print_json(
+            {
+                "id": owner.node,
+                "cluster": result.cluster_id,
+                "generation": result.generation,
+                "index": result.index,
+                "members_before": list(result.members_before),
+            }
+        )
+        return 0
+    echo(f"{owner.node} is now a one-replica cluster: generation {result.generation}, index {result.index}")
+    echo("start it as before, then let others join with empty directories: skerry replica --join")
+    return 0
+
+
+@click.group()
+def member() -> None:
+    """Manage replicas and transfer leadership.
+
+    \b
+    Examples:
+      skerry member ls
+    """
+
+
+@member.command("ls")
+@target_options
+@watch_option
+def list_members(target: Target) -> int:
+    """List replicas with their role, address and lag.
+
+    \b
+    Examples:
+      skerry member ls
+    """
+    response = call(target, lambda client: client.members())
+    if target.output == "json":
+        print_json(response)
+        return 0
+    print_table(
+        ("member", "role", "address", "match", "lag", "last contact", "store"),
+        [
+            [
+                m["id"],
+                m["role"],
+                m["address"],
+                m["match_index"],
+                m["lag_entries"],
+                None if m["heard_ms"] is None else f"{m['heard_ms']} ms ago",
+                m["store"][:8],
+            ]
+            for m in response["members"]
+        ],
+    )
+    if response["leader"] is None:
+        echo("no leader is reachable: this is one replica's view and may be stale")
+    return 0
+
+
+@member.command("add")
+@click.argument("name", metavar="ID")
+@click.argument("links_address", metavar="HOST:PORT")
+@click.option("--learner", is_flag=True, help="Add it as a non-voting learner until it is promoted.")
+@target_options
+def add_member(target: Target, name: str, links_address: str, *, learner: bool) -> int:
+    """Add a replica to the cluster.
+
+    HOST:PORT is the address at which the other replicas reach it (see `skerry replica --listen-links`).
+
+    `skerry replica --join` does this automatically. The ID of a dead replica can be reused on another machine.
+
+    \b
+    Examples:
+      skerry member add n4 10.0.0.4:7100 --learner
+    """
+    if not re.fullmatch(ID_PATTERN, name):
+        raise UsageError(f"{name!r} is not a valid replica ID", hint="a letter, then up to 30 of a-z, 0-9 and -")
+    if not re.fullmatch(ADDRESS_PATTERN, links_address):
+        raise UsageError(f"{links_address!r} is not a valid address", hint="write HOST:PORT, such as 192.0.2.4:7100")
+    response = call(target, lambda client: client.add_member(name, links_address, learner=learner))
+    return print_result(
+        target, response, f"{name} was added at {links_address}: start it there with `skerry replica --join`"
+    )
+
+
+@member.command("remove")
+@click.argument("name", metavar="ID")
+@target_options
+def remove_member(target: Target, name: str) -> int:
+    """Remove a replica, whether or not it is running.
+
+    Its data directory cannot be used again.
+
+    \b
+    Examples:
+      skerry member remove n2
+    """
+    return print_result(target, call(target, lambda client: client.remove_member(name)), f"{name} is removed")
+
+
+@member.command("promote")
+@click.argument("name", metavar="ID")
+@target_options
+def promote_member(target: Target, name: str) -> int:
+    """Promote a learner to voter once it has caught up.
+
+    \b
+    Examples:
+      skerry member promote n4
+    """
+    response = call(target, lambda client: client.promote_member(name))
+    return print_result(target, response, f"{name} becomes a voter once it has caught up")
+
+
+@member.command("transfer")
+@click.option(
+    "--to", "successor", default="", metavar="ID", help="The new leader.  [default: the most up-to-date voter]"
+)
+@target_options
+def transfer(target: Target, successor: str) -> int:
+    """Transfer leadership to another voter.
+
+    \b
+    Examples:
+      skerry member transfer --to n2
+    """
+    response = call(target, lambda client: client.transfer(successor))
+    return print_result(target, response, f"{response['leader']} is the leader")

@@ -1,0 +1,460 @@
+"""The supervisor of a development cluster: starts its processes, serves the control socket and cleans up."""
+
+from __future__ import annotations
+
+import asyncio
+import fcntl
+import json
+import os
+import re
+import signal
+import socket
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from msgspec.structs import asdict, replace
+
+from chaos.backends.netns.namespaces import PrivateNetwork
+from chaos.explain.sentence import pluralise
+from cluster.config.loader import load
+from raft.errors import Removed
+from scheduler.replication.health import UNREACHABLE
+from skerry.client.client import Client
+from skerry.client.connection import CA_VARIABLE
+from skerry.client.discovery import DEV_LOCK
+from skerry.errors import ApiError, DevError, Unreachable
+from skerry.lab.dev.control import SOCKET, ControlServer
+from skerry.lab.dev.detached import remove_networks, stop_sandboxer
+from skerry.lab.dev.layout import HOST, ClusterLayout, chaos_endpoints, taken_ports, write_files, write_private
+from skerry.lab.dev.network import NodeNamespaces, reserve_range
+from skerry.lab.dev.processes import Child, ProcessTable, Request
+from skerry.lab.dev.registry import DevRegistry
+from skerry.lab.ui.access import login_url
+
+READY_S = 60.0
+POLL_S = 0.1
+AGENT_GRACE_S = 15.0
+GRACE_S = 5.0
+SERVER_GRACE_S = 15.0
+SERVER_RESTART_S = 1.0
+GATEWAY_CREDENTIAL = "gateway-token"
+
+
+class OnDemandServer:
+    """Listen on loopback, and start `skerry COMMAND` on that socket at the first connection, as systemd does.
+
+    The URL works at once, and an unused server costs nothing. One that exits is started again in the same way.
+
+    Args:
+        directory: The cluster's directory.
+        port: The port, or 0 for any free one.
+        arguments: The command and its options.
+        environment: Its ``SKERRY_*`` variables.
+        prepare: Called before each start, and repeated until it returns True.
+
+    Raises:
+        DevError: The port is in use.
+    """
+
+    def __init__(
+        self,
+        directory: Path,
+        port: int,
+        arguments: Sequence[str],
+        environment: Mapping[str, str] = {},
+        prepare: Callable[[], Awaitable[bool]] | None = None,
+    ) -> None:
+        name = arguments[0]
+        try:
+            self._socket = socket.create_server((HOST, port), backlog=socket.SOMAXCONN)
+        except OSError as error:
+            hint = f"pass another --{name}-port"
+            raise DevError(f"cannot listen on port {port}: {error.strerror}", hint=hint) from None
+        self.url = f"http://{HOST}:{self._socket.getsockname()[1]}"
+        arguments = [*arguments, f"--listen-fd={self._socket.fileno()}", f"--die-with={os.getpid()}"]
+        inherited = {k: v for k, v in os.environ.items() if not k.startswith("SKERRY_")}
+        self._child = Child(name, arguments, directory / "logs" / f"{name}.log", {**inherited, **environment})
+        self._prepare = prepare
+        self._task: asyncio.Task[None] | None = None
+
+    def start(self) -> None:
+        """Start waiting for connections."""
+        self._task = asyncio.create_task(self._run())
+
+    async def _run(self) -> None:
+        loop, connected = asyncio.get_running_loop(), asyncio.Event()
+        while True:
+            connected.clear()
+            loop.add_reader(self._socket.fileno(), connected.set)
+            try:
+                await connected.wait()
+            finally:
+                loop.remove_reader(self._socket.fileno())
+            if self._prepare is None or await self._prepare():
+                await self._child.start(pass_fds=[self._socket.fileno()])
+                await self._child.wait()
+            await asyncio.sleep(SERVER_RESTART_S)
+
+    async def close(self) -> None:
+        """Stop the server. The dashboard heals its faults first, and the gateway finishes its requests."""
+        if self._task is not None:
+            self._task.cancel()
+            await asyncio.gather(self._task, return_exceptions=True)
+        await self._child.terminate(SERVER_GRACE_S)
+        self._child.close()
+        self._socket.close()
+
+
+OnProgress = Callable[[str], None]
+
+
+class Supervisor:
+    """Runs one development cluster.
+
+    Args:
+        directory: The absolute path of the cluster's directory.
+        layout: Names and ports.
+        settings: Extra settings; see `write_files`.
+        on_progress: Prints a progress message.
+        breaks: Mutations to enable, by process role.
+        ui_port: The dashboard's port: 0 for any free port, or None for no dashboard.
+        gateway_port: The gateway's port, likewise.
+    """
+
+    def __init__(
+        self,
+        directory: Path,
+        layout: ClusterLayout,
+        settings: dict[str, str],
+        on_progress: OnProgress,
+        breaks: dict[str, list[str]] | None = None,
+        ui_port: int | None = None,
+        gateway_port: int | None = None,
+    ) -> None:
+        self._ui_port = ui_port
+        self._ui: OnDemandServer | None = None
+        self._gateway_port = gateway_port
+        self._gateway: OnDemandServer | None = None
+        self._registry: DevRegistry | None = None
+        self._directory = directory
+        self._layout = layout
+        self._settings = settings
+        self._on_progress = on_progress
+        self._breaks = breaks or {}
+        self._network = PrivateNetwork(layout.addresses) if layout.addresses else None
+        self._nodes = NodeNamespaces(layout) if layout.agent_subnet else None
+        self._warnings: list[str] = []
+        self._children = {name: self._child(name) for name in layout.process_names()}
+        self._processes = ProcessTable(self._children, directory / "trace", self._on_change)
+        self._control = ControlServer(directory, self._handle)
+        self._stopping = asyncio.Event()
+
+    def _child(self, name: str) -> Child:
+        common = ["--die-with", str(os.getpid())]
+        if name == "proxy":
+            arguments = [
+                "chaos", "proxy", "--listen", f"{HOST}:{self._layout.chaos_port}",
+                "--proxies", str(self._directory / "proxy.json"),
+                "--token-file", str(self._directory / "chaos-token"),
+                "--trace", str(self._directory / "trace"), *common,
+            ]  # fmt: skip
+        else:
+            role = "agent" if name in self._layout.agents else "replica"
+            arguments = [role, "--config", str(self._directory / f"{name}.toml"), *common]
+            arguments += [word for each in self._breaks.get(role, ()) for word in ("--break", each)]
+        environment = {k: v for k, v in os.environ.items() if not k.startswith("SKERRY_")}
+        network = self._network or self._nodes
+        launcher = network.nodes[name].launcher if network and name in network.nodes else ()
+        return Child(name, arguments, self._directory / "logs" / f"{name}.log", environment, launcher)
+
+    async def run(self, ready: Callable[[dict[str, Any]], None]) -> None:
+        """Start the cluster, call `ready`, and run until told to stop. Always cleans up.
+
+        Raises:
+            DevError: The cluster did not become ready. The message includes the log of a process that exited.
+        """
+        loop = asyncio.get_running_loop()
+        for number in (signal.SIGINT, signal.SIGTERM):
+            loop.add_signal_handler(number, self._stopping.set)
+        lock, reservation = self._take_lock(), None
+        try:
+            (self._directory / "dev.json").unlink(missing_ok=True)
+            self._registry = DevRegistry(self._directory)  # before this thread leaves the user's network namespace
+            if self._network:
+                await self._network.connect()
+                self._network.hub.enter()
+            if self._nodes:
+                await self._remove_nodes()  # those of a killed cluster are in namespaces that nobody reaches
+                await self._nodes.connect()
+            if taken := taken_ports(self._layout):
+                raise DevError(
+                    f"port {taken[0]} of this cluster is in use by another program",
+                    hint=f"stop that program, or use another --dir (ports are kept in {self._directory})",
+                )
+            if os.geteuid() == 0 and "network.range" not in self._settings:
+                network_range, reservation = reserve_range(self._layout.cluster, self._layout.network_range)
+                self._layout = replace(self._layout, network_range=network_range)
+            registry_settings = await self._start_registry(self._registry)
+            write_files(self._directory, self._layout, registry_settings | self._settings)
+            if self._ui_port is not None and self._network is None:
+                self._ui = OnDemandServer(self._directory, self._ui_port, ["ui", f"--dir={self._directory}"])
+            if self._gateway_port is not None:
+                self._gateway = self._gateway_server(self._gateway_port)
+            await self._start_all()
+            if self._stopping.is_set():
+                return
+            info = self._cluster_info()
+            write_private(self._directory / "dev.json", json.dumps(info, indent=1))
+            for server in filter(None, (self._ui, self._gateway)):
+                server.start()
+            ready(info)
+            await self._stopping.wait()
+        finally:
+            await self._stop_all()
+            if reservation is not None:
+                reservation.close()
+            os.close(lock)
+
+    async def _start_registry(self, registry: DevRegistry) -> dict[str, str]:
+        """Make the registry reachable from every agent, and return the settings that name it."""
+        if network := self._network or self._nodes:
+            for agent in self._layout.agents:
+                with network.nodes[agent].entered():
+                    registry.listen_here()
+        await registry.start()
+        return {
+            "images.local_registry": registry.access.address,
+            "images.local_registry_password_file": registry.access.password_file,
+        }
+
+    def _gateway_server(self, port: int) -> OnDemandServer:
+        environment = {
+            "SKERRY_ADDRESS": ",".join(self._layout.apis().values()),
+            "SKERRY_TOKEN_FILE": str(self._directory / GATEWAY_CREDENTIAL),
+        }
+        ca_file = self._ca_file()
+        environment |= {CA_VARIABLE: ca_file} if ca_file else {"SKERRY_ALLOW_CLEAR_TEXT": "true"}
+        arguments = ["gateway", "--id=dev", "--drain-timeout=2"]
+        return OnDemandServer(self._directory, port, arguments, environment, self._ensure_gateway_token)
+
+    async def _ensure_gateway_token(self) -> bool:
+        """Create a token that can only read and report traffic, unless the last one is valid. Needs a quorum."""
+        file = self._directory / GATEWAY_CREDENTIAL
+        if file.exists() and await self._query(Client.whoami, GATEWAY_CREDENTIAL):
+            return True
+        created = await self._query(lambda client: client.create_token("gateway", permissions=["traffic"], ttl_s=None))
+        if created:
+            write_private(file, created["token"] + "\n")
+        return bool(created)
+
+    def _take_lock(self) -> int:
+        lock = os.open(self._directory / DEV_LOCK, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        try:
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            os.close(lock)
+            raise DevError(
+                f"a cluster is already running in {self._directory}",
+                hint=f"use it, or stop it with `skerry dev stop --dir {self._directory}`",
+            ) from None
+        return lock
+
+    # --- starting ---------------------------------------------------------------------------
+
+    async def _start_all(self) -> None:
+        for role, names in self._breaks.items():
+            self._on_progress(f"WARNING: every {role} is DELIBERATELY BROKEN: {', '.join(names)}")
+        await self._control.start()
+        if "proxy" in self._children:
+            await self._children["proxy"].start()
+            await self._wait_for_chaos_api()
+        for replica in self._layout.replicas:
+            await self._children[replica.id].start()
+        self._on_progress(f"{pluralise(len(self._layout.replicas), 'replica')} started; waiting for a leader")
+        leader = await self._wait_for(self._leader, "no leader was elected")
+        if self._stopping.is_set():
+            return
+        self._on_progress(f"{leader} is the leader")
+        for agent in self._layout.agents:
+            await self._children[agent].start()
+        if self._layout.agents:
+            self._on_progress(f"{pluralise(len(self._layout.agents), 'agent')} started; waiting for registration")
+            await self._wait_for(self._nodes_ready, "not all nodes registered")
+        await self._report_non_members()
+        await self._find_network_problems()
+
+    async def _find_network_problems(self) -> None:
+        nodes = (await self._status()).get("nodes", ())
+        reasons = (each for node in nodes for each in re.split(r"; (?![^()]*\))", node["isolation"]["why"]))
+        self._warnings = list(
+            dict.fromkeys(each for each in reasons if re.search("bridge|forward|firewall|workload network", each))
+        )
+        if self._nodes:
+            key = "agent.open_firewall"
+            open_it = load(None, {}, {key: self._settings.get(key)}).config.agent.open_firewall
+            self._warnings += filter(None, [await self._nodes.check_firewall(open_it=open_it)])
+
+    async def _wait_for_chaos_api(self) -> None:
+        async def listens() -> bool:
+            try:
+                _, writer = await asyncio.open_connection(HOST, self._layout.chaos_port)
+            except OSError:
+                return False
+            writer.close()
+            return True
+
+        await self._wait_for(listens, "the chaos proxy did not start")
+
+    async def _wait_for(self, probe: Callable[[], Any], failure: str) -> Any:
+        """Poll `probe` until it returns a true value. Raises DevError if a child exits or the timeout expires."""
+        try:
+            async with asyncio.timeout(READY_S):
+                while not self._stopping.is_set():
+                    if result := await probe():
+                        return result
+                    self._check_children(failure)
+                    await asyncio.sleep(POLL_S)
+        except TimeoutError:
+            raise DevError(
+                f"{failure} within {READY_S:g} s", hint=f"see the logs in {self._directory / 'logs'}"
+            ) from None
+        return None
+
+    def _check_children(self, failure: str) -> None:
+        for child in self._children.values():
+            if child.returncode is not None and f"code={Removed.code}" not in child.log_tail():
+                raise DevError(
+                    f"{failure}: {child.name} exited with code {child.returncode}:\n{child.log_tail()}",
+                    hint=f"its log is {self._directory / 'logs' / (child.name + '.log')}",
+                )
+
+    async def _leader(self) -> str | None:
+        status = await self._status()
+        return status.get("leader") if status.get("available") else None
+
+    async def _nodes_ready(self) -> bool:
+        nodes = (await self._status()).get("nodes", ())
+        # drained nodes count too
+        registered = [node["id"] for node in nodes if node["state"] != "lost" and node.get("session")]
+        return all(agent in registered for agent in self._layout.agents)
+
+    async def _status(self) -> dict[str, Any]:
+        status = await self._query(Client.status)
+        if "next_token" in status:
+            status["nodes"] = (await self._query(Client.nodes)).get("nodes", status["nodes"])
+        return status
+
+    async def _query(
+        self, method: Callable[[Client], Awaitable[dict[str, Any]]], file: str = "token"
+    ) -> dict[str, Any]:
+        """Call the API, returning {} on failure."""
+        token = (self._directory / file).read_text(encoding="utf-8").strip()
+        try:
+            apis, ca_file = list(self._layout.apis().values()), self._ca_file()
+            async with Client(apis, token=token, ca_file=ca_file, allow_clear_text=True, timeout_s=2.0) as client:
+                return await method(client)
+        except (ApiError, Unreachable):
+            return {}
+
+    def _ca_file(self) -> str | None:
+        return str(self._directory / "ca.pem") if self._layout.tls else None
+
+    async def _report_non_members(self) -> None:
+        """Report replicas that are not members, because they were removed or the cluster was restored without them."""
+        members = (await self._query(Client.members)).get("members", ())
+        apis = {name: api.partition("://")[2] for name, api in self._layout.apis().items()}
+        member_ids = [member["id"] for member in members if member["id"] in apis]
+        for name in [name for name in apis if member_ids and name not in member_ids]:
+            self._on_progress(
+                f"{name} is not a member of the cluster; to rejoin, remove {self._directory / name} and start with "
+                f"--set {name}:replica.join={apis[member_ids[0]]} (its links then bypass the chaos proxy)"
+            )
+
+    def _cluster_info(self) -> dict[str, Any]:
+        token = (self._directory / "token").read_text(encoding="utf-8").strip()
+        return {
+            "v": 1,
+            "ready": True,
+            "dir": str(self._directory),
+            "cluster": self._layout.cluster,
+            "apis": self._layout.apis(),
+            "chaos_api": f"http://{HOST}:{self._layout.chaos_port}",
+            "ui_url": login_url(self._ui.url, token) if self._ui else None,
+            "gateway_url": self._gateway.url if self._gateway else None,
+            "registry": asdict(self._registry.access) if self._registry else None,
+            "token_file": str(self._directory / "token"),
+            "chaos_token_file": str(self._directory / "chaos-token"),
+            "chaos_endpoints": chaos_endpoints(self._directory, self._layout, self._settings),
+            "ca_file": self._ca_file(),
+            "trace": str(self._directory / "trace"),
+            "control": str(self._directory / SOCKET),
+            "pids": self._processes.pids(),
+            "supervisor": os.getpid(),
+            "nodes": self._layout.agent_addresses(),
+            "gateway": self._layout.gateway,
+            "warnings": self._warnings,
+        } | self._topology()
+
+    def _topology(self) -> dict[str, Any]:
+        if self._network is None:
+            return {}
+        ports = {replica.id: replica.links_port for replica in self._layout.replicas}
+        return {"netns": {"hub": self._network.hub.path, "addresses": self._layout.addresses, "link_ports": ports}}
+
+    # --- control ------------------------------------------------------------------------------
+
+    async def _handle(self, request: Request) -> dict[str, Any]:
+        if request.op == "states":
+            members = (*self._layout.apis(), *self._layout.agents)
+            return {"states": {name: self._children[name].state for name in members}}
+        if request.op == "stop":
+            others = await self._unsupervised()
+            self._stopping.set()
+            return {"others": others}
+        return await self._processes.handle(request)
+
+    async def _unsupervised(self) -> list[str]:
+        """Return the replicas and agents that were started manually."""
+        return [name for name in running_ids(await self._status()) if name not in self._processes.pids()]
+
+    def _on_change(self, description: str) -> None:
+        self._on_progress(description)
+        if (self._directory / "dev.json").exists():
+            write_private(self._directory / "dev.json", json.dumps(self._cluster_info(), indent=1))
+
+    # --- stopping -----------------------------------------------------------------------------
+
+    async def _remove_nodes(self) -> None:
+        await asyncio.gather(*(stop_sandboxer(self._directory / name) for name in self._layout.agents))
+        remove_networks(self._directory)
+
+    async def _stop_all(self) -> None:
+        """Stop the agents first, so that they can still report their stopped workloads, then everything else."""
+        self._on_progress("stopping: workloads and agents, then replicas")
+        await asyncio.gather(*(server.close() for server in (self._ui, self._gateway, self._registry) if server))
+        await self._processes.close()
+        children = self._children
+        if self._network:
+            await self._network.remove_faults()
+        await asyncio.gather(*(children[name].terminate(AGENT_GRACE_S) for name in self._layout.agents))
+        if self._nodes:
+            await self._nodes.disconnect()
+        try:
+            await self._remove_nodes()
+        except DevError as error:
+            self._on_progress(error.message)
+        await asyncio.gather(*(children[replica.id].terminate(GRACE_S) for replica in self._layout.replicas))
+        if "proxy" in children:
+            await children["proxy"].terminate(GRACE_S)
+        for child in children.values():
+            child.close()
+        await self._control.close()
+        (self._directory / "dev.json").unlink(missing_ok=True)
+        self._on_progress("stopped")
+
+
+def running_ids(status: dict[str, Any]) -> list[str]:
+    """Return the IDs of the running replicas and agents in a status response."""
+    replicas = [row["id"] for row in status.get("replicas", ()) if row["role"] != UNREACHABLE and row["state"] == "ok"]
+    return replicas + [row["id"] for row in status.get("nodes", ()) if row.get("session")]

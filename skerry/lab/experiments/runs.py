@@ -1,0 +1,229 @@
+"""Run a scenario on the chosen backend and cluster, and fill its run directory."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import shutil
+import signal
+import statistics
+import tempfile
+from collections.abc import Callable, Coroutine, Mapping, Sequence
+from pathlib import Path
+from typing import Any, TypeVar
+
+from msgspec import Struct, field
+from msgspec.structs import replace
+
+from chaos.backends import live
+from chaos.backends.netns.namespaces import check_requirements
+from chaos.errors import RunDirectoryError, TraceUnreadable
+from chaos.mutations import LIVE_ROLES, find_mutations
+from chaos.scenario.results import JUNIT_FILE, REPORT_FILE, SCENARIO_FILE, TRACE_DIRECTORY, RunResult, write_result
+from chaos.scenario.runner import Progress
+from chaos.scenario.schema import Scenario, parse_scenario, scenario_directory, scenario_text
+from chaos.scenario.settings import as_text, check_settings
+from chaos.system.check_command import apply_check
+from chaos.trace.reader import read_trace
+from chaos.view.junit import write_run_junit
+from chaos.view.page import write_report
+from skerry.errors import UsageError
+from skerry.lab.dev.control import DevCluster
+from skerry.lab.dev.detached import start_detached, stop_detached
+from skerry.lab.dev.push import find_registry, push
+
+Returned = TypeVar("Returned")
+Connect = Callable[[Path], Coroutine[Any, Any, live.Cluster]]
+"""Connects to a running cluster, given the directory for a trace that has to be downloaded."""
+
+
+class Overrides(Struct, frozen=True):
+    """What the command line changes in a scenario."""
+
+    params: Mapping[str, str] = field(default_factory=dict)
+    settings: Mapping[str, str] = field(default_factory=dict)
+    breaks: tuple[str, ...] = ()
+    job_files: tuple[Path, ...] = ()
+
+
+class Experiment(Struct, frozen=True):
+    """A validated scenario with its overrides applied, and the text that it came from."""
+
+    scenario: Scenario
+    text: str
+    home: Path
+    """The directory of the scenario's file."""
+
+    @property
+    def needs_own_cluster(self) -> bool:
+        """Whether it changes how the cluster's processes are started."""
+        return bool(self.scenario.settings or self.scenario.breaks)
+
+
+def prepare(name_or_path: str, overrides: Overrides, backend: str) -> Experiment:
+    """Load a scenario, apply the overrides and check that the backend can run the result.
+
+    Raises:
+        SkerryError: The scenario or an override is invalid, or the backend does not support it.
+    """
+    text = scenario_text(name_or_path)
+    scenario = parse_scenario(text, name_or_path, overrides.params)
+    check_settings(overrides.settings, scenario.cluster.names, "--set")
+    breaks = tuple(dict.fromkeys((*scenario.breaks, *overrides.breaks)))
+    scenario = replace(scenario, settings={**scenario.settings, **overrides.settings}, breaks=breaks)
+    if overrides.job_files:
+        if not scenario.load.per_second:
+            raise UsageError("--job changes the load, but the scenario has none", hint="add the file to system.files")
+        load = replace(scenario.load, files=tuple(str(file.absolute()) for file in overrides.job_files), jobs=None)
+        load.read_files()
+        scenario = replace(scenario, load=load)
+    scenario.check_backend(backend)
+    if backend == "netns":
+        check_requirements()
+    for mutation in find_mutations(breaks):
+        if backend != "sim" and mutation.role not in LIVE_ROLES:
+            raise UsageError(f"the mutation {mutation.name} needs a simulated node", hint="pass --backend sim")
+    return Experiment(scenario, text, scenario_directory(name_or_path))
+
+
+class Runner:
+    """Run experiments on one backend.
+
+    Args:
+        backend: The backend's name.
+        connect: Reaches a running cluster. Without it, each live run starts a temporary cluster.
+        say: Called with each line of progress.
+        images: What to push to each temporary cluster.
+    """
+
+    def __init__(self, backend: str, connect: Connect | None, say: Progress, images: Sequence[str] = ()) -> None:
+        self._backend = backend
+        self._images = images
+        self._connect = connect
+        self._say = say
+
+    def run(self, experiment: Experiment, seed: int, directory: Path) -> RunResult:
+        """Run the experiment once, and write its trace, report and result to `directory`."""
+        scenario, traces = experiment.scenario, directory / TRACE_DIRECTORY
+        copy = directory / SCENARIO_FILE
+        if copy.exists() and copy.read_text(encoding="utf-8", errors="replace") != experiment.text:
+            raise RunDirectoryError(f"{copy} would be overwritten", hint="pass another --out")
+        if self._backend == "sim":
+            from chaos.sim.scenarios import run_scenario  # slow to import
+
+            result = run_scenario(scenario, seed=seed, out=traces, say=self._say)
+        elif self._connect is not None:
+            result = self._run_live(scenario, seed, self._connect(traces), traces)
+        else:
+            result = self._run_temporary(scenario, seed, directory)
+        result = replace(
+            result, backend=self._backend, seed=seed, trace=str(traces), report=str(directory / REPORT_FILE)
+        )
+        # A run that never began leaves nothing to judge, and must not be accused of that.
+        if scenario.expect.check is not None and result.started_s is not None:
+            self._say("running the check command")
+            result = run_with_cleanup(apply_check(result, scenario.expect.check, experiment.home, directory), self._say)
+        try:
+            write_report(read_trace(traces), result, directory / REPORT_FILE)
+        except TraceUnreadable as error:
+            self._say(f"no report was written: {error.message}")
+            result = replace(result, report="")
+        copy.write_text(experiment.text, encoding="utf-8")
+        write_run_junit(result, directory / JUNIT_FILE)
+        write_result(directory, result)
+        return result
+
+    def _run_live(
+        self, scenario: Scenario, seed: int, connecting: Coroutine[Any, Any, live.Cluster], traces: Path
+    ) -> RunResult:
+        async def run() -> RunResult:
+            return await live.run_scenario(scenario, await connecting, seed=seed, say=self._say, out=traces.parent)
+
+        result = run_with_cleanup(run(), self._say)
+        if Path(result.trace) != traces:
+            copy_trace(Path(result.trace), traces)
+        return result
+
+    def _run_temporary(self, scenario: Scenario, seed: int, directory: Path) -> RunResult:
+        """Run on a new cluster. Its data is removed afterwards, and its logs are kept in the run directory."""
+        arguments = ["--replicas", str(scenario.cluster.replicas), "--agents", str(scenario.cluster.agents)]
+        arguments += [f"--set={key}={as_text(value)}" for key, value in scenario.settings.items()]
+        arguments += [f"--break={name}" for name in scenario.breaks]
+        arguments += ["--no-ui", "--die-with", str(os.getpid()), *(["--netns"] if self._backend == "netns" else [])]
+        home = Path(tempfile.mkdtemp(prefix="skerry-chaos-")) / "cluster"
+        self._say(f"starting a temporary cluster in {home}")
+        handler = signal.signal(signal.SIGTERM, signal.default_int_handler)  # stop the cluster on SIGTERM too
+        try:
+            info = start_detached(home, arguments, self._say)
+            try:
+                push_images(self._images, home, self._say)
+                result = self._run_live(scenario, seed, dev_cluster(info)(home), directory / TRACE_DIRECTORY)
+            finally:
+                stop_detached(home)
+                shutil.copytree(home / "logs", directory / "logs", dirs_exist_ok=True)
+                shutil.rmtree(home.parent, ignore_errors=True)
+        finally:
+            signal.signal(signal.SIGTERM, handler)
+        return result
+
+
+def push_images(sources: Sequence[str], home: Path | None, say: Progress) -> None:
+    """Push images to the `skerry dev` cluster in `home`, or with None to the cluster that the environment names."""
+    for source in sources:
+        for pushed in push(find_registry(home), source):
+            say(f"pushed {pushed.name} ({pushed.digest})")
+
+
+def dev_cluster(info: dict[str, Any]) -> Connect:
+    """Return the `Connect` function of the `skerry dev` cluster with this ``dev.json``."""
+
+    async def connect(_: Path) -> live.Cluster:
+        return DevCluster(info)
+
+    return connect
+
+
+def copy_trace(source: Path, target: Path) -> None:
+    """Copy the trace of a running cluster, without the lines that its processes are still writing."""
+    target.mkdir(exist_ok=True)
+    for file in source.glob("*.jsonl"):
+        with contextlib.suppress(FileNotFoundError):  # rotated away
+            data = file.read_bytes()
+            (target / file.name).write_bytes(data[: data.rfind(b"\n") + 1])
+
+
+def run_with_cleanup(run: Coroutine[Any, Any, Returned], say: Progress) -> Returned:
+    """Run a coroutine. The first SIGINT or SIGTERM cancels it; later ones are ignored so that it can heal faults."""
+
+    async def guarded() -> Returned:
+        loop, task = asyncio.get_running_loop(), asyncio.current_task()
+        assert task is not None, "asyncio.run creates a task"
+
+        def interrupt() -> None:
+            for number in numbers:
+                loop.add_signal_handler(number, say, "healing the cluster before exiting")
+            task.cancel()
+
+        numbers = (signal.SIGINT, signal.SIGTERM)
+        for number in numbers:
+            loop.add_signal_handler(number, interrupt)
+        try:
+            return await run
+        finally:
+            for number in numbers:
+                loop.remove_signal_handler(number)
+
+    try:
+        return asyncio.run(guarded())
+    except asyncio.CancelledError:
+        raise KeyboardInterrupt from None
+
+
+def spread(results: Sequence[RunResult]) -> dict[str, dict[str, float]]:
+    """Return the minimum, median and maximum of each metric, over the runs that measured it."""
+    found: dict[str, dict[str, float]] = {}
+    for name in dict.fromkeys(name for result in results for name in result.metrics):
+        if values := [value for result in results if (value := result.metrics.get(name)) is not None]:
+            found[name] = {"min": min(values), "median": statistics.median(values), "max": max(values)}
+    return found

@@ -1,0 +1,54 @@
+"""Turn the trace of an experiment by hand into a run directory.
+
+Usage: ``python -m skerry.lab.ui.record TRACE DIRECTORY RUN``.
+"""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+
+from chaos.checkers.runner import check_trace
+from chaos.scenario.metrics import metrics
+from chaos.scenario.results import REPORT_FILE, SCENARIO_FILE, TRACE_DIRECTORY, RunResult, write_result
+from chaos.trace.reader import read_trace
+from chaos.trace.writes import LOAD_STARTED, load_note
+from chaos.view.page import write_report
+from raft.errors import SkerryError
+from skerry.lab.experiments.runs import copy_trace
+
+
+def record(source: Path, directory: Path, run: str) -> None:
+    """Copy the trace in `source`, check the invariants, and write the report and the result.
+
+    `run` is the ID of the load to which the plots and metrics are limited, or "" to plot the whole trace.
+    """
+    (directory / SCENARIO_FILE).unlink(missing_ok=True)
+    copy = directory / TRACE_DIRECTORY
+    copy_trace(source, copy)
+    trace = read_trace(copy)
+    checked = check_trace(trace)
+    started = load_note(trace, run, LOAD_STARTED)
+    result = RunResult(
+        scenario="dashboard",
+        verdict="fail" if checked.violated else "pass" if checked.ok else "unknown",
+        reasons=tuple(f"{finding.name}: {finding.detail}" for finding in checked.violated),
+        invariants=checked.invariants,
+        sometimes={},
+        metrics=metrics(trace, run) if run else {},
+        trace=str(copy),
+        run=run,
+        lesson="Faults injected by hand. The verdict covers the invariants only.",
+        backend="proxy",
+        started_s=None if started is None else started.t,
+        report=str(directory / REPORT_FILE),
+    )
+    write_report(trace, result, directory / REPORT_FILE)
+    write_result(directory, result)
+
+
+if __name__ == "__main__":
+    try:
+        record(Path(sys.argv[1]), Path(sys.argv[2]), sys.argv[3])
+    except (SkerryError, OSError) as error:
+        sys.exit(str(error))

@@ -1,0 +1,275 @@
+"""The agents' chaos endpoints and the harness's client, on one cluster. The last test stops its control plane."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import io
+import json
+import os
+import signal
+import sys
+from collections.abc import AsyncIterator, Callable, Iterator
+from pathlib import Path
+
+import aiohttp
+import pytest
+
+from agents.sandboxer_client import SandboxClient
+from chaos.backends.live import heal_everything, open_backend
+from chaos.backends.protocols import AgentEndpoint, Allocation, Completed, NoResponse, NotSent, Workloads
+from chaos.errors import AgentRefused
+from chaos.faults.links import LinkFault
+from skerry.lab.dev.control import DevCluster
+from tests.support.isolated_cluster import IsolatedCluster, isolated_cluster
+
+pytestmark = [pytest.mark.root, pytest.mark.netns]
+
+FIRST, SECOND = "default/idle.0", "default/idle.1"
+LEASE_MS = 1_000
+HARNESS = """
+import asyncio, json, sys
+from chaos.backends.live import open_backend
+from skerry.lab.dev.control import DevCluster
+
+async def main():
+    async with open_backend(DevCluster(json.loads(sys.argv[1])), lease_ms=1000) as backend:
+        await backend.workloads.pause("f1", ["default/idle.0"])
+        await backend.workloads.kill("f2", ["default/idle.1"])
+        print("injected", flush=True)
+        await asyncio.sleep(60)
+
+asyncio.run(main())
+"""
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[IsolatedCluster]:
+    """Only a1 and a2 have an endpoint, and run the job."""
+    arguments = ("--no-gateway", "--set=a3:agent.chaos_listen=", "--set=a3:agent.pool=other")
+    with isolated_cluster(tmp_path_factory.mktemp("endpoint"), *arguments) as running:
+        spec = running.directory.with_name("idle.json")
+        command = ["sh", "-c", "trap exit TERM; sleep 600 & sleep 600 & wait"]
+        spec.write_text(json.dumps({"name": "idle", "kind": "service", "replicas": 2, "command": command}))
+        running.json("run", str(spec), "--wait")
+        yield running
+
+
+@contextlib.asynccontextmanager
+async def harness(cluster: IsolatedCluster, lease_ms: int = 10_000) -> AsyncIterator[Workloads]:
+    async with open_backend(DevCluster(cluster.info), lease_ms=lease_ms) as backend:
+        assert backend.workloads is not None
+        yield backend.workloads
+
+
+async def until(condition: Callable[[], bool]) -> None:
+    async with asyncio.timeout(30):
+        while not condition():  # noqa: ASYNC110
+            await asyncio.sleep(0.02)
+
+
+async def in_state(workloads: Workloads, allocation: str, state: str) -> Allocation:
+    async with asyncio.timeout(30):
+        while True:
+            for each in await workloads.allocations():
+                if (each.id, each.state) == (allocation, state):
+                    return each
+            await asyncio.sleep(0.02)
+
+
+def is_frozen(cluster: IsolatedCluster, allocation: str) -> bool:
+    """Ask the kernel, whichever version of cgroups it has."""
+    pattern = f"skerry-{cluster.name}-*/{allocation.replace('/', '_')}@*"
+    files = [
+        file
+        for name in ("cgroup.events", "freezer.state")
+        for hierarchy in ("", "unified/", "freezer/")
+        for file in Path("/sys/fs/cgroup").glob(f"{hierarchy}{pattern}/{name}")
+    ]
+    assert files
+    return any("frozen 1" in file.read_text() or "FROZEN" in file.read_text() for file in files)
+
+
+async def test_requests_need_the_nodes_own_token_and_a_valid_body(cluster: IsolatedCluster) -> None:
+    target = DevCluster(cluster.info)
+    a1 = target.agents["a1"]
+    assert (cluster.directory / "a1.sock").stat().st_mode & 0o777 == 0o600
+    async with aiohttp.ClientSession("http://agent", connector=aiohttp.UnixConnector(a1.address)) as session:
+        for token in (None, "", "é", target.token, target.agents["a2"].token):
+            headers = {} if token is None else {"Authorization": f"Bearer {token}"}
+            for method, path in (("GET", "allocations"), ("PUT", "faults/x"), ("GET", f"exec?allocation={FIRST}")):
+                async with session.request(method, f"/v1/{path}", headers=headers) as response:
+                    assert response.status == 401
+        kill = {"name": "f", "ttl_ms": 1, "processes": {"kind": "kill", "allocations": []}}
+        slow = {"links": [], "effect": {"latency_ms": 10**9}, "addresses": {}}
+        for body, status in (
+            (json.dumps(kill | {"ttl_ms": 10**9}).encode(), 400),
+            (json.dumps(kill | {"processes": None}).encode(), 400),
+            (json.dumps(kill | {"processes": None, "network": slow}).encode(), 400),
+            (b'{"name": "\xff"}', 400),
+            (b'{"unknown": ' + b"[" * 200_000, 400),
+            (b"x" * (5 << 20), 413),
+        ):
+            headers = {"Authorization": f"Bearer {a1.token}"}
+            async with session.put("/v1/faults/x", data=io.BytesIO(body), headers=headers) as response:
+                assert response.status == status
+    target.agents["a1"] = AgentEndpoint(a1.address, "wrong")
+    async with open_backend(target) as backend:
+        assert backend.workloads is not None
+        with pytest.raises(AgentRefused, match="token"):
+            await backend.workloads.kill("f1", [FIRST])
+
+
+async def test_disabled_endpoint_does_not_listen_and_the_backend_says_so(cluster: IsolatedCluster) -> None:
+    assert sorted(path.stem for path in cluster.directory.glob("a?.sock")) == ["a1", "a2"]
+    assert sorted(cluster.info["chaos_endpoints"]) == ["a1", "a2"]
+    async with open_backend(DevCluster(cluster.info | {"chaos_endpoints": {}})) as backend:
+        assert backend.workloads is None
+        assert "chaos endpoint" in backend.workloads_unavailable
+
+
+async def test_kill_holds_the_allocation_back_until_the_heal(cluster: IsolatedCluster) -> None:
+    async with harness(cluster) as workloads:
+        before = await in_state(workloads, FIRST, "running")
+        await workloads.kill("f1", [FIRST])
+        await in_state(workloads, FIRST, "starting")
+        await asyncio.sleep(0.5)
+        with pytest.raises(NotSent, match="starting"):
+            await workloads.run(FIRST, ["true"])
+        evidence = await workloads.heal("f1")
+        assert (evidence.touched, evidence.lapsed) == ({FIRST: 3}, ())
+        assert (await in_state(workloads, FIRST, "running")).attempt == before.attempt + 1
+
+
+async def test_cut_holds_from_the_first_packet_when_both_ends_restart(cluster: IsolatedCluster) -> None:
+    async with harness(cluster, lease_ms=600_000) as workloads:  # no renewal brings the new addresses
+        await workloads.kill("f1", [FIRST, SECOND])
+        for allocation in (FIRST, SECOND):
+            await in_state(workloads, allocation, "starting")
+        await asyncio.sleep(0.5)
+        await workloads.impair("f2", [(FIRST, SECOND)], LinkFault(cut=True))
+        await workloads.heal("f1")
+        first, second = [await in_state(workloads, allocation, "running") for allocation in (FIRST, SECOND)]
+        try:
+            assert first.node != second.node
+            await asyncio.sleep(0.2)
+            with pytest.raises(NoResponse, match="timeout"):
+                await workloads.run(FIRST, ["bash", "-c", f": </dev/tcp/{second.address}/1"], timeout_s=2)
+        finally:
+            evidence = await workloads.heal("f2")
+        assert evidence.total > 0
+
+
+async def test_pause_freezes_until_its_last_fault_is_healed(cluster: IsolatedCluster) -> None:
+    async with harness(cluster) as workloads:
+        await workloads.pause("f1", [FIRST, "default/absent.0"])
+        await workloads.pause("f2", [FIRST])
+        await until(lambda: is_frozen(cluster, FIRST))
+        assert not is_frozen(cluster, SECOND)
+        with pytest.raises(NotSent, match="paused"):
+            await workloads.run(FIRST, ["true"])
+        assert (await workloads.heal("f1")).touched == {FIRST: 3, "default/absent.0": 0}
+        assert is_frozen(cluster, FIRST)
+        assert [fault.id for fault in await workloads.active()] == ["f2"]
+        assert await heal_everything(DevCluster(cluster.info)) == [f"pause of {FIRST}"]
+        assert not is_frozen(cluster, FIRST)
+        assert (await workloads.heal("f2")).lapsed
+
+
+async def test_killed_harness_leaves_no_fault(cluster: IsolatedCluster) -> None:
+    command = [sys.executable, "-c", HARNESS, json.dumps(cluster.info)]
+    process = await asyncio.create_subprocess_exec(*command, stdout=asyncio.subprocess.PIPE)
+    try:
+        assert process.stdout is not None
+        assert await process.stdout.readline() == b"injected\n"
+        await until(lambda: is_frozen(cluster, FIRST))
+    finally:
+        process.kill()
+        await process.wait()
+    async with harness(cluster) as workloads:
+        await in_state(workloads, FIRST, "running")
+        await in_state(workloads, SECOND, "running")
+        assert not is_frozen(cluster, FIRST)
+        assert await workloads.active() == []
+
+
+async def test_pause_ends_with_a_killed_agent_and_returns_after_its_restart(cluster: IsolatedCluster) -> None:
+    control = DevCluster(cluster.info)
+    async with harness(cluster, LEASE_MS) as workloads:
+        node = (await in_state(workloads, FIRST, "running")).node
+        await workloads.pause("f1", [FIRST])
+        await until(lambda: is_frozen(cluster, FIRST))
+        await control.kill(node)
+        await until(lambda: not is_frozen(cluster, FIRST))
+        await control.start(node)
+        await until(lambda: is_frozen(cluster, FIRST))
+        assert (await workloads.heal("f1")).lapsed == (node,)
+        assert not is_frozen(cluster, FIRST)
+
+
+@pytest.mark.soak
+async def test_pause_survives_a_killed_sandboxer_and_does_not_block_a_stop(cluster: IsolatedCluster) -> None:
+    async with harness(cluster) as workloads:
+        node = (await in_state(workloads, FIRST, "running")).node
+        await workloads.pause("f1", [FIRST])
+        client = await SandboxClient.connect(cluster.directory / node, start_if_absent=False)
+        await asyncio.to_thread(cluster.on_node, node, "kill", f"-{signal.SIGKILL}", str(client.hello.pid))
+        await client.close()
+        await until(lambda: not is_frozen(cluster, FIRST))
+        await until(lambda: is_frozen(cluster, FIRST))
+        await asyncio.to_thread(cluster.json, "job", "restart", "idle")
+        await in_state(workloads, FIRST, "starting")
+        assert (await workloads.heal("f1")).lapsed == (node,)
+        await asyncio.to_thread(cluster.json, "job", "restart", "idle", "--wait")
+
+
+@pytest.mark.soak
+async def test_pause_ends_when_a_node_that_lost_both_agent_and_sandboxer_restarts(cluster: IsolatedCluster) -> None:
+    control = DevCluster(cluster.info)
+    async with harness(cluster) as workloads:
+        node = (await in_state(workloads, FIRST, "running")).node
+        await workloads.pause("f1", [FIRST])
+        await until(lambda: is_frozen(cluster, FIRST))
+        client = await SandboxClient.connect(cluster.directory / node, start_if_absent=False)
+        await client.close()
+        await control.kill(node)
+        os.kill(client.hello.pid, signal.SIGKILL)
+        assert (await workloads.heal("f1")).lapsed == (node,)
+    await control.start(node)
+    await until(lambda: not is_frozen(cluster, FIRST))
+    async with harness(cluster) as workloads:
+        await in_state(workloads, FIRST, "running")
+
+
+async def test_commands_and_cuts_work_without_a_control_plane(cluster: IsolatedCluster) -> None:
+    await DevCluster(cluster.info).kill("n1")
+    async with harness(cluster) as workloads:
+        script = 'cat; echo "$KEY $SKERRY_ALLOCATION" >&2; exit 3'
+        data = bytes(range(256)) * 1000
+        completed = await workloads.run(FIRST, ["sh", "-c", script], {"KEY": "k"}, data)
+        assert completed == Completed(3, data, f"k {FIRST}\n".encode())
+        for allocation, command in ((FIRST, ["absent"]), ("default/absent.0", ["true"]), (FIRST, [])):
+            with pytest.raises(NotSent):
+                await workloads.run(allocation, command)
+        with pytest.raises(NoResponse, match="timeout"):
+            await workloads.run(FIRST, ["sleep", "60"], timeout_s=0.5)
+        with pytest.raises(NoResponse, match="too much output"):
+            await workloads.run(FIRST, ["cat", "/dev/zero"])
+
+        async with workloads.open(SECOND, ["head", "-n2"]) as program:
+            with pytest.raises(TimeoutError):
+                await asyncio.wait_for(program.readline(), 0.05)
+            await program.write(b"one\ntwo\n")
+            assert [await program.readline() for _ in range(3)] == [b"one\n", b"two\n", b""]
+            assert program.code == 0
+
+        address = (await in_state(workloads, SECOND, "running")).address
+        connect = ["bash", "-c", f": </dev/tcp/{address}/1"]
+        assert b"refused" in (await workloads.run(FIRST, connect)).stderr
+        await workloads.impair("f1", [(FIRST, SECOND)], LinkFault(cut=True))
+        with pytest.raises(NoResponse, match="timeout"):
+            await workloads.run(FIRST, connect, timeout_s=0.5)
+        evidence = await workloads.heal("f1")
+        assert evidence.touched[FIRST, SECOND] > 0
+        assert not evidence.lapsed
+        assert b"refused" in (await workloads.run(FIRST, connect)).stderr

@@ -1,0 +1,305 @@
+"""The dashboard's pages in a real browser, mostly in front of a fake cluster."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import time
+from collections.abc import Iterator
+
+import pytest
+from aiohttp.test_utils import TestServer
+
+from chaos.backends.live import open_backend
+from chaos.backends.protocols import ApiResponse
+from chaos.scenario.results import RunResult, write_result
+from scheduler.model.features.autoscaling import AutoscalingStatus, Decision, ForecastStatus, MetricStatus, Point
+from scheduler.model.routes import Backend, Match, RouteSpec
+from skerry.lab.dev.control import DevCluster
+from skerry.lab.ui.access import login_token
+from skerry.lab.ui.server import Dashboard
+from tests.support.browser import Page, chromium, tab
+from tests.support.dashboard import TOKEN, FakeCluster, dashboard
+from tests.support.isolated_cluster import isolated_cluster
+from tests.support.large_cluster import get, large_replica
+
+pytestmark = pytest.mark.browser
+
+HOSTILE = "<img src=x onerror=alert(1)><b id=injected>"
+
+
+@pytest.fixture(scope="module")
+def browser() -> Iterator[str]:
+    with chromium() as address:
+        yield address
+
+
+async def enter(page: Page) -> None:
+    await page.key("Enter", "\r")
+
+
+async def test_login_keyboard_and_forms(browser, tmp_path):
+    cluster = FakeCluster(tmp_path)
+    async with dashboard(cluster, tmp_path) as client, tab(browser) as page:
+        await page.open(str(client.make_url("/")))
+        await page.shows("Log in to Skerry")
+        assert cluster.requests == []
+        page.errors.clear()  # the 401 responses
+        await page.open(str(client.make_url(f"/?token={TOKEN}")))
+        await page.shows("Topology")
+        assert TOKEN not in await page.run("location.href")
+
+        await page.run("""document.querySelector('[aria-label^="Link from n1 to n2"]').focus()""")
+        await enter(page)
+        assert await page.run("document.activeElement.textContent") == "Cut"
+        await enter(page)
+        await page.until("document.querySelectorAll('.link.bad').length === 2")
+        assert sorted(await cluster.active()) == [("n1", "n2"), ("n2", "n1")]
+        assert await page.run("document.activeElement.textContent") == "Cut", "a refresh keeps the focus"
+
+        await page.key("f")
+        await page.shows("Inject a fault")
+        await page.run("""{ const select = document.querySelector('[name=fault]');
+          select.value = 'delay'; select.dispatchEvent(new Event('change', {bubbles: true})); }""")
+        await page.run("document.querySelector('[name=latency]').value = 'soon'")
+        await page.press("Inject")
+        await page.shows("is not a duration")
+        page.errors.clear()  # the 400 response
+        await page.run("document.querySelector('[name=latency]').value = '70ms'")
+        await page.press("Inject")
+        await page.until("""document.querySelector('[aria-label="Link from n1 to n3: 70 ms"]')""")
+
+        await page.until("!document.querySelector('dialog[open]')")
+        await page.key("s")
+        await page.press("Split")
+        await page.until("document.querySelectorAll('.faults li').length === 3")
+        for key, text in (("2", "Shard owner"), ("5", "minority-leader"), ("6", "No runs yet")):
+            await page.until("!document.querySelector('dialog[open]')")
+            await page.key(key)
+            await page.shows(text)
+        assert page.errors == []
+        assert {url.split("/")[2] for url in page.requests} == {f"127.0.0.1:{client.port}"}
+
+
+@pytest.mark.root
+@pytest.mark.netns
+async def test_clicks_cut_delay_and_kill_real_allocations(tmp_path):
+    job = {"name": "peer", "replicas": 3, "command": ["python3", "-m", "http.server"]}
+    (tmp_path / "peer.json").write_text(json.dumps(job | {"terminationGracePeriodSeconds": 0, "minReadySeconds": 0}))
+
+    def reaches(source: int, target: int) -> bool:
+        program = f"import socket; socket.create_connection(('peer-{target}.peer', 8000), 1)"
+        return running.run("exec", f"peer.{source}", "--", "python3", "-c", program).returncode == 0
+
+    def drawn(label: str) -> str:
+        return f"""document.querySelector('[aria-label^="{label}"]')"""
+
+    async def click(label: str, action: str) -> None:
+        await page.until(drawn(label))
+        await page.run(f"{drawn(label)}.dispatchEvent(new Event('click'))")
+        await page.press(action)
+
+    with isolated_cluster(tmp_path, agents=2, node_namespaces=False) as running, chromium() as browser:
+        running.json("run", str(tmp_path / "peer.json"), "--wait")
+        cluster = DevCluster(running.info)
+        async with (
+            open_backend(cluster) as backend,
+            TestServer(Dashboard(cluster, backend, tmp_path, {}).application()) as server,
+            tab(browser, height=1300) as page,
+        ):
+            await page.open(f"{server.make_url('/')}?token={login_token(cluster.token)}#/jobs/default/peer")
+            await click("Link from peer.0 to peer.1", "Cut")
+            await page.until(drawn("Link from peer.1 to peer.0: cut"))
+            await click("Allocation peer.2", "Delay its links by")
+            await page.until(drawn("Link from peer.0 to peer.2: 100 ms"))
+            assert await asyncio.gather(*(asyncio.to_thread(reaches, 0, peer) for peer in (1, 2))) == [False, True]
+            await click("Allocation peer.1", "Kill")
+            await page.until(drawn("Allocation peer.1: killed"))
+            await page.press("Heal all")
+            await page.until(drawn("Allocation peer.1: running"))
+            await page.until("!document.querySelector('.link.bad, .link.warn')")
+            assert page.errors == []
+
+
+async def test_relayed_routes_are_drawn_for_the_leader_or_the_selection(browser, tmp_path):
+    cluster = FakeCluster(tmp_path)
+    for name, other in (("n1", "n3"), ("n3", "n1")):
+        row = next(row for row in cluster.views[name]["replicas"] if row["id"] == name)
+        row |= {"topology": "mesh", "routes": [{"to": other, "via": ["n2"], "round_trip_ms": 2.5, "direct": False}]}
+    drawn = "[...document.querySelectorAll('.route')].map((each) => each.dataset.path).join()"
+    async with dashboard(cluster, tmp_path) as client, tab(browser) as page:
+        await page.open(str(client.make_url(f"/?token={TOKEN}")))
+        await page.shows("mesh topology, 2 relayed")
+        assert await page.run(drawn) == "n1 n2 n3"
+        await page.run("""document.querySelector('[aria-label^="Link from n3 to n1"]').focus()""")
+        await enter(page)
+        await page.shows("via n2, 2.5 ms round trip")
+        assert await page.run(drawn) == "n3 n2 n1"
+        assert page.errors == []
+
+
+async def test_nodes_page_shows_sites_and_the_reason_for_each_move(browser, tmp_path):
+    cluster = FakeCluster(tmp_path)
+    move = {"allocation": "default/web.1", "source": "a1", "target": "a2", "reason": "to empty a1, which was at 4% CPU"}
+    policy = {"strategies": ["defragment", "consolidate"], "max_moves": 5, "cooldown_seconds": 60}
+    cluster.documents["/v1/pools"] = {"pools": [{"pool": "web", "rebalance": policy, "last_round": {"moves": [move]}}]}
+    why = "100% of the nodes are in use, at 12% CPU, the busiest at 20%; values: scale 0.31, binpack 0.12, spread -0.40"
+    decision = {
+        "time_ms": 1e12,
+        "mode": "active",
+        "action": "scale",
+        "outcome": "moving 1 allocation(s)",
+        "reason": why,
+    }
+    learned = {"mode": "active", "pool": "web", "interval_seconds": 300, "decisions": [decision]}
+    cluster.documents["/v1/scheduler"] = {"profile": "binpack", "learned": learned}
+    north = {"site": "north", "nodes": ["a1"], "grams_per_kwh": 41.2, "latency_ms": {"america": 95, "europe": 15}}
+    west = {"site": "west", "nodes": [], "grams_per_kwh": None, "measured_ms": 1, "latency_ms": {}}
+    cluster.documents["/v1/sites"] = {"sites": [north, west]}
+    async with dashboard(cluster, tmp_path) as client, tab(browser) as page:
+        await page.open(str(client.make_url(f"/?token={TOKEN}")))
+        await page.shows("n1")
+        await page.run("location.hash = '#/nodes'")
+        await page.shows(move["reason"])
+        for text in (why, "41 g CO2/kWh", "europe 15 ms, america 95 ms", "stale"):
+            await page.shows(text)
+        await page.picture(tmp_path / "nodes.png")
+
+
+async def test_job_page_shows_drivers_and_migrations(browser, tmp_path):
+    allocation = {"id": "default/web.0", "state": "running", "ready": True, "node": "a2", "driver": "gvisor"}
+    migration = {"allocation": "default/web.0", "source": "a1", "destination": "a2", "began_ms": 0, "live": True}
+    migrations = [
+        migration | {"phase": "succeeded", "method": "checkpoint", "downtime_ms": 412},
+        migration | {"phase": "failed", "error": "the connection broke"},
+    ]
+    cluster = FakeCluster(tmp_path)
+    cluster.documents = {
+        "/v1/jobs/default/web": {"job": "default/web", "counts": {}, "allocations": [allocation]},
+        "/v1/explain/default/web": {"reason": "placed"},
+        "/v1/logs/default/web": {"lines": [], "cursor": "", "current": True},
+        "/v1/migrations/default/web": {"migrations": migrations},
+    }
+    async with dashboard(cluster, tmp_path) as client, tab(browser) as page:
+        await page.open(str(client.make_url(f"/?token={TOKEN}#/jobs/default/web")))
+        for text in ("gvisor", "checkpoint", "paused for 412 ms", "the connection broke"):
+            await page.shows(text)
+        assert page.errors == []
+
+
+async def test_untrusted_text_and_reports_cannot_run_in_the_page(browser, tmp_path):
+    cluster = FakeCluster(tmp_path)
+    job = {"job": "default/web", "state": HOSTILE, "command": [HOSTILE], "counts": {"running": 0}, "allocations": []}
+    line = {"t": 0, "allocation": "default/web.0", "stream": "stdout", "text": f"log {HOSTILE}"}
+    cluster.documents = {
+        "/v1/jobs/default/web": job,
+        "/v1/explain/default/web": {"reason": HOSTILE},
+        "/v1/logs/default/web": {"lines": [line], "cursor": "", "current": True},
+    }
+    (tmp_path / "run").mkdir()
+    write_result(tmp_path / "run", RunResult(HOSTILE, "pass", (), (), {}, {}, ""))
+    (tmp_path / "run" / "report.html").write_text("""<body><script>
+      try { document.body.append(localStorage.getItem('skerry-token')); } catch { document.body.append('denied'); }
+      document.documentElement.dataset.ready = 'yes';</script>""")
+    async with dashboard(cluster, tmp_path) as client, tab(browser) as page:
+        await page.open(str(client.make_url(f"/?token={TOKEN}#/jobs/default/web")))
+        await page.shows(f"log {HOSTILE}")
+        assert await page.run("document.querySelector('#injected')") is None
+        parse = f"try {{ document.body.innerHTML = {json.dumps(HOSTILE)}; }} catch (error) {{ error.name }}"
+        assert await page.run(parse) == "TypeError"
+        await page.run("location.hash = '#/runs/run'")
+        await page.shows(f"Runs / {HOSTILE}")
+        await page.open(await page.run("document.querySelector('iframe').src"))
+        await page.shows("denied")
+
+
+async def test_routes_lead_to_a_job_with_its_charts_and_scaling_decisions(browser, tmp_path):
+    now_ms = int(time.time()) * 1000
+    points = tuple(
+        Point(now_ms - 2000 * age, 2, 2, load, 18.0, load, 0.0, 1.0, 0)
+        for age, load in ((4, 5.0), (3, 9.0), (2, None), (1, 12.0), (0, 17.0))
+    )
+    status = AutoscalingStatus(
+        job="default/web", enabled=True, replicas=2, max_replicas=9, reason="steady", series=points,
+        metrics=(MetricStatus("requests", "requests/s", 17.0, 10.0, ""),),
+        forecast=ForecastStatus("poor", 0.42, 0.3, 5, ((now_ms - 5000, 12.0),), ((now_ms, 18.0),)),
+        decisions=(Decision(now_ms, 2, 1, 2, HOSTILE),),
+    )  # fmt: skip
+    job = {"job": "default/web", "counts": {}, "allocations": [], "autoscaling": {"maxReplicas": 9}}
+    spec = RouteSpec(name="shop", match=Match(hosts=("shop.example.com",)), backends=(Backend(service="web"),))
+    route = {"route": spec.id, "spec": spec, "backends": [{"service": "web", "percent": 100, "ready": 2}]}
+    cluster = FakeCluster(tmp_path)
+    cluster.documents = {
+        "/v1/routes": {"routes": [route | {"warnings": []}]},
+        "/v1/jobs": {"jobs": [job]},
+        "/v1/jobs/default/web": job,
+        "/v1/jobs/default/web/autoscaling": status,
+        "/v1/explain/default/web": {"reason": "placed"},
+        "/v1/logs/default/web": {"lines": [], "cursor": "", "current": True},
+        "/v1/migrations/default/web": {"migrations": []},
+    }
+    async with dashboard(cluster, tmp_path) as client, tab(browser) as page:
+        await page.open(str(client.make_url(f"/?token={TOKEN}#/routes")))
+        await page.shows("shop.example.com/")
+        await page.run("document.querySelector('td a').click()")
+        for text in ("P95 error 42%", "measured 17", "capacity 20", "errors/s 0", "History and forecast", HOSTILE):
+            await page.shows(text)
+        paths = await page.run("[...document.querySelectorAll('.series')].map((path) => path.getAttribute('d'))")
+        assert all(path and "NaN" not in path for path in paths)
+        measured = await page.run("document.querySelector('.series.series-0').getAttribute('d')")
+        assert measured.count("M") == 2, "a missing measurement is a gap"
+        assert await page.run("document.querySelector('.mark').textContent") == f"1 → 2: {HOSTILE}"
+        assert page.errors == []
+
+        del cluster.documents["/v1/jobs/default/web/autoscaling"]
+        await page.until("document.querySelector('[aria-label=Autoscaling] [role=alert]')")
+        await page.shows("Placement")
+
+
+class LargeCluster(FakeCluster):
+    """Serves the reads of a real replica that has more than a page of everything."""
+
+    def __init__(self, trace, replica):
+        super().__init__(trace)
+        self.replica, self.largest_bytes = replica, 0
+
+    async def request(self, replica, path, *, body=None, timeout_s):
+        response = await get(self.replica, path)
+        self.largest_bytes, document = max(self.largest_bytes, len(response.body)), json.loads(response.body)
+        if path.startswith("/v1/status"):
+            document = self.views[replica] | {key: document[key] for key in ("nodes", "node_counts", "next_token")}
+        return ApiResponse(response.status, document)
+
+
+@pytest.fixture
+def large_cluster(tmp_path):
+    return LargeCluster(tmp_path, large_replica(tmp_path))
+
+
+async def test_large_cluster_is_shown_in_pages(browser, large_cluster, tmp_path):
+    async def search(text: str) -> None:
+        await page.run(f"""{{ const input = document.querySelector('[type=search]');
+          input.value = '{text}'; input.dispatchEvent(new Event('input')); }}""")
+
+    async def visit(name: str, text: str) -> None:
+        await page.run(f"location.hash = '#/{name}'")
+        await page.shows(text)
+        assert await page.run("document.querySelectorAll('*').length") < 6000
+
+    async with dashboard(large_cluster, tmp_path) as client, tab(browser) as page:
+        await page.open(str(client.make_url(f"/?token={TOKEN}")))
+        await visit("cluster", "0 of 1,050 ready")
+        await page.shows("1,040 more nodes")
+        await visit("nodes", "200 nodes on page 1, of 1,050")
+        await page.press("Next")
+        await page.shows("x299")
+        await search("x104")
+        await page.shows("11 nodes, of 1,050")
+        await visit("jobs", "200 jobs on page 1")
+        await search("x999/")
+        await page.shows("x999/api")
+        await visit("jobs/default/web", "first 200 of 1,050")
+        await page.shows("of 1,050 nodes")
+        await visit("routes", "200 routes on page 1")
+        assert page.errors == []
+    assert large_cluster.largest_bytes < 1 << 19

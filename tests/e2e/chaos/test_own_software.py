@@ -1,0 +1,138 @@
+"""Scenarios with a [system], on real processes. The files of the soak test are those of the guide."""
+
+from __future__ import annotations
+
+import json
+import re
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.support.isolated_cluster import IsolatedCluster, isolated_cluster
+
+pytestmark = [pytest.mark.root, pytest.mark.netns]
+
+GUIDE = Path(__file__).parents[3] / "docs" / "guides" / "own-software.md"
+STORE = """
+name: store
+command: [sh, -c, "echo starting with ${directory}; exec sleep 600"]
+terminationGracePeriodSeconds: 0
+volumes: [{name: disk, local: {name: disk}}, {name: memory, emptyDir: {}}]
+volumeMounts: [{name: disk, mountPath: /disk}, {name: memory, mountPath: /memory}]
+---
+apiVersion: v1
+kind: Service
+metadata: {name: front}
+spec: {selector: {app: store}, ports: [{port: 80}]}
+"""
+CLIENT = """
+import json, sys
+for line in sys.stdin:
+    op = json.loads(line)
+    with open(f"/{sys.argv[1]}/set", "a+") as file:
+        if op["f"] == "add":
+            print(op["value"], file=file)
+        else:
+            file.seek(0)
+            op["value"] = list(map(int, file))
+    print(json.dumps(op | {"type": "ok"}), flush=True)
+"""
+SCENARIO = """
+name = "store"
+duration = "2500ms"
+cluster = {replicas = 1, agents = 1}
+params.directory = "memory"
+
+[system]
+files = ["store.yaml"]
+scripts = ["client.py"]
+ready = "test -w /${directory}"
+
+[clients]
+model = "set"
+per = "job:store"
+program = "python3 /scripts/client.py ${directory}"
+timeout = "10s"
+
+[[at]]
+t = "2s"
+fault = "kill"
+target = "job:store"
+for = "300ms"
+
+[expect]
+always = ["no-lost-elements"]
+check = "grep -h starting $RUN_DIRECTORY/output/store.0.log && test -s $HISTORY"
+"""
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory) -> Iterator[IsolatedCluster]:
+    with isolated_cluster(tmp_path_factory.mktemp("own"), agents=1, node_namespaces=False) as running:
+        yield running
+
+
+@pytest.fixture
+def scenario(tmp_path) -> str:
+    for name, text in {"store.yaml": STORE, "client.py": CLIENT, "store.toml": SCENARIO}.items():
+        (tmp_path / name).write_text(text)
+    return str(tmp_path / "store.toml")
+
+
+def assert_removed(cluster: IsolatedCluster) -> None:
+    jobs = cluster.json("job", "ls")["jobs"]
+    assert {job["state"] for job in jobs if not job["job"].startswith("default/")} == {"stopped"}
+    assert not cluster.json("service", "ls")["services"]
+    assert not cluster.json("volume", "ls")["volumes"]
+
+
+def test_store_that_forgets_fails_and_leaves_the_users_job_alone(cluster, scenario, tmp_path):
+    own = 'name: store\ncommand: [sleep, "600"]\nterminationGracePeriodSeconds: 0'
+    assert cluster.run("run", "-", stdin=own).returncode == 0
+    ran = cluster.run("chaos", "run", scenario, "--out", str(tmp_path / "run"))
+    assert ran.returncode == 1, ran.stdout + ran.stderr
+    assert "no-lost-elements: " in ran.stdout
+    assert "the check passed: starting with memory" in ran.stdout
+    assert json.loads((tmp_path / "run" / "result.json").read_text())["history"]["counts"]["lost"] > 0
+    assert (tmp_path / "run" / "output" / "store.0.log").read_text() == "starting with memory\n" * 2
+    assert "<failure" in (tmp_path / "run" / "junit.xml").read_text()
+    assert (tmp_path / "run" / "history.edn").stat().st_size
+    assert cluster.json("job", "show", "store")["state"] == "running"
+    assert_removed(cluster)
+
+
+@pytest.mark.soak
+def test_store_that_remembers_passes(cluster, scenario):
+    assert cluster.json("chaos", "run", scenario, "--param", "directory=disk")["history"]["ok"]
+
+
+@pytest.mark.soak
+def test_interrupted_run_removes_the_system(cluster, scenario):
+    command = [sys.executable, "-m", "skerry", "chaos", "run", scenario]
+    with subprocess.Popen(command, env=cluster.environment, stderr=subprocess.PIPE, text=True) as process:
+        assert any("the system is ready" in line for line in process.stderr)
+        process.send_signal(signal.SIGINT)
+        assert "removing the system" in process.stderr.read()
+    assert_removed(cluster)
+
+
+@pytest.mark.soak
+def test_system_that_crashes_is_explained(cluster, scenario, tmp_path):
+    (tmp_path / "store.yaml").write_text(STORE.replace("exec sleep 600", "echo bad flag >&2; exit 3"))
+    Path(scenario).write_text(SCENARIO.replace('ready = "test -w /${directory}"', 'ready = "sleep 1"\ntimeout = "6s"'))
+    (reason,) = cluster.json("chaos", "run", scenario, code=6)["reasons"]
+    assert re.search("not ready within 6s.*store.0.*3.*(bad flag|starting)", reason)
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize(("consistency", "code"), [("s", 1), ("l", 0)])
+def test_example_of_the_guide(cluster, tmp_path, consistency, code):
+    job, scenario, *_ = re.findall(r"```\w+\n(.*?)```", GUIDE.read_text(), re.DOTALL)
+    (tmp_path / "etcd.yaml").write_text(job)
+    (tmp_path / "reads.toml").write_text(scenario)
+    options = ("--temporary", "--param", f"consistency={consistency}")
+    cluster.json("chaos", "run", str(tmp_path / "reads.toml"), *options, code=code)

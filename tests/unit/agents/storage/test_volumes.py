@@ -1,0 +1,111 @@
+"""The volumes hook, the security context, and the resolution of paths that a workload controls."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from agents.hooks import Launch, PrestartFailed
+from agents.sandboxer.linux.mounts import open_source
+from agents.sandboxer.spec import Mount
+from agents.security_context import apply_security_context
+from agents.storage import volumes
+from agents.storage.volumes import Volumes
+from scheduler.jobspec.resolve import resolve_object
+from scheduler.model.agent_protocol import Assignment
+
+
+def launch_of(source: dict[str, Any] | None = None, *, epoch: int = 5, **more: Any) -> Launch:
+    if source is not None:
+        more |= {"volumes": [{"name": "v", **source}], "volumeMounts": [{"name": "v", "mountPath": "/v"}]}
+    job = resolve_object({"name": "web", "command": ["x"], **more})
+    return Launch.of(Assignment("default/web.0", epoch, 1, job.workload))
+
+
+async def mounted(hook: Volumes, launch: Launch) -> Path:
+    await hook.prestart(launch)
+    return Path(launch.mounts[0].source, launch.mounts[0].sub_path)
+
+
+@pytest.fixture
+def hook(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Volumes:
+    for name in ("allowed/node", "allowed-not", "memory"):
+        (tmp_path / name).mkdir(parents=True)
+    (tmp_path / "allowed/link").symlink_to(tmp_path / "allowed-not")
+    monkeypatch.setattr(volumes, "SHARED_MEMORY", tmp_path / "memory")
+    return Volumes(tmp_path / "allowed/node", [str(tmp_path / "allowed")])
+
+
+@pytest.mark.parametrize(
+    ("path", "kind", "message"),
+    [
+        ("allowed-not", "", "agent.host_paths"),
+        ("allowed/link/new", "DirectoryOrCreate", "which leads to"),
+        ("allowed/node/volumes", "", "data directory"),
+        ("allowed/missing", "", "does not exist"),
+        ("allowed", "File", "is not a file"),
+    ],
+)
+async def test_host_path_is_refused(hook: Volumes, tmp_path: Path, path: str, kind: str, message: str) -> None:
+    with pytest.raises(PrestartFailed, match=message):
+        await hook.prestart(launch_of({"hostPath": {"path": str(tmp_path / path), "type": kind}}))
+    assert not list((tmp_path / "allowed-not").iterdir())
+
+
+async def test_host_path_is_created_on_request(hook: Volumes, tmp_path: Path) -> None:
+    wanted = {"hostPath": {"path": str(tmp_path / "allowed/a/b"), "type": "FileOrCreate"}}
+    assert (await mounted(hook, launch_of(wanted))).is_file()
+
+
+@pytest.mark.parametrize("medium", ["", "Memory"])
+async def test_empty_dir_is_measured_and_deleted_with_its_attempt(hook: Volumes, tmp_path: Path, medium: str) -> None:
+    launch, key = launch_of({"emptyDir": {"medium": medium, "sizeLimit": "1Mi"}}), ("default/web.0", 5)
+    path = await mounted(hook, launch)
+    assert await hook.over_limit([launch.assignment]) == {}
+    (path / "big").write_bytes(os.urandom(2 << 20))
+    assert "volume v exceeded its sizeLimit of 1Mi" in (await hook.over_limit([launch.assignment]))[key]
+    await hook.collect(frozenset([key]))
+    assert (path / "big").exists()
+    await hook.collect(frozenset())
+    assert not any("big" in files for _, _, files in os.walk(tmp_path))
+    assert not list((tmp_path / "memory").iterdir())
+
+
+@pytest.mark.parametrize("target", ["/", "..", "inner/../..", "/proc/self/root", "planted"])
+def test_sub_path_cannot_leave_its_volume(tmp_path: Path, target: str) -> None:
+    (tmp_path / "volume/inner").mkdir(parents=True)
+    (tmp_path / "volume/planted").symlink_to(target)
+    with pytest.raises(OSError, match="out of the volume"):
+        open_source(Mount(str(tmp_path / "volume"), "/v", sub_path="planted/new"))
+    assert not (tmp_path / "new").exists()
+
+
+def test_security_context_overrides_the_images_user() -> None:
+    image = {"uid": 101, "gid": 101, "groups": [4]}
+    context = {"runAsNonRoot": True, "fsGroup": 9, "capabilities": {"drop": ["all"], "add": ["CAP_CHOWN"]}}
+    launch = launch_of(image="web", securityContext=context)
+    with pytest.raises(PrestartFailed, match="runAsNonRoot"):
+        apply_security_context(launch)
+    launch.spec["user"] = image
+    apply_security_context(launch)
+    assert launch.spec == {"user": image | {"groups": [4, 9]}, "capabilities": ["CHOWN"]}
+
+
+def test_fs_group_stays_in_the_volume_while_a_workload_swaps_in_symlinks(tmp_path: Path) -> None:
+    inner, outside = tmp_path / "volume/inner", tmp_path / "outside"
+    for directory in (inner, outside):
+        directory.mkdir(parents=True)
+        for name in "ab":
+            (directory / name).touch(0o600)
+    (inner / "link").symlink_to(outside / "a")
+    group = 4321 if os.geteuid() == 0 else os.getegid()
+    steps = volumes._change_group(str(inner.parent), None, group, 0)
+    next(steps)
+    moved = inner.rename(tmp_path / "moved")
+    inner.symlink_to(outside)
+    list(steps)
+    assert {(path.stat().st_mode & 0o777, path.stat().st_gid) for path in moved.glob("?")} == {(0o660, group)}
+    assert {(path.stat().st_mode & 0o777, path.stat().st_gid) for path in outside.iterdir()} == {(0o600, os.getegid())}

@@ -1,0 +1,150 @@
+"""The ``autoscaling`` section of job files and manifests, and how the state machine treats autoscaled jobs."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from scheduler.errors import JobFileError
+from scheduler.jobspec.kubernetes import convert
+from scheduler.jobspec.resolve import resolve_object
+from scheduler.model import commands
+from scheduler.model.features.autoscaling import DECISIONS_KEPT
+from scheduler.model.types import ResolvedJob
+from scheduler.state.fsm import FSM
+from scheduler.state.tables.jobs import REQUESTS_KEPT, JobRecord
+from tests.support.scheduler_world import World
+
+
+def spec(policy: dict[str, Any] | None = None, **more: Any) -> ResolvedJob:
+    return resolve_object({"name": "web", "command": ["x"], "autoscaling": {"maxReplicas": 9} | (policy or {}), **more})
+
+
+def web(world: World) -> JobRecord:
+    return world.state.store.jobs.by_id["default/web"]
+
+
+def decide(world: World, replicas: int) -> commands.AutoscaleJob:
+    return commands.AutoscaleJob("default/web", web(world).version, web(world).submitted_index, replicas, "load", 1)
+
+
+def test_metric_in_the_form_of_kubernetes_gets_an_example() -> None:
+    with pytest.raises(JobFileError) as caught:
+        spec({"metrics": [{"type": "Resource", "resource": {"name": "cpu"}}]})
+    assert "{name: cpu, averageUtilization: 70}" in (caught.value.hint or "")
+
+
+@pytest.mark.parametrize(
+    ("policy", "more", "field"),
+    [
+        ({"minReplicas": 10}, {}, "autoscaling.minReplicas"),
+        ({"minReplicas": 0}, {}, "autoscaling.minReplicas"),
+        ({}, {"replicas": 10}, "replicas"),
+        ({}, {"kind": "batch"}, "autoscaling"),
+        ({}, {"gang": True}, "autoscaling"),
+        ({"metrics": [{"name": "requests", "averageValue": 5}]}, {}, "autoscaling.metrics"),
+        ({"metrics": [{"name": "cpu"}]}, {}, "autoscaling.metrics[0]"),
+        ({"metrics": [{"name": "disk"}]}, {}, "autoscaling.metrics[0].name"),
+        ({"metrics": [{"name": "cpu", "averageValue": "0"}]}, {}, "autoscaling.metrics[0].averageValue"),
+        ({"predictive": {"stepSeconds": 11}}, {}, "autoscaling.predictive.seasonSeconds"),
+        ({"metrics": [{"name": "cpu", "averageValue": float("nan")}]}, {}, "autoscaling.metrics[0].averageValue"),
+        ({"maxReplicas": 5000}, {"consistency": "available"}, "autoscaling.maxReplicas"),
+        ({"minReplicas": 0, "metrics": [{"name": "requests", "averageValue": 5}]},
+         {"ports": [{"containerPort": 53, "protocol": "UDP"}]}, "autoscaling.metrics"),
+        ({"maxReplica": 3}, {}, "autoscaling.maxReplica"),
+    ],
+)  # fmt: skip
+def test_invalid_section_names_its_field(policy: dict[str, Any], more: dict[str, Any], field: str) -> None:
+    with pytest.raises(JobFileError) as caught:
+        spec(policy, **more)
+    assert caught.value.details["field"] == field
+    assert "my-job" not in caught.value.hint
+
+
+def test_horizontal_pod_autoscaler_becomes_the_section() -> None:
+    pod = {"spec": {"containers": [{"image": "nginx"}]}}
+    head = {"apiVersion": "v", "metadata": {"name": "web"}}
+    deployment = head | {"kind": "Deployment", "spec": {"replicas": 1, "template": pod}}
+    memory = {
+        "type": "Resource",
+        "resource": {"name": "memory", "target": {"type": "AverageValue", "averageValue": "1Mi"}},
+    }
+    rules = {
+        "scaleTargetRef": {"apiVersion": "apps/v1", "kind": "Deployment", "name": "web"},
+        "minReplicas": 2, "maxReplicas": 9, "metrics": [memory], "behavior": {"scaleUp": {"tolerance": "50m"}},
+    }  # fmt: skip
+    scaler = head | {"kind": "HorizontalPodAutoscaler", "spec": rules}
+    job = resolve_object(convert([scaler, deployment]).jobs[0])
+    policy = {"minReplicas": 2, "metrics": [{"name": "memory", "averageValue": 1 << 20}]}
+    assert job.autoscaling == spec(policy | {"behavior": {"scaleUp": {"tolerance": 0.05}}}).autoscaling
+    assert job.replicas == 2
+    with pytest.raises(JobFileError, match="scaleTargetRef"):
+        convert([scaler])
+    with pytest.raises(JobFileError, match="External is not supported"):
+        convert([deployment, scaler | {"spec": rules | {"metrics": [{"type": "External", "external": {"a": 1}}]}}])
+
+
+def test_resubmission_and_rollback_keep_the_count_within_the_new_bounds() -> None:
+    world = World("a1")
+    world.submit(spec())
+    world.apply(decide(world, 6))
+    assert (world.submit(spec()).outcome, web(world).replicas) == ("unchanged", 6)
+    world.submit(spec({"maxReplicas": 4}))
+    assert (web(world).replicas, web(world).revision_start) == (4, 1)
+    world.submit(spec({"maxReplicas": 7}, command=["y"]))
+    earlier = world.state.revision("default/web", None)
+    assert earlier is not None
+    assert (earlier.replicas, earlier.autoscaling) == (4, web(world).spec.autoscaling)
+    world.submit(spec(autoscaling=None, replicas=2))
+    assert (web(world).replicas, world.state.store.jobs.autoscaled) == (2, {})
+
+
+def test_manual_scale_must_stay_within_the_bounds() -> None:
+    world = World("a1")
+    world.submit(spec())
+    assert world.apply(commands.ScaleJob("default", "web", 10, "a", 1)).code == "bad-job-change"
+    assert world.apply(commands.ScaleJob("default", "web", 9, "b", 1)).outcome == "scaled"
+
+
+@pytest.mark.parametrize("newer", ["decision", "scale", "edit", "stop", "new job"])
+def test_delayed_decision_undoes_nothing(newer: str) -> None:
+    world = World("a1")
+    world.submit(spec())
+    late = decide(world, 5)
+    if newer == "decision":
+        world.apply(late)
+        world.apply(decide(world, 1))
+    elif newer == "scale":
+        world.apply(commands.ScaleJob("default", "web", 2, "s", 1))
+    elif newer == "edit":
+        world.submit(spec(priority=1))
+    else:
+        world.stop()
+    if newer == "new job":
+        world.apply(commands.Collect(1 << 40, 0, 100, 1))
+        assert world.submit(spec()).version == late.version
+    before = web(world).replicas
+    assert (world.apply(late).outcome, web(world).replicas) == ("unchanged", before)
+
+
+def test_decisions_are_bounded_survive_a_snapshot_and_displace_no_request_id() -> None:
+    world = World("a1")
+    world.submit(spec(), request="first")
+    world.apply(commands.AddGateway("edge"))
+    for number in range(REQUESTS_KEPT + 1):
+        world.apply(decide(world, 2 + number % 2))
+    assert world.submit(spec(), request="first").repeated
+    frozen, copy = world.state.freeze(), FSM()
+    copy.restore(frozen.index, frozen.term, frozen.chunks())
+    assert len(copy.store.jobs.decisions[web(world).number]) == DECISIONS_KEPT
+    assert copy.store.jobs.autoscaled
+    assert "edge" in copy.store.gateways.named
+
+
+def test_delayed_removal_keeps_a_gateway_that_has_returned() -> None:
+    world = World()
+    removal = commands.RemoveGateway("edge", world.apply(commands.AddGateway("edge")).index)
+    for command in (removal, commands.AddGateway("edge"), removal):
+        world.apply(command)
+    assert "edge" in world.state.store.gateways.named
