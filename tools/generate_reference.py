@@ -35,10 +35,11 @@ from cluster.telemetry.metrics import Durations, Metrics
 from cluster.transport.transport import PeerRoute
 from raft.errors import SkerryError
 from raft.node.telemetry import Counters
-from scheduler.api.routes import SCHEDULER_STATUSES, make_api, routes
+from scheduler.api.routes import SCHEDULER_STATUSES, make_api
 from scheduler.api.services import NAMES_LISTED_MAX, PAGE_BYTES_MAX, PAGE_ITEMS_MAX
 from scheduler.api.usage import render_node_metrics
 from scheduler.controllers.worker import PlanStats
+from scheduler.fsm import FSM
 from scheduler.jobspec.routes import RouteDocument
 from scheduler.jobspec.schema import JobSpec
 from scheduler.model.catalog import Catalog
@@ -50,11 +51,11 @@ from scheduler.model.routes import Backend, RouteSpec
 from scheduler.model.types import Capacity, Gpus
 from scheduler.model.units import format_memory
 from scheduler.server.metrics import add_metrics, autoscaler_metrics
-from scheduler.state import FSM
 from skerry.cli.main import root
 from skerry.errors import exit_code
 from skerry.gateway.metrics import gateway_metrics
 from skerry.gateway.proxy import Proxy
+from tests.support.routes import all_routes
 
 ROOT = Path(__file__).resolve().parent.parent
 REFERENCE = ROOT / "docs" / "reference"
@@ -236,7 +237,7 @@ def api_page() -> Iterator[str]:
     )
     yield "## Routes"
     rows = []
-    for route in routes(MagicMock(), MagicMock(), Metrics(), MagicMock()):
+    for route in all_routes():
         details = parameters("Query", route.query) + parameters("Body", route.body)
         rows.append((f"`{route.method} {route.path}`", needs(route.access), prose(route.summary) + details))
     yield (
@@ -413,7 +414,7 @@ def metrics_page() -> Iterator[str]:
     config = MagicMock(http=Config().http, trace=Config().trace)
     config.security.api_token = "unused"  # noqa: S105
     metrics.read_many(lambda: autoscaler_metrics(stub))
-    make_api(config, stub, stub, metrics, lambda: None, stub)._observe("GET", "/", 200, 0.0)
+    make_api(config, stub, stub, metrics, lambda: None, stub, ())._observe("GET", "/", 200, 0.0)
     rows = []
     tracker = MetricsTracker(lambda: 0)
     tracker.oom_killed("default/web.0")

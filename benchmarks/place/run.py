@@ -23,6 +23,7 @@ from benchmarks.place.workloads import NOW_MS, Load, cluster, crowded, gangs, mi
 from cluster.runtime.collector import tune_gc
 from scheduler.controllers.worker import StateEngine, Worker
 from scheduler.engine import place
+from scheduler.fsm import FSM
 from scheduler.model import commands
 from scheduler.model.commands import Placement, Plan
 from scheduler.model.limits import largest_shares
@@ -31,7 +32,6 @@ from scheduler.planner.inflight import AttemptKey
 from scheduler.planner.planner import ProposedPlan
 from scheduler.replication.proposals import Applied
 from scheduler.server.main import SWITCH_INTERVAL_S
-from scheduler.state import FSM
 from scheduler.state.views import request_for
 
 WAVES: Final = 100

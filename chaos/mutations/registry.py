@@ -153,7 +153,7 @@ ALL = (
     Mutation(
         "apply-twice",
         "commands are not idempotent, so each entry must be applied exactly once",
-        _REPLICA, "scheduler.state.fsm", "FSM._apply", state.apply_twice, "applied-once",
+        _REPLICA, "scheduler.fsm", "FSM._apply", state.apply_twice, "applied-once",
     ),
     Mutation(
         "nondeterministic-apply",
@@ -327,7 +327,7 @@ ALL = (
     Mutation(
         "lost-sessions",
         "if a new leader forgets cached responses, a retried request is executed twice",
-        _REPLICA, "scheduler.state.fsm", "FSM.advance", state.advance_and_forget, "session-request-once",
+        _REPLICA, "scheduler.state", "ClusterState.advance", state.advance_and_forget, "session-request-once",
     ),
     Mutation(
         "release-by-non-holder",

@@ -12,6 +12,7 @@ from numpy.typing import NDArray
 
 from cluster.sharding import Ring, position
 from scheduler.engine.rules.resources import port_key
+from scheduler.fsm import FSM
 from scheduler.model.catalog import DYNAMIC_PORTS
 from scheduler.model.commands import AllocationStatus, Command, Placement, ReleaseLock
 from scheduler.model.network import ClusterNetwork
@@ -21,7 +22,6 @@ from scheduler.model.volumes import AssignedVolume, VolumeState
 from scheduler.state.apply.labels_taints import _eviction_deadlines
 from scheduler.state.apply.plan_apply import check_job
 from scheduler.state.apply.preemption import Rejection
-from scheduler.state.fsm import FSM
 from scheduler.state.pages import Int64s
 from scheduler.state.results import JobResult, LockResult, Result
 from scheduler.state.store import StateStore

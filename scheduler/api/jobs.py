@@ -221,10 +221,10 @@ class JobHandlers:
             # It counts from the first round, because copying a large state could use it up.
             deadline_s = cache(lambda: time.thread_time() + DRY_RUN_S)
             return dry_run(
+                services.state,
                 frozen,
                 command,
                 disconnected,
-                services.state.profiles,
                 reveal=sees_values(call.caller),
                 checkpoint=checkpoint,
                 is_late=lambda: time.thread_time() > deadline_s(),

@@ -44,7 +44,7 @@ from scheduler.model.types import (
     TaintEffect,
     job_id,
 )
-from scheduler.state import FSM, views
+from scheduler.state import ClusterState, views
 from scheduler.state.apply.migrations import HINTS, check_source
 from scheduler.state.apply.plan_apply import ignoring_attempts
 from scheduler.state.results import MigrationResult, NodeResult
@@ -272,13 +272,15 @@ def _migration(migration: Migration) -> dict[str, Any]:
     }
 
 
-def node_cost(state: FSM, name: str) -> int:
+def node_cost(state: ClusterState, name: str) -> int:
     """Return the work of `node_summary`, for `read_page`. A draining node also checks the budgets of its jobs."""
     nodes = state.store.nodes
     return CHUNK_ITEMS if nodes.slot_of.get(name) in nodes.draining else 1
 
 
-def node_summary(state: FSM, name: str, sessions: dict[str, tuple[str, tuple[int, int]]]) -> dict[str, Any] | None:
+def node_summary(
+    state: ClusterState, name: str, sessions: dict[str, tuple[str, tuple[int, int]]]
+) -> dict[str, Any] | None:
     """Describe a node for lists, with its session and resource usage. Return None if it does not exist."""
     slot = state.store.nodes.slot_of.get(name)
     return None if slot is None else _with_session(views.node(state.store, slot), sessions)

@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import cache, partial
 from pathlib import Path
 from typing import Any
 
 from msgspec.structs import replace
 
-from cluster.auth import Access, Authorizer, Permission, Reach, Scope
+from cluster.auth import Authorizer, Permission, Reach, Scope
 from cluster.config.settings import Config
-from cluster.errors import BadRequest, NotFound
+from cluster.errors import NotFound
 from cluster.http.problems import STATUSES, problem_of, problem_response
 from cluster.http.server import Api, Call, HttpLimits, Route
 from cluster.http.streams import StreamLimits, StreamServer, stream_handler
@@ -19,7 +19,7 @@ from cluster.http.tenants import Tenants
 from cluster.net.interfaces import ListenLimits, Response
 from cluster.telemetry.audit import AuditQuery
 from cluster.telemetry.metrics import CONTENT_TYPE, Metrics
-from raft.errors import MembershipRefused, NoQuorum, OutcomeUnknown, SkerryError, SnapshotLate, StateDiverged
+from raft.errors import SkerryError, SnapshotLate, StateDiverged
 from scheduler.api.backup import BACKUP_MEDIA_TYPE, BackupHandler
 from scheduler.api.catalog import CatalogHandlers, CatalogQuery, NamespaceQuery, NetworkPolicyHandlers, RouteHandlers
 from scheduler.api.events import NDJSON, EventsQuery, EventStreamHandler
@@ -30,7 +30,6 @@ from scheduler.api.jobs import (
     JobHandlers,
     JobQuery,
     JobsQuery,
-    JobWriteResponse,
     PromoteRequest,
     RecoverRequest,
     RestartRequest,
@@ -54,19 +53,33 @@ from scheduler.api.nodes import (
 )
 from scheduler.api.pools import PoolHandlers, RebalanceRequest, SetPoolRequest
 from scheduler.api.profiles import PolicyModeRequest, ProfileHandlers, SetProfileRequest
-from scheduler.api.provisional import ForkDispatcher, WriteQuery
+from scheduler.api.provisional import ForkDispatcher
+from scheduler.api.route_templates import (
+    JSON_OBJECT,
+    READ_ERRORS,
+    WRITE_ERRORS,
+    download,
+    edit,
+    get,
+    listing,
+    read,
+    read_fork,
+    read_job,
+    submit,
+    write,
+    write_member,
+    write_node,
+    write_session,
+)
 from scheduler.api.security.access import acting_on_job, hide_others_in_error
 from scheduler.api.security.audit import AuditResponse
 from scheduler.api.security.identities import CreateJoinTokenRequest, IdentityHandlers, RevokeCertificateRequest
 from scheduler.api.security.secrets import ObjectHandlers, PutObjectRequest, RemoveObjectRequest
 from scheduler.api.security.tokens import CreateTokenRequest, StoredTokens, TokenHandlers
 from scheduler.api.services import (
-    IdempotencyQuery,
-    JobReadQuery,
     ListQuery,
     NamespaceListQuery,
     PageQuery,
-    ReadQuery,
     Services,
 )
 from scheduler.api.status import StatusHandler, StatusQuery
@@ -92,14 +105,12 @@ from scheduler.errors import (
     RouteNotFound,
     SecretsKeyError,
     ServiceNotFound,
-    SessionExpired,
     TimestampInFuture,
     TimestampTooOld,
     TokenNotFound,
     TraceNotFound,
 )
 from scheduler.features.autoscaling.routes import AutoscalingHandlers
-from scheduler.features.sites.routes import NodeFactsRequest, SetSiteRequest, SiteHandlers
 from scheduler.jobspec.routes import RouteDocument, route_schemas
 from scheduler.jobspec.schema import job_schemas
 from scheduler.model.agent_protocol import ExecStart, ExecStep
@@ -189,30 +200,6 @@ SCHEDULER_STATUSES: dict[str, int] = {
     "no-such-voter": 409,
 }
 
-_REJECTIONS = {
-    "/v1/": "not-upgraded log-full disk-full over-limit",
-    "/v1/jobs": "version-conflict request-id-reused port-taken over-quota "
-    "journal-full clock-uncertain dependency-cycle isolation-too-weak bad-job-change deadline-infeasible "
-    "selected-too-often",
-    "/v1/services": "selected-too-often port-taken",
-    "/v1/routes": "host-taken hosts-required isolation-too-weak",
-    "/v1/nodes": "bad-node-state bad-node-mark node-not-lost serial-reused answer-forgotten",
-    "/v1/namespaces": "bad-quota isolation-too-weak too-many-namespaces",
-    "/v1/secrets": "version-conflict in-use",
-    "/v1/config-maps": "version-conflict in-use",
-    "/v1/traffic": "too-many-gateways",
-    "/v1/migrations": "cannot-migrate migration-busy destination-refused",
-    "/v1/volumes": "no-such-volume volume-in-use",
-    "/v1/pools": "rebalancing-off round-too-soon round-outdated",
-    "/v1/scheduler/policy": "no-learned-policy no-such-pool shadow-first",
-    "/v1/sessions": "too-many-sessions",
-    "/v1/locks": "bad-lock lock-held lock-not-held lock-asked-already serial-reused too-many-locks too-many-waiting",
-    "/v1/join-tokens": "no-such-join-token too-many-join-tokens",
-    "/v1/members": "no-such-member no-such-voter member-exists last-voter quorum-at-risk too-many-members",
-}
-"""The codes with which Raft or the state machine can reject a write, by path prefix, for the OpenAPI document."""
-_READ = (NoQuorum,)
-_WRITE = (NoQuorum, OutcomeUnknown, BadRequest)
 _WITHOUT_STATE = (
     "/v1/status",
     "/v1/members",
@@ -223,7 +210,6 @@ _WITHOUT_STATE = (
     "/healthz",
     "/readyz",
 )
-_JSON_OBJECT = dict[str, Any]
 
 
 def problem(error: SkerryError, leader: str | None = None) -> Response:
@@ -231,9 +217,15 @@ def problem(error: SkerryError, leader: str | None = None) -> Response:
     return problem_response(problem_of(error, leader, STATUSES | SCHEDULER_STATUSES))
 
 
-def routes(services: Services, events: EventStreamHandler, metrics: Metrics, trace: TraceHandlers) -> list[Route]:
+def routes(
+    services: Services,
+    events: EventStreamHandler,
+    metrics: Metrics,
+    trace: TraceHandlers,
+    feature_routes: Sequence[Route],
+) -> list[Route]:
     """Return all routes. Those that use the replicated state fail while this replica's state has diverged."""
-    table = _table(services, events, metrics, trace)
+    table = [*_table(services, events, metrics, trace), *feature_routes]
     return [route if route.path.startswith(_WITHOUT_STATE) else _guarded(route, services) for route in table]
 
 
@@ -255,7 +247,7 @@ def _table(services: Services, events: EventStreamHandler, metrics: Metrics, tra
     jobs, nodes, members = JobHandlers(services), NodeHandlers(services), MemberHandlers(services.members)
     namespaces, pools, profiles = NamespaceHandlers(services), PoolHandlers(services), ProfileHandlers(services)
     volumes, autoscaling = VolumeHandlers(services), AutoscalingHandlers(services)
-    transactions, sites = TransactionHandlers(services), SiteHandlers(services)
+    transactions = TransactionHandlers(services)
     identities, tokens = IdentityHandlers(services), TokenHandlers(services)
     locks, status = LockHandlers(services), StatusHandler(services)
     job, node, member = "/v1/jobs/{namespace}/{name}", "/v1/nodes/{node}", "/v1/members/{member}"
@@ -268,27 +260,15 @@ def _table(services: Services, events: EventStreamHandler, metrics: Metrics, tra
     exec_path = "/v1/exec/{namespace}/{name}/{session}"
     session, lock = "/v1/sessions/{session}", "/v1/locks/{lock}"
 
-    # Route templates. Each takes (path, handler, summary), and keywords that override its defaults. See `_route`.
-    get = partial(_route, method="GET", scope=Scope.READ, returns=_JSON_OBJECT)
-    download = partial(get, returns=None, stream=True)
-    read = partial(get, query=ReadQuery, errors=_READ)
-    read_job = partial(read, errors=(*_READ, JobNotFound))
-    read_fork = partial(read_job, query=JobReadQuery)
-    write = partial(_route, method="POST", scope=Scope.OPERATE, audited=True, returns=_JSON_OBJECT, errors=_WRITE)
-    listing = partial(read, reach=Reach.HANDLER)
-    submit = partial(write, scope=Scope.SUBMIT, returns=JobWriteResponse, errors=(*_WRITE, JobNotFound))
-    edit, fork = partial(submit, query=WriteQuery, provisional=True), ForkDispatcher(services)
-    write_node = partial(write, query=IdempotencyQuery, errors=(*_WRITE, NodeNotFound, SessionExpired))
-    write_session = partial(write, scope=Scope.SUBMIT, errors=(*_WRITE, SessionExpired))
-    write_member = partial(write, errors=(*_WRITE, MembershipRefused))
+    fork = ForkDispatcher(services)
 
     def write_job(path: str, handler: Any, summary: str, **options: Any) -> Route:
         """Declare a route that acts on an existing job, and therefore needs the permissions that the job uses."""
         return submit(path, acting_on_job(handler, services.state), summary, **options)
 
     exec_route = partial(
-        write_job, handler=ExecHandler(services).relay, permissions=(Permission.EXEC,), returns=_JSON_OBJECT,
-        errors=(*_READ, AllocationNotFound, NodeUnreachable, ExecFailed),
+        write_job, handler=ExecHandler(services).relay, permissions=(Permission.EXEC,), returns=JSON_OBJECT,
+        errors=(*READ_ERRORS, AllocationNotFound, NodeUnreachable, ExecFailed),
     )  # fmt: skip
 
     def object_routes(kind: Kind) -> list[Route]:
@@ -298,18 +278,18 @@ def _table(services: Services, events: EventStreamHandler, metrics: Metrics, tra
         permissions = (Permission.SECRETS,) if kind == SECRET else ()
         return [
             listing(f"/v1/{kind}s", objects.ls, f"List {noun}s without their values.", query=NamespaceListQuery),
-            read(one, objects.show, f"Show a {noun} without its values.", errors=(*_READ, ObjectNotFound)),
+            read(one, objects.show, f"Show a {noun} without its values.", errors=(*READ_ERRORS, ObjectNotFound)),
             read(
                 f"{one}/values", objects.values, f"Read the values of a {noun}.",
-                permissions=permissions, audited=kind == SECRET, errors=(*_READ, ObjectNotFound, *key_errors),
+                permissions=permissions, audited=kind == SECRET, errors=(*READ_ERRORS, ObjectNotFound, *key_errors),
             ),
             write(
                 one, objects.put, f"Create a {noun}, or replace all its values.",
-                scope=Scope.SUBMIT, permissions=permissions, body=PutObjectRequest, errors=(*_WRITE, *key_errors),
+                scope=Scope.SUBMIT, permissions=permissions, body=PutObjectRequest, errors=(*WRITE_ERRORS, *key_errors),
             ),
             write(
                 f"{one}/remove", objects.remove, f"Remove a {noun}.",
-                scope=Scope.SUBMIT, permissions=permissions, body=RemoveObjectRequest, errors=(*_WRITE, ObjectNotFound),
+                scope=Scope.SUBMIT, permissions=permissions, body=RemoveObjectRequest, errors=(*WRITE_ERRORS, ObjectNotFound),
             ),
         ]  # fmt: skip
 
@@ -324,15 +304,15 @@ def _table(services: Services, events: EventStreamHandler, metrics: Metrics, tra
         edit(
             "/v1/jobs", fork.write(lambda each: JobHandlers(each).submit),
             "Create or replace a job; acknowledged once durable on a majority, unless it is provisional.",
-            reach=Reach.HANDLER, body=SubmitRequest, schemas=job_schemas, errors=(*_WRITE, JobFileError, NeverFits),
+            reach=Reach.HANDLER, body=SubmitRequest, schemas=job_schemas, errors=(*WRITE_ERRORS, JobFileError, NeverFits),
         ),
         submit(
             "/v1/jobs/atomic", transactions.submit_all, "Create or replace several jobs: all of them, or none.",
-            reach=Reach.HANDLER, body=AtomicRequest, returns=AtomicResponse, errors=(*_WRITE, JobFileError, NeverFits),
+            reach=Reach.HANDLER, body=AtomicRequest, returns=AtomicResponse, errors=(*WRITE_ERRORS, JobFileError, NeverFits),
         ),
         read(
             "/v1/plan", jobs.plan, "Dry-run a job submission.",
-            method="POST", reach=Reach.HANDLER, body=DryRunRequest, errors=(*_READ, JobFileError),
+            method="POST", reach=Reach.HANDLER, body=DryRunRequest, errors=(*READ_ERRORS, JobFileError),
         ),
         listing("/v1/jobs", fork.listing(lambda each: JobHandlers(each).ls), "List jobs.", query=JobsQuery),
         read_job(
@@ -345,7 +325,7 @@ def _table(services: Services, events: EventStreamHandler, metrics: Metrics, tra
         ),
         read(
             f"{job}/version", transactions.show_at, "Show the version that a job had at a timestamp.",
-            query=AtQuery, errors=(*_READ, JobNotFound, TimestampTooOld, TimestampInFuture),
+            query=AtQuery, errors=(*READ_ERRORS, JobNotFound, TimestampTooOld, TimestampInFuture),
         ),
         write_job(f"{job}/restart", jobs.restart, "Replace a job's allocations by its strategy.", body=RestartRequest),
         write_job(f"{job}/promote", jobs.promote, "Promote a rollout's canaries.", body=PromoteRequest),
@@ -358,11 +338,11 @@ def _table(services: Services, events: EventStreamHandler, metrics: Metrics, tra
         read_job(f"{job}/autoscaling", autoscaling.show, "Show a job's autoscaling.", returns=AutoscalingStatus),
         get(
             "/v1/traffic", autoscaling.report, "Report a gateway's traffic to the autoscaler.",
-            method="POST", permissions=(Permission.TRAFFIC,), body=TrafficReport, errors=_WRITE,
+            method="POST", permissions=(Permission.TRAFFIC,), body=TrafficReport, errors=WRITE_ERRORS,
         ),
         write(
             "/v1/gateways/{gateway}/remove", autoscaling.forget, "Stop waiting for a gateway's traffic reports.",
-            errors=(*_WRITE, NotFound),
+            errors=(*WRITE_ERRORS, NotFound),
         ),
         read_fork(
             "/v1/explain/{namespace}/{name}", fork.read(lambda each: JobHandlers(each).explain),
@@ -371,14 +351,14 @@ def _table(services: Services, events: EventStreamHandler, metrics: Metrics, tra
         read(
             "/v1/logs/{namespace}/{name}", fork.read(lambda each: LogsHandler(each).show),
             "Read a job's or allocation's logs.",
-            query=LogsQuery, errors=(*_READ, JobNotFound, AllocationNotFound, NodeUnreachable),
+            query=LogsQuery, errors=(*READ_ERRORS, JobNotFound, AllocationNotFound, NodeUnreachable),
         ),
         exec_route(exec_path, summary="Start a command in an allocation.", body=ExecStart),
         exec_route(f"{exec_path}/io", summary="Exchange a command's input and output.", audited=False, body=ExecStep),
         listing("/v1/services", catalog.ls, "List services.", query=NamespaceListQuery),
         read(
             service, catalog.show, "Show a service and its endpoints.", query=PageQuery,
-            errors=(*_READ, ServiceNotFound),
+            errors=(*READ_ERRORS, ServiceNotFound),
         ),
         write(
             service, catalog.put, "Create or replace a selector service.",
@@ -386,24 +366,24 @@ def _table(services: Services, events: EventStreamHandler, metrics: Metrics, tra
         ),
         write(service, catalog.remove, "Remove a selector service.", method="DELETE", scope=Scope.SUBMIT),
         listing("/v1/routes", http_routes.ls, "List HTTP routes.", query=NamespaceListQuery),
-        read(http_route, http_routes.show, "Show an HTTP route and its backends.", errors=(*_READ, RouteNotFound)),
+        read(http_route, http_routes.show, "Show an HTTP route and its backends.", errors=(*READ_ERRORS, RouteNotFound)),
         write(
             http_route, http_routes.put, "Create or replace an HTTP route.",
-            method="PUT", scope=Scope.SUBMIT, body=RouteDocument, schemas=route_schemas, errors=(*_WRITE, RouteInvalid),
+            method="PUT", scope=Scope.SUBMIT, body=RouteDocument, schemas=route_schemas, errors=(*WRITE_ERRORS, RouteInvalid),
         ),
         write(http_route, http_routes.remove, "Remove an HTTP route.", method="DELETE", scope=Scope.SUBMIT),
         listing("/v1/network-policies", policies.ls, "List network policies.", query=NamespaceListQuery),
-        read(policy, policies.show, "Show a network policy.", errors=(*_READ, NetworkPolicyNotFound)),
+        read(policy, policies.show, "Show a network policy.", errors=(*READ_ERRORS, NetworkPolicyNotFound)),
         write(
             policy, policies.put, "Create or replace a network policy.",
-            method="PUT", scope=Scope.SUBMIT, body=NetworkPolicySpec, errors=(*_WRITE, NetworkPolicyInvalid),
+            method="PUT", scope=Scope.SUBMIT, body=NetworkPolicySpec, errors=(*WRITE_ERRORS, NetworkPolicyInvalid),
         ),
         write(policy, policies.remove, "Remove a network policy.", method="DELETE", scope=Scope.SUBMIT),
         read("/v1/catalog", catalog.watch, "Get the service catalog, or wait for it to change.", query=CatalogQuery),
         listing("/v1/catalog/traefik", exports.traefik, "Export routes for Traefik.", query=NamespaceQuery),
         listing(
             "/v1/catalog/prometheus", exports.prometheus, "Export endpoints for Prometheus' service discovery.",
-            query=NamespaceQuery, returns=list[_JSON_OBJECT],
+            query=NamespaceQuery, returns=list[JSON_OBJECT],
         ),
         get(
             "/v1/usage", services.usage.show, "Show the CPU and memory that nodes and allocations use now.",
@@ -414,7 +394,7 @@ def _table(services: Services, events: EventStreamHandler, metrics: Metrics, tra
         get(
             f"{node}/probe", nodes.probe, "Have a node ping other nodes through the workload network.",
             method="POST", scope=Scope.OPERATE, body=NodeProbeRequest, returns=NodeProbeResponse,
-            errors=(*_READ, NodeNotFound, NodeUnreachable),
+            errors=(*READ_ERRORS, NodeNotFound, NodeUnreachable),
         ),
         write_node(f"{node}/cordon", nodes.cordon, "Mark a node unschedulable."),
         write_node(f"{node}/drain", nodes.drain, "Move allocations off a node, within their disruption budgets."),
@@ -432,7 +412,7 @@ def _table(services: Services, events: EventStreamHandler, metrics: Metrics, tra
         write(
             migration, acting_on_job(migrations.begin, services.state),
             "Begin to migrate an allocation to another node.", body=MigrateRequest,
-            errors=(*_WRITE, AllocationNotFound),
+            errors=(*WRITE_ERRORS, AllocationNotFound),
         ),
         listing("/v1/volumes", volumes.ls, "List local volumes.", query=NamespaceListQuery),
         write(
@@ -452,13 +432,6 @@ def _table(services: Services, events: EventStreamHandler, metrics: Metrics, tra
             errors=(PoolNotFound,),
         ),
         write(f"{pool}/remove", pools.remove, "Remove a pool's settings."),
-        read("/v1/sites", sites.ls, "List sites with their nodes, latencies and carbon intensity.", query=ListQuery),
-        write("/v1/sites/{site}", sites.set, "Update a site's latencies or carbon data.", body=SetSiteRequest),
-        write("/v1/sites/{site}/remove", sites.remove, "Remove a site's latencies and carbon data."),
-        write(
-            "/v1/node-facts", sites.set_node_facts, "Set the site, price or power curve of nodes.",
-            body=NodeFactsRequest, errors=(*_WRITE, NodeNotFound),
-        ),
         read("/v1/scheduler", profiles.show, "Show the scheduler profiles."),
         write(
             "/v1/scheduler", profiles.choose, "Set the scheduler profile of the cluster or a namespace.",
@@ -470,7 +443,7 @@ def _table(services: Services, events: EventStreamHandler, metrics: Metrics, tra
         write_session(f"{session}/renew", locks.renew, "Renew a client session.", audited=False),
         write_session(f"{session}/close", locks.close, "Close a session, freeing its locks."),
         read("/v1/locks", locks.ls, "List held locks.", query=ListQuery),
-        read(lock, locks.show, "Show a lock's holder and queue.", errors=(*_READ, LockNameError)),
+        read(lock, locks.show, "Show a lock's holder and queue.", errors=(*READ_ERRORS, LockNameError)),
         write_session(
             f"{lock}/acquire", locks.acquire, "Acquire a lock for a session, or queue for it.", body=AcquireRequest
         ),
@@ -480,7 +453,7 @@ def _table(services: Services, events: EventStreamHandler, metrics: Metrics, tra
         write("/v1/tokens", tokens.create, "Create an API token.", reach=Reach.HANDLER, body=CreateTokenRequest),
         write(
             "/v1/tokens/{id}/revoke", tokens.revoke, "Revoke an API token and those created with it.",
-            reach=Reach.HANDLER, errors=(*_WRITE, TokenNotFound),
+            reach=Reach.HANDLER, errors=(*WRITE_ERRORS, TokenNotFound),
         ),
         get(
             "/v1/audit", services.audit.show, "Read the audit logs of all replicas; works without a quorum.",
@@ -494,7 +467,7 @@ def _table(services: Services, events: EventStreamHandler, metrics: Metrics, tra
         write("/v1/join-tokens/{id}/revoke", identities.revoke_token, "Revoke a join token."),
         write(
             "/v1/certificates/revoke", identities.revoke_certificate, "Revoke the certificate of a node or replica.",
-            body=RevokeCertificateRequest, errors=(*_WRITE, NotFound),
+            body=RevokeCertificateRequest, errors=(*WRITE_ERRORS, NotFound),
         ),
         get("/v1/members", members.ls, "List the replicas; works without a quorum."),
         write_member(
@@ -507,7 +480,7 @@ def _table(services: Services, events: EventStreamHandler, metrics: Metrics, tra
         download(
             "/v1/backup", BackupHandler(services).stream, "Download a backup for `skerry restore`.",
             media=BACKUP_MEDIA_TYPE, scope=Scope.OPERATE, permissions=(Permission.SECRETS,), audited=True,
-            errors=(*_READ, SnapshotLate),
+            errors=(*READ_ERRORS, SnapshotLate),
         ),
         download(
             "/v1/events", events.stream, "Stream committed changes as JSON lines.",
@@ -531,26 +504,6 @@ def _table(services: Services, events: EventStreamHandler, metrics: Metrics, tra
     ]  # fmt: skip
 
 
-def _route(
-    path: str,
-    handler: Any,
-    summary: str,
-    *,
-    scope: Scope,
-    reach: Reach | None = None,
-    permissions: tuple[Permission, ...] = (),
-    audited: bool = False,
-    provisional: bool = False,
-    **options: Any,
-) -> Route:
-    """Build a route. By default, a token with a namespace limit may use it only if the path names its namespace."""
-    reach = reach or (Reach.PATH if "{namespace}" in path else Reach.CLUSTER)
-    access = Access(scope, reach, permissions, audited, provisional)
-    writes = OutcomeUnknown in options.get("errors", ())
-    codes = " ".join(each for prefix, each in _REJECTIONS.items() if writes and path.startswith(prefix))
-    return Route(path=path, handler=handler, summary=summary, access=access, codes=tuple(codes.split()), **options)
-
-
 def make_api(
     config: Config,
     services: Services,
@@ -558,6 +511,7 @@ def make_api(
     metrics: Metrics,
     leader: Callable[[], str | None],
     tenants: Tenants,
+    feature_routes: Sequence[Route],
 ) -> Api:
     """Build the HTTP API that is served on the API port."""
     http = config.http
@@ -567,7 +521,13 @@ def make_api(
         seconds(method, path, status).observe(took_s)
 
     return Api(
-        routes(services, events, metrics, TraceHandlers(Path(config.trace.dir) if config.trace.dir else None)),
+        routes(
+            services,
+            events,
+            metrics,
+            TraceHandlers(Path(config.trace.dir) if config.trace.dir else None),
+            feature_routes,
+        ),
         title="Skerry",
         version="1",
         authorizer=Authorizer({config.security.api_token: Scope.ADMIN}, StoredTokens(services), services.audit.log.add),

@@ -37,7 +37,7 @@ from scheduler.replication.proposals import Applied, Proposer
 from scheduler.sessions.catalog import CatalogPublisher
 from scheduler.sessions.logs import LogReader
 from scheduler.sessions.relay import AgentRelay
-from scheduler.state import FSM
+from scheduler.state import ClusterState
 
 K = TypeVar("K", str, int)
 _log = structlog.get_logger("api")
@@ -135,7 +135,7 @@ class Services(Struct, frozen=True, kw_only=True):
     """
 
     node: str
-    state: FSM
+    state: ClusterState
     catalog: CatalogPublisher
     proposer: Proposer
     health: ClusterHealth

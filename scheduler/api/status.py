@@ -22,7 +22,7 @@ from scheduler.errors import NotReady
 from scheduler.explain.placement import quarantine_reason
 from scheduler.model.types import DISK_PRESSURE, NodeState, TaintEffect
 from scheduler.replication.health import UNREACHABLE, QuorumHealth, ReplicaStatus, quorum_health
-from scheduler.state import FSM
+from scheduler.state import ClusterState
 from scheduler.state.tables.nodes import Registration
 
 NAMES_PER_ALERT_MAX = 5
@@ -115,7 +115,7 @@ def alert(noun: str, names: Sequence[str], problem: str) -> str:
 
 
 async def survey_nodes(
-    state: FSM, connected: Container[str], provisional: Mapping[str, str]
+    state: ClusterState, connected: Container[str], provisional: Mapping[str, str]
 ) -> tuple[dict[str, int], dict[str, list[str]]]:
     """Return the ``node_counts`` of the status, and the sorted nodes that have each problem.
 
@@ -179,7 +179,7 @@ def route_warnings(rows: Sequence[ReplicaStatus]) -> Iterator[str]:
         yield f"links.topology differs between replicas: {settings}"
 
 
-def _quarantine_warnings(state: FSM) -> list[str]:
+def _quarantine_warnings(state: ClusterState) -> list[str]:
     jobs = state.store.jobs
     named = islice(jobs.quarantined.items(), NAMES_PER_ALERT_MAX)
     warnings = [quarantine_reason(jobs.by_number[number]) for number, _ in named]
@@ -188,7 +188,7 @@ def _quarantine_warnings(state: FSM) -> list[str]:
     return warnings
 
 
-def _unknown_volume_warnings(state: FSM) -> list[str]:
+def _unknown_volume_warnings(state: ClusterState) -> list[str]:
     names = sorted(state.store.volumes.unknown.number_of)
     return [alert("volume", names, "unknown to the cluster (use `skerry volume adopt` or `rm`)")] if names else []
 

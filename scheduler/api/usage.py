@@ -31,7 +31,7 @@ from scheduler.model.node_metrics import (
 )
 from scheduler.replication.proposals import Peers, decode_rpc
 from scheduler.sessions.registry import SessionRegistry
-from scheduler.state import FSM
+from scheduler.state import ClusterState
 from scheduler.state.store import StateStore
 
 USAGE_RPC: Final = "usage"
@@ -96,7 +96,7 @@ class UsageHandlers:
     """Handlers for `/v1/usage` and `/metrics/nodes`. `others` returns the IDs of the other replicas."""
 
     def __init__(
-        self, *, state: FSM, sessions: SessionRegistry, others: Callable[[], Sequence[str]], peers: Peers
+        self, *, state: ClusterState, sessions: SessionRegistry, others: Callable[[], Sequence[str]], peers: Peers
     ) -> None:
         self._state = state
         self._sessions = sessions

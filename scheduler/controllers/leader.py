@@ -7,7 +7,7 @@ lost when the leader changes.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from collections.abc import Callable, Coroutine, Sequence
 from typing import Any
 
 from cluster.runtime.clock import Wakeup
@@ -17,7 +17,7 @@ from raft.errors import SkerryError
 from scheduler.errors import JobError
 from scheduler.model.commands import Command, QuarantineJob, encode
 from scheduler.replication.proposals import Committed, Consensus
-from scheduler.state import FSM
+from scheduler.state import ClusterState
 from scheduler.usage.forecast import Forecast
 from scheduler.usage.predictor import Predictor
 
@@ -94,7 +94,7 @@ class Controller:
         wall_ms: Unix milliseconds.
     """
 
-    def __init__(self, *, consensus: Consensus, state: FSM, wall_ms: Callable[[], int], log: Logger) -> None:
+    def __init__(self, *, consensus: Consensus, state: ClusterState, wall_ms: Callable[[], int], log: Logger) -> None:
         self._consensus = consensus
         self._state = state
         self._wall_ms = wall_ms
@@ -102,11 +102,18 @@ class Controller:
         self._woken = Wakeup()
         """Signalled when a part of the state that this controller watches changes."""
 
-    async def supervise(self, run: Callable[[], Awaitable[None]]) -> None:
+    async def run(self) -> None:
+        """Do the controller's work until cancelled."""
+        raise NotImplementedError
+
+    def applied(self, index: int) -> None:
+        """React to an applied entry, on any replica. It must return quickly."""
+
+    async def supervise(self) -> None:
         """Run the controller's loop. If it fails on a job, quarantine that job and restart the loop."""
         while True:
             try:
-                return await run()
+                return await self.run()
             except JobError as error:
                 self._log.warning("quarantining a job", job=error.job, why=error.reason, exc_info=error)
                 command = QuarantineJob(error.job, error.version, error.reason, self._wall_ms())

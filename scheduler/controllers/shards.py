@@ -14,7 +14,7 @@ from cluster.telemetry.log import Logger
 from raft.errors import SkerryError
 from scheduler.model.commands import SetOwners, encode
 from scheduler.replication.proposals import Consensus
-from scheduler.state import FSM
+from scheduler.state import ClusterState
 
 POLL_S = 0.1
 HEALTHY_POLL_S = 0.25
@@ -62,7 +62,7 @@ class ShardController:
         *,
         node: str,
         consensus: Consensus,
-        state: FSM,
+        state: ClusterState,
         members: Callable[[], Sequence[str]],
         following: Callable[[], Sequence[str]],
         on_live: Callable[[tuple[str, ...] | None], None],

@@ -32,7 +32,7 @@ from scheduler.planner.inflight import AttemptKey
 from scheduler.planner.planner import Planner, ProposedPlan
 from scheduler.replication.health import ClusterHealth, NodePresence
 from scheduler.replication.proposals import Applied, Consensus, Proposer
-from scheduler.state import FSM
+from scheduler.state import ClusterState
 from scheduler.state.apply.preemption import victims_of
 from scheduler.state.results import PlanResult, RejectedPlacement
 from scheduler.state.store import StateStore
@@ -365,7 +365,7 @@ class StateEngine:
     def __init__(
         self,
         node: str,
-        state: FSM,
+        state: ClusterState,
         *,
         absent: Callable[[], Sequence[str]],
         is_responsible: Callable[[str], bool],
@@ -435,7 +435,7 @@ class SchedulingService:
         node: str,
         consensus: Consensus,
         proposer: Proposer,
-        state: FSM,
+        state: ClusterState,
         health: ClusterHealth,
         now_s: Callable[[], float],
         wall_ms: Callable[[], int],

@@ -6,12 +6,10 @@ obey at once, started workloads keep running, and nothing else happens in the cl
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from itertools import islice
 from typing import Any, Final
 
-from scheduler.engine.inputs import Profile
-from scheduler.engine.profiles import BUILT_IN
 from scheduler.errors import NeverFits
 from scheduler.explain.placement import check_feasible, why_not_placed
 from scheduler.jobspec.cron import next_ms
@@ -20,7 +18,7 @@ from scheduler.model import commands
 from scheduler.model.commands import AllocationStatus, Command, Plan, ReportStatus, Run, StartRuns, SubmitJob
 from scheduler.model.types import NO_CRON, AllocationState, Exit, ExitReason, job_id
 from scheduler.planner.planner import Planner
-from scheduler.state import FSM
+from scheduler.state import ClusterState
 from scheduler.state.apply.deployment import candidates, rollout_due
 from scheduler.state.apply.job_lifecycle import submitted_spec
 from scheduler.state.results import JobResult, Result, StatusResult
@@ -34,10 +32,10 @@ _STOPPED: Final = Exit(code=None, signal=15, reason=ExitReason.STOPPED, status_k
 
 
 def dry_run(
+    source: ClusterState,
     frozen: FrozenState,
     command: SubmitJob,
     absent: Sequence[str] = (),
-    profiles: Mapping[str, Profile] = BUILT_IN,
     *,
     reveal: bool = False,
     checkpoint: Callable[[], None] = lambda: None,
@@ -68,7 +66,7 @@ def dry_run(
     Raises:
         JobError: An internal error occurred.
     """
-    state = FSM(profiles)
+    state = source.empty()
     state.thaw(frozen, checkpoint)
     return _DryRun(state, absent, checkpoint, is_late).run(command, reveal=reveal)
 
@@ -77,7 +75,7 @@ class _DryRun:
     """A private copy of the state, with simulated nodes."""
 
     def __init__(
-        self, state: FSM, absent: Sequence[str], checkpoint: Callable[[], None], is_late: Callable[[], bool]
+        self, state: ClusterState, absent: Sequence[str], checkpoint: Callable[[], None], is_late: Callable[[], bool]
     ) -> None:
         self.state = state
         self._checkpoint = checkpoint

@@ -42,7 +42,7 @@ from scheduler.planner import gang
 from scheduler.state import views
 from scheduler.state.apply.dependencies import describe_awaited
 from scheduler.state.apply.preemption import valid_nominations
-from scheduler.state.fsm import FSM
+from scheduler.state.cluster_state import ClusterState
 from scheduler.state.tables.jobs import JobRecord
 from scheduler.state.tables.nodes import Registration, pool_exists
 from scheduler.state.tables.volumes import claims_of
@@ -68,7 +68,7 @@ _COST_UNFIXABLE: Final = 4 * _PPM
 """The cost of a failure that no change to the node can fix, such as pod affinity or a reserved label."""
 
 
-def explain(state: FSM, job: str, now_ms: int, absent: Sequence[str] = ()) -> dict[str, Any] | None:
+def explain(state: ClusterState, job: str, now_ms: int, absent: Sequence[str] = ()) -> dict[str, Any] | None:
     """Explain one job (``namespace/name``), or return None if it does not exist.
 
     Returns:
@@ -108,7 +108,7 @@ def quarantine_reason(job: JobRecord) -> str:
     return f"job {job.id} is quarantined: {job.quarantine}; resubmit it to retry, or run `skerry stop {job.id}`"
 
 
-def reason_only(state: FSM, record: JobRecord, why: str) -> dict[str, Any]:
+def reason_only(state: ClusterState, record: JobRecord, why: str) -> dict[str, Any]:
     """Return the result of `explain` for a job whose filters and scores cannot be evaluated."""
     allocation_counts = views.counts(state.store, record)
     return {
@@ -128,7 +128,7 @@ def reason_only(state: FSM, record: JobRecord, why: str) -> dict[str, Any]:
     }
 
 
-def _explain(state: FSM, record: JobRecord, now_ms: int, absent: Sequence[str]) -> dict[str, Any]:
+def _explain(state: ClusterState, record: JobRecord, now_ms: int, absent: Sequence[str]) -> dict[str, Any]:
     ordinal = _ordinal_to_explain(record)
     row = -1 if ordinal is None else record.newest_row(ordinal)
     request = request_for(record, state.store.nodes.capacities.resources, ordinal or 0)
@@ -155,7 +155,12 @@ def _explain(state: FSM, record: JobRecord, now_ms: int, absent: Sequence[str]) 
 
 
 def _build_explanation(
-    state: FSM, record: JobRecord, ordinal: int | None, view: ClusterView, request: PlacementRequest, now_ms: int
+    state: ClusterState,
+    record: JobRecord,
+    ordinal: int | None,
+    view: ClusterView,
+    request: PlacementRequest,
+    now_ms: int,
 ) -> dict[str, Any]:
     row = -1 if ordinal is None else record.newest_row(ordinal)
     verdicts = filters.verdicts(view, request, view.used)
@@ -198,7 +203,7 @@ def _build_explanation(
     }
 
 
-def _profile_reason(state: FSM, record: JobRecord) -> str:
+def _profile_reason(state: ClusterState, record: JobRecord) -> str:
     """Say why the learned policy selected the profile that this job uses, or return "" if it did not."""
     table = state.store.profiles
     if table.learned is None or (decision := table.learned.selected) is None:
@@ -208,7 +213,7 @@ def _profile_reason(state: FSM, record: JobRecord) -> str:
     return f"the learned policy selected {decision.action}: {decision.reason}"
 
 
-def _driver_choice(state: FSM, record: JobRecord, row: int, best: str | None) -> dict[str, Any]:
+def _driver_choice(state: ClusterState, record: JobRecord, row: int, best: str | None) -> dict[str, Any]:
     """Score the drivers of an ``auto`` job on the node of its live attempt, or else on the `best` node."""
     store, task, rules = state.store, record.spec.workload.task, record.spec.rules
     is_live = store.is_live(row)
@@ -237,7 +242,7 @@ def is_held_back(job: JobRecord) -> bool:
     return bool(job.status.awaited) or (job.is_system and not job.desired and not job.stopped)
 
 
-def why_not_placed(state: FSM, job: str, now_ms: int, absent: Sequence[str] = ()) -> str:
+def why_not_placed(state: ClusterState, job: str, now_ms: int, absent: Sequence[str] = ()) -> str:
     """Return a one-line reason why the job is not fully placed, or "" if it is."""
     record = state.store.jobs.get(job)
     if record is None or not (len(record.pending) or is_held_back(record) or describe_unknown(state, record)):
@@ -246,7 +251,7 @@ def why_not_placed(state: FSM, job: str, now_ms: int, absent: Sequence[str] = ()
     return "" if explanation is None else str(explanation["reason"])
 
 
-def check_feasible(state: FSM, job: ResolvedJob) -> dict[str, Any] | None:
+def check_feasible(state: ClusterState, job: ResolvedJob) -> dict[str, Any] | None:
     """Check whether any node could hold one allocation of the job if that node were empty.
 
     Returns:
@@ -299,7 +304,7 @@ def check_feasible(state: FSM, job: ResolvedJob) -> dict[str, Any] | None:
     }
 
 
-def has_no_nodes_yet(state: FSM, pool: str) -> bool:
+def has_no_nodes_yet(state: ClusterState, pool: str) -> bool:
     """Return whether the cluster, or this existing pool, has no nodes yet, so that feasibility cannot be checked."""
     nodes, pools = state.store.nodes, state.store.pools
     return not nodes.slot_of or (
@@ -319,7 +324,7 @@ def _ordinal_to_explain(job: JobRecord) -> int | None:
 
 
 def _without_attempt(
-    state: FSM, view: ClusterView, request: PlacementRequest, row: int
+    state: ClusterState, view: ClusterView, request: PlacementRequest, row: int
 ) -> tuple[ClusterView, PlacementRequest]:
     """Return the cluster view and the request with a live attempt's resources released."""
     attempts = state.store.attempts
@@ -343,7 +348,7 @@ def _without_attempt(
     return replace(view, used=used, ports=ports, gpus=left, cpus=cpus), replace(request, peers=peers)
 
 
-def _node_counts(state: FSM, verdicts: Verdicts, request: PlacementRequest) -> dict[str, int]:
+def _node_counts(state: ClusterState, verdicts: Verdicts, request: PlacementRequest) -> dict[str, int]:
     verdicts = verdicts[list(state.store.nodes.slot_of.values())]
     return {"nodes": len(verdicts), "fit": int((verdicts == FITS).sum()), **filters.count_failures(verdicts, request)}
 
@@ -357,7 +362,7 @@ def _gang_capacity(view: ClusterView, request: PlacementRequest, verdicts: Verdi
     return int(gang.domain_fit_counts(view, request, alone).max())
 
 
-def _gang_capacity_if_empty(state: FSM, view: ClusterView, request: PlacementRequest) -> int:
+def _gang_capacity_if_empty(state: ClusterState, view: ClusterView, request: PlacementRequest) -> int:
     """Like `_gang_capacity`, for an empty cluster."""
     nothing = tuple(np.zeros(len(view), dtype=np.int64) for _ in view.resources)
     nodes = state.store.nodes
@@ -367,7 +372,9 @@ def _gang_capacity_if_empty(state: FSM, view: ClusterView, request: PlacementReq
     return _gang_capacity(empty, request, filters.verdicts(empty, request, nothing))
 
 
-def _nodes(state: FSM, view: ClusterView, request: PlacementRequest, verdicts: Verdicts) -> list[dict[str, Any]]:
+def _nodes(
+    state: ClusterState, view: ClusterView, request: PlacementRequest, verdicts: Verdicts
+) -> list[dict[str, Any]]:
     listed: list[dict[str, Any]] = []
     names, slots = filters.filter_names(request), state.store.nodes.slot_of
     known = np.fromiter(slots.values(), dtype=np.int64)
@@ -391,7 +398,7 @@ def _unschedulable_reason(entry: Registration) -> str:
 
 
 def _scores(
-    state: FSM, view: ClusterView, request: PlacementRequest, verdicts: Verdicts, penalties: Mapping[int, int]
+    state: ClusterState, view: ClusterView, request: PlacementRequest, verdicts: Verdicts, penalties: Mapping[int, int]
 ) -> list[dict[str, Any]]:
     preferred = preference_scores(view, request, verdicts == FITS)
     divisor = profiles.profile_of(view, request).divisor(len(preferred))
@@ -420,7 +427,7 @@ def _scores(
 
 
 def _nearest(
-    state: FSM, view: ClusterView, request: PlacementRequest, *, if_empty: bool = False
+    state: ClusterState, view: ClusterView, request: PlacementRequest, *, if_empty: bool = False
 ) -> dict[str, Any] | None:
     """Return the node that comes closest to fitting, and the changes that would make it fit."""
     known = list(state.store.nodes.slot_of.values())
@@ -453,7 +460,7 @@ def _enable_driver(node: str, driver: str, label: str) -> str:
     return f"enable {driver} on {node}: its agent must run as root, and its sandboxer.log says what else is missing"
 
 
-def _gpus_enough(state: FSM, view: ClusterView, request: PlacementRequest) -> Mask:
+def _gpus_enough(state: ClusterState, view: ClusterView, request: PlacementRequest) -> Mask:
     """Return a mask of the nodes whose GPUs would suffice if all were free."""
     unused = replace(view, gpus=state.store.nodes.gpus.total(len(view)))
     return filters.gpu_free(unused, request.gpu_thousandths)
@@ -491,7 +498,9 @@ def _distance(view: ClusterView, request: PlacementRequest) -> Int64s:
     return total
 
 
-def _changes(state: FSM, view: ClusterView, request: PlacementRequest, slot: int, *, if_empty: bool) -> list[str]:
+def _changes(
+    state: ClusterState, view: ClusterView, request: PlacementRequest, slot: int, *, if_empty: bool
+) -> list[str]:
     node = view.names[slot]
     changes = []
     if not view.ready[slot]:

@@ -21,7 +21,7 @@ from scheduler.state import views
 from scheduler.state.apply.deployment import step_of
 from scheduler.state.apply.labels_taints import describe_evictions
 from scheduler.state.apply.preemption import valid_nominations
-from scheduler.state.fsm import FSM
+from scheduler.state.cluster_state import ClusterState
 from scheduler.state.store import StateStore
 from scheduler.state.tables.allocations import NONE, UNKNOWN_CODE
 from scheduler.state.tables.bookings import NEVER
@@ -39,7 +39,7 @@ BUDGETS_NAMED: Final = 4
 
 
 def reason(
-    state: FSM, job: JobRecord, row: int, nodes: dict[str, int], nearest: dict[str, Any] | None, now_ms: int,
+    state: ClusterState, job: JobRecord, row: int, nodes: dict[str, int], nearest: dict[str, Any] | None, now_ms: int,
     blocking_budgets: str = "", gang_capacity: tuple[int, int] = (0, 0),
 ) -> str:  # fmt: skip
     """Summarise a job's scheduling state in one line.
@@ -144,7 +144,7 @@ def reason(
     )
 
 
-def blocking_quota(state: FSM, job: JobRecord) -> dict[str, Any] | None:
+def blocking_quota(state: ClusterState, job: JobRecord) -> dict[str, Any] | None:
     """Return the quota that blocks the next allocation, or all pending members of a gang, if any."""
     count = job.pending.ready_count() if job.spec.gang else min(1, job.pending.ready_count())
     return over_quota(state.store.namespaces, job.namespace, job.usage, count) if count else None
@@ -159,14 +159,14 @@ def _describe_rollout(store: StateStore, job: JobRecord, now_ms: int) -> str:
     return f"its rollout has stalled at {step.updated} of {job.desired}" if step.phase is Phase.STALLED else ""
 
 
-def _schedule_note(state: FSM, job: JobRecord) -> str:
+def _schedule_note(state: ClusterState, job: JobRecord) -> str:
     """Describe the schedule that an idle periodic job is waiting for."""
     cron = job.spec.cron
     idle = cron != NO_CRON and not count_unfinished(state.store, job)
     return f"waiting for its next run, {cron.schedule} ({cron.zone}); " if idle else ""
 
 
-def _reservation_note(state: FSM, job: JobRecord, now_ms: int) -> str:
+def _reservation_note(state: ClusterState, job: JobRecord, now_ms: int) -> str:
     """Describe a reservation that affects this job."""
     reservations = state.store.reservations
     if (found := reservations.active()) is None or found[0].spec.priority < job.spec.priority:
@@ -215,7 +215,7 @@ def deadline_note(store: StateStore, job: JobRecord) -> str:
     return f"; deadline {store.bookings.describe(job)['summary']}" if job.status.deadline_ms else ""
 
 
-def _held_for_gang(state: FSM, job: JobRecord) -> str:
+def _held_for_gang(state: ClusterState, job: JobRecord) -> str:
     """Describe capacity that looks free but is held for another job's gang member."""
     for holder, each in valid_nominations(state.store):
         if each.held and holder is not job:
@@ -223,7 +223,7 @@ def _held_for_gang(state: FSM, job: JobRecord) -> str:
     return ""
 
 
-def _preemption_note(state: FSM, job: JobRecord) -> str:
+def _preemption_note(state: ClusterState, job: JobRecord) -> str:
     """Describe the preemptions or migrations that are freeing capacity for this job."""
     store, names = state.store, state.store.nodes.names
     nominations = [each for holder, each in valid_nominations(store) if holder is job and each.ordinal in job.pending]
@@ -241,13 +241,13 @@ def _preemption_note(state: FSM, job: JobRecord) -> str:
     return f"lower-priority allocations are being preempted for {len(nodes)} ({shown})"
 
 
-def _defragmentation_note(state: FSM, job: JobRecord, now_ms: int) -> str:
+def _defragmentation_note(state: ClusterState, job: JobRecord, now_ms: int) -> str:
     """Describe the limit that delays a defragmentation for this job."""
     limit = check_pool(state.store, job.spec.pool, "defragment", now_ms) if may_benefit(job, job.spec.pool) else None
     return f"; defragmentation must wait: {limit[1]}" if limit and limit[0] == "round-too-soon" else ""
 
 
-def _priority_note(state: FSM, job: JobRecord) -> str:
+def _priority_note(state: ClusterState, job: JobRecord) -> str:
     """Describe the higher-priority allocations that are queued ahead of this job."""
     jobs = state.store.jobs
     others = [jobs.by_id[name] for name in jobs.pending]
@@ -255,7 +255,7 @@ def _priority_note(state: FSM, job: JobRecord) -> str:
     return f" with priority {job.spec.priority}, after {before} of higher priority" if before else ""
 
 
-def describe_unknown(state: FSM, job: JobRecord) -> str:
+def describe_unknown(state: ClusterState, job: JobRecord) -> str:
     """Describe the allocations on lost nodes that are not replaced, or return "" if there are none."""
     attempts = state.store.attempts
     rows = job.replica_rows
@@ -270,7 +270,7 @@ def describe_unknown(state: FSM, job: JobRecord) -> str:
     return f"{len(kept)} unknown, not replaced: {where}; on_disconnect keep ({shown})"
 
 
-def _surplus(state: FSM, job: JobRecord) -> str:
+def _surplus(state: ClusterState, job: JobRecord) -> str:
     """Describe the job's `replace` attempts on lost nodes, or return "" if there are none."""
     attempts = state.store.attempts
     rows = [row for row in attempts.abandoned(job.newest) if not attempts.fence[row]]
@@ -309,7 +309,7 @@ def _probe_failure(store: StateStore, job: JobRecord) -> str:
     return ""
 
 
-def _last_exit(state: FSM, row: int) -> str:
+def _last_exit(state: ClusterState, row: int) -> str:
     end = state.store.attempts.exits.get(row)
     if end is None:
         return ""
@@ -377,7 +377,7 @@ def _replacement_reason(store: StateStore, old: int, new: int) -> str:
 
 
 def describe_blocking_budgets(
-    state: FSM, job: JobRecord, view: ClusterView, request: PlacementRequest, verdicts: Verdicts
+    state: ClusterState, job: JobRecord, view: ClusterView, request: PlacementRequest, verdicts: Verdicts
 ) -> str:
     """Describe the disruption budgets that keep a job from preempting others, or return "" if they are not the cause.
 

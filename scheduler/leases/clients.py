@@ -29,7 +29,7 @@ from scheduler.leases.renewals import (
 from scheduler.leases.table import MS_NS, LeaseHolder, LeaseTable, Overdue
 from scheduler.model.commands import AcquireLock, EndSessions, Once, OpenSession, ReleaseLock
 from scheduler.replication.proposals import Applied, Proposer
-from scheduler.state import FSM
+from scheduler.state import ClusterState
 from scheduler.state.results import LockResult, Result, SessionResult
 from scheduler.state.tables.sessions_locks import SessionRow
 
@@ -50,7 +50,9 @@ class ClientSessions:
         wall_ms: Unix milliseconds.
     """
 
-    def __init__(self, *, state: FSM, proposer: Proposer, renewals: Renewer, wall_ms: Callable[[], int]) -> None:
+    def __init__(
+        self, *, state: ClusterState, proposer: Proposer, renewals: Renewer, wall_ms: Callable[[], int]
+    ) -> None:
         self._state = state
         self._proposer = proposer
         self._renewals = renewals

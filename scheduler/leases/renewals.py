@@ -21,7 +21,7 @@ from raft.messages import DECODE_ERRORS
 from scheduler.leases.table import MS_NS, LeaseTiming
 from scheduler.model.commands import Command, encode
 from scheduler.replication.proposals import BadRpc, Batcher, Consensus, Peers, decode_rpc
-from scheduler.state import FSM
+from scheduler.state import ClusterState
 
 RENEW = "renew"
 RENEW_CLIENTS = "renew-clients"
@@ -120,7 +120,7 @@ class LeaseManager:
         node: str,
         consensus: Consensus,
         term: Callable[[], int],
-        state: FSM,
+        state: ClusterState,
         timing: LeaseTiming,
         log: Logger,
         now_ns: Callable[[], int],

@@ -19,7 +19,7 @@ from scheduler.engine.rules.selectors import ByResource, Int64s, Mask
 from scheduler.engine.score_table import ScoreTable
 from scheduler.engine.scores import FIT_THRESHOLD
 from scheduler.planner.preemption import PRIORITY_LOWEST
-from scheduler.state.fsm import FSM
+from scheduler.state.cluster_state import ClusterState
 from scheduler.state.tables.jobs import JobRecord
 
 
@@ -45,7 +45,7 @@ def domain_fit_counts(view: ClusterView, request: PlacementRequest, per_node: In
 
 
 def domains_with_capacity(
-    state: FSM, table: ScoreTable, job: JobRecord, request: PlacementRequest, count: int, addresses: Int64s
+    state: ClusterState, table: ScoreTable, job: JobRecord, request: PlacementRequest, count: int, addresses: Int64s
 ) -> list[DomainFilter]:
     """Return a filter for the nodes whose domain fits `count` members, preempting as few priorities as needed.
 

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from scheduler.engine.assume_cache import Assumption
 from scheduler.model.commands import Placement
 from scheduler.model.types import PRIORITY_MAX
-from scheduler.state.fsm import FSM
+from scheduler.state.cluster_state import ClusterState
 from scheduler.state.tables.jobs import JobRecord
 
 AttemptKey = tuple[str, int]
@@ -30,7 +30,7 @@ class InFlightPlacement(Assumption, frozen=True):
 class InFlightTracker:
     """In-flight placements by key and by job."""
 
-    def __init__(self, state: FSM) -> None:
+    def __init__(self, state: ClusterState) -> None:
         self._state = state
         self._by_key: dict[AttemptKey, InFlightPlacement] = {}
         self._ordinals: dict[str, dict[int, int]] = {}

@@ -35,8 +35,8 @@ from scheduler.planner.inflight import AttemptKey, InFlightPlacement, InFlightTr
 from scheduler.planner.preemption import PRIORITY_LOWEST, Preemption, find_preemption, lacks_capacity, within_reach
 from scheduler.planner.repack import Repacker
 from scheduler.state.apply.preemption import check_cpus
+from scheduler.state.cluster_state import ClusterState
 from scheduler.state.evaluations import next_attempt
-from scheduler.state.fsm import FSM
 from scheduler.state.tables.budgets import ProtectedAttempts
 from scheduler.state.tables.jobs import JobRecord
 from scheduler.state.tables.reservations import Reservation
@@ -675,12 +675,12 @@ class ProposedPlan(Struct, frozen=True):
 
 
 class Planner:
-    """Make plans against one FSM, and cache what does not change between cycles.
+    """Make plans against one state, and cache what does not change between cycles.
 
     The caches never affect a decision: a new planner makes the same plan, apart from `FAILED_CYCLES_MAX`.
     """
 
-    def __init__(self, state: FSM) -> None:
+    def __init__(self, state: ClusterState) -> None:
         self.state = state
         self.tracker = InFlightTracker(state)
         self.unschedulable: dict[str, Unschedulable] = {}
@@ -880,7 +880,7 @@ class Planner:
         return same and table.cache.sync(nodes.capacities, self._present[1], nodes.gpus.free(len(nodes)), retired)
 
 
-def make_plan(state: FSM, now_ms: int, *, in_flight: Sequence[Placement] = (), **options: Any) -> ProposedPlan:
+def make_plan(state: ClusterState, now_ms: int, *, in_flight: Sequence[Placement] = (), **options: Any) -> ProposedPlan:
     """Make one plan with a new planner. `options` are those of `Planner.plan`."""
     by_key = {(placement.allocation, placement.attempt): placement for placement in in_flight}
     return Planner(state).plan(now_ms, in_flight=by_key, **options)

@@ -28,7 +28,7 @@ from scheduler.engine.rules.selectors import Int64s, Mask
 from scheduler.engine.score_table import ScoreTable
 from scheduler.engine.scores import FIT_THRESHOLD
 from scheduler.model.types import JOB_LABEL, PRIORITY_MAX, GpuShare, Requirement, matches
-from scheduler.state.fsm import FSM
+from scheduler.state.cluster_state import ClusterState
 from scheduler.state.tables.budgets import ProtectedAttempts
 from scheduler.state.tables.jobs import JobRecord, JobTable
 
@@ -185,7 +185,9 @@ class Holders:
         count: The number of nodes.
     """
 
-    def __init__(self, state: FSM, request: PlacementRequest, protected: ProtectedAttempts | None, count: int) -> None:
+    def __init__(
+        self, state: ClusterState, request: PlacementRequest, protected: ProtectedAttempts | None, count: int
+    ) -> None:
         self._state = state
         self._protected = protected
         self._gpus = request.gpu_thousandths
@@ -364,7 +366,7 @@ class Preemption(Struct, frozen=True):
 
 
 def find_preemption(
-    state: FSM,
+    state: ClusterState,
     table: ScoreTable,
     job: JobRecord,
     request: PlacementRequest,
@@ -408,12 +410,12 @@ def find_preemption(
     return Preemption(best.slot, search.leaving(best), 1)
 
 
-def lacks_capacity(state: FSM, table: ScoreTable, priority: int, request: PlacementRequest) -> bool:
+def lacks_capacity(state: ClusterState, table: ScoreTable, priority: int, request: PlacementRequest) -> bool:
     """Return whether the request fits on no eligible node, even with all lower priorities preempted."""
     return not np.count_nonzero(within_reach(state, table, priority, request))
 
 
-def within_reach(state: FSM, table: ScoreTable, priority: int, request: PlacementRequest) -> Mask:
+def within_reach(state: ClusterState, table: ScoreTable, priority: int, request: PlacementRequest) -> Mask:
     """Return the eligible nodes that have capacity for the request once all lower priorities are preempted."""
     cache, admits = table.cache, _eligible_nodes(table, request)
     levels = list(state.store.nodes.by_priority.below(priority, len(admits)))
@@ -425,7 +427,12 @@ class _VictimSearch:
     """Compute the victims on one candidate node after another."""
 
     def __init__(
-        self, state: FSM, table: ScoreTable, priority: int, stopping: Collection[int], request: PlacementRequest
+        self,
+        state: ClusterState,
+        table: ScoreTable,
+        priority: int,
+        stopping: Collection[int],
+        request: PlacementRequest,
     ) -> None:
         self._state = state
         self._view = table.view
@@ -574,7 +581,7 @@ class _VictimSearch:
 
 
 def _shortlist(
-    state: FSM,
+    state: ClusterState,
     table: ScoreTable,
     priority: int,
     request: PlacementRequest,
@@ -608,7 +615,11 @@ def _shortlist(
 
 
 def _constraint_shortlist(
-    state: FSM, table: ScoreTable, priority: int, request: PlacementRequest, protected: ProtectedAttempts | None
+    state: ClusterState,
+    table: ScoreTable,
+    priority: int,
+    request: PlacementRequest,
+    protected: ProtectedAttempts | None,
 ) -> list[int]:
     """Return the nodes that affinity or spread rules reject only because of lower-priority workloads on them."""
     domain_filters = [

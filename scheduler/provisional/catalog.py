@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from scheduler.model.catalog import Catalog, CatalogUpdate, Endpoint, paginate
 from scheduler.state.catalog import PAGE_BYTES_MAX, CatalogFeed, Cursor
-from scheduler.state.fsm import FSM
+from scheduler.state.cluster_state import ClusterState
 
 
 class ForkFeed(CatalogFeed):
@@ -24,7 +24,9 @@ class ForkFeed(CatalogFeed):
         committed: Returns the feed of the replicated state.
     """
 
-    def __init__(self, state: FSM, committed: Callable[[], CatalogFeed], *, name_all_jobs: bool = True) -> None:
+    def __init__(
+        self, state: ClusterState, committed: Callable[[], CatalogFeed], *, name_all_jobs: bool = True
+    ) -> None:
         super().__init__(state, name_all_jobs=name_all_jobs)
         self._committed = committed
         self._base = Catalog()

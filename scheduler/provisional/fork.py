@@ -19,7 +19,7 @@ from scheduler.model.commands import COMMAND_BYTES_MAX, Command, MergeProvisiona
 from scheduler.model.limits import LIMITS
 from scheduler.model.provisional import PROVISIONAL_BASE, Action, Edit, JobMerge, ProvisionalAttempt
 from scheduler.model.types import Exit, job_id
-from scheduler.state import FSM
+from scheduler.state import ClusterState
 from scheduler.state.apply.job_lifecycle import quarantine
 from scheduler.state.apply.merge import runtime_digest
 from scheduler.state.results import Change, JobResult, LossResult, Result
@@ -72,7 +72,7 @@ def next_index(origin: str, previous: int, now_ms: int) -> int:
     return step * INDEX_STEP + crc32(origin.encode()) % INDEX_STEP
 
 
-def drop_outdated(state: FSM, unapplied: Sequence[messages.Entry]) -> None:
+def drop_outdated(state: ClusterState, unapplied: Sequence[messages.Entry]) -> None:
     """Keep a private copy of the state from acting on what the rest of the log has superseded.
 
     A replica that restarts without a quorum has applied only its snapshot, which may be days old. Nearly all later
@@ -84,7 +84,7 @@ def drop_outdated(state: FSM, unapplied: Sequence[messages.Entry]) -> None:
     """
     if not unapplied:
         return
-    ahead, store = FSM(state.profiles), state.store
+    ahead, store = state.empty(), state.store
     ahead.thaw(state.freeze())
     for entry in unapplied:
         if entry.kind == messages.COMMAND:
@@ -96,7 +96,7 @@ def drop_outdated(state: FSM, unapplied: Sequence[messages.Entry]) -> None:
             quarantine(store, state.index, commands.QuarantineJob(job.id, job.version, OUTDATED, 0))
 
 
-def start_fork(state: FSM, origin: str, cluster_id: str, *, previous: int, position: int, now_ms: int) -> Fork:
+def start_fork(state: ClusterState, origin: str, cluster_id: str, *, previous: int, position: int, now_ms: int) -> Fork:
     """Turn a private copy of the committed state into a fork.
 
     Args:
@@ -121,7 +121,7 @@ def start_fork(state: FSM, origin: str, cluster_id: str, *, previous: int, posit
 class Fork:
     """Applies commands to a private state, and keeps track of what has to be merged."""
 
-    def __init__(self, state: FSM, ledger: Ledger) -> None:
+    def __init__(self, state: ClusterState, ledger: Ledger) -> None:
         self.state = state
         self.ledger = ledger
         self.usage = LimitUsage(state.store.namespaces)

@@ -25,11 +25,10 @@ from scheduler.protocols import Trace
 from scheduler.provisional.fork import Entry, Fork, drop_outdated, next_index, start_fork
 from scheduler.provisional.journal import Checkpoint, Journal
 from scheduler.replication.proposals import Applied, Proposer
-from scheduler.state import FSM
+from scheduler.state import ClusterState
 from scheduler.state.apply.clock_steps import plausible_hlc
 from scheduler.state.apply.deployment import rollout_due
 from scheduler.state.results import Result
-from scheduler.state.store import StateStore
 
 QUORUM_TIMEOUT_S: Final = 2.0
 """The quorum counts as lost when a read barrier takes longer than this. An election normally takes much less."""
@@ -82,7 +81,7 @@ class ProvisionalService:
     def __init__(
         self,
         *,
-        committed: FSM,
+        committed: ClusterState,
         proposer: Proposer,
         journal: Journal,
         membership: Callable[[], Membership],
@@ -94,7 +93,7 @@ class ProvisionalService:
         log: Logger,
         wall_ms: Callable[[], int],
     ) -> None:
-        self.state = FSM(committed.profiles)
+        self.state = committed.empty()
         self.fork: Fork | None = None
         self.is_active = False
         self.on_applied: list[Callable[[int], None]] = []
@@ -127,7 +126,7 @@ class ProvisionalService:
             self._discard_journal(error)
 
     def _discard_journal(self, error: Exception) -> None:
-        self.fork, self.state.store, self._has_orphans = None, StateStore(), True
+        self.fork, self.state.store, self._has_orphans = None, self.state.empty_store(), True
         self._damage = f"the provisional journal is damaged, and its work is lost ({error})"
         with contextlib.suppress(OSError):
             self._damage += f"; see {self._journal.set_aside()}"
@@ -283,7 +282,7 @@ class ProvisionalService:
         await self._clear_journal()
         self._log.info("merged provisional work", jobs=len(fork.ledger.changed), edits=fork.edit_count)
         self._emit(fork, "merged", edits=fork.edit_count, upto=self._last_index)
-        self.fork, self.state.store, self._disk_error = None, StateStore(), ""
+        self.fork, self.state.store, self._disk_error = None, self.state.empty_store(), ""
 
     async def _release_orphans(self) -> None:
         """Commit an empty merge, so that the work of a lost journal is stopped."""

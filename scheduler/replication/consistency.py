@@ -13,7 +13,7 @@ from typing import Protocol
 from cluster.telemetry.log import Logger
 from raft.errors import StateDiverged
 from raft.node.telemetry import ConsistencyStatus
-from scheduler.state import FSM
+from scheduler.state import ClusterState
 
 
 class Suspendable(Protocol):
@@ -97,7 +97,7 @@ class ConsistencyGuard:
 class StateDigester:
     """Compute the state's digest on demand, in a thread, at most once per index."""
 
-    def __init__(self, state: FSM) -> None:
+    def __init__(self, state: ClusterState) -> None:
         self._state = state
         self._last: tuple[int, str] = (-1, "")
         self._store: object = None

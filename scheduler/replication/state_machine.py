@@ -1,6 +1,6 @@
-"""The adapter between Raft and the FSM: apply committed entries, then publish events and notify listeners.
+"""The adapter between Raft and the state machine: apply committed entries, then publish events and notify listeners.
 
-Every replica rejects an undecodable entry in the same way and continues. An exception from the FSM ends the process,
+Every replica rejects an undecodable entry in the same way and continues. An exception from apply ends the process,
 because a half-applied command must be neither served nor snapshotted. So does a command from a newer version, because
 guessing its meaning would make the replicas diverge.
 """
@@ -15,7 +15,7 @@ from raft.messages import COMMAND, Entry
 from raft.protocols import Observer
 from scheduler.errors import CommandTooNew
 from scheduler.replication.events import EventBroker
-from scheduler.state import FSM
+from scheduler.state import ClusterState
 from scheduler.state.results import Result
 from scheduler.state.snapshot import FrozenState
 
@@ -38,7 +38,7 @@ class RaftStateMachine:
 
     def __init__(
         self,
-        state: FSM,
+        state: ClusterState,
         *,
         observer: Observer,
         event_broker: EventBroker,

@@ -17,7 +17,7 @@ from raft.errors import NoQuorum, OutcomeUnknown
 from scheduler.errors import ClockUncertain, TimestampInFuture
 from scheduler.model import commands
 from scheduler.replication.proposals import Proposer
-from scheduler.state import FSM
+from scheduler.state import ClusterState
 from scheduler.state.apply.clock_steps import step_ms
 
 FUTURE_US_MAX: Final = 1_000_000
@@ -46,7 +46,12 @@ class CommitClock:
     """
 
     def __init__(
-        self, node: str, clock: BoundedClock, settings: ClockSection, state: FSM, overruled: Callable[[], str] = str
+        self,
+        node: str,
+        clock: BoundedClock,
+        settings: ClockSection,
+        state: ClusterState,
+        overruled: Callable[[], str] = str,
     ) -> None:
         self._overruled = overruled
         self._node = node
@@ -117,7 +122,7 @@ class CommitClock:
 class SafeTime:
     """Waits until no entry can get a timestamp at or below a given one (Spanner §4.1.3)."""
 
-    def __init__(self, state: FSM, proposer: Proposer) -> None:
+    def __init__(self, state: ClusterState, proposer: Proposer) -> None:
         self._state = state
         self._proposer = proposer
         self._advancing = asyncio.Lock()

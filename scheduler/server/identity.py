@@ -38,10 +38,10 @@ from cluster.telemetry.log import Logger
 from cluster.transport.framing import LINK_PATH
 from raft.errors import SkerryError
 from scheduler.encryption import read_key_file
+from scheduler.fsm import FSM
 from scheduler.model.agent_protocol import NODE_HEALTH_PATH, PROVISIONAL_PATH, SESSION_PATH
 from scheduler.model.commands import Enrol, RevokeIdentity
 from scheduler.replication.proposals import Applied, Proposer
-from scheduler.state import FSM
 from scheduler.state.tables.identities import check_enrolment
 
 PUBLIC: Final[tuple[Role, ...]] = ()

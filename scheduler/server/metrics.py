@@ -21,12 +21,12 @@ from scheduler.engine.rules.gpus import WHOLE, FragmentationModel, sum_devices
 from scheduler.engine.usage import fragmented, stranded_shares, utilisation
 from scheduler.features.autoscaling.controller import Autoscaler
 from scheduler.features.rebalancing.controller import Rebalancer
+from scheduler.fsm import FSM
 from scheduler.model.resources import GPU
 from scheduler.replication.overload import SubmissionLimiter
 from scheduler.replication.proposals import Proposals
 from scheduler.replication.timestamps import CommitClock
 from scheduler.sessions.registry import SessionRegistry
-from scheduler.state import FSM
 from scheduler.state.store import StateStore
 
 AUTOSCALED_JOBS_MAX: Final = 100

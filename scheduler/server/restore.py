@@ -22,7 +22,7 @@ from raft.storage.identity import retired_directory
 from raft.storage.log_store import LogStore, PreviousGeneration, force_new_cluster
 from raft.storage.salvage import Salvage
 from raft.storage.snapshots import Reader
-from scheduler.state import FSM
+from scheduler.fsm import FSM
 
 _IGNORED_FILES = (LOCK_NAME, "lost+found")
 """Files allowed in an "empty" directory: the lock of a replica that never started, and ext4's lost+found."""

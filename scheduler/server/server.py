@@ -47,7 +47,7 @@ from scheduler.controllers.clock import ClockController
 from scheduler.controllers.deployment import DeploymentController
 from scheduler.controllers.eviction import EvictionController
 from scheduler.controllers.gc import GcController
-from scheduler.controllers.leader import LeaderLoop
+from scheduler.controllers.leader import Controller, LeaderLoop
 from scheduler.controllers.migration import MigrationController
 from scheduler.controllers.periodic import PeriodicController
 from scheduler.controllers.reservation import ReservationController
@@ -58,8 +58,11 @@ from scheduler.engine.inputs import Profile
 from scheduler.engine.profiles import BUILT_IN
 from scheduler.features.autoscaling import controller as autoscaler
 from scheduler.features.autoscaling.controller import AUTOSCALER_RPC, Autoscaler
+from scheduler.features.feature import ReplicaParts
 from scheduler.features.rebalancing import controller as rebalancer
 from scheduler.features.rebalancing.controller import REBALANCER_RPC, Rebalancer
+from scheduler.features.registry import FEATURES
+from scheduler.fsm import FSM
 from scheduler.leases import renewals
 from scheduler.leases.clients import ClientLeaseManager, ClientSessions
 from scheduler.leases.nodes import NodeLeaseManager
@@ -90,7 +93,6 @@ from scheduler.sessions.redirect import Redirector
 from scheduler.sessions.registry import SessionDenied, SessionRegistry
 from scheduler.sessions.relay import AgentRelay
 from scheduler.sessions.secrets import ValueService
-from scheduler.state import FSM
 from scheduler.state.apply.clock_steps import STEP_MS
 from scheduler.state.catalog import CatalogFeed
 from scheduler.state.results import decode_result, encode_result
@@ -254,7 +256,14 @@ class Replica:
             on_peer_down=lambda peer: self.driver.peer_gone(peer),
             requests_max=max(config.links.requests_max, LINKS_REQUESTS_MIN),
             ping_ns=config.links.ping_ms * MS_NS,
-            sampled_methods=(health.STATUS_RPC, renewals.RENEW, renewals.RENEW_CLIENTS, AUTOSCALER_RPC, REBALANCER_RPC),
+            sampled_methods=(
+                health.STATUS_RPC,
+                renewals.RENEW,
+                renewals.RENEW_CLIENTS,
+                AUTOSCALER_RPC,
+                REBALANCER_RPC,
+                *(feature.rpc for feature in FEATURES if feature.rpc),
+            ),
             on_rejected=self._link_rejected,
             topology=config.links.topology,
             wall_clock=self._wall_clock,
@@ -303,13 +312,11 @@ class Replica:
             self.node_leases.applied,
             self.client_leases.applied,
             self.clients.applied,
-            self.deployment_controller.applied,
-            self.periodic_controller.applied,
-            self.eviction_controller.applied,
-            self.migration_controller.applied,
-            self.autoscaler.applied,
-            self.rebalancer.applied,
+            *(controller.applied for controller in self.controllers),
         ]
+        leader_tasks = [self.shard_controller.run, self.node_leases.run, self.client_leases.run]
+        leader_tasks += [controller.supervise for controller in self.controllers]
+        self.leader_loop = LeaderLoop(consensus=self.driver, tasks=leader_tasks)
         self.driver.on_role.append(self._role_changed)
         self.driver.on_members.append(self._members_changed)
         self._members_changed()
@@ -424,29 +431,33 @@ class Replica:
             "wall_ms": self._wall_ms,
             "log": self._log,
         }
-        self.gc_controller = GcController(kept_ms=1000 * self.config.retention.finished_jobs_s, **shared)
-        self.deployment_controller = DeploymentController(**shared)
-        self.periodic_controller = PeriodicController(**shared)
-        self.migration_controller = MigrationController(**shared)
-        self.eviction_controller = EvictionController(**shared)
-        self.reservation_controller = ReservationController(**shared)
-        self.leader_loop = LeaderLoop(
+        self.controllers: list[Controller] = [
+            ClockController(**shared),
+            GcController(kept_ms=1000 * self.config.retention.finished_jobs_s, **shared),
+            MigrationController(**shared),
+            DeploymentController(**shared),
+            PeriodicController(**shared),
+            EvictionController(**shared),
+            ReservationController(**shared),
+        ]
+
+    def _add_features(self) -> None:
+        """Create the optional features, and add their controllers."""
+        parts = ReplicaParts(
+            node=self.node,
+            state=self.state,
             consensus=self.driver,
-            tasks=(
-                self.shard_controller.run,
-                self.node_leases.run,
-                self.client_leases.run,
-                ClockController(**shared).run,
-                self.gc_controller.run,
-                self.migration_controller.run,
-                lambda: self.deployment_controller.supervise(self.deployment_controller.run),
-                lambda: self.periodic_controller.supervise(self.periodic_controller.run),
-                lambda: self.eviction_controller.supervise(self.eviction_controller.run),
-                lambda: self.autoscaler.supervise(self.autoscaler.run),
-                lambda: self.rebalancer.supervise(self.rebalancer.run),
-                lambda: self.reservation_controller.supervise(self.reservation_controller.run),
-            ),
+            peers=self.links,
+            others=self._peer_ids,
+            absent=self.scheduling.absent,
+            catalog=self.sessions.catalog,
+            trace=self.tracer,
+            log=self._log,
+            now_s=self._now_s,
+            wall_ms=self._wall_ms,
         )
+        self.features = [feature(parts) for feature in FEATURES]
+        self.controllers += [feature.controller for feature in self.features if feature.controller]
 
     def _add_provisional(self, registry: Callable[..., SessionRegistry]) -> None:
         """Create available mode, and the agent sessions of its fork."""
@@ -563,6 +574,8 @@ class Replica:
             node=self.node, others=self._peer_ids, peers=self.links, heartbeats=self.sessions.heartbeats,
             absent=self.scheduling.absent, consensus=self.driver, state=self.state, wall_ms=self._wall_ms, log=log,
         )  # fmt: skip
+        self.controllers += [self.autoscaler, self.rebalancer]
+        self._add_features()
         self.services = Services(
             rebalancer=self.rebalancer,
             autoscaler=self.autoscaler,
@@ -611,7 +624,10 @@ class Replica:
             gc_pauses=self._host.gc_pauses,
         )
         self.metrics.read_many(lambda: autoscaler_metrics(self.autoscaler))
-        self.api = make_api(config, self.services, self.events, self.metrics, self._leader, self.tenants)
+        for feature in self.features:
+            feature.add_metrics(self.metrics)
+        routes = [route for feature in self.features for route in feature.routes(self.services)]
+        self.api = make_api(config, self.services, self.events, self.metrics, self._leader, self.tenants, routes)
         self.streams = make_streams(config, self.api, self._leader)
 
     # --- running ------------------------------------------------------------------------------
@@ -788,6 +804,9 @@ class Replica:
                 return await self.agents.serve(body)
             case members.MEMBERS:
                 return await self.members.serve(body)
+        for feature in self.features:
+            if feature.rpc and method == feature.rpc:
+                return await feature.serve(body)
         raise BadRpc(f"replica {sender} called unknown method {method!r}", hint="check the replicas' versions")
 
     def _role_changed(self, change: RoleChanged) -> None:

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from scheduler.model.agent_protocol import FRAME_BYTES_MAX, Assignment, Desired, Key, StopOrder
 from scheduler.model.commands import COMMAND_BYTES_MAX
 from scheduler.state.apply.node_lifecycle import unknown_attempts
-from scheduler.state.fsm import FSM
+from scheduler.state.cluster_state import ClusterState
 from scheduler.state.store import StateStore
 from scheduler.state.views import instruction_for
 
@@ -31,7 +31,7 @@ class DesiredStateTracker:
         generation: The cluster generation. With the log index, it orders the messages.
     """
 
-    def __init__(self, state: FSM, node: str, generation: int) -> None:
+    def __init__(self, state: ClusterState, node: str, generation: int) -> None:
         self._state = state
         self._node = node
         self._generation = generation

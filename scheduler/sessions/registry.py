@@ -47,7 +47,7 @@ from scheduler.sessions.catalog import CatalogPublisher
 from scheduler.sessions.reports import ReportBatcher
 from scheduler.sessions.secrets import ValueService
 from scheduler.sessions.session import CLOSE_S, AgentSession, BadFrame, SessionConnection, SessionLost
-from scheduler.state import FSM
+from scheduler.state import ClusterState
 from scheduler.state.catalog import CatalogFeed
 from scheduler.state.tables.nodes import Registration
 
@@ -102,7 +102,7 @@ class SessionRegistry:
         self,
         *,
         replica: str,
-        state: FSM,
+        state: ClusterState,
         proposer: Proposer,
         trace: Trace,
         log: Logger,

@@ -13,7 +13,7 @@ from scheduler.model.pins import ObjectPin
 from scheduler.model.secrets import SECRET, Need, Values, needs_of, unmet
 from scheduler.model.types import ResolvedJob, Workload
 from scheduler.protocols import Trace
-from scheduler.state import FSM
+from scheduler.state import ClusterState
 from scheduler.state.apply.deployment import all_revisions
 from scheduler.state.apply.pinning import current_pin
 from scheduler.state.store import StateStore
@@ -66,7 +66,7 @@ def needed_values(values: Values, needs: list[Need]) -> Values:
 class ValueService:
     """Decide what a node may read, decrypt it, and record each delivery of a secret in the trace."""
 
-    def __init__(self, state: FSM, keyring: Keyring, trace: Trace) -> None:
+    def __init__(self, state: ClusterState, keyring: Keyring, trace: Trace) -> None:
         self._state = state
         self._keyring = keyring
         self._trace = trace

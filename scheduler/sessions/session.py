@@ -63,7 +63,7 @@ from scheduler.sessions.desired_state import DesiredStateTracker, split_frames
 from scheduler.sessions.reports import REPORTS_MAX, ReportBatcher
 from scheduler.sessions.secrets import ValueService
 from scheduler.sessions.volumes import InventoryTracker
-from scheduler.state import FSM
+from scheduler.state import ClusterState
 from scheduler.state.apply.merge import is_past_merge
 from scheduler.state.apply.status_reports import STOP_RECORDS_MAX, bounded
 from scheduler.state.catalog import Cursor
@@ -206,7 +206,7 @@ class AgentSession:
         connection: SessionConnection,
         hello: AgentHello,
         generation: int,
-        state: FSM,
+        state: ClusterState,
         proposer: Proposer,
         log: Logger,
         wall_ms: Callable[[], int],

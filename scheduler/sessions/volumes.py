@@ -13,7 +13,7 @@ from cluster.runtime.clock import Wakeup
 from raft.errors import SkerryError
 from scheduler.model.limits import LIMITS
 from scheduler.model.volumes import ABSENT, ENTRIES_MAX, Entries, InventoryUpdate
-from scheduler.state import FSM
+from scheduler.state import ClusterState
 from scheduler.state.tables.volumes import UNKNOWN_MAX
 
 INVENTORY_MAX = LIMITS["volumes"].cluster + UNKNOWN_MAX
@@ -29,7 +29,7 @@ class InventoryTracker:
         commit: Proposes a `ReportVolumes` with these entries. Raises SkerryError.
     """
 
-    def __init__(self, state: FSM, node: str, commit: Callable[[Entries], Awaitable[object]]) -> None:
+    def __init__(self, state: ClusterState, node: str, commit: Callable[[Entries], Awaitable[object]]) -> None:
         self._state = state
         self._node = node
         self._commit = commit

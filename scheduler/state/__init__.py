@@ -1,5 +1,5 @@
-"""The scheduler's replicated state machine. See DESIGN.md in this directory."""
+"""The scheduler's replicated state. See DESIGN.md in this directory."""
 
-from scheduler.state.fsm import FSM
+from scheduler.state.cluster_state import ClusterState
 
-__all__ = ["FSM"]
+__all__ = ["ClusterState"]

@@ -32,7 +32,7 @@ from scheduler.model.network import NodeSubnet
 from scheduler.model.routes import Backend
 from scheduler.model.types import PortMapping
 from scheduler.state.apply.deployment import canary_versions
-from scheduler.state.fsm import FSM
+from scheduler.state.cluster_state import ClusterState
 from scheduler.state.listing import Listing
 from scheduler.state.store import StateStore
 from scheduler.state.tables.jobs import JobRecord
@@ -115,10 +115,10 @@ class CatalogFeed:
     """One replica's catalog and its recent deltas, shared by all sessions and API calls.
 
     Changes accumulate until `seal` makes one delta of them. The feed consumes the tables' lists of changes, so there
-    must be at most one per FSM. Without `name_all_jobs`, it lists only some of the jobs without ports; see `Listing`.
+    must be at most one per state. Without `name_all_jobs`, it lists only some of the jobs without ports; see `Listing`.
     """
 
-    def __init__(self, state: FSM, *, name_all_jobs: bool = True) -> None:
+    def __init__(self, state: ClusterState, *, name_all_jobs: bool = True) -> None:
         self._listing = None if name_all_jobs else Listing()
         self.catalog = Catalog()
         """It is consistent only while the feed is not stale."""

@@ -60,7 +60,6 @@ def rebuild(store: StateStore, index: int, checkpoint: Callable[[], None] = lamb
     store.volumes.rebuild()
     store.merges.rebuild()
     store.sites.rebuild()
-    store.gateways.named.rebuild()
     store.clients.rebuild()
     store.locks.rebuild(index)
     store.namespaces.named.rebuild()
@@ -76,6 +75,8 @@ def rebuild(store: StateStore, index: int, checkpoint: Callable[[], None] = lamb
     _rebuild_usage(store, rows)
     store.nominations.rebuild()
     store.bookings.rebuild()
+    for feature in store.features:
+        feature.rebuild()
     held = _count_holding(store)
     for job in store.jobs:
         checkpoint()
@@ -247,12 +248,11 @@ class FrozenState:
                 pending.clear()
         yield bytes(pending)
 
-    def thaw(self, checkpoint: Callable[[], None] = lambda: None) -> StateStore:
-        """Return a private store that shares the pages until it changes them. See `rebuild` for `checkpoint`.
+    def thaw(self, store: StateStore, checkpoint: Callable[[], None] = lambda: None) -> StateStore:
+        """Fill an empty store, which shares the pages until it changes them. See `rebuild` for `checkpoint`.
 
         Nothing is encoded or decoded. Only the derived data is rebuilt, in O(jobs + nodes + attempts).
         """
-        store = StateStore()
         sections = store.sections()
         for name, pages in self._sections:
             for page in pages:
@@ -289,10 +289,11 @@ def _page_objects(page: Page, written: dict[bytes, None]) -> Iterator[object]:
             yield packed(part)
 
 
-def restore_store(index: int, term: int, chunks: Iterable[bytes]) -> StateStore:
-    """Restore a store from a snapshot stream.
+def restore_store(store: StateStore, index: int, term: int, chunks: Iterable[bytes]) -> StateStore:
+    """Fill an empty store from a snapshot stream, and return it.
 
     Args:
+        store: The store. After an error it is partly filled.
         index: The expected log index.
         term: The expected term.
         chunks: The stream, split at any points.
@@ -306,7 +307,6 @@ def restore_store(index: int, term: int, chunks: Iterable[bytes]) -> StateStore:
         head = _head(_next(objects))
         if (head.index, head.term) != (index, term):
             raise ValueError(f"this is the state at {head.index} of term {head.term}, not {index} of {term}")
-        store = StateStore()
         with closing(Loader()) as loader:
             found = _load(store, head, objects, loader)
         tail = _TAIL.decode(msgpack.packb(_next(objects)))

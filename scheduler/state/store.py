@@ -8,9 +8,9 @@ never has two attempts that are both wanted, apart from the destination of a mig
 from __future__ import annotations
 
 import weakref
-from collections.abc import Sequence
+from collections.abc import Callable, Mapping, Sequence
 from ipaddress import IPv4Address
-from typing import Any, Final
+from typing import Any, Final, Protocol, TypeVar, cast
 
 import numpy as np
 from msgspec.structs import replace
@@ -18,7 +18,6 @@ from msgspec.structs import replace
 from scheduler.engine.rules.cpus import CpuPool
 from scheduler.engine.rules.resources import Amounts, port_key
 from scheduler.engine.usage import allocation_usage
-from scheduler.features.autoscaling.table import GatewayTable
 from scheduler.features.sites.table import SiteTable
 from scheduler.model.drivers import AUTO, PROCESS, choose, driver_of
 from scheduler.model.lifecycle import (
@@ -35,6 +34,7 @@ from scheduler.model.network import allocation_addresses
 from scheduler.model.provisional import ProvisionalAttempt
 from scheduler.model.types import NO_CRON, AllocationState, Exit, ExitReason, PortMapping
 from scheduler.state.evaluations import due_ms, next_attempt, split_due
+from scheduler.state.hooks import FeatureState
 from scheduler.state.pages import Int64s, Section
 from scheduler.state.results import Change
 from scheduler.state.tables.allocations import (
@@ -64,6 +64,7 @@ from scheduler.state.tables.shards import ShardTable
 from scheduler.state.tables.usage import LimitUsage
 from scheduler.state.tables.volumes import VolumeTable, claims_of
 
+_Feature = TypeVar("_Feature", bound=FeatureState)
 _UNKNOWN: Final = AllocationState.UNKNOWN
 _STARTED: Final = AttemptEvent.STARTED
 """Cached because looking up an enum member is as slow as a call."""
@@ -72,10 +73,21 @@ BULK_MIN = 32
 LOST_EXIT = Exit(code=None, signal=None, reason=ExitReason.LOST, status_known=False, detail="the node was rebooted")
 
 
-class StateStore:
-    """All tables of the replicated state."""
+class Table(Protocol):
+    """A part of the replicated state."""
 
-    def __init__(self) -> None:
+    def sections(self) -> Mapping[str, Section]:
+        """Return its sections by name."""
+
+
+class StateStore:
+    """All tables of the replicated state.
+
+    Args:
+        features: Each creates a feature's state from a weak proxy of the store.
+    """
+
+    def __init__(self, features: Sequence[Callable[[StateStore], FeatureState]]) -> None:
         self.namespaces = NamespaceTable()
         self.usage = LimitUsage(self.namespaces)
         self.jobs = JobTable(self.usage)
@@ -88,7 +100,6 @@ class StateStore:
         self.dynamic_ports = DynamicPorts(self.nodes, self.namespaces)
         self.identities = IdentityTable(self.usage)
         self.merges = MergeTable(self.usage)
-        self.gateways = GatewayTable()
         self.migrations = MigrationTable()
         self.shards = ShardTable()
         self.sites = SiteTable()
@@ -107,6 +118,12 @@ class StateStore:
         store = weakref.proxy(self)  # a cycle would keep a replaced store in memory; see `cluster.runtime.collector`
         self.volumes = VolumeTable(self.usage, lambda allocation, epoch: store.is_live(store.find(allocation, epoch)))
         self.budgets = Budgets(self.jobs, self.attempts)
+        self.features = tuple(create(store) for create in features)
+        self._features_by_type = {type(feature): feature for feature in self.features}
+
+    def feature(self, kind: type[_Feature]) -> _Feature:
+        """Return a feature's state by its class, as in ``store.feature(GatewayTable)``."""
+        return cast(_Feature, self._features_by_type[kind])
 
     def find(self, allocation: str, epoch: int) -> int:
         """Return the row of an attempt, or `NONE`."""
@@ -473,14 +490,33 @@ class StateStore:
 
     def sections(self) -> dict[str, Section]:
         """Return all replicated sections by name. Everything else is derived (`snapshot.rebuild`)."""
-        parts = (self.services, self.dynamic_ports, self.migrations, self.bookings, self.sites, self.network_policies,
-                 self.jobs, self.nodes, self.attempts, self.shards, self.clients, self.locks, self.nominations,
-                 self.namespaces, self.profiles, self.reservations, self.pools, self.failures)  # fmt: skip
-        return {
-            name: section
-            for part in (*parts, self.merges, self.gateways, self.objects, self.volumes, self.routes, self.identities)
-            for name, section in part.sections().items()
-        }
+        tables: tuple[Table, ...] = (
+            self.services,
+            self.dynamic_ports,
+            self.migrations,
+            self.bookings,
+            self.sites,
+            self.network_policies,
+            self.jobs,
+            self.nodes,
+            self.attempts,
+            self.shards,
+            self.clients,
+            self.locks,
+            self.nominations,
+            self.namespaces,
+            self.profiles,
+            self.reservations,
+            self.pools,
+            self.failures,
+            self.merges,
+            self.objects,
+            self.volumes,
+            self.routes,
+            self.identities,
+            *self.features,
+        )
+        return {name: section for table in tables for name, section in table.sections().items()}
 
     def update_pending(self, job: JobRecord, ordinal: int) -> None:
         """Add the allocation to the pending queue or remove it, according to its newest attempt."""

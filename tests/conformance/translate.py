@@ -12,12 +12,12 @@ from typing import Any, Final
 from msgspec import to_builtins
 from msgspec.structs import replace
 
+from scheduler.fsm import FSM
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.jobspec.schema import PREFERRED, REQUIRED
 from scheduler.model import commands
 from scheduler.model.resources import STORAGE
 from scheduler.model.types import Capacity, NodeState, ResolvedJob, Taint, TaintEffect
-from scheduler.state import FSM
 from scheduler.state.tables.jobs import JobRecord
 from tests.conformance.schema import Affinity, Case, Pod, PodTerm
 

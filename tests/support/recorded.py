@@ -13,7 +13,7 @@ from pathlib import Path
 import msgspec
 from msgspec import Struct
 
-from scheduler.state import FSM
+from scheduler.fsm import FSM
 from scheduler.state.snapshot import FORMAT
 
 FILE = Path(__file__).with_suffix(".xz")

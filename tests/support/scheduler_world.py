@@ -8,6 +8,7 @@ from typing import Any
 import numpy as np
 
 from scheduler.engine.rules import gpus
+from scheduler.fsm import FSM
 from scheduler.model import commands
 from scheduler.model.network import ClusterNetwork
 from scheduler.model.task import Task
@@ -24,7 +25,6 @@ from scheduler.model.types import (
     Workload,
 )
 from scheduler.planner.planner import make_plan
-from scheduler.state import FSM
 from scheduler.state.results import JobResult, LossResult, NodeResult, PlanResult, PoolResult, StatusResult
 
 GIB = 1 << 30

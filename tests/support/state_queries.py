@@ -6,8 +6,8 @@ from collections.abc import Sequence
 
 from msgspec import Struct
 
+from scheduler.fsm import FSM
 from scheduler.planner.planner import FAIR_SHARE
-from scheduler.state import FSM
 from scheduler.state.apply.node_lifecycle import unknown_attempts
 from scheduler.state.evaluations import next_attempt
 from scheduler.state.tables.jobs import JobRecord

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from scheduler.state import FSM
+from scheduler.fsm import FSM
 from scheduler.state.tables.jobs import JobRecord
 
 

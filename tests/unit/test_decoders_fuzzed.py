@@ -43,11 +43,11 @@ from raft.messages import (
 from raft.storage.segments import decode_body, decode_header, encode_body, encode_frame
 from raft.storage.snapshots import SnapshotDamaged, read_file, write_file
 from scheduler.errors import CommandTooNew, SnapshotTooNew
+from scheduler.fsm import FSM
 from scheduler.model import commands
 from scheduler.model.task import Task
 from scheduler.replication.proposals import BadRpc, decode_rpc
 from scheduler.state import results
-from scheduler.state.fsm import FSM
 from tests.support.fuzz import example, spoiled
 from tests.support.raft.manual_cluster import ManualCluster
 from tests.support.scheduler_world import World, job

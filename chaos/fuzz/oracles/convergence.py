@@ -16,11 +16,11 @@ from chaos.fuzz.oracles.affinity import NO_AFFINITY, AffinityModel
 from chaos.fuzz.workloads.generator import EXCLUSIVE_LABELS, NEVER_READY, PASSWORD, Call, plan_name, qualified_name
 from chaos.sim.os.kernel import Workload
 from chaos.sim.profile import EVICTING_TAINT, SPECIAL_TAINT, NodeProfile
+from scheduler.fsm import FSM
 from scheduler.model.provisional import is_provisional
 from scheduler.model.resources import capacity_fields
 from scheduler.model.task import has_local_volumes
 from scheduler.model.types import OUT_OF_SERVICE, AllocationState, NodeState, format_taint
-from scheduler.state import FSM
 from scheduler.state.apply.preemption import valid_nominations_on
 from scheduler.state.snapshot import restore_store
 from scheduler.state.tables.allocations import NONE
@@ -415,7 +415,7 @@ def check_accounting(state: FSM) -> str:
 
 def check_limit_usage(state: FSM) -> str:
     """Check that the usage of limits, which is kept incrementally, equals the recount after loading a snapshot."""
-    store, loaded = state.store, restore_store(state.index, state.term, state.freeze().chunks())
+    store, loaded = state.store, restore_store(state.empty_store(), state.index, state.term, state.freeze().chunks())
     for namespace in sorted(store.usage.by_namespace | loaded.usage.by_namespace):
         kept, counted = ((each.usage.of(namespace), each.dynamic_ports.held_by(namespace)) for each in (store, loaded))
         if kept != counted:

@@ -10,10 +10,10 @@ from typing import Final
 
 from msgspec import Struct
 
+from scheduler.fsm import FSM
 from scheduler.model.lifecycle import LIVE
 from scheduler.model.provisional import is_provisional
 from scheduler.model.types import AllocationState, ExitReason, RestartPolicy
-from scheduler.state import FSM
 from scheduler.state.tables.jobs import JobRecord
 
 BACKOFF_FIRST_MS: Final = 1_000

@@ -21,7 +21,7 @@ from scheduler.model.redaction import redacted
 from scheduler.model.routes import RouteSpec
 from scheduler.model.secrets import SECRET, needs_of
 from scheduler.model.types import ResolvedJob, Workload, job_id
-from scheduler.state import FSM
+from scheduler.state import ClusterState
 from scheduler.state.apply.deployment import all_revisions
 from scheduler.state.store import StateStore
 from scheduler.state.tables.jobs import JobRecord
@@ -122,7 +122,7 @@ def _check_affinity(caller: Caller, job: ResolvedJob) -> None:
             )
 
 
-def acting_on_job(handler: Handler, state: FSM) -> Handler:
+def acting_on_job(handler: Handler, state: ClusterState) -> Handler:
     """Wrap the handler of a ``{namespace}/{name}`` route, so that it needs the permissions that the job uses."""
 
     async def checked(call: Call) -> Any:

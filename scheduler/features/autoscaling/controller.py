@@ -28,6 +28,7 @@ from scheduler.controllers.leader import Controller
 from scheduler.errors import REASON_MAX
 from scheduler.features.autoscaling.measurements import FRESH_S, Attempt, Measurements, Traffic
 from scheduler.features.autoscaling.recommender import Recommendation, Recommender
+from scheduler.features.autoscaling.table import GatewayTable
 from scheduler.model.agent_protocol import Heartbeat
 from scheduler.model.commands import AutoscaleJob
 from scheduler.model.features.autoscaling import (
@@ -413,7 +414,7 @@ class Autoscaler(Controller):
         return AutoscaleJob(job.id, job.version, job.submitted_index, found.replicas, found.reason[:REASON_MAX], now_ms)
 
     def _missing_gateways(self) -> str:
-        return self._measurements.missing_gateways(sorted(self._state.store.gateways.named.number_of))
+        return self._measurements.missing_gateways(sorted(self._state.store.feature(GatewayTable).named.number_of))
 
     def _shown(self, traffic: Traffic) -> tuple[float | None, float | None, float | None, int | None]:
         if self._missing_gateways():

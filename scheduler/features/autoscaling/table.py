@@ -9,8 +9,10 @@ from msgspec import Struct
 
 from scheduler.model.commands import AddGateway, RemoveGateway
 from scheduler.model.limits import GATEWAYS_MAX
+from scheduler.state.hooks import FeatureState
 from scheduler.state.pages import NamedRows, Section
 from scheduler.state.results import Result
+from scheduler.state.store import StateStore
 
 
 class GatewayRow(Struct, frozen=True, gc=False, array_like=True):
@@ -20,7 +22,7 @@ class GatewayRow(Struct, frozen=True, gc=False, array_like=True):
     index: int
 
 
-class GatewayTable:
+class GatewayTable(FeatureState):
     """The gateways that have reported and have not shut down."""
 
     def __init__(self) -> None:
@@ -29,6 +31,10 @@ class GatewayTable:
     def sections(self) -> dict[str, Section]:
         """Return the replicated sections by name."""
         return {"gateways": self.named.rows}
+
+    def rebuild(self) -> None:
+        """Rebuild the index by name."""
+        self.named.rebuild()
 
     def add(self, index: int, command: AddGateway) -> Result:
         """Apply AddGateway."""

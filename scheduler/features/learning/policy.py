@@ -16,7 +16,7 @@ from scheduler.features.rebalancing.planner import Floats, node_loads
 from scheduler.model.features.learning import ACTIONS, FEATURES, Action, Bins, PolicyModel, QTable
 from scheduler.model.features.rebalancing import Strategy
 from scheduler.model.types import ALL_POOLS
-from scheduler.state import FSM
+from scheduler.state import ClusterState
 from scheduler.usage.load import Loads
 
 STRATEGY_OF: Final[Mapping[Action, Strategy]] = {"rebalance": "balance", "scale": "consolidate"}
@@ -32,7 +32,7 @@ class Observer:
         self._pool = pool
         self._usual_load: float | None = None
 
-    def observe(self, state: FSM, loads: Loads, now_ms: int, absent: Sequence[str] = ()) -> Floats | str:
+    def observe(self, state: ClusterState, loads: Loads, now_ms: int, absent: Sequence[str] = ()) -> Floats | str:
         """Return the `FEATURES`, each from -1 to 1, or say why the measurements are too stale to act on."""
         if isinstance(found := node_loads(state, self._pool, loads, now_ms, absent), str):
             return found

@@ -30,7 +30,7 @@ from scheduler.engine.selection import preference_scores
 from scheduler.features.rebalancing import rules as rebalancing
 from scheduler.model.commands import Rebalance
 from scheduler.model.features.rebalancing import STRATEGIES, PlannedMove, PoolLoad, RebalancePolicy, RoundPlan, Strategy
-from scheduler.state import FSM
+from scheduler.state import ClusterState
 from scheduler.state.apply.reservation import CLASSES_MAX, NODES_MAX, TURN_MS, WAITED_MS, starving
 from scheduler.state.store import StateStore
 from scheduler.state.tables.jobs import JobRecord
@@ -57,7 +57,7 @@ Floats = NDArray[np.float64]
 
 
 def plan_round(
-    state: FSM,
+    state: ClusterState,
     pool: str,
     policy: RebalancePolicy,
     loads: Loads,
@@ -112,7 +112,7 @@ def command_for(plan: RoundPlan, now_ms: int) -> Rebalance | None:
     return Rebalance(plan.pool, plan.strategy, plan.moves, plan.beneficiary, now_ms) if plan.strategy else None
 
 
-def load_scores(state: FSM, pool: str, policy: RebalancePolicy, loads: Loads, now_ms: int) -> dict[str, int]:
+def load_scores(state: ClusterState, pool: str, policy: RebalancePolicy, loads: Loads, now_ms: int) -> dict[str, int]:
     """Return the measured-load score of each node of a pool, from 0 to 100. Empty while too few are measured.
 
     Less load is better. With `consolidate`, a node in use that is below the target is better than an idle node, and
@@ -138,7 +138,9 @@ def describe_load_score(policy: RebalancePolicy, score: int | None) -> str:
     return {0: "above the target load", 100: "in use, below the target load"}.get(score, "idle")
 
 
-def node_loads(state: FSM, pool: str, loads: Loads, now_ms: int, absent: Sequence[str]) -> tuple[Floats, Mask] | str:
+def node_loads(
+    state: ClusterState, pool: str, loads: Loads, now_ms: int, absent: Sequence[str]
+) -> tuple[Floats, Mask] | str:
     """Return each measured node's load as a share of its CPU and whether it is in use, or the reason for a pause."""
     nodes = _Pool(state, pool, state.store.pools.row(pool).rebalance, loads, now_ms, absent)
     return nodes.pause_reason() or (nodes.shares()[nodes.measured], nodes.counts[nodes.measured] > 0)
@@ -195,7 +197,7 @@ class _Pool:
     """
 
     def __init__(
-        self, state: FSM, pool: str, policy: RebalancePolicy, loads: Loads, now_ms: int, absent: Sequence[str]
+        self, state: ClusterState, pool: str, policy: RebalancePolicy, loads: Loads, now_ms: int, absent: Sequence[str]
     ) -> None:
         self.store, self.view = store, view = state.store, state.cluster_view(absent, now_ms=now_ms)
         self.name, self.policy, self.now_ms = pool, policy, now_ms

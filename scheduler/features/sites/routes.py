@@ -8,9 +8,11 @@ from typing import Any
 from msgspec import Struct
 
 from cluster.errors import BadRequest
-from cluster.http.server import Call
-from scheduler.api.services import NAMES_LISTED_MAX, Services, read_page
+from cluster.http.server import Call, Route
+from scheduler.api.route_templates import WRITE_ERRORS, read, write
+from scheduler.api.services import NAMES_LISTED_MAX, ListQuery, Services, read_page
 from scheduler.engine.site_scores import node_sites
+from scheduler.errors import NodeNotFound
 from scheduler.model.commands import NodeNames, RemoveSite, SetNodeFacts, SetSite
 from scheduler.model.features.sites import NO_FACTS, CarbonSeries, Latencies, NodeFacts, Site
 from scheduler.model.types import NAME_PATTERN
@@ -84,6 +86,23 @@ class SiteHandlers:
         body: NodeFactsRequest = call.body
         written = await self._services.write(SetNodeFacts(body.nodes, body.facts, body.clear))
         return {"v": 1, "nodes": list(body.nodes), **written}
+
+
+def routes(services: Services) -> list[Route]:
+    """Return the routes for sites and node facts."""
+    sites = SiteHandlers(services)
+    return [
+        read("/v1/sites", sites.ls, "List sites with their nodes, latencies and carbon intensity.", query=ListQuery),
+        write("/v1/sites/{site}", sites.set, "Update a site's latencies or carbon data.", body=SetSiteRequest),
+        write("/v1/sites/{site}/remove", sites.remove, "Remove a site's latencies and carbon data."),
+        write(
+            "/v1/node-facts",
+            sites.set_node_facts,
+            "Set the site, price or power curve of nodes.",
+            body=NodeFactsRequest,
+            errors=(*WRITE_ERRORS, NodeNotFound),
+        ),
+    ]
 
 
 def _describe(site: Site, nodes: list[str], now_ms: int) -> dict[str, Any]:

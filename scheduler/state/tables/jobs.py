@@ -422,7 +422,7 @@ class JobTable:
         self.pinned = PinCounts()
         """The versions of secrets and config maps that any retained revision pins."""
         self.released: list[int] = []
-        """Those that left `pinned` during the current command. `FSM.apply` then deletes their values."""
+        """Those that left `pinned` during the current command. `ClusterState.apply` then deletes their values."""
         self.needed = PinCounts()
         """The versions that `active_specs` pin."""
         self.finished: dict[int, int] = {}

@@ -9,12 +9,12 @@ import numpy as np
 from msgspec import Struct
 
 from scheduler.engine.inputs import Profile
+from scheduler.fsm import FSM
 from scheduler.model import commands
 from scheduler.model.limits import largest_shares
 from scheduler.model.migration import MigrationReport, Phase, Step
 from scheduler.model.types import AllocationState, Capacity, Exit, ExitReason, Gpus
 from scheduler.planner.planner import Planner
-from scheduler.state import FSM
 from scheduler.state.apply.gc import gc_due
 from scheduler.state.apply.reservation import reservation_due
 from scheduler.state.results import PlanResult, Result

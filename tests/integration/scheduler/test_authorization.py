@@ -14,7 +14,6 @@ import signal
 from collections.abc import AsyncIterator
 from contextlib import aclosing
 from typing import Any
-from unittest.mock import MagicMock
 
 import aiohttp
 import pytest
@@ -23,13 +22,12 @@ import pytest_asyncio
 from cluster.http.server import Route
 from cluster.http.stream_protocol import STREAM_PATH
 from cluster.net.tcp import SocketClient
-from cluster.telemetry.metrics import Metrics
-from scheduler.api.routes import routes
 from skerry.client.client import Client
 from skerry.client.stream import open_stream
 from skerry.errors import ApiError
 from tests.support.fake_agent import FakeAgent
 from tests.support.replicas import ProblemResponse, ReplicaCluster
+from tests.support.routes import all_routes
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
@@ -174,7 +172,7 @@ BODIES: dict[str, Any] = {
 
 
 def route_table() -> list[Route]:
-    return routes(MagicMock(), MagicMock(), Metrics(), MagicMock())
+    return all_routes()
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")

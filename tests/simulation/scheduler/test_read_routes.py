@@ -6,7 +6,6 @@ import asyncio
 import re
 from collections.abc import Iterator
 from typing import Any
-from unittest.mock import MagicMock
 
 import msgspec
 import pytest
@@ -14,16 +13,15 @@ import pytest
 from chaos.sim.net.links import CUT
 from chaos.sim.world import World
 from cluster.auth import Scope
-from cluster.telemetry.metrics import Metrics
-from scheduler.api.routes import routes
 from scheduler.explain import placement
 from scheduler.replication.proposals import Proposals
+from tests.support.routes import all_routes
 from tests.support.sim.cluster import REPLICAS, SimCluster, quiet
 from tests.support.sim.nodes import events_of
 
 READS = [
     route
-    for route in routes(MagicMock(), MagicMock(), Metrics(), MagicMock())
+    for route in all_routes()
     if route.method == "GET" and route.access.scope in (Scope.PUBLIC, Scope.READ) and not route.stream
 ]
 SLEEP = ["/bin/sleep", "1000"]

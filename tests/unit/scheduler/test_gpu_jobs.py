@@ -13,11 +13,11 @@ from agents.settings import settings_from
 from cluster.config.loader import load
 from cluster.errors import ConfigError
 from scheduler.explain.placement import check_feasible, explain
+from scheduler.fsm import FSM
 from scheduler.jobspec.resolve import JobFileError, resolve_object
 from scheduler.model.commands import SetNodeTaints
 from scheduler.model.types import GPU_LABEL, Gpus, Taint, TaintEffect
 from scheduler.planner.planner import make_plan
-from scheduler.state import FSM
 from tests.support.budget import seeds
 from tests.support.scheduler_world import STOPPED, World, job
 from tests.support.state_views import whole

@@ -7,11 +7,11 @@ from itertools import permutations
 import pytest
 
 from scheduler.explain.merges import losing_spec, lost_edit, merge_history
+from scheduler.fsm import FSM
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.model import commands
 from scheduler.model.commands import MergeProvisional, SubmitJob
 from scheduler.model.provisional import PROVISIONAL_BASE, Edit, JobMerge
-from scheduler.state import FSM
 
 JOB = "default/web"
 

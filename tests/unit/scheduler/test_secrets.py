@@ -14,13 +14,13 @@ from cluster.runtime.rng import SeededRng
 from scheduler.encryption import Keyring, key_id_of, read_key_file
 from scheduler.errors import JobFileError, SecretsKeyError
 from scheduler.explain.placement import explain
+from scheduler.fsm import FSM
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.model.agent_protocol import ValuesReply, ValuesRequest
 from scheduler.model.commands import PutObject, RemoveObject
 from scheduler.model.secrets import SECRET
 from scheduler.model.task import EnvSource, KeyReference
 from scheduler.sessions.secrets import ValueService
-from scheduler.state import FSM
 from tests.support.limits import shrink
 from tests.support.scheduler_world import World, job
 

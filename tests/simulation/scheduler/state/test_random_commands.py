@@ -22,6 +22,7 @@ from hypothesis.stateful import (
 
 from agents.reconcile import Reconciler
 from scheduler.explain.placement import explain
+from scheduler.fsm import FSM
 from scheduler.model import commands, resources
 from scheduler.model.lifecycle import LIVE
 from scheduler.model.types import (
@@ -42,7 +43,6 @@ from scheduler.model.types import (
 )
 from scheduler.planner.planner import make_plan
 from scheduler.sessions.desired_state import DesiredStateTracker
-from scheduler.state import FSM
 from scheduler.state.apply import labels_taints
 from scheduler.state.evaluations import due_ms
 from scheduler.state.snapshot import FrozenState

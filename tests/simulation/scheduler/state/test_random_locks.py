@@ -11,8 +11,8 @@ from typing import Any
 
 import pytest
 
+from scheduler.fsm import FSM
 from scheduler.model import commands
-from scheduler.state import FSM
 from scheduler.state.tables import sessions_locks
 from tests.support.budget import seeds
 from tests.support.scheduler_world import job

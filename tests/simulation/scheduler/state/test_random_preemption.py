@@ -12,6 +12,7 @@ import pytest
 
 from chaos.checkers import CHECKERS
 from chaos.trace.events import Event, Trace
+from scheduler.fsm import FSM
 from scheduler.model import commands
 from scheduler.model.types import (
     NO_RULES,
@@ -25,7 +26,6 @@ from scheduler.model.types import (
 )
 from scheduler.planner.planner import Planner, make_plan
 from scheduler.planner.preemption import JOB_LABEL
-from scheduler.state import FSM
 from scheduler.state.apply import deployment, reservation
 from tests.support.budget import seeds
 from tests.support.scheduler_world import BAD, OK, STOPPED, World, job

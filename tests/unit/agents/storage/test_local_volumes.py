@@ -13,10 +13,10 @@ from agents.hooks import Launch, NodeFault, PrestartDelayed
 from agents.storage import local_volumes
 from agents.storage.local_volumes import LocalVolumes
 from agents.storage.volumes import VolumeDirectory
+from scheduler.fsm import FSM
 from scheduler.model import commands
 from scheduler.model.volumes import Entries
 from scheduler.sessions.volumes import InventoryTracker
-from scheduler.state.fsm import FSM
 from tests.support.scheduler_world import NODE_FAULT, STOPPED
 from tests.unit.chaos.checkers.test_against_fsm import Told
 from tests.unit.scheduler.state.test_local_volumes import REMOVE, reason, user

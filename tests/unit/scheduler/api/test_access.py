@@ -14,9 +14,9 @@ from cluster.errors import Forbidden, TooManyRequests, Unauthorized
 from scheduler.api.security import tokens
 from scheduler.api.security.access import HIDDEN, admitted_job, check_existing_job, hide_others
 from scheduler.api.security.tokens import CreateTokenRequest, StoredTokens, TokenHandlers
+from scheduler.fsm import FSM
 from scheduler.model.commands import ApiToken, CreateApiToken, RevokeApiToken
 from scheduler.replication.proposals import Applied
-from scheduler.state import FSM
 from tests.support.api_calls import api_call
 from tests.support.limits import shrink
 from tests.support.scheduler_world import World, job

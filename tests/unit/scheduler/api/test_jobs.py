@@ -13,11 +13,11 @@ import pytest
 from scheduler.api.heavy_reads import dry_run_turns
 from scheduler.api.jobs import JobHandlers, JobQuery, JobWriteResponse, RollbackRequest, SubmitRequest
 from scheduler.errors import JobFileError, NeverFits
+from scheduler.fsm import FSM
 from scheduler.model.commands import Command, Run, StartRuns
 from scheduler.model.types import CronSchedule, UpdatePolicy
 from scheduler.replication.overload import SubmissionLimiter
 from scheduler.replication.proposals import Applied
-from scheduler.state import FSM
 from scheduler.state.results import JobResult
 from tests.support.api_calls import api_call
 from tests.support.scheduler_world import OK, STOPPED, World, job

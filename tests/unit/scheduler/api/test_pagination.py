@@ -4,23 +4,21 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from typing import Any
-from unittest.mock import MagicMock
 from urllib.parse import urlencode
 
 import msgspec
 import pytest
 
 from cluster.auth import Caller
-from cluster.telemetry.metrics import Metrics
 from scheduler.api import services
 from scheduler.api.jobs import JobHandlers, JobsQuery
-from scheduler.api.routes import routes
 from scheduler.api.services import PAGE_ITEMS_MAX, PageQuery, page_token, read_page
 from scheduler.server.server import Replica
 from skerry.cli.job import _format_progress
 from skerry.client.client import Client
 from tests.support.api_calls import api_call
 from tests.support.large_cluster import COUNT, TOKEN, get, get_json, large_replica
+from tests.support.routes import all_routes
 
 NOT_WALKED = {
     "/v1/catalog": "an export",
@@ -34,7 +32,7 @@ NOT_WALKED = {
     "/v1/jobs/{namespace}/{name}/version": "needs a leader",
     "/v1/secrets/{namespace}/{name}/values": "needs a key",
 }
-GETS = {each.path: each for each in routes(MagicMock(), MagicMock(), Metrics(), MagicMock()) if each.method == "GET"}
+GETS = {each.path: each for each in all_routes() if each.method == "GET"}
 
 
 @pytest.fixture(scope="module")

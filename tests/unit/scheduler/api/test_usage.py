@@ -13,11 +13,11 @@ from cluster.auth import Caller
 from raft.errors import Overloaded
 from scheduler.api import usage as usage_module
 from scheduler.api.usage import NodeMetricsQuery, UsageHandlers, UsageQuery
+from scheduler.fsm import FSM
 from scheduler.leases.table import LeaseTiming
 from scheduler.model.agent_protocol import Heartbeat
 from scheduler.model.node_metrics import BUCKETS_S, JobMetrics, NodeMetrics, Timings
 from scheduler.sessions.registry import SessionRegistry
-from scheduler.state import FSM
 from tests.support.scheduler_world import World, job
 
 

@@ -16,11 +16,11 @@ from structlog import get_logger
 
 from scheduler.controllers.eviction import IDLE_S, PAUSE_S, EvictionController
 from scheduler.explain.placement import explain
+from scheduler.fsm import FSM
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.model import commands
 from scheduler.model.commands import Evict, SetNodeTaints, decode
 from scheduler.model.types import OUT_OF_SERVICE, Taint, TaintEffect, Toleration
-from scheduler.state import FSM
 from scheduler.state.apply.labels_taints import eviction_due
 from tests.support.scheduler_world import World, job
 

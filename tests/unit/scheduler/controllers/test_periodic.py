@@ -18,13 +18,13 @@ from scheduler.controllers.periodic import JOBS_PER_BATCH, PeriodicController, n
 from scheduler.errors import JobFileError
 from scheduler.explain.dry_run import dry_run
 from scheduler.explain.placement import explain
+from scheduler.fsm import FSM
 from scheduler.jobspec import cron
 from scheduler.jobspec.cron import last_ms, next_ms
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.model.commands import Run, StartRuns, SubmitJob, decode
 from scheduler.model.types import CronSchedule
 from scheduler.planner.planner import make_plan
-from scheduler.state import FSM
 from tests.support.budget import SOAK
 from tests.support.scheduler_world import BAD, OK, World, job
 from tests.support.state_views import whole
@@ -147,7 +147,9 @@ def test_idle_periodic_job_shows_its_next_run() -> None:
     found = explain(world.state, "default/web", world.now_ms)
     assert found is not None
     assert found["reason"].startswith("waiting for its next run, * * * * * (UTC); 0 of 1 allocations run")
-    told = dry_run(world.state.freeze(), SubmitJob(job(kind="batch", cron=MINUTELY), "plan", -1, world.now_ms))
+    told = dry_run(
+        world.state, world.state.freeze(), SubmitJob(job(kind="batch", cron=MINUTELY), "plan", -1, world.now_ms)
+    )
     assert told["next_run_ms"] == at("2026-03-01T02:31")
 
 
@@ -155,7 +157,9 @@ def test_idle_periodic_job_shows_its_next_run() -> None:
 def test_dry_run_places_one_run_of_an_existing_or_new_job(name: str) -> None:
     world = clocked()
     world.now_ms += 1_000
-    told = dry_run(world.state.freeze(), SubmitJob(job(name, kind="batch", cron=MINUTELY), "plan", -1, world.now_ms))
+    told = dry_run(
+        world.state, world.state.freeze(), SubmitJob(job(name, kind="batch", cron=MINUTELY), "plan", -1, world.now_ms)
+    )
     assert [each["allocation"] for each in told["places"]] == [f"default/{name}.0"]
 
 

@@ -22,6 +22,7 @@ from scheduler.errors import JobError
 from scheduler.explain.placement import explain
 from scheduler.features.rebalancing import planner as rebalance
 from scheduler.features.rebalancing.controller import Rebalancer
+from scheduler.fsm import FSM
 from scheduler.model import commands
 from scheduler.model.features.rebalancing import RebalancePolicy
 from scheduler.model.types import (
@@ -35,7 +36,6 @@ from scheduler.model.types import (
     Toleration,
     UpdatePolicy,
 )
-from scheduler.state import FSM
 from scheduler.state.apply import deployment, labels_taints, reservation
 from tests.support.scheduler_world import BAD, World, job
 from tests.support.state_views import whole
@@ -157,7 +157,7 @@ def test_controller_quarantines_the_job_and_keeps_running(
     async def main() -> None:
         consensus = SimpleNamespace(propose=propose)
         controller = kind(consensus=consensus, state=world.state, wall_ms=lambda: world.now_ms, log=Mock())
-        task = asyncio.create_task(controller.supervise(controller.run))
+        task = asyncio.create_task(controller.supervise())
         await asyncio.sleep(60)
         assert not task.done()
         task.cancel()

@@ -22,13 +22,13 @@ from scheduler.engine.plugins import Nodes, Work, plugin_profile
 from scheduler.engine.profiles import BUILT_IN
 from scheduler.engine.rules.selectors import Int64s, Mask
 from scheduler.explain.placement import explain
+from scheduler.fsm import FSM
 from scheduler.model import commands
 from scheduler.model.types import PlacementRules
 from scheduler.planner import planner
 from scheduler.planner.planner import Planner
 from scheduler.server import main
 from scheduler.server.main import PLUGIN_GROUP, load_profiles
-from scheduler.state import FSM
 from scheduler.state.views import request_for
 from tests.support.budget import examples
 from tests.support.scheduler_world import World, job

@@ -17,7 +17,9 @@ from tests.unit.scheduler.state.test_rollouts import WEB, Cluster, deployed, web
 
 def plan(cluster: Cluster, spec: Any) -> dict[str, Any]:
     digest = cluster.state.digest()
-    told = dry_run(cluster.state.freeze(), commands.SubmitJob(spec, "plan", -1, cluster.now_ms), reveal=True)
+    told = dry_run(
+        cluster.state, cluster.state.freeze(), commands.SubmitJob(spec, "plan", -1, cluster.now_ms), reveal=True
+    )
     assert cluster.state.digest() == digest, "a plan changes nothing"
     return told
 
@@ -90,9 +92,9 @@ def test_dry_run_of_a_huge_job_is_bounded_and_decodes_no_snapshot(monkeypatch: p
     monkeypatch.delattr(FrozenState, "chunks")
     world = World("a1", cpu=1 << 30, memory=1 << 50, pids=1 << 30)
     frozen, command = world.state.freeze(), commands.SubmitJob(job(replicas=100_000), "plan", -1, world.now_ms)
-    bounded, late = dry_run(frozen, command), dry_run(frozen, command, is_late=lambda: True)
+    bounded, late = dry_run(world.state, frozen, command), dry_run(world.state, frozen, command, is_late=lambda: True)
     assert (bounded["truncated"], late["truncated"]) == (True, True)
     assert 0 < len(late["places"]) < 300 <= len(bounded["places"]) < 600
-    assert not dry_run(frozen, commands.SubmitJob(job(replicas=3), "plan", -1, world.now_ms))["truncated"]
+    assert not dry_run(world.state, frozen, commands.SubmitJob(job(replicas=3), "plan", -1, world.now_ms))["truncated"]
     with pytest.raises(ZeroDivisionError):
-        dry_run(frozen, command, checkpoint=lambda: 1 / 0)
+        dry_run(world.state, frozen, command, checkpoint=lambda: 1 / 0)

@@ -11,13 +11,13 @@ from scheduler.errors import JobError, JobFileError
 from scheduler.explain.dry_run import dry_run
 from scheduler.explain.placement import explain
 from scheduler.features.deadlines import rules as deadlines
+from scheduler.fsm import FSM
 from scheduler.jobspec.resolve import load_job
 from scheduler.model import commands
 from scheduler.model.types import CronSchedule, Gpus
 from scheduler.model.units import format_time
 from scheduler.planner.planner import Planner
 from scheduler.server.metrics import cluster_metrics
-from scheduler.state import FSM
 from scheduler.state.apply.reservation import WAITED_MS, reservation_due
 from tests.support.budget import seeds
 from tests.support.dev_cluster import EXAMPLES
@@ -74,7 +74,10 @@ def test_impossible_deadline_is_refused_with_a_time_that_is_feasible(busy: World
     assert refused.code == "deadline-infeasible"
     assert "the earliest feasible deadline is " + format_time(busy.now_ms + 50 * MINUTE) in refused.message
     assert busy.state.job("default/report") is None
-    assert dry_run(busy.state.freeze(), commands.SubmitJob(spec, "plan", -1, busy.now_ms))["reason"] == refused.message
+    assert (
+        dry_run(busy.state, busy.state.freeze(), commands.SubmitJob(spec, "plan", -1, busy.now_ms))["reason"]
+        == refused.message
+    )
     assert busy.apply(commands.SubmitJobs(((spec, -1),), "all", busy.now_ms)).code == "deadline-infeasible"
     assert not busy.submit(batch("report", 20, 50, cpu=2000)).code
 

@@ -15,6 +15,7 @@ from scheduler.explain.placement import explain
 from scheduler.features.learning.policy import Observer
 from scheduler.features.rebalancing.planner import command_for, load_scores, plan_round
 from scheduler.features.rebalancing.rules import RETRY_MS, STALLED_MS, advance_due
+from scheduler.fsm import FSM
 from scheduler.jobspec.resolve import load_job
 from scheduler.model import commands
 from scheduler.model.features.autoscaling import Predictive
@@ -34,7 +35,6 @@ from scheduler.model.types import (
     WeightedNodeTerm,
 )
 from scheduler.planner.planner import Planner, make_plan
-from scheduler.state import FSM
 from scheduler.state.apply.reservation import WAITED_MS
 from scheduler.usage.load import STALE_MS, Load, Loads, LoadTracker
 from tests.support.dev_cluster import EXAMPLES

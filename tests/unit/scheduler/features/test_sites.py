@@ -9,6 +9,7 @@ import pytest
 from scheduler.engine.selection import place
 from scheduler.errors import JobFileError
 from scheduler.explain.placement import explain
+from scheduler.fsm import FSM
 from scheduler.jobspec.diff import diff_jobs
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.model import commands
@@ -25,7 +26,6 @@ from scheduler.model.features.sites import (
 )
 from scheduler.model.limits import SITES_MAX
 from scheduler.planner.planner import Planner
-from scheduler.state import FSM
 from scheduler.state.apply.reservation import reservation_due
 from scheduler.state.views import request_for
 from tests.support.scheduler_world import World

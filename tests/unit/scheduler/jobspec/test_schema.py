@@ -21,6 +21,7 @@ from scheduler.engine.profiles import BUILT_IN
 from scheduler.errors import JobFileError
 from scheduler.explain.placement import check_feasible, explain
 from scheduler.features.rebalancing.planner import plan_round
+from scheduler.fsm import FSM
 from scheduler.jobspec.cron import last_ms, next_ms
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.jobspec.schema import job_schemas
@@ -36,7 +37,6 @@ from scheduler.model.types import (
     TaintEffect,
 )
 from scheduler.planner.planner import Planner
-from scheduler.state import FSM
 from scheduler.state.apply import deployment, labels_taints, reservation
 from scheduler.usage.load import Loads
 from tests.support.scheduler_world import BAD, STOPPED, World

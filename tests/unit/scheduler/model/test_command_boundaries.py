@@ -14,6 +14,7 @@ import pytest
 
 from scheduler.errors import BadCommand
 from scheduler.explain.placement import explain
+from scheduler.fsm import FSM
 from scheduler.jobspec.cron import next_ms
 from scheduler.model import commands
 from scheduler.model.agent_protocol import Desired, Frame, decode_frame, encode_frame
@@ -26,7 +27,6 @@ from scheduler.model.provisional import PROVISIONAL_BASE, Edit, JobMerge, Provis
 from scheduler.model.routes import Backend, RouteSpec
 from scheduler.model.types import Capacity, CronSchedule, Gpus, Taint, TaintEffect, UpdatePolicy
 from scheduler.replication.versions import VersionGate
-from scheduler.state import FSM
 from scheduler.state.apply.merge import runtime_digest
 from scheduler.state.apply.status_reports import STOP_RECORDS_MAX
 from scheduler.state.results import decode_result, encode_result

@@ -13,11 +13,11 @@ from scheduler.engine import place
 from scheduler.engine.selection import NO_NODE
 from scheduler.errors import JobFileError
 from scheduler.explain.placement import check_feasible, explain
+from scheduler.fsm import FSM
 from scheduler.jobspec.resolve import load_job
 from scheduler.model import commands
 from scheduler.model.types import PlacementRules, ResolvedJob
 from scheduler.planner.planner import Planner, make_plan
-from scheduler.state import FSM
 from scheduler.state.snapshot import restore_store
 from scheduler.state.views import request_for
 from tests.support.scheduler_world import World, job
@@ -312,7 +312,7 @@ def test_rules_outlive_a_snapshot() -> None:
     world.submit(spec(replicas=4, labels={"app": "web"}, affinity=neighbours("podAntiAffinity", "web")))
     world.schedule()
     chunks = frozen(world.state)
-    store = restore_store(world.state.index, 1, chunks)
+    store = restore_store(world.state.empty_store(), world.state.index, 1, chunks)
     assert list(store.jobs.with_workload_rules) == list(world.state.store.jobs.with_workload_rules) != []
     record = store.jobs.get("default/web")
     assert record is not None

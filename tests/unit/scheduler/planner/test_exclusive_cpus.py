@@ -12,9 +12,9 @@ import pytest
 from scheduler.engine.rules import gpus
 from scheduler.engine.rules.cpus import CpuPool, pick_threads
 from scheduler.explain.placement import check_feasible, explain
+from scheduler.fsm import FSM
 from scheduler.model.types import NO_CPUS, Cpus, Gpus, Limits, ResolvedJob
 from scheduler.planner.planner import Planner, make_plan
-from scheduler.state import FSM
 from tests.support.budget import seeds
 from tests.support.scheduler_world import MIB, STOPPED, World, job
 

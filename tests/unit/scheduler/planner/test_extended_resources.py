@@ -10,11 +10,11 @@ import pytest
 from scheduler.engine.capacity import NAMES_MAX
 from scheduler.errors import JobFileError
 from scheduler.explain.placement import check_feasible, explain
+from scheduler.fsm import FSM
 from scheduler.jobspec.resolve import job_from_object, resolve_object
 from scheduler.model.resources import RESOURCES, amounts_by_name, requests_of
 from scheduler.model.types import ResolvedJob
 from scheduler.planner.planner import Planner, make_plan
-from scheduler.state import FSM
 from tests.support.scheduler_world import GIB, STOPPED, World, job
 from tests.support.state_views import whole
 

@@ -9,9 +9,9 @@ import pytest
 
 from chaos.mutations import MUTATIONS, resolve_target
 from scheduler.explain.placement import why_not_placed
+from scheduler.fsm import FSM
 from scheduler.model.types import Gpus, LabelSelector, PlacementRules, PodAffinityRules, PodAffinityTerm, RestartPolicy
 from scheduler.planner.planner import Planner
-from scheduler.state import FSM
 from scheduler.state.apply.reservation import reservation_due
 from scheduler.state.tables.allocations import FAILURE_TTL_MS
 from tests.support.scheduler_world import BAD, STOPPED, job

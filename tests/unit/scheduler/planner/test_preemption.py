@@ -10,11 +10,11 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from scheduler.explain.placement import explain
+from scheduler.fsm import FSM
 from scheduler.model.commands import Placement, Plan, SetNodeLabels, encode
 from scheduler.model.types import Gpus, LabelSelector, PlacementRules, PodAffinityRules, PodAffinityTerm, UpdatePolicy
 from scheduler.planner.planner import Planner, make_plan
 from scheduler.planner.preemption import JOB_LABEL
-from scheduler.state import FSM
 from tests.support.budget import examples
 from tests.support.scheduler_world import BAD, STOPPED, World, fits_on, job
 

@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from scheduler.errors import JobFileError
 from scheduler.explain.merges import losing_spec, merge_history
+from scheduler.fsm import FSM
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.model import commands
 from scheduler.model.agent_protocol import Desired
@@ -22,7 +23,6 @@ from scheduler.model.provisional import AVAILABLE_REPLICAS_MAX, is_provisional
 from scheduler.model.types import PORTS_MAX, ResolvedJob, RestartPolicy
 from scheduler.provisional import fork as fork_module
 from scheduler.provisional.fork import Entry, next_index, start_fork
-from scheduler.state import FSM
 from scheduler.state.apply.deployment import rollout_due
 from scheduler.state.tables import merges
 from tests.support.limits import set_shares, shrink

@@ -14,15 +14,15 @@ from msgspec.structs import replace
 from raft.errors import StateDiverged
 from raft.messages import COMMAND, Entry
 from raft.node.telemetry import ConsistencyStatus
-from scheduler.api.routes import routes
 from scheduler.api.status import not_ready_reason
+from scheduler.fsm import FSM
 from scheduler.model.commands import RegisterNode, SetNodeState, encode
 from scheduler.model.types import Capacity
 from scheduler.replication.consistency import ConsistencyGuard, StateDigester
 from scheduler.replication.events import EventBroker
 from scheduler.replication.health import ReplicaStatus, quorum_health
 from scheduler.replication.state_machine import RaftStateMachine
-from scheduler.state import FSM
+from tests.support.routes import all_routes
 
 REGISTER = encode(RegisterNode("a1", "i1", "b1", Capacity(1000, 1 << 30, 1000), "none", "", "127.0.0.1", 1))
 CORDON = encode(SetNodeState("a1", "cordoned", 2))
@@ -113,9 +113,8 @@ async def test_only_requests_that_use_the_state_are_rejected() -> None:
         usage=SimpleNamespace(show=None, metrics=None),
         audit=SimpleNamespace(show=None),
     )
-    nothing: Any = SimpleNamespace(stream=None, ls=None, render=lambda: b"")
     served = []
-    for route in routes(services, nothing, nothing, nothing):
+    for route in all_routes(services):
         try:
             await route.handler(None)  # type: ignore[arg-type]  who is refused looks at nothing
         except StateDiverged:

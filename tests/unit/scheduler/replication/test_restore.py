@@ -27,6 +27,7 @@ from raft.storage.disk import RealDisk, RealFile
 from raft.storage.log_store import LogStore
 from raft.storage.segments import SEGMENT_HEADER_BYTES, segment_name
 from raft.storage.snapshots import SnapshotStore, file_name
+from scheduler.fsm import FSM
 from scheduler.model.commands import SetOwners, encode
 from scheduler.server.restore import (
     DirectoryOwner,
@@ -37,7 +38,6 @@ from scheduler.server.restore import (
     recover_damaged,
     restore,
 )
-from scheduler.state import FSM
 
 OWNER = DirectoryOwner("n1", "reef", 1 << 16)
 STORES = {"n1": "a" * 32, "n2": "b" * 32, "n3": "c" * 32}

@@ -13,12 +13,12 @@ from raft.core.events import Apply
 from raft.messages import COMMAND, CONFIGURATION, NOOP, Entry
 from raft.node.state_machine import Applier
 from scheduler.errors import CommandTooNew
+from scheduler.fsm import FSM
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.model.commands import VERSION, RegisterNode, SetNodeState, SubmitJob, encode
 from scheduler.model.types import Capacity
 from scheduler.replication.events import EventBroker
 from scheduler.replication.state_machine import BATCH_NS_MAX, RaftStateMachine
-from scheduler.state import FSM
 from scheduler.state.results import decode_result, encode_result
 
 REGISTER = encode(RegisterNode("a1", "i1", "b1", Capacity(1000, 1 << 30, 1000), "none", "", "127.0.0.1", 1))

@@ -10,9 +10,9 @@ from cluster.config.settings import ClockSection
 from cluster.runtime.bounded_clock import BoundedClock
 from raft.errors import OutcomeUnknown
 from scheduler.errors import ClockUncertain
+from scheduler.fsm import FSM
 from scheduler.model.commands import Reserve, StopJob
 from scheduler.replication.timestamps import CommitClock
-from scheduler.state import FSM
 
 WRITE, NOW_US = StopJob("default", "web", "r", 1), 10**15
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 
 from scheduler.errors import BadCommand, NotUpgraded
+from scheduler.fsm import FSM
 from scheduler.model import commands
 from scheduler.model.commands import SetNodeState, decode_envelope, encode
 from scheduler.replication.versions import VersionGate
-from scheduler.state import FSM
 
 VERSION = 7
 """A future version, which these tests pretend to run."""

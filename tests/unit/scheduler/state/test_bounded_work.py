@@ -17,6 +17,7 @@ from scheduler.api.exports import ExportHandlers, _is_small
 from scheduler.api.security.access import admitted_job
 from scheduler.controllers.worker import DECISIONS
 from scheduler.errors import JobFileError
+from scheduler.fsm import FSM
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.jobspec.schema import PREFERRED, REQUIRED
 from scheduler.model import commands
@@ -25,7 +26,6 @@ from scheduler.model.limits import JOB_ITEMS_MAX, LIMITS, SERVICES_PER_JOB_MAX
 from scheduler.model.types import ResolvedJob
 from scheduler.planner.planner import FAILED_CYCLES_MAX, Planner
 from scheduler.sessions.catalog import CatalogPublisher
-from scheduler.state import FSM
 from scheduler.state.apply.deployment import rollout_due
 from scheduler.state.catalog import STEP_ENTRIES, CatalogFeed, Cursor
 from tests.support.api_calls import api_call

@@ -13,10 +13,10 @@ import pytest
 from msgspec.structs import replace
 
 from scheduler.explain.placement import explain
+from scheduler.fsm import FSM
 from scheduler.model import commands
 from scheduler.model.types import NodeState
 from scheduler.planner.planner import make_plan
-from scheduler.state import FSM
 from scheduler.state.pages import Objects
 from tests.support.budget import sample
 from tests.support.scheduler_world import BAD, OOM, World, job
@@ -191,7 +191,7 @@ def test_digest_and_next_plan_do_not_depend_on_the_process(hash_seed: str) -> No
     script = (
         "import sys\n"
         "from scheduler.planner.planner import make_plan\n"
-        "from scheduler.state import FSM\n"
+        "from scheduler.fsm import FSM\n"
         "state = FSM()\n"
         "for index, line in enumerate(sys.stdin.read().split(','), start=1):\n"
         "    state.apply(index, 1, bytes.fromhex(line))\n"

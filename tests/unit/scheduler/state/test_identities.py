@@ -7,10 +7,10 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from scheduler.fsm import FSM
 from scheduler.model import commands
 from scheduler.model.commands import CreateJoinToken, Enrol, JoinToken, RevokeIdentity, RevokeJoinToken
 from scheduler.model.types import Capacity
-from scheduler.state import FSM
 
 TOKEN = JoinToken("a" * 64, "node", "", ("batch",), 2, 5_000)
 ENROL = Enrol(TOKEN.digest, "node", "a1", "batch", "key-1", 1_000)

@@ -10,6 +10,7 @@ import pytest
 from chaos.mutations.state import no_live_copy
 from scheduler.errors import JobFileError
 from scheduler.explain.placement import explain, why_not_placed
+from scheduler.fsm import FSM
 from scheduler.jobspec.kubernetes import convert
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.model import commands
@@ -17,7 +18,6 @@ from scheduler.model.types import Exit, ResolvedJob
 from scheduler.state.apply import system_jobs
 from scheduler.state.apply.deployment import rollback_target, rollout_due
 from scheduler.state.apply.pinning import without_pins
-from scheduler.state.fsm import FSM
 from tests.support import scheduler_world
 from tests.support.scheduler_world import STOPPED, World
 from tests.unit.chaos.checkers.test_against_fsm import Told

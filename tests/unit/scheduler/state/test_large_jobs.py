@@ -11,9 +11,9 @@ import numpy as np
 import pytest
 
 from scheduler.controllers import deployment
+from scheduler.fsm import FSM
 from scheduler.model import commands
 from scheduler.model.types import RestartPolicy, UpdatePolicy
-from scheduler.state import FSM
 from scheduler.state import store as store_module
 from scheduler.state.apply import system_jobs
 from scheduler.state.apply.gc import COLLECTED_AT_ONCE, gc_due

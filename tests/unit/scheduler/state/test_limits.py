@@ -8,6 +8,7 @@ import msgspec
 import pytest
 
 from scheduler.explain.placement import why_not_placed
+from scheduler.fsm import FSM
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.model import commands
 from scheduler.model.catalog import DYNAMIC_PORTS, ServiceSpec
@@ -15,7 +16,6 @@ from scheduler.model.limits import LIMITS, STATUS_BYTES_MAX
 from scheduler.model.routes import Backend, Match, RouteSpec
 from scheduler.model.types import Exit, ResolvedJob
 from scheduler.replication import events
-from scheduler.state import FSM
 from scheduler.state.tables import services
 from scheduler.state.tables.jobs import REQUESTS_KEPT_MIN
 from tests.support.limits import set_shares, shrink

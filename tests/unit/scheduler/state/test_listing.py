@@ -8,11 +8,11 @@ from typing import Any
 import msgspec
 import pytest
 
+from scheduler.fsm import FSM
 from scheduler.jobspec.network import resolve_network_policy
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.model import commands
 from scheduler.model.catalog import CatalogChanges, NetworkPolicySpec, ServiceSpec
-from scheduler.state import FSM
 from scheduler.state.catalog import CatalogFeed
 from tests.support.scheduler_world import World
 

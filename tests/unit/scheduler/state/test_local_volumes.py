@@ -9,6 +9,7 @@ import pytest
 from agents.sandboxer.spec import CAPABILITIES
 from scheduler.errors import JobFileError
 from scheduler.explain.placement import explain
+from scheduler.fsm import FSM
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.jobspec.storage import DEFAULT_CAPABILITIES
 from scheduler.model import commands
@@ -16,7 +17,6 @@ from scheduler.model.types import ResolvedJob
 from scheduler.sessions.desired_state import DesiredStateTracker
 from scheduler.state.apply import plan_apply
 from scheduler.state.apply.deployment import rollback_target
-from scheduler.state.fsm import FSM
 from tests.unit.chaos.checkers.test_against_fsm import Told
 
 REMOVE = commands.RemoveVolume("default", "data")

@@ -9,8 +9,8 @@ import pytest
 
 from cluster.config.quantities import UnitError
 from scheduler.explain.placement import explain
+from scheduler.fsm import FSM
 from scheduler.model import commands
-from scheduler.state import FSM
 from scheduler.state.tables.namespaces import format_amount, parse_amount
 from scheduler.state.views import cluster_capacity, namespace, namespace_names
 from tests.support.scheduler_world import GIB, MIB, World, job

@@ -8,13 +8,13 @@ import msgspec
 import pytest
 
 from scheduler.errors import NetworkPolicyInvalid
+from scheduler.fsm import FSM
 from scheduler.jobspec.diff import diff_jobs
 from scheduler.jobspec.network import resolve_network_policy
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.model import commands
 from scheduler.model.catalog import CatalogUpdate, NetworkPolicySpec, Policy
 from scheduler.model.types import NetworkRule, Requirement, ResolvedJob
-from scheduler.state import FSM
 from scheduler.state.apply.merge import runtime_digest
 from scheduler.state.catalog import CatalogFeed, Cursor
 from tests.support.limits import shrink

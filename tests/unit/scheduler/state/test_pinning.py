@@ -9,13 +9,13 @@ import pytest
 
 from cluster.runtime.rng import SeededRng
 from scheduler.encryption import Keyring
+from scheduler.fsm import FSM
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.model import commands
 from scheduler.model.agent_protocol import DigestRequest, PinnedRequest, ValuesReply, ValuesRequest
 from scheduler.model.drivers import AVAILABLE, Measurement, driver_label, measurement_label
 from scheduler.model.secrets import CONFIG_MAP, REGISTRY_AUTH_KEY, SECRET, Kind
 from scheduler.sessions.secrets import ValueService
-from scheduler.state import FSM
 from scheduler.state.apply import pinning
 from scheduler.state.apply.deployment import REVISIONS_KEPT, rollout_due
 from scheduler.state.tables import secrets

@@ -16,13 +16,13 @@ import pytest
 
 from scheduler.errors import JobFileError
 from scheduler.explain.placement import explain
+from scheduler.fsm import FSM
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.model import commands
 from scheduler.model.catalog import NetworkPolicySpec, ServicePort, ServiceSpec
 from scheduler.model.routes import Backend, RouteSpec
 from scheduler.model.types import Taint, TaintEffect
 from scheduler.planner.planner import Planner
-from scheduler.state import FSM
 from scheduler.state.apply import dependencies, deployment, reservation
 from scheduler.state.catalog import CatalogFeed
 from tests.support.budget import seeds

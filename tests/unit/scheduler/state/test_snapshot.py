@@ -9,9 +9,9 @@ import msgpack
 import pytest
 
 from scheduler.errors import SnapshotTooNew
+from scheduler.fsm import FSM
 from scheduler.model import commands
 from scheduler.model.types import Gpus, Taint, TaintEffect
-from scheduler.state import FSM
 from scheduler.state.pages import OBJECTS_SHIFT, Objects, unpacked
 from scheduler.state.snapshot import FORMAT, FrozenState
 from tests.support.scheduler_world import GIB, OOM, World, job

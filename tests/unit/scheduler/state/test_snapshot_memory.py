@@ -11,11 +11,11 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from scheduler.fsm import FSM
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.model import commands
 from scheduler.model.provisional import MergeDecision
 from scheduler.model.types import ResolvedJob
-from scheduler.state import FSM
 from scheduler.state.pages import Objects
 from scheduler.state.sharing import Loader, SharedValue
 from scheduler.state.tables.merges import JobVector

@@ -6,8 +6,8 @@ from random import Random
 
 import pytest
 
+from scheduler.fsm import FSM
 from scheduler.model import commands
-from scheduler.state import FSM
 from tests.support.limits import shrink
 from tests.support.scheduler_world import World, job
 

@@ -7,12 +7,13 @@ from typing import Any
 import pytest
 
 from scheduler.errors import JobFileError
+from scheduler.features.autoscaling.table import GatewayTable
+from scheduler.fsm import FSM
 from scheduler.jobspec.kubernetes import convert
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.model import commands
 from scheduler.model.features.autoscaling import DECISIONS_KEPT
 from scheduler.model.types import ResolvedJob
-from scheduler.state.fsm import FSM
 from scheduler.state.tables.jobs import REQUESTS_KEPT, JobRecord
 from tests.support.scheduler_world import World
 
@@ -139,7 +140,7 @@ def test_decisions_are_bounded_survive_a_snapshot_and_displace_no_request_id() -
     copy.restore(frozen.index, frozen.term, frozen.chunks())
     assert len(copy.store.jobs.decisions[web(world).number]) == DECISIONS_KEPT
     assert copy.store.jobs.autoscaled
-    assert "edge" in copy.store.gateways.named
+    assert "edge" in copy.store.feature(GatewayTable).named
 
 
 def test_delayed_removal_keeps_a_gateway_that_has_returned() -> None:
@@ -147,4 +148,4 @@ def test_delayed_removal_keeps_a_gateway_that_has_returned() -> None:
     removal = commands.RemoveGateway("edge", world.apply(commands.AddGateway("edge")).index)
     for command in (removal, commands.AddGateway("edge"), removal):
         world.apply(command)
-    assert "edge" in world.state.store.gateways.named
+    assert "edge" in world.state.store.feature(GatewayTable).named

@@ -10,9 +10,9 @@ import numpy as np
 import pytest
 
 from scheduler.explain.placement import explain
+from scheduler.fsm import FSM
 from scheduler.model.commands import RecordDecision, SetLearnedPolicy, SetProfile
 from scheduler.model.features.learning import MODEL_BYTES_MAX, LearnedPolicy, PolicyDecision, PolicyModel, decode_model
-from scheduler.state import FSM
 from scheduler.usage.forecast import History
 from scheduler.usage.lstm import forecast_with, windows
 from tests.support.models import always, seasonal_lstm

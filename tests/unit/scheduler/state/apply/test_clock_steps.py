@@ -6,10 +6,10 @@ from typing import Any
 
 import pytest
 
+from scheduler.fsm import FSM
 from scheduler.model import commands
 from scheduler.model.commands import ApiToken, JoinToken
 from scheduler.model.types import CronSchedule, Taint, TaintEffect, Toleration, UpdatePolicy
-from scheduler.state import FSM
 from scheduler.state.apply.clock_steps import STEP_MS, plausible_hlc
 from scheduler.state.apply.deployment import step_of
 from scheduler.state.apply.gc import gc_due

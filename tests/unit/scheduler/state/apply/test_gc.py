@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
+from scheduler.fsm import FSM
 from scheduler.model import commands
-from scheduler.state import FSM
 from scheduler.state.apply.gc import FINISHED_KEPT_MS, gc_due
 from scheduler.state.pages import GENERATION
 from tests.support.scheduler_world import BAD, LOST, World, job

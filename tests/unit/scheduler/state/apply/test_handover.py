@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
+from scheduler.fsm import FSM
 from scheduler.model import commands
 from scheduler.model.migration import Migration, MigrationReport, Phase, Step
-from scheduler.state import FSM
 from tests.support.scheduler_world import STOPPED, World, job
 
 WEB = "default/web.0"

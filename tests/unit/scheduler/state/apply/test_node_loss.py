@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 
 from scheduler.explain.placement import explain, why_not_placed
+from scheduler.fsm import FSM
 from scheduler.model import commands
 from scheduler.model.types import (
     OUT_OF_SERVICE,
@@ -19,7 +20,6 @@ from scheduler.model.types import (
     TaintEffect,
 )
 from scheduler.planner.planner import Planner, make_plan
-from scheduler.state import FSM
 from tests.support.scheduler_world import BAD, OK, World, job
 from tests.support.state_queries import unknown_attempts_on
 

@@ -7,9 +7,9 @@ from typing import Any
 import pytest
 
 from scheduler.explain.placement import explain
+from scheduler.fsm import FSM
 from scheduler.model.commands import Run, StartRuns
 from scheduler.model.types import CronSchedule, Exit, RestartPolicy
-from scheduler.state import FSM
 from tests.support.scheduler_world import BAD, OK, STOPPED, World, job
 from tests.unit.chaos.checkers.test_against_fsm import Told
 

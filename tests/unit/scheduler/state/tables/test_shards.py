@@ -7,9 +7,9 @@ from collections import Counter
 import pytest
 
 from cluster.sharding import HISTORY_MAX, ring_of
+from scheduler.fsm import FSM
 from scheduler.model import commands
 from scheduler.planner.planner import make_plan
-from scheduler.state import FSM
 from scheduler.state.results import OwnersResult
 from scheduler.state.tables.shards import PROBES
 from tests.support.scheduler_world import World, job

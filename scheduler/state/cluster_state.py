@@ -1,59 +1,43 @@
-"""The finite state machine (FSM) that applies committed commands and answers queries.
+"""The replicated state at one log index: the steps around every applied command, snapshots and queries.
 
 `apply` is deterministic: the same commands at the same indexes give the same results and digest on every replica.
+`scheduler.fsm.FSM` completes this class with the dispatch of commands. That part must import the features, and the core
+must not, so everything that only reads or copies a state depends on `ClusterState` alone.
 """
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from typing import Any, Final, assert_never
+from typing import Any, Final, Self
 
 from msgspec.structs import replace
 
 from raft.messages import DECODE_ERRORS
 from scheduler.engine.inputs import NO_LOAD_SCORES, NO_SITES, ClusterView, Profile
 from scheduler.engine.profiles import BUILT_IN
-from scheduler.features.deadlines import rules as deadlines
-from scheduler.features.learning import rules as learning
-from scheduler.features.rebalancing import rules as rebalancing
-from scheduler.features.sites import rules as sites
 from scheduler.model import commands
 from scheduler.model.agent_protocol import Assignment, StopOrder
 from scheduler.model.commands import Command
-from scheduler.model.limits import NODE_BYTES_MAX, SETTING_BYTES_MAX
 from scheduler.model.types import ResolvedJob
 from scheduler.state import views
 from scheduler.state.apply import (
-    atomic,
     clock_steps,
     dependencies,
     deployment,
-    gc,
-    isolation,
-    job_lifecycle,
-    labels_taints,
-    merge,
     migrations,
     node_lifecycle,
-    pinning,
-    plan_apply,
     preemption,
     reservation,
-    services,
-    status_reports,
     system_jobs,
 )
-from scheduler.state.apply.volumes import adopt_volume, remove_volume, report_volumes
 from scheduler.state.evaluations import next_attempt
 from scheduler.state.results import AtomicResult, JobResult, Result, StatusesResult, StatusResult
 from scheduler.state.snapshot import FrozenState, restore_store
 from scheduler.state.store import StateStore
-from scheduler.state.tables import identities, namespaces, secrets, sessions_locks, shards
+from scheduler.state.tables import secrets
 from scheduler.state.tables.jobs import JobRecord
-from scheduler.state.tables.network_policies import put_network_policy, remove_network_policy
-from scheduler.state.tables.nodes import Registration, remove_pool, set_pool
-from scheduler.state.tables.routes import put_route, remove_route
-from scheduler.state.tables.usage import OVER_LIMIT, encoded_bytes
+from scheduler.state.tables.nodes import Registration
 
 _ATTEMPTS_ONLY: Final = (
     commands.Plan, commands.ReportStatus, commands.ReportStatuses, commands.SubmitJob, commands.SubmitJobs,
@@ -61,16 +45,9 @@ _ATTEMPTS_ONLY: Final = (
     commands.PromoteJob, commands.StartRuns, commands.PinRevision,
 )  # fmt: skip
 """The commands that can change attempts on many nodes, but never change a node itself."""
-_NODE_COMMANDS: Final = (commands.RegisterNode, commands.SetNodeImages, commands.SetNodeLabels, commands.SetNodeTaints)
-_SETTING_COMMANDS: Final = (
-    commands.SetNamespace, commands.SetPool, commands.SetProfile, commands.CreateApiToken, commands.CreateJoinToken,
-    commands.Enrol, commands.RevokeIdentity, commands.AddGateway, commands.OpenSession,
-)  # fmt: skip
-_BYTES_MAX: Final = dict.fromkeys(_NODE_COMMANDS, NODE_BYTES_MAX) | dict.fromkeys(_SETTING_COMMANDS, SETTING_BYTES_MAX)
-"""The size limits of the commands that store their content, and that no namespace is charged for."""
 
 
-class FSM:
+class ClusterState(ABC):
     """The replicated state. `index` and `term` are those of the last applied entry.
 
     Args:
@@ -83,7 +60,7 @@ class FSM:
         """This replica's copy of `ClusterView.load_scores`. It is not replicated, and does not affect `apply`."""
         self.index = 0
         self.term = 0
-        self.store = StateStore()
+        self.store = self.empty_store()
         self.command_time_ms = 0
         """The Unix time of the last applied command, or 0 if it has none. Only the event stream uses it."""
         self.command_namespace = ""
@@ -166,163 +143,17 @@ class FSM:
         assert index > self.index, f"entry {index} comes after {self.index}"
         assert term >= self.term, f"term {term} is older than {self.term}"
 
+    @abstractmethod
     def _apply(self, index: int, command: Command) -> Result:
-        store = self.store
-        if (bytes_max := _BYTES_MAX.get(type(command))) and (size := encoded_bytes(command)) > bytes_max:
-            message = f"{type(command).__name__} has {size} bytes, but the limit is {bytes_max}"
-            return Result(index=index, code=OVER_LIMIT, message=message, hint="use fewer or shorter names and values")
-        match command:
-            case commands.Plan():
-                return plan_apply.apply_plan(store, index, command)
-            case commands.ReportStatuses():
-                return status_reports.report_all(store, index, command)
-            case commands.ReportStatus():
-                return status_reports.report(store, index, command)
-            case commands.SubmitJob():
-                return job_lifecycle.submit(store, index, command)
-            case commands.SubmitJobs():
-                return atomic.submit_all(store, index, command)
-            case commands.AdvanceTime():
-                return Result(index=index)
-            case commands.StopJob():
-                return job_lifecycle.stop(store, index, command)
-            case commands.ScaleJob():
-                return job_lifecycle.scale(store, index, command)
-            case commands.AutoscaleJob():
-                return job_lifecycle.autoscale(store, index, command)
-            case commands.AddGateway():
-                return store.gateways.add(index, command)
-            case commands.RemoveGateway():
-                return store.gateways.remove(index, command)
-            case commands.RestartJob():
-                return job_lifecycle.restart(store, index, command)
-            case commands.MergeProvisional():
-                return merge.merge(store, index, command)
-            case commands.QuarantineJob():
-                return job_lifecycle.quarantine(store, index, command)
-            case commands.StopUnknown():
-                return status_reports.stop_unknown(store, index, command)
-            case commands.RegisterNode():
-                return node_lifecycle.register(store, index, command)
-            case commands.SetNodeState():
-                return node_lifecycle.set_state(store, index, command)
-            case commands.RemoveNode():
-                return node_lifecycle.remove(store, index, command)
-            case commands.CreateApiToken():
-                return identities.create_api_token(store.identities, index, command)
-            case commands.RevokeApiToken():
-                return identities.revoke_api_token(store.identities, index, command)
-            case commands.CreateJoinToken():
-                return identities.create_token(store.identities, index, command)
-            case commands.RevokeJoinToken():
-                return identities.revoke_token(store.identities, index, command)
-            case commands.Enrol():
-                return identities.enrol(store.identities, index, command, in_use=command.name in store.nodes.slot_of)
-            case commands.RevokeIdentity():
-                return identities.revoke_identity(store.identities, index, command)
-            case commands.SetNodeLabels():
-                return labels_taints.set_labels(store, index, command)
-            case commands.SetNodeTaints():
-                return labels_taints.set_taints(store, index, command)
-            case commands.SetNodeImages():
-                return labels_taints.set_images(store, index, command)
-            case commands.Evict():
-                return labels_taints.evict_expired(store, index, command)
-            case commands.Collect():
-                return gc.collect(store, index, command)
-            case commands.NodesLost():
-                return node_lifecycle.mark_lost(store, index, command)
-            case commands.NodeSettled():
-                return node_lifecycle.settle(store, index, command)
-            case commands.SetLeaseBound():
-                store.nodes.lease_bound_ms = command.lease_ms
-                return Result(index=index)
-            case commands.RollOut():
-                return deployment.roll_out(store, index, command)
-            case commands.PromoteJob():
-                return deployment.promote(store, index, command)
-            case commands.SetNamespace():
-                store.jobs.unblock_events += 1
-                rejected = isolation.check_minimum(store, index, command)
-                return rejected or namespaces.set_namespace(store.namespaces, index, command)
-            case commands.PutObject():
-                return secrets.put(store.objects, store.jobs, index, command)
-            case commands.ReencryptSecret():
-                return secrets.reencrypt(store.objects, index, command)
-            case commands.PinRevision():
-                return pinning.pin_revision(store, index, command)
-            case commands.RemoveObject():
-                return secrets.remove(store.objects, store.jobs, index, command)
-            case commands.SetPool():
-                return set_pool(store.pools, store.nodes, index, command)
-            case commands.RemovePool():
-                return remove_pool(store.pools, store.nodes, index, command)
-            case commands.PutService():
-                return services.put_service(store, index, command)
-            case commands.RemoveService():
-                return services.remove_service(store, index, command)
-            case commands.PutRoute():
-                return isolation.check_route(store, command.spec, index) or put_route(store.routes, index, command)
-            case commands.RemoveRoute():
-                return remove_route(store.routes, index, command)
-            case commands.PutNetworkPolicy():
-                return put_network_policy(store.network_policies, index, command)
-            case commands.RemoveNetworkPolicy():
-                return remove_network_policy(store.network_policies, index, command)
-            case commands.RemoveVolume():
-                return remove_volume(store, index, command)
-            case commands.AdoptVolume():
-                return adopt_volume(store, index, command)
-            case commands.ReportVolumes():
-                return report_volumes(store, index, command)
-            case commands.SetProfile():
-                return namespaces.set_profile(store.profiles, index, command)
-            case commands.SetLearnedPolicy():
-                return learning.set_policy(store, index, command)
-            case commands.RecordDecision():
-                return learning.record(store, index, command)
-            case commands.StartRuns():
-                return job_lifecycle.start_runs(store, index, command)
-            case commands.DelayJob():
-                return deadlines.delay(store, index, command)
-            case commands.SetSite():
-                return sites.set_site(store, index, command)
-            case commands.RemoveSite():
-                return sites.remove_site(store, index, command)
-            case commands.SetNodeFacts():
-                return sites.set_node_facts(store, index, command)
-            case commands.Reserve():
-                return reservation.reserve(store, index, command)
-            case commands.Migrate():
-                return migrations.migrate(store, index, command)
-            case commands.ReportMigration():
-                return migrations.report(store, index, command)
-            case commands.AbortMigration():
-                return migrations.abort(store, index, command)
-            case commands.Rebalance():
-                return rebalancing.start_round(store, index, command)
-            case commands.AdvanceRound():
-                return rebalancing.advance(store, index, command)
-            case commands.SetOwners():
-                return shards.set_owners(store.shards, index, command)
-            case commands.Once():
-                return sessions_locks.apply_once(
-                    store.clients, index, command, lambda: self._apply_in_session(index, command)
-                )
-            case commands.OpenSession():
-                return sessions_locks.open_session(store.clients, index, command)
-            case commands.EndSessions():
-                return sessions_locks.end_sessions(store.clients, store.locks, index, command)
-        assert_never(command)
+        """Pass a command to its rule."""
 
-    def _apply_in_session(self, index: int, once: commands.Once) -> Result:
-        """Apply a session's request. Lock commands need the session id, and all others are applied as usual."""
-        match once.command:
-            case commands.AcquireLock():
-                return sessions_locks.acquire(self.store.locks, index, once.session, once.command)
-            case commands.ReleaseLock():
-                return sessions_locks.release(self.store.locks, index, once.session, once.command)
-        return self._apply(index, once.command)
+    @abstractmethod
+    def empty_store(self) -> StateStore:
+        """Return a new store with the tables of the core and of every feature."""
+
+    def empty(self) -> Self:
+        """Return a new state with the same profiles, for example to `thaw` a private copy into."""
+        return type(self)(self.profiles)
 
     def freeze(self) -> FrozenState:
         """Return an immutable snapshot in O(pages)."""
@@ -335,13 +166,13 @@ class FSM:
             ValueError: `chunks` is not a complete snapshot with that index and term.
             SnapshotTooNew: A newer version wrote it.
         """
-        self.store = restore_store(index, term, chunks)
+        self.store = restore_store(self.empty_store(), index, term, chunks)
         self.index, self.term = index, term
         self._digest = None
 
     def thaw(self, frozen: FrozenState, checkpoint: Callable[[], None] = lambda: None) -> None:
         """Replace the state with a copy-on-write copy of `frozen`. See `FrozenState.thaw`."""
-        self.store = frozen.thaw(checkpoint)
+        self.store = frozen.thaw(self.empty_store(), checkpoint)
         self.index, self.term = frozen.index, frozen.term
         self._digest = None
 

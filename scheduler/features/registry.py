@@ -1,0 +1,14 @@
+"""The list of features. Their hooks run in this order, which is therefore part of the replicated rules."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from scheduler.features.autoscaling.feature import Autoscaling
+from scheduler.features.feature import Feature
+from scheduler.features.sites.feature import Sites
+
+FEATURES: Final[tuple[type[Feature], ...]] = (
+    Sites,
+    Autoscaling,
+)
