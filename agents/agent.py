@@ -227,11 +227,22 @@ class Agent:
     async def _serve(self, client: SandboxClient) -> None:
         """Run with one sandboxer connection. Raises SandboxerGone when the connection ends."""
         runner = AllocRunner(
-            client, self._reconciler, self._reporter, self._metrics, emit=self._tracer.emit,
-            on_report=self._on_report, collector=self._collector, hooks=self._hooks, volumes=self._volumes,
-            clock=self._clock, run_action=self._run_action, withhold=self._provisional.offer,
-            new_endpoint=self._new_endpoint, memory_bytes=self._capacity.memory_bytes, pids=self._capacity.pids,
-        )  # fmt: skip
+            client,
+            self._reconciler,
+            self._reporter,
+            self._metrics,
+            emit=self._tracer.emit,
+            on_report=self._on_report,
+            collector=self._collector,
+            hooks=self._hooks,
+            volumes=self._volumes,
+            clock=self._clock,
+            run_action=self._run_action,
+            withhold=self._provisional.offer,
+            new_endpoint=self._new_endpoint,
+            memory_bytes=self._capacity.memory_bytes,
+            pids=self._capacity.pids,
+        )
         addresses = await runner.adopt()
         if self._network is not None:
             self._network.addresses.adopt(addresses)
@@ -346,13 +357,23 @@ class Agent:
             detected |= fingerprint.PLATFORM_LABELS
         labels = dict([*self._settings.labels.items(), *detected.items()][:LABELS_MAX])
         return AgentHello(
-            PROTOCOL_VERSION, self._settings.node, info.incarnation, info.boot_id, self._data_dir.cluster_id,
-            self._capacity, info.isolation, problems, self._settings.address,
-            labels=labels, taints=taints,
-            installation=self._data_dir.installation, gpus=self._settings.gpus, pool=self._settings.pool,
+            PROTOCOL_VERSION,
+            self._settings.node,
+            info.incarnation,
+            info.boot_id,
+            self._data_dir.cluster_id,
+            self._capacity,
+            info.isolation,
+            problems,
+            self._settings.address,
+            labels=labels,
+            taints=taints,
+            installation=self._data_dir.installation,
+            gpus=self._settings.gpus,
+            pool=self._settings.pool,
             bridge=self._network is None or self._network.has_bridge,
             cpus=NO_CPUS if "cpuset" in lacking else self._settings.cpus,
-        )  # fmt: skip
+        )
 
     def _lacking_controllers(self, available: tuple[str, ...] | None) -> dict[str, str]:
         """Return the cgroup controllers that the node's hardware needs and lacks, each with the consequence."""
@@ -400,11 +421,13 @@ class Agent:
         """Build a heartbeat with the resource usage and progress."""
         self._heartbeat_number += 1
         return Heartbeat(
-            self._heartbeat_number, self._metrics.by_allocation(), self._metrics.node(),
+            self._heartbeat_number,
+            self._metrics.by_allocation(),
+            self._metrics.node(),
             metrics=self._metrics.report(int(self._credentials.expires_s) if self._credentials else 0),
             progress=self._runner.progress() if self._runner is not None else {},
             unsteady=self._metrics.unsteady(),
-        )  # fmt: skip
+        )
 
     def on_heartbeat_confirmed(self, message: HeartbeatConfirmed, sent_ns: int) -> None:
         """Renew the lease, counting from when the confirmed heartbeat was sent."""
@@ -424,10 +447,17 @@ class Agent:
         action = self._lease_sampler.confirmed(now_ns, deadline_ns, message.registration)
         if action:
             self._tracer.emit(
-                "lease", do=action, node=self._settings.node, number=message.number, deadline_ns=deadline_ns,
-                registration=message.registration, sent_ns=sent_ns, left_ms=(deadline_ns - now_ns) // lease.MS_NS,
-                lease_ms=message.lease_ms, one_in=self._lease_sampler.sample,
-            )  # fmt: skip
+                "lease",
+                do=action,
+                node=self._settings.node,
+                number=message.number,
+                deadline_ns=deadline_ns,
+                registration=message.registration,
+                sent_ns=sent_ns,
+                left_ms=(deadline_ns - now_ns) // lease.MS_NS,
+                lease_ms=message.lease_ms,
+                one_in=self._lease_sampler.sample,
+            )
 
     def on_desired(self, desired: Desired) -> None:
         """Reconcile against a desired set. Raises BadFrame for a delta whose base set was never received."""
@@ -567,18 +597,32 @@ async def _run(settings: AgentSettings, stop: asyncio.Event) -> int:
             volumes = Volumes(data_dir.directory, settings.host_paths, settings.system_paths)
             local = LocalVolumes(settings.node, VolumeDirectory(data_dir.directory), tracer.emit)
             hooks: list[Hook] = [
-                images, SecretFiles(data_dir.directory), local, volumes, GpuDevices(settings.gpu_topology),
-            ]  # fmt: skip
+                images,
+                SecretFiles(data_dir.directory),
+                local,
+                volumes,
+                GpuDevices(settings.gpu_topology),
+            ]
             collector = DiskCollector(data_dir.directory)
             async with contextlib.AsyncExitStack() as stack:
                 network = await stack.enter_async_context(contextlib.aclosing(NodeNetwork(settings)))
                 packets = await stack.enter_async_context(contextlib.aclosing(PacketFaults(network)))
                 faults = FaultTable(packets, lambda: agent.sandboxer(), tracer.emit)
                 agent: Agent = Agent(
-                    settings, data_dir, tracer, connect, host=host, collector=collector, hooks=hooks,
-                    volumes=volumes, network=network, cached_images=images.store.names, pulls=images.store.pulls,
-                    local_volumes=local, fault_hooks=(packets, faults) if settings.chaos_listen else (),
-                )  # fmt: skip
+                    settings,
+                    data_dir,
+                    tracer,
+                    connect,
+                    host=host,
+                    collector=collector,
+                    hooks=hooks,
+                    volumes=volumes,
+                    network=network,
+                    cached_images=images.store.names,
+                    pulls=images.store.pulls,
+                    local_volumes=local,
+                    fault_hooks=(packets, faults) if settings.chaos_listen else (),
+                )
                 if settings.chaos_listen:
                     endpoint = ChaosEndpoint(settings.chaos_token, faults, agent.reconciler, network.addresses)
                     await stack.enter_async_context(endpoint.serving(settings.chaos_listen))

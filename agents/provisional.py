@@ -72,9 +72,12 @@ class Entry(Struct, frozen=True):
 
 def _amounts(capacity: Capacity) -> dict[str, int]:
     return {
-        "cpu": capacity.cpu_millicores, "memory": capacity.memory_bytes, "pids": capacity.pids,
-        "storage": capacity.storage_bytes, **capacity.extended,
-    }  # fmt: skip
+        "cpu": capacity.cpu_millicores,
+        "memory": capacity.memory_bytes,
+        "pids": capacity.pids,
+        "storage": capacity.storage_bytes,
+        **capacity.extended,
+    }
 
 
 def _claim(item: Entry | Assignment) -> dict[str, int]:

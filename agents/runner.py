@@ -79,10 +79,17 @@ def to_status(record: WorkloadRecord) -> AllocationStatus:
         exit_info = replace(exit_info, detail=exit_info.detail[:DETAIL_CHARS_MAX])
     health = health_of(record)
     return AllocationStatus(
-        record.allocation, record.epoch, record.sequence, _STATES[record.state], record.pid, record.cgroup, exit_info,
-        ready=health.ready and record.state == events.RUNNING, probe_failure=health.failure,
+        record.allocation,
+        record.epoch,
+        record.sequence,
+        _STATES[record.state],
+        record.pid,
+        record.cgroup,
+        exit_info,
+        ready=health.ready and record.state == events.RUNNING,
+        probe_failure=health.failure,
         address=record.address,
-    )  # fmt: skip
+    )
 
 
 class AllocRunner:
@@ -155,10 +162,15 @@ class AllocRunner:
         for record in records:
             if record.state in ("running", "stopping"):
                 self._emit(
-                    "run", do="adopt", allocation=record.allocation, attempt=record.attempt, epoch=record.epoch,
-                    pid=record.pid, cgroup=record.cgroup,
+                    "run",
+                    do="adopt",
+                    allocation=record.allocation,
+                    attempt=record.attempt,
+                    epoch=record.epoch,
+                    pid=record.pid,
+                    cgroup=record.cgroup,
                     **({"migration": state} if (state := record.health and record.health.migration) else {}),
-                )  # fmt: skip
+                )
         if records:
             log.info("workloads adopted", records=len(records), sandboxer=self._client.incarnation)
         statuses = [to_status(record) for record in records]
@@ -380,9 +392,13 @@ class AllocRunner:
             self._retries[key] = self._retries.get(key, 0) + 1
         self._waiting_for_lease = self._waiting_for_lease or error.reason == events.LEASE_REQUIRED
         log.warning(
-            "start rejected", allocation=assignment.allocation, epoch=assignment.epoch, code=error.reason,
-            why=error.message, retry=retry,
-        )  # fmt: skip
+            "start rejected",
+            allocation=assignment.allocation,
+            epoch=assignment.epoch,
+            code=error.reason,
+            why=error.message,
+            retry=retry,
+        )
         detail = f"{error.reason}: {error.message}"[:DETAIL_CHARS_MAX]
         reason = _REFUSAL_REASONS.get(error.reason, ExitReason.START_FAILED)
         self.submit(self._reconciler.start_rejected(*key, detail, retry=retry, reason=reason))

@@ -166,9 +166,11 @@ def _address(loaded: LoadedConfig) -> str:
         return socket.gethostbyname(address)
     except (OSError, UnicodeError) as error:
         raise ConfigError(
-            f"{key}: {address} has no IPv4 address: {error}", hint="write the address at which others reach this node",
-            key=key, origin=loaded.origin(key),
-        ) from None  # fmt: skip
+            f"{key}: {address} has no IPv4 address: {error}",
+            hint="write the address at which others reach this node",
+            key=key,
+            origin=loaded.origin(key),
+        ) from None
 
 
 def _chaos_listen(loaded: LoadedConfig) -> str:
@@ -199,9 +201,11 @@ def _extended(loaded: LoadedConfig) -> dict[str, int]:
         return dict(sorted(msgspec.convert(loaded.config.agent.resources, Extended).items()))
     except msgspec.ValidationError as error:
         raise ConfigError(
-            f"{key}: {error}", hint=f"write a domain and a name, such as example.com/fpga, and 1 to {UNITS_MAX}",
-            key=key, origin=loaded.origin(key),
-        ) from None  # fmt: skip
+            f"{key}: {error}",
+            hint=f"write a domain and a name, such as example.com/fpga, and 1 to {UNITS_MAX}",
+            key=key,
+            origin=loaded.origin(key),
+        ) from None
 
 
 def _cpus(loaded: LoadedConfig) -> Cpus:
@@ -210,18 +214,22 @@ def _cpus(loaded: LoadedConfig) -> Cpus:
         if agent.reserved_cpus or agent.topology_policy != "none":
             key = "agent.reserved_cpus" if agent.reserved_cpus else "agent.topology_policy"
             raise ConfigError(
-                f"{key} has no effect without the static CPU policy", hint='set agent.cpu_policy = "static"',
-                key=key, origin=loaded.origin(key),
-            )  # fmt: skip
+                f"{key} has no effect without the static CPU policy",
+                hint='set agent.cpu_policy = "static"',
+                key=key,
+                origin=loaded.origin(key),
+            )
         return NO_CPUS
     try:
         return cpus.discover(os.sched_getaffinity(0), agent.reserved_cpus, agent.topology_policy)
     except ValueError as error:
         key = "agent.reserved_cpus"
         raise ConfigError(
-            f"{key}: {error}", hint="list some of the node's CPUs, but not all, such as 0-1,8",
-            key=key, origin=loaded.origin(key),
-        ) from None  # fmt: skip
+            f"{key}: {error}",
+            hint="list some of the node's CPUs, but not all, such as 0-1,8",
+            key=key,
+            origin=loaded.origin(key),
+        ) from None
 
 
 def _gpu_topology(loaded: LoadedConfig) -> GpuTopology:
@@ -238,9 +246,11 @@ def _gpu_topology(loaded: LoadedConfig) -> GpuTopology:
         return gpus.read_topology(Path(agent.gpu_topology))
     except (OSError, ValueError) as error:
         raise ConfigError(
-            f"{key}: {error}", hint="name a TOML file like examples/hardware/gpus.toml, and leave agent.gpus out",
-            key=key, origin=loaded.origin(key),
-        ) from None  # fmt: skip
+            f"{key}: {error}",
+            hint="name a TOML file like examples/hardware/gpus.toml, and leave agent.gpus out",
+            key=key,
+            origin=loaded.origin(key),
+        ) from None
 
 
 def _gpus(loaded: LoadedConfig, topology: GpuTopology) -> Gpus:
@@ -250,9 +260,11 @@ def _gpus(loaded: LoadedConfig, topology: GpuTopology) -> Gpus:
     count, _, model = loaded.config.agent.gpus.partition(":")
     if int(count or 0) > GPUS_MAX:
         raise ConfigError(
-            f"agent.gpus: {count} GPUs are more than a node may have", hint=f"at most {GPUS_MAX}",
-            key="agent.gpus", origin=loaded.origin("agent.gpus"),
-        )  # fmt: skip
+            f"agent.gpus: {count} GPUs are more than a node may have",
+            hint=f"at most {GPUS_MAX}",
+            key="agent.gpus",
+            origin=loaded.origin("agent.gpus"),
+        )
     if int(count) == len(topology.gpus):
         return msgspec.structs.replace(topology.advertised(), model=model)
     return Gpus(int(count), model)

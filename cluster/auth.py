@@ -322,9 +322,14 @@ class Authorizer:
         if self._audit is not None:
             caller, action = admission.caller, redact(unquote(action), self._configured)
             record = AuditRecord(
-                caller=caller.name, token=caller.id, address=origin.remote or "", action=action,
-                target=redact(admission.target, self._configured), result=result, refused=refused,
-            )  # fmt: skip
+                caller=caller.name,
+                token=caller.id,
+                address=origin.remote or "",
+                action=action,
+                target=redact(admission.target, self._configured),
+                result=result,
+                refused=refused,
+            )
             self._audit(record)
 
 

@@ -156,9 +156,19 @@ async def run_tool(*command: str | Path, home: Path | None = None, fds: Sequence
     environment |= {"HOME": str(home), "TMPDIR": str(home)} if home else {}
     with _memory_file() as errors:
         process = await asyncio.create_subprocess_exec(
-            "setpriv", "--pdeathsig", "KILL", "prlimit", f"--data={TOOL_MEMORY_BYTES_MAX}", *map(str, command),
-            stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=errors, env=environment, cwd=home, pass_fds=fds,
-        )  # fmt: skip
+            "setpriv",
+            "--pdeathsig",
+            "KILL",
+            "prlimit",
+            f"--data={TOOL_MEMORY_BYTES_MAX}",
+            *map(str, command),
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=errors,
+            env=environment,
+            cwd=home,
+            pass_fds=fds,
+        )
         assert process.stdout is not None, "it is a pipe"
         try:
             await process.stdout.readexactly(DOCUMENT_BYTES_MAX)

@@ -240,9 +240,16 @@ def _from_cgroup(
     status = None if pidfd >= 0 else unseen
     stop_reason = "" if entry is None else entry.stop_reason
     survivor = RecoveredAttempt(
-        meta, pid, unix_ms, status, oom_kills, "", stop_reason=stop_reason, started_ns=ticks * TICK_NS,
+        meta,
+        pid,
+        unix_ms,
+        status,
+        oom_kills,
+        "",
+        stop_reason=stop_reason,
+        started_ns=ticks * TICK_NS,
         health=None if entry is None else entry.health,
-    )  # fmt: skip
+    )
     init_pid = init_pid if init_pidfd >= 0 else 0
     return survivor, AdoptedProcesses(name, pid, pidfd, init_pid, init_pidfd, identity.get("net"))
 

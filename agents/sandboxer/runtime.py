@@ -118,9 +118,14 @@ class Launcher:
         if spec.incoming and not isinstance(driver, migration.Migratable):
             raise OSError(f"the {spec.meta.driver} driver does not support live migration on this node")
         limits = Limits(
-            spec.cpu_millicores, spec.memory_bytes, spec.pids, spec.cpu_request_millicores,
-            spec.cpus, spec.io, spec.denied_devices,
-        )  # fmt: skip
+            spec.cpu_millicores,
+            spec.memory_bytes,
+            spec.pids,
+            spec.cpu_request_millicores,
+            spec.cpus,
+            spec.io,
+            spec.denied_devices,
+        )
         outer = getattr(driver, "cgroup_limits", lambda same: same)(limits)
         self._backend.create(name, outer, adoption.encode_identity(spec.meta, self._boot_id, {}))
         opened: list[int] = []

@@ -40,9 +40,15 @@ def variables(
     """
     raw_path, _, query = target.partition("?")
     env = {
-        "GATEWAY_INTERFACE": "CGI/1.1", "SERVER_PROTOCOL": "HTTP/1.1", "SCRIPT_NAME": "", "REQUEST_METHOD": method,
-        "REQUEST_URI": target, "PATH_INFO": path or unquote(raw_path), "QUERY_STRING": query, "REMOTE_ADDR": client,
-    }  # fmt: skip
+        "GATEWAY_INTERFACE": "CGI/1.1",
+        "SERVER_PROTOCOL": "HTTP/1.1",
+        "SCRIPT_NAME": "",
+        "REQUEST_METHOD": method,
+        "REQUEST_URI": target,
+        "PATH_INFO": path or unquote(raw_path),
+        "QUERY_STRING": query,
+        "REMOTE_ADDR": client,
+    }
     for header, value in headers:
         if (
             re.fullmatch("[-A-Za-z0-9]+", header)

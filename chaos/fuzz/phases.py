@@ -193,9 +193,13 @@ class Phases:
                 cluster.impair(f"{FROZEN}-{name}", pairs, CUT)
                 args = {"links": link_names(pairs, cluster.agents)}
         self._trace.emit(
-            "fault", id=f"{FROZEN}:{name}", kind={"off": "kill", "paused": "pause", "cut": "isolate"}[mode],
-            target=name, args=args, by={"rule": "simulator"},
-        )  # fmt: skip
+            "fault",
+            id=f"{FROZEN}:{name}",
+            kind={"off": "kill", "paused": "pause", "cut": "isolate"}[mode],
+            target=name,
+            args=args,
+            by={"rule": "simulator"},
+        )
 
     def _thaw(self, name: str, mode: str) -> None:
         cluster = self._cluster

@@ -103,10 +103,15 @@ def draw_available(profile: Profile) -> tuple[AvailableLoad, tuple[Fault, ...]]:
 
 def _job(name: str, cpu_millicores: int, **fields: Any) -> dict[str, Any]:
     return {
-        "name": name, "kind": "service", "consistency": "available", "replicas": 1,
-        "command": ["/bin/sim-run", "forever", "0"], "terminationGracePeriodSeconds": 1,
-        "resources": {"requests": {"cpu": f"{cpu_millicores}m", "memory": "16Mi"}}, **fields,
-    }  # fmt: skip
+        "name": name,
+        "kind": "service",
+        "consistency": "available",
+        "replicas": 1,
+        "command": ["/bin/sim-run", "forever", "0"],
+        "terminationGracePeriodSeconds": 1,
+        "resources": {"requests": {"cpu": f"{cpu_millicores}m", "memory": "16Mi"}},
+        **fields,
+    }
 
 
 def _draw_job(rng: Random, name: str) -> dict[str, Any]:

@@ -69,9 +69,13 @@ class LockClient:
         while not stop.is_set():
             turn += 1
             lock = Lock(
-                self._caller.call, self._name, ttl_s=LOCK_TTL_S, wait_s=self._wait_s, client=self._client.name,
+                self._caller.call,
+                self._name,
+                ttl_s=LOCK_TTL_S,
+                wait_s=self._wait_s,
+                client=self._client.name,
                 now_ns=lambda: int(clock() * 1e9),
-            )  # fmt: skip
+            )
             try:
                 await self._use(lock, f"{self._id}.{turn}")
             finally:

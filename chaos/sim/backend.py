@@ -77,9 +77,14 @@ class SimLinks:
         to_agent = pair[1] in self._cluster.agents
         proxy, stream = (proxy_name(pair[::-1]), "downstream") if to_agent else (proxy_name(pair), "upstream")
         self._trace.emit(
-            kind, id=f"{fault}@{proxy_name(pair)}", kind="timeout", target=proxy, args={"timeout": 0, "toxicity": 1.0},
-            by={"proxy": proxy, "stream": stream}, counters=counters,
-        )  # fmt: skip
+            kind,
+            id=f"{fault}@{proxy_name(pair)}",
+            kind="timeout",
+            target=proxy,
+            args={"timeout": 0, "toxicity": 1.0},
+            by={"proxy": proxy, "stream": stream},
+            counters=counters,
+        )
 
 
 class SimFaults:

@@ -315,9 +315,13 @@ class Injector:
             args["links"] = link_names(self._affected_links(fault), self._cluster.agents)
         for target in [",".join(fault.nodes)] if hits_links else fault.nodes:
             self._trace.emit(
-                event, id=f"{id}:{target}", kind=FAULTS[fault.kind].traced_as or fault.kind, target=target,
-                args=args, by=RULE,
-            )  # fmt: skip
+                event,
+                id=f"{id}:{target}",
+                kind=FAULTS[fault.kind].traced_as or fault.kind,
+                target=target,
+                args=args,
+                by=RULE,
+            )
 
 
 def impairment_of(fault: Fault) -> Impairment:

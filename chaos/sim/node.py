@@ -145,12 +145,19 @@ class SimNode:
 
         volumes = LocalVolumes(self.name, self._volume_files, tracer.emit)
         agent: Agent = Agent(
-            settings, home, tracer, lambda: self.connect(tracer),
-            host=machine, read_output=_no_output, disk_is_full=lambda: self.host.disks.full,
-            hooks=[Snooper(self._overheard, fetch), volumes], local_volumes=volumes,
+            settings,
+            home,
+            tracer,
+            lambda: self.connect(tracer),
+            host=machine,
+            read_output=_no_output,
+            disk_is_full=lambda: self.host.disks.full,
+            hooks=[Snooper(self._overheard, fetch), volumes],
+            local_volumes=volumes,
             network=SimNodeNetwork(self.name, self._network_files),
-            run_action=self._probe, new_endpoint=lambda: SimEndpoint(self.name, machine.network, machine.rng.token(4)),
-        )  # fmt: skip
+            run_action=self._probe,
+            new_endpoint=lambda: SimEndpoint(self.name, machine.network, machine.rng.token(4)),
+        )
         await agent.run(stop)
         tracer.emit("note", text="agent ended")
         home.close()

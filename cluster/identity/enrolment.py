@@ -178,9 +178,13 @@ async def exchange(
         ) from None
     if (problem := response.problem) is not None:
         raise PeerError(
-            problem.detail, hint=problem.hint, code=problem.code, retryable=problem.retryable, outcome="not-done",
+            problem.detail,
+            hint=problem.hint,
+            code=problem.code,
+            retryable=problem.retryable,
+            outcome="not-done",
             details={},
-        )  # fmt: skip
+        )
     return response
 
 

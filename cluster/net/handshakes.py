@@ -71,8 +71,11 @@ class Handshakes(asyncio.Protocol):
             await self._pacer.wait()
             with contextlib.suppress(OSError):  # the context has reported why
                 await asyncio.get_running_loop().connect_accepted_socket(
-                    self._protocol, connection, ssl=self._tls, ssl_handshake_timeout=self._limits.header_timeout_s,
+                    self._protocol,
+                    connection,
+                    ssl=self._tls,
+                    ssl_handshake_timeout=self._limits.header_timeout_s,
                     ssl_shutdown_timeout=self._shutdown_s,
-                )  # fmt: skip
+                )
         finally:
             self._pending.pop(connection, None)

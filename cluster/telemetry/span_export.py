@@ -49,9 +49,10 @@ def exporting(service: str, instance: str) -> Iterator[None]:
             pipeline = Pipeline(service, instance, names)
         except ImportError as error:
             log.error(
-                "OTEL_* variables ask for tracing, but a package is missing; continuing without it", why=str(error),
+                "OTEL_* variables ask for tracing, but a package is missing; continuing without it",
+                why=str(error),
                 hint="install Skerry with the extra `otel` (pip install '.[otel]'), or set OTEL_SDK_DISABLED=true",
-            )  # fmt: skip
+            )
         except Exception as error:
             log.error("cannot set up tracing; continuing without it", why=str(error), hint="check the OTEL_* variables")
         else:

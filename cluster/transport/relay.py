@@ -278,9 +278,14 @@ class Router:
             why = "link-down" if broken else "better" if old else "link-up"
             delay_ms = sum(graph[one][other] for one, other in pairwise(new))
             self._context.tracer.emit(
-                "path", to=peer, path=new, why=why, delay_ms=delay_ms, direct=peer in graph[self._node],
+                "path",
+                to=peer,
+                path=new,
+                why=why,
+                delay_ms=delay_ms,
+                direct=peer in graph[self._node],
                 topology=self._topology,
-            )  # fmt: skip
+            )
             if len(old) > 2 or len(new) > 2:
                 self._context.log.info("route changed", peer=peer, path=" > ".join(new) or "none", why=why)
                 if broken and previous is not None:

@@ -140,10 +140,14 @@ class PeerTransport:
         self._links: dict[str, PeerLink] = {}
         self._relayed: dict[str, RelayedLink] = {}
         self._rpc = Rpc(
-            tracer, serve, self._link_to, clock=clock, requests_max=requests_max,
+            tracer,
+            serve,
+            self._link_to,
+            clock=clock,
+            requests_max=requests_max,
             sampled_methods=frozenset(sampled_methods),
             log=self._log,
-        )  # fmt: skip
+        )
         self._tasks: dict[str, asyncio.Task[None]] = {}
         self._group: asyncio.TaskGroup | None = None
         self._acceptor = LinkAcceptor(
@@ -160,10 +164,17 @@ class PeerTransport:
         self.router: Router | None = None
         if topology != "star":
             self.router = Router(
-                identity.node, topology, self._context, members=self._addresses, links=self._links,
-                acceptor=self._acceptor, relayed=self._relayed, on_item=self._received_relayed,
-                on_broken=self._rpc.fail_pending, on_unreachable=self._check_peer_down,
-            )  # fmt: skip
+                identity.node,
+                topology,
+                self._context,
+                members=self._addresses,
+                links=self._links,
+                acceptor=self._acceptor,
+                relayed=self._relayed,
+                on_item=self._received_relayed,
+                on_broken=self._rpc.fail_pending,
+                on_unreachable=self._check_peer_down,
+            )
         self._stopping = Wakeup()
         self._stopped: asyncio.Event = asyncio.Event()
         self._running = False

@@ -261,10 +261,16 @@ class Tracer:
     def configuration(self, effect: Reconfigured) -> None:
         """Trace that a new configuration took effect."""
         members = effect.configuration
-        details = {} if members is None else {
-            "voters": members.voters, "outgoing": members.outgoing, "learners": members.learners,
-            "lease_ms": members.lease_ns // 1_000_000,
-        }  # fmt: skip
+        details = (
+            {}
+            if members is None
+            else {
+                "voters": members.voters,
+                "outgoing": members.outgoing,
+                "learners": members.learners,
+                "lease_ms": members.lease_ns // 1_000_000,
+            }
+        )
         self._emit(
             "note",
             text=f"configuration {effect.index}: {describe_configuration(members)}",

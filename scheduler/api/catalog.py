@@ -140,10 +140,12 @@ class CatalogHandlers:
         if query.routed:
             check_serves_routes(call.caller, feed.catalog.routes.values())
         head = {
-            "v": 1, "generation": services.generation(), "provisional": overlay is not None,
+            "v": 1,
+            "generation": services.generation(),
+            "provisional": overlay is not None,
             "index": services.state.index if overlay is None else changed_at,
             **({} if overlay is None else {"committed_index": services.state.index, "overlay": overlay}),
-        }  # fmt: skip
+        }
 
         def document(catalog: Catalog) -> dict[str, Any]:
             full = (catalog if overlay is None else catalog.combined(overlay)).full()
@@ -266,11 +268,14 @@ def _describe(call: Call, feed: CatalogFeed, route: RouteSpec) -> dict[str, Any]
     total = sum(each.weight for each in route.backends)
     backends = [
         {
-            "service": each.service, "port": each.port, "revision": each.revision,
-            "percent": round(100 * each.weight / total, 2), "ready": feed.count_targets(route.namespace, each),
+            "service": each.service,
+            "port": each.port,
+            "revision": each.revision,
+            "percent": round(100 * each.weight / total, 2),
+            "ready": feed.count_targets(route.namespace, each),
         }
         for each in route.backends
-    ]  # fmt: skip
+    ]
     spec = shown_route(call.caller, route)
     return {"route": route.id, "spec": spec, "backends": backends, "warnings": _warnings(feed, route)}
 

@@ -48,9 +48,13 @@ class ProfileHandlers:
         profile = chosen.pop("", SPREAD.name)
         known = sorted(state.profiles)
         return {
-            "v": 1, "index": state.index, "profile": profile, "namespaces": chosen, "profiles": known,
+            "v": 1,
+            "index": state.index,
+            "profile": profile,
+            "namespaces": chosen,
+            "profiles": known,
             "learned": _describe(state.store.profiles.learned),
-        }  # fmt: skip
+        }
 
     async def deploy(self, call: Call) -> dict[str, Any]:
         """Replace the learned policy. It starts in shadow mode."""
@@ -74,9 +78,12 @@ def _describe(deployed: Deployment | None) -> dict[str, Any] | None:
         return None
     policy = deployed.policy
     return {
-        "kind": "q-table" if isinstance(policy.model.function, QTable) else "network", "mode": deployed.mode,
-        "pool": policy.pool, "interval_seconds": policy.period_s, "decisions": msgspec.to_builtins(deployed.decisions),
-    }  # fmt: skip
+        "kind": "q-table" if isinstance(policy.model.function, QTable) else "network",
+        "mode": deployed.mode,
+        "pool": policy.pool,
+        "interval_seconds": policy.period_s,
+        "decisions": msgspec.to_builtins(deployed.decisions),
+    }
 
 
 def unknown_profile_hint(profile: str, known: Mapping[str, object]) -> str:

@@ -262,9 +262,13 @@ class Worker:
             pause_s = self._backoffs.rejected(key, now_s)
             if pause_s:
                 self._log.warning(
-                    "a placement was rejected again", allocation=key[0], node=rejection.node, code=rejection.code,
-                    why=rejection.reason, pause_s=pause_s,
-                )  # fmt: skip
+                    "a placement was rejected again",
+                    allocation=key[0],
+                    node=rejection.node,
+                    code=rejection.code,
+                    why=rejection.reason,
+                    pause_s=pause_s,
+                )
 
 
 class PlanTimes(Struct, frozen=True):
@@ -398,9 +402,15 @@ class StateEngine:
             return ProposedPlan((), (), more=False)
         try:
             plan = self._planner.plan(
-                self._wall_ms(), limit=limit, absent=self._absent(), in_flight=in_flight, skip=skip,
-                owner=self._node, is_local=self._is_responsible, ownership=self._ownership(),
-            )  # fmt: skip
+                self._wall_ms(),
+                limit=limit,
+                absent=self._absent(),
+                in_flight=in_flight,
+                skip=skip,
+                owner=self._node,
+                is_local=self._is_responsible,
+                ownership=self._ownership(),
+            )
         except JobError:
             self._planner = Planner(self._state)  # the old one still holds the allocations of the abandoned plan
             raise
@@ -459,9 +469,14 @@ class SchedulingService:
             on_change=self.wake,
         )
         engine = StateEngine(
-            node, state, absent=self.absent, is_responsible=self.is_responsible,
-            ownership=lambda: self._live, fresh=lambda: self._fresh, wall_ms=wall_ms,
-        )  # fmt: skip
+            node,
+            state,
+            absent=self.absent,
+            is_responsible=self.is_responsible,
+            ownership=lambda: self._live,
+            fresh=lambda: self._fresh,
+            wall_ms=wall_ms,
+        )
         self.backlog = engine.backlog
         self._worker = Worker(
             node=node,

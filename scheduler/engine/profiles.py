@@ -82,30 +82,41 @@ def _unfragmented(batch: NodeBatch, request: PlacementRequest) -> ScoreParts:
 
 
 SPREAD: Final = Profile(
-    "spread", {"cpu-free": FREE_WEIGHT, "memory-free": FREE_WEIGHT, "job-spread": JOB_SPREAD_WEIGHT, "untainted": 96},
-    _least_allocated, local_bonus=36,
-    dynamic_total=lambda free, skew, requested: free, static_total=lambda requested: -requested,
-)  # fmt: skip
+    "spread",
+    {"cpu-free": FREE_WEIGHT, "memory-free": FREE_WEIGHT, "job-spread": JOB_SPREAD_WEIGHT, "untainted": 96},
+    _least_allocated,
+    local_bonus=36,
+    dynamic_total=lambda free, skew, requested: free,
+    static_total=lambda requested: -requested,
+)
 """The default. Its local shard bonus (36) is below the cost of a second attempt on a node (40) or a soft taint (48)."""
 BINPACK: Final = Profile(
-    "binpack", {"cpu-used": FREE_WEIGHT, "memory-used": FREE_WEIGHT, "untainted": 176}, _most_allocated, local_bonus=84,
+    "binpack",
+    {"cpu-used": FREE_WEIGHT, "memory-used": FREE_WEIGHT, "untainted": 176},
+    _most_allocated,
+    local_bonus=84,
     packs=True,
     dynamic_total=lambda free, skew, requested: -np.abs(free),
     static_total=lambda requested: 2 * FREE_WEIGHT * UNIT + requested,
-)  # fmt: skip
+)
 """The local shard bonus outweighs usage (80), so that concurrent planners fill different nodes."""
 BALANCED: Final = Profile(
-    "balanced", {"balance": 2 * FREE_WEIGHT, "job-spread": JOB_SPREAD_WEIGHT, "untainted": 96}, _balance,
+    "balanced",
+    {"balance": 2 * FREE_WEIGHT, "job-spread": JOB_SPREAD_WEIGHT, "untainted": 96},
+    _balance,
     local_bonus=36,
     dynamic_total=lambda free, skew, requested: -2 * FREE_WEIGHT * np.abs(skew - requested),
     static_total=lambda requested: 2 * FREE_WEIGHT * UNIT + 0 * requested,
-)  # fmt: skip
+)
 FRAGMENTATION: Final = Profile(
     "fragmentation",
     {"unfragmented": 4 * STEPS, "gpu-used": 2, "cpu-used": 1, "memory-used": 1, "untainted": 4 * STEPS},
-    _unfragmented, local_bonus=8, packs=True, scores_gpus=True,
+    _unfragmented,
+    local_bonus=8,
+    packs=True,
+    scores_gpus=True,
     cache_key=lambda request: request.gpu_thousandths,
-)  # fmt: skip
+)
 """One step of fragmentation outweighs how full a node is."""
 BUILT_IN: Final[Mapping[str, Profile]] = {
     profile.name: profile for profile in (SPREAD, BINPACK, BALANCED, FRAGMENTATION)

@@ -82,9 +82,13 @@ class NodePicker:
     """Pick nodes for the allocations of one job in sequence. Nothing else may be assumed in the meantime."""
 
     def __init__(
-        self, table: ScoreTable, job: str, request: PlacementRequest, within: Sequence[DomainFilter] = (),
+        self,
+        table: ScoreTable,
+        job: str,
+        request: PlacementRequest,
+        within: Sequence[DomainFilter] = (),
         withheld: Sequence[Assumption] = (),
-    ) -> None:  # fmt: skip
+    ) -> None:
         self._withheld = withheld
         """Assumptions for capacity that is only nominated or reserved."""
         self._table = table

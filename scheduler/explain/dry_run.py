@@ -95,9 +95,12 @@ class _DryRun:
         result = self._apply(command) if infeasible is None else _rejected(job, infeasible)
         assert isinstance(result, JobResult), "a submission returns a JobResult"
         summary: dict[str, Any] = {
-            "job": job, "outcome": result.outcome, "version": result.version, "code": result.code,
+            "job": job,
+            "outcome": result.outcome,
+            "version": result.version,
+            "code": result.code,
             "changes": [] if spec is None else diff_jobs(spec, submitted, reveal=reveal),
-        }  # fmt: skip
+        }
         if result.code:
             return summary | {"reason": result.message, "hint": result.hint}
         if command.job.cron != NO_CRON:  # simulate one run

@@ -225,12 +225,18 @@ def _driver_choice(state: ClusterState, record: JobRecord, row: int, best: str |
     offered = drivers.node_drivers(labels)
     for name, excluded in rules.drivers:
         cost, why = drivers.measurement_of(name, labels), excluded or ("" if name in offered else "not on this node")
-        rows.append({
-            "driver": name, "isolation": drivers.DRIVERS[name].isolation, "security": drivers.DRIVERS[name].security,
-            "start_ms": cost and cost.start_ms, "memory_kib": cost and cost.memory_kib, "excluded": why,
-            "performance": round(drivers.performance(name, labels), 3) if name in offered else None,
-            "score": None if why else round(drivers.utility(name, task, labels), 3),
-        })  # fmt: skip
+        rows.append(
+            {
+                "driver": name,
+                "isolation": drivers.DRIVERS[name].isolation,
+                "security": drivers.DRIVERS[name].security,
+                "start_ms": cost and cost.start_ms,
+                "memory_kib": cost and cost.memory_kib,
+                "excluded": why,
+                "performance": round(drivers.performance(name, labels), 3) if name in offered else None,
+                "score": None if why else round(drivers.utility(name, task, labels), 3),
+            }
+        )
     chosen = drivers.choose(task, rules.allowed_drivers(), labels, record.spec.pins.driver)
     chosen = (store.attempts.drivers.get(row) or drivers.PROCESS) if is_live else chosen if chosen in offered else ""
     choice = {"node": entry.node, "security_weight": drivers.security_weight(task), "chosen": chosen, "table": rows}

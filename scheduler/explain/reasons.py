@@ -39,9 +39,15 @@ BUDGETS_NAMED: Final = 4
 
 
 def reason(
-    state: ClusterState, job: JobRecord, row: int, nodes: dict[str, int], nearest: dict[str, Any] | None, now_ms: int,
-    blocking_budgets: str = "", gang_capacity: tuple[int, int] = (0, 0),
-) -> str:  # fmt: skip
+    state: ClusterState,
+    job: JobRecord,
+    row: int,
+    nodes: dict[str, int],
+    nearest: dict[str, Any] | None,
+    now_ms: int,
+    blocking_budgets: str = "",
+    gang_capacity: tuple[int, int] = (0, 0),
+) -> str:
     """Summarise a job's scheduling state in one line.
 
     Args:

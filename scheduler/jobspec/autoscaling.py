@@ -32,8 +32,9 @@ def resolve_autoscaling(spec: JobSpec) -> Autoscaling | None:
     if policy.bounded(spec.count) != spec.count:
         raise JobFileError(
             f"replicas ({spec.count}) is outside the autoscaling bounds {policy.min_replicas} to {policy.max_replicas}",
-            hint="leave it out; it is only the initial count", field="replicas",
-        )  # fmt: skip
+            hint="leave it out; it is only the initial count",
+            field="replicas",
+        )
     if not policy.min_replicas and not policy.uses_traffic:
         hint = "add the metric requests or concurrency, so that a request can wake the service"
         raise _invalid(".minReplicas", "cannot be 0 with only cpu and memory", hint)

@@ -50,9 +50,10 @@ def resolve_schedule(spec: JobSpec) -> CronSchedule:
         return NO_CRON
     if spec.kind != "batch":
         raise JobFileError(
-            "a service runs all the time and has no schedule", hint="leave the schedule out, or use kind batch",
+            "a service runs all the time and has no schedule",
+            hint="leave the schedule out, or use kind batch",
             field="schedule",
-        )  # fmt: skip
+        )
     schedule = " ".join(spec.schedule.split())
     cron = CronSchedule(_MACROS.get(schedule, schedule), spec.time_zone or "UTC", spec.concurrency_policy or "Forbid")
     _check(cron)
@@ -67,7 +68,7 @@ def _check(cron: CronSchedule) -> None:
             f"timeZone {cron.zone!r} is not a known time zone",
             hint="name a zone such as Europe/Zurich, or leave it out",
             field="timeZone",
-        ) from None  # fmt: skip
+        ) from None
     try:
         check_fires(cron, 0)
     except CronSimError as error:

@@ -30,20 +30,23 @@ def check_health(spec: JobSpec) -> None:
         if isinstance(handler, Probe) and handler.success_threshold > 1 and field != "readinessProbe":
             raise JobFileError(
                 f"{field}.successThreshold must be 1",
-                hint="only a readinessProbe can require several successes", field=f"{field}.successThreshold",
-            )  # fmt: skip
+                hint="only a readinessProbe can require several successes",
+                field=f"{field}.successThreshold",
+            )
         size += len(msgspec.json.encode(handler))
         if size > CHECKS_BYTES_MAX:
             raise JobFileError(
                 f"the probes and the preStop hook have more than {CHECKS_BYTES_MAX} bytes",
-                hint="put long scripts in the image or in a config map", field=field,
-            )  # fmt: skip
+                hint="put long scripts in the image or in a config map",
+                field=field,
+            )
     hook, grace_s = spec.lifecycle.pre_stop if spec.lifecycle else None, spec.termination_grace_period_seconds
     if hook is not None and (not grace_s or (hook.sleep is not None and hook.sleep.seconds > grace_s)):
         raise JobFileError(
             f"lifecycle.preStop cannot finish within the grace period of {grace_s} s",
-            hint="raise terminationGracePeriodSeconds", field="lifecycle.preStop",
-        )  # fmt: skip
+            hint="raise terminationGracePeriodSeconds",
+            field="lifecycle.preStop",
+        )
 
 
 def _check_action(spec: JobSpec, field: str, handler: Probe | LifecycleHandler) -> None:
@@ -54,8 +57,9 @@ def _check_action(spec: JobSpec, field: str, handler: Probe | LifecycleHandler) 
     if len(given) != 1:
         raise JobFileError(
             f"{field} has {' and '.join(given) or 'no action'}",
-            hint=f"set exactly one of {', '.join(actions)}", field=field,
-        )  # fmt: skip
+            hint=f"set exactly one of {', '.join(actions)}",
+            field=field,
+        )
     path, action = f"{field}.{given[0]}", handler.http_get or tcp
     if action is None:
         return
@@ -65,10 +69,12 @@ def _check_action(spec: JobSpec, field: str, handler: Probe | LifecycleHandler) 
     if isinstance(action.port, str) and action.port not in names:
         raise JobFileError(
             f"{path}.port: the job has no TCP port named {action.port!r}",
-            hint=f"use a port number{''.join(f' or {name}' for name in names)}", field=f"{path}.port",
-        )  # fmt: skip
+            hint=f"use a port number{''.join(f' or {name}' for name in names)}",
+            field=f"{path}.port",
+        )
     if handler.http_get is not None and not _URL_PATH.fullmatch(handler.http_get.path):
         raise JobFileError(
             f"{path}.path has spaces or characters other than printable ASCII",
-            hint="percent-encode them, such as %20 for a space", field=f"{path}.path",
-        )  # fmt: skip
+            hint="percent-encode them, such as %20 for a space",
+            field=f"{path}.path",
+        )

@@ -101,8 +101,9 @@ def convert(documents: Iterable[Json]) -> Bundle:
         raise JobFileError(
             "\n  ".join(["Skerry cannot run this manifest as written:", *refusals[:REFUSALS_SHOWN], *more]),
             hint="correct these fields, or remove those that make no difference to you; see docs/guides/kubernetes.md",
-            field="", refused=refusals[:REFUSALS_SHOWN],
-        )  # fmt: skip
+            field="",
+            refused=refusals[:REFUSALS_SHOWN],
+        )
     for resource in bundle.resources:
         _validate_resource(resource)
     for job, owner in zip(bundle.jobs, owners, strict=True):

@@ -90,9 +90,10 @@ def _host_port(spec: JobSpec, port: Port) -> int:
 def _check_ports(spec: JobSpec) -> None:
     if spec.network == "none" and spec.ports:
         raise JobFileError(
-            "a job with network none cannot have ports", hint="leave the ports out, or use network bridge",
+            "a job with network none cannot have ports",
+            hint="leave the ports out, or use network bridge",
             field="ports",
-        )  # fmt: skip
+        )
     seen: dict[tuple[str, object, str], int] = {}
     for position, port in enumerate(spec.ports):
         _check_port(spec, port, f"ports[{position}]")
@@ -105,25 +106,29 @@ def _check_ports(spec: JobSpec) -> None:
             if value and seen.setdefault(key, position) != position:
                 raise JobFileError(
                     f"ports[{position}].{field} {value!r} is taken by ports[{seen[key]}]",
-                    hint=f"give each port its own {what}", field=f"ports[{position}].{field}",
-                )  # fmt: skip
+                    hint=f"give each port its own {what}",
+                    field=f"ports[{position}].{field}",
+                )
 
 
 def _check_port(spec: JobSpec, port: Port, path: str) -> None:
     host = _host_port(spec, port)
     if not _container_port(port):
         raise JobFileError(
-            f"{path} has no number", hint="add the port that the program listens on, such as containerPort: 8080",
+            f"{path} has no number",
+            hint="add the port that the program listens on, such as containerPort: 8080",
             field=f"{path}.containerPort",
-        )  # fmt: skip
+        )
     if spec.network == "host" and _container_port(port) != host:
         raise JobFileError(
             f"{path}.containerPort: a job with network host listens directly on hostPort",
-            hint="leave one of them out, or use network bridge", field=f"{path}.containerPort",
-        )  # fmt: skip
+            hint="leave one of them out, or use network bridge",
+            field=f"{path}.containerPort",
+        )
     if host in DYNAMIC_PORTS:
         field = f"{path}.{'hostPort' if port.host_port else 'containerPort'}"
         raise JobFileError(
             f"{field}: host ports from {DYNAMIC_PORTS.start} on are assigned dynamically",
-            hint="use a lower port, or only a containerPort on the bridge network", field=field,
-        )  # fmt: skip
+            hint="use a lower port, or only a containerPort on the bridge network",
+            field=field,
+        )

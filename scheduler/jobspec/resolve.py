@@ -89,8 +89,9 @@ def resolve_proportions(spec: JobSpec) -> Proportions:
         fields = "neither minAvailable nor" if budget.min_available is None else "both minAvailable and"
         raise JobFileError(
             f"disruptionBudget has {fields} maxUnavailable",
-            hint="set one of them, such as minAvailable: 2 or maxUnavailable: 25%", field="disruptionBudget",
-        )  # fmt: skip
+            hint="set one of them, such as minAvailable: 2 or maxUnavailable: 25%",
+            field="disruptionBudget",
+        )
     if spec.kind == "batch" or strategy.type == "Recreate":
         return Proportions(None, 0, 0, *limits)
     pace = strategy.rolling_update
@@ -117,7 +118,7 @@ def resolve_update(spec: JobSpec) -> UpdatePolicy:
             f"progressDeadlineSeconds ({deadline_s}) must be greater than minReadySeconds ({ready_s})",
             hint="a rollout would always stall: allow for minReadySeconds plus the startup time",
             field="progressDeadlineSeconds",
-        )  # fmt: skip
+        )
     _check_surge(spec, strategy.rolling_update)
     return UpdatePolicy(ready_ms=ready_s * 1000, deadline_ms=deadline_s * 1000, auto_rollback=strategy.auto_rollback)
 
@@ -127,8 +128,9 @@ def _check_surge(spec: JobSpec, pace: RollingUpdate) -> None:
         if pace.max_unavailable in (0, "0%"):
             raise JobFileError(
                 "maxUnavailable and maxSurge are both 0, so no allocation could ever be replaced",
-                hint="set maxSurge: 1 to start each replacement first", field="strategy.rollingUpdate.maxUnavailable",
-            )  # fmt: skip
+                hint="set maxSurge: 1 to start each replacement first",
+                field="strategy.rollingUpdate.maxUnavailable",
+            )
         return
     conflicts = {
         "a local volume, which an additional allocation cannot share": has_local_volumes(spec),
@@ -139,8 +141,9 @@ def _check_surge(spec: JobSpec, pace: RollingUpdate) -> None:
         if applies:
             raise JobFileError(
                 f"maxSurge cannot be used with {conflict}",
-                hint="leave maxSurge out, and use maxUnavailable", field="strategy.rollingUpdate.maxSurge",
-            )  # fmt: skip
+                hint="leave maxSurge out, and use maxUnavailable",
+                field="strategy.rollingUpdate.maxSurge",
+            )
 
 
 def _check_strategy(spec: JobSpec) -> None:
@@ -154,8 +157,9 @@ def _check_strategy(spec: JobSpec) -> None:
             if value is not None:
                 raise JobFileError(
                     f"{name} has no meaning for a batch, which is always restarted as a whole",
-                    hint="leave it out, or use kind: service", field=name,
-                )  # fmt: skip
+                    hint="leave it out, or use kind: service",
+                    field=name,
+                )
     strategy = spec.strategy or Strategy()
     rolling_only = {
         "canary": strategy.canary,
@@ -166,8 +170,9 @@ def _check_strategy(spec: JobSpec) -> None:
         if value and strategy.type == "Recreate":
             raise JobFileError(
                 f"strategy.{name} has no meaning with Recreate, which replaces everything at once",
-                hint="use type: RollingUpdate", field=f"strategy.{name}",
-            )  # fmt: skip
+                hint="use type: RollingUpdate",
+                field=f"strategy.{name}",
+            )
 
 
 IO_BPS_MIN: Final = 4096
@@ -318,8 +323,9 @@ def _check_available(job: ResolvedJob) -> None:
         if applies:
             raise JobFileError(
                 f"{name} conflicts with consistency: available, because {why}",
-                hint=f"change {name}, or use consistency: strong", field=name,
-            )  # fmt: skip
+                hint=f"change {name}, or use consistency: strong",
+                field=name,
+            )
 
 
 def _dependencies(spec: JobSpec) -> tuple[str, ...]:
@@ -343,13 +349,15 @@ def _check_system(spec: JobSpec) -> None:
         if applies:
             raise JobFileError(
                 f"{name} cannot be used with kind system, which keeps one copy running on every eligible node",
-                hint=f"leave it out; {hint}", field=name,
-            )  # fmt: skip
+                hint=f"leave it out; {hint}",
+                field=name,
+            )
     if has_local_volumes(spec):
         raise JobFileError(
             "a system job cannot use local volumes, because each belongs to a single node",
-            hint="use a hostPath or an emptyDir", field="volumes",
-        )  # fmt: skip
+            hint="use a hostPath or an emptyDir",
+            field="volumes",
+        )
 
 
 def _node_selector(given: dict[str, str], task: Task) -> tuple[tuple[str, str], ...]:
@@ -413,23 +421,26 @@ def _group_extended(requests: Mapping[str, Any]) -> dict[str, Any]:
     if len(names) > EXTENDED_MAX:
         raise JobFileError(
             f"resources.requests has {len(names)} extended resources, more than {EXTENDED_MAX}",
-            hint="advertise related resources under one name", field="resources.requests",
-        )  # fmt: skip
+            hint="advertise related resources under one name",
+            field="resources.requests",
+        )
     extended, built_in = {}, dict(requests)
     for name in names:
         field, amount = f"resources.requests.{name[:_QUOTED_MAX]}", built_in.pop(name)
         if _RESOURCE.fullmatch(name) is None or "kubernetes.io/" in name:
             raise JobFileError(
                 f"{field}: invalid resource name",
-                hint="write a domain and a name, as the nodes advertise it, such as example.com/fpga", field=field,
-            )  # fmt: skip
+                hint="write a domain and a name, as the nodes advertise it, such as example.com/fpga",
+                field=field,
+            )
         if isinstance(amount, str) and amount.isascii() and amount.isdigit() and len(amount) <= _QUOTED_MAX:
             amount = int(amount)
         if type(amount) is not int or not 1 <= amount <= UNITS_MAX:
             raise JobFileError(
                 f"{field}: {str(amount)[:_QUOTED_MAX]!r} is not a whole number from 1 to {UNITS_MAX}",
-                hint="extended resources are requested in whole units; omit those you do not need", field=field,
-            )  # fmt: skip
+                hint="extended resources are requested in whole units; omit those you do not need",
+                field=field,
+            )
         extended[name] = amount
     return {**built_in, "/": extended} if extended else built_in
 
@@ -502,8 +513,9 @@ def _check_tolerations(tolerations: tuple[Toleration, ...]) -> None:
         if toleration.operator == "Exists" and toleration.value:
             raise JobFileError(
                 f"tolerations[{position}].value: Exists matches every value",
-                hint="leave the value out, or use operator Equal", field=f"tolerations[{position}].value",
-            )  # fmt: skip
+                hint="leave the value out, or use operator Equal",
+                field=f"tolerations[{position}].value",
+            )
         if toleration.seconds is not UNSET and toleration.effect != "NoExecute":
             raise JobFileError(
                 f"tolerations[{position}].tolerationSeconds: only NoExecute taints evict running workloads",

@@ -63,8 +63,9 @@ def with_drivers(spec: JobSpec, rules: PlacementRules) -> PlacementRules:
     if any(len(term.match_expressions) >= REQUIREMENTS_MAX for term in terms):
         raise JobFileError(
             f"with runtimeClassName auto, a node affinity term may have {REQUIREMENTS_MAX - 1} expressions",
-            hint="remove one, or name a driver", field="affinity.nodeAffinity",
-        )  # fmt: skip
+            hint="remove one, or name a driver",
+            field="affinity.nodeAffinity",
+        )
     needs = [Requirement(driver_label(name), "In", (AVAILABLE,)) for name in rules.allowed_drivers()]
     terms = tuple(replace(term, match_expressions=(*term.match_expressions, need)) for term in terms for need in needs)
     return replace(rules, node_terms=terms)
@@ -82,14 +83,16 @@ def check_runtime(spec: JobSpec) -> None:
     if name == AUTO and not able:
         raise JobFileError(
             f"no driver supports all of {', '.join(FEATURES[each] for each in used)}",
-            hint="give every container an image, or leave runtimeClassName out", field="runtimeClassName",
-        )  # fmt: skip
+            hint="give every container an image, or leave runtimeClassName out",
+            field="runtimeClassName",
+        )
     if name != AUTO and name not in able:
         refused = ", ".join(FEATURES[each] for each in used if each in DRIVERS[name].refuses)
         raise JobFileError(
             f"runtimeClassName {name} does not support {refused}",
-            hint=f"change the job, or use {' or '.join(able)}" if able else "change the job", field="runtimeClassName",
-        )  # fmt: skip
+            hint=f"change the job, or use {' or '.join(able)}" if able else "change the job",
+            field="runtimeClassName",
+        )
 
 
 def check_function(spec: JobSpec, memory_request_bytes: int) -> None:
@@ -111,5 +114,6 @@ def check_function(spec: JobSpec, memory_request_bytes: int) -> None:
         least = format_memory(FUNCTION_SERVER_BYTES + function.instance_bytes)
         raise JobFileError(
             f"the memory request of {format_memory(memory_request_bytes)} has no room for an instance of the function",
-            hint=f"request at least {least}, or change function.memory", field="resources.requests.memory",
-        )  # fmt: skip
+            hint=f"request at least {least}, or change function.memory",
+            field="resources.requests.memory",
+        )

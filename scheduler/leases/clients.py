@@ -146,9 +146,10 @@ class ClientSessions:
                         return row.token
                     if self._state.index >= index and (row is None or session not in row.waiting):
                         raise CommandRejected(
-                            "lock-not-held", f"the session {session} is no longer waiting for {lock}",
+                            "lock-not-held",
+                            f"the session {session} is no longer waiting for {lock}",
                             "it released the lock, left the queue or ended",
-                        )  # fmt: skip
+                        )
                     await changed.wait()
         except TimeoutError:
             return 0
@@ -167,9 +168,10 @@ class ClientSessions:
 def serial_reused(session: str, serial: int) -> CommandRejected:
     """Return the error for a serial that was already used for a different request."""
     return CommandRejected(
-        "serial-reused", f"serial {serial} was already used for another request in session {session}",
+        "serial-reused",
+        f"serial {serial} was already used for another request in session {session}",
         "use increasing serials, and reuse one only to retry its request",
-    )  # fmt: skip
+    )
 
 
 def _checked(result: Result) -> Any:

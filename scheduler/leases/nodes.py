@@ -124,10 +124,16 @@ class NodeLeaseManager(LeaseManager):
         granted = [(r.node, r.number) for r, grant in zip(request.renewals, grants, strict=True) if not grant.code]
         if granted:
             self._trace.emit(
-                "lease", do="confirm", node=self._node, number=0, deadline_ns=0, term=self._term,
-                nodes=granted[:TRACED_RENEWALS_MAX], lease_ms=max(grant.lease_ms for grant in grants),
+                "lease",
+                do="confirm",
+                node=self._node,
+                number=0,
+                deadline_ns=0,
+                term=self._term,
+                nodes=granted[:TRACED_RENEWALS_MAX],
+                lease_ms=max(grant.lease_ms for grant in grants),
                 waited_us=(self._now_ns() - received_ns) // 1000,
-            )  # fmt: skip
+            )
 
     def _active_table(self) -> LeaseTable:
         if self._table is None or self._term != self._current_term():
@@ -323,10 +329,18 @@ class NodeLeaseManager(LeaseManager):
             silent_ms, lease_ms = overdue.silent_ns // MS_NS, max(timing.lease_ns, overdue.lease_ns) // MS_NS
             self._log.warning("declaring a node lost", node=overdue.node, silent_ms=silent_ms)
             self._trace.emit(
-                "lease", do="lost", node=overdue.node, number=overdue.number, deadline_ns=0, silent_ms=silent_ms,
-                term=self._term, lease_ms=lease_ms, delta_ms=timing.fence_margin_ns // MS_NS,
-                drift_ppm=timing.drift_ppm, grace_ms=self._grace_ns(overdue.node) // MS_NS,
-            )  # fmt: skip
+                "lease",
+                do="lost",
+                node=overdue.node,
+                number=overdue.number,
+                deadline_ns=0,
+                silent_ms=silent_ms,
+                term=self._term,
+                lease_ms=lease_ms,
+                delta_ms=timing.fence_margin_ns // MS_NS,
+                drift_ppm=timing.drift_ppm,
+                grace_ms=self._grace_ns(overdue.node) // MS_NS,
+            )
         losses = tuple(
             Loss(overdue.node, overdue.incarnation, overdue.registration, overdue.silent_ns // MS_NS)
             for overdue in batch

@@ -323,9 +323,16 @@ class Catalog(Struct, eq=False):
         """Return a copy that later updates do not change."""
         endpoints = {job: dict(of_job) for job, of_job in self.endpoints.items()}
         return Catalog(
-            self.generation, self.index, self.network, dict(self.services), endpoints, dict(self.policies),
-            dict(self.nodes), dict(self.jobs), self.routes,
-        )  # fmt: skip
+            self.generation,
+            self.index,
+            self.network,
+            dict(self.services),
+            endpoints,
+            dict(self.policies),
+            dict(self.nodes),
+            dict(self.jobs),
+            self.routes,
+        )
 
     def combined(self, overlay: CatalogUpdate) -> Catalog:
         """Return a copy with a fork's changes to available jobs. It keeps this catalog's generation and index.
@@ -350,9 +357,16 @@ class Catalog(Struct, eq=False):
         """Return the whole catalog as one update, for example to save it."""
         endpoints = tuple(each for of_job in self.endpoints.values() for each in of_job.values())
         return CatalogUpdate(
-            self.generation, self.index, 0, tuple(self.services.values()), endpoints, tuple(self.policies.values()),
-            tuple(self.nodes.values()), tuple(self.jobs.values()), network=self.network,
-        )  # fmt: skip
+            self.generation,
+            self.index,
+            0,
+            tuple(self.services.values()),
+            endpoints,
+            tuple(self.policies.values()),
+            tuple(self.nodes.values()),
+            tuple(self.jobs.values()),
+            network=self.network,
+        )
 
     def members(self, service: Service) -> list[Endpoint]:
         """Return the endpoints that a service publishes. A headless service resolves to their addresses."""

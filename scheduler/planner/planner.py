@@ -84,9 +84,15 @@ class SchedulingCycle:
     """
 
     def __init__(
-        self, planner: Planner, table: ScoreTable, skip: Collection[AttemptKey], limit: int, stopping: dict[int, None],
-        withheld: list[Assumption], now_ms: int,
-    ) -> None:  # fmt: skip
+        self,
+        planner: Planner,
+        table: ScoreTable,
+        skip: Collection[AttemptKey],
+        limit: int,
+        stopping: dict[int, None],
+        withheld: list[Assumption],
+        now_ms: int,
+    ) -> None:
         self._now_ms = now_ms
         self.table = table
         self.budget = limit
@@ -504,9 +510,15 @@ class SchedulingCycle:
         return False
 
     def _place_all(
-        self, job: JobRecord, request: PlacementRequest, keys: dict[int, AttemptKey], addresses: Int64s,
-        within: Sequence[DomainFilter], *, preempts: bool = False,
-    ) -> bool:  # fmt: skip
+        self,
+        job: JobRecord,
+        request: PlacementRequest,
+        keys: dict[int, AttemptKey],
+        addresses: Int64s,
+        within: Sequence[DomainFilter],
+        *,
+        preempts: bool = False,
+    ) -> bool:
         """Place these allocations on nodes that pass `within`. Place none and return False unless all fit."""
         addresses = addresses.copy()
         addresses[self._without_ports(job)] = 0

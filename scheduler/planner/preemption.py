@@ -301,10 +301,15 @@ class CapacityTrial:
     """
 
     def __init__(
-        self, left: Sequence[int], need: Sequence[int], devices: Int64s | None, gpus: int,
+        self,
+        left: Sequence[int],
+        need: Sequence[int],
+        devices: Int64s | None,
+        gpus: int,
         taken: Sequence[AttemptUsage],
-        constraints: ConstraintTrial | None = None, cpus: CpuTrial | None = None,
-    ) -> None:  # fmt: skip
+        constraints: ConstraintTrial | None = None,
+        cpus: CpuTrial | None = None,
+    ) -> None:
         self._cpus = cpus
         self._constraints = constraints
         self._left = list(left)

@@ -189,10 +189,12 @@ class Fork:
         if excess and not is_exempt:
             self.state.advance(entry.index, self.state.term)
             return JobResult(
-                index=entry.index, job=name, code="journal-full",
+                index=entry.index,
+                job=name,
+                code="journal-full",
                 message=f"this replica has no quorum, and {excess.message}",
                 hint=f"{LIMITS[excess.limit].remedy}; stopping a job still works",
-            ), []  # fmt: skip
+            ), []
         result = self._apply(entry)
         assert isinstance(result, JobResult), "job commands return a JobResult"
         if result.code or result.repeated:
@@ -220,9 +222,17 @@ class Fork:
         edits.append(edit)
         self._charge(job.id, edit)
         return self.event(
-            "edit", job=job.id, action=action, request_id=request_id, edit=entry.index, edit_hlc=hlc,
-            replicas=job.replicas, version=job.version, available=job.spec.is_available, tokens=edit.tokens,
-        )  # fmt: skip
+            "edit",
+            job=job.id,
+            action=action,
+            request_id=request_id,
+            edit=entry.index,
+            edit_hlc=hlc,
+            replicas=job.replicas,
+            version=job.version,
+            available=job.spec.is_available,
+            tokens=edit.tokens,
+        )
 
     def event(self, do: str, **fields: Any) -> Change:
         """Build a `provisional` trace event."""
@@ -310,12 +320,19 @@ class Fork:
         wanted = not attempts.stop_index[row] and attempts.version[row] >= job.revision_start
         held = map(port_number, attempts.ports.get(row, ()))
         return ProvisionalAttempt(
-            ordinal=attempts.ordinal[row], epoch=attempts.epoch[row], node=store.nodes.names[attempts.node[row]],
-            placed_ms=attempts.placed_ms[row], started_ms=attempts.started_ms[row], ready_ms=attempts.ready_ms[row],
-            host_ports=tuple(port for port in held if port in DYNAMIC_PORTS), wanted=wanted,
-            exit=end and _shortened(end), ended_ms=attempts.ended_ms[row], failures=attempts.failures[row],
+            ordinal=attempts.ordinal[row],
+            epoch=attempts.epoch[row],
+            node=store.nodes.names[attempts.node[row]],
+            placed_ms=attempts.placed_ms[row],
+            started_ms=attempts.started_ms[row],
+            ready_ms=attempts.ready_ms[row],
+            host_ports=tuple(port for port in held if port in DYNAMIC_PORTS),
+            wanted=wanted,
+            exit=end and _shortened(end),
+            ended_ms=attempts.ended_ms[row],
+            failures=attempts.failures[row],
             address=store.address_of(row),
-        )  # fmt: skip
+        )
 
 
 def _shortened(end: Exit) -> Exit:

@@ -44,9 +44,17 @@ LOST_AFTER_LEASES: Final = 2
 """An agent needs up to a lease to give up on the quorum, and some time to find this replica."""
 
 _ALLOWED: Final = (
-    commands.SubmitJob, commands.ScaleJob, commands.StopJob, commands.RegisterNode, commands.ReportStatuses,
-    commands.NodesLost, commands.Plan, commands.RollOut, commands.QuarantineJob, commands.PinRevision,
-)  # fmt: skip
+    commands.SubmitJob,
+    commands.ScaleJob,
+    commands.StopJob,
+    commands.RegisterNode,
+    commands.ReportStatuses,
+    commands.NodesLost,
+    commands.Plan,
+    commands.RollOut,
+    commands.QuarantineJob,
+    commands.PinRevision,
+)
 """A fork ignores the other commands that sessions propose, such as stop records for workloads that it does not know."""
 
 
@@ -262,9 +270,13 @@ class ProvisionalService:
             self._log.error("cannot copy the state for a fork", error=repr(error), exc_info=error)
             raise NoQuorum("this replica could not copy its state to schedule alone") from None
         return start_fork(
-            self.state, member.origin, member.cluster_id, previous=self._last_index, position=member.position,
+            self.state,
+            member.origin,
+            member.cluster_id,
+            previous=self._last_index,
+            position=member.position,
             now_ms=self._wall_ms(),
-        )  # fmt: skip
+        )
 
     async def _merge(self, fork: Fork) -> None:
         """Commit the fork's changes and delete it. Raises SkerryError, after which it can be repeated."""

@@ -198,9 +198,10 @@ def quorum_health(rows: Sequence[ReplicaStatus]) -> QuorumHealth:
     leader = next((row for row in reachable if row.role == LEADER and row.term == term), None)
     voter_sets = _voter_sets(rows, leader)
     following = [
-        row.id for row in reachable
+        row.id
+        for row in reachable
         if leader is not None and row.leader == leader.id and row.term == term and row.role != LEARNER
-    ]  # fmt: skip
+    ]
     if leader is None or _spare_voters(voter_sets, following) < 0:
         why = _unavailable_reason(rows, voter_sets, leader.id if leader else None, following)
         return QuorumHealth(False, 0, leader.id if leader else None, term, why)

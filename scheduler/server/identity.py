@@ -217,9 +217,13 @@ class CertificateIssuer:
         principal = Principal(self._config.cluster.name, request.role, request.name, result.pools, result.enrolled_ms)
         self._log.info("enrolled", role=request.role.value, name=request.name, join=digest[:12], ip=upgrade.remote)
         enrolled = AuditRecord(
-            caller="join token", token=digest[:12], address=upgrade.remote or "", action="enrol",
-            target=redact(f"{request.role} {request.name}"), result="ok",
-        )  # fmt: skip
+            caller="join token",
+            token=digest[:12],
+            address=upgrade.remote or "",
+            action="enrol",
+            target=redact(f"{request.role} {request.name}"),
+            result="ok",
+        )
         self._audit(enrolled)
         files = self._shared_files() if request.role is Role.REPLICA else {}
         return CertificateResponse(self._sign(authority, request, principal), files)

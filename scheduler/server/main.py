@@ -69,9 +69,11 @@ def _timed(plugin: Any, log: Logger, profile: str) -> Any:
                 if took_s > PLUGIN_SLOW_S and not slow:
                     slow = True
                     log.warning(
-                        "a profile plugin is slow and blocks the replica", profile=profile, function=name,
+                        "a profile plugin is slow and blocks the replica",
+                        profile=profile,
+                        function=name,
                         took_ms=round(took_s * 1000),
-                    )  # fmt: skip
+                    )
 
         return wrapper
 

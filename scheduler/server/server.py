@@ -356,10 +356,16 @@ class Replica:
         if self._credentials is None:
             return
         self._issuer = CertificateIssuer(
-            config=self.config, credentials=self._credentials, gate=self._gate, state=self.state,
-            proposer=self.proposals, members=self._joined_replicas, wall_ms=self._wall_ms, log=self._log,
+            config=self.config,
+            credentials=self._credentials,
+            gate=self._gate,
+            state=self.state,
+            proposer=self.proposals,
+            members=self._joined_replicas,
+            wall_ms=self._wall_ms,
+            log=self._log,
             audit=self.audit_log.add,
-        )  # fmt: skip
+        )
         self._renewer = Renewer(
             self._credentials,
             self._host.network,
@@ -503,10 +509,16 @@ class Replica:
             on_sessions=lambda replica, nodes: None,
         )
         return replace(
-            self.services, state=service.state, catalog=sessions.publisher, proposer=service, health=local,
-            agents=agents, log_reader=LogReader(agents), trace=NoTrace(),
+            self.services,
+            state=service.state,
+            catalog=sessions.publisher,
+            proposer=service,
+            health=local,
+            agents=agents,
+            log_reader=LogReader(agents),
+            trace=NoTrace(),
             submissions=SubmissionLimiter(backlog=int),
-        )  # fmt: skip
+        )
 
     def _add_services(self) -> None:
         """Create the components that serve agents and API clients."""
@@ -566,14 +578,29 @@ class Replica:
             state=self.state, proposer=self.proposals, renewals=self.client_renewals, wall_ms=self._wall_ms
         )
         self.autoscaler = Autoscaler(
-            node=self.node, others=self._peer_ids, peers=self.links, heartbeats=self.sessions.heartbeats,
-            catalog=self.sessions.catalog, trace=self.tracer, now_s=self._now_s, consensus=self.driver,
-            state=self.state, wall_ms=self._wall_ms, log=log,
-        )  # fmt: skip
+            node=self.node,
+            others=self._peer_ids,
+            peers=self.links,
+            heartbeats=self.sessions.heartbeats,
+            catalog=self.sessions.catalog,
+            trace=self.tracer,
+            now_s=self._now_s,
+            consensus=self.driver,
+            state=self.state,
+            wall_ms=self._wall_ms,
+            log=log,
+        )
         self.rebalancer = Rebalancer(
-            node=self.node, others=self._peer_ids, peers=self.links, heartbeats=self.sessions.heartbeats,
-            absent=self.scheduling.absent, consensus=self.driver, state=self.state, wall_ms=self._wall_ms, log=log,
-        )  # fmt: skip
+            node=self.node,
+            others=self._peer_ids,
+            peers=self.links,
+            heartbeats=self.sessions.heartbeats,
+            absent=self.scheduling.absent,
+            consensus=self.driver,
+            state=self.state,
+            wall_ms=self._wall_ms,
+            log=log,
+        )
         self.controllers += [self.autoscaler, self.rebalancer]
         self._add_features()
         self.services = Services(

@@ -58,9 +58,15 @@ class LogReader:
         self._readers = 0
 
     async def read(
-        self, nodes: Mapping[str, str], cursors: Mapping[str, str], *, lines_max: int, wait_ms: int,
-        epochs: Mapping[str, int] | None = None, raw: bool = False,
-    ) -> MergedLogs:  # fmt: skip
+        self,
+        nodes: Mapping[str, str],
+        cursors: Mapping[str, str],
+        *,
+        lines_max: int,
+        wait_ms: int,
+        epochs: Mapping[str, int] | None = None,
+        raw: bool = False,
+    ) -> MergedLogs:
         """Read the logs of the allocations in `nodes` (allocation to node), merged by time.
 
         If there are no new lines, wait up to `wait_ms` for some. `epochs` selects single attempts, by allocation.

@@ -434,7 +434,18 @@ def check_identity(principal: Principal, hello: AgentHello) -> None:
 
 def _matches(registration: Registration, hello: AgentHello) -> bool:
     fields = (
-        "incarnation", "boot_id", "capacity", "isolation", "isolation_why", "address", "labels", "taints",
-        "installation", "gpus", "cpus", "pool", "bridge",
-    )  # fmt: skip
+        "incarnation",
+        "boot_id",
+        "capacity",
+        "isolation",
+        "isolation_why",
+        "address",
+        "labels",
+        "taints",
+        "installation",
+        "gpus",
+        "cpus",
+        "pool",
+        "bridge",
+    )
     return all(getattr(registration, field) == getattr(hello, field) for field in fields)

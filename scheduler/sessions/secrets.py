@@ -116,6 +116,12 @@ class ValueService:
     def _record(self, action: str, node: str, request: ValuesRequest, **fields: object) -> None:
         if request.kind == SECRET:
             self._trace.emit(
-                "secret", do=action, index=self._state.index, node=node, allocation=request.allocation,
-                epoch=request.epoch, name=request.name, **fields,
-            )  # fmt: skip
+                "secret",
+                do=action,
+                index=self._state.index,
+                node=node,
+                allocation=request.allocation,
+                epoch=request.epoch,
+                name=request.name,
+                **fields,
+            )

@@ -396,10 +396,15 @@ def describe_endpoint(service: Service, each: Endpoint) -> dict[str, Any] | None
     if not _serves(service, each):
         return None
     return {
-        "allocation": each.allocation, "name": f"{each.hostname}.{service.name}", "address": each.address,
-        "node": each.node, "node_address": each.node_address, "ready": each.ready, "terminating": each.terminating,
+        "allocation": each.allocation,
+        "name": f"{each.hostname}.{service.name}",
+        "address": each.address,
+        "node": each.node,
+        "node_address": each.node_address,
+        "ready": each.ready,
+        "terminating": each.terminating,
         "ports": [msgspec.to_builtins(to) for port in service.ports if (to := port.target(each.ports))],
-    }  # fmt: skip
+    }
 
 
 def _kind(endpoint: Endpoint) -> Endpoint:
@@ -453,10 +458,15 @@ def _endpoints(
             continue
         key = job.allocation(attempts.ordinal[row]), attempts.epoch[row]
         found[key] = Endpoint(
-            *key, store.address_of(row), node.node, node.address, attempts.mappings.get(row, ()),
-            attempts.is_ready(row), terminating=bool(attempts.stop_index[row] or node.lost_index),
+            *key,
+            store.address_of(row),
+            node.node,
+            node.address,
+            attempts.mappings.get(row, ()),
+            attempts.is_ready(row),
+            terminating=bool(attempts.stop_index[row] or node.lost_index),
             canary=attempts.version[row] in canaries.get(job.id, ()),
-        )  # fmt: skip
+        )
     return found
 
 

@@ -40,10 +40,20 @@ from scheduler.state.tables.jobs import JobRecord
 from scheduler.state.tables.nodes import Registration
 
 _ATTEMPTS_ONLY: Final = (
-    commands.Plan, commands.ReportStatus, commands.ReportStatuses, commands.SubmitJob, commands.SubmitJobs,
-    commands.StopJob, commands.ScaleJob, commands.AutoscaleJob, commands.RestartJob, commands.RollOut,
-    commands.PromoteJob, commands.StartRuns, commands.PinRevision,
-)  # fmt: skip
+    commands.Plan,
+    commands.ReportStatus,
+    commands.ReportStatuses,
+    commands.SubmitJob,
+    commands.SubmitJobs,
+    commands.StopJob,
+    commands.ScaleJob,
+    commands.AutoscaleJob,
+    commands.RestartJob,
+    commands.RollOut,
+    commands.PromoteJob,
+    commands.StartRuns,
+    commands.PinRevision,
+)
 """The commands that can change attempts on many nodes, but never change a node itself."""
 
 

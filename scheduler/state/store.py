@@ -145,9 +145,17 @@ class StateStore:
         return row != NONE and self.attempts.state(row) in HOLDING
 
     def place(
-        self, job: JobRecord, ordinal: int, slot: int, *, index: int, time_ms: int,
-        adopted: ProvisionalAttempt | None = None, behind: bool = False, cpus: CpuPool | None = None,
-    ) -> int:  # fmt: skip
+        self,
+        job: JobRecord,
+        ordinal: int,
+        slot: int,
+        *,
+        index: int,
+        time_ms: int,
+        adopted: ProvisionalAttempt | None = None,
+        behind: bool = False,
+        cpus: CpuPool | None = None,
+    ) -> int:
         """Add an attempt on a node and return its row. The caller has checked every rule.
 
         An `adopted` attempt keeps its epoch and host ports, and does not wait for a predecessor that is stopping.
@@ -164,10 +172,20 @@ class StateStore:
         if job.dynamic_ports:
             ports = tuple(port_key(port.host_port, port.protocol) for port in mappings)
         row = attempts.add(
-            job=job.number, ordinal=ordinal, attempt=attempt, epoch=epoch, node=slot, version=job.version,
-            need=job.need, ports=ports, placed_ms=time_ms, previous=attempts.previous(before) if behind else before,
-            fence=job.fence, priority=job.spec.priority, draining=self.nodes.draining,
-        )  # fmt: skip
+            job=job.number,
+            ordinal=ordinal,
+            attempt=attempt,
+            epoch=epoch,
+            node=slot,
+            version=job.version,
+            need=job.need,
+            ports=ports,
+            placed_ms=time_ms,
+            previous=attempts.previous(before) if behind else before,
+            fence=job.fence,
+            priority=job.spec.priority,
+            draining=self.nodes.draining,
+        )
         if mappings:
             if not self.nodes.entries[slot].bridge and not job.spec.workload.network:  # it listens on the node itself
                 mappings = tuple(replace(port, host_port=port.container_port) for port in mappings)
@@ -257,10 +275,20 @@ class StateStore:
         else:  # it holds nothing, so it needs no free capacity
             before = job.newest_row(ordinal)
             row = job.newest[ordinal] = attempts.add(
-                job=job.number, ordinal=ordinal, attempt=next_attempt(job, attempts, ordinal), epoch=attempt.epoch,
-                node=slot, version=job.version, need=job.need, ports=(), placed_ms=attempt.placed_ms, previous=before,
-                fence=0, priority=job.spec.priority, draining=self.nodes.draining,
-            )  # fmt: skip
+                job=job.number,
+                ordinal=ordinal,
+                attempt=next_attempt(job, attempts, ordinal),
+                epoch=attempt.epoch,
+                node=slot,
+                version=job.version,
+                need=job.need,
+                ports=(),
+                placed_ms=attempt.placed_ms,
+                previous=before,
+                fence=0,
+                priority=job.spec.priority,
+                draining=self.nodes.draining,
+            )
             attempts.set_state(row, TRANSITIONS[AllocationState.RUNNING, exit_event(attempt.exit)])
             attempts.exits[row] = attempt.exit
             attempts.started_ms[row], attempts.ended_ms[row] = attempt.started_ms, min(attempt.ended_ms, time_ms)

@@ -232,12 +232,21 @@ def describe_attempts(
     found = []
     for row, code, ordinal, slot, epoch, attempt, pid in values:
         end = attempts.exits.get(row)
-        found.append({
-            "id": allocation_id(*job, ordinal), "node": names[slot], "epoch": epoch, "attempt": attempt,
-            "state": STATES[code].value, "pid": pid or None, "cgroup": attempts.cgroups.get(row),
-            "exit": None if end is None else msgspec.to_builtins(end), "ready": attempts.is_ready(row),
-            "restarts": attempts.restarts[row], "placed_ms": attempts.placed_ms[row],
-        })  # fmt: skip
+        found.append(
+            {
+                "id": allocation_id(*job, ordinal),
+                "node": names[slot],
+                "epoch": epoch,
+                "attempt": attempt,
+                "state": STATES[code].value,
+                "pid": pid or None,
+                "cgroup": attempts.cgroups.get(row),
+                "exit": None if end is None else msgspec.to_builtins(end),
+                "ready": attempts.is_ready(row),
+                "restarts": attempts.restarts[row],
+                "placed_ms": attempts.placed_ms[row],
+            }
+        )
         if attempts.address[row] > 0:
             found[-1]["address"] = str(IPv4Address(attempts.address[row]))
         if ports := attempts.mappings.get(row):
@@ -269,9 +278,18 @@ def allocation(store: StateStore, allocation: str) -> dict[str, Any] | None:
 
 def _unplaced(allocation: str) -> dict[str, Any]:
     return {
-        "id": allocation, "node": None, "epoch": 0, "attempt": 0, "state": "pending",
-        "pid": None, "cgroup": None, "exit": None, "ready": False, "restarts": 0, "placed_ms": 0,
-    }  # fmt: skip
+        "id": allocation,
+        "node": None,
+        "epoch": 0,
+        "attempt": 0,
+        "state": "pending",
+        "pid": None,
+        "cgroup": None,
+        "exit": None,
+        "ready": False,
+        "restarts": 0,
+        "placed_ms": 0,
+    }
 
 
 def cluster_view(store: StateStore, absent: Sequence[str], owner: str = "") -> ClusterView:

@@ -90,13 +90,21 @@ def tls_options(command: Callable[..., Any]) -> Callable[..., Any]:
             os.environ[str(option.envvar)] = "true" if value is True else os.path.abspath(value)
 
     ca_file = click.option(
-        "--ca-file", envvar=CA_VARIABLE, callback=export, expose_value=False, metavar="FILE",
+        "--ca-file",
+        envvar=CA_VARIABLE,
+        callback=export,
+        expose_value=False,
+        metavar="FILE",
         help=f"The cluster's CA certificate.  [env: {CA_VARIABLE}]",
-    )  # fmt: skip
+    )
     clear_text = click.option(
-        "--allow-clear-text", envvar=CLEAR_TEXT_VARIABLE, is_flag=True, callback=export, expose_value=False,
+        "--allow-clear-text",
+        envvar=CLEAR_TEXT_VARIABLE,
+        is_flag=True,
+        callback=export,
+        expose_value=False,
         help=f"Allow tokens to cross the network without TLS.  [env: {CLEAR_TEXT_VARIABLE}]",
-    )  # fmt: skip
+    )
     return ca_file(clear_text(command))
 
 
@@ -116,9 +124,14 @@ def connection_options(command: Callable[..., Any]) -> Callable[..., Any]:
     )
     token = click.option("--token", envvar="SKERRY_TOKEN", help="API token.  [env: SKERRY_TOKEN, or SKERRY_TOKEN_FILE]")
     timeout = click.option(
-        "--timeout", "timeout_s", type=click.FloatRange(0.1, 3600), default=10.0, show_default=True, metavar="SECONDS",
+        "--timeout",
+        "timeout_s",
+        type=click.FloatRange(0.1, 3600),
+        default=10.0,
+        show_default=True,
+        metavar="SECONDS",
         help="Timeout of each request.",
-    )  # fmt: skip
+    )
     return output_option(directory_option(tls_options(address(token(timeout(command))))))
 
 
@@ -223,9 +236,14 @@ def namespaced_argument(name: str, metavar: str, **attributes: Any) -> Callable[
         return f"{namespace}/{value}"
 
     option = click.option(
-        "-n", "--namespace", metavar="NAME", is_eager=True, expose_value=False, callback=remember,
+        "-n",
+        "--namespace",
+        metavar="NAME",
+        is_eager=True,
+        expose_value=False,
+        callback=remember,
         help="The namespace; or write NAMESPACE/NAME.  [default: default]",
-    )  # fmt: skip
+    )
     return lambda command: click.argument(name, metavar=metavar, callback=qualify, **attributes)(option(command))
 
 
@@ -324,11 +342,23 @@ def print_allocations(target: Target, allocations: Sequence[dict[str, Any]], hid
     network = {"address": "address", "host ports": "ports"}
     columns = ("allocation", "node", "state", "ready", "restarts", "age", "driver", "last exit", *network, *wide)
     rows = [
-        [a["id"], a["node"], format_state(a), "yes" if a["ready"] else "no", a["restarts"], format_age(a["placed_ms"]),
-         a.get("driver", a["node"] and "process"), last_exit(a), a.get("address"),
-         ", ".join(map(_format_port, a.get("ports", ()))), a["attempt"], a["epoch"], a["pid"]]
+        [
+            a["id"],
+            a["node"],
+            format_state(a),
+            "yes" if a["ready"] else "no",
+            a["restarts"],
+            format_age(a["placed_ms"]),
+            a.get("driver", a["node"] and "process"),
+            last_exit(a),
+            a.get("address"),
+            ", ".join(map(_format_port, a.get("ports", ()))),
+            a["attempt"],
+            a["epoch"],
+            a["pid"],
+        ]
         for a in allocations
-    ]  # fmt: skip
+    ]
     unused = [column for column, key in network.items() if not any(a.get(key) for a in allocations)]
     if all(a.get("driver", "oci") == "oci" for a in allocations):
         wide += ("driver",)

@@ -77,15 +77,23 @@ PROVISIONAL_WRITE = (
 @click.option("--request-id", help="Idempotency key: retrying with the same ID submits the job only once.")
 @click.option("--atomic", is_flag=True, help="Submit all jobs in one commit, or none of them.")
 @click.option(
-    "--if-version", "conditions", multiple=True, metavar="JOB=N",
+    "--if-version",
+    "conditions",
+    multiple=True,
+    metavar="JOB=N",
     help="Submit JOB only if it is at version N; 0 means that it must not exist. Repeatable.",
-)  # fmt: skip
+)
 @wait_options("Wait until a service is ready or a batch is complete.", default_s=60.0)
 @target_options
 def run_job(
-    target: Target, files: tuple[Path, ...], request_id: str | None, atomic: bool, conditions: tuple[str, ...],
-    wait: bool, wait_s: float,
-) -> int:  # fmt: skip
+    target: Target,
+    files: tuple[Path, ...],
+    request_id: str | None,
+    atomic: bool,
+    conditions: tuple[str, ...],
+    wait: bool,
+    wait_s: float,
+) -> int:
     """Submit the jobs or Kubernetes manifests in FILE (TOML, YAML or JSON); use - for standard input.
 
     A YAML file may hold several documents. All files are validated before anything is submitted.
@@ -157,9 +165,13 @@ def _format_acceptance(response: dict[str, Any], verb: str = "committed") -> str
 
 
 async def submit_and_wait(
-    client: Client, body: dict[str, Any], request_id: str, wait: bool, wait_s: float,
+    client: Client,
+    body: dict[str, Any],
+    request_id: str,
+    wait: bool,
+    wait_s: float,
     expected_version: int | None = None,
-) -> dict[str, Any]:  # fmt: skip
+) -> dict[str, Any]:
     """Submit a job and, with `wait`, poll until it is ready or complete.
 
     Raises:
@@ -375,10 +387,17 @@ def list_jobs(target: Target, namespace: str, state: str | None) -> int:
     else:
         wide = ("version", "failures", "pool", "priority")
         rows = [
-            [row["job"], row["kind"], format_state(row), _format_ready(row), row["restarts"],
-             format_age(row["created_ms"]), *(row[key] for key in wide)]
+            [
+                row["job"],
+                row["kind"],
+                format_state(row),
+                _format_ready(row),
+                row["restarts"],
+                format_age(row["created_ms"]),
+                *(row[key] for key in wide),
+            ]
             for row in response["jobs"]
-        ]  # fmt: skip
+        ]
         print_table(("job", "kind", "state", "ready", "restarts", "age", *wide), rows, hide=target.unless_wide(*wide))
         for row in response["jobs"]:
             if "quarantine" in row:
@@ -856,12 +875,17 @@ def _print_drivers(choice: dict[str, Any]) -> None:
     echo(f"\ndrivers on {choice['node']}, scored as {weight:g} x security + {1 - weight:g} x performance:")
     rows = [
         [
-            row["driver"], row["isolation"], row["security"], row["start_ms"] and f"{row['start_ms']} ms",
-            row["memory_kib"] and f"{row['memory_kib'] / 1024:.2f} MiB", row["performance"], row["score"],
+            row["driver"],
+            row["isolation"],
+            row["security"],
+            row["start_ms"] and f"{row['start_ms']} ms",
+            row["memory_kib"] and f"{row['memory_kib'] / 1024:.2f} MiB",
+            row["performance"],
+            row["score"],
             "chosen" if row["driver"] == choice["chosen"] else "excluded" if row["excluded"] else "",
         ]
         for row in choice["table"]
-    ]  # fmt: skip
+    ]
     print_table(("driver", "isolation", "security", "start", "memory", "performance", "score", "result"), rows)
     for row in choice["table"]:
         if row["excluded"]:

@@ -170,9 +170,16 @@ async def _run_under(held: Lock, command: tuple[str, ...], ttl_s: float) -> int:
                 loop.add_signal_handler(number, notify, number)
         names = {"SKERRY_LOCK": held.name, "SKERRY_LOCK_TOKEN": held.token, "SKERRY_LOCK_SESSION": held.session}
         supervisor = await asyncio.create_subprocess_exec(
-            sys.executable, "-P", "-m", lock_supervisor.__name__, str(read_end), *command,
-            env={**os.environ, **names}, process_group=0, pass_fds=[read_end],
-        )  # fmt: skip
+            sys.executable,
+            "-P",
+            "-m",
+            lock_supervisor.__name__,
+            str(read_end),
+            *command,
+            env={**os.environ, **names},
+            process_group=0,
+            pass_fds=[read_end],
+        )
         return await _guard(held, supervisor, notify, ttl_s)
     finally:
         await held.release()

@@ -48,9 +48,15 @@ T = TypeVar("T")
 @click.option("--raw", is_flag=True, help="Reproduce one allocation's stdout and stderr byte for byte.")
 @target_options
 def logs(
-    target: Target, target_name: str, follow: bool, tail: int | None, times: bool, container: str | None,
-    previous: bool, raw: bool,
-) -> int:  # fmt: skip
+    target: Target,
+    target_name: str,
+    follow: bool,
+    tail: int | None,
+    times: bool,
+    container: str | None,
+    previous: bool,
+    raw: bool,
+) -> int:
     """Print the logs of one allocation, or of all allocations of a job.
 
     Lines longer than 16 KiB are split, and each part but the last ends with "[line continues]".
@@ -167,9 +173,12 @@ def _write_raw(pieces: list[dict[str, Any]]) -> None:
 @click.argument("command", metavar="-- COMMAND...", nargs=-1, required=True)
 @click.option("-i", "--stdin", "has_input", is_flag=True, help="Pass standard input.  [default: with a terminal]")
 @click.option(
-    "-t/-T", "--tty/--no-tty", "has_tty", default=None,
+    "-t/-T",
+    "--tty/--no-tty",
+    "has_tty",
+    default=None,
     help="Give the command a terminal.  [default: if standard input and output are terminals]",
-)  # fmt: skip
+)
 @target_options
 def exec_command(
     target: Target, target_name: str, command: tuple[str, ...], has_input: bool, has_tty: bool | None

@@ -85,11 +85,17 @@ def status(target: Target) -> int:
     print_table(
         ("node", "state", "ready", "owner", "session", "isolation"),
         [
-            [n["id"], node_state(n), f"{n['ready']}/{n['allocations']}", n.get("owner"),
-             n.get("provisional_session") or n.get("session"), format_isolation(n, target)]
+            [
+                n["id"],
+                node_state(n),
+                f"{n['ready']}/{n['allocations']}",
+                n.get("owner"),
+                n.get("provisional_session") or n.get("session"),
+                format_isolation(n, target),
+            ]
             for n in response["nodes"]
         ],
-    )  # fmt: skip
+    )
     if "next_token" in response:
         counts = response["node_counts"]
         totals = ("total", "connected", "allocations")
@@ -103,13 +109,18 @@ def status(target: Target) -> int:
 def _print_routes(replicas: list[dict[str, Any]], *, wide: bool) -> None:
     """Print the routes between replicas: the relayed ones or, if `wide`, all."""
     rows = [
-        [row["id"], route["to"], ", ".join(route["via"]) or None,
-         "no response" if route["round_trip_ms"] is None else f"{route['round_trip_ms']:.1f} ms",
-         "up" if route["direct"] else "down", row["topology"]]
+        [
+            row["id"],
+            route["to"],
+            ", ".join(route["via"]) or None,
+            "no response" if route["round_trip_ms"] is None else f"{route['round_trip_ms']:.1f} ms",
+            "up" if route["direct"] else "down",
+            row["topology"],
+        ]
         for row in replicas
         for route in row.get("routes", ())
         if wide or route["via"]
-    ]  # fmt: skip
+    ]
     if rows:
         print()
         print_table(("from", "to", "via", "round trip", "direct link", "topology"), rows)

@@ -65,14 +65,22 @@ def list_nodes(target: Target) -> int:
     response = call(target, lambda client: client.nodes())
     rows = (
         [
-            n["id"], n["pool"], node_state(n) + _drain_summary(n), f"{n['ready']}/{n['allocations']}",
-            _share(n, "cpu"), _share(n, "memory"), format_age(n["created_ms"]), ", ".join(n["taints"]),
-            n["address"], format_resources(n["offered"]),
-            format_resources(n["allocated"]) + " (over)" * bool(n["overallocated"]), format_isolation(n, target),
+            n["id"],
+            n["pool"],
+            node_state(n) + _drain_summary(n),
+            f"{n['ready']}/{n['allocations']}",
+            _share(n, "cpu"),
+            _share(n, "memory"),
+            format_age(n["created_ms"]),
+            ", ".join(n["taints"]),
+            n["address"],
+            format_resources(n["offered"]),
+            format_resources(n["allocated"]) + " (over)" * bool(n["overallocated"]),
+            format_isolation(n, target),
             ", ".join(node_drivers(n["labels"])),
         ]
         for n in response["nodes"]
-    )  # fmt: skip
+    )
     wide = ("address", "offered", "allocated", "isolation", "drivers")
     columns = ("node", "pool", "state", "ready", "cpu", "memory", "age", "taints", *wide)
     return print_list(target, response, columns, rows, wide=wide)
@@ -218,14 +226,23 @@ async def _migrate_all(client: Client, name: str) -> None:
 @click.command()
 @namespaced_argument("allocation", "ALLOCATION", shell_complete=complete_jobs)
 @click.option(
-    "--to", "destination", default="", metavar="NODE", shell_complete=complete_nodes,
+    "--to",
+    "destination",
+    default="",
+    metavar="NODE",
+    shell_complete=complete_nodes,
     help="The destination.  [default: the best other node]",
-)  # fmt: skip
+)
 @click.option("--live-only", is_flag=True, help="Fail rather than restart the workload.")
 @click.option(
-    "--deadline", "deadline_s", type=click.FloatRange(1, TIMEOUT_MS_MAX / 1000), default=TIMEOUT_MS / 1000,
-    show_default=True, metavar="SECONDS", help="Abort the migration if it takes longer.",
-)  # fmt: skip
+    "--deadline",
+    "deadline_s",
+    type=click.FloatRange(1, TIMEOUT_MS_MAX / 1000),
+    default=TIMEOUT_MS / 1000,
+    show_default=True,
+    metavar="SECONDS",
+    help="Abort the migration if it takes longer.",
+)
 @target_options
 def migrate(target: Target, allocation: str, destination: str, live_only: bool, deadline_s: float) -> int:
     """Move a running allocation to another node, and wait until it runs there.

@@ -92,13 +92,15 @@ def list_routes(target: Target, namespace: str) -> int:
     response = call(target, lambda client: client.routes(namespace))
     rows = (
         [
-            each["route"], ", ".join(match.get("hosts", ())) or "*", match.get("path", "/"),
+            each["route"],
+            ", ".join(match.get("hosts", ())) or "*",
+            match.get("path", "/"),
             ", ".join(f"{_backend(to)} {to['percent']:g}%" for to in each["backends"]),
             sum(to["ready"] for to in each["backends"]),
         ]
         for each in response["routes"]
         for match in [each["spec"]["match"]]
-    )  # fmt: skip
+    )
     return print_list(target, response, ("route", "hosts", "path", "backends", "ready"), rows)
 
 

@@ -75,12 +75,14 @@ def show_service(target: Target, name: str) -> int:
         echo(f"warning: {warning}")
     rows = [
         [
-            each["name"], each["address"] or None, each["node"],
+            each["name"],
+            each["address"] or None,
+            each["node"],
             ", ".join(f"{each['node_address']}:{port['hostPort']}" for port in each["ports"]) or None,
             "ready" if each["ready"] else "terminating" if each["terminating"] else "not ready",
         ]
         for each in response["endpoints"]
-    ]  # fmt: skip
+    ]
     if rows:
         print()
         print_table(("endpoint", "address", "node", "published at", "state"), rows)

@@ -513,9 +513,13 @@ class Client:
         return await self._list("/v1/sites", "sites")
 
     async def set_site(
-        self, site: str, *, latency_ms: Mapping[str, float] | None = None, carbon: Mapping[str, Any] | None = None,
+        self,
+        site: str,
+        *,
+        latency_ms: Mapping[str, float] | None = None,
+        carbon: Mapping[str, Any] | None = None,
         forecast: Mapping[str, Any] | None = None,
-    ) -> dict[str, Any]:  # fmt: skip
+    ) -> dict[str, Any]:
         """Replace a site's round-trip times, add carbon measurements, or replace its carbon forecast.
 
         A carbon series is ``{"times_ms": [...], "grams_per_kwh": [...]}``, with increasing Unix times.
@@ -796,9 +800,16 @@ class Client:
     # --- streams ----------------------------------------------------------------------------
 
     async def logs(
-        self, target: str, *, cursor: str = "", lines_max: int = 1000, wait_ms: int = 0, container: str | None = None,
-        previous: bool = False, raw: bool = False,
-    ) -> dict[str, Any]:  # fmt: skip
+        self,
+        target: str,
+        *,
+        cursor: str = "",
+        lines_max: int = 1000,
+        wait_ms: int = 0,
+        container: str | None = None,
+        previous: bool = False,
+        raw: bool = False,
+    ) -> dict[str, Any]:
         """Read the logs of an allocation or job: ``{lines[t, allocation, stream, text], cursor, ended, current}``.
 
         ``t`` is when the line was written. If that is known only roughly, it is between ``earliest`` and ``t``.

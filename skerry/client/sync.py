@@ -117,9 +117,14 @@ class SyncClient:
         on_retry: Callable[[ApiError], None] | None = None,
     ) -> None:
         self._client = Client(
-            addresses, token=token, ca_file=ca_file, directory=directory, allow_clear_text=allow_clear_text,
-            timeout_s=timeout_s, on_retry=on_retry,
-        )  # fmt: skip
+            addresses,
+            token=token,
+            ca_file=ca_file,
+            directory=directory,
+            allow_clear_text=allow_clear_text,
+            timeout_s=timeout_s,
+            on_retry=on_retry,
+        )
         self._thread = _LoopThread(self._client)
         self._finalize = weakref.finalize(self, self._thread.close)
 

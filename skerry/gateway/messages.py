@@ -189,10 +189,17 @@ def read_request(
         b"%b %b HTTP/1.1\r\nHost: %b\r\n%b%b%b"
         b"X-Forwarded-For: %b\r\nX-Forwarded-Proto: %b\r\nX-Forwarded-Host: %b\r\nVia: 1.%d skerry\r\n\r\n"
     ) % (
-        method.encode(), target.encode(errors="surrogateescape"), authority,
-        _lines(each for each in headers if each[0].lower() in fields), framing, UPGRADE if websocket else b"",
-        chain, scheme, public_host, version[1],
-    )  # fmt: skip
+        method.encode(),
+        target.encode(errors="surrogateescape"),
+        authority,
+        _lines(each for each in headers if each[0].lower() in fields),
+        framing,
+        UPGRADE if websocket else b"",
+        chain,
+        scheme,
+        public_host,
+        version[1],
+    )
     path = routing_path(target.partition("?")[0])
     return Incoming(method, host[1].decode().lower().removesuffix("."), path, fields, client, length, websocket, head)
 

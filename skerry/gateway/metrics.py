@@ -16,42 +16,58 @@ def gateway_metrics(proxy: Proxy, *, connections: int, refused: int = 0, catalog
     """Yield all metrics of a gateway."""
     routes = proxy.table.routes.items()
     yield family(
-        "gateway_requests", "Routed requests by status; 499 if the client disconnected first",
+        "gateway_requests",
+        "Routed requests by status; 499 if the client disconnected first",
         (((name, status), count) for name, route in routes for status, count in route.responses.items()),
-        labels=("route", "status"), counts=True,
-    )  # fmt: skip
+        labels=("route", "status"),
+        counts=True,
+    )
     yield histogram_family(
-        "gateway_request_seconds", "Time from a request's arrival to its response headers, with queueing and retries",
-        (((name,), route.durations) for name, route in routes), labels=("route",),
-    )  # fmt: skip
+        "gateway_request_seconds",
+        "Time from a request's arrival to its response headers, with queueing and retries",
+        (((name,), route.durations) for name, route in routes),
+        labels=("route",),
+    )
     yield family(
-        "gateway_errors", "Error responses that the gateway made itself; the route is empty if none matched",
-        proxy.errors.items(), labels=("route", "code"), counts=True,
-    )  # fmt: skip
+        "gateway_errors",
+        "Error responses that the gateway made itself; the route is empty if none matched",
+        proxy.errors.items(),
+        labels=("route", "code"),
+        counts=True,
+    )
     yield family(
-        "gateway_retries", "Failed attempts that were retried, or that were not because they were over-budget",
+        "gateway_retries",
+        "Failed attempts that were retried, or that were not because they were over-budget",
         (((name, each), route.retries[each]) for name, route in routes for each in ("retried", "over-budget")),
-        labels=("route", "decision"), counts=True,
-    )  # fmt: skip
+        labels=("route", "decision"),
+        counts=True,
+    )
     yield family(
-        "gateway_function_starts", "Responses of functions, by whether their instance was warm or cold",
+        "gateway_function_starts",
+        "Responses of functions, by whether their instance was warm or cold",
         (((name, start), count) for name, route in routes for start, count in route.function_starts.items()),
-        labels=("route", "start"), counts=True,
-    )  # fmt: skip
+        labels=("route", "start"),
+        counts=True,
+    )
     states = {name: [t.breaker.state if t.breaker else "closed" for t in r.targets.values()] for name, r in routes}
     yield family(
-        "gateway_endpoints", "Ready endpoints by the state of their circuit breaker",
+        "gateway_endpoints",
+        "Ready endpoints by the state of their circuit breaker",
         (((name, each), found.count(each)) for name, found in states.items() for each in get_args(State)),
         labels=("route", "breaker"),
-    )  # fmt: skip
+    )
     yield family(
-        "gateway_queued_requests", "Requests that wait for a ready endpoint",
-        (((name,), route.queued) for name, route in routes), labels=("route",),
-    )  # fmt: skip
+        "gateway_queued_requests",
+        "Requests that wait for a ready endpoint",
+        (((name,), route.queued) for name, route in routes),
+        labels=("route",),
+    )
     yield family(
-        "gateway_refused_connections", "Connections closed at once, because --connections-max were busy",
-        [((), refused)], counts=True,
-    )  # fmt: skip
+        "gateway_refused_connections",
+        "Connections closed at once, because --connections-max were busy",
+        [((), refused)],
+        counts=True,
+    )
     for name, help_text, value in (
         ("active_requests", "Requests in progress, without open WebSockets", proxy.shedder.active),
         ("active_requests_limit", "The most requests in progress", proxy.shedder.capacity),

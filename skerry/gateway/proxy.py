@@ -125,9 +125,14 @@ class Proxy:
         self.active += 1
         try:
             incoming = read_request(
-                request.method, request.raw_path, request.version, request.raw_headers, request.remote or "",
-                tls=request.secure, trusted=self._trusted,
-            )  # fmt: skip
+                request.method,
+                request.raw_path,
+                request.version,
+                request.raw_headers,
+                request.remote or "",
+                tls=request.secure,
+                trusted=self._trusted,
+            )
             if self.catalog is None:
                 raise Rejected("not-ready", "the gateway has not received the routes yet")
             call = Call(request, incoming, self.table.match(incoming))
@@ -319,9 +324,13 @@ class Proxy:
         if call is not None:
             self._record(call, error.status)
         problem = {
-            "type": f"urn:skerry:problem:{error.code}", "title": error.code.replace("-", " "), "status": error.status,
-            "detail": str(error), "code": error.code, "hint": error.hint,
-        }  # fmt: skip
+            "type": f"urn:skerry:problem:{error.code}",
+            "title": error.code.replace("-", " "),
+            "status": error.status,
+            "detail": str(error),
+            "code": error.code,
+            "hint": error.hint,
+        }
         headers = {"Content-Type": PROBLEM_TYPE, "Server": "skerry", ERROR_HEADER: error.code}
         if error.status in (429, 503):
             headers["Retry-After"] = str(max(1, ceil(error.retry_after_s)))

@@ -26,9 +26,12 @@ class ServiceMeter:
         """Return the traffic of the interval that ends now, and start the next one."""
         self.add_active(0, now_s)
         traffic = ServiceTraffic(
-            service=service, requests=self.requests, errors=self.errors, queued=self.queued,
+            service=service,
+            requests=self.requests,
+            errors=self.errors,
+            queued=self.queued,
             concurrency=round(self._busy_s / interval_s, 3),
-        )  # fmt: skip
+        )
         self.requests, self.errors, self._busy_s = 0, 0, 0.0
         return traffic
 

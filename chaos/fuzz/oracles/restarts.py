@@ -89,12 +89,17 @@ def _history(state: FSM, record: JobRecord, ordinal: int) -> tuple[list[AttemptR
     failed = [row for row in rows if attempts.state(row) is AllocationState.FAILED and row not in faults]
     history = [
         AttemptRecord(
-            attempts.epoch[row], attempts.state(row), attempts.stop_index[row],
-            attempts.placed_ms[row], attempts.started_ms[row], attempts.ended_ms[row],
-            attempts.failures[row] - (row in failed) if row == adopted else 0, row in faults,
+            attempts.epoch[row],
+            attempts.state(row),
+            attempts.stop_index[row],
+            attempts.placed_ms[row],
+            attempts.started_ms[row],
+            attempts.ended_ms[row],
+            attempts.failures[row] - (row in failed) if row == adopted else 0,
+            row in faults,
         )
         for row in reversed(rows)
-    ]  # fmt: skip
+    ]
     is_first = len(chain) > 0 and attempts.attempt[chain[-1]] == 1
     return history, adopted is not None or len(rows) < len(chain) or is_first
 

@@ -669,10 +669,14 @@ def _rebalancing_calls(rng: Random, profile: Profile) -> list[Call]:
     if not profile.rebalances:
         return []
     policy: dict[str, Any] = {
-        "strategies": ["defragment", rng.choice(("balance", "balance", "consolidate"))], "max_moves": rng.randint(1, 4),
-        "cooldown_seconds": rng.randint(1, 2), "min_age_seconds": 0, "window_seconds": 1, "tolerance_percent": 5,
+        "strategies": ["defragment", rng.choice(("balance", "balance", "consolidate"))],
+        "max_moves": rng.randint(1, 4),
+        "cooldown_seconds": rng.randint(1, 2),
+        "min_age_seconds": 0,
+        "window_seconds": 1,
+        "tolerance_percent": 5,
         "score_load": rng.random() < 0.5,
-    }  # fmt: skip
+    }
     calls = [_call(rng, profile, START_MS + 100, "rebalance", "default", 6, policy=policy)]
     for name, spare in (("guarded", 0), ("roaming", 1)):
         size = {"replicas": 4, "resources": {"requests": {"cpu": "10m", "memory": "16Mi"}}}

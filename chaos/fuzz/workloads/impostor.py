@@ -62,9 +62,17 @@ class Impostor:
 
     async def _register(self, leader: str, node: str, pool: str) -> bool:
         hello = AgentHello(
-            protocol=agent_protocol.PROTOCOL_VERSION, node=node, incarnation=NAME, boot_id=NAME, cluster_id="",
-            capacity=Capacity(0, 0, 0), isolation="none", isolation_why="", address=NAME, pool=pool,
-        )  # fmt: skip
+            protocol=agent_protocol.PROTOCOL_VERSION,
+            node=node,
+            incarnation=NAME,
+            boot_id=NAME,
+            cluster_id="",
+            capacity=Capacity(0, 0, 0),
+            isolation="none",
+            isolation_why="",
+            address=NAME,
+            pool=pool,
+        )
         channel = await self._dial(leader, agent_protocol.SESSION_PATH, authorization(self._token))
         try:
             await channel.send_bytes(agent_protocol.encode_frame(Frame("", 0, 0, hello)))
@@ -80,9 +88,16 @@ class Impostor:
         if not views or (configuration := views[0].configuration) is None:
             raise ConnectionError(f"{leader} has stopped")
         hello = framing.Hello(
-            framing.PROTOCOL_VERSION, "sim", configuration.cluster_id, configuration.generation, NAME, NAME, NAME,
-            leader, peer_address(NAME),
-        )  # fmt: skip
+            framing.PROTOCOL_VERSION,
+            "sim",
+            configuration.cluster_id,
+            configuration.generation,
+            NAME,
+            NAME,
+            NAME,
+            leader,
+            peer_address(NAME),
+        )
         headers = {framing.HELLO_HEADER: framing.encode_hello(hello), **authorization(token)}
         return await self._dial(leader, framing.LINK_PATH, headers), views[0].term
 

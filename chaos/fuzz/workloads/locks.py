@@ -51,9 +51,13 @@ class LockWorkload:
     async def _run_client(self, use: LockUse) -> None:
         """Run one client: acquire, write, release and then attempt a stale write."""
         lock = Lock(
-            self._caller(use).call, use.lock, ttl_s=use.ttl_ms / 1000, wait_s=use.wait_ms / 1000,
-            client=use.name, now_ns=self._now_ns,
-        )  # fmt: skip
+            self._caller(use).call,
+            use.lock,
+            ttl_s=use.ttl_ms / 1000,
+            wait_s=use.wait_ms / 1000,
+            client=use.name,
+            now_ns=self._now_ns,
+        )
         self._emit_op(use, "acquire", "invoke")
         try:
             await lock.acquire()

@@ -144,9 +144,13 @@ def _digest(secret: str) -> str:
 
 def _holder(token: ApiToken) -> Caller:
     return Caller(
-        id=token.id, name=token.name, scope=Scope(token.scope), namespaces=token.namespaces,
-        permissions=tuple(map(Permission, token.permissions)), expires_ms=token.expires_ms,
-    )  # fmt: skip
+        id=token.id,
+        name=token.name,
+        scope=Scope(token.scope),
+        namespaces=token.namespaces,
+        permissions=tuple(map(Permission, token.permissions)),
+        expires_ms=token.expires_ms,
+    )
 
 
 def _describe(token: ApiToken) -> dict[str, Any]:

@@ -211,10 +211,15 @@ class Autoscaler(Controller):
             return status
         predictor, tracked = self._predictor(job), self._tracked.get(job.number) or _Tracked(policy)
         return replace(
-            status, enabled=True, min_replicas=policy.min_replicas, max_replicas=policy.max_replicas,
-            reason=tracked.reason or "no evaluation by the leader is available yet", metrics=tracked.metrics,
-            series=tuple(tracked.series), forecast=predictor.status() if predictor else None,
-        )  # fmt: skip
+            status,
+            enabled=True,
+            min_replicas=policy.min_replicas,
+            max_replicas=policy.max_replicas,
+            reason=tracked.reason or "no evaluation by the leader is available yet",
+            metrics=tracked.metrics,
+            series=tuple(tracked.series),
+            forecast=predictor.status() if predictor else None,
+        )
 
     def evaluated(self) -> Iterator[tuple[JobRecord, tuple[MetricStatus, ...], Forecast | None]]:
         """Yield each job that this replica autoscales now, with its latest readings and forecast."""
@@ -392,9 +397,14 @@ class Autoscaler(Controller):
 
         is_ready = [store.is_live(row) and store.attempts.is_ready(row) for row in rows]
         found = tracked.recommender.recommend(
-            now_s, job.replicas, tracked.metrics, forecast=predictor.expected(now_ms) if predictor else None,
-            in_use=traffic.in_use, hold="a rollout is in progress" if job.status.rolling_out else "", ready=is_ready,
-        )  # fmt: skip
+            now_s,
+            job.replicas,
+            tracked.metrics,
+            forecast=predictor.expected(now_ms) if predictor else None,
+            in_use=traffic.in_use,
+            hold="a rollout is in progress" if job.status.rolling_out else "",
+            ready=is_ready,
+        )
         found = self._feasible(job, found, is_ready)
         until_s, refused, message = tracked.rejected
         if found.replicas == refused and now_s < until_s:
@@ -407,10 +417,15 @@ class Autoscaler(Controller):
         if found.replicas == job.replicas:
             return None
         self._trace.emit(
-            "autoscale-input", job=job.id, based_on=job.submitted_index, before=job.replicas, after=found.replicas,
-            metrics=[metric.name for metric in policy.metrics], gateways=self._measurements.gateways,
+            "autoscale-input",
+            job=job.id,
+            based_on=job.submitted_index,
+            before=job.replicas,
+            after=found.replicas,
+            metrics=[metric.name for metric in policy.metrics],
+            gateways=self._measurements.gateways,
             measured=[attempt[0] for attempt in live if self._measurements.has_sample(attempt)],
-        )  # fmt: skip
+        )
         return AutoscaleJob(job.id, job.version, job.submitted_index, found.replicas, found.reason[:REASON_MAX], now_ms)
 
     def _missing_gateways(self) -> str:

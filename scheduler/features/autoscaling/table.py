@@ -12,7 +12,6 @@ from scheduler.model.limits import GATEWAYS_MAX
 from scheduler.state.hooks import FeatureState
 from scheduler.state.pages import NamedRows, Section
 from scheduler.state.results import Result
-from scheduler.state.store import StateStore
 
 
 class GatewayRow(Struct, frozen=True, gc=False, array_like=True):
@@ -42,9 +41,11 @@ class GatewayTable(FeatureState):
             return Result(index=index)
         if len(self.named) >= GATEWAYS_MAX:
             return Result(
-                index=index, code="too-many-gateways", message=f"the cluster knows {GATEWAYS_MAX} gateways already",
+                index=index,
+                code="too-many-gateways",
+                message=f"the cluster knows {GATEWAYS_MAX} gateways already",
                 hint="remove those that are gone with `skerry service forget-gateway`",
-            )  # fmt: skip
+            )
         self.named.put(GatewayRow(command.name, index))
         return Result(index=index, changes=(("gateway", {"do": "add", "index": index, "gateway": command.name}),))
 

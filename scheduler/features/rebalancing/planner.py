@@ -98,9 +98,13 @@ def plan_round(
             moves = tuple(nodes.move_of(step) for step in nodes.steps)
             targets = {each.target: None for each in moves}
             return replace(
-                plan, strategy=strategy, moves=moves, beneficiary=nodes.beneficiary, after=nodes.summary(),
+                plan,
+                strategy=strategy,
+                moves=moves,
+                beneficiary=nodes.beneficiary,
+                after=nodes.summary(),
                 idle_nodes=tuple(node for node in plan.idle_nodes if node not in targets),
-            )  # fmt: skip
+            )
         if nodes.work >= nodes.work_max:
             note = "found no move before the search reached its limit; a later round examines other nodes"
         plan = replace(plan, notes=(*plan.notes, f"{strategy}: {note}"))

@@ -227,6 +227,14 @@ def _save(store: StateStore, pool: str, last: Round) -> None:
 
 def _event(do: str, index: int, pool: str, last: Round, move: PlannedMove, why: str, **more: str | int) -> Change:
     return "rebalance", {
-        "do": do, "index": index, "pool": pool, "round": last.index, "allocation": move.allocation,
-        "job": move.allocation.rpartition(".")[0], "node": move.source, "target": move.target, "why": why, **more,
-    }  # fmt: skip
+        "do": do,
+        "index": index,
+        "pool": pool,
+        "round": last.index,
+        "allocation": move.allocation,
+        "job": move.allocation.rpartition(".")[0],
+        "node": move.source,
+        "target": move.target,
+        "why": why,
+        **more,
+    }

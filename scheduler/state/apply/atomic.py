@@ -100,10 +100,12 @@ def _over_quota(store: StateStore, index: int, specs: Mapping[str, ResolvedJob])
         if amount > max(quota, before[namespace, resource]):
             need, limit = format_amount(resource, amount), format_amount(resource, quota)
             return JobResult(
-                index=index, job="", code="over-quota",
+                index=index,
+                job="",
+                code="over-quota",
                 message=f"the services need {need} {resource} together, the quota of namespace {namespace} is {limit}",
                 hint=f"ask for less, or raise it: skerry namespace set {namespace} {resource}={need}",
-            )  # fmt: skip
+            )
     return None
 
 

@@ -41,9 +41,12 @@ def check_cycle(
     while cycle[-1] != name:
         cycle.append(needed_by[cycle[-1]])
     return JobResult(
-        index=index, job=name, code="dependency-cycle", message=f"dependency cycle: {' -> '.join(reversed(cycle))}",
+        index=index,
+        job=name,
+        code="dependency-cycle",
+        message=f"dependency cycle: {' -> '.join(reversed(cycle))}",
         hint="remove one of these jobs from another's depends_on",
-    )  # fmt: skip
+    )
 
 
 def release_dependents(store: StateStore, changed: Iterable[str], time_ms: int) -> None:

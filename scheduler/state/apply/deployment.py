@@ -59,10 +59,13 @@ def promote(store: StateStore, index: int, command: PromoteJob) -> JobResult:
         )
     if job.version != command.version:
         return JobResult(
-            index=index, job=name, version=job.version, code="version-conflict",
+            index=index,
+            job=name,
+            version=job.version,
+            code="version-conflict",
             message=f"{name} is at version {job.version}, not {command.version}",
             hint="read the job again, and retry with its version",
-        )  # fmt: skip
+        )
     if not job.status.rolling_out or job.status.promoted:
         return JobResult(index=index, job=name, version=job.version, outcome="unchanged")
     job.status = replace(job.status, promoted=True, resumed_ms=command.time_ms)
@@ -204,9 +207,13 @@ def step_of(store: StateStore, job: JobRecord, now_ms: int) -> Step:
     with store.jobs.guard(job, "reconciling its deployment"):
         update = scaled(job.spec, job.desired).update if job.is_system else job.spec.update
         step = next_step(
-            update, _fleet(store, job), began_ms=began_ms, promoted=job.status.promoted, now_ms=now_ms,
+            update,
+            _fleet(store, job),
+            began_ms=began_ms,
+            promoted=job.status.promoted,
+            now_ms=now_ms,
             needed=job.spec.available_min,
-        )  # fmt: skip
+        )
     if job.is_system and step.stop:  # its fleet leaves out the vacant ordinals
         ordinals = list(job.ordinal_on.values())
         return replace(step, stop=tuple(ordinals[position] for position in step.stop))
@@ -368,9 +375,15 @@ def still_awaited(job: JobRecord, spec: ResolvedJob) -> tuple[str, ...]:
 
 
 def revise(
-    store: StateStore, job: JobRecord, spec: ResolvedJob, index: int, time_ms: int, *, rolled_back_from: int = 0,
+    store: StateStore,
+    job: JobRecord,
+    spec: ResolvedJob,
+    index: int,
+    time_ms: int,
+    *,
+    rolled_back_from: int = 0,
     restarts: bool = False,
-) -> None:  # fmt: skip
+) -> None:
     """Make `spec` the job's next version and current revision. The caller saves and reconciles the job.
 
     The previous revision is archived, unless a stopped job returns with the same specification. With `restarts`,

@@ -49,10 +49,12 @@ def check_job(store: StateStore, spec: ResolvedJob, index: int) -> JobResult | N
         return None
     name, strong = job_id(namespace, spec.workload.job), [each for each in DRIVERS if not is_weaker(each, minimum)]
     return JobResult(
-        index=index, job=name, code="isolation-too-weak",
+        index=index,
+        job=name,
+        code="isolation-too-weak",
         message=f"{name} would use the {driver} driver, but namespace {namespace} requires {minimum} isolation",
         hint=f"set runtimeClassName to {' or '.join(strong)}, and use only features that it supports",
-    )  # fmt: skip
+    )
 
 
 def check_route(store: StateStore, route: RouteSpec, index: int) -> ServiceResult | None:
@@ -61,10 +63,11 @@ def check_route(store: StateStore, route: RouteSpec, index: int) -> ServiceResul
     if route.filter is None or not is_weaker(WASM, minimum):
         return None
     return ServiceResult(
-        index=index, code="isolation-too-weak",
+        index=index,
+        code="isolation-too-weak",
         message=f"a filter runs inside the gateway, but namespace {route.namespace} requires {minimum} isolation",
         hint="remove the filter, and check the requests in the service",
-    )  # fmt: skip
+    )
 
 
 def check_minimum(store: StateStore, index: int, command: SetNamespace) -> NamespaceResult | None:
@@ -80,10 +83,12 @@ def check_minimum(store: StateStore, index: int, command: SetNamespace) -> Names
         return None
     more = f" and {len(weak) - JOBS_NAMED} more" if len(weak) > JOBS_NAMED else ""
     return NamespaceResult(
-        index=index, namespace=namespace, code="isolation-too-weak",
+        index=index,
+        namespace=namespace,
+        code="isolation-too-weak",
         message=f"{', '.join(weak[:JOBS_NAMED])}{more} may run with less than {minimum} isolation",
         hint="remove filters, stop jobs or name a stronger runtimeClassName, and wait for old allocations to exit",
-    )  # fmt: skip
+    )
 
 
 def _is_weak(store: StateStore, job: JobRecord, minimum: str) -> bool:

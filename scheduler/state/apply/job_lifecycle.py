@@ -99,10 +99,18 @@ def autoscale(store: StateStore, index: int, command: AutoscaleJob) -> JobResult
         return result
     decision = Decision(command.time_ms, job.version, before, job.replicas, command.reason)
     store.jobs.decisions[job.number] = (*store.jobs.decisions.get(job.number, ()), decision)[-DECISIONS_KEPT:]
-    change: Change = ("autoscale", {
-        "index": index, "job": job.id, "version": job.version, "before": before, "after": job.replicas,
-        "based_on": command.submitted_index, "why": command.reason,
-    })  # fmt: skip
+    change: Change = (
+        "autoscale",
+        {
+            "index": index,
+            "job": job.id,
+            "version": job.version,
+            "before": before,
+            "after": job.replicas,
+            "based_on": command.submitted_index,
+            "why": command.reason,
+        },
+    )
     return replace(result, changes=(change, *result.changes))
 
 
@@ -300,9 +308,14 @@ def _put_version(
 
 
 def _accept(
-    store: StateStore, job: JobRecord, index: int, command: SubmitJob | StopJob, digest: bytes, outcome: str,
+    store: StateStore,
+    job: JobRecord,
+    index: int,
+    command: SubmitJob | StopJob,
+    digest: bytes,
+    outcome: str,
     rollout_events: Sequence[Change] = (),
-) -> JobResult:  # fmt: skip
+) -> JobResult:
     now_us = store.jobs.history.now_us
     if digest:  # the autoscaler has none, so that its decisions do not displace the request IDs of users
         store.jobs.remember(job, command.request_id, AcceptedRequest(digest, index, job.version, outcome, now_us))
@@ -310,22 +323,30 @@ def _accept(
     if digest and outcome != "unchanged":  # nor do its decisions beat a user's provisional edit
         store.merges.note_edit(job.id, index, available=job.spec.is_available)
     store.note_finished(job, command.time_ms)
-    change: Change = ("job", {
-        "do": "submit" if isinstance(command, SubmitJob) else "stop", "index": index, "job": job.id,
-        "version": job.version, "request_id": command.request_id, "outcome": outcome, "timestamp_us": now_us,
-        "replicas": job.spec.replicas,
-        **({"needed": job.spec.available_min} if job.spec.available_min and not job.stopped else {}),
-        **({"together": job.replicas} if job.spec.gang and not job.stopped else {}),
-        **({"stays_s": job.spec.shortest_toleration_s} if job.spec.shortest_toleration_s else {}),
-        **({"grace_s": grace_s} if (grace_s := job.spec.workload.task.termination_grace_period_seconds) else {}),
-        **({"overlap": job.spec.cron.overlap} if job.spec.cron != NO_CRON else {}),
-        **({"rolls": deployment.rollout_limits(job)} if job.status.rolling_out and not job.is_system else {}),
-        **({"available": True} if job.spec.is_available else {}),
-        **({"priority": job.spec.priority} if job.spec.priority else {}),
-        **({"estimate_ms": job.spec.estimate_ms} if job.spec.estimate_ms else {}),
-        **({"system": True} if job.is_system else {}),
-        **({"surge": deployment.rollout_limits(job)} if job.spec.update.surge_max else {}),
-    })  # fmt: skip
+    change: Change = (
+        "job",
+        {
+            "do": "submit" if isinstance(command, SubmitJob) else "stop",
+            "index": index,
+            "job": job.id,
+            "version": job.version,
+            "request_id": command.request_id,
+            "outcome": outcome,
+            "timestamp_us": now_us,
+            "replicas": job.spec.replicas,
+            **({"needed": job.spec.available_min} if job.spec.available_min and not job.stopped else {}),
+            **({"together": job.replicas} if job.spec.gang and not job.stopped else {}),
+            **({"stays_s": job.spec.shortest_toleration_s} if job.spec.shortest_toleration_s else {}),
+            **({"grace_s": grace_s} if (grace_s := job.spec.workload.task.termination_grace_period_seconds) else {}),
+            **({"overlap": job.spec.cron.overlap} if job.spec.cron != NO_CRON else {}),
+            **({"rolls": deployment.rollout_limits(job)} if job.status.rolling_out and not job.is_system else {}),
+            **({"available": True} if job.spec.is_available else {}),
+            **({"priority": job.spec.priority} if job.spec.priority else {}),
+            **({"estimate_ms": job.spec.estimate_ms} if job.spec.estimate_ms else {}),
+            **({"system": True} if job.is_system else {}),
+            **({"surge": deployment.rollout_limits(job)} if job.spec.update.surge_max else {}),
+        },
+    )
     return JobResult(
         index=index,
         job=job.id,
@@ -391,11 +412,13 @@ def _over_quota(store: StateStore, job: JobRecord | None, spec: ResolvedJob, ind
                 format_amount(shortfall.resource, shortfall.quota),
             )
             return JobResult(
-                index=index, job=name, code="over-quota",
+                index=index,
+                job=name,
+                code="over-quota",
                 message=f"{name} needs {need} {shortfall.resource} at once, "
                 f"the quota of namespace {namespace} is {limit}",
                 hint=f"ask for less, or raise it: skerry namespace set {namespace} {shortfall.resource}={need}",
-            )  # fmt: skip
+            )
     return None
 
 

@@ -208,9 +208,12 @@ def set_taints(store: StateStore, index: int, command: SetNodeTaints) -> NodeRes
         return _rejected(index, command.node, f"{OUT_OF_SERVICE} evicts nothing with that effect", "NoExecute")
     if off and not entry.lost_index:
         return NodeResult(
-            index=index, node=entry.node, code="node-not-lost", message=f"{entry.node} is not lost, and may run work",
+            index=index,
+            node=entry.node,
+            code="node-not-lost",
+            message=f"{entry.node} is not lost, and may run work",
             hint=f"switch its machine off first; to empty a reachable node: skerry node drain {entry.node}",
-        )  # fmt: skip
+        )
     given.update({(taint.key, taint.effect.value): taint for taint in command.put})
     if len(given) > TAINTS_MAX:
         return _rejected(index, command.node, f"a node has at most {TAINTS_MAX} given taints", "fewer taints")

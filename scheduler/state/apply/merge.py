@@ -204,9 +204,14 @@ class _JobMerger:
         is_lost = decision in ("conflict", "rejected") and edit.action != "stop"
         self._record(subject, decision, reason, spec=edit.spec if is_lost else None)
         self._trace(
-            subject, decision, reason, action=edit.action, request_id=edit.request_id, edit=edit.index,
+            subject,
+            decision,
+            reason,
+            action=edit.action,
+            request_id=edit.request_id,
+            edit=edit.index,
             edit_hlc=edit.hlc,
-        )  # fmt: skip
+        )
 
     def _check_request(self, job: JobRecord | None, edit: Edit) -> Verdict | None:
         workload = edit.spec.workload
@@ -255,9 +260,13 @@ class _JobMerger:
                 subject = f"{allocation} on {attempt.node}"
                 subjects.setdefault(verdict, []).append(subject)
                 self._trace(
-                    subject, *verdict, allocation=allocation, epoch=attempt.epoch, node=attempt.node,
+                    subject,
+                    *verdict,
+                    allocation=allocation,
+                    epoch=attempt.epoch,
+                    node=attempt.node,
                     ended=attempt.exit is not None,
-                )  # fmt: skip
+                )
         for verdict, names in subjects.items():
             more = f" and {len(names) - SUBJECTS_MAX} more" if len(names) > SUBJECTS_MAX else ""
             self._record(", ".join(names[:SUBJECTS_MAX]) + more, *verdict)

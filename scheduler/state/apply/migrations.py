@@ -51,10 +51,17 @@ def migrate(store: StateStore, index: int, command: Migrate) -> MigrationResult:
     plan = Plan((), "migration", command.reason, command.time_ms, store.shards.epoch)
     kind, fields = bind_event(store, plan, placement, job, row, index)
     migration = Migration(
-        index, command.allocation, command.epoch, store.nodes.names[store.attempts.node[job.newest_row(ordinal)]],
-        command.node, store.nodes.entries[slot].address, command.reason, command.live_only, command.time_ms,
+        index,
+        command.allocation,
+        command.epoch,
+        store.nodes.names[store.attempts.node[job.newest_row(ordinal)]],
+        command.node,
+        store.nodes.entries[slot].address,
+        command.reason,
+        command.live_only,
+        command.time_ms,
         command.time_ms + command.timeout_ms,
-    )  # fmt: skip
+    )
     changes = ((kind, {**fields, "migrates": command.epoch}), _save(store, migration, index))
     return MigrationResult(index=index, migration=index, changes=changes)
 
@@ -288,8 +295,14 @@ def _save(store: StateStore, migration: Migration, index: int, time_ms: int = 0)
         if (slot := store.nodes.slot_of.get(node)) is not None:
             store.nodes.touch_stops(slot, index)
     return "migrate", {
-        "do": migration.phase.value, "index": index, "id": migration.id, "allocation": migration.allocation,
-        "job": migration.allocation.rpartition(".")[0], "source_epoch": migration.source_epoch,
-        "source": migration.source, "destination": migration.destination, "method": migration.method,
+        "do": migration.phase.value,
+        "index": index,
+        "id": migration.id,
+        "allocation": migration.allocation,
+        "job": migration.allocation.rpartition(".")[0],
+        "source_epoch": migration.source_epoch,
+        "source": migration.source,
+        "destination": migration.destination,
+        "method": migration.method,
         "why": migration.error or migration.reason,
-    }  # fmt: skip
+    }

@@ -155,10 +155,16 @@ def _mark_node_lost(store: StateStore, entry: Registration, index: int, by: str,
         attempts.lost_index[row] = index
         store.update_pending(store.job_of(row), attempts.ordinal[row])
     return "node", {
-        "do": "lost", "index": index, "node": entry.node, "incarnation": entry.incarnation, "state": "lost",
-        "by": by, "silent_ms": silent_ms, "unknown": len(rows),
+        "do": "lost",
+        "index": index,
+        "node": entry.node,
+        "incarnation": entry.incarnation,
+        "state": "lost",
+        "by": by,
+        "silent_ms": silent_ms,
+        "unknown": len(rows),
         "capacity": capacity_fields(entry.capacity),
-    }  # fmt: skip
+    }
 
 
 def register(store: StateStore, index: int, command: RegisterNode) -> NodeResult:
@@ -233,10 +239,12 @@ def remove(store: StateStore, index: int, command: RemoveNode) -> NodeResult:
         return no_such_node(index, command.node)
     if not store.nodes.entries[slot].lost_index:
         return NodeResult(
-            index=index, node=command.node, code="node-not-lost",
+            index=index,
+            node=command.node,
+            code="node-not-lost",
             message=f"{command.node} is not lost, and may run work",
             hint="stop its agent and its workloads first; it is declared lost a few seconds later",
-        )  # fmt: skip
+        )
     changes = _end_attempts(store, slot, index, command.time_ms, replace(LOST_EXIT, detail="the node was removed"))
     changes += lose_volumes(store, index, command.node)
     entry = store.nodes.remove(slot, index)

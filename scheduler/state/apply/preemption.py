@@ -224,8 +224,12 @@ def nominate(store: StateStore, job: JobRecord, ordinal: int, placement: Placeme
     store.nominations.put(job.number, Nomination(ordinal, slot, placement.node_generation, job.version))
     store.reservations.end(job)
     return "preempt", {
-        "index": index, "job": job.id, "allocation": placement.allocation, "node": placement.node, "victims": names
-    }  # fmt: skip
+        "index": index,
+        "job": job.id,
+        "allocation": placement.allocation,
+        "node": placement.node,
+        "victims": names,
+    }
 
 
 def victims_of(store: StateStore, placement: Placement) -> list[int]:

@@ -75,9 +75,12 @@ def check_job_ports(store: StateStore, spec: ResolvedJob, index: int) -> JobResu
     for port in workload.host_ports():
         if service := store.services.node_ports.get(port):
             return JobResult(
-                index=index, job=name, code="port-taken", message=f"host port {port[0]} is the nodePort of {service}",
+                index=index,
+                job=name,
+                code="port-taken",
+                message=f"host port {port[0]} is the nodePort of {service}",
                 hint="choose another hostPort, or leave it out to get a dynamic one",
-            )  # fmt: skip
+            )
     return None
 
 

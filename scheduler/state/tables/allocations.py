@@ -131,15 +131,46 @@ class AttemptTable:
         self.dropped = 0
         """The number of rows that are dropped and not freed yet."""
 
-    def add(self, *, job: int, ordinal: int, attempt: int, epoch: int, node: int, version: int, need: Capacity,
-            ports: tuple[int, ...], placed_ms: int, previous: int, fence: int, priority: int,
-            draining: Container[int] = ()) -> int:  # fmt: skip
+    def add(
+        self,
+        *,
+        job: int,
+        ordinal: int,
+        attempt: int,
+        epoch: int,
+        node: int,
+        version: int,
+        need: Capacity,
+        ports: tuple[int, ...],
+        placed_ms: int,
+        previous: int,
+        fence: int,
+        priority: int,
+        draining: Container[int] = (),
+    ) -> int:
         """Add an attempt in state `placed` and return its row. `previous` is the row of its predecessor or `NONE`."""
         row = self.table.new_row()
-        fill(self._placed, row, (
-            job, ordinal, attempt, epoch, node, version, need.cpu_millicores, need.memory_bytes, need.pids,
-            need.storage_bytes, placed_ms, fence, priority, NONE, PLACED_CODE,
-        ))  # fmt: skip
+        fill(
+            self._placed,
+            row,
+            (
+                job,
+                ordinal,
+                attempt,
+                epoch,
+                node,
+                version,
+                need.cpu_millicores,
+                need.memory_bytes,
+                need.pids,
+                need.storage_bytes,
+                placed_ms,
+                fence,
+                priority,
+                NONE,
+                PLACED_CODE,
+            ),
+        )
         if ports:
             self.ports[row] = ports
         if need.extended:
@@ -335,8 +366,10 @@ class AttemptTable:
         """Return a copy-on-write snapshot in O(pages)."""
         frozen = AttemptTable(self.table.snapshot())
         frozen.ports, frozen.extended, frozen.gpus = (
-            self.ports.snapshot(), self.extended.snapshot(), self.gpus.snapshot()
-        )  # fmt: skip
+            self.ports.snapshot(),
+            self.extended.snapshot(),
+            self.gpus.snapshot(),
+        )
         frozen.cgroups, frozen.exits = self.cgroups.snapshot(), self.exits.snapshot()
         frozen.probe_failures = self.probe_failures.snapshot()
         frozen.drivers = self.drivers.snapshot()

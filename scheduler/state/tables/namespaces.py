@@ -184,9 +184,12 @@ def set_namespace(table: NamespaceTable, index: int, command: SetNamespace) -> N
     unknown = [name for name in (*command.put, *command.remove) if not is_dimension(name) and name not in LIMITS]
     if unknown:
         return NamespaceResult(
-            index=index, namespace=namespace, code="bad-quota", message=f"there is no quota for {unknown[0]!r}",
+            index=index,
+            namespace=namespace,
+            code="bad-quota",
+            message=f"there is no quota for {unknown[0]!r}",
             hint=_NAMES_HINT,
-        )  # fmt: skip
+        )
     for name, limit in LIMITS.items():
         if command.put.get(name, 0) > limit.cluster:
             most = format_amount(name, limit.cluster)
@@ -194,19 +197,24 @@ def set_namespace(table: NamespaceTable, index: int, command: SetNamespace) -> N
             return NamespaceResult(index=index, namespace=namespace, code="bad-quota", message=message, hint=hint)
     if namespace not in table.named and len(table.named) >= NAMESPACES_MAX:
         return NamespaceResult(
-            index=index, namespace=namespace, code="too-many-namespaces",
+            index=index,
+            namespace=namespace,
+            code="too-many-namespaces",
             message=f"{NAMESPACES_MAX} namespaces have a quota or a weight",
             hint="remove unused settings; a namespace without a quota or weight needs no entry",
-        )  # fmt: skip
+        )
     kept = {name: amount for name, amount in (basis.quota | basis.shares).items() if name not in command.remove}
     amounts = kept | command.put
     quota = {name: amount for name, amount in amounts.items() if name not in LIMITS}
     shares = {name: amounts[name] for name in LIMITS if name in amounts}
     if len(quota) > QUOTAS_MAX:
         return NamespaceResult(
-            index=index, namespace=namespace, code="bad-quota", message=f"that would be {len(quota)} quotas",
+            index=index,
+            namespace=namespace,
+            code="bad-quota",
+            message=f"that would be {len(quota)} quotas",
             hint=f"{QUOTAS_MAX} are allowed; remove those that are not needed",
-        )  # fmt: skip
+        )
     minimum = command.minimum_isolation or basis.minimum_isolation
     row = NamespaceRow(namespace, in_order(quota), command.weight or basis.weight, minimum, shares)
     if row == before:
@@ -263,10 +271,12 @@ def set_profile(table: ProfileTable, index: int, command: SetProfile) -> Namespa
     others = {name: each for name, each in table.selected.items() if name != namespace}
     if profile and len(others) >= NAMESPACES_MAX:
         return NamespaceResult(
-            index=index, namespace=namespace, code="too-many-namespaces",
+            index=index,
+            namespace=namespace,
+            code="too-many-namespaces",
             message=f"{NAMESPACES_MAX} namespaces have a profile of their own",
             hint="clear unused selections, or select one profile for the whole cluster",
-        )  # fmt: skip
+        )
     table.selected = {**others, namespace: profile} if profile else others
     if not namespace and table.learned is not None:
         table.learned = replace(table.learned, selected=None)

@@ -154,9 +154,12 @@ def set_pool(pools: PoolTable, nodes: NodeTable, index: int, command: SetPool) -
     pool, before = command.pool, pools.named.get(command.pool)
     if before is None and len(pools.named) >= POOLS_MAX:
         return PoolResult(
-            index=index, pool=pool, code="too-many-pools", message=f"{POOLS_MAX} pools are set",
+            index=index,
+            pool=pool,
+            code="too-many-pools",
+            message=f"{POOLS_MAX} pools are set",
             hint="remove unused pools; nodes can join a pool that has no settings",
-        )  # fmt: skip
+        )
     basis = pools.overcommit(pool)
     overcommit = Overcommit(command.cpu_percent or basis.cpu_percent, command.memory_percent or basis.memory_percent)
     row = replace(pools.row(pool), overcommit=overcommit, rebalance=command.rebalance or pools.row(pool).rebalance)
@@ -450,9 +453,19 @@ class NodeTable:
         """Remove a node that has no attempts left."""
         old = self.entries[slot]
         gone = replace(
-            old, capacity=Capacity(0, 0, 0), state=NodeState.READY, generation=old.generation + 1, labels={}, taints=(),
-            given_labels={}, given_taints=(), gpus=NO_GPUS, cpus=NO_CPUS, tainted_ms=UNSET, subnet="",
-        )  # fmt: skip
+            old,
+            capacity=Capacity(0, 0, 0),
+            state=NodeState.READY,
+            generation=old.generation + 1,
+            labels={},
+            taints=(),
+            given_labels={},
+            given_taints=(),
+            gpus=NO_GPUS,
+            cpus=NO_CPUS,
+            tainted_ms=UNSET,
+            subnet="",
+        )
         self.removed[slot] = index
         self.subnets.taken.pop(old.subnet, None)
         self.put(slot, gone)
@@ -499,10 +512,12 @@ class NodeTable:
     def sections(self) -> dict[str, Section]:
         """Return the replicated sections."""
         own: dict[str, Section] = {
-            "nodes/entries": self.entries, "nodes/stops": self.stops.pages, "nodes/removed": self.removed,
+            "nodes/entries": self.entries,
+            "nodes/stops": self.stops.pages,
+            "nodes/removed": self.removed,
             "nodes/lease": Value(int, lambda: self.lease_bound_ms, partial(setattr, self, "lease_bound_ms")),
             "nodes/subnets": self.subnets.section(),
-        }  # fmt: skip
+        }
         return {**self.table.sections("nodes"), **own}
 
     def put(self, slot: int, registration: Registration) -> None:

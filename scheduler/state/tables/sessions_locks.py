@@ -126,9 +126,12 @@ def acquire(locks: LockTable, index: int, session: str, command: AcquireLock) ->
     session_locks = locks.of_session.get(session, {})
     if lock in session_locks:
         return _rejected_lock(
-            index, lock, "lock-asked-already", f"the session holds {lock}, or waits for it",
+            index,
+            lock,
+            "lock-asked-already",
+            f"the session holds {lock}, or waits for it",
             "locks are not reentrant: use a separate session for each part of your program",
-        )  # fmt: skip
+        )
     if len(session_locks) >= SESSION_LOCKS_MAX:
         return _rejected_lock(
             index, lock, "too-many-locks", f"the session has {SESSION_LOCKS_MAX} locks", "open another session"
@@ -246,9 +249,12 @@ def open_session(sessions: SessionTable, index: int, command: OpenSession) -> Se
     session = f"{command.time_ms:x}-{index}"
     if len(sessions) >= SESSIONS_MAX:
         return SessionResult(
-            index=index, session="", code="too-many-sessions", message=f"{SESSIONS_MAX} client sessions are open",
+            index=index,
+            session="",
+            code="too-many-sessions",
+            message=f"{SESSIONS_MAX} client sessions are open",
             hint="close unused sessions; a session also expires when it is not renewed",
-        )  # fmt: skip
+        )
     sessions.named.put(SessionRow(session, command.ttl_ms, command.client, index, command.time_ms))
     fields = {"do": "open", "index": index, "session": session, "ttl_ms": command.ttl_ms, "client": command.client}
     return SessionResult(index=index, session=session, ttl_ms=command.ttl_ms, changes=(("session", fields),))
@@ -270,23 +276,29 @@ def apply_once(sessions: SessionTable, index: int, command: Once, execute: Calla
     number = sessions.named.number_of.get(command.session)
     if number is None:
         return _rejected_request(
-            index, "session-expired", f"the session {command.session} has ended",
+            index,
+            "session-expired",
+            f"the session {command.session} has ended",
             "an earlier try may have taken effect: check its outcome, then open a new session",
-        )  # fmt: skip
+        )
     slot = number * WINDOW + command.serial % WINDOW
     cached = sessions.responses.get(slot)
     if cached is not None and cached.serial == command.serial:
         return results.decode_result(cached.result)
     if cached is not None and cached.serial > command.serial:
         return _rejected_request(
-            index, "answer-forgotten", f"request {command.serial} is older than the last {WINDOW} of its session",
+            index,
+            "answer-forgotten",
+            f"request {command.serial} is older than the last {WINDOW} of its session",
             "use increasing serials, and retry only requests that have no response",
-        )  # fmt: skip
+        )
     if cached is None and len(sessions.responses) >= RESPONSES_MAX:
         return _rejected_request(
-            index, "too-many-answers", f"{RESPONSES_MAX} responses are cached for client sessions",
+            index,
+            "too-many-answers",
+            f"{RESPONSES_MAX} responses are cached for client sessions",
             "close sessions that are not needed",
-        )  # fmt: skip
+        )
     result = execute()
     sessions.responses[slot] = CachedResponse(command.serial, results.encode_result(result))
     return replace(result, changes=tuple(_tag_with_request(command, change) for change in result.changes))

@@ -110,10 +110,12 @@ def set_owners(shards: ShardTable, index: int, command: SetOwners) -> OwnersResu
     owners = tuple(sorted(dict.fromkeys(command.owners)))
     if command.epoch != shards.epoch + 1:
         return OwnersResult(
-            index=index, epoch=shards.epoch, code="stale-epoch",
+            index=index,
+            epoch=shards.epoch,
+            code="stale-epoch",
             message=f"epoch {command.epoch} does not follow {shards.epoch}",
             hint="read the current owners and retry",
-        )  # fmt: skip
+        )
     if not 0 < len(owners) <= OWNERS_MAX:
         return OwnersResult(
             index=index, epoch=shards.epoch, code="bad-owners", message=f"{len(owners)} owners are not 1..{OWNERS_MAX}"
@@ -121,8 +123,12 @@ def set_owners(shards: ShardTable, index: int, command: SetOwners) -> OwnersResu
     before = shards.owners
     shards.put((*shards.history, ShardAssignment(command.epoch, command.time_ms, owners)))
     fields: dict[str, Any] = {
-        "index": index, "epoch": command.epoch, "owners": list(owners), "by": command.decided_by,
-        "moved_ppm": round(1_000_000 * moved_share(before, owners)), "why": command.why,
+        "index": index,
+        "epoch": command.epoch,
+        "owners": list(owners),
+        "by": command.decided_by,
+        "moved_ppm": round(1_000_000 * moved_share(before, owners)),
+        "why": command.why,
         "probes": [shards.owner(key) for key in PROBES],
-    }  # fmt: skip
+    }
     return OwnersResult(index=index, epoch=command.epoch, owners=owners, changes=(("shard", fields),))

@@ -268,21 +268,38 @@ _FILE = click.Path(path_type=Path, dir_okay=False)
 @click.option("--listen-admin", metavar="HOST:PORT", help="Serve /metrics and /ready here, without authentication.")
 @click.option("--id", "name", help="A unique name that stays the same after a restart.  [default: HOSTNAME-PORT]")
 @click.option(
-    "--trusted-proxy", "trusted", multiple=True, type=ip_network, metavar="CIDR",
+    "--trusted-proxy",
+    "trusted",
+    multiple=True,
+    type=ip_network,
+    metavar="CIDR",
     help="Keep the X-Forwarded headers of clients in this network. Repeatable.",
-)  # fmt: skip
+)
 @click.option(
-    "--requests-max", type=click.IntRange(1, 1_000_000), default=1024, show_default=True, metavar="N",
+    "--requests-max",
+    type=click.IntRange(1, 1_000_000),
+    default=1024,
+    show_default=True,
+    metavar="N",
     help="Requests in progress. Low priority is rejected from 50% of this, and normal priority from 90%.",
-)  # fmt: skip
+)
 @click.option(
-    "--connections-max", type=click.IntRange(1, 1_000_000), default=4096, show_default=True, metavar="N",
+    "--connections-max",
+    type=click.IntRange(1, 1_000_000),
+    default=4096,
+    show_default=True,
+    metavar="N",
     help="Client connections per port.",
-)  # fmt: skip
+)
 @click.option(
-    "--drain-timeout", "drain_s", type=click.FloatRange(0, 86_400), default=30.0, show_default=True, metavar="SECONDS",
+    "--drain-timeout",
+    "drain_s",
+    type=click.FloatRange(0, 86_400),
+    default=30.0,
+    show_default=True,
+    metavar="SECONDS",
     help="How long requests and WebSockets may continue after SIGTERM.",
-)  # fmt: skip
+)
 @click.option("--catalog-file", type=_FILE, help="Save the catalog here, to restart while the replicas are down.")
 @click.option("--trace-dir", type=click.Path(path_type=Path, file_okay=False), help="Write a trace to this directory.")
 @die_with_option

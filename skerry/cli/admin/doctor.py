@@ -70,9 +70,11 @@ def _judge(check: str, fine: str, problem: str, remedy: str, severity: Result = 
 
 @click.command()
 @click.option(
-    "--data-dir", type=click.Path(path_type=Path, exists=True, file_okay=False), default=".",
+    "--data-dir",
+    type=click.Path(path_type=Path, exists=True, file_okay=False),
+    default=".",
     help="A directory on the disk to check.  [default: the current one]",
-)  # fmt: skip
+)
 @click.option("--strict", is_flag=True, help="Also exit 1 on warnings; use it on machines that will run an agent.")
 @connection_options
 def doctor(data_dir: Path, strict: bool, **connection: Any) -> int:

@@ -44,9 +44,12 @@ def tls() -> None:
 @click.argument("replicas", nargs=-1, required=True, metavar="ID[=HOST,...]...")
 @click.option("--cluster", default="skerry", show_default=True, help="The cluster's name.")
 @click.option(
-    "--out", type=click.Path(path_type=Path, file_okay=False), default="skerry-tls", show_default=True,
+    "--out",
+    type=click.Path(path_type=Path, file_okay=False),
+    default="skerry-tls",
+    show_default=True,
     help="The directory to create.",
-)  # fmt: skip
+)
 def init(replicas: tuple[str, ...], cluster: str, out: Path) -> int:
     """Create a CA, the API token and a credentials directory for each of the first replicas.
 
@@ -139,10 +142,16 @@ def ls(target: Target) -> int:
     """
     response = call(target, lambda client: client.join_tokens())
     rows = (
-        [row["id"], row["role"], row["name"] or "any", ",".join(row["pools"]) or "any", row["uses"],
-         _time(row["expires_ms"])]
+        [
+            row["id"],
+            row["role"],
+            row["name"] or "any",
+            ",".join(row["pools"]) or "any",
+            row["uses"],
+            _time(row["expires_ms"]),
+        ]
         for row in response["tokens"]
-    )  # fmt: skip
+    )
     return print_list(target, response, ("id", "role", "name", "pools", "uses left", "expires"), rows)
 
 
@@ -207,16 +216,22 @@ def api_token() -> None:
 @api_token.command("create")
 @click.argument("name")
 @click.option(
-    "--scope", type=click.Choice(["read", "submit", "operate"]), default="read", show_default=True,
+    "--scope",
+    type=click.Choice(["read", "submit", "operate"]),
+    default="read",
+    show_default=True,
     help="submit also changes jobs; operate also manages nodes, quotas and tokens.",
-)  # fmt: skip
+)
 @click.option(
     "-n", "--namespace", "namespaces", multiple=True, help="A namespace to allow; repeatable.  [default: all]"
 )
 @click.option(
-    "--allow", "permissions", type=click.Choice([each.value for each in Permission]), multiple=True,
+    "--allow",
+    "permissions",
+    type=click.Choice([each.value for each in Permission]),
+    multiple=True,
     help="A further permission; repeatable.",
-)  # fmt: skip
+)
 @click.option("--ttl", default="30d", show_default=True, help="How long the token is valid, or `never` to expire.")
 @target_options
 def create_api_token(
@@ -306,10 +321,17 @@ def audit(target: Target, since: str | None, until: str | None, caller: str, ref
     for replica, why in response["missing"].items():
         progress(f"warning: the records of {replica} are missing: {why}")
     rows = (
-        [_time(row["time_ms"]), row["replica"], row.get("caller"), row.get("address"), row["action"], row.get("target"),
-         row["result"] + (f" ({row['count']} times)" if "count" in row else "")]
+        [
+            _time(row["time_ms"]),
+            row["replica"],
+            row.get("caller"),
+            row.get("address"),
+            row["action"],
+            row.get("target"),
+            row["result"] + (f" ({row['count']} times)" if "count" in row else ""),
+        ]
         for row in response["records"]
-    )  # fmt: skip
+    )
     columns = ("time", "replica", "caller", "address", "action", "target", "result")
     return print_list(target, response, columns, rows, wide=("replica", "address"))
 

@@ -44,9 +44,12 @@ def policy() -> None:
 @_cluster
 @click.option("--out", type=_PATH, default="policy.json", show_default=True, help="Where the model goes.")
 @click.option(
-    "--algorithm", type=click.Choice(["q-learning", "ppo"]), default="q-learning", show_default=True,
+    "--algorithm",
+    type=click.Choice(["q-learning", "ppo"]),
+    default="q-learning",
+    show_default=True,
     help="ppo needs PyTorch.",
-)  # fmt: skip
+)
 @click.option("--episodes", "count", type=click.IntRange(1), default=64, show_default=True, help="Replays to run.")
 @click.option("--alpha", type=_WEIGHT, default=0.1, show_default=True, help="The weight of latency in the reward.")
 @click.option("--beta", type=_WEIGHT, default=1.0, show_default=True, help="The weight of cost in the reward.")
@@ -122,9 +125,14 @@ def evaluate(file: Path, episodes: Sequence[str], cluster: Path, allow_seen: boo
 @click.option("--column", required=True, metavar="NAME", help="The column with the load.")
 @click.option("--step", type=click.IntRange(1, 86_400), default=300, show_default=True, help="Seconds between rows.")
 @click.option(
-    "--season", "seasons", type=click.IntRange(2), multiple=True, default=(3600, 86_400, 604_800), metavar="SECONDS",
+    "--season",
+    "seasons",
+    type=click.IntRange(2),
+    multiple=True,
+    default=(3600, 86_400, 604_800),
+    metavar="SECONDS",
     help="A period with which the load repeats. Repeatable. Default: an hour, a day and a week.",
-)  # fmt: skip
+)
 @click.option("--horizon", type=click.IntRange(1, 16), default=3, show_default=True, help="Steps to forecast.")
 @click.option("--updates", type=click.IntRange(1, 100_000), default=1000, show_default=True, help="Gradient steps.")
 @click.option("--seed", type=_SEED, default=0, show_default=True, help="The same seed gives the same model.")

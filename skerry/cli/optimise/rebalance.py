@@ -73,29 +73,47 @@ def rebalance(target: Target, pool: str, strategy: str | None, dry_run: bool) ->
 @click.option("--max-moves", type=click.IntRange(1, 64), help="Moves per round. Default: 5.")
 @click.option("--cooldown", "cooldown_seconds", type=_SECONDS, metavar="SECONDS", help="Between rounds. Default: 60.")
 @click.option(
-    "--min-age", "min_age_seconds", type=click.IntRange(0, 86_400), metavar="SECONDS",
+    "--min-age",
+    "min_age_seconds",
+    type=click.IntRange(0, 86_400),
+    metavar="SECONDS",
     help="How long an allocation stays before it is moved by load. Default: 300.",
-)  # fmt: skip
+)
 @click.option(
     "--window", "window_seconds", type=_SECONDS, metavar="SECONDS", help="Load is averaged over this. Default: 1200."
 )
 @click.option(
-    "--tolerance", "tolerance_percent", type=_PERCENT, metavar="PERCENT",
+    "--tolerance",
+    "tolerance_percent",
+    type=_PERCENT,
+    metavar="PERCENT",
     help="The gap between nodes that balance accepts, relative to the mean load. Default: 30.",
-)  # fmt: skip
+)
 @click.option(
-    "--target-load", "target_percent", type=_PERCENT, metavar="PERCENT",
+    "--target-load",
+    "target_percent",
+    type=_PERCENT,
+    metavar="PERCENT",
     help="The CPU load up to which consolidate fills a node. Default: 70.",
-)  # fmt: skip
+)
 @click.option(
-    "--forecast", "lead_seconds", type=click.IntRange(0, 18_000), metavar="SECONDS",
+    "--forecast",
+    "lead_seconds",
+    type=click.IntRange(0, 18_000),
+    metavar="SECONDS",
     help="Plan for the highest load that is forecast within this time.",
-)  # fmt: skip
+)
 @target_options
 def set_rebalancing(
-    target: Target, name: str, strategies: tuple[str, ...], score_load: bool, off: bool, manual: bool,
-    lead_seconds: int | None, **limits: int | None,
-) -> int:  # fmt: skip
+    target: Target,
+    name: str,
+    strategies: tuple[str, ...],
+    score_load: bool,
+    off: bool,
+    manual: bool,
+    lead_seconds: int | None,
+    **limits: int | None,
+) -> int:
     """Replace a pool's rebalancing policy. Omitted options return to their defaults.
 
     \b

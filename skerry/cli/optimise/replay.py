@@ -26,10 +26,13 @@ _PATH = click.Path(path_type=Path)
 @click.argument("workloads", nargs=-1, type=_PATH, metavar="[WORKLOAD]...")
 @click.option("--cluster", type=_PATH, metavar="FILE", help="The TOML file that describes nodes, sites and policies.")
 @click.option(
-    "--policy", "names", multiple=True, metavar="NAME",
+    "--policy",
+    "names",
+    multiple=True,
+    metavar="NAME",
     help="A policy of the cluster file, or a profile. Repeatable; the first is the baseline. Default: all policies of "
     "the file, or else spread and binpack.",
-)  # fmt: skip
+)
 @click.option("--report", type=_PATH, default="replay.html", show_default=True, help="Where the HTML report goes.")
 @click.option("--example", is_flag=True, help="Write a small example to ./replay-example and replay it.")
 @output_option

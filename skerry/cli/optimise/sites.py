@@ -68,9 +68,14 @@ def list_sites(target: Target) -> int:
 @click.option("--clear", is_flag=True, help="Remove what is not given. By default it is kept.")
 @target_options
 def assign(
-    target: Target, nodes: tuple[str, ...], name: str | None, price: float | None, reserved: bool, watts: str | None,
+    target: Target,
+    nodes: tuple[str, ...],
+    name: str | None,
+    price: float | None,
+    reserved: bool,
+    watts: str | None,
     clear: bool,
-) -> int:  # fmt: skip
+) -> int:
     """Give nodes a site, a price or a power curve.
 
     \b

@@ -48,8 +48,11 @@ def start_detached(directory: Path, arguments: Sequence[str], on_progress: Calla
         os.fchmod(log.fileno(), 0o600)  # it receives the dashboard's login URL
         child = subprocess.Popen(  # noqa: S603  # our own interpreter and arguments
             [sys.executable, "-P", "-m", "skerry", "dev", "--dir", str(directory), *arguments],
-            stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True,
-        )  # fmt: skip
+            stdin=subprocess.DEVNULL,
+            stdout=log,
+            stderr=log,
+            start_new_session=True,
+        )
     deadline, lines_shown = time.monotonic() + START_S, 0
     try:
         while time.monotonic() < deadline:

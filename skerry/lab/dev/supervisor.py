@@ -154,11 +154,18 @@ class Supervisor:
         common = ["--die-with", str(os.getpid())]
         if name == "proxy":
             arguments = [
-                "chaos", "proxy", "--listen", f"{HOST}:{self._layout.chaos_port}",
-                "--proxies", str(self._directory / "proxy.json"),
-                "--token-file", str(self._directory / "chaos-token"),
-                "--trace", str(self._directory / "trace"), *common,
-            ]  # fmt: skip
+                "chaos",
+                "proxy",
+                "--listen",
+                f"{HOST}:{self._layout.chaos_port}",
+                "--proxies",
+                str(self._directory / "proxy.json"),
+                "--token-file",
+                str(self._directory / "chaos-token"),
+                "--trace",
+                str(self._directory / "trace"),
+                *common,
+            ]
         else:
             role = "agent" if name in self._layout.agents else "replica"
             arguments = [role, "--config", str(self._directory / f"{name}.toml"), *common]

@@ -194,10 +194,16 @@ def read_description(file: Path) -> Description:
         for each in parsed.policies
     )
     return Description(
-        nodes=tuple(nodes), start_ms=int(parsed.start.timestamp() * 1000), interval_ms=int(parsed.interval),
-        duration_ms=parsed.duration and int(parsed.duration), overcommit=Overcommit(*percents), sites=found,
-        clients=parsed.clients, workload=parsed.workload, policies=policies,
-    )  # fmt: skip
+        nodes=tuple(nodes),
+        start_ms=int(parsed.start.timestamp() * 1000),
+        interval_ms=int(parsed.interval),
+        duration_ms=parsed.duration and int(parsed.duration),
+        overcommit=Overcommit(*percents),
+        sites=found,
+        clients=parsed.clients,
+        workload=parsed.workload,
+        policies=policies,
+    )
 
 
 def read_openb_nodes(file: Path, facts: NodeFacts = sites.NO_FACTS) -> Iterator[Node]:

@@ -121,9 +121,11 @@ class Rebalancer:
 def rounds_on_request(interval_seconds: int) -> RebalancePolicy:
     """Return the pool's settings under which a policy is trained."""
     return RebalancePolicy(
-        strategies=("balance", "consolidate"), automatic=False, window_seconds=interval_seconds,
+        strategies=("balance", "consolidate"),
+        automatic=False,
+        window_seconds=interval_seconds,
         cooldown_seconds=min(60, interval_seconds),
-    )  # fmt: skip
+    )
 
 
 class Learner:
@@ -205,9 +207,13 @@ class Policy(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
         if job.gpu_thousandths:
             requests["gpu"] = format_gpu(job.gpu_thousandths)
         file: dict[str, Any] = {
-            "name": job.name, "kind": job.kind, "command": ["/bin/true"], "replicas": job.replicas,
-            "gang": job.replicas > 1, "resources": {"requests": requests},
-        }  # fmt: skip
+            "name": job.name,
+            "kind": job.kind,
+            "command": ["/bin/true"],
+            "replicas": job.replicas,
+            "gang": job.replicas > 1,
+            "resources": {"requests": requests},
+        }
         deadlines = self.deadlines or self.wait_for_cleaner_hour
         if job.estimate_s and (self.estimates or deadlines):
             file["estimated_run_time"] = math.ceil(job.estimate_s)
@@ -216,9 +222,10 @@ class Policy(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
         if self.uses_sites:  # no workload format says where a job's data is
             weights = replace(self.weights, data=0, latency=self.weights.latency if job.region else 0)
             file["placement"] = {
-                "weights": msgspec.to_builtins(weights), "clients": {job.region: 1} if weights.latency else {},
+                "weights": msgspec.to_builtins(weights),
+                "clients": {job.region: 1} if weights.latency else {},
                 "wait_for_cleaner_hour": self.wait_for_cleaner_hour and "deadline" in file,
-            }  # fmt: skip
+            }
         if job.gpu_models:
             term = {"matchExpressions": [{"key": GPU_LABEL, "operator": "In", "values": list(job.gpu_models)}]}
             file["affinity"] = {"nodeAffinity": {REQUIRED: {"nodeSelectorTerms": [term]}}}

@@ -33,11 +33,14 @@ def render(title: str, description: Description, results: Sequence[Result], note
             else "",
             plots.level("Nodes on", "nodes", lambda part: mean(part, "nodes_on")),
             plots.level(
-                "Imbalance", "% of a node", lambda part: mean(part, "imbalance"),
+                "Imbalance",
+                "% of a node",
+                lambda part: mean(part, "imbalance"),
                 "The standard deviation of the CPU load of the nodes that are on.",
             ),
             plots.level(
-                "CPU demand unserved", "cores",
+                "CPU demand unserved",
+                "cores",
                 lambda part: round(mean(part, "cpu_demand") - mean(part, "cpu_served")) / 1000,
             ),
         ],
@@ -50,15 +53,19 @@ def render(title: str, description: Description, results: Sequence[Result], note
             plots.total("Cost", "currency of the prices", "cost", "Every node needs a price."),
             plots.total("Energy", "kWh", "energy_kwh", "Every node needs a power curve."),
             plots.total(
-                "Carbon", "kg CO2", "carbon_kg",
+                "Carbon",
+                "kg CO2",
+                "carbon_kg",
                 "Every node needs a power curve, and a site whose carbon intensities cover the replay.",
             ),
             plots.level(
-                "Client latency", "ms", lambda part: mean(part, "latency_ms"),
+                "Client latency",
+                "ms",
+                lambda part: mean(part, "latency_ms"),
                 needs="The description needs clients, and every site their latencies.",
             ),
         ],
-    }  # fmt: skip
+    }
     text = "".join(f"<p>{escape(note)}</p>" for note in (f"{size}. The baseline is {results[0].policy}.", *notes))
     cards = {"Summary": [_table(results)], **sections}
     body = "".join(f'<section class="card"><h2>{name}</h2>{"".join(parts)}</section>' for name, parts in cards.items())

@@ -162,9 +162,13 @@ class Replay:
             for name, site in self.description.sites.items()
         }
         return Observation(
-            now_ms=now_ms, node_cpu=self._meter.node_cpu, allocation_cpu=used, cpu_capacity=capacity, sites=sites,
+            now_ms=now_ms,
+            node_cpu=self._meter.node_cpu,
+            allocation_cpu=used,
+            cpu_capacity=capacity,
+            sites=sites,
             pending_jobs=len(self.cluster.state.store.jobs.pending),
-        )  # fmt: skip
+        )
 
     def _publish_carbon(self) -> None:
         """Give the cluster the intensities that were measured since the last call, as an operator would."""

@@ -137,9 +137,13 @@ def _swf_jobs(rows: Iterable[Row], description: Description) -> Iterator[Arrival
             continue
         replicas = -(-processors // per_allocation)
         job = Job(
-            number=number, kind="batch", replicas=replicas, cpu_millicores=-(-processors * size.cpu // replicas),
-            memory_bytes=-(-processors * size.memory // replicas), estimate_s=estimate_s if estimate_s > 0 else None,
-        )  # fmt: skip
+            number=number,
+            kind="batch",
+            replicas=replicas,
+            cpu_millicores=-(-processors * size.cpu // replicas),
+            memory_bytes=-(-processors * size.memory // replicas),
+            estimate_s=estimate_s if estimate_s > 0 else None,
+        )
         if options.made_up_deadlines:
             deadline_s = run_s + (options.slack / 1000 if options.slack else max(3600, run_s * (1 + number % 4)))
             job = replace(job, estimate_s=job.estimate_s or max(1, run_s), deadline_s=deadline_s)
@@ -155,9 +159,12 @@ def read_openb_jobs(file: Path) -> Iterator[tuple[Job, Row]]:
             raise row.error("gpu_milli", f"{gpus} GPUs of {share} thousandths", "ask for a share of one, or whole GPUs")
         models = sorted({model.strip() for model in row.get("gpu_spec").split("|")} - {""}) if gpus else []
         job = Job(
-            number=number, cpu_millicores=row.whole("cpu_milli"), memory_bytes=row.whole("memory_mib") << 20,
-            gpu_thousandths=gpus * share, gpu_models=tuple(models),
-        )  # fmt: skip
+            number=number,
+            cpu_millicores=row.whole("cpu_milli"),
+            memory_bytes=row.whole("memory_mib") << 20,
+            gpu_thousandths=gpus * share,
+            gpu_models=tuple(models),
+        )
         yield job, row
 
 

@@ -63,8 +63,12 @@ def train_lstm(
         if update % _CHECK_EVERY == 0 or update == updates:
             gates = layer_of(torch.hstack([lstm.weight_ih_l0, lstm.weight_hh_l0]), lstm.bias_ih_l0 + lstm.bias_hh_l0)
             model = LstmModel(
-                step_seconds=step_seconds, periods=tuple(periods), window=WINDOW, scale=scale, gates=gates,
+                step_seconds=step_seconds,
+                periods=tuple(periods),
+                window=WINDOW,
+                scale=scale,
+                gates=gates,
                 head=layer_of(head.weight, head.bias),
-            )  # fmt: skip
+            )
             candidates.append((float(np.abs(changes_ahead(model, seen[split:]) - changes[split:]).mean()), model))
     return min(candidates, key=lambda each: each[0])[1]

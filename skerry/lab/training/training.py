@@ -37,9 +37,12 @@ def train(
     """
     function = (_ppo if algorithm == "ppo" else _q_learning)(env, episodes, seed, say)
     return PolicyModel(
-        interval_seconds=env.description.interval_ms // 1000, alpha=env.alpha, beta=env.beta,
-        trained_on=tuple(digests), function=function,
-    )  # fmt: skip
+        interval_seconds=env.description.interval_ms // 1000,
+        alpha=env.alpha,
+        beta=env.beta,
+        trained_on=tuple(digests),
+        function=function,
+    )
 
 
 def _q_learning(cluster: ClusterEnv, episodes: int, seed: int, say: Callable[[str], None]) -> QTable:
@@ -88,9 +91,16 @@ def _ppo(cluster: ClusterEnv, episodes: int, seed: int, say: Callable[[str], Non
     torch.set_num_threads(1)  # the replay dominates, and the network is tiny
     env = RelativeReward(cluster)
     agent = PPO(
-        "MlpPolicy", env, n_steps=256, gamma=DISCOUNT, learning_rate=1e-3, ent_coef=0.01, seed=seed, device="cpu",
+        "MlpPolicy",
+        env,
+        n_steps=256,
+        gamma=DISCOUNT,
+        learning_rate=1e-3,
+        ent_coef=0.01,
+        seed=seed,
+        device="cpu",
         policy_kwargs={"net_arch": [32, 32]},
-    )  # fmt: skip
+    )
     say(f"training for {episodes * env.mean_steps:,} steps")
     agent.learn(episodes * env.mean_steps)
     modules = [*agent.policy.mlp_extractor.policy_net, agent.policy.action_net]
