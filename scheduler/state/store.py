@@ -544,7 +544,9 @@ class StateStore:
             self.identities,
             *self.features,
         )
-        return {name: section for table in tables for name, section in table.sections().items()}
+        sections = {name: section for table in tables for name, section in table.sections().items()}
+        # Sorted, so that the digest does not depend on which table or feature owns a section.
+        return dict(sorted(sections.items()))
 
     def update_pending(self, job: JobRecord, ordinal: int) -> None:
         """Add the allocation to the pending queue or remove it, according to its newest attempt."""

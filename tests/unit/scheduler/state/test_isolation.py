@@ -10,13 +10,14 @@ import pytest
 from agents.fingerprint import driver_labels
 from scheduler.errors import JobFileError
 from scheduler.explain.placement import explain
-from scheduler.fsm import FSM, views
+from scheduler.fsm import FSM
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.model import commands
 from scheduler.model.agent_protocol import Assignment
 from scheduler.model.drivers import Isolation
 from scheduler.model.routes import RouteSpec
 from scheduler.model.types import ResolvedJob
+from scheduler.state import views
 from scheduler.state.apply.deployment import rollback_target
 from tests.support.scheduler_world import STOPPED, World
 from tests.unit.scheduler.provisional.test_merge import Side, decisions

@@ -9,13 +9,14 @@ import msgspec
 import pytest
 
 from scheduler.explain.placement import why_not_placed
-from scheduler.fsm import FSM, catalog
+from scheduler.fsm import FSM
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.model import commands
 from scheduler.model.catalog import DYNAMIC_PORTS, Catalog, CatalogGap, CatalogUpdate, Policy, ServiceSpec
 from scheduler.model.network import ClusterNetwork, NodeSubnet
 from scheduler.model.types import Capacity, NetworkRule, ResolvedJob
 from scheduler.planner.planner import Planner
+from scheduler.state import catalog
 from scheduler.state.catalog import CatalogFeed, Cursor
 from scheduler.state.tables import services
 from tests.support.budget import seeds

@@ -5,8 +5,9 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import astuple, replace
 
-from scheduler.fsm import FSM, sharing
+from scheduler.fsm import FSM
 from scheduler.jobspec.resolve import resolve_object
+from scheduler.state import sharing
 from scheduler.state.tables.jobs import JobRow
 from tests.support.scheduler_world import World
 
