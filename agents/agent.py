@@ -56,7 +56,6 @@ from cluster.identity.principal import Role
 from cluster.runtime.host import Host, SystemHost
 from cluster.telemetry import span_export
 from cluster.telemetry.trace import Tracer, lease_sample
-from raft.errors import SkerryError
 from scheduler.model.agent_protocol import (
     PROTOCOL_VERSION,
     AgentHello,
@@ -77,6 +76,7 @@ from scheduler.model.agent_protocol import (
 from scheduler.model.catalog import CatalogGap, CatalogUpdate
 from scheduler.model.provisional import is_provisional
 from scheduler.model.types import LABELS_MAX, LEAVING, NO_CPUS, TAINTS_MAX, Taint, TaintEffect
+from skerry.base.errors import SkerryError
 
 log = structlog.get_logger(__name__)
 

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Coroutine
 from typing import Any, TypeVar
 
-from raft.errors import SkerryError
+from skerry.base.errors import SkerryError
 
 _E = TypeVar("_E", bound=BaseException)
 _T = TypeVar("_T")

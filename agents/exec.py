@@ -16,8 +16,8 @@ from typing import Final
 
 from agents.sandboxer import events
 from agents.sandboxer_client import SandboxClient, SandboxerRefused
-from raft.errors import SkerryError
 from scheduler.model.agent_protocol import EXEC_CHUNK_BYTES, EXEC_IDLE_S, ExecReply, ExecRequest, ExecStart, ExecStep
+from skerry.base.errors import SkerryError
 
 SESSIONS_MAX: Final = 16
 SESSIONS_PER_ALLOCATION_MAX: Final = 8

@@ -10,7 +10,6 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from raft.node.telemetry import Histogram
 from scheduler.model.node_metrics import (
     ALLOCATIONS_MAX,
     BUCKETS_S,
@@ -25,6 +24,7 @@ from scheduler.model.node_metrics import (
     Timings,
 )
 from scheduler.model.task import NAME_PATTERN
+from skerry.base.histogram import Histogram
 
 RETAIN_NS: Final = 300 * 10**9
 """How long a job keeps its metrics after its last attempt on the node."""

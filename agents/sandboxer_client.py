@@ -28,11 +28,11 @@ from agents.health.probes import encode_checks
 from agents.hooks import Launch, expand
 from agents.sandboxer import protocol
 from agents.sandboxer.events import STOPPED, Health
-from raft.errors import SkerryError
 from scheduler.model.agent_protocol import Assignment
 from scheduler.model.drivers import PROCESS, WASM
 from scheduler.model.provisional import is_provisional
 from scheduler.model.types import Exit
+from skerry.base.errors import SkerryError
 
 READS_PER_WAKE = 64
 

@@ -24,7 +24,6 @@ from cluster.identity.principal import authorization
 from cluster.identity.tls import expecting
 from cluster.net.interfaces import Channel, ChannelClosed, Client, DialRefused, Network
 from cluster.runtime.clock import Wakeup
-from raft.errors import ProtocolViolation, SkerryError
 from raft.messages import DECODE_ERRORS
 from raft.protocols import Rng
 from scheduler.model.agent_protocol import (
@@ -58,6 +57,7 @@ from scheduler.model.agent_protocol import (
 from scheduler.model.catalog import CatalogUpdate
 from scheduler.model.types import Taint
 from scheduler.protocols import Trace
+from skerry.base.errors import ProtocolViolation, SkerryError
 
 log = structlog.get_logger(__name__)
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from raft.errors import SkerryError
+from skerry.base.errors import SkerryError
 
 
 class ChaosError(SkerryError):

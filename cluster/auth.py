@@ -18,7 +18,7 @@ from urllib.parse import unquote
 from msgspec import Struct
 
 from cluster.errors import Forbidden, TokenEnded, Unauthorized
-from raft.errors import SkerryError
+from skerry.base.errors import SkerryError
 
 TOKEN_CHARACTERS_MAX = 512
 ISSUED_PREFIX = "skerry_"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from raft.errors import SkerryError
+from skerry.base.errors import SkerryError
 
 
 class ConfigError(SkerryError):

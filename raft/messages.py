@@ -12,7 +12,7 @@ from typing import Annotated, TypeVar
 import msgspec
 from msgspec import Meta, Struct
 
-from raft.errors import ProtocolViolation
+from skerry.base.errors import ProtocolViolation
 
 T = TypeVar("T")
 

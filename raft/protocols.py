@@ -1,17 +1,14 @@
-"""Interfaces that Raft needs injected: clock, RNG, threads, disk, transport, tracing and state machine.
+"""Interfaces that Raft needs injected: clock, RNG, disk, transport, tracing and state machine.
 
 Production and the simulator provide different implementations.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import Any, Protocol, TypeVar
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Any, Protocol
 
 from raft.messages import Entry, Message
-
-Item = TypeVar("Item")
-Item_contra = TypeVar("Item_contra", contravariant=True)
 
 
 class Clock(Protocol):
@@ -31,34 +28,6 @@ class Rng(Protocol):
 
     def token(self, size_bytes: int) -> bytes:
         """Unguessable bytes, for identities."""
-        ...
-
-
-class Worker(Protocol[Item_contra]):
-    """A background thread that processes submitted items in order."""
-
-    def start(self) -> None:
-        """Start the thread. Called once, before anything is submitted."""
-        ...
-
-    def submit(self, item: Item_contra) -> None:
-        """Queue an item without blocking. The caller must bound the number of queued items."""
-        ...
-
-    def stop(self) -> None:
-        """Stop after the queued items. Called once."""
-        ...
-
-
-class Threads(Protocol):
-    """A factory of threads for blocking work."""
-
-    def worker(self, name: str, work: Callable[[Item], None], on_exit: Callable[[], None]) -> Worker[Item]:
-        """Create a worker without starting it.
-
-        The worker's thread calls `work` for each item, and `on_exit` once after `stop`. `work` must not raise. Both may
-        reach the event loop only through ``call_soon_threadsafe``.
-        """
         ...
 
 

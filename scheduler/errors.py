@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from raft.errors import SkerryError
+from skerry.base.errors import SkerryError
 
 REASON_MAX = 300
 """Maximum length of a quarantine reason, in characters."""

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from raft.errors import SkerryError
+from skerry.base.errors import SkerryError
 
 OK, FAILED, USAGE, NOT_PLACED, NO_LEADER, NOT_ALLOWED, UNKNOWN, BUG = 0, 1, 2, 3, 4, 5, 6, 70
 INTERRUPTED = 130

@@ -33,7 +33,6 @@ from cluster.config.settings import Config, all_keys
 from cluster.http.problems import STATUSES, Problem
 from cluster.telemetry.metrics import Durations, Metrics
 from cluster.transport.transport import PeerRoute
-from raft.errors import SkerryError
 from raft.node.telemetry import Counters
 from scheduler.api.routes import SCHEDULER_STATUSES, make_api
 from scheduler.api.services import NAMES_LISTED_MAX, PAGE_BYTES_MAX, PAGE_ITEMS_MAX
@@ -51,6 +50,7 @@ from scheduler.model.routes import Backend, RouteSpec
 from scheduler.model.types import Capacity, Gpus
 from scheduler.model.units import format_memory
 from scheduler.server.metrics import add_metrics, autoscaler_metrics
+from skerry.base.errors import SkerryError
 from skerry.cli.main import root
 from skerry.errors import exit_code
 from skerry.gateway.metrics import gateway_metrics

@@ -39,8 +39,8 @@ from cluster.errors import BadRequest, BodyTooLarge, ListenFailed, NotFound, Too
 from cluster.http.problems import problem_of, problem_response, refusal_response
 from cluster.net.interfaces import ListenLimits
 from cluster.net.tcp import listen, web_response
-from raft.errors import SkerryError
 from scheduler.model.agent_protocol import EXEC_CHUNK_BYTES, ExecStep
+from skerry.base.errors import SkerryError
 
 KEY: Final = "agent.chaos_listen"
 LIMITS: Final = ListenLimits(connections_max=256, head_bytes_max=16 << 10)

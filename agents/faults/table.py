@@ -24,8 +24,8 @@ from agents.sandboxer import events
 from agents.sandboxer.cgroups.base import processes
 from agents.sandboxer_client import SandboxClient, SandboxerGone, SandboxerRefused, WorkloadRecord
 from cluster.errors import BadRequest
-from raft.errors import SkerryError
 from scheduler.model.agent_protocol import Key
+from skerry.base.errors import SkerryError
 
 log = structlog.get_logger(__name__)
 

@@ -19,7 +19,7 @@ from typing import Any
 
 from benchmarks.network.report import Comparison
 from chaos.backends.netns.namespaces import Namespace
-from raft.errors import SkerryError
+from skerry.base.errors import SkerryError
 from skerry.client.sync import SyncClient
 from tests.support.isolated_cluster import isolated_cluster
 

@@ -17,7 +17,7 @@ from typing import Any
 
 from benchmarks.raft.peers.relays import Relays
 from cluster.runtime.clock import SystemClock
-from raft.errors import SkerryError
+from skerry.base.errors import SkerryError
 
 NAMES = ("n1", "n2", "n3")
 ELECTION_TIMEOUT_MS = 150

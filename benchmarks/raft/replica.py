@@ -29,10 +29,10 @@ from cluster.telemetry.trace import file_tracer, new_incarnation
 from cluster.transport.transport import LinkIdentity, PeerTransport
 from raft.core.events import Role
 from raft.core.state import CoreConfig
-from raft.errors import SkerryError
 from raft.node.driver import Driver
 from raft.storage.disk import RealDisk
 from raft.storage.log_store import LogStore
+from skerry.base.errors import SkerryError
 
 VALUE_BYTES = 100
 KEYS = 10_000

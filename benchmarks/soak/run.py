@@ -24,7 +24,7 @@ from chaos.backends.live import open_backend
 from chaos.backends.netns.namespaces import Namespace, check_requirements
 from chaos.backends.protocols import LiveBackend
 from chaos.faults.links import LinkFault, both_ways
-from raft.errors import SkerryError
+from skerry.base.errors import SkerryError
 from skerry.client import Client
 from skerry.lab.dev.control import DevCluster
 from skerry.lab.dev.detached import start_detached, stop_detached

@@ -27,9 +27,9 @@ from benchmarks.submit.replica import Reading
 from cluster.identity.principal import node_token
 from cluster.identity.tls import CA, api_client_context
 from cluster.net.tcp import tcp_connector
-from raft.errors import SkerryError
 from scheduler.model.limits import largest_shares
 from scheduler.sessions.redirect import REDIRECT_AFTER_S
+from skerry.base.errors import SkerryError
 from skerry.errors import Unreachable, UsageError
 from skerry.lab.dev.credentials import provision
 

@@ -13,8 +13,8 @@ from typing import Annotated, Any
 
 from msgspec import Meta, Struct
 
-from raft.errors import SkerryError
 from raft.protocols import Observer
+from skerry.base.errors import SkerryError
 
 LEASE_MS = 10_000
 RENEWALS_PER_LEASE = 10

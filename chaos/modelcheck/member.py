@@ -39,7 +39,6 @@ from raft.core.events import (
 )
 from raft.core.log import Log
 from raft.core.state import NEVER_NS, CoreConfig, Recovered
-from raft.errors import ProtocolViolation
 from raft.messages import (
     CONFIGURATION,
     AppendReply,
@@ -51,6 +50,7 @@ from raft.messages import (
     VoteRequest,
     encode_configuration,
 )
+from skerry.base.errors import ProtocolViolation
 
 SELF, NEXT, PREVIOUS = "n1", "n2", "n3"
 NAMES = (SELF, NEXT, PREVIOUS)

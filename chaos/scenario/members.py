@@ -19,7 +19,7 @@ from msgspec.structs import asdict
 from chaos.backends.protocols import Allocation, Emitter, Workloads
 from chaos.errors import SelectorUnresolved
 from chaos.scenario.selectors import JobSelector, Member, Roles, job_of, job_selectors, resolve
-from raft.errors import SkerryError
+from skerry.base.errors import SkerryError
 
 INTERVAL_S: Final = 1.0
 """The pause between two rounds of probes. Probes compete with the system under test for CPU."""

@@ -23,7 +23,7 @@ from chaos.scenario.proof import Proof
 from chaos.scenario.resolution import ResolvedFault, check_resolvable, resolve_together, uses_leader
 from chaos.scenario.schema import ScheduledFault, check_fault, check_steps_supported
 from chaos.scenario.selectors import Member, job_selectors
-from raft.errors import SkerryError
+from skerry.base.errors import SkerryError
 
 SIGNALS: Final = {"kill": "SIGKILL", "pause": "SIGSTOP"}
 """The faults that act through a backend's `Processes`."""

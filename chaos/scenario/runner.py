@@ -30,7 +30,7 @@ from chaos.system.experiment import SystemExperiment
 from chaos.system.schema import PROPERTIES
 from chaos.trace.events import Trace
 from chaos.trace.writes import LOAD_STARTED, LOAD_STOPPED, load_note
-from raft.errors import SkerryError
+from skerry.base.errors import SkerryError
 
 STEADY_TIMEOUT_S = 15.0
 REGISTRATION_TIMEOUT_S = 5.0

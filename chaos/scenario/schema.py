@@ -28,13 +28,13 @@ from chaos.scenario.results import Value
 from chaos.scenario.selectors import check_role, check_selector, in_namespace, job_selectors
 from chaos.scenario.settings import check_settings, flatten
 from chaos.system.schema import PROPERTIES, Clients, Command, System
-from raft.errors import SkerryError
 from scheduler.errors import RouteInvalid
 from scheduler.jobspec.resolve import parse_job, resolve
 from scheduler.jobspec.routes import parse_route
 from scheduler.jobspec.schema import JobSpec
 from scheduler.model.limits import JOB_FILE_BYTES_MAX
 from scheduler.model.routes import RouteSpec
+from skerry.base.errors import SkerryError
 
 FILE_BYTES_MAX = 256 << 10
 STEPS_MAX = 256

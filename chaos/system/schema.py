@@ -15,11 +15,11 @@ from chaos.faults.parameters import parse_seconds
 from chaos.history.jepsen import FUNCTIONS, ModelName
 from chaos.scenario.params import substitute_known
 from chaos.scenario.results import Value
-from raft.errors import SkerryError
 from scheduler.jobspec.kubernetes import convert
 from scheduler.jobspec.manifest import Bundle
 from scheduler.jobspec.parse import parse_documents
 from scheduler.model.limits import JOB_FILE_BYTES_MAX
+from skerry.base.errors import SkerryError
 
 SCRIPTS_DIRECTORY = "/scripts"
 SCRIPTS_BYTES_MAX = 256 << 10

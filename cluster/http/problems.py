@@ -11,7 +11,7 @@ from msgspec import Struct
 
 from cluster.errors import PeerError
 from cluster.net.interfaces import DialRefused, Response
-from raft.errors import SkerryError
+from skerry.base.errors import SkerryError
 
 PROBLEM_TYPE = "application/problem+json"
 REFUSED_HEADER, _DETAIL_HEADER, _HINT_HEADER = "Skerry-Refused", "Skerry-Detail", "Skerry-Hint"

@@ -12,8 +12,8 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta, Struct
 
-from raft.errors import ProtocolViolation
 from raft.messages import decode_from_peer
+from skerry.base.errors import ProtocolViolation
 
 STREAM_PATH = "/v1/stream"
 PROTOCOL_VERSION = 1

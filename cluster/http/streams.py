@@ -40,7 +40,7 @@ from cluster.net.interfaces import (
     UpgradeRequest,
 )
 from cluster.runtime.clock import Wakeup
-from raft.errors import ProtocolViolation, SkerryError
+from skerry.base.errors import ProtocolViolation, SkerryError
 
 CLOSE_S = 0.2
 BURST_S = 0.1

@@ -26,7 +26,7 @@ from cluster.identity.principal import Role
 from cluster.identity.tls import CA, CERTIFICATE, expecting, link_client_context, unverified_context
 from cluster.net.interfaces import DialRefused, Network
 from cluster.net.tcp import AiohttpNetwork
-from raft.errors import SkerryError
+from skerry.base.errors import SkerryError
 
 CA_PATH, ENROL_PATH, RENEW_PATH = "/v1/ca", "/v1/enrol", "/v1/renew"
 MESSAGE_BYTES_MAX: Final = 64 << 10

@@ -38,7 +38,7 @@ from cluster.net.interfaces import (
     Response,
     UpgradeHandler,
 )
-from raft.errors import ProtocolViolation
+from skerry.base.errors import ProtocolViolation
 
 _CONTINUE = b"HTTP/1.1 100 Continue\r\n\r\n"
 

@@ -20,9 +20,9 @@ from cluster.runtime.rng import SystemRng
 from cluster.runtime.version import build_version
 from cluster.telemetry.metrics import Durations
 from cluster.telemetry.trace import Tracer, file_tracer, new_incarnation
-from raft.node.workers import SystemThreads
-from raft.protocols import Disk, Rng, Threads
+from raft.protocols import Disk, Rng
 from raft.storage.disk import RealDisk
+from skerry.base.threads import SystemThreads, Threads
 
 
 class Host(Protocol):

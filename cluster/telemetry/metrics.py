@@ -12,7 +12,7 @@ from prometheus_client import CollectorRegistry, Counter, Histogram, generate_la
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-from raft.node import telemetry
+from skerry.base.histogram import Histogram as DurationHistogram
 
 CONTENT_TYPE = "text/plain"
 LATENCY_BUCKETS_S = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0)
@@ -34,7 +34,7 @@ def family(
 
 
 def histogram_family(
-    name: str, help_text: str, series: Iterable[tuple[Sequence[str], telemetry.Histogram]], labels: Sequence[str] = ()
+    name: str, help_text: str, series: Iterable[tuple[Sequence[str], DurationHistogram]], labels: Sequence[str] = ()
 ) -> Metric:
     """Build a histogram in seconds from (label values, durations)."""
     metric = HistogramMetricFamily(f"skerry_{name}", help_text, labels=labels)
@@ -45,10 +45,10 @@ def histogram_family(
 
 
 class Durations:
-    """Exports the lock-free `raft.node.telemetry.Histogram` to Prometheus, with the recent maximum. For hot paths."""
+    """Exports the lock-free `raft.node.DurationHistogram` to Prometheus, with the recent maximum. For hot paths."""
 
     def __init__(self, buckets_s: Sequence[float] = LATENCY_BUCKETS_S) -> None:
-        self.histogram = telemetry.Histogram([round(bound_s * 1e9) for bound_s in buckets_s])
+        self.histogram = DurationHistogram([round(bound_s * 1e9) for bound_s in buckets_s])
         self._longest_s: dict[float, float] = {}
         """The maximum in each of the last two `RECENT_S` periods."""
 

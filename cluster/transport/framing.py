@@ -21,8 +21,8 @@ from msgspec import Meta, Raw, Struct
 
 from cluster.config.settings import ADDRESS_PATTERN
 from cluster.transport.topology import HOPS_MAX
-from raft.errors import ProtocolViolation
 from raft.messages import Message, decode_from_peer
+from skerry.base.errors import ProtocolViolation
 
 PROTOCOL_VERSION = 1
 LINK_PATH = "/v1/links"

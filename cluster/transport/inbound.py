@@ -31,8 +31,8 @@ from cluster.transport.framing import (
     decode_item,
     encode_welcome,
 )
-from raft.errors import ProtocolViolation, SkerryError
 from raft.protocols import Clock
+from skerry.base.errors import ProtocolViolation, SkerryError
 
 LIVE_NS = 1_500_000_000
 """A link that was active this recently belongs to a live process (dialers ping every 250 ms by default)."""

@@ -48,9 +48,9 @@ from cluster.transport.framing import (
     encode_item,
 )
 from cluster.transport.tracing import WireTrace
-from raft.errors import ProtocolViolation
 from raft.messages import Append, Message, SnapshotChunk
 from raft.protocols import Clock, Rng
+from skerry.base.errors import ProtocolViolation
 
 CLOSE_S = 0.2
 

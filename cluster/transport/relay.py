@@ -33,8 +33,8 @@ from cluster.transport.inbound import InboundLink, LinkAcceptor
 from cluster.transport.outbound import SUSPECT_PINGS, UNRESPONSIVE_NS, LinkContext, PeerLink, clock_offset_ns
 from cluster.transport.topology import Path, compute_routes, reported_delay_ms, working_links
 from cluster.transport.tracing import WireTrace
-from raft.errors import ProtocolViolation
 from raft.messages import Message
+from skerry.base.errors import ProtocolViolation
 
 DOWN_NS_MIN = 500_000_000
 """A link is reported as down after `SUSPECT_PINGS` ping intervals without a pong, but not sooner than this."""

@@ -12,8 +12,9 @@ from cluster.errors import PeerError, PeerNotReached, PeerUnreachable
 from cluster.telemetry.trace import Tracer
 from cluster.transport.framing import REQUEST_BYTES_MAX, Call, Failure, Request, Response, request_id_base
 from cluster.transport.tracing import WireTrace
-from raft.errors import Overloaded, SkerryError
+from raft.errors import Overloaded
 from raft.protocols import Clock
+from skerry.base.errors import SkerryError
 
 Serve = Callable[[str, str, bytes], Awaitable[bytes]]
 

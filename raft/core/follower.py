@@ -13,7 +13,6 @@ from raft.core.consistency import needs_refetch, restore_refetched
 from raft.core.events import ChunkTaken, Role, SnapshotReceived, TakeChunk
 from raft.core.replication import commit
 from raft.core.state import State
-from raft.errors import ProtocolViolation
 from raft.messages import (
     CONFIGURATION,
     DECODE_ERRORS,
@@ -26,6 +25,7 @@ from raft.messages import (
     Space,
     decode_configuration,
 )
+from skerry.base.errors import ProtocolViolation
 
 
 def check_append(message: Append) -> None:

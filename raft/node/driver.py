@@ -16,7 +16,7 @@ from raft.core.core import Core
 from raft.core.events import Proposal, RoleChanged
 from raft.core.progress import ProgressState
 from raft.core.state import CoreConfig
-from raft.errors import DiskFull, SkerryError, StoreError
+from raft.errors import DiskFull, StoreError
 from raft.messages import Message, Snapshot
 from raft.node.pending import (
     Outcome,
@@ -28,9 +28,11 @@ from raft.node.pending import (
 )
 from raft.node.raw_node import RawNode
 from raft.node.telemetry import ConsistencyStatus, Counters, DriverStatus, status_of
-from raft.node.workers import Batch, Job, JobQueue, SystemThreads, WriteResult, write_batch
-from raft.protocols import Clock, File, Observer, Rng, StateMachine, Threads, Transport, Worker
+from raft.node.workers import Batch, Job, JobQueue, WriteResult, write_batch
+from raft.protocols import Clock, File, Observer, Rng, StateMachine, Transport
 from raft.storage.log_store import LogStore
+from skerry.base.errors import SkerryError
+from skerry.base.threads import SystemThreads, Threads, Worker
 
 _DELAY_MAX_S = 3600.0
 

@@ -20,13 +20,12 @@ from raft.errors import (
     NoQuorum,
     NoSuccessor,
     NotLeader,
-    OutcomeUnknown,
     Overloaded,
     ProposalDropped,
-    SkerryError,
     SnapshotLate,
     StateDiverged,
 )
+from skerry.base.errors import OutcomeUnknown, SkerryError
 
 _BUCKET_BITS = 23
 """Deadlines are rounded up to a multiple of 2**23 ns, about 8 ms."""

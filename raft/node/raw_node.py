@@ -60,14 +60,16 @@ from raft.core.events import (
     WritesTimed,
 )
 from raft.core.state import CoreConfig
-from raft.errors import Overloaded, ProtocolViolation
+from raft.errors import Overloaded
 from raft.messages import ENTRY_BYTES_MAX, Append, Message, Space
 from raft.node.pending import PendingCalls, membership_error, rejection_error
 from raft.node.state_machine import Applier, Digester, Snapshotter
-from raft.node.telemetry import Counters, Tracer, quantile_ns
+from raft.node.telemetry import Counters, Tracer
 from raft.node.workers import Job, WriteQueue, WriteResult
 from raft.protocols import Clock, Observer, Rng, StateMachine, Transport
 from raft.storage.log_store import LogStore
+from skerry.base.errors import ProtocolViolation
+from skerry.base.histogram import quantile_ns
 
 TURN_NS = 2_000_000
 """Time limit of one turn. Remaining work is left for the next."""

@@ -6,18 +6,16 @@ only place where Raft starts a thread, so the simulator can replace it.
 
 from __future__ import annotations
 
-import threading
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from enum import StrEnum
-from queue import SimpleQueue
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from msgspec import Struct
 
 from raft.core.events import Persist, Proposal, Send
 from raft.messages import Base, Entry, HardState
-from raft.protocols import Clock, Worker
+from raft.protocols import Clock
 from raft.storage.log_store import ENTRY_OVERHEAD_BYTES, FRAME_OVERHEAD_BYTES, LogStore
 
 PROPOSAL_OVERHEAD_BYTES = ENTRY_OVERHEAD_BYTES + FRAME_OVERHEAD_BYTES
@@ -181,47 +179,3 @@ class Job:
         except BaseException as error:
             self.error = error
         self.duration_ns = clock.now_ns() - started
-
-
-Item = TypeVar("Item")
-
-
-class _Stop:
-    """Sentinel queued after the last item."""
-
-
-class QueueThread(Generic[Item]):
-    """One daemon thread and its queue; satisfies `raft.protocols.Worker`."""
-
-    def __init__(self, name: str, work: Callable[[Item], None], on_exit: Callable[[], None]) -> None:
-        self._work = work
-        self._on_exit = on_exit
-        self._queue: SimpleQueue[Item | _Stop] = SimpleQueue()
-        self._thread = threading.Thread(target=self._run, name=name, daemon=True)
-
-    def start(self) -> None:
-        """Start the thread."""
-        self._thread.start()
-
-    def submit(self, item: Item) -> None:
-        """Queue one item."""
-        self._queue.put(item)
-
-    def stop(self) -> None:
-        """Stop the thread after the queued items."""
-        self._queue.put(_Stop())
-
-    def _run(self) -> None:
-        while not isinstance(item := self._queue.get(), _Stop):
-            self._work(item)
-        self._on_exit()
-
-
-class SystemThreads:
-    """Threads of the operating system; satisfies `raft.protocols.Threads`."""
-
-    __slots__ = ()
-
-    def worker(self, name: str, work: Callable[[Item], None], on_exit: Callable[[], None]) -> Worker[Item]:
-        """Create a worker thread without starting it."""
-        return QueueThread(name, work, on_exit)

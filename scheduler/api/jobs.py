@@ -19,7 +19,7 @@ from msgspec.structs import replace
 
 from cluster.http.server import Call
 from cluster.telemetry import spans
-from raft.errors import Overloaded, SkerryError
+from raft.errors import Overloaded
 from scheduler.api.heavy_reads import encode_in_thread, run_cancellable
 from scheduler.api.profiles import check_profile
 from scheduler.api.security.access import (
@@ -64,6 +64,7 @@ from scheduler.replication.proposals import Applied
 from scheduler.state.apply import pinning
 from scheduler.state.tables.jobs import JobRecord
 from scheduler.state.views import AllocationListing, counts, describe_drain, job_summary
+from skerry.base.errors import SkerryError
 
 ANY_VERSION = -1
 DRY_RUN_S = 5.0

@@ -11,7 +11,7 @@ from typing import Any
 from cluster.auth import Access, Permission, Reach, Scope
 from cluster.errors import BadRequest
 from cluster.http.server import Route
-from raft.errors import MembershipRefused, NoQuorum, OutcomeUnknown
+from raft.errors import MembershipRefused, NoQuorum
 from scheduler.api.jobs import (
     JobWriteResponse,
 )
@@ -26,6 +26,7 @@ from scheduler.errors import (
     NodeNotFound,
     SessionExpired,
 )
+from skerry.base.errors import OutcomeUnknown
 
 _REJECTIONS = {
     "/v1/": "not-upgraded log-full disk-full over-limit",

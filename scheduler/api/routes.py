@@ -19,7 +19,7 @@ from cluster.http.tenants import Tenants
 from cluster.net.interfaces import ListenLimits, Response
 from cluster.telemetry.audit import AuditQuery
 from cluster.telemetry.metrics import CONTENT_TYPE, Metrics
-from raft.errors import SkerryError, SnapshotLate, StateDiverged
+from raft.errors import SnapshotLate, StateDiverged
 from scheduler.api.backup import BACKUP_MEDIA_TYPE, BackupHandler
 from scheduler.api.catalog import CatalogHandlers, CatalogQuery, NamespaceQuery, NetworkPolicyHandlers, RouteHandlers
 from scheduler.api.events import NDJSON, EventsQuery, EventStreamHandler
@@ -119,6 +119,7 @@ from scheduler.model.features.autoscaling import AutoscalingStatus
 from scheduler.model.features.learning import LearnedPolicy
 from scheduler.model.features.traffic import TrafficReport
 from scheduler.model.secrets import CONFIG_MAP, SECRET, Kind
+from skerry.base.errors import SkerryError
 
 SCHEDULER_STATUSES: dict[str, int] = {
     "bad-job": 422,

@@ -10,7 +10,6 @@ from msgspec import Meta, Struct
 from msgspec.structs import replace
 
 from cluster.http.server import Call
-from raft.errors import SkerryError
 from scheduler.api.jobs import ANY_VERSION, JobHandlers, JobObject, JobWriteResponse, job_path
 from scheduler.api.profiles import check_profile
 from scheduler.api.security.access import admitted_job, sees_values
@@ -25,6 +24,7 @@ from scheduler.model.task import shown_task_fields
 from scheduler.model.types import NO_CRON, RequestId, ResolvedJob, job_id
 from scheduler.replication.timestamps import SafeTime
 from scheduler.state.results import AtomicResult
+from skerry.base.errors import SkerryError
 
 
 class AtomicJob(Struct, forbid_unknown_fields=True):

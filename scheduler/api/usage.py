@@ -17,7 +17,6 @@ from msgspec import Meta, Struct
 from msgspec.structs import replace
 
 from cluster.http.server import Call
-from raft.errors import SkerryError
 from scheduler.model.node_metrics import (
     BUCKETS_S,
     NO_PRESSURE,
@@ -33,6 +32,7 @@ from scheduler.replication.proposals import Peers, decode_rpc
 from scheduler.sessions.registry import SessionRegistry
 from scheduler.state import ClusterState
 from scheduler.state.store import StateStore
+from skerry.base.errors import SkerryError
 
 USAGE_RPC: Final = "usage"
 RPC_TIMEOUT_S: Final = 2.0

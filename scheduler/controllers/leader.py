@@ -13,13 +13,13 @@ from typing import Any
 from cluster.runtime.clock import Wakeup
 from cluster.telemetry.log import Logger
 from raft.core.events import Role, RoleChanged
-from raft.errors import SkerryError
 from scheduler.errors import JobError
 from scheduler.model.commands import Command, QuarantineJob, encode
 from scheduler.replication.proposals import Committed, Consensus
 from scheduler.state import ClusterState
 from scheduler.usage.forecast import Forecast
 from scheduler.usage.predictor import Predictor
+from skerry.base.errors import SkerryError
 
 READY_S = 5.0
 RETRY_S = 0.1

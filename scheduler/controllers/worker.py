@@ -23,7 +23,6 @@ from cluster.runtime.clock import Wakeup
 from cluster.telemetry import spans
 from cluster.telemetry.log import Logger
 from cluster.telemetry.metrics import LATENCY_BUCKETS_S, Durations
-from raft.errors import OutcomeUnknown, SkerryError
 from scheduler.controllers.leader import PROPOSE_S, READY_S, RETRY_S
 from scheduler.errors import JobError
 from scheduler.model.commands import Placement, Plan, QuarantineJob
@@ -39,6 +38,7 @@ from scheduler.state.store import StateStore
 from scheduler.state.tables.allocations import NONE
 from scheduler.state.tables.jobs import JobRecord
 from scheduler.state.views import traceparent_of
+from skerry.base.errors import OutcomeUnknown, SkerryError
 
 DECISIONS = 16
 """Decisions per planner call, which takes about half a millisecond. An expensive decision counts as several."""

@@ -13,8 +13,8 @@ from types import TracebackType
 from typing import Any, Protocol, Self
 from urllib.parse import quote
 
-from raft.errors import SkerryError
 from scheduler.errors import LockBusy, LockLost
+from skerry.base.errors import SkerryError
 
 WAIT_S = 20.0
 """Maximum wait of one acquire request. The next request keeps the queue position."""

@@ -13,7 +13,7 @@ from msgspec import Struct
 from cluster.runtime.clock import Wakeup
 from cluster.telemetry.log import Logger
 from raft import messages
-from raft.errors import NoQuorum, OutcomeUnknown, Overloaded, SkerryError
+from raft.errors import NoQuorum, Overloaded
 from scheduler.errors import BadCommand, JobError
 from scheduler.leases.renewals import GRANTED, Grant, Renewal
 from scheduler.model import commands
@@ -29,6 +29,7 @@ from scheduler.state import ClusterState
 from scheduler.state.apply.clock_steps import plausible_hlc
 from scheduler.state.apply.deployment import rollout_due
 from scheduler.state.results import Result
+from skerry.base.errors import OutcomeUnknown, SkerryError
 
 QUORUM_TIMEOUT_S: Final = 2.0
 """The quorum counts as lost when a read barrier takes longer than this. An election normally takes much less."""

@@ -16,9 +16,9 @@ from msgspec.structs import replace
 
 from cluster.transport.transport import PeerRoute
 from raft.core.quorum import majority
-from raft.errors import SkerryError
 from raft.node.telemetry import LEARNER, ConsistencyStatus
 from scheduler.replication.proposals import Peers, decode_rpc
+from skerry.base.errors import SkerryError
 
 STATUS_RPC = "row"
 UNREACHABLE = "unreachable"

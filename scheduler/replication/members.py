@@ -10,11 +10,12 @@ from msgspec import Meta, Struct
 
 from cluster.config.settings import ADDRESS_PATTERN
 from raft.core.confchange import AddMember, Change, PromoteMember, RemoveMember, members
-from raft.errors import MembershipRefused, NoSuccessor, NotLeader, SkerryError
+from raft.errors import MembershipRefused, NoSuccessor, NotLeader
 from raft.messages import Configuration, ReplicaId
 from raft.node.driver import Driver
 from scheduler.replication import proposals
 from scheduler.replication.proposals import LeaderResponse, Proposals, decode_rpc, timeout_seconds
+from skerry.base.errors import SkerryError
 
 MEMBERS = "members"
 LIST_S = 1.0

@@ -36,13 +36,13 @@ from cluster.identity.tls import API_TOKEN, CA_KEY, SECRETS_KEY
 from cluster.net.interfaces import Channel, Response, UpgradeHandler, UpgradeRequest
 from cluster.telemetry.log import Logger
 from cluster.transport.framing import LINK_PATH
-from raft.errors import SkerryError
 from scheduler.encryption import read_key_file
 from scheduler.fsm import FSM
 from scheduler.model.agent_protocol import NODE_HEALTH_PATH, PROVISIONAL_PATH, SESSION_PATH
 from scheduler.model.commands import Enrol, RevokeIdentity
 from scheduler.replication.proposals import Applied, Proposer
 from scheduler.state.tables.identities import check_enrolment
+from skerry.base.errors import SkerryError
 
 PUBLIC: Final[tuple[Role, ...]] = ()
 LINK_ROUTES: Final[Mapping[str, tuple[Role, ...]]] = {

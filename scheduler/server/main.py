@@ -19,11 +19,11 @@ from cluster.config.loader import LoadedConfig
 from cluster.errors import ConfigError
 from cluster.telemetry import span_export
 from cluster.telemetry.log import Logger
-from raft.errors import SkerryError
 from scheduler.engine import plugins
 from scheduler.engine.inputs import Profile
 from scheduler.engine.profiles import BUILT_IN
 from scheduler.server.server import Replica, cluster_network
+from skerry.base.errors import SkerryError
 
 PLUGIN_GROUP: Final = "skerry.profiles"
 PLUGIN_SLOW_S: Final = 0.1

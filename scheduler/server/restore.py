@@ -14,7 +14,7 @@ from msgspec import Struct
 
 from raft.core.confchange import ConfigurationHistory
 from raft.core.log import Log
-from raft.errors import SkerryError, StoreCorrupt, StoreError
+from raft.errors import StoreCorrupt, StoreError
 from raft.messages import COMMAND, Base, Configuration, Snapshot, decode_configuration
 from raft.protocols import File, Frozen, Rng
 from raft.storage.disk import LOCK_NAME, RealDisk, RealFile
@@ -23,6 +23,7 @@ from raft.storage.log_store import LogStore, PreviousGeneration, force_new_clust
 from raft.storage.salvage import Salvage
 from raft.storage.snapshots import Reader
 from scheduler.fsm import FSM
+from skerry.base.errors import SkerryError
 
 _IGNORED_FILES = (LOCK_NAME, "lost+found")
 """Files allowed in an "empty" directory: the lock of a replica that never started, and ext4's lost+found."""

@@ -32,7 +32,7 @@ from cluster.transport.transport import LinkIdentity, PeerTransport
 from raft.core import confchange
 from raft.core.events import Role, RoleChanged
 from raft.core.state import CoreConfig
-from raft.errors import Removed, SkerryError, StoreCorrupt
+from raft.errors import Removed, StoreCorrupt
 from raft.messages import Entry, Message
 from raft.node.driver import Driver
 from raft.node.telemetry import DriverStatus, describe_slow_disks
@@ -96,6 +96,7 @@ from scheduler.sessions.secrets import ValueService
 from scheduler.state.apply.clock_steps import STEP_MS
 from scheduler.state.catalog import CatalogFeed
 from scheduler.state.results import decode_result, encode_result
+from skerry.base.errors import SkerryError
 
 STOP_S = 1.8
 TRANSFER_S = 1.0

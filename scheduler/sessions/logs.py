@@ -12,9 +12,10 @@ from collections.abc import Mapping, Sequence
 from msgspec import Struct
 from msgspec.structs import asdict, replace
 
-from raft.errors import Overloaded, SkerryError
+from raft.errors import Overloaded
 from scheduler.model.agent_protocol import LogsReply, LogsRequest
 from scheduler.sessions.relay import AgentRelay
+from skerry.base.errors import SkerryError
 
 WAIT_MS_MAX = 30_000
 LINES_MAX = 10_000

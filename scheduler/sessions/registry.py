@@ -22,7 +22,6 @@ from cluster.identity.principal import Gate, Principal, Role
 from cluster.net.interfaces import NotAnUpgrade, Response, UpgradeHandler, UpgradeRequest
 from cluster.runtime.clock import Pacer
 from cluster.telemetry.log import Logger
-from raft.errors import SkerryError
 from scheduler.leases.renewals import Renewer
 from scheduler.leases.table import MS_NS, LeaseTiming
 from scheduler.model.agent_protocol import (
@@ -50,6 +49,7 @@ from scheduler.sessions.session import CLOSE_S, AgentSession, BadFrame, SessionC
 from scheduler.state import ClusterState
 from scheduler.state.catalog import CatalogFeed
 from scheduler.state.tables.nodes import Registration
+from skerry.base.errors import SkerryError
 
 ADMISSION_BURST = 16
 ADMISSION_WAIT_S = 1.0

@@ -18,7 +18,7 @@ from cluster.errors import Revoked
 from cluster.net.interfaces import Channel, ChannelClosed
 from cluster.runtime.clock import Wakeup
 from cluster.telemetry.log import Logger
-from raft.errors import Overloaded, ProtocolViolation, SkerryError
+from raft.errors import Overloaded
 from raft.messages import DECODE_ERRORS
 from scheduler.errors import NodeUnreachable
 from scheduler.leases.renewals import GRANTED, REREGISTER_CODES, Grant, Renewal, Renewer
@@ -67,6 +67,7 @@ from scheduler.state import ClusterState
 from scheduler.state.apply.merge import is_past_merge
 from scheduler.state.apply.status_reports import STOP_RECORDS_MAX, bounded
 from scheduler.state.catalog import Cursor
+from skerry.base.errors import ProtocolViolation, SkerryError
 
 SEND_S = 5.0
 """The session is closed if a send blocks for this long."""

@@ -10,11 +10,11 @@ import asyncio
 from collections.abc import Awaitable, Callable
 
 from cluster.runtime.clock import Wakeup
-from raft.errors import SkerryError
 from scheduler.model.limits import LIMITS
 from scheduler.model.volumes import ABSENT, ENTRIES_MAX, Entries, InventoryUpdate
 from scheduler.state import ClusterState
 from scheduler.state.tables.volumes import UNKNOWN_MAX
+from skerry.base.errors import SkerryError
 
 INVENTORY_MAX = LIMITS["volumes"].cluster + UNKNOWN_MAX
 """An honest node has at most all known and all unknown volumes."""

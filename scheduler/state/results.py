@@ -8,8 +8,8 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
-from raft.errors import OutcomeUnknown
 from raft.messages import DECODE_ERRORS
+from skerry.base.errors import OutcomeUnknown
 
 Change = tuple[str, dict[str, Any]]
 """A trace event as (kind, fields), for ``tracer.emit(kind, **fields)``."""

@@ -15,7 +15,8 @@ from msgspec import Struct
 
 from cluster.errors import ClearText
 from cluster.identity.tls import is_loopback
-from raft.errors import NoQuorum, NotLeader, SkerryError
+from raft.errors import NoQuorum, NotLeader
+from skerry.base.errors import SkerryError
 from skerry.cli.output import echo, format_age, print_json, print_table, progress, watch
 from skerry.client.client import Client
 from skerry.client.connection import CA_VARIABLE, CLEAR_TEXT_VARIABLE, Connection

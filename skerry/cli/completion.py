@@ -7,7 +7,7 @@ from typing import Any
 
 import click
 
-from raft.errors import SkerryError
+from skerry.base.errors import SkerryError
 from skerry.cli.common import call, find_target, namespaced_argument
 from skerry.client.client import Client
 

@@ -132,8 +132,8 @@ def root() -> None:
 
 def run(arguments: list[str], command: click.Command = root, name: str = "skerry") -> int:
     """Run the command line and return the exit code; see `skerry.errors`."""
-    from raft.errors import SkerryError
     from skerry import errors
+    from skerry.base.errors import SkerryError
 
     try:
         result: Any = command.main(args=arguments, prog_name=name, standalone_mode=False)

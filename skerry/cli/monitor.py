@@ -12,9 +12,9 @@ from typing import Any, get_args
 
 import click
 
-from raft.errors import SkerryError
 from scheduler.model.migration import Phase
 from scheduler.model.provisional import Decision
+from skerry.base.errors import SkerryError
 from skerry.cli.common import Target, call, namespace_filter, target_options, watch_option
 from skerry.cli.completion import complete_jobs, complete_nodes
 from skerry.cli.output import WATCH_INTERVAL_S, echo, escape_controls, print_json, print_note, print_table, progress

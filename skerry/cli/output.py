@@ -19,7 +19,7 @@ from typing import IO, TYPE_CHECKING, Any
 
 import click
 
-from raft.errors import SkerryError
+from skerry.base.errors import SkerryError
 from skerry.startup import allow_rich
 
 if TYPE_CHECKING:

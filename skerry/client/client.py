@@ -22,11 +22,11 @@ import msgspec
 
 from cluster.identity.tls import describe_tls_error, is_validity_error
 from cluster.runtime.clock import SystemClock
-from raft.errors import OutcomeUnknown, SkerryError
 from scheduler.errors import LockLost
 from scheduler.leases.lock_client import RELEASE_SERIAL, Lock, lock_path
 from scheduler.model.features.traffic import TrafficReport
 from scheduler.model.provisional import is_provisional
+from skerry.base.errors import OutcomeUnknown, SkerryError
 from skerry.client.connection import Connection
 from skerry.client.discovery import discover, split_addresses
 from skerry.client.exec import ExecSession

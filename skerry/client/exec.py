@@ -9,7 +9,7 @@ from base64 import b64decode
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from typing import Any
 
-from raft.errors import SkerryError
+from skerry.base.errors import SkerryError
 
 CHUNK_BYTES = 64 << 10
 WAIT_MS = 2_000

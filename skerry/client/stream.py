@@ -20,7 +20,7 @@ from cluster.http.stream_protocol import (
 )
 from cluster.net.interfaces import Channel, Client, DialRefused
 from cluster.runtime.clock import Wakeup
-from raft.errors import OutcomeUnknown, ProtocolViolation
+from skerry.base.errors import OutcomeUnknown, ProtocolViolation
 from skerry.client.http import CONNECT_TIMEOUT_S
 from skerry.errors import Unreachable
 

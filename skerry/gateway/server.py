@@ -24,10 +24,10 @@ from cluster.runtime.collector import tune_gc
 from cluster.runtime.rng import SystemRng
 from cluster.telemetry.metrics import CONTENT_TYPE, Metrics
 from cluster.telemetry.trace import Tracer, file_tracer, new_incarnation
-from raft.errors import SkerryError
 from scheduler.model.catalog import Catalog, CatalogUpdate, Endpoint, Service
 from scheduler.model.features.traffic import REPORT_INTERVAL_S
 from scheduler.model.routes import RouteSpec
+from skerry.base.errors import SkerryError
 from skerry.client.client import Client
 from skerry.errors import UsageError
 from skerry.gateway.filters import Filters

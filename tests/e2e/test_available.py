@@ -13,8 +13,8 @@ from typing import Any, TypeVar
 
 import pytest
 
-from raft.errors import SkerryError
 from scheduler.model.provisional import is_provisional
+from skerry.base.errors import SkerryError
 from skerry.client.client import PREFER_QUORUM, Client
 from skerry.lab.dev.control import DevCluster
 from tests.integration.sandbox_rig import alive

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from benchmarks.autoscale import deployed, measure_round
-from raft.errors import SkerryError
+from skerry.base.errors import SkerryError
 from skerry.cli.common import find_target
 from tests.support.dev_cluster import Cluster
 

@@ -13,13 +13,14 @@ from typing import Any
 import structlog
 
 from cluster.runtime.rng import SeededRng
-from raft.errors import NotLeader, OutcomeUnknown
+from raft.errors import NotLeader
 from scheduler.controllers.shards import ShardController
 from scheduler.controllers.worker import SchedulingService
 from scheduler.fsm import FSM
 from scheduler.model import commands
 from scheduler.model.types import Capacity
 from scheduler.replication.proposals import Applied
+from skerry.base.errors import OutcomeUnknown
 from tests.support.scheduler_world import GIB, job
 
 EPOCH_MS = 1_700_000_000_000

@@ -29,7 +29,7 @@ from cluster.errors import BadRequest
 from cluster.http import stream_protocol
 from cluster.http.server import _decode
 from cluster.transport import framing
-from raft.errors import OutcomeUnknown, ProtocolViolation, StoreTooNew
+from raft.errors import StoreTooNew
 from raft.messages import (
     DECODE_ERRORS,
     Base,
@@ -48,6 +48,7 @@ from scheduler.model import commands
 from scheduler.model.task import Task
 from scheduler.replication.proposals import BadRpc, decode_rpc
 from scheduler.state import results
+from skerry.base.errors import OutcomeUnknown, ProtocolViolation
 from tests.support.fuzz import example, spoiled
 from tests.support.raft.manual_cluster import ManualCluster
 from tests.support.scheduler_world import World, job

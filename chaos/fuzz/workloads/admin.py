@@ -19,9 +19,9 @@ from chaos.fuzz.workloads.watch import OpenStream
 from chaos.sim.cluster import SimCluster
 from chaos.sim.os.disk import FaultyDisk
 from chaos.sim.profile import stream
-from raft.errors import SkerryError
 from scheduler.model.types import OUT_OF_SERVICE
 from scheduler.server.restore import read_backup
+from skerry.base.errors import SkerryError
 
 BACKUP_ATTEMPTS_MAX: Final = 4
 BACKUP_TIMEOUT_S: Final = 4.0

@@ -32,7 +32,7 @@ from cluster.net.interfaces import (
     UpgradeHandler,
 )
 from cluster.net.tcp import join_address, split_address
-from raft.errors import ProtocolViolation
+from skerry.base.errors import ProtocolViolation
 
 UNCONSUMED_MAX_BYTES: Final = 256 << 10
 """`drain` blocks while more than this many bytes are in flight or unread."""

@@ -14,7 +14,6 @@ from msgspec.structs import replace
 from cluster.auth import Caller, Permission, Scope
 from cluster.errors import Forbidden
 from cluster.http.server import Call, Handler
-from raft.errors import SkerryError
 from scheduler.errors import JobNotFound
 from scheduler.model.images import LAYOUT
 from scheduler.model.redaction import redacted
@@ -25,6 +24,7 @@ from scheduler.state import ClusterState
 from scheduler.state.apply.deployment import all_revisions
 from scheduler.state.store import StateStore
 from scheduler.state.tables.jobs import JobRecord
+from skerry.base.errors import SkerryError
 
 HIDDEN = "(another namespace)"
 _WORKLOAD_PERMISSIONS = frozenset(

@@ -11,9 +11,10 @@ from msgspec import Struct
 from cluster.auth import AuditRecord
 from cluster.http.server import Call
 from cluster.telemetry.audit import AuditLog, AuditQuery
-from raft.errors import SkerryError, StoreError
+from raft.errors import StoreError
 from raft.messages import DECODE_ERRORS
 from scheduler.replication.proposals import Peers, decode_rpc
+from skerry.base.errors import SkerryError
 
 AUDIT_RPC = "audit"
 TIMEOUT_S = 2.0

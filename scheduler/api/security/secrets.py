@@ -11,7 +11,6 @@ from msgspec import Meta, Struct
 
 from cluster.errors import BadRequest
 from cluster.http.server import Call
-from raft.errors import SkerryError
 from scheduler.api.security.access import check_existing_job
 from scheduler.api.services import NAMES_LISTED_MAX, READ_S, WRITE_S, Services, read_page, visible
 from scheduler.encryption import key_id_of
@@ -25,6 +24,7 @@ from scheduler.state.apply import pinning
 from scheduler.state.apply.job_lifecycle import submitted_spec
 from scheduler.state.store import StateStore
 from scheduler.state.tables.secrets import ObjectRow, users
+from skerry.base.errors import SkerryError
 
 JOBS_PER_CHUNK = 1000
 PUT_ATTEMPTS = 3

@@ -23,7 +23,7 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
-from raft.errors import NoQuorum, SkerryError
+from raft.errors import NoQuorum
 from scheduler.controllers.leader import Controller
 from scheduler.errors import REASON_MAX
 from scheduler.features.autoscaling.measurements import FRESH_S, Attempt, Measurements, Traffic
@@ -48,6 +48,7 @@ from scheduler.state.catalog import STEP_ENTRIES, CatalogFeed
 from scheduler.state.tables.jobs import JobRecord
 from scheduler.usage.forecast import Forecast, History
 from scheduler.usage.predictor import Predictor
+from skerry.base.errors import SkerryError
 
 AUTOSCALER_RPC: Final = "autoscaler"
 RPC_TIMEOUT_S: Final = 2.0

@@ -19,7 +19,7 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
-from raft.errors import NoQuorum, SkerryError
+from raft.errors import NoQuorum
 from scheduler.controllers.leader import RETRY_S, Controller
 from scheduler.engine.inputs import NO_LOAD_SCORES, LoadScores
 from scheduler.engine.profiles import profile_name
@@ -34,6 +34,7 @@ from scheduler.model.node_metrics import AllocationUsage
 from scheduler.replication.proposals import Peers, decode_rpc
 from scheduler.state.tables.nodes import PoolRow
 from scheduler.usage.load import STALE_MS, STEP_ALLOCATIONS, Loads, LoadTracker, NodeLoad
+from skerry.base.errors import SkerryError
 
 REBALANCER_RPC: Final = "rebalancer"
 RPC_TIMEOUT_S: Final = 2.0

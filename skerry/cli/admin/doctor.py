@@ -32,9 +32,9 @@ from agents.sandboxer.linux.netlink import Interface, Netlink
 from agents.storage.disk_pressure import HEADROOM_PERCENT, is_full
 from cluster.identity.certificates import issued_lifetime_s
 from cluster.runtime.bounded_clock import kernel_error_us
-from raft.errors import SkerryError
 from scheduler.model.drivers import AVAILABLE, DRIVERS, OCI, driver_label, node_drivers
 from scheduler.model.network import ClusterNetwork
+from skerry.base.errors import SkerryError
 from skerry.cli.admin.doctor_paths import check_paths
 from skerry.cli.admin.findings import Finding, Result
 from skerry.cli.common import Target, call, connection_options, find_target

@@ -11,8 +11,8 @@ from typing import Any, Final
 import msgspec
 
 from agents.network.routing import VXLAN_BYTES
-from raft.errors import SkerryError
 from scheduler.model.agent_protocol import PROBE_PEERS_MAX, PeerPath, ProbeReply
+from skerry.base.errors import SkerryError
 from skerry.cli.admin.findings import Finding
 from skerry.cli.monitor import some_names
 from skerry.client.client import Client

@@ -13,9 +13,9 @@ from cluster.config.loader import LoadedConfig
 from cluster.errors import ConfigError
 from cluster.identity.tls import CA
 from cluster.runtime.rng import SystemRng
-from raft.errors import SkerryError
 from raft.storage.identity import IDENTITY_NAME
 from scheduler.server.restore import DirectoryOwner, open_survivor
+from skerry.base.errors import SkerryError
 from skerry.client.client import Client
 from skerry.errors import Unreachable
 

@@ -11,7 +11,6 @@ import numpy as np
 from msgspec import Struct
 from msgspec.structs import replace
 
-from raft.errors import SkerryError
 from scheduler.controllers.reservation import POLL_S
 from scheduler.engine.inputs import Profile
 from scheduler.engine.profiles import BUILT_IN
@@ -19,6 +18,7 @@ from scheduler.jobspec.resolve import resolve_object
 from scheduler.model import commands
 from scheduler.model.features.sites import HISTORY_MS, Site
 from scheduler.model.types import DEFAULT_POOL, job_id
+from skerry.base.errors import SkerryError
 from skerry.errors import UsageError
 from skerry.lab.replay.cluster import Attempt, VirtualCluster
 from skerry.lab.replay.description import Description

@@ -22,7 +22,7 @@ from chaos.scenario.load import LoadGenerator
 from chaos.scenario.nemesis import Nemesis
 from chaos.scenario.schema import STEPS_MAX, Load, ScheduledFault, Step, check_fault
 from chaos.trace.writes import percentile
-from raft.errors import SkerryError
+from skerry.base.errors import SkerryError
 from skerry.errors import DashboardConflict
 
 RATE_DEFAULT = 20

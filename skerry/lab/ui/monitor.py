@@ -19,8 +19,8 @@ from chaos.scenario.cluster_status import StatusReader
 from chaos.scenario.selectors import Roles
 from chaos.trace.reachability import LinkState
 from cluster.sharding import SPACE, position, ring_of
-from raft.errors import SkerryError
 from scheduler.replication.health import UNREACHABLE
+from skerry.base.errors import SkerryError
 from skerry.errors import ApiError, Unreachable
 
 FRESH_S = 0.8

@@ -14,7 +14,7 @@ from chaos.scenario.results import REPORT_FILE, SCENARIO_FILE, TRACE_DIRECTORY, 
 from chaos.trace.reader import read_trace
 from chaos.trace.writes import LOAD_STARTED, load_note
 from chaos.view.page import write_report
-from raft.errors import SkerryError
+from skerry.base.errors import SkerryError
 from skerry.lab.experiments.runs import copy_trace
 
 

@@ -24,7 +24,7 @@ from chaos.errors import ScenarioInvalid
 from chaos.faults.parameters import parse_seconds
 from chaos.scenario.results import REPORT_FILE, RESULT_FILE, RunResult, list_runs, new_run_directory, read_result
 from chaos.scenario.schema import FILE_BYTES_MAX, Scenario, parse_scenario
-from raft.errors import SkerryError
+from skerry.base.errors import SkerryError
 from skerry.errors import DashboardConflict, DashboardError, DashboardNotFound
 
 SAVED = "scenarios"

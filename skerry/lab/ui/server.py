@@ -29,8 +29,8 @@ from chaos.scenario.schema import Step
 from chaos.trace.events import FLUSH_MS
 from cluster.auth import ISSUED_PREFIX
 from cluster.http.problems import PROBLEM_TYPE, problem_of
-from raft.errors import SkerryError
 from scheduler.jobspec.resolve import parse_job
+from skerry.base.errors import SkerryError
 from skerry.client.client import new_request_id
 from skerry.errors import ApiError, DashboardConflict, DashboardError, DashboardNotFound, Unreachable, UsageError
 from skerry.lab.ui.access import login_token, matches, sign

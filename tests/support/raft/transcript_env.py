@@ -37,8 +37,8 @@ from raft.core.events import (
     WritesTimed,
 )
 from raft.core.state import CoreConfig, Recovered
-from raft.errors import ProtocolViolation
 from raft.messages import HardState, Message, Snapshot, SnapshotChunk
+from skerry.base.errors import ProtocolViolation
 from tests.support.raft.manual_cluster import FIXED_T, MS, FixedRng, T, log_of
 from tests.support.raft.transcript_format import describe_configuration, describe_effect, describe_log, describe_write
 from tests.support.raft.transcript_replica import TranscriptReplica

@@ -19,9 +19,9 @@ from msgspec.structs import replace
 from agents.hooks import Launch
 from agents.sandboxer.drivers.microvm import disk
 from agents.sandboxer_client import SandboxerRefused, WorkloadRecord
-from raft.errors import SkerryError
 from scheduler.model import drivers
 from scheduler.model.task import Realtime
+from skerry.base.errors import SkerryError
 from tests.integration.sandbox_rig import DEADLINE_S, Rig, alive, assignment, command_name, until
 from tests.support import wasm
 from tests.support.budget import sample

@@ -18,7 +18,8 @@ from cluster.errors import NotFound, PeerError, PortInUse
 from cluster.http.server import Api, Call, HttpLimits, Route
 from cluster.net.interfaces import DialFailed
 from cluster.net.tcp import AiohttpNetwork
-from raft.errors import NotLeader, OutcomeUnknown
+from raft.errors import NotLeader
+from skerry.base.errors import OutcomeUnknown
 from tests.support.transport_cluster import until
 
 READ, SUBMIT = "token-that-reads", "token-that-submits"

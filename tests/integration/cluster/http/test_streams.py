@@ -18,7 +18,7 @@ from cluster.http.stream_protocol import STREAM_PATH, decode_responses, encode_r
 from cluster.http.streams import StreamLimits, StreamServer, stream_handler
 from cluster.net.interfaces import Listening
 from cluster.net.tcp import AiohttpNetwork
-from raft.errors import OutcomeUnknown
+from skerry.base.errors import OutcomeUnknown
 from skerry.client.client import Client
 from skerry.client.stream import Stream, open_stream
 from tests.support.transport_cluster import until

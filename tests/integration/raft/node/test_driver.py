@@ -8,17 +8,9 @@ import contextlib
 import pytest
 
 from raft.core.events import Role, RoleChanged
-from raft.errors import (
-    DiskFull,
-    NoQuorum,
-    NoSuccessor,
-    NotLeader,
-    OutcomeUnknown,
-    ProposalDropped,
-    SkerryError,
-    StoreError,
-)
+from raft.errors import DiskFull, NoQuorum, NoSuccessor, NotLeader, ProposalDropped, StoreError
 from raft.messages import Append, AppendReply
+from skerry.base.errors import OutcomeUnknown, SkerryError
 from tests.support.raft.driver_cluster import DriverCluster
 
 T_S = 0.15

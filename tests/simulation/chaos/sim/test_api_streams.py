@@ -12,7 +12,7 @@ import pytest
 
 from chaos.sim.net.links import CUT
 from chaos.sim.world import World
-from raft.errors import OutcomeUnknown
+from skerry.base.errors import OutcomeUnknown
 from skerry.client.stream import StreamPool
 from skerry.errors import Unreachable
 from tests.support.budget import seeds

@@ -16,7 +16,7 @@ from cluster.identity import certificates, enrolment
 from cluster.identity.certificates import Authority, Credentials, signing_request
 from cluster.identity.enrolment import CertificateResponse, Renewer
 from cluster.identity.principal import Role
-from raft.errors import SkerryError
+from skerry.base.errors import SkerryError
 from skerry.client import Client
 
 DAY_S = 86_400

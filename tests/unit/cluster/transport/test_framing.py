@@ -28,7 +28,6 @@ from cluster.transport.framing import (
     encode_hello,
     encode_item,
 )
-from raft.errors import ProtocolViolation
 from raft.messages import (
     Append,
     AppendReply,
@@ -39,6 +38,7 @@ from raft.messages import (
     VoteReply,
     VoteRequest,
 )
+from skerry.base.errors import ProtocolViolation
 
 STORE = "ab" * 16
 MESSAGES = [

@@ -10,7 +10,6 @@ from msgspec.structs import replace
 from raft.core.confchange import enter_joint, leave_joint, promote, replace_store
 from raft.core.core import Core
 from raft.core.events import Reconfigured, Role
-from raft.errors import ProtocolViolation
 from raft.messages import (
     CONFIGURATION,
     Admission,
@@ -25,6 +24,7 @@ from raft.messages import (
     VoteRequest,
     encode_configuration,
 )
+from skerry.base.errors import ProtocolViolation
 from tests.support.raft.manual_cluster import MS, ManualCluster, T, first_entry, store_of
 
 A, B, C, D = (store_of(name) for name in ("n1", "n2", "n3", "n4"))

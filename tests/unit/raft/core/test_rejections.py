@@ -3,8 +3,8 @@ from __future__ import annotations
 import pytest
 
 from raft.core.events import ProposalAppended, ProposalRefused
-from raft.errors import ProtocolViolation
 from raft.messages import COMMAND, Append, Entry
+from skerry.base.errors import ProtocolViolation
 from tests.support.raft.manual_cluster import ManualCluster, T
 
 # -- refusals ----------------------------------------------------------------------------------

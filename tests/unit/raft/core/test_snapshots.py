@@ -23,8 +23,8 @@ from raft.core.events import (
     TakeChunk,
 )
 from raft.core.progress import ProgressState
-from raft.errors import ProtocolViolation
 from raft.messages import Append, AppendReply, Snapshot, SnapshotChunk, SnapshotHeader, SnapshotReply
+from skerry.base.errors import ProtocolViolation
 from tests.support.raft.manual_cluster import ManualCluster, T
 
 SIZE = 1000

@@ -14,7 +14,7 @@ from chaos.sim.os.disk import FaultyDisk
 from cluster.runtime.rng import SeededRng
 from raft.core.events import Apply, Persist, Role, Send
 from raft.core.state import CoreConfig, Recovered
-from raft.errors import OutcomeUnknown, Overloaded, ProposalDropped, SkerryError
+from raft.errors import Overloaded, ProposalDropped
 from raft.messages import (
     COMMAND,
     CONFIGURATION,
@@ -30,9 +30,10 @@ from raft.node.driver import DeadlineTimer
 from raft.node.pending import Outcome, PendingCalls, outcome_unknown_error, rejection_error
 from raft.node.raw_node import INBOX_MAX, RawNode
 from raft.node.state_machine import BATCH_NS, Applier
-from raft.node.telemetry import BOUNDS_NS, Histogram, quantile_ns
 from raft.node.workers import WriteQueue, merge
 from raft.storage.log_store import LogStore
+from skerry.base.errors import OutcomeUnknown, SkerryError
+from skerry.base.histogram import BOUNDS_NS, Histogram, quantile_ns
 
 
 def entries(first: int, count: int, term: int = 1) -> tuple[Entry, ...]:

@@ -9,12 +9,13 @@ from typing import Any
 import pytest
 import structlog
 
-from raft.errors import NotLeader, OutcomeUnknown
+from raft.errors import NotLeader
 from scheduler.controllers.worker import DECISIONS, PLACEMENTS_MAX, PLANNING_S, Backoffs, Worker
 from scheduler.model.commands import Placement, Plan
 from scheduler.planner.inflight import AttemptKey
 from scheduler.replication.proposals import Applied
 from scheduler.state.results import PlanResult, RejectedPlacement
+from skerry.base.errors import OutcomeUnknown
 from tests.support.virtual_loop import run_virtually
 
 

@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from raft.errors import OutcomeUnknown
 from scheduler.errors import CommandRejected, LockBusy, LockLost
 from scheduler.leases.lock_client import Lock
+from skerry.base.errors import OutcomeUnknown
 from tests.support.virtual_loop import run_virtually
 
 TTL_S = 6.0

@@ -10,7 +10,7 @@ import pytest
 
 from cluster.runtime.rng import SeededRng
 from raft.core.log import Log
-from raft.errors import SkerryError, StoreCloned, StoreCorrupt, StoreLocked, StoreTooNew
+from raft.errors import StoreCloned, StoreCorrupt, StoreLocked, StoreTooNew
 from raft.messages import (
     COMMAND,
     CONFIGURATION,
@@ -38,6 +38,7 @@ from scheduler.server.restore import (
     recover_damaged,
     restore,
 )
+from skerry.base.errors import SkerryError
 
 OWNER = DirectoryOwner("n1", "reef", 1 << 16)
 STORES = {"n1": "a" * 32, "n2": "b" * 32, "n3": "c" * 32}

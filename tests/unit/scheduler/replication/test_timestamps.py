@@ -8,11 +8,11 @@ import pytest
 
 from cluster.config.settings import ClockSection
 from cluster.runtime.bounded_clock import BoundedClock
-from raft.errors import OutcomeUnknown
 from scheduler.errors import ClockUncertain
 from scheduler.fsm import FSM
 from scheduler.model.commands import Reserve, StopJob
 from scheduler.replication.timestamps import CommitClock
+from skerry.base.errors import OutcomeUnknown
 
 WRITE, NOW_US = StopJob("default", "web", "r", 1), 10**15
 

@@ -14,10 +14,11 @@ import pytest
 
 from chaos.checkers.base import Finding
 from chaos.errors import ScenarioInvalid
-from raft.errors import NoQuorum, OutcomeUnknown
+from raft.errors import NoQuorum
 from scheduler.errors import JobFileError
 from skerry import startup
 from skerry.__main__ import main
+from skerry.base.errors import OutcomeUnknown
 from skerry.cli import main as root
 from skerry.cli.common import find_target, format_exit, print_findings
 from skerry.cli.job import format_change, read_job_file, submit_and_wait

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from aiohttp import web
 
-from raft.errors import OutcomeUnknown
+from skerry.base.errors import OutcomeUnknown
 from skerry.client.client import CONCURRENT_CALLS_MAX, Client
 from skerry.errors import ClientMisused
 from tests.unit.skerry.client.test_outcomes import JOB, accepts, hangs, replica

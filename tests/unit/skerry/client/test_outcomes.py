@@ -9,7 +9,7 @@ from contextlib import asynccontextmanager
 import pytest
 from aiohttp import web
 
-from raft.errors import OutcomeUnknown
+from skerry.base.errors import OutcomeUnknown
 from skerry.client.client import Client
 from skerry.errors import ApiError, Unreachable, exit_code
 
