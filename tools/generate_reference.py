@@ -38,6 +38,7 @@ from scheduler.api.routes import SCHEDULER_STATUSES, make_api
 from scheduler.api.services import NAMES_LISTED_MAX, PAGE_BYTES_MAX, PAGE_ITEMS_MAX
 from scheduler.api.usage import render_node_metrics
 from scheduler.controllers.worker import PlanStats
+from scheduler.features import registry
 from scheduler.fsm import FSM
 from scheduler.jobspec.routes import RouteDocument
 from scheduler.jobspec.schema import JobSpec
@@ -404,7 +405,6 @@ def metrics_page() -> Iterator[str]:
         submissions=stub,
         tenants=stub,
         scheduling=MagicMock(stats=stats),
-        rebalancer=stub,
         links=MagicMock(routes=lambda: [PeerRoute("n2", (), 1, True)], router=MagicMock(outcomes={"any": 1})),
         credentials=stub,
         commit_clock=stub,
@@ -414,6 +414,8 @@ def metrics_page() -> Iterator[str]:
     config = MagicMock(http=Config().http, trace=Config().trace)
     config.security.api_token = "unused"  # noqa: S105
     metrics.read_many(lambda: autoscaler_metrics(stub))
+    for feature in registry.FEATURES:
+        feature(MagicMock(state=state)).add_metrics(metrics)
     make_api(config, stub, stub, metrics, lambda: None, stub, ())._observe("GET", "/", 200, 0.0)
     rows = []
     tracker = MetricsTracker(lambda: 0)

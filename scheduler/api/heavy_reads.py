@@ -97,7 +97,7 @@ class Turns:
 
 
 def dry_run_turns() -> Turns:
-    """Return the turns for dry runs of jobs and of rebalancing."""
+    """Return the turns for dry runs."""
     return Turns("dry runs", slots=DRY_RUNS_MAX, per_tenant_max=DRY_RUNS_PER_TENANT_MAX, wait_s=DRY_RUN_WAIT_S)
 
 

@@ -42,7 +42,6 @@ _REJECTIONS = {
     "/v1/traffic": "too-many-gateways",
     "/v1/migrations": "cannot-migrate migration-busy destination-refused",
     "/v1/volumes": "no-such-volume volume-in-use",
-    "/v1/pools": "rebalancing-off round-too-soon round-outdated",
     "/v1/scheduler/policy": "no-learned-policy no-such-pool shadow-first",
     "/v1/sessions": "too-many-sessions",
     "/v1/locks": "bad-lock lock-held lock-not-held lock-asked-already serial-reused too-many-locks too-many-waiting",
@@ -65,14 +64,15 @@ def _route(
     permissions: tuple[Permission, ...] = (),
     audited: bool = False,
     provisional: bool = False,
+    codes: tuple[str, ...] = (),
     **options: Any,
 ) -> Route:
     """Build a route. By default, a token with a namespace limit may use it only if the path names its namespace."""
     reach = reach or (Reach.PATH if "{namespace}" in path else Reach.CLUSTER)
     access = Access(scope, reach, permissions, audited, provisional)
     writes = OutcomeUnknown in options.get("errors", ())
-    codes = " ".join(each for prefix, each in _REJECTIONS.items() if writes and path.startswith(prefix))
-    return Route(path=path, handler=handler, summary=summary, access=access, codes=tuple(codes.split()), **options)
+    shared = " ".join(names for prefix, names in _REJECTIONS.items() if writes and path.startswith(prefix))
+    return Route(path=path, handler=handler, summary=summary, access=access, codes=(*shared.split(), *codes), **options)
 
 
 get = partial(_route, method="GET", scope=Scope.READ, returns=JSON_OBJECT)

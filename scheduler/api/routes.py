@@ -51,7 +51,7 @@ from scheduler.api.nodes import (
     NodeProbeResponse,
     TaintRequest,
 )
-from scheduler.api.pools import PoolHandlers, RebalanceRequest, SetPoolRequest
+from scheduler.api.pools import PoolHandlers, SetPoolRequest
 from scheduler.api.profiles import PolicyModeRequest, ProfileHandlers, SetProfileRequest
 from scheduler.api.provisional import ForkDispatcher
 from scheduler.api.route_templates import (
@@ -506,20 +506,6 @@ def _table(services: Services, events: EventStreamHandler, metrics: Metrics, tra
         read("/v1/pools", pools.ls, "List node pools with their capacity and allocated resources.", query=ListQuery),
         read(pool, pools.show, "Show a pool.", errors=(PoolNotFound,)),
         write(pool, pools.set, "Create or configure a pool.", body=SetPoolRequest),
-        read(
-            f"{pool}/rebalance",
-            pools.plan_round,
-            "Show the moves that a round of rebalancing would make.",
-            query=RebalanceRequest,
-            errors=(PoolNotFound,),
-        ),
-        write(
-            f"{pool}/rebalance",
-            pools.start_round,
-            "Start one round of rebalancing.",
-            body=RebalanceRequest,
-            errors=(PoolNotFound,),
-        ),
         write(f"{pool}/remove", pools.remove, "Remove a pool's settings."),
         read("/v1/scheduler", profiles.show, "Show the scheduler profiles."),
         write(

@@ -24,7 +24,6 @@ from scheduler.encryption import Keyring
 from scheduler.errors import JobError, JobNotFound
 from scheduler.explain.merges import lost_edit
 from scheduler.features.autoscaling.controller import Autoscaler
-from scheduler.features.rebalancing.controller import Rebalancer
 from scheduler.leases.clients import ClientSessions
 from scheduler.model.commands import Command, NodeChange, Serial
 from scheduler.protocols import Trace
@@ -143,7 +142,6 @@ class Services(Struct, frozen=True, kw_only=True):
     log_reader: LogReader
     usage: UsageHandlers
     autoscaler: Autoscaler
-    rebalancer: Rebalancer
     members: Members
     snapshot: Snapshots
     event_broker: EventBroker

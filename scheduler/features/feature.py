@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import ClassVar
 
 from msgspec import Struct
@@ -12,6 +12,7 @@ from cluster.telemetry.log import Logger
 from cluster.telemetry.metrics import Metrics
 from scheduler.api.services import Services
 from scheduler.controllers.leader import Controller
+from scheduler.model.agent_protocol import Heartbeat
 from scheduler.protocols import Trace
 from scheduler.replication.proposals import Consensus, Peers
 from scheduler.state import ClusterState
@@ -27,6 +28,7 @@ class ReplicaParts(Struct, frozen=True, kw_only=True):
         node: This replica's ID.
         others: Returns the IDs of the other replicas.
         absent: Returns the nodes without a session.
+        heartbeats: Returns the recent heartbeat of each node that is connected to this replica.
         now_s: Returns monotonic seconds.
         wall_ms: Returns Unix milliseconds.
     """
@@ -37,6 +39,7 @@ class ReplicaParts(Struct, frozen=True, kw_only=True):
     peers: Peers
     others: Callable[[], Sequence[str]]
     absent: Callable[[], Sequence[str]]
+    heartbeats: Callable[[], Mapping[str, Heartbeat]]
     catalog: CatalogFeed
     trace: Trace
     log: Logger

@@ -6,9 +6,11 @@ from typing import Final
 
 from scheduler.features.autoscaling.feature import Autoscaling
 from scheduler.features.feature import Feature
+from scheduler.features.rebalancing.feature import Rebalancing
 from scheduler.features.sites.feature import Sites
 
 FEATURES: Final[tuple[type[Feature], ...]] = (
     Sites,
     Autoscaling,
+    Rebalancing,
 )

@@ -20,7 +20,6 @@ from scheduler.controllers.worker import PlanStats, SchedulingService
 from scheduler.engine.rules.gpus import WHOLE, FragmentationModel, sum_devices
 from scheduler.engine.usage import fragmented, stranded_shares, utilisation
 from scheduler.features.autoscaling.controller import Autoscaler
-from scheduler.features.rebalancing.controller import Rebalancer
 from scheduler.fsm import FSM
 from scheduler.model.resources import GPU
 from scheduler.replication.overload import SubmissionLimiter
@@ -46,7 +45,6 @@ def add_metrics(
     scheduling: SchedulingService,
     submissions: SubmissionLimiter,
     tenants: Tenants,
-    rebalancer: Rebalancer,
     credentials: Credentials | None,
     commit_clock: CommitClock,
     log_damaged: bool,
@@ -98,7 +96,6 @@ def add_metrics(
     read("lease_reads", "Reads answered by lease", lambda: driver.counters.lease_reads, counts=True)
     read("entries_applied", "Entries applied", lambda: driver.counters.applied, counts=True)
     read("deadlines_missed", "Deadlines that were missed", lambda: state.store.bookings.missed_count, counts=True)
-    read("rebalancer_moves", "Moves that the rebalancer started here", lambda: rebalancer.moves, counts=True)
     metrics.read_many(lambda: plan_metrics(scheduling.stats, wall_ms() / 1000))
     metrics.read_many(lambda: gc_pauses.families("gc_pause", "Pauses of Python's garbage collector", wall_ms() / 1000))
     metrics.read_many(lambda: link_metrics(links))

@@ -59,8 +59,6 @@ from scheduler.engine.profiles import BUILT_IN
 from scheduler.features.autoscaling import controller as autoscaler
 from scheduler.features.autoscaling.controller import AUTOSCALER_RPC, Autoscaler
 from scheduler.features.feature import ReplicaParts
-from scheduler.features.rebalancing import controller as rebalancer
-from scheduler.features.rebalancing.controller import REBALANCER_RPC, Rebalancer
 from scheduler.features.registry import FEATURES
 from scheduler.fsm import FSM
 from scheduler.leases import renewals
@@ -262,7 +260,6 @@ class Replica:
                 renewals.RENEW,
                 renewals.RENEW_CLIENTS,
                 AUTOSCALER_RPC,
-                REBALANCER_RPC,
                 *(feature.rpc for feature in FEATURES if feature.rpc),
             ),
             on_rejected=self._link_rejected,
@@ -457,6 +454,7 @@ class Replica:
             peers=self.links,
             others=self._peer_ids,
             absent=self.scheduling.absent,
+            heartbeats=self.sessions.heartbeats,
             catalog=self.sessions.catalog,
             trace=self.tracer,
             log=self._log,
@@ -591,21 +589,9 @@ class Replica:
             wall_ms=self._wall_ms,
             log=log,
         )
-        self.rebalancer = Rebalancer(
-            node=self.node,
-            others=self._peer_ids,
-            peers=self.links,
-            heartbeats=self.sessions.heartbeats,
-            absent=self.scheduling.absent,
-            consensus=self.driver,
-            state=self.state,
-            wall_ms=self._wall_ms,
-            log=log,
-        )
-        self.controllers += [self.autoscaler, self.rebalancer]
+        self.controllers += [self.autoscaler]
         self._add_features()
         self.services = Services(
-            rebalancer=self.rebalancer,
             autoscaler=self.autoscaler,
             catalog=self.sessions.publisher,
             node=self.node,
@@ -643,7 +629,6 @@ class Replica:
             scheduling=self.scheduling,
             submissions=self.services.submissions,
             tenants=self.tenants,
-            rebalancer=self.rebalancer,
             credentials=self._credentials,
             commit_clock=self.commit_clock,
             log_damaged=bool(self._log_damage),
@@ -824,8 +809,6 @@ class Replica:
                 return await self.services.audit.serve(body)
             case autoscaler.AUTOSCALER_RPC:
                 return await self.autoscaler.serve(body)
-            case rebalancer.REBALANCER_RPC:
-                return await self.rebalancer.serve(body)
             case usage.USAGE_RPC:
                 return await self.services.usage.serve(body)
             case relay.SESSION_REQUEST:

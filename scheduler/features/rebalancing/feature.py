@@ -1,0 +1,42 @@
+"""Connect rebalancing to a replica."""
+
+from __future__ import annotations
+
+from cluster.http.server import Route
+from cluster.telemetry.metrics import Metrics
+from scheduler.api.services import Services
+from scheduler.features.feature import Feature, ReplicaParts
+from scheduler.features.rebalancing.controller import REBALANCER_RPC, Rebalancer
+from scheduler.features.rebalancing.routes import RebalancingHandlers
+
+
+class Rebalancing(Feature):
+    """The rebalancer."""
+
+    rpc = REBALANCER_RPC
+
+    def __init__(self, replica: ReplicaParts) -> None:
+        self.controller = self.rebalancer = Rebalancer(
+            node=replica.node,
+            others=replica.others,
+            peers=replica.peers,
+            heartbeats=replica.heartbeats,
+            absent=replica.absent,
+            consensus=replica.consensus,
+            state=replica.state,
+            wall_ms=replica.wall_ms,
+            log=replica.log,
+        )
+
+    async def serve(self, body: bytes) -> bytes:
+        """Handle a request of another replica's rebalancer."""
+        return await self.rebalancer.serve(body)
+
+    def routes(self, services: Services) -> list[Route]:
+        """Return the routes that plan and start a round."""
+        return RebalancingHandlers(services, self.rebalancer).routes()
+
+    def add_metrics(self, metrics: Metrics) -> None:
+        """Count the moves."""
+        description = "Moves that the rebalancer started here"
+        metrics.read("rebalancer_moves", description, lambda: [((), self.rebalancer.moves)], counts=True)
