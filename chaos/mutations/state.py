@@ -22,11 +22,11 @@ from scheduler.model.volumes import AssignedVolume, VolumeState
 from scheduler.state.apply.labels_taints import _eviction_deadlines
 from scheduler.state.apply.plan_apply import check_job
 from scheduler.state.apply.preemption import Rejection
+from scheduler.state.holds import Holds
 from scheduler.state.pages import Int64s
 from scheduler.state.results import JobResult, LockResult, Result
 from scheduler.state.store import StateStore
 from scheduler.state.tables.allocations import IS_STOPPABLE, NONE, RUNNING_CODE, AttemptTable
-from scheduler.state.tables.bookings import Bookings
 from scheduler.state.tables.jobs import JobRecord, Revision
 from scheduler.state.tables.nodes import Subnets
 from scheduler.state.tables.services import DynamicPorts, ServiceTable
@@ -49,7 +49,7 @@ def capacity_unchecked(
     return None if known and not taken else ("no-such-node", "the node is not registered")
 
 
-def nothing_booked(self: Bookings, job: JobRecord, slot: int, now_ms: int, outranks: object) -> list[int]:
+def nothing_booked(self: Holds, job: JobRecord, slot: int, now_ms: int, outranks: object) -> list[int]:
     """`bookings-ignored`: let any job take booked capacity."""
     return []
 

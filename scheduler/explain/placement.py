@@ -139,11 +139,11 @@ def _explain(state: ClusterState, record: JobRecord, now_ms: int, absent: Sequen
             request = replace(request, volumes=state.store.volumes.rule(dict.fromkeys(claims, False)))
     if not state.store.is_live(row):
         view = state.cluster_view(absent, now_ms=now_ms)
-        reservations, bookings = state.store.reservations, state.store.bookings
+        reservations, holds = state.store.reservations, state.store.holds
         used = np.array(view.used if reservations.admits(record, now_ms) else reservations.used_for(record, view.used))
-        outranks = bookings.outranking(record)
-        for slot in bookings.on:
-            used[:, slot] += bookings.withheld_from(record, slot, now_ms, outranks) or 0
+        outranks = holds.outranking(record)
+        for slot in holds.on:
+            used[:, slot] += holds.withheld_from(record, slot, now_ms, outranks) or 0
         for holder, each in valid_nominations(state.store):
             if each.held and holder is not record:
                 used[:, each.slot] += state.store.nodes.vector(holder.need)

@@ -22,9 +22,9 @@ from scheduler.state.apply.deployment import step_of
 from scheduler.state.apply.labels_taints import describe_evictions
 from scheduler.state.apply.preemption import valid_nominations
 from scheduler.state.cluster_state import ClusterState
+from scheduler.state.estimates import NEVER
 from scheduler.state.store import StateStore
 from scheduler.state.tables.allocations import NONE, UNKNOWN_CODE
-from scheduler.state.tables.bookings import NEVER
 from scheduler.state.tables.jobs import JobRecord
 from scheduler.state.tables.namespaces import over_quota
 from scheduler.state.views import count_unfinished, describe_drain
@@ -189,17 +189,17 @@ def _reservation_note(state: ClusterState, job: JobRecord, now_ms: int) -> str:
 
 def _booking_note(store: StateStore, job: JobRecord, now_ms: int) -> str:
     """Describe the job's own booking, and the first booking of another job that keeps it from free capacity."""
-    bookings, names, note = store.bookings, store.nodes.names, ""
-    if bookings.has_nodes(job):
-        own = bookings.rows[job.number].nodes
+    holds, estimates, names, note = store.holds, store.estimates, store.nodes.names, ""
+    if holds.has_bookings(job):
+        own = holds.booked(job.number)
         shown = _format_nodes(list(dict.fromkeys(names[each.slot] for each in own)))
         note = f"; {shown} booked for it from {format_time(own[0].start_ms)}"
-    outranks, need = bookings.outranking(job), bookings.need(job)
+    outranks, need = holds.outranking(job), estimates.need(job)
     others = [
         (each.start_ms, holder.id, names[slot])
-        for slot in bookings.on
-        if all(map(le, need, bookings.free(slot))) and bookings.withheld_from(job, slot, now_ms, outranks)
-        for holder, each in bookings.overlapping(slot, now_ms + (job.spec.estimate_ms or NEVER), outranks)
+        for slot in holds.on
+        if all(map(le, need, estimates.free(slot))) and holds.withheld_from(job, slot, now_ms, outranks)
+        for holder, each in holds.overlapping(slot, now_ms + (job.spec.estimate_ms or NEVER), outranks)
     ]
     if others:
         start_ms, other, node = min(others)

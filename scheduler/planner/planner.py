@@ -158,7 +158,7 @@ class SchedulingCycle:
         if (
             spec.gang
             or job.is_pinned
-            or job.status.deadline_ms
+            or job.number in self._state.store.holds.due_ms
             or cause == "foreign"
             or view.workloads is not None
             or has_plugin
@@ -289,7 +289,7 @@ class SchedulingCycle:
         if not job.spec.gang:
             limit = min(limit, self.budget if share_limit is None else self._shares.count_until(share_limit, job))
             limit = min(limit, self.budget if quota_left is None else min(quota_left, self.budget))
-        if self._state.store.bookings.on or (self._reserved and job.spec.estimate_ms):
+        if self._state.store.holds.on or (self._reserved and job.spec.estimate_ms):
             with self._backfilling(job):
                 self._place(job, limit, movable=False)
         else:
@@ -324,20 +324,20 @@ class SchedulingCycle:
     def _booked_against(self, job: JobRecord) -> list[Assumption]:
         """Return assumptions for the booked capacity that the job may not use, on the nodes where that matters."""
         store, tracker = self._state.store, self._planner.tracker
-        slots, bookings = list(store.bookings.on), store.bookings
+        slots, holds = list(store.holds.on), store.holds
         may_preempt = job.spec.preemption != "Never" and store.nodes.by_priority.any_below(job.spec.priority)
         if not (may_preempt or self._reserved or job.id in self._gang_holds):
             room = gang.fit_counts(self._request_for(job), self.table.cache.left, self.table.cache.gpus(), {})
             if room.sum() < (job.pending.ready_count() if job.spec.gang else 1):
                 return []
             slots = [slot for slot in slots if room.item(slot)]
-        outranks = bookings.outranking(job)
+        outranks = holds.outranking(job)
 
         def counts(number: int) -> bool:  # a job that is wholly in flight is assumed already
             holder = store.jobs.by_number[number]
             return outranks(number) and not 0 < len(holder.pending) <= len(tracker.of(holder.id))
 
-        withheld = ((slot, bookings.withheld_from(job, slot, self._now_ms, counts)) for slot in slots)
+        withheld = ((slot, holds.withheld_from(job, slot, self._now_ms, counts)) for slot in slots)
         return [Assumption("", PlacementRequest("", tuple(amounts)), slot) for slot, amounts in withheld if amounts]
 
     def _is_unschedulable(self, job: JobRecord) -> bool:
@@ -759,8 +759,8 @@ class Planner:
         )
         if is_long_queue:
             cycle.enter_long_queue_mode((self.state.store.shards.epoch, ownership))
-        if len(self.state.store.bookings.rows):
-            self._order_by_deadline()
+        if len(self.state.store.holds.due_ms):
+            self._order_by_due_time()
         left_out = self._failed_namespaces if self._failed_cycles >= FAILED_CYCLES_MAX else {}
         with table.cache.counting_assumed():
             cycle.place_nominated([placement for key, placement in nominated.items() if key not in in_flight], is_local)
@@ -781,12 +781,11 @@ class Planner:
         more = cycle.budget <= 0 or bool(left_out) or (is_long_queue and cycle.has_unblockable_jobs())
         return ProposedPlan(tuple(cycle.placements), tuple(cycle.blocked), more, self.state.store.shards.epoch)
 
-    def _order_by_deadline(self) -> None:
-        """Move the jobs with deadlines to the front of their queues, earliest deadline first."""
-        store = self.state.store
-        jobs = [store.jobs.by_number[number] for number, _ in store.bookings.rows.items()]
-        for job in sorted(jobs, key=lambda job: (job.status.deadline_ms, job.number), reverse=True):
-            store.jobs.queue.move_to_front(job.id)
+    def _order_by_due_time(self) -> None:
+        """Move the jobs with a due time to the front of their queues, earliest first, as their bookings assume."""
+        jobs, due_times = self.state.store.jobs, self.state.store.holds.due_ms
+        for _, number in sorted(((due_ms, number) for number, due_ms in due_times.items()), reverse=True):
+            jobs.queue.move_to_front(jobs.by_number[number].id)
 
     def _retry_all(self) -> None:
         """Make all unschedulable jobs eligible for a retry."""

@@ -74,6 +74,7 @@ def rebuild(store: StateStore, index: int, checkpoint: Callable[[], None] = lamb
     _rebuild_newest(store, rows)
     _rebuild_usage(store, rows)
     store.nominations.rebuild()
+    store.holds.rebuild()
     store.bookings.rebuild()
     for feature in store.features:
         feature.rebuild()

@@ -33,7 +33,9 @@ from scheduler.model.lifecycle import (
 from scheduler.model.network import allocation_addresses
 from scheduler.model.provisional import ProvisionalAttempt
 from scheduler.model.types import NO_CRON, AllocationState, Exit, ExitReason, PortMapping
+from scheduler.state.estimates import Estimates
 from scheduler.state.evaluations import due_ms, next_attempt, split_due
+from scheduler.state.holds import Holds
 from scheduler.state.hooks import FeatureState
 from scheduler.state.pages import Int64s, Section
 from scheduler.state.results import Change
@@ -112,8 +114,10 @@ class StateStore:
         self.locks = LockTable()
         self.objects = ObjectTable(self.usage)
         self.profiles = ProfileTable()
-        self.bookings = Bookings(self.jobs, self.nodes, self.attempts, self.namespaces)
-        self.reservations = Reservations(self.jobs, self.nodes, self.bookings)
+        self.estimates = Estimates(self.jobs, self.nodes, self.attempts)
+        self.holds = Holds(self.jobs, self.nodes, self.namespaces, self.estimates)
+        self.bookings = Bookings(self.jobs, self.attempts, self.holds)
+        self.reservations = Reservations(self.jobs, self.nodes, self.holds)
         self.failures = Failures(self.jobs, self.attempts)
         store = weakref.proxy(self)  # a cycle would keep a replaced store in memory; see `cluster.runtime.collector`
         self.volumes = VolumeTable(self.usage, lambda allocation, epoch: store.is_live(store.find(allocation, epoch)))
@@ -215,8 +219,8 @@ class StateStore:
             self.volumes.attach(claims, self.nodes.names[slot], job.allocation(ordinal), index, time_ms)
         self.nominations.drop(job.number, ordinal)
         self.reservations.end(job)
-        if self.bookings.on:
-            self.bookings.note_placed(job, slot)
+        if self.holds.on:
+            self.holds.note_placed(job, slot)
         if job.status.gang_incomplete_ms:
             job.status = replace(job.status, gang_incomplete_ms=0)
             self.jobs.save(job)
@@ -523,6 +527,7 @@ class StateStore:
             self.dynamic_ports,
             self.migrations,
             self.bookings,
+            self.holds,
             self.sites,
             self.network_policies,
             self.jobs,

@@ -233,8 +233,8 @@ def _fits(state: FSM, record: JobRecord, entry: Registration, node: str) -> bool
         return False
     if record.needs_address and state.store.nodes.free_addresses(slot) == 0:  # no job preempts for an address
         return False
-    bookings = state.store.bookings
-    if any(map(bookings.outranking(record), bookings.on.get(slot, ()))):
+    holds = state.store.holds
+    if any(map(holds.outranking(record), holds.on.get(slot, ()))):
         return False
     if any(each.held and job is not record for job, each in valid_nominations_on(state.store, slot)):
         return False

@@ -23,11 +23,13 @@ from scheduler.model.commands import DelayJob
 from scheduler.model.types import DEADLINE_REPLICAS_MAX, NO_CRON, ResolvedJob
 from scheduler.model.units import format_duration, format_time
 from scheduler.state.apply.deployment import runtime_spec, still_awaited
+from scheduler.state.estimates import NEVER
 from scheduler.state.evaluations import due_ms
+from scheduler.state.holds import BookedNode
 from scheduler.state.results import Change, JobResult
 from scheduler.state.store import StateStore
 from scheduler.state.tables.allocations import NONE
-from scheduler.state.tables.bookings import NEVER, BookedNode, Booking
+from scheduler.state.tables.bookings import Booking
 from scheduler.state.tables.jobs import JobRecord, deadline_charge
 from scheduler.state.tables.usage import OVER_LIMIT
 
@@ -97,9 +99,9 @@ class _Forecaster:
         ready_ms = max((due_ms(job, store.attempts, ordinal) or 0 for ordinal in waiting), default=0)
         stopping = sum(store.attempts.stop_index[row] > 0 and store.is_holding(row) for row in rows)
         count = job.replicas if status.awaited else len(job.pending) + (0 if job.gang_failed else stopping)
-        until_ms = max((store.bookings.expected_end_ms(row, self._now_ms) for row in rows), default=0)
+        until_ms = max((store.estimates.expected_end_ms(row, self._now_ms) for row in rows), default=0)
         earliest_ms = max(self._now_ms, ready_ms, status.not_before_ms, self._ready_ms(status.awaited))
-        before = store.bookings.rows.get(job.number) or Booking()
+        before = store.bookings.get(job.number) or Booking()
         if before.idle_since_ms:
             newest = job.newest[job.newest != NONE]
             if len(newest) and store.attempts.placed_ms.gather(newest).max() >= before.idle_since_ms:
@@ -128,7 +130,7 @@ class _Forecaster:
             elif job.spec.estimate_ms and (len(job.pending) or job.status.awaited):
                 ends.append(self._now_ms + job.spec.estimate_ms)
             elif job.spec.estimate_ms and job.replicas <= DEADLINE_REPLICAS_MAX:
-                ends += [bookings.expected_end_ms(row, self._now_ms) for row in bookings.live_rows(job)]
+                ends += [self._store.estimates.expected_end_ms(row, self._now_ms) for row in bookings.live_rows(job)]
         return max(ends)
 
     def unfinished(self, but: int = 0) -> list[_Demand]:
@@ -138,8 +140,8 @@ class _Forecaster:
 
     def between_others(self, demand: _Demand) -> Booking:
         """Book a job without moving any other booking."""
-        rows = self._store.bookings.rows.items()
-        self._timeline.reset({key: each.nodes for key, each in rows if each.nodes and key != demand.job.number})
+        booked = {number: self._store.holds.booked(number) for number, _ in self._store.bookings.rows.items()}
+        self._timeline.reset({key: nodes for key, nodes in booked.items() if nodes and key != demand.job.number})
         return self._fit(demand)
 
     def rebook(self, demands: list[_Demand], *, may_slip: bool = False) -> Forecast:
@@ -304,7 +306,7 @@ def _admit(
 ) -> JobResult | Forecast:
     name, spec, deadline_ms = demand.job.id, demand.job.spec, demand.deadline_ms
     number, booking = demand.job.number, forecaster.between_others(demand)
-    if store.bookings.on and demand.earliest_ms + spec.estimate_ms < booking.finish_ms < NEVER:
+    if store.holds.has_bookings() and demand.earliest_ms + spec.estimate_ms < booking.finish_ms < NEVER:
         others = forecaster.unfinished(but=number)
         found = forecaster.rebook([*others, demand])
         is_harmless = all(each.spec.priority < spec.priority for each in _broken(others, found))
@@ -350,7 +352,7 @@ def forecast(store: StateStore, now_ms: int) -> Forecast:
 def is_outdated(store: StateStore, now_ms: int) -> bool:
     """Return whether the bookings should be updated."""
     for number, booking in forecast(store, now_ms).items() if len(store.bookings.rows) else ():
-        before = store.bookings.rows[number]
+        before = store.bookings.get(number) or Booking()
         if (
             replace(booking, finish_ms=before.finish_ms) != before
             or abs(booking.finish_ms - before.finish_ms) > DRIFT_MS
@@ -365,7 +367,7 @@ def commit(store: StateStore, index: int, found: Forecast) -> list[Change]:
     """Store bookings and drop those of finished jobs. Return an event for each deadline whose state changed."""
     changes: list[Change] = []
     for number, booking in sorted(found.items()):
-        job, before = store.jobs.by_number[number], store.bookings.rows.get(number)
+        job, before = store.jobs.by_number[number], store.bookings.get(number)
         if before is None:
             continue
         has_ended = store.bookings.outcome(job) is not None

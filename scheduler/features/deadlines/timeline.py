@@ -10,9 +10,10 @@ from typing import Final
 import numpy as np
 
 from scheduler.engine import filters
+from scheduler.state.estimates import NEVER
+from scheduler.state.holds import BookedNode
 from scheduler.state.pages import Int64s
 from scheduler.state.store import StateStore
-from scheduler.state.tables.bookings import NEVER, BookedNode
 from scheduler.state.tables.jobs import JobRecord
 from scheduler.state.views import cluster_view, request_for
 
@@ -94,7 +95,7 @@ class Timeline:
         found[:, _START] = [max(each.start_ms, self.now_ms) for each in nodes]
         found[:, _END] = found[:, _START] + job.spec.estimate_ms
         found[:, _PRIORITY], found[:, _JOB] = job.spec.priority, job.number
-        found[:, _AMOUNTS:] = np.outer([each.count for each in nodes], self._store.bookings.need(job))
+        found[:, _AMOUNTS:] = np.outer([each.count for each in nodes], self._store.estimates.need(job))
         return found
 
     def fit(
@@ -150,7 +151,7 @@ class Timeline:
         times = np.unique(np.concatenate([[earliest_ms], starts, ends[ends < NEVER]]))
         if len(times) > STEPS_MAX:
             times = np.append(times[: -1 : len(times) // STEPS_MAX + 1], times[-1])
-        need = np.array(self._store.bookings.need(job))
+        need = np.array(self._store.estimates.need(job))
         wanted = np.flatnonzero(need)
         change = np.zeros((len(times) + 1, len(slots), len(wanted)), dtype=np.int64)
         self._charge(300 + change.size // 50 + (len(self._live) + len(self._booked)) // 3)
@@ -194,7 +195,7 @@ class Timeline:
             if reserved is not None:  # it comes before the deadlines of lower priorities only
                 job, kept = reserved
                 interval = (slot, max(kept.start_ms, now_ms), NEVER, job.spec.priority - 1, job.number, 1)
-                found += [(*interval, *store.bookings.need(job)) for each in kept.nodes_reserved if each.slot == slot]
+                found += [(*interval, *store.estimates.need(job)) for each in kept.nodes_reserved if each.slot == slot]
         self._is_read[slots] = True
         rows = np.fromiter(chain.from_iterable(store.nodes.rows[slot] for slot in slots.tolist()), dtype=np.int64)
         self._charge(4 * len(slots) + len(rows))
@@ -206,7 +207,7 @@ class Timeline:
         store, attempts = self._store, self._store.attempts
         found = np.zeros((len(rows), self._live.shape[1]), dtype=np.int64)
         found[:, _SLOT], found[:, _START] = attempts.node.gather(rows), self.now_ms
-        found[:, _JOB], found[:, _END] = attempts.job.gather(rows), store.bookings.expected_ends_ms(rows, self.now_ms)
+        found[:, _JOB], found[:, _END] = attempts.job.gather(rows), store.estimates.expected_ends_ms(rows, self.now_ms)
         has_budget = np.isin(found[:, _JOB], list(store.jobs.budgeted))
         found[:, _PRIORITY] = np.where(has_budget, NEVER, attempts.priority.gather(rows))
         found[:, _AMOUNTS:-1] = attempts.vectors(rows, self._view.resources).T

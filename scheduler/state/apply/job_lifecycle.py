@@ -246,7 +246,7 @@ def stop(store: StateStore, index: int, command: StopJob) -> JobResult:
         if job.quarantine:
             store.jobs.set_quarantine(job, "")
         store.nominations.drop_all(job.number)
-        store.bookings.release(job)
+        store.holds.release(job)
         # otherwise the leader would propose rollout steps forever
         job.status = replace(job.status, rolling_out=False, surge=0, awaited=())
         job.pending.clear()
@@ -263,7 +263,7 @@ def quarantine(store: StateStore, index: int, command: QuarantineJob) -> JobResu
     store.jobs.set_quarantine(job, command.reason)
     store.nominations.drop_all(job.number)
     store.reservations.end(job)
-    store.bookings.release(job)
+    store.holds.release(job)
     job.pending.clear()
     store.jobs.update_queue(job)
     change: Change = ("quarantine", {"index": index, "job": job.id, "version": job.version, "why": command.reason})

@@ -104,8 +104,8 @@ def check_capacity(
     reserved, now_ms = None if is_nominated else store.reservations.withheld_from(job, slot), store.command_time_ms
     if reserved is not None and not store.reservations.admits(job, now_ms):
         in_use = list(map(add, in_use, reserved[1]))
-    if slot in store.bookings.on and not is_nominated:
-        booked = store.bookings.withheld_from(job, slot, now_ms, store.bookings.outranking(job))
+    if slot in store.holds.on and not is_nominated:
+        booked = store.holds.withheld_from(job, slot, now_ms, store.holds.outranking(job))
         in_use = list(map(add, in_use, booked)) or in_use
     if others:
         in_use = [amount + others * each for amount, each in zip(in_use, need, strict=True)]

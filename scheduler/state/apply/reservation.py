@@ -13,7 +13,7 @@ import heapq
 from collections import Counter
 from collections.abc import Callable, Hashable, Iterator, Sequence
 from functools import partial
-from itertools import chain, islice
+from itertools import chain
 from typing import Final
 
 import numpy as np
@@ -27,11 +27,11 @@ from scheduler.model.commands import DelayJob, Reserve
 from scheduler.model.types import RestartPolicy
 from scheduler.state.apply import gang_lifecycle
 from scheduler.state.apply.preemption import valid_nominations, valid_nominations_on
+from scheduler.state.estimates import NEVER
 from scheduler.state.evaluations import due_ms
 from scheduler.state.results import Change, Result
 from scheduler.state.store import StateStore
 from scheduler.state.tables.allocations import NONE
-from scheduler.state.tables.bookings import NEVER
 from scheduler.state.tables.jobs import JobRecord
 from scheduler.state.tables.reservations import NO_RESERVATION, Reservation, ReservedNode
 from scheduler.state.views import cluster_view, request_for
@@ -85,21 +85,27 @@ def reservation_due(store: StateStore, now_ms: int) -> Reserve | None:
 
 def _delays_in_the_way(store: StateStore, now_ms: int) -> list[JobRecord]:
     """Return delayed jobs whose bookings keep the starving job off free capacity. A delay must not idle a node."""
-    bookings = store.bookings
-    if not bookings.on or (current := store.reservations.active()) is None or current[0].spec.has_deadline:
+    return bookings_in_the_way(store, now_ms, lambda job: job.status.not_before_ms > now_ms)[:DELAYS_ENDED_MAX]
+
+
+def bookings_in_the_way(store: StateStore, now_ms: int, select: Callable[[JobRecord], bool]) -> list[JobRecord]:
+    """Return the selected jobs whose bookings alone keep the starving job off its reserved nodes, oldest first."""
+    holds, estimates = store.holds, store.estimates
+    current = store.reservations.active() if holds.has_bookings() else None
+    if current is None or current[0].number in holds.due_ms:
         return []
-    (job, kept), found = current, dict[int, None]()
-    need, outranks = np.array(bookings.need(job)[:-1]), bookings.outranking(job)
+    (job, kept), numbers = current, dict[int, None]()
+    need, outranks = np.array(estimates.need(job)[:-1]), holds.outranking(job)
 
-    def is_delayed(number: int) -> bool:
-        return store.jobs.by_number[number].status.not_before_ms > now_ms and outranks(number)
+    def counts(number: int) -> bool:
+        return select(store.jobs.by_number[number]) and outranks(number)
 
-    for slot, count in Counter(each.slot for each in kept.nodes_reserved if each.slot in bookings.on).items():
-        spare = np.array(bookings.free(slot)[:-1]) - count * need
-        withheld = bookings.withheld_from(job, slot, now_ms, is_delayed)
+    for slot, count in Counter(node.slot for node in kept.nodes_reserved if node.slot in holds.on).items():
+        spare = np.array(estimates.free(slot)[:-1]) - count * need
+        withheld = holds.withheld_from(job, slot, now_ms, counts)
         if withheld and (spare >= 0)[need > 0].all() and (spare < withheld)[need > 0].any():
-            found |= dict.fromkeys(filter(is_delayed, bookings.on[slot]))
-    return [store.jobs.by_number[number] for number in islice(sorted(found), DELAYS_ENDED_MAX)]
+            numbers |= dict.fromkeys(filter(counts, holds.on[slot]))
+    return [store.jobs.by_number[number] for number in sorted(numbers)]
 
 
 def _gang_actions(store: StateStore, now_ms: int) -> Iterator[tuple[JobRecord, gang_lifecycle.GangAction]]:
@@ -133,7 +139,7 @@ def choose_reservation(store: StateStore, time_ms: int) -> Reservation | None:
     """Return the reservation that should replace the current one, or None for no change."""
     current = store.reservations.active() if store.jobs.pending else None
     holder, kept = current or (None, NO_RESERVATION)
-    is_futile = holder is not None and (store.bookings.has_nodes(holder) or not _will_fit(store, holder, kept))
+    is_futile = holder is not None and (store.holds.has_bookings(holder) or not _will_fit(store, holder, kept))
     priority = (
         None if holder is None or is_futile or time_ms - kept.since_ms >= RESERVATION_TTL_MS else holder.spec.priority
     )
@@ -153,15 +159,15 @@ def choose_reservation(store: StateStore, time_ms: int) -> Reservation | None:
 
 def _start_ms(store: StateStore, job: JobRecord, reserved: Sequence[ReservedNode], now_ms: int) -> int:
     """Return when the reserved nodes are expected to have room, or 0 if that depends on work without an estimate."""
-    bookings, start_ms = store.bookings, now_ms
+    estimates, start_ms = store.estimates, now_ms
     for slot, count in Counter(each.slot for each in reserved).items():
-        lacking = count * np.array(bookings.need(job)) - bookings.free(slot)
-        for end_ms, row in sorted((bookings.expected_end_ms(row, now_ms), row) for row in store.nodes.rows[slot]):
+        lacking = count * np.array(estimates.need(job)) - estimates.free(slot)
+        for end_ms, row in sorted((estimates.expected_end_ms(row, now_ms), row) for row in store.nodes.rows[slot]):
             if (lacking <= 0).all():
                 break
             if end_ms >= NEVER:
                 return 0
-            lacking, start_ms = lacking - bookings.held_by(row), max(start_ms, end_ms)
+            lacking, start_ms = lacking - estimates.held_by(row), max(start_ms, end_ms)
     return start_ms
 
 
@@ -184,7 +190,7 @@ def starving(
             (began_ms := _began_ms(job)) <= since_ms
             and job.number not in jobs.with_workload_rules
             and not job.is_pinned
-            and not store.bookings.has_nodes(job)
+            and not store.holds.has_bookings(job)
             and (only is None or only(job))
         ):
             overdue.append((-job.spec.priority, began_ms, job.number))

@@ -13,8 +13,8 @@ import numpy as np
 from msgspec import Struct
 
 from scheduler.engine.rules.selectors import ByResource
+from scheduler.state.holds import Holds
 from scheduler.state.pages import Objects, Section
-from scheduler.state.tables.bookings import Bookings
 from scheduler.state.tables.jobs import JobRecord, JobTable
 from scheduler.state.tables.nodes import NodeTable
 
@@ -139,8 +139,8 @@ class Reservations:
     or one of the nodes changes.
     """
 
-    def __init__(self, jobs: JobTable, nodes: NodeTable, bookings: Bookings) -> None:
-        self._bookings = bookings
+    def __init__(self, jobs: JobTable, nodes: NodeTable, holds: Holds) -> None:
+        self._holds = holds
         self._rows: Objects[Reservation] = Objects(Reservation)
         self._jobs = jobs
         self._nodes = nodes
@@ -179,7 +179,7 @@ class Reservations:
         current = self._rows.get(0) if job.spec.estimate_ms else None
         if current is None or (holder := self._jobs.by_number.get(current.job)) is None:
             return False
-        is_booked = self._bookings.has_nodes(job) and self._bookings.outranking(holder)(job.number)
+        is_booked = self._holds.has_bookings(job) and self._holds.outranking(holder)(job.number)
         return is_booked or now_ms + job.spec.estimate_ms <= current.start_ms
 
     def withheld_from(self, job: JobRecord, slot: int) -> tuple[JobRecord, list[int]] | None:

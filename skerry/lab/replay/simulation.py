@@ -196,8 +196,10 @@ class Replay:
         due_ms = self.cluster.state.store.jobs.queue.next_due_ms()
         if due_ms is not None and due_ms > self.cluster.now_ms:
             times_ms.append(due_ms - self.description.start_ms)
-        for _, booking in self.cluster.state.store.bookings.rows.items():  # the leader's next round after its start
-            if booking.nodes and (round_ms := booking.nodes[0].start_ms + round(1000 * POLL_S)) > self.cluster.now_ms:
+        holds = self.cluster.state.store.holds
+        for number, _ in holds.due_ms.items():  # the leader's next round after a booking's start
+            nodes = holds.booked(number)
+            if nodes and (round_ms := nodes[0].start_ms + round(1000 * POLL_S)) > self.cluster.now_ms:
                 times_ms.append(round_ms - self.description.start_ms)
         if self._column:
             period_ms = self.description.workload.sample_period

@@ -116,7 +116,7 @@ def test_only_work_that_ends_in_time_backfills_a_booking(busy: World):
     busy.submit(batch("short", 30))
     assert "for the deadline of default/report, and a run of 31m would not end by then" in why(busy, "long")
     assert f"a1 booked for it from {format_time(busy.now_ms + 30 * MINUTE)}" in why(busy, "report")
-    assert restored(busy).store.bookings.on == busy.state.store.bookings.on
+    assert restored(busy).store.holds.on == busy.state.store.holds.on
     assert placed(busy) == ["short.0"]
 
 
@@ -158,7 +158,7 @@ def test_booking_that_can_never_be_used_is_given_up():
     assert "although its booked capacity was free" in status(world, "shares")["summary"]
     world.stop("web")
     world.ends("default/web.0", STOPPED)
-    assert (tick(world, 1), world.state.store.bookings.on) == ([], {})
+    assert (tick(world, 1), world.state.store.holds.on) == ([], {})
 
 
 def test_namespace_reserves_no_more_than_its_quota():
@@ -167,7 +167,7 @@ def test_namespace_reserves_no_more_than_its_quota():
     for name, replicas in (("wide", 3), ("one", 1), ("two", 1), ("three", 1)):
         assert not world.submit(batch(name, 60, 600, replicas=replicas, namespace="small")).code
     tick(world, 1)
-    assert len(world.state.store.bookings.on) == 1
+    assert len(world.state.store.holds.on) == 1
     assert not world.submit(batch("report", 10, 11, replicas=2)).code
 
 
@@ -273,7 +273,7 @@ def test_deadline_and_estimate_change_in_place():
 def test_dependencies_count_against_a_deadline_and_hold_no_capacity(busy: World):
     assert "dependencies" in busy.submit(batch("next", 10, 39, depends_on=("default/first",))).message
     assert not busy.submit(batch("next", 10, 40, depends_on=("default/first",))).code
-    assert not busy.state.store.bookings.on
+    assert not busy.state.store.holds.on
 
 
 def test_each_periodic_run_has_its_own_deadline():

@@ -151,9 +151,9 @@ def test_array_code_agrees_with_the_scalar_rules(seed: int, monkeypatch: pytest.
         world.now_ms += rng.choice([0, 40_000])
         expected = [n for n in range(len(record.newest)) if due_ms(record, store.attempts, n) is not None]
         assert sorted([*record.pending.ready(), *record.pending.in_backoff()]) == expected
-        rows, bookings = store.attempts.used_rows(), store.bookings
-        ends = [bookings.expected_end_ms(row, world.now_ms) for row in rows.tolist()]
-        assert bookings.expected_ends_ms(rows, world.now_ms).tolist() == ends
+        rows, estimates = store.attempts.used_rows(), store.estimates
+        ends = [estimates.expected_end_ms(row, world.now_ms) for row in rows.tolist()]
+        assert estimates.expected_ends_ms(rows, world.now_ms).tolist() == ends
         copy = restored(world.state)
         assert whole(copy) == whole(world.state)
         levels = [
