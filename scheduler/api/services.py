@@ -52,7 +52,7 @@ PAGE_ITEMS_MAX = 1000
 PAGE_BYTES_MAX = 1 << 20
 """A page ends with the item that takes it over this size."""
 NAMES_LISTED_MAX = 100
-"""The most names in a list inside an item, such as the nodes of a site. The item also has their total."""
+"""The most names in a list inside an item, such as the nodes of a pool. The item also has their total."""
 STATUS_TIMEOUT_S = 0.4
 """Timeout for collecting status from the other replicas."""
 

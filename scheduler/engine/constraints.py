@@ -41,7 +41,7 @@ def has_workload_preferences(rules: PlacementRules) -> bool:
 
 
 def needs_all_nodes(rules: PlacementRules) -> bool:
-    """Return whether the rules have node or site preferences, or depend on other workloads."""
+    """Return whether the rules have node preferences or score weights, or depend on other workloads."""
     return has_workload_rules(rules) or bool(rules.node_preferences) or rules.placement is not None
 
 

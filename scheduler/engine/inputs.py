@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Hashable, Mapping, Sequence
 from functools import reduce
 from operator import add
-from typing import Any, Final
+from typing import Any, Final, Protocol
 
 from msgspec import Struct
 
@@ -15,7 +15,6 @@ from scheduler.engine.rules.domain_counts import WorkloadIndex
 from scheduler.engine.rules.gpus import FragmentationModel
 from scheduler.engine.rules.pod_affinity import IncomingWorkload
 from scheduler.engine.rules.selectors import ByResource, Int32s, Int64s, Mask, Topology
-from scheduler.model.features.sites import NodeFacts, Site
 from scheduler.model.resources import RESOURCES
 from scheduler.model.types import ALL_POOLS, NO_RULES, PlacementRules, Taint, Toleration
 
@@ -27,16 +26,14 @@ LoadScores = Mapping[str, Mapping[str, int]]
 NO_LOAD_SCORES: Final[LoadScores] = {}
 
 
-class SiteView(Struct, frozen=True):
-    """What is known about nodes and sites at one time, by name."""
+class Scorer(Protocol):
+    """Scores that a feature adds to the preferences of a request. Results are cached, so a scorer never changes."""
 
-    facts: Mapping[str, NodeFacts] = {}
-    sites: Mapping[str, Site] = {}
-    grams_per_kwh: Mapping[str, float] = {}
-    """The current carbon intensity of the sites whose data is not stale."""
+    def parts(self, view: ClusterView, request: PlacementRequest) -> ScoreParts:
+        """Return a score from 0 to `scores.UNIT` per node, for each preference of the request that it handles."""
 
-
-NO_SITES: Final = SiteView()
+    def describe(self, view: ClusterView, request: PlacementRequest, slots: list[int]) -> dict[int, dict[str, str]]:
+        """Return, by slot, the value behind each part, such as ``{"latency": "12.0 ms"}``."""
 
 
 class ClusterView(Struct, frozen=True):
@@ -84,8 +81,8 @@ class ClusterView(Struct, frozen=True):
     """Slot -> free exclusive CPUs, for the nodes with the static CPU policy. Valid until the state changes."""
     load_scores: LoadScores = {}
     """Pool -> node -> its measured-load score from 0 to 100. Replaced by a new object on each change."""
-    sites: SiteView = NO_SITES
-    """Replaced by a new object on each change."""
+    scorers: tuple[Scorer, ...] = ()
+    """The features' scores. A scorer is replaced by a new object on each change of its data."""
 
     def __len__(self) -> int:
         return len(self.names)

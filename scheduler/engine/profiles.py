@@ -15,7 +15,7 @@ Other parts are shared between profiles:
 - gpu-packing: prefers nodes with little free GPU, for GPU requests under a profile that does not score GPUs.
 - image-locality: a small bonus for nodes that have cached the job's image, if any node has.
 - measured-load: a bonus from the nodes' measured CPU load, in pools that ask for it and have recent measurements.
-- The request's own preferences (`engine.constraints`), and the site scores that it gives a weight (`site_scores`).
+- The request's own preferences (`engine.constraints`), and the scores that features add (`ClusterView.scorers`).
 """
 
 from __future__ import annotations

@@ -15,7 +15,7 @@ import numpy as np
 from msgspec import Struct
 from msgspec.structs import replace
 
-from scheduler.engine import constraints, filters, profiles, scores, site_scores
+from scheduler.engine import constraints, filters, profiles, scores
 from scheduler.engine.assume_cache import AssumeCache
 from scheduler.engine.capacity import CHANGES_KEPT
 from scheduler.engine.inputs import PREFERENCE_WEIGHT, ClusterView, NodeBatch, PlacementRequest, Profile
@@ -244,7 +244,8 @@ def _compute_static(view: ClusterView, request: PlacementRequest) -> _StaticScor
     )
     preferred = constraints.node_preference_scores(filters.node_metadata(view), request, scores.UNIT)
     preferred |= profiles.image_locality(view, request) | profiles.measured_load(view, request)
-    preferred |= site_scores.parts(view, request)
+    for scorer in view.scorers:
+        preferred |= scorer.parts(view, request)
     for values in preferred.values():
         base = base + PREFERENCE_WEIGHT * values
     ignores_shards = constraints.needs_all_nodes(request.rules) or (

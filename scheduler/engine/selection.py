@@ -15,7 +15,7 @@ import numpy as np
 from msgspec import Struct
 from msgspec.structs import replace
 
-from scheduler.engine import constraints, filters, profiles, scores, site_scores
+from scheduler.engine import constraints, filters, profiles, scores
 from scheduler.engine.assume_cache import Assumption
 from scheduler.engine.inputs import PREFERENCE_WEIGHT, ClusterView, PlacementRequest
 from scheduler.engine.rules.domain_counts import DomainFilter, NodeCounts, WorkloadIndex
@@ -70,7 +70,8 @@ def preference_scores(view: ClusterView, request: PlacementRequest, fits: Mask) 
     nodes = filters.node_metadata(view)
     found = constraints.node_preference_scores(nodes, request, scores.UNIT) | profiles.gpu_packing(view, request)
     found |= profiles.image_locality(view, request) | profiles.measured_load(view, request)
-    found |= site_scores.parts(view, request)
+    for scorer in view.scorers:
+        found |= scorer.parts(view, request)
     if constraints.has_workload_rules(request.rules):
         found |= constraints.workload_preference_scores(
             nodes, request, view.workloads or WorkloadIndex(), fits, scores.UNIT

@@ -14,7 +14,7 @@ from typing import Any, Final
 import numpy as np
 from msgspec.structs import replace
 
-from scheduler.engine import constraints, filters, profiles, scores, site_scores
+from scheduler.engine import constraints, filters, profiles, scores
 from scheduler.engine.filters import FITS, Verdicts
 from scheduler.engine.inputs import ClusterView, PlacementRequest
 from scheduler.engine.rules import gpus, selectors, taints, topology_spread
@@ -82,7 +82,7 @@ def explain(state: ClusterState, job: str, now_ms: int, absent: Sequence[str] = 
         nearest: {node, change} or None.
         quota: {namespace, lacks, reason, change} if a quota blocks the job.
         scores: [{node, score, of, parts, values?, failure_penalty?}] for the nodes that fit, best first. `values` has
-            the figure behind each site score, as text.
+            the figure behind each feature's score, as text.
         replaced: [{allocation, from, to, why}].
         drivers: For ``runtimeClassName: auto``, {node, security_weight, chosen, table}. The table has
             [{driver, isolation, security, start_ms, memory_kib, performance, score, excluded}].
@@ -414,7 +414,10 @@ def _scores(
     order = fitting[np.argsort(-total[fitting], kind="stable")].tolist()
     if penalties:
         order.sort(key=lambda slot: penalties.get(slot, 0))
-    measured = site_scores.describe(view, request, order[:NODES_SHOWN])
+    measured: dict[int, dict[str, str]] = {}
+    for scorer in view.scorers:
+        for slot, values in scorer.describe(view, request, order[:NODES_SHOWN]).items():
+            measured.setdefault(slot, {}).update(values)
     if by_node := view.load_scores.get(request.pool):
         policy = state.store.pools.row(request.pool).rebalance
         for slot in order[:NODES_SHOWN]:

@@ -846,10 +846,9 @@ class Planner:
         self, absent: Sequence[str], owner: str, in_flight: Mapping[AttemptKey, Placement], now_ms: int
     ) -> ScoreTable:
         """Return the score table for the current state, with the in-flight placements assumed."""
-        sites = self.state.store.sites.view(now_ms)
         if (
             self._table is None
-            or self._table.view.sites is not sites
+            or self._table.view.scorers != self.state.scorers(now_ms)
             or not self._sync(self._table, absent, owner, in_flight)
         ):
             self._table = ScoreTable(self.state.cluster_view(absent, owner, now_ms))

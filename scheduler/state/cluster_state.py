@@ -14,7 +14,7 @@ from typing import Any, Final, Self
 from msgspec.structs import replace
 
 from raft.messages import DECODE_ERRORS
-from scheduler.engine.inputs import NO_LOAD_SCORES, NO_SITES, ClusterView, Profile
+from scheduler.engine.inputs import NO_LOAD_SCORES, ClusterView, Profile, Scorer
 from scheduler.engine.profiles import BUILT_IN
 from scheduler.model import commands
 from scheduler.model.agent_protocol import Assignment, StopOrder
@@ -195,14 +195,18 @@ class ClusterState(ABC):
     def cluster_view(self, absent: Sequence[str] = (), owner: str = "", now_ms: int = 0) -> ClusterView:
         """Return the nodes as placement sees them. `absent` nodes have no session, and `owner`'s are preferred.
 
-        Site scores need the Unix time `now_ms`. Without it, the view has no site data.
+        The features' scores need the Unix time `now_ms`. Without it, they have no data.
         """
         return replace(
             views.cluster_view(self.store, absent, owner),
             profiles=self.profiles,
             load_scores=self.load_scores,
-            sites=self.store.sites.view(now_ms) if now_ms else NO_SITES,
+            scorers=self.scorers(now_ms),
         )
+
+    def scorers(self, now_ms: int) -> tuple[Scorer, ...]:
+        """Return the features' scores at a Unix time. The result stays equal for as long as their data does."""
+        return tuple(filter(None, [feature.scorer(now_ms) for feature in self.store.features]))
 
     def nominations(self) -> dict[tuple[str, int], commands.Placement]:
         """Return the valid nominations as placements, by (allocation, attempt)."""

@@ -6,7 +6,13 @@ run inside apply, so they must be deterministic, and should return at once for j
 
 from __future__ import annotations
 
+from collections.abc import Mapping, Sequence
+
+from scheduler.engine.inputs import Scorer
 from scheduler.state.pages import Section
+from scheduler.state.results import Change
+from scheduler.state.tables.jobs import JobRecord
+from scheduler.state.tables.nodes import Registration
 
 
 class FeatureState:
@@ -18,3 +24,21 @@ class FeatureState:
 
     def rebuild(self) -> None:
         """Rebuild derived data after loading. The core's tables are complete by then."""
+
+    def job_accepted(self, job: JobRecord, index: int, now_ms: int) -> Sequence[Change]:
+        """React to a submitted version or a periodic run whose allocations are queued. Return trace events."""
+        return ()
+
+    def node_removed(self, node: str) -> None:
+        """Forget a node that has been removed from the cluster."""
+
+    def scorer(self, now_ms: int) -> Scorer | None:
+        """Return the scores to add to placement at a Unix time, or at 0 if the caller has no clock.
+
+        Return the same object for as long as the data is the same, because a new one makes planners start afresh.
+        """
+        return None
+
+    def describe_node(self, node: Registration) -> Mapping[str, object]:
+        """Return the feature's fields of a node's summary in the API."""
+        return {}

@@ -59,7 +59,6 @@ def rebuild(store: StateStore, index: int, checkpoint: Callable[[], None] = lamb
     store.dynamic_ports.cursors.rebuild()
     store.volumes.rebuild()
     store.merges.rebuild()
-    store.sites.rebuild()
     store.clients.rebuild()
     store.locks.rebuild(index)
     store.namespaces.named.rebuild()

@@ -18,7 +18,6 @@ from msgspec.structs import replace
 from scheduler.engine.rules.cpus import CpuPool
 from scheduler.engine.rules.resources import Amounts, port_key
 from scheduler.engine.usage import allocation_usage
-from scheduler.features.sites.table import SiteTable
 from scheduler.model.drivers import AUTO, PROCESS, choose, driver_of
 from scheduler.model.lifecycle import (
     HOLDING,
@@ -104,7 +103,6 @@ class StateStore:
         self.merges = MergeTable(self.usage)
         self.migrations = MigrationTable()
         self.shards = ShardTable()
-        self.sites = SiteTable()
         self.nominations = Nominations()
         self.command_version = 0
         """The version of the command being applied. A future change of behaviour must branch on it."""
@@ -123,10 +121,10 @@ class StateStore:
         self.volumes = VolumeTable(self.usage, lambda allocation, epoch: store.is_live(store.find(allocation, epoch)))
         self.budgets = Budgets(self.jobs, self.attempts)
         self.features = tuple(create(store) for create in features)
-        self._features_by_type = {type(feature): feature for feature in self.features}
+        self._features_by_type = {kind: feature for feature in self.features for kind in type(feature).__mro__}
 
     def feature(self, kind: type[_Feature]) -> _Feature:
-        """Return a feature's state by its class, as in ``store.feature(GatewayTable)``."""
+        """Return a feature's state by its class or a base class, as in ``store.feature(GatewayTable)``."""
         return cast(_Feature, self._features_by_type[kind])
 
     def find(self, allocation: str, epoch: int) -> int:
@@ -528,7 +526,6 @@ class StateStore:
             self.migrations,
             self.bookings,
             self.holds,
-            self.sites,
             self.network_policies,
             self.jobs,
             self.nodes,

@@ -19,7 +19,6 @@ from scheduler.engine.usage import UNIT, dominant_share, total_capacity
 from scheduler.jobspec.schema import default_min_ready_s, min_ready_ms
 from scheduler.model.agent_protocol import Assignment, StopOrder
 from scheduler.model.drivers import AUTO, PROCESS
-from scheduler.model.features.sites import SITE_LABEL
 from scheduler.model.images import full_name
 from scheduler.model.lifecycle import JobState, job_state
 from scheduler.model.limits import LIMITS
@@ -40,7 +39,6 @@ from scheduler.state.store import StateStore
 from scheduler.state.tables.allocations import IS_LIVE, NONE, STATE_CODE, STATES, AttemptTable
 from scheduler.state.tables.jobs import JobRecord
 from scheduler.state.tables.namespaces import format_amounts
-from scheduler.state.tables.nodes import Registration
 from scheduler.state.tables.services import format_address
 from scheduler.state.tables.volumes import claims_of
 from scheduler.state.ties import tie, tie_through_affinity
@@ -536,14 +534,6 @@ def limits(job: JobRecord) -> dict[str, int]:
     return {"cpu_millicores": bounds.cpu_millicores, "memory_bytes": bounds.memory_bytes, "pids": bounds.pids}
 
 
-def _facts(store: StateStore, entry: Registration) -> dict[str, Any]:
-    """Return a node's site, price and power curve, as far as it has them."""
-    facts = store.sites.facts(entry.node)
-    site = facts.site or entry.all_labels().get(SITE_LABEL)
-    known = {"site": site, "price": facts.price, "power": facts.power}
-    return {name: msgspec.to_builtins(value) for name, value in known.items() if value}
-
-
 def node(store: StateStore, slot: int) -> dict[str, Any]:
     """Summarize a node, without its allocations."""
     entry = store.nodes.entries[slot]
@@ -557,7 +547,7 @@ def node(store: StateStore, slot: int) -> dict[str, Any]:
         "taints": [format_taint(taint) for taint in entry.all_taints()],
         "isolation": {"level": entry.isolation, "why": entry.isolation_why},
         "pool": entry.pool,
-        **_facts(store, entry),
+        **{name: value for feature in store.features for name, value in feature.describe_node(entry).items()},
         "capacity": capacity_fields(entry.capacity),
         "offered": capacity_fields(store.nodes.offered(entry)),
         "allocated": capacity_fields(store.nodes.used(slot)),

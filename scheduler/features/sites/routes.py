@@ -11,8 +11,8 @@ from cluster.errors import BadRequest
 from cluster.http.server import Call, Route
 from scheduler.api.route_templates import WRITE_ERRORS, read, write
 from scheduler.api.services import NAMES_LISTED_MAX, ListQuery, Services, read_page
-from scheduler.engine.site_scores import node_sites
 from scheduler.errors import NodeNotFound
+from scheduler.features.sites.table import SiteTable
 from scheduler.model.commands import NodeNames, RemoveSite, SetNodeFacts, SetSite
 from scheduler.model.features.sites import NO_FACTS, CarbonSeries, Latencies, NodeFacts, Site
 from scheduler.model.types import NAME_PATTERN
@@ -48,15 +48,15 @@ class SiteHandlers:
         """List the sites that have data or nodes."""
         await self._services.read_barrier(call.query)
         state, now_ms = self._services.state, self._services.wall_ms()
-        view = state.cluster_view(now_ms=now_ms)
-        members: dict[str, list[str]] = {name: [] for name in view.sites.sites}
-        site_of = node_sites(view)
+        known = state.store.feature(SiteTable).scorer(now_ms)
+        members: dict[str, list[str]] = {name: [] for name in known.sites}
+        site_of = known.node_sites(state.cluster_view())
         for node, slot in sorted(state.store.nodes.slot_of.items()):
             if site_of[slot]:
                 members.setdefault(site_of[slot], []).append(node)
 
         def describe(name: str) -> dict[str, Any]:
-            return _describe(view.sites.sites.get(name) or Site(name), members[name], now_ms)
+            return _describe(known.sites.get(name) or Site(name), members[name], now_ms)
 
         return {"v": 1, "index": state.index, **await read_page(call.query, "sites", members, describe)}
 

@@ -1,42 +1,23 @@
-"""Apply the commands for sites and node facts, and delay flexible batch jobs until a cleaner hour.
-
-A job is delayed in the entry that submits it or starts its run, because a planner would otherwise place it at once.
-The choice uses whole numbers only, so that every replica makes the same one.
-"""
+"""Apply the commands for sites and node facts."""
 
 from __future__ import annotations
 
-from collections import Counter
-from itertools import islice
-from typing import Final
-
 from msgspec.structs import replace
 
-from scheduler.engine import filters
-from scheduler.engine.site_scores import node_sites
-from scheduler.features.deadlines import rules as deadlines
-from scheduler.model.commands import DelayJob, RemoveSite, SetNodeFacts, SetSite
-from scheduler.model.features.sites import HOUR_MS, NO_FACTS, CarbonSeries, NodeFacts, Site
+from scheduler.features.sites.cleaner_hour import reconsider
+from scheduler.features.sites.table import SiteTable
+from scheduler.model.commands import RemoveSite, SetNodeFacts, SetSite
+from scheduler.model.features.sites import NO_FACTS, NodeFacts, Site
 from scheduler.model.limits import SITES_MAX
-from scheduler.state.results import Change, JobResult, Result, SiteResult
+from scheduler.state.results import Result, SiteResult
 from scheduler.state.store import StateStore
-from scheduler.state.tables.jobs import JobRecord
-from scheduler.state.views import cluster_view, request_for
-
-WAIT_HOURS_MAX: Final = 48
-RUN_HOURS_MAX: Final = 24
-"""Of a longer job, only this many hours are compared."""
-SITES_COMPARED_MAX: Final = 16
-TRIES_MAX: Final = 8
-"""How many of the cleanest hours are checked for free capacity."""
-RECONSIDERED_MAX: Final = 32
-"""A new forecast makes this many delayed jobs choose again, those that are due first."""
 
 
 def set_site(store: StateStore, index: int, command: SetSite) -> Result:
     """Apply SetSite."""
-    before, now_ms = store.sites.named.get(command.name), command.time_ms
-    if before is None and len(store.sites.named) >= SITES_MAX:
+    sites = store.feature(SiteTable)
+    before, now_ms = sites.named.get(command.name), command.time_ms
+    if before is None and len(sites.named) >= SITES_MAX:
         message = f"the cluster has {SITES_MAX} sites, which is the limit"
         return Result(index=index, code="too-many-sites", message=message, hint="remove one with `skerry site rm`")
     site = before or Site(command.name)
@@ -46,113 +27,30 @@ def set_site(store: StateStore, index: int, command: SetSite) -> Result:
         site = replace(site, carbon=site.carbon.merged(command.carbon).history(now_ms))
     if command.forecast is not None:
         site = replace(site, forecast=command.forecast.outlook(now_ms))
-    store.sites.put(site)
-    changes = _reconsider(store, index, now_ms) if command.forecast is not None else []
+    sites.put(site)
+    changes = reconsider(store, index, now_ms) if command.forecast is not None else []
     outcome = "created" if before is None else "unchanged" if site == before else "updated"
     return SiteResult(index=index, outcome=outcome, changes=tuple(changes))
 
 
 def remove_site(store: StateStore, index: int, command: RemoveSite) -> Result:
     """Apply RemoveSite."""
-    if command.name not in store.sites.named:
+    sites = store.feature(SiteTable)
+    if command.name not in sites.named:
         message = f"there is no site {command.name}"
         return Result(index=index, code="no-such-site", message=message, hint="see `skerry site ls`")
-    store.sites.remove(command.name)
-    return SiteResult(index=index, outcome="removed", changes=tuple(_reconsider(store, index, command.time_ms)))
+    sites.remove(command.name)
+    return SiteResult(index=index, outcome="removed", changes=tuple(reconsider(store, index, command.time_ms)))
 
 
 def set_node_facts(store: StateStore, index: int, command: SetNodeFacts) -> Result:
     """Apply SetNodeFacts to all its nodes, or to none if one is unknown."""
+    sites = store.feature(SiteTable)
     if unknown := [node for node in command.nodes if node not in store.nodes.slot_of]:
         message = f"there is no node {unknown[0]}"
         return Result(index=index, code="no-such-node", message=message, hint="see `skerry node ls`")
     new = command.facts
     for node in command.nodes:
-        old = NO_FACTS if command.clear else store.sites.facts(node)
-        store.sites.set_facts(node, NodeFacts(new.site or old.site, new.price or old.price, new.power or old.power))
+        old = NO_FACTS if command.clear else sites.facts(node)
+        sites.set_facts(node, NodeFacts(new.site or old.site, new.price or old.price, new.power or old.power))
     return SiteResult(index=index, outcome="updated")
-
-
-def _reconsider(store: StateStore, index: int, now_ms: int) -> list[Change]:
-    jobs = (store.jobs.by_number[number] for number, _ in store.bookings.rows.items())
-    delayed = sorted(
-        (job for job in jobs if job.status.not_before_ms > now_ms), key=lambda j: (j.status.not_before_ms, j.number)
-    )
-    return [change for job in delayed[:RECONSIDERED_MAX] for change in wait_for_cleaner_hour(store, index, job, now_ms)]
-
-
-def with_delay(store: StateStore, index: int, result: JobResult, now_ms: int) -> JobResult:
-    """Let the job of an accepted submission wait if it asks to."""
-    job = store.jobs.get(result.job)
-    changes = () if job is None or result.outcome == "unchanged" else wait_for_cleaner_hour(store, index, job, now_ms)
-    return replace(result, changes=(*result.changes, *changes)) if changes else result
-
-
-def wait_for_cleaner_hour(store: StateStore, index: int, job: JobRecord, now_ms: int) -> tuple[Change, ...]:
-    """Delay a flexible job that has not started until the cleanest hour that has room and keeps its deadline safe.
-
-    If no hour is cleaner, or there is no forecast, an existing delay ends. Nothing changes once the command
-    has reached its limit for forecasts. Returns the trace events.
-    """
-    wanted = job.spec.rules.placement
-    if wanted is None or not wanted.wait_for_cleaner_hour or job.live or job.number not in store.bookings.rows:
-        return ()
-    if deadlines.is_exhausted(store):
-        return ()
-    start_ms, reason = _cleanest_start(store, job, now_ms, anywhere=bool(wanted.weights.carbon))
-    if start_ms == job.status.not_before_ms:
-        return ()
-    return deadlines.delay(store, index, DelayJob(job.id, job.version, start_ms, reason, now_ms)).changes
-
-
-def _cleanest_start(store: StateStore, job: JobRecord, now_ms: int, *, anywhere: bool) -> tuple[int, str]:
-    """Return the time to wait for, or 0, and the reason."""
-    run_ms = min(job.spec.estimate_ms, RUN_HOURS_MAX * HOUR_MS)
-    last_ms = min(job.status.deadline_ms - job.spec.estimate_ms, now_ms + WAIT_HOURS_MAX * HOUR_MS)
-    outlooks = [site.expected(now_ms, last_ms + run_ms) for site in _eligible_sites(store, job, now_ms)]
-    hours_read = (1 + max(0, last_ms - now_ms) // HOUR_MS) * (10 + run_ms // HOUR_MS)
-    store.bookings.work += 200 + len(store.nodes) + len(outlooks) * hours_read
-    outlooks = [each for each in outlooks if each.mean(now_ms, run_ms) is not None]
-    if not outlooks:
-        return 0, "there is no carbon forecast"
-
-    def grams(start_ms: int) -> int | None:
-        return _combined(outlooks, start_ms, run_ms, anywhere=anywhere)
-
-    start_if_delayed = deadlines.delayed_starts(store, job, now_ms)
-    soonest_ms = start_if_delayed(now_ms)
-    if soonest_ms is None or (at_once := grams(soonest_ms)) is None:
-        return 0, "its deadline leaves no time to wait"
-    hours = range(soonest_ms - soonest_ms % HOUR_MS + HOUR_MS, last_ms + 1, HOUR_MS)
-    ranked = sorted((value, hour_ms) for hour_ms in hours if (value := grams(hour_ms)) is not None)
-    # Any saving counts. On a grid with a weak daily cycle, a minimum of 5% loses a quarter of the total saving.
-    best, best_ms = at_once, 0
-    for ideal, hour_ms in ranked[:TRIES_MAX]:
-        if ideal >= best:
-            break
-        start_ms = start_if_delayed(hour_ms)  # later than the hour if other jobs have booked it
-        if start_ms is not None and (value := grams(start_ms)) is not None and value < best:
-            best, best_ms = value, start_ms
-    if not best_ms:
-        return 0, "no later hour is expected to be cleaner"
-    return best_ms, f"waiting for a cleaner hour, with {best} g CO2/kWh expected instead of {at_once}"
-
-
-def _combined(outlooks: list[CarbonSeries], start_ms: int, run_ms: int, *, anywhere: bool) -> int | None:
-    """Return the intensity of the cleanest site if the job goes there, and otherwise the mean of all sites."""
-    means = [mean for each in outlooks if (mean := each.mean(start_ms, run_ms)) is not None]
-    if anywhere:
-        return min(means, default=None)
-    return sum(means) // len(means) if len(means) == len(outlooks) else None
-
-
-def _eligible_sites(store: StateStore, job: JobRecord, now_ms: int) -> list[Site]:
-    """Return the sites with the most nodes that the job may use."""
-    view = replace(cluster_view(store, ()), sites=store.sites.view(now_ms))
-    request = request_for(job, view.resources)
-    usable = view.ready & filters.large_enough(view, request.need)
-    for passes in filters.static_masks(view, request):
-        usable &= passes
-    counts = Counter(site for site, is_usable in zip(node_sites(view), usable.tolist(), strict=True) if is_usable)
-    sites = (store.sites.named.get(name) for name, _ in counts.most_common())
-    return list(islice(filter(None, sites), SITES_COMPARED_MAX))

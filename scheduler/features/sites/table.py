@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from msgspec import Struct
 
-from scheduler.engine.inputs import NO_SITES, SiteView
+from scheduler.features.sites.scores import NO_SITES, SiteScorer
 from scheduler.model.features.sites import NO_FACTS, NodeFacts, Site
+from scheduler.state.hooks import FeatureState
 from scheduler.state.pages import NamedRows, Section
 
 
@@ -16,13 +17,13 @@ class FactsRow(Struct, frozen=True, gc=False, array_like=True):
     facts: NodeFacts
 
 
-class SiteTable:
-    """Sites and node facts by name. Change them only through the methods, which keep `view` current."""
+class SiteTable(FeatureState):
+    """Sites and node facts by name. Change them only through the methods, which keep `scorer` current."""
 
     def __init__(self) -> None:
         self.named: NamedRows[Site] = NamedRows(Site, lambda site: site.name)
         self._facts: NamedRows[FactsRow] = NamedRows(FactsRow, lambda row: row.node)
-        self._view = NO_SITES
+        self._scorer = NO_SITES
         self._sites_changed = self._facts_changed = False
 
     def sections(self) -> dict[str, Section]:
@@ -60,13 +61,16 @@ class SiteTable:
             self._facts.put(FactsRow(node, facts))
         self._facts_changed = True
 
-    def view(self, now_ms: int) -> SiteView:
+    def scorer(self, now_ms: int) -> SiteScorer:
         """Return what scores may know at a Unix time. It is the same object for as long as none of that changes."""
-        old = self._view
+        if not now_ms:
+            return NO_SITES
+        old = self._scorer
         sites = {site.name: site for site in self.named} if self._sites_changed else old.sites
         facts = {row.node: row.facts for row in self._facts} if self._facts_changed else old.facts
-        grams = {name: value for name, site in sites.items() if (value := site.intensity(now_ms)) is not None}
+        intensities = {name: site.intensity(now_ms) for name, site in sites.items()}
+        grams = {name: value for name, value in intensities.items() if value is not None}
         if self._sites_changed or self._facts_changed or grams != old.grams_per_kwh:
-            self._view = SiteView(facts, sites, grams)
+            self._scorer = SiteScorer(facts, sites, grams)
             self._sites_changed = self._facts_changed = False
-        return self._view
+        return self._scorer

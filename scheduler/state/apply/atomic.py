@@ -12,7 +12,6 @@ from msgspec.structs import replace
 
 from scheduler.engine.usage import allocation_usage
 from scheduler.features.deadlines import rules as deadlines
-from scheduler.features.sites import rules as sites
 from scheduler.model.commands import SubmitJob, SubmitJobs
 from scheduler.model.resources import requests_of
 from scheduler.model.types import ResolvedJob, job_id
@@ -57,7 +56,7 @@ def submit_all(store: StateStore, index: int, command: SubmitJobs) -> AtomicResu
         job_lifecycle.put_checked(store, store.jobs.get(name), index, each, digest)
         for name, each in submissions.items()
     ]
-    results = [sites.with_delay(store, index, each, command.time_ms) for each in results]
+    results = [job_lifecycle.notify_accepted(store, index, result, command.time_ms) for result in results]
     collected = gc.remove_jobs(store, index, garbage)
     return AtomicResult(
         index=index,

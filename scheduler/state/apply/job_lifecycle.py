@@ -17,7 +17,6 @@ from msgspec.structs import replace
 
 from scheduler.engine.usage import allocation_usage
 from scheduler.features.deadlines import rules as deadlines
-from scheduler.features.sites import rules as sites
 from scheduler.model.commands import (
     AutoscaleJob,
     QuarantineJob,
@@ -190,7 +189,19 @@ def put(
         result = replace(result, changes=(*result.changes, *deadlines.commit(store, index, admitted)))
     if garbage:
         result = replace(result, changes=(*gc.remove_jobs(store, index, garbage), *result.changes))
-    return sites.with_delay(store, index, result, command.time_ms) if spec.rules.placement else result
+    return notify_accepted(store, index, result, command.time_ms)
+
+
+def notify_accepted(store: StateStore, index: int, result: JobResult, now_ms: int) -> JobResult:
+    """Call `job_accepted` for a submission that changed its job, and add the features' trace events to the result."""
+    if result.outcome == "unchanged":
+        return result
+    changes = _job_accepted(store, index, store.jobs.by_id[result.job], now_ms)
+    return replace(result, changes=(*result.changes, *changes)) if changes else result
+
+
+def _job_accepted(store: StateStore, index: int, job: JobRecord, now_ms: int) -> list[Change]:
+    return [change for feature in store.features for change in feature.job_accepted(job, index, now_ms)]
 
 
 def check_limits(
@@ -450,7 +461,7 @@ def start_runs(store: StateStore, index: int, command: StartRuns) -> Result:
         else:
             changes.append(_start_run(store, job, run, index, command.time_ms))
             if job.status.run_index == index:
-                changes += sites.wait_for_cleaner_hour(store, index, job, command.time_ms)
+                changes += _job_accepted(store, index, job, command.time_ms)
     return Result(index=index, changes=tuple(changes))
 
 

@@ -20,7 +20,6 @@ from msgspec.structs import replace
 
 from scheduler.engine.capacity import NAMES_MAX
 from scheduler.model.commands import Loss, NodeSettled, NodesLost, RegisterNode, RemoveNode, SetNodeState
-from scheduler.model.features.sites import NO_FACTS
 from scheduler.model.lifecycle import AttemptEvent, next_state
 from scheduler.model.limits import NODES_MAX
 from scheduler.model.provisional import is_provisional
@@ -248,7 +247,8 @@ def remove(store: StateStore, index: int, command: RemoveNode) -> NodeResult:
     changes = _end_attempts(store, slot, index, command.time_ms, replace(LOST_EXIT, detail="the node was removed"))
     changes += lose_volumes(store, index, command.node)
     entry = store.nodes.remove(slot, index)
-    store.sites.set_facts(command.node, NO_FACTS)
+    for feature in store.features:
+        feature.node_removed(command.node)
     store.identities.revoke("node", command.node, command.time_ms)
     event = _node_event("removed", entry, index)
     return NodeResult(

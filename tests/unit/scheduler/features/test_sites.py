@@ -9,6 +9,7 @@ import pytest
 from scheduler.engine.selection import place
 from scheduler.errors import JobFileError
 from scheduler.explain.placement import explain
+from scheduler.features.sites.table import SiteTable
 from scheduler.fsm import FSM
 from scheduler.jobspec.diff import diff_jobs
 from scheduler.jobspec.resolve import resolve_object
@@ -143,7 +144,7 @@ def test_site_data_is_bounded_and_measurements_from_the_future_are_dropped(world
     minutes = range(NOW_MS - 4000 * 60_000, NOW_MS + 4000 * 60_000, 60_000)
     series = CarbonSeries(tuple(minutes), (1.0,) * len(minutes))
     publish(world, "cost", series, series)
-    site = restored(world).store.sites.named.get("cost")
+    site = restored(world).store.feature(SiteTable).named.get("cost")
     assert len(site.carbon.times_ms) == len(site.forecast.times_ms) == KEPT_POINTS_MAX
     assert site.carbon.times_ms[-1] == site.forecast.times_ms[0] == NOW_MS
     codes = [publish(world, f"s{number}").code for number in range(SITES_MAX - 4)]
@@ -151,7 +152,7 @@ def test_site_data_is_bounded_and_measurements_from_the_future_are_dropped(world
 
 
 def test_node_facts_change_together_and_go_with_the_node(world: World):
-    facts = world.state.store.sites.facts
+    facts = world.state.store.feature(SiteTable).facts
     assert world.apply(commands.SetNodeFacts(("cost", "typo"), NodeFacts("x"), False)).code == "no-such-node"
     assert facts("cost").site == "cost"
     world.apply(commands.SetNodeFacts(("cost",), NodeFacts("x"), False))
