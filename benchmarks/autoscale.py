@@ -75,7 +75,7 @@ async def measure_round(directory: Path, url: str, low_s: float = WINDOW_S) -> t
             responses[f"error {error!r}"] += 1
 
     async def until(holds: Callable[[dict[str, Any]], bool]) -> None:
-        while not holds(await client.job(JOB)):  # noqa: ASYNC110  polls a server
+        while not holds(await client.jobs.get(JOB)):  # noqa: ASYNC110  polls a server
             await asyncio.sleep(POLL_S)
 
     async def under_load(per_s: float, waiting: Awaitable[None]) -> float:

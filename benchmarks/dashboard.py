@@ -39,7 +39,7 @@ def dashboard_pid(supervisor: int, others: set[int]) -> int:
 async def measure(info: dict[str, Any], token: str, jobs: int, rounds: int, seconds: int) -> None:
     async with Client(list(info["apis"].values()), token=token, ca_file=info["ca_file"]) as client:
         job = {"kind": "service", "replicas": 0, "command": ["/bin/true"]}
-        await asyncio.gather(*(client.submit(job | {"name": f"job-{number}"}) for number in range(jobs)))
+        await asyncio.gather(*(client.jobs.submit(job | {"name": f"job-{number}"}) for number in range(jobs)))
     base, _, login = info["ui_url"].partition("/?token=")
     async with aiohttp.ClientSession(base, headers={"Authorization": f"Bearer {login}"}) as session:
 

@@ -52,6 +52,20 @@ class Unreachable(SkerryError):
     retryable = True
 
 
+class UnexpectedResponse(SkerryError):
+    """A replica accepted the request, but its response does not have the fields that this client expects."""
+
+    code = "unexpected-response"
+
+    def __init__(self, method: str, path: str, reason: str) -> None:
+        super().__init__(
+            f"{method} {path} succeeded, but the response cannot be read: {reason}",
+            hint="use a client of the same version as the replicas",
+        )
+        if method != "GET":  # the write was not rejected, so it must not be reported as not done
+            self.outcome = "unknown"  # type: ignore[misc]  # per instance, not per class
+
+
 class ClientMisused(SkerryError):
     """The client was used while closed or from another event loop, opened twice, or given a malformed token."""
 

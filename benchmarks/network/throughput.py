@@ -67,9 +67,9 @@ def run_bench(runs: int, seconds: int) -> list[Comparison]:
 
 def run_job(client: SyncClient, job: dict[str, Any]) -> list[dict[str, Any]]:
     """Submit a job, and return its allocations once they are all ready."""
-    client.submit(job)
+    client.jobs.submit(job)
     deadline_s = time.monotonic() + 60
-    while (shown := client.job(job["name"]))["counts"]["ready"] < shown["replicas"]:
+    while (shown := client.jobs.get(job["name"]))["counts"]["ready"] < shown["replicas"]:
         if time.monotonic() > deadline_s:
             raise SkerryError(f"a job did not start: {shown}")
         time.sleep(0.1)

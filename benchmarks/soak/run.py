@@ -112,7 +112,7 @@ class Soak:
                     tasks.create_task(self._churn(self._jobs))
                     self._jobs += 1
                     await asyncio.sleep(JOB_INTERVAL_S)
-            status, states = await self._client.status(), await self._cluster.states()
+            status, states = await self._client.cluster.status(), await self._cluster.states()
         figures = judge(self._samples, self._duration_s)
         problems = [f"{each.metric} of {each.subject}: {each.verdict}" for each in figures if each.verdict != "ok"]
         problems += [f"{name} is {state}" for name, state in states.items() if state != "running"]
@@ -135,19 +135,19 @@ class Soak:
         except (SkerryError, TimeoutError) as error:
             self._errors[getattr(error, "code", "timeout")] += 1
         with contextlib.suppress(SkerryError):  # the job or the secret may never have been created
-            await self._client.stop(name)
+            await self._client.jobs.stop(name)
             if not number % 2:
-                await self._client.remove_secret("default", name, force=True)
+                await self._client.secrets.remove("default", name, force=True)
 
     async def _run_batch(self, name: str) -> None:
         job = {"kind": "batch", "replicas": 2, "command": ["/bin/sh", "-c", "seq 500 | tee /data/out; sleep 1"]}
         await self._start(name, job)
-        while (await self._client.job(name))["counts"]["complete"] < 2:  # noqa: ASYNC110
+        while (await self._client.jobs.get(name))["counts"]["complete"] < 2:  # noqa: ASYNC110
             await asyncio.sleep(1)
-        await self._client.logs(name)
+        await self._client.allocations.logs(name)
 
     async def _run_service(self, name: str, port: int) -> None:
-        await self._client.put_secret("default", name, {"password": name.encode()})
+        await self._client.secrets.put("default", name, {"password": name.encode()})
         job = {
             "command": [sys.executable, "-IS", "-c", SERVER, str(port)],
             "ports": [{"containerPort": port}],
@@ -159,10 +159,10 @@ class Soak:
             "volumeMounts": [{"name": "secret", "mountPath": "/run/secret"}],
         }
         await self._start(name, job)
-        while not (await self._client.job(name))["counts"]["ready"]:  # noqa: ASYNC110
+        while not (await self._client.jobs.get(name))["counts"]["ready"]:  # noqa: ASYNC110
             await asyncio.sleep(1)
-        await self._client.logs(name)
-        async with self._client.exec(name, ["/bin/cat", "/run/secret/password"]) as session:
+        await self._client.allocations.logs(name)
+        async with self._client.allocations.exec(name, ["/bin/cat", "/run/secret/password"]) as session:
             if b"".join([stdout async for stdout, _ in session.output()]) != name.encode():
                 self._errors["wrong-output"] += 1
         await asyncio.sleep(3)
@@ -176,9 +176,9 @@ class Soak:
             "volumeMounts": [*job.get("volumeMounts", ()), {"name": "data", "mountPath": "/data"}],
         }
         submitted_s = self._elapsed_s()
-        await self._client.submit(job)
+        await self._client.jobs.submit(job)
         while True:
-            counts = (await self._client.job(name))["counts"]
+            counts = (await self._client.jobs.get(name))["counts"]
             if counts["running"] or counts["complete"]:
                 break
             await asyncio.sleep(max(POLL_S, (self._elapsed_s() - submitted_s) / 10))
@@ -189,7 +189,7 @@ class Soak:
             if self._elapsed_s() + CALM_S + seconds > self._duration_s:
                 return
             await asyncio.sleep(CALM_S)
-            name = ((await self._client.status())["leader"] or REPLICAS[0]) if target == "leader" else target
+            name = ((await self._client.cluster.status())["leader"] or REPLICAS[0]) if target == "leader" else target
             self._faults += 1
             self._say(f"{self._elapsed_s():.0f} s: {self._jobs} jobs; {kind} {name} for {seconds} s")
             if kind == "kill":

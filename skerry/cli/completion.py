@@ -41,7 +41,7 @@ def complete_jobs(context: click.Context, parameter: click.Parameter, prefix: st
     """Complete job names. Jobs of the selected namespace are offered without it."""
     namespace = context.meta.get("namespace") or context.params.get("namespace") or ""
     start = prefix if "/" in prefix else f"{namespace}/{prefix}" if namespace else ""
-    jobs = _fetch(context, lambda client: client.jobs(namespace=namespace, prefix=start, limit=NAMES_MAX)).get(
+    jobs = _fetch(context, lambda client: client.jobs.list(namespace=namespace, prefix=start, limit=NAMES_MAX)).get(
         "jobs", ()
     )
     short = "" if "/" in prefix else f"{namespace or 'default'}/"
@@ -50,7 +50,7 @@ def complete_jobs(context: click.Context, parameter: click.Parameter, prefix: st
 
 def complete_nodes(context: click.Context, parameter: click.Parameter, prefix: str) -> list[str]:
     """Complete node names."""
-    nodes = _fetch(context, lambda client: client.nodes(prefix=prefix, limit=NAMES_MAX)).get("nodes", ())
+    nodes = _fetch(context, lambda client: client.nodes.list(prefix=prefix, limit=NAMES_MAX)).get("nodes", ())
     return [node["id"] for node in nodes if node["id"].startswith(prefix)]
 
 

@@ -49,7 +49,9 @@ from skerry.cli.output import (
     progress,
     spinner,
 )
-from skerry.client.client import Client, new_request_id, split_job
+from skerry.client.client import Client
+from skerry.client.resources.resource import split_job
+from skerry.client.transport import new_request_id
 from skerry.errors import JobFailed, NotComplete, NotPlaced, UsageError
 
 PLAN_ROWS_MAX = 100
@@ -126,7 +128,7 @@ def run_job(
 
     async def submit_all(client: Client) -> list[dict[str, Any]]:
         if atomic:
-            committed = await client.submit_all(bodies, request_id=request, expected_versions=versions)
+            committed = await client.jobs.submit_all(bodies, request_id=request, expected_versions=versions)
             progress(f"committed atomically at {_format_timestamp(committed['timestamp_us'])}")
             return [
                 await _follow(client, each, by_name[each["job"]], request, wait, wait_s) for each in committed["jobs"]
@@ -136,7 +138,7 @@ def run_job(
             progress(f"{await put_resource(client, resource)} applied")
         if wait and len(bodies) > 1:  # jobs may need each other to become ready, so wait only once all are submitted
             for body, version in checked:
-                await client.submit(body, request_id=request, expected_version=version)
+                await client.jobs.submit(body, request_id=request, expected_version=version)
         return [await submit_and_wait(client, body, request, wait, wait_s, version) for body, version in checked]
 
     with spinner("waiting", shown=wait):
@@ -178,7 +180,7 @@ async def submit_and_wait(
         NotPlaced, NotComplete: The wait timed out.
         JobFailed: The job failed, is crash-looping, was stopped, or its new revision stalled and was rolled back.
     """
-    response = await client.submit(body, request_id=request_id, expected_version=expected_version)
+    response = await client.jobs.submit(body, request_id=request_id, expected_version=expected_version)
     return await _follow(client, response, body, request_id, wait, wait_s)
 
 
@@ -207,7 +209,7 @@ async def _wait_for(
     try:
         async with asyncio.timeout(wait_s):
             while True:
-                current = await client.job(response["job"], limit=ALLOCATIONS_SHOWN)
+                current = await client.jobs.get(response["job"], limit=ALLOCATIONS_SHOWN)
                 response["state"] = current["state"]
                 _check_not_lost(current, request_id)
                 if current["state"] == "quarantined" or current["rollout"] is None:
@@ -229,7 +231,7 @@ async def _wait_for(
         progress(f"job {response['job']} keeps running; stop it with `skerry stop {response['job']}`")
         raise
     except TimeoutError:
-        explained = await client.explain(response["job"])
+        explained = await client.jobs.explain(response["job"])
         error_type = NotComplete if body["kind"] == "batch" and response["state"] == "running" else NotPlaced
         raise error_type(
             f"job {response['job']} was {accepted}, but after {wait_s:g} s it is {last}",
@@ -239,7 +241,7 @@ async def _wait_for(
         ) from None
     if response["state"] in ("failed", "crash-looping"):
         if "next_token" in current:
-            current = await client.job(response["job"])
+            current = await client.jobs.get(response["job"])
         exits = sorted({last_exit(a) for a in current["allocations"] if a["state"] == "failed" or a["waiting"]} - {"-"})
         what = "failed" if response["state"] == "failed" else "is crash-looping"
         command = "job show" if all(text.startswith(("start-failed", "node-fault")) for text in exits) else "logs"
@@ -251,7 +253,7 @@ async def _wait_for(
     if response["state"] == "stopped":
         raise JobFailed(f"job {response['job']} was stopped meanwhile", hint=f"see `skerry job show {response['job']}`")
     if current["version"] != response["version"]:
-        revisions = (await client.history(response["job"]))["revisions"]
+        revisions = (await client.jobs.history(response["job"]))["revisions"]
         if response["version"] in [revision["rolled_back_from"] for revision in revisions]:
             raise JobFailed(
                 f"version {response['version']} of job {response['job']} stalled and was rolled back",
@@ -347,7 +349,7 @@ def stop_job(target: Target, name: str, request_id: str | None) -> int:
       skerry stop web
       skerry stop -n shop web
     """
-    response = call(target, lambda client: client.stop(name, request_id=request_id))
+    response = call(target, lambda client: client.jobs.stop(name, request_id=request_id))
     _print_warnings(response)
     return print_result(target, response, f"job {response['job']}: stop {_format_acceptance(response)}")
 
@@ -381,7 +383,7 @@ def list_jobs(target: Target, namespace: str, state: str | None) -> int:
       skerry job ls --watch
       skerry job ls -n shop --state running -o wide
     """
-    response = call(target, lambda client: client.jobs(namespace=namespace, state=state or ""))
+    response = call(target, lambda client: client.jobs.list(namespace=namespace, state=state or ""))
     if target.output == "json":
         print_json(response)
     else:
@@ -438,7 +440,9 @@ def show_job(target: Target, name: str, limits: bool, show_all: bool, at: str | 
         if limits:
             raise UsageError("--limits cannot be combined with --at", hint="past versions have no processes")
         return _show_version(target, name, _parse_timestamp(at))
-    response = call(target, lambda client: client.job(name, limit=None if show_all or limits else ALLOCATIONS_SHOWN))
+    response = call(
+        target, lambda client: client.jobs.get(name, limit=None if show_all or limits else ALLOCATIONS_SHOWN)
+    )
     if "next_token" in response:
         progress(f"only the first {ALLOCATIONS_SHOWN} allocations are listed; pass --all to see all")
     mismatched = add_kernel_limits(response) if limits else []
@@ -483,7 +487,7 @@ def show_job(target: Target, name: str, limits: bool, show_all: bool, at: str | 
 
 
 def _show_version(target: Target, name: str, at_us: int) -> int:
-    found = call(target, lambda client: client.job_at(name, at_us))
+    found = call(target, lambda client: client.jobs.get_at(name, at_us))
     state = f"version {found['version']}{', stopped' * found['stopped']}"
     lines = [f"job {found['job']} at {_format_timestamp(at_us)}: {state}"]
     lines.append(f"  since: {_format_timestamp(found['timestamp_us'])}")
@@ -543,7 +547,7 @@ def plan_job(target: Target, file: Path) -> int:
     Examples:
       skerry job plan web.yaml
     """
-    response = call(target, lambda client: client.plan(msgspec.to_builtins(read_job_file(file))))
+    response = call(target, lambda client: client.jobs.plan(msgspec.to_builtins(read_job_file(file))))
     if target.output == "json":
         print_json(response)
     else:
@@ -618,7 +622,7 @@ def update_job(target: Target, file: Path, request_id: str | None, wait: bool, w
     request = request_id or new_request_id()
 
     async def update(client: Client) -> dict[str, Any]:
-        current = await client.job(f"{body['namespace']}/{body['name']}", limit=1)
+        current = await client.jobs.get(f"{body['namespace']}/{body['name']}", limit=1)
         return await submit_and_wait(client, body, request, wait, wait_s, expected_version=current["version"])
 
     with spinner("waiting", shown=wait):
@@ -643,7 +647,9 @@ def scale_job(target: Target, name: str, replicas: int, request_id: str | None, 
       skerry job scale web 5 --wait
     """
     request = request_id or new_request_id()
-    return _change_job(target, lambda client: client.scale(name, replicas, request_id=request), request, wait, wait_s)
+    return _change_job(
+        target, lambda client: client.jobs.scale(name, replicas, request_id=request), request, wait, wait_s
+    )
 
 
 @job.command("restart")
@@ -662,7 +668,7 @@ def restart_job(target: Target, name: str, request_id: str | None, wait: bool, w
       skerry job restart web --wait
     """
     request = request_id or new_request_id()
-    return _change_job(target, lambda client: client.restart(name, request_id=request), request, wait, wait_s)
+    return _change_job(target, lambda client: client.jobs.restart(name, request_id=request), request, wait, wait_s)
 
 
 def _change_job(
@@ -673,7 +679,7 @@ def _change_job(
         _print_warnings(response)
         if not wait:
             return response
-        body = await client.job(response["job"], limit=1)
+        body = await client.jobs.get(response["job"], limit=1)
         body["strategy"] = {"auto_rollback": body["auto_rollback"], "type": "" if body["rolling"] else "Recreate"}
         body["minReadySeconds"] = body["ready_ms"] // 1000 if body["rolling"] else None
         return await _wait_for(client, response, body, request_id, wait_s)
@@ -698,7 +704,7 @@ def job_history(target: Target, name: str) -> int:
     Examples:
       skerry job history web
     """
-    response = call(target, lambda client: client.history(name))
+    response = call(target, lambda client: client.jobs.history(name))
     if target.output == "json":
         print_json(response)
         return 0
@@ -744,7 +750,9 @@ def recover_job(target: Target, name: str, edit: str, request_id: str | None) ->
     Examples:
       skerry job recover web 5c1e07a2
     """
-    return _print_job_result(target, call(target, lambda client: client.recover(name, edit, request_id=request_id)))
+    return _print_job_result(
+        target, call(target, lambda client: client.jobs.recover(name, edit, request_id=request_id))
+    )
 
 
 def _print_decisions(decisions: list[dict[str, Any]]) -> None:
@@ -785,7 +793,7 @@ def promote_job(target: Target, name: str, version: int | None) -> int:
     """
 
     async def promote(client: Client) -> dict[str, Any]:
-        return await client.promote(name, version or (await client.job(name, limit=1))["version"])
+        return await client.jobs.promote(name, version or (await client.jobs.get(name, limit=1))["version"])
 
     return _print_job_result(target, call(target, promote))
 
@@ -807,7 +815,7 @@ def rollback_job(target: Target, name: str, version: int | None, request_id: str
       skerry job rollback web
       skerry job rollback web --to 3
     """
-    response = call(target, lambda client: client.rollback(name, version, request_id=request_id))
+    response = call(target, lambda client: client.jobs.rollback(name, version, request_id=request_id))
     _print_warnings(response)
     return _print_job_result(target, response)
 
@@ -831,7 +839,7 @@ def explain(target: Target, name: str) -> int:
     Examples:
       skerry explain web
     """
-    response = call(target, lambda client: client.explain(name))
+    response = call(target, lambda client: client.jobs.explain(name))
     if target.output == "json":
         print_json(response)
         return 0

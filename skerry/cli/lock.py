@@ -88,8 +88,10 @@ def acquire_lock(target: Target, name: str, command: tuple[str, ...], ttl_s: flo
     if not TTL_MS_MIN <= ttl_s * 1000 <= TTL_MS_MAX:
         raise UsageError(f"--ttl {ttl_s:g}s is out of range", hint="use a TTL between 1s and 1h")
     if command:
-        return call(target, lambda client: _run_under(client.lock(name, ttl_s=ttl_s, wait_s=wait_s), command, ttl_s))
-    held = call(target, lambda client: _acquire_only(client.lock(name, ttl_s=ttl_s, wait_s=wait_s)))
+        return call(
+            target, lambda client: _run_under(client.locks.lock(name, ttl_s=ttl_s, wait_s=wait_s), command, ttl_s)
+        )
+    held = call(target, lambda client: _acquire_only(client.locks.lock(name, ttl_s=ttl_s, wait_s=wait_s)))
     return print_result(
         target,
         held,
@@ -108,7 +110,7 @@ def renew_lock(target: Target, name: str, session: str) -> int:
     Examples:
       skerry lock renew deploy --session "$SESSION"
     """
-    response = call(target, lambda client: client.renew_lock(name, session))
+    response = call(target, lambda client: client.locks.renew(name, session))
     return print_result(
         target, response, f"lock {name} is held for {response['ttl_ms'] / 1000:g} s, token {response['token']}"
     )
@@ -125,7 +127,7 @@ def release_lock(target: Target, name: str, session: str) -> int:
     Examples:
       skerry lock release deploy --session "$SESSION"
     """
-    response = call(target, lambda client: client.release_lock(name, session))
+    response = call(target, lambda client: client.locks.release(name, session))
     return print_result(target, response, f"lock {name}: {response['state']}")
 
 
@@ -139,7 +141,7 @@ def list_locks(target: Target) -> int:
     Examples:
       skerry lock ls
     """
-    response = call(target, lambda client: client.locks())
+    response = call(target, lambda client: client.locks.list())
     rows = ([row["lock"], row["client"], row["token"], row["waiting"], row["session"]] for row in response["locks"])
     return print_list(target, response, ("lock", "holder", "token", "waiting", "session"), rows)
 

@@ -112,7 +112,9 @@ async def _read(
     while True:
         wait_ms = FOLLOW_WAIT_MS if follow and tail is None else 0
         try:
-            response = await client.logs(name, cursor=cursor, lines_max=LINES_MAX, wait_ms=wait_ms, **options)
+            response = await client.allocations.logs(
+                name, cursor=cursor, lines_max=LINES_MAX, wait_ms=wait_ms, **options
+            )
         except ApiError as error:
             if not (follow and cursor and error.retryable):
                 raise
@@ -197,7 +199,7 @@ def exec_command(
     is_interactive = has_tty and os.isatty(STDIN)
 
     async def run(client: Client) -> int:
-        async with client.exec(target_name, command, size=_terminal_size() if has_tty else None) as session:
+        async with client.allocations.exec(target_name, command, size=_terminal_size() if has_tty else None) as session:
             with _raw_mode() if is_interactive else contextlib.nullcontext():
                 try:
                     async with asyncio.TaskGroup() as tasks:

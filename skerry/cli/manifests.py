@@ -63,10 +63,10 @@ def read_file(file: Path) -> bytes:
 async def put_resource(client: Client, resource: Resource) -> str:
     """Create or update a service, network policy, secret or config map. Return its description."""
     put = {
-        "Service": client.put_service,
-        "NetworkPolicy": client.put_network_policy,
-        "Secret": client.put_secret,
-        "ConfigMap": client.put_config_map,
+        "Service": client.services.put,
+        "NetworkPolicy": client.network_policies.put,
+        "Secret": client.secrets.put,
+        "ConfigMap": client.config_maps.put,
     }
     await put[resource.kind](resource.namespace, resource.name, resource.body)
     return f"{resource.kind} {resource.namespace}/{resource.name}"

@@ -59,7 +59,7 @@ def status(target: Target) -> int:
       skerry status
       skerry status --watch -o wide
     """
-    response = call(target, lambda client: client.status(digest=target.output != "table"))
+    response = call(target, lambda client: client.cluster.status(digest=target.output != "table"))
     if target.output == "json":
         print_json(response)
         return OK if response["available"] else FAILED
@@ -204,7 +204,7 @@ async def read_events(
     """Show the last `tail` wanted events and, with `follow`, all later ones, retrying while the cluster is down."""
     latest: deque[Event] = deque(maxlen=tail)
     index = found = 0
-    async for event in client.events(follow=False):
+    async for event in client.events.stream(follow=False):
         index = event["index"]
         if wanted(event):
             latest.append(event)
@@ -218,7 +218,7 @@ async def read_events(
     connected = True
     while follow:
         try:
-            async for event in client.events(since=index):
+            async for event in client.events.stream(since=index):
                 index, connected = max(index, event["index"]), True
                 if wanted(event):
                     show(event)
@@ -360,7 +360,7 @@ def top(
     """
     namespace, job = _split_job(namespace, job)
     response = call(
-        target, lambda client: client.usage(namespace=namespace, job=job, node=node, sort=sort, limit=limit)
+        target, lambda client: client.cluster.usage(namespace=namespace, job=job, node=node, sort=sort, limit=limit)
     )
     if target.output == "json":
         print_json(response)

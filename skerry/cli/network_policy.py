@@ -44,7 +44,7 @@ def list_policies(target: Target, namespace: str) -> int:
     Examples:
       skerry network-policy ls -n shop
     """
-    response = call(target, lambda client: client.network_policies(namespace))
+    response = call(target, lambda client: client.network_policies.list(namespace))
     rows = (
         [each["policy"], _selected(each["spec"]), _count(each["spec"]["ingress"]), _count(each["spec"]["egress"])]
         for each in response["policies"]
@@ -63,7 +63,7 @@ def show_policy(target: Target, name: str) -> int:
     Examples:
       skerry network-policy show default-deny
     """
-    response = call(target, lambda client: client.network_policy(*split_name(name)))
+    response = call(target, lambda client: client.network_policies.get(*split_name(name)))
     if target.output == "json":
         print_json(response)
         return 0
@@ -86,8 +86,8 @@ def remove_policy(target: Target, name: str) -> int:
     """
 
     async def remove(client: Client) -> dict[str, Any]:
-        await client.network_policy(*split_name(name))  # report a misspelt name
-        return await client.remove_network_policy(*split_name(name))
+        await client.network_policies.get(*split_name(name))  # report a misspelt name
+        return await client.network_policies.remove(*split_name(name))
 
     response = call(target, remove)
     return print_result(target, response, f"network policy {response['policy']}: removed")

@@ -62,7 +62,7 @@ def list_nodes(target: Target) -> int:
       skerry node ls
       skerry node ls -o wide
     """
-    response = call(target, lambda client: client.nodes())
+    response = call(target, lambda client: client.nodes.list())
     rows = (
         [
             n["id"],
@@ -110,7 +110,7 @@ def show_node(target: Target, name: str) -> int:
     Examples:
       skerry node show a1
     """
-    response = call(target, lambda client: client.node(name))
+    response = call(target, lambda client: client.nodes.get(name))
     if target.output == "json":
         print_json(response)
         return 0
@@ -205,8 +205,8 @@ async def _migrate_all(client: Client, name: str) -> None:
     Raises:
         MigrationFailed: One that can has not been moved. A drain would restart it.
     """
-    await client.cordon(name)
-    for allocation in [each["id"] for each in (await client.node(name))["allocations"]]:
+    await client.nodes.cordon(name)
+    for allocation in [each["id"] for each in (await client.nodes.get(name))["allocations"]]:
         try:
             ended = await _migrate(client, allocation, "", f"{name} is drained", True, TIMEOUT_MS / 1000)
         except ApiError as error:
@@ -266,10 +266,12 @@ async def _migrate(
     client: Client, allocation: str, destination: str, reason: str, live_only: bool, deadline_s: float
 ) -> dict[str, Any]:
     """Begin a migration, print its progress, and return its record once it has ended."""
-    begun = await client.migrate(allocation, destination, reason=reason, live_only=live_only, timeout_s=deadline_s)
+    begun = await client.allocations.migrate(
+        allocation, destination, reason=reason, live_only=live_only, timeout_s=deadline_s
+    )
     shown, give_up_s = "", asyncio.get_running_loop().time() + deadline_s + ABORT_S
     while asyncio.get_running_loop().time() < give_up_s:
-        response = await client.migrations(allocation)
+        response = await client.allocations.migrations(allocation)
         found: dict[str, Any] | None = next(
             (each for each in response["migrations"] if each["id"] == begun["id"]), None
         )
@@ -299,7 +301,7 @@ def _describe_migration(migration: dict[str, Any]) -> str:
 
 
 async def _drain(client: Client, name: str, wait_s: float) -> dict[str, Any]:
-    response = await client.drain(name)
+    response = await client.nodes.drain(name)
     left = await _drain_status(client, name)
     try:
         async with asyncio.timeout(wait_s) if wait_s else contextlib.nullcontext():
@@ -335,10 +337,10 @@ async def _drain(client: Client, name: str, wait_s: float) -> dict[str, Any]:
 
 async def _drain_status(client: Client, name: str) -> dict[str, Any]:
     """Return the allocations that are still on a node, the services that have not restarted elsewhere, and why."""
-    node = await client.node(name)
+    node = await client.nodes.get(name)
     displaced = node.get("displaced", [])
     for each in displaced[:JOBS_NAMED]:
-        job = await client.job(each["job"], limit=1)
+        job = await client.jobs.get(each["job"], limit=1)
         if job["state"] in ("restarting", "crash-looping", "failed"):
             each["why"] = f"{job['state']}, see `skerry logs {each['job']}`"
         else:
@@ -402,7 +404,7 @@ def remove_node(target: Target, name: str) -> int:
     Examples:
       skerry node rm a7
     """
-    return _print_node_result(target, name, call(target, lambda client: client.remove_node(name)))
+    return _print_node_result(target, name, call(target, lambda client: client.nodes.remove(name)))
 
 
 @node.command("label")
@@ -418,7 +420,7 @@ def label_node(target: Target, name: str, labels: tuple[str, ...]) -> int:
     """
     put = dict(_parse_argument(parse_label, text) for text in labels if not text.endswith("-"))
     remove = [text[:-1] for text in labels if text.endswith("-")]
-    response = call(target, lambda client: client.label(name, put=put, remove=remove))
+    response = call(target, lambda client: client.nodes.label(name, put=put, remove=remove))
     return _print_node_result(target, name, response)
 
 
@@ -439,7 +441,7 @@ def taint_node(target: Target, name: str, taints: tuple[str, ...]) -> int:
     """
     parsed = [_parse_argument(parse_taint, text) for text in taints]
     put = [{"key": taint.key, "value": taint.value, "effect": taint.effect.value} for taint in parsed]
-    response = call(target, lambda client: client.taint(name, put=put))
+    response = call(target, lambda client: client.nodes.taint(name, put=put))
     return _print_node_result(target, name, response)
 
 
@@ -460,7 +462,7 @@ def untaint_node(target: Target, name: str, taints: tuple[str, ...]) -> int:
         if effect and effect not in tuple(TaintEffect):
             raise UsageError(f"{effect!r} is not an effect", hint=f"use one of {', '.join(TaintEffect)}, or omit it")
         remove.append({"key": key.partition("=")[0], "effect": effect})
-    response = call(target, lambda client: client.taint(name, remove=remove))
+    response = call(target, lambda client: client.nodes.taint(name, remove=remove))
     return _print_node_result(target, name, response)
 
 
@@ -476,5 +478,5 @@ def _print_node_result(target: Target, name: str, response: dict[str, Any]) -> i
 
 
 def _set_cordon(target: Target, name: str, *, on: bool) -> int:
-    response = call(target, lambda client: client.cordon(name, on=on))
+    response = call(target, lambda client: client.nodes.cordon(name, on=on))
     return print_result(target, response, f"node {name}: {'cordoned' if on else 'ready'}")

@@ -42,7 +42,7 @@ def list_namespaces(target: Target) -> int:
     Examples:
       skerry namespace ls
     """
-    response = call(target, lambda client: client.namespaces())
+    response = call(target, lambda client: client.namespaces.list())
     rows = ([n["namespace"], n["weight"], f"{n['share_percent']}%", _format_usage(n)] for n in response["namespaces"])
     return print_list(target, response, ("namespace", "weight", "of cluster", "used / quota"), rows)
 
@@ -57,7 +57,7 @@ def show_namespace(target: Target, name: str) -> int:
     Examples:
       skerry namespace show shop
     """
-    response = call(target, lambda client: client.namespace(name))
+    response = call(target, lambda client: client.namespaces.get(name))
     if target.output == "json":
         print_json(response)
         return 0
@@ -108,7 +108,7 @@ def set_namespace(target: Target, name: str, quotas: tuple[str, ...], weight: in
         raise UsageError(f"{duplicates[0]} is set more than once", hint="name each resource once")
     remove = [text[:-1] for text in quotas if text.endswith("-") and "=" not in text]
     put = dict(_parse_quota(text) for text in quotas if text[:-1] not in remove)
-    response = call(target, lambda client: client.set_namespace(name, put, remove, weight, minimum))
+    response = call(target, lambda client: client.namespaces.set(name, put, remove, weight, minimum))
     return print_result(target, response, f"namespace {name}: {response['outcome']}")
 
 
@@ -122,7 +122,7 @@ def remove_namespace(target: Target, name: str) -> int:
     Examples:
       skerry namespace rm shop
     """
-    response = call(target, lambda client: client.remove_namespace(name))
+    response = call(target, lambda client: client.namespaces.remove(name))
     return print_result(target, response, f"namespace {name}: has no quota, weight 1 and the default shares")
 
 
@@ -169,7 +169,7 @@ def list_pools(target: Target) -> int:
     Examples:
       skerry pool ls
     """
-    response = call(target, lambda client: client.pools())
+    response = call(target, lambda client: client.pools.list())
     rows = (
         [p["pool"], p["nodes"], _format_factors(p), format_resources(p["offered"]), format_resources(p["allocated"])]
         for p in response["pools"]
@@ -187,7 +187,7 @@ def show_pool(target: Target, name: str) -> int:
     Examples:
       skerry pool show batch
     """
-    response = call(target, lambda client: client.pool(name))
+    response = call(target, lambda client: client.pools.get(name))
     if target.output == "json":
         print_json(response)
         return 0
@@ -217,7 +217,7 @@ def set_pool(target: Target, name: str, cpu: str | None, memory: str | None) -> 
       skerry pool set batch --overcommit-cpu 1.5
     """
     factors = {resource: text for resource, text in (("cpu", cpu), ("memory", memory)) if text is not None}
-    response = call(target, lambda client: client.set_pool(name, factors))
+    response = call(target, lambda client: client.pools.set(name, factors))
     return print_result(target, response, f"pool {name}: {response['outcome']}")
 
 
@@ -231,7 +231,7 @@ def remove_pool(target: Target, name: str) -> int:
     Examples:
       skerry pool rm batch
     """
-    response = call(target, lambda client: client.remove_pool(name))
+    response = call(target, lambda client: client.pools.remove(name))
     return print_result(target, response, f"pool {name}: {response['outcome']}")
 
 
@@ -264,7 +264,7 @@ def show_scheduler(target: Target) -> int:
     Examples:
       skerry scheduler show
     """
-    response = call(target, lambda client: client.scheduler())
+    response = call(target, lambda client: client.scheduler.get())
     if target.output == "json":
         print_json(response)
         return 0
@@ -308,7 +308,7 @@ def remove_profile(target: Target, namespace: str | None) -> int:
 
 
 def _apply_profile(target: Target, profile: str | None, namespace: str | None) -> int:
-    response = call(target, lambda client: client.set_profile(profile, namespace))
+    response = call(target, lambda client: client.scheduler.set_profile(profile, namespace))
     scope = f"namespace {namespace}" if namespace else "the cluster"
     outcome = "removed" if profile is None and response["outcome"] == "set" else response["outcome"]
     return print_result(target, response, f"profile of {scope}: {outcome}")

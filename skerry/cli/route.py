@@ -56,7 +56,7 @@ def apply_routes(target: Target, files: tuple[Path, ...]) -> int:
 
     async def apply(client: Client) -> None:
         for spec in specs:
-            response = await client.put_route(spec)
+            response = await client.routes.put(spec)
             responses.append(response)
             if target.output != "json":
                 echo(f"route {response['route']}: {response['outcome']}")
@@ -89,7 +89,7 @@ def list_routes(target: Target, namespace: str) -> int:
     Examples:
       skerry route ls -n shop
     """
-    response = call(target, lambda client: client.routes(namespace))
+    response = call(target, lambda client: client.routes.list(namespace))
     rows = (
         [
             each["route"],
@@ -115,7 +115,7 @@ def show_route(target: Target, name: str) -> int:
     Examples:
       skerry route show web
     """
-    response = call(target, lambda client: client.route(*split_name(name)))
+    response = call(target, lambda client: client.routes.get(*split_name(name)))
     if target.output == "json":
         print_json(response)
         return 0
@@ -142,8 +142,8 @@ def remove_route(target: Target, name: str) -> int:
     """
 
     async def remove(client: Client) -> dict[str, Any]:
-        await client.route(*split_name(name))  # report a misspelt name
-        return await client.remove_route(*split_name(name))
+        await client.routes.get(*split_name(name))  # report a misspelt name
+        return await client.routes.remove(*split_name(name))
 
     response = call(target, remove)
     return print_result(target, response, f"route {response['route']}: removed")

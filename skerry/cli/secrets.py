@@ -27,6 +27,8 @@ from skerry.cli.common import (
     watch_option,
 )
 from skerry.client.client import Client
+from skerry.client.resources.config_maps import ConfigMaps
+from skerry.client.resources.secrets import Secrets
 from skerry.errors import OK, UsageError
 
 STDIN = "-"
@@ -90,7 +92,7 @@ def put_secret(target: Target, name: str, registry: str | None, username: str | 
         raise UsageError("--registry and --username go together", hint="pass both, and the password on standard input")
     extra = {REGISTRY_AUTH_KEY: _docker_config(registry, username)} if registry and username else {}
     key, values = _split(name), gather_values(**sources, extra=extra)
-    return _print_put(target, SECRET, call(target, lambda client: client.put_secret(*key, values)))
+    return _print_put(target, SECRET, call(target, lambda client: client.secrets.put(*key, values)))
 
 
 @config_map.command("put")
@@ -106,7 +108,7 @@ def put_config_map(target: Target, name: str, **sources: Any) -> int:
       skerry config-map put web LEVEL=debug --from-file nginx.conf
     """
     key, values = _split(name), gather_values(**sources, extra={})
-    return _print_put(target, CONFIG_MAP, call(target, lambda client: client.put_config_map(*key, values)))
+    return _print_put(target, CONFIG_MAP, call(target, lambda client: client.config_maps.put(*key, values)))
 
 
 def _print_put(target: Target, kind: Kind, response: dict[str, Any]) -> int:
@@ -122,11 +124,9 @@ def _print_put(target: Target, kind: Kind, response: dict[str, Any]) -> int:
 def _add_commands(group: click.Group, kind: Kind) -> None:
     """Add ``ls``, ``show`` and ``rm``."""
     noun = kind.replace("-", " ")
-    list_all, get, get_values, remove = (
-        (Client.secrets, Client.secret, Client.secret_values, Client.remove_secret)
-        if kind == SECRET
-        else (Client.config_maps, Client.config_map, Client.config_map_values, Client.remove_config_map)
-    )
+
+    def resource(client: Client) -> Secrets | ConfigMaps:
+        return client.secrets if kind == SECRET else client.config_maps
 
     def described(text: str, example: str) -> str:
         return f"{text}\n\n\b\nExamples:\n  skerry {group.name} {example}"
@@ -136,7 +136,7 @@ def _add_commands(group: click.Group, kind: Kind) -> None:
     @target_options
     @watch_option
     def list_objects(target: Target, namespace: str) -> int:
-        response = call(target, lambda client: list_all(client, namespace))
+        response = call(target, lambda client: resource(client).list(namespace))
         rows = (
             [f"{o['namespace']}/{o['name']}", o["version"], len(o["keys"]), _time(o), _format_users(o)]
             for o in response["items"]
@@ -150,14 +150,14 @@ def _add_commands(group: click.Group, kind: Kind) -> None:
     def show_object(target: Target, name: str, key: str | None) -> int:
         full_name = describe(kind, *_split(name))
         if key is not None:
-            values = call(target, lambda client: get_values(client, *_split(name)))
+            values = call(target, lambda client: resource(client).values(*_split(name)))
             if key not in values:
                 raise UsageError(f"{full_name} has no key {key}", hint=f"its keys are: {', '.join(values)}")
             if target.output == "json":
                 return print_result(target, {"key": key, "base64": base64.b64encode(values[key]).decode()}, "")
             sys.stdout.buffer.write(values[key])
             return OK
-        found = call(target, lambda client: get(client, *_split(name)))
+        found = call(target, lambda client: resource(client).get(*_split(name)))
         lines = [f"{full_name}: version {found['version']}, updated {_time(found)}"]
         lines += [f"keys: {', '.join(found['keys']) or '-'}", f"used by: {_format_users(found) or '-'}"]
         lines += [f"encrypted with key: {found['key_id']}"] if kind == SECRET else []
@@ -168,7 +168,7 @@ def _add_commands(group: click.Group, kind: Kind) -> None:
     @click.option("--force", is_flag=True, help="Remove it even if a live job uses it.")
     @target_options
     def remove_object(target: Target, name: str, force: bool) -> int:
-        response = call(target, lambda client: remove(client, *_split(name), force=force))
+        response = call(target, lambda client: resource(client).remove(*_split(name), force=force))
         return print_result(target, response, f"{describe(kind, *_split(name))}: removed")
 
 

@@ -43,7 +43,7 @@ def list_services(target: Target, namespace: str) -> int:
     Examples:
       skerry service ls -n shop
     """
-    response = call(target, lambda client: client.services(namespace))
+    response = call(target, lambda client: client.services.list(namespace))
     rows = (
         [s["service"], s["address"] or "headless", _format_ports(s), f"{s['ready']}/{s['total']}", _format_selector(s)]
         for s in response["services"]
@@ -62,7 +62,7 @@ def show_service(target: Target, name: str) -> int:
     Examples:
       skerry service show web
     """
-    response = call(target, lambda client: client.service(*split_name(name)))
+    response = call(target, lambda client: client.services.get(*split_name(name)))
     if target.output == "json":
         print_json(response)
         return 0
@@ -101,13 +101,13 @@ def remove_service(target: Target, name: str) -> int:
     """
 
     async def remove(client: Client) -> dict[str, Any]:
-        current = await client.service(*split_name(name))
+        current = await client.services.get(*split_name(name))
         if not current["selector"]:
             raise UsageError(
                 f"{current['service']} is the service of the job with that name",
                 hint=f"remove the job's ports, or run `skerry stop {name}`",
             )
-        return await client.remove_service(*split_name(name))
+        return await client.services.remove(*split_name(name))
 
     response = call(target, remove)
     return print_result(target, response, f"service {response['service']}: removed")
@@ -126,7 +126,7 @@ def forget_gateway(target: Target, name: str) -> int:
     Examples:
       skerry service forget-gateway edge-2
     """
-    return print_result(target, call(target, lambda client: client.forget_gateway(name)), f"gateway {name}: forgotten")
+    return print_result(target, call(target, lambda client: client.gateways.forget(name)), f"gateway {name}: forgotten")
 
 
 def _format_ports(row: dict[str, Any]) -> str:

@@ -55,7 +55,7 @@ def list_volumes(target: Target, namespace: str) -> int:
     Examples:
       skerry volume ls -n shop
     """
-    response = call(target, lambda client: client.volumes(namespace=namespace))
+    response = call(target, lambda client: client.volumes.list(namespace=namespace))
     rows = (
         [
             f"{each['namespace']}/{each['name']}",
@@ -86,7 +86,7 @@ def remove_volume(target: Target, name: str, node: str) -> int:
     copies = _copies(target, namespace, bare)
     chosen = _choose(name, copies, node)
     unknown_on = chosen["node"] if chosen and chosen["state"] == VolumeState.UNKNOWN else ""
-    response = call(target, lambda client: client.remove_volume(bare, namespace=namespace, unknown_on=unknown_on))
+    response = call(target, lambda client: client.volumes.remove(bare, namespace=namespace, unknown_on=unknown_on))
     for other in copies:
         if other is not chosen:
             progress(f"note: {other['node']} still has a volume {name}, which is {other['state']}")
@@ -108,13 +108,13 @@ def adopt_volume(target: Target, name: str, node: str) -> int:
     unknown = [each for each in _copies(target, namespace, bare) if each["state"] == VolumeState.UNKNOWN]
     if (chosen := _choose(name, unknown, node)) is None:
         raise UsageError(f"there is no unknown volume {name}", hint="see `skerry volume ls`")
-    response = call(target, lambda client: client.adopt_volume(bare, chosen["node"], namespace=namespace))
+    response = call(target, lambda client: client.volumes.adopt(bare, chosen["node"], namespace=namespace))
     return print_result(target, response, f"volume {name}: {response['outcome']}")
 
 
 def _copies(target: Target, namespace: str, name: str) -> list[dict[str, Any]]:
     """Return the known volume of this name and the unknown ones."""
-    listed = call(target, lambda client: client.volumes(namespace=namespace))["volumes"]
+    listed = call(target, lambda client: client.volumes.list(namespace=namespace))["volumes"]
     return [each for each in listed if each["name"] == name]
 
 

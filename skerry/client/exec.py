@@ -19,7 +19,7 @@ CLOSE_S = 2.0
 
 
 class ExecSession:
-    """A command that runs in an allocation. Get one from `Client.exec`.
+    """A command that runs in an allocation. Get one from `client.allocations.exec`.
 
     One task may read while another writes. Every request is safe to repeat, so a session survives a replica's failure.
 

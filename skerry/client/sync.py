@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import functools
+import inspect
 import os
 import subprocess
 import threading
@@ -11,16 +12,20 @@ import weakref
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from concurrent.futures import CancelledError, Future
 from contextlib import contextmanager, suppress
-from typing import Any, Concatenate, ParamSpec, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Self, TypeVar
 
 from scheduler.errors import LockLost
 from scheduler.leases.lock_client import Lock
 from skerry.client.client import Client
 from skerry.client.exec import ExecSession
+from skerry.client.resources.allocations import Allocations
+from skerry.client.resources.locks import Locks
+from skerry.client.resources.resource import Resource
 from skerry.errors import ApiError, ClientMisused
 
-P = ParamSpec("P")
 T = TypeVar("T")
+Run = Callable[[Callable[[], Awaitable[Any]]], Any]
+"""Awaits a call in the background thread, and returns its result."""
 CLOSE_S = 5.0
 
 
@@ -69,29 +74,102 @@ class _LoopThread:
                 self._thread.join(CLOSE_S)
 
 
-def _blocking(method: Callable[Concatenate[Client, P], Awaitable[T]]) -> Callable[Concatenate[SyncClient, P], T]:
-    """Turn a coroutine method of `Client` into a blocking method with the same parameters and documentation."""
+class BlockingResource:
+    """The blocking form of a resource: its coroutines become functions, and its async generators become generators.
 
-    def call(self: SyncClient, /, *arguments: P.args, **options: P.kwargs) -> T:
-        return self._thread.run(lambda: method(self._client, *arguments, **options))
+    The methods are derived when the client is created, so they cannot fall behind. They keep their signatures and
+    docstrings for `help` and for completion in notebooks, but a type checker sees their results as `Any`.
+    """
 
-    functools.update_wrapper(call, method)
+    def __init__(self, resource: Resource, run: Run) -> None:
+        self._run = run
+        for name, method in inspect.getmembers(resource, inspect.ismethod):
+            if name.startswith("_"):
+                continue
+            if inspect.iscoroutinefunction(method):
+                setattr(self, name, _blocking(method, run))
+            elif inspect.isasyncgenfunction(method):
+                setattr(self, name, _iterating(method, run))
+
+    if TYPE_CHECKING:
+
+        def __getattr__(self, name: str) -> Callable[..., Any]: ...
+
+
+def _blocking(method: Callable[..., Awaitable[Any]], run: Run) -> Callable[..., Any]:
+    @functools.wraps(method)
+    def call(*arguments: Any, **options: Any) -> Any:
+        return run(lambda: method(*arguments, **options))
+
     return call
 
 
-def _iterating(
-    method: Callable[Concatenate[Client, P], AsyncIterator[T]],
-) -> Callable[Concatenate[SyncClient, P], Iterator[T]]:
-    """Turn an async generator method of `Client` into a generator."""
-
-    def iterate(self: SyncClient, /, *arguments: P.args, **options: P.kwargs) -> Iterator[T]:
-        items = method(self._client, *arguments, **options)
+def _iterating(method: Callable[..., AsyncIterator[Any]], run: Run) -> Callable[..., Iterator[Any]]:
+    @functools.wraps(method)
+    def iterate(*arguments: Any, **options: Any) -> Iterator[Any]:
+        items = method(*arguments, **options)
         with suppress(StopAsyncIteration):  # if the caller stops early, the event loop finalizes `items`
             while True:
-                yield self._thread.run(items.__anext__)
+                yield run(items.__anext__)
 
-    functools.update_wrapper(iterate, method)
     return iterate
+
+
+class BlockingLocks(BlockingResource):
+    """The blocking form of `Locks`."""
+
+    def __init__(self, locks: Locks, run: Run) -> None:
+        super().__init__(locks, run)
+        self._locks = locks
+
+    @contextmanager
+    def lock(self, name: str, *, ttl_s: float = 10.0, wait_s: float | None = None) -> Iterator[Lock]:
+        """Hold a distributed lock during a ``with`` block; see `Locks.lock`.
+
+        Blocking code cannot be cancelled when the lock is lost. Check ``lock.left_s`` between steps, and pass
+        ``lock.token`` to the protected resource.
+
+        Raises:
+            LockLost: At the end of the block, if the lock was lost meanwhile.
+        """
+        lock = self._locks.lock(name, ttl_s=ttl_s, wait_s=wait_s)
+        try:
+            self._run(lock.acquire)
+            yield lock
+            if not lock.left_s:
+                raise LockLost(f"the lock {name} was lost: no renewal was confirmed in time", hint="acquire it again")
+        finally:
+            self._run(lock.release)
+
+
+class BlockingAllocations(BlockingResource):
+    """The blocking form of `Allocations`."""
+
+    def __init__(self, allocations: Allocations, run: Run) -> None:
+        super().__init__(allocations, run)
+        self._allocations = allocations
+
+    def exec(self, target: str, argv: Sequence[str], *, stdin: bytes = b"") -> subprocess.CompletedProcess[bytes]:
+        """Run a command in an allocation to its end, and return its status and output; see `Allocations.exec`."""
+
+        async def send(session: ExecSession) -> None:
+            await session.write(stdin)
+            await session.close_stdin()
+
+        async def run() -> subprocess.CompletedProcess[bytes]:
+            async with self._allocations.exec(target, argv) as session:
+                sending = asyncio.create_task(send(session))
+                try:
+                    chunks = [chunk async for chunk in session.output()]
+                finally:
+                    sending.cancel()  # the command may exit without reading everything
+                    await asyncio.gather(sending, return_exceptions=True)
+            assert session.status is not None, "the output has ended"
+            stdout, stderr = (b"".join(chunk[stream] for chunk in chunks) for stream in (0, 1))
+            return subprocess.CompletedProcess(argv, session.status, stdout, stderr)
+
+        completed: subprocess.CompletedProcess[bytes] = self._run(run)
+        return completed
 
 
 class SyncClient:
@@ -102,7 +180,7 @@ class SyncClient:
 
     Example:
         >>> client = SyncClient()  # finds the cluster as the command line does
-        >>> client.submit({"name": "hello", "kind": "batch", "command": ["/bin/echo", "hi"]})
+        >>> client.jobs.submit({"name": "hello", "kind": "batch", "command": ["/bin/echo", "hi"]})
     """
 
     def __init__(
@@ -116,7 +194,7 @@ class SyncClient:
         timeout_s: float = 10.0,
         on_retry: Callable[[ApiError], None] | None = None,
     ) -> None:
-        self._client = Client(
+        client = Client(
             addresses,
             token=token,
             ca_file=ca_file,
@@ -125,8 +203,28 @@ class SyncClient:
             timeout_s=timeout_s,
             on_retry=on_retry,
         )
-        self._thread = _LoopThread(self._client)
+        self._thread = _LoopThread(client)
         self._finalize = weakref.finalize(self, self._thread.close)
+        self.jobs = BlockingResource(client.jobs, self._run)
+        self.allocations = BlockingAllocations(client.allocations, self._run)
+        self.nodes = BlockingResource(client.nodes, self._run)
+        self.cluster = BlockingResource(client.cluster, self._run)
+        self.events = BlockingResource(client.events, self._run)
+        self.members = BlockingResource(client.members, self._run)
+        self.tokens = BlockingResource(client.tokens, self._run)
+        self.join_tokens = BlockingResource(client.join_tokens, self._run)
+        self.namespaces = BlockingResource(client.namespaces, self._run)
+        self.pools = BlockingResource(client.pools, self._run)
+        self.scheduler = BlockingResource(client.scheduler, self._run)
+        self.sites = BlockingResource(client.sites, self._run)
+        self.volumes = BlockingResource(client.volumes, self._run)
+        self.services = BlockingResource(client.services, self._run)
+        self.routes = BlockingResource(client.routes, self._run)
+        self.gateways = BlockingResource(client.gateways, self._run)
+        self.network_policies = BlockingResource(client.network_policies, self._run)
+        self.secrets = BlockingResource(client.secrets, self._run)
+        self.config_maps = BlockingResource(client.config_maps, self._run)
+        self.locks = BlockingLocks(client.locks, self._run)
 
     def close(self) -> None:
         """Close the connections and end the background thread."""
@@ -138,137 +236,6 @@ class SyncClient:
     def __exit__(self, *_: Any) -> None:
         self.close()
 
-    @contextmanager
-    def lock(self, name: str, *, ttl_s: float = 10.0, wait_s: float | None = None) -> Iterator[Lock]:
-        """Hold a distributed lock during a ``with`` block; see `Client.lock`.
-
-        Blocking code cannot be cancelled when the lock is lost. Check ``lock.left_s`` between steps, and pass
-        ``lock.token`` to the protected resource.
-
-        Raises:
-            LockLost: At the end of the block, if the lock was lost meanwhile.
-        """
-        lock = self._client.lock(name, ttl_s=ttl_s, wait_s=wait_s)
-        try:
-            self._thread.run(lock.acquire)
-            yield lock
-            if not lock.left_s:
-                raise LockLost(f"the lock {name} was lost: no renewal was confirmed in time", hint="acquire it again")
-        finally:
-            self._thread.run(lock.release)
-
-    def exec(self, target: str, argv: Sequence[str], *, stdin: bytes = b"") -> subprocess.CompletedProcess[bytes]:
-        """Run a command in an allocation to its end, and return its status and output; see `Client.exec`."""
-
-        async def send(session: ExecSession) -> None:
-            await session.write(stdin)
-            await session.close_stdin()
-
-        async def run() -> subprocess.CompletedProcess[bytes]:
-            async with self._client.exec(target, argv) as session:
-                sending = asyncio.create_task(send(session))
-                try:
-                    chunks = [chunk async for chunk in session.output()]
-                finally:
-                    sending.cancel()  # the command may exit without reading everything
-                    await asyncio.gather(sending, return_exceptions=True)
-            assert session.status is not None, "the output has ended"
-            stdout, stderr = (b"".join(chunk[stream] for chunk in chunks) for stream in (0, 1))
-            return subprocess.CompletedProcess(argv, session.status, stdout, stderr)
-
-        return self._thread.run(run)
-
-    # One line per method of `Client`, so that type checkers and editors see them. A test keeps the list complete.
-    submit = _blocking(Client.submit)
-    submit_all = _blocking(Client.submit_all)
-    job_at = _blocking(Client.job_at)
-    stop = _blocking(Client.stop)
-    scale = _blocking(Client.scale)
-    restart = _blocking(Client.restart)
-    plan = _blocking(Client.plan)
-    promote = _blocking(Client.promote)
-    rollback = _blocking(Client.rollback)
-    recover = _blocking(Client.recover)
-    history = _blocking(Client.history)
-    autoscaling = _blocking(Client.autoscaling)
-    report_traffic = _blocking(Client.report_traffic)
-    forget_gateway = _blocking(Client.forget_gateway)
-    jobs = _blocking(Client.jobs)
-    job = _blocking(Client.job)
-    explain = _blocking(Client.explain)
-    nodes = _blocking(Client.nodes)
-    usage = _blocking(Client.usage)
-    node = _blocking(Client.node)
-    probe = _blocking(Client.probe)
-    cordon = _blocking(Client.cordon)
-    drain = _blocking(Client.drain)
-    migrate = _blocking(Client.migrate)
-    migrations = _blocking(Client.migrations)
-    create_token = _blocking(Client.create_token)
-    tokens = _blocking(Client.tokens)
-    revoke_token = _blocking(Client.revoke_token)
-    whoami = _blocking(Client.whoami)
-    audit = _blocking(Client.audit)
-    create_join_token = _blocking(Client.create_join_token)
-    join_tokens = _blocking(Client.join_tokens)
-    revoke_join_token = _blocking(Client.revoke_join_token)
-    revoke_certificate = _blocking(Client.revoke_certificate)
-    remove_node = _blocking(Client.remove_node)
-    label = _blocking(Client.label)
-    taint = _blocking(Client.taint)
-    namespaces = _blocking(Client.namespaces)
-    namespace = _blocking(Client.namespace)
-    set_namespace = _blocking(Client.set_namespace)
-    remove_namespace = _blocking(Client.remove_namespace)
-    scheduler = _blocking(Client.scheduler)
-    set_profile = _blocking(Client.set_profile)
-    volumes = _blocking(Client.volumes)
-    remove_volume = _blocking(Client.remove_volume)
-    adopt_volume = _blocking(Client.adopt_volume)
-    pools = _blocking(Client.pools)
-    pool = _blocking(Client.pool)
-    set_pool = _blocking(Client.set_pool)
-    deploy_policy = _blocking(Client.deploy_policy)
-    set_policy_mode = _blocking(Client.set_policy_mode)
-    set_rebalancing = _blocking(Client.set_rebalancing)
-    sites = _blocking(Client.sites)
-    set_site = _blocking(Client.set_site)
-    remove_site = _blocking(Client.remove_site)
-    set_node_facts = _blocking(Client.set_node_facts)
-    rebalance = _blocking(Client.rebalance)
-    remove_pool = _blocking(Client.remove_pool)
-    status = _blocking(Client.status)
-    put_service = _blocking(Client.put_service)
-    services = _blocking(Client.services)
-    service = _blocking(Client.service)
-    remove_service = _blocking(Client.remove_service)
-    put_route = _blocking(Client.put_route)
-    routes = _blocking(Client.routes)
-    route = _blocking(Client.route)
-    remove_route = _blocking(Client.remove_route)
-    put_network_policy = _blocking(Client.put_network_policy)
-    network_policies = _blocking(Client.network_policies)
-    network_policy = _blocking(Client.network_policy)
-    remove_network_policy = _blocking(Client.remove_network_policy)
-    catalog = _blocking(Client.catalog)
-    put_secret = _blocking(Client.put_secret)
-    secrets = _blocking(Client.secrets)
-    secret = _blocking(Client.secret)
-    secret_values = _blocking(Client.secret_values)
-    remove_secret = _blocking(Client.remove_secret)
-    put_config_map = _blocking(Client.put_config_map)
-    config_maps = _blocking(Client.config_maps)
-    config_map = _blocking(Client.config_map)
-    config_map_values = _blocking(Client.config_map_values)
-    remove_config_map = _blocking(Client.remove_config_map)
-    renew_lock = _blocking(Client.renew_lock)
-    release_lock = _blocking(Client.release_lock)
-    locks = _blocking(Client.locks)
-    members = _blocking(Client.members)
-    add_member = _blocking(Client.add_member)
-    remove_member = _blocking(Client.remove_member)
-    promote_member = _blocking(Client.promote_member)
-    transfer = _blocking(Client.transfer)
-    backup = _iterating(Client.backup)
-    logs = _blocking(Client.logs)
-    events = _iterating(Client.events)
+    def _run(self, start: Callable[[], Awaitable[T]]) -> T:
+        # Resources hold this bound method, so `SyncClient().jobs` keeps its client from being collected and closed.
+        return self._thread.run(start)

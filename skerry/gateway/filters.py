@@ -194,10 +194,10 @@ class Filters:
         spec = module.spec
         if spec.config_map is None:
             return (spec.module or "").encode()
-        summary = await self._client.config_map(module.namespace, spec.config_map)
+        summary = await self._client.config_maps.get(module.namespace, spec.config_map)
         if (version := (summary["version"], summary["updated_ms"])) == module.version:
             return None
-        values = await self._client.config_map_values(module.namespace, spec.config_map)
+        values = await self._client.config_maps.values(module.namespace, spec.config_map)
         if spec.key not in values:
             raise ObjectNotFound(f"the config map has no key {spec.key}")
         module.version = version

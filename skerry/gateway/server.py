@@ -79,7 +79,7 @@ class _CatalogResponse(Struct, frozen=True):
 
 
 def read_catalog(response: Mapping[str, Any]) -> Catalog:
-    """Build a catalog from the response of `Client.catalog`. Raises msgspec.ValidationError."""
+    """Build a catalog from the response of `client.services.catalog`. Raises msgspec.ValidationError."""
     found = msgspec.convert(response, _CatalogResponse)
     catalog = Catalog(routes=found.routes)
     catalog.merge(CatalogUpdate(found.generation, found.index, services=found.services, endpoints=found.endpoints))
@@ -154,7 +154,7 @@ class Gateway:
         await self._load_catalog()
         if self._options.listen_fd is not None:  # the request that caused this start is waiting; do not reject it
             with suppress(SkerryError):
-                response = await self._client.catalog(routed=True)
+                response = await self._client.services.catalog(routed=True)
                 await self.proxy.update(read_catalog(newest_catalog(self._known, response)))
         async with AsyncExitStack() as stack:
             stack.callback(self.proxy.pool.prune, 0)
@@ -247,7 +247,7 @@ class Gateway:
         index, content = 0, None
         while True:
             try:
-                response = await self._client.catalog(index, WATCH_S if index else 0, routed=True)
+                response = await self._client.services.catalog(index, WATCH_S if index else 0, routed=True)
                 newest = newest_catalog(self._known, response)
                 received = [newest.get(name) for name in ("services", "endpoints", "routes")]
                 changed = read_catalog(newest) if received != content else None
@@ -284,7 +284,7 @@ class Gateway:
     async def _send_report(self, *, final: bool = False) -> None:
         report = self.proxy.traffic.report(self._options.name, monotonic(), final=final)
         try:
-            await self._client.report_traffic(report, timeout_s=REPORT_TIMEOUT_S)
+            await self._client.gateways.report_traffic(report, timeout_s=REPORT_TIMEOUT_S)
         except SkerryError as error:
             if final:
                 hint = f"start it again with the same --id, or run `skerry service forget-gateway {report.gateway}`"

@@ -56,10 +56,10 @@ def test_fault_never_leaves_two_running_copies(cluster: IsolatedCluster, step: s
     with SyncClient(directory=cluster.directory, timeout_s=30) as client:
 
         def newest() -> dict[str, Any]:
-            return client.migrations("counter.0")["migrations"][0]
+            return client.allocations.migrations("counter.0")["migrations"][0]
 
         def is_settled() -> bool:
-            nodes = client.nodes()["nodes"]
+            nodes = client.nodes.list()["nodes"]
             is_up = all(node["state"] == "ready" and node["connected"] and node["settled"] for node in nodes)
             return is_up and sorted((node["allocations"], node["ready"]) for node in nodes) == [(0, 0), (1, 1)]
 
@@ -67,7 +67,7 @@ def test_fault_never_leaves_two_running_copies(cluster: IsolatedCluster, step: s
         watcher = threading.Thread(target=watch)
         watcher.start()
         try:
-            client.migrate("counter.0", timeout_s=90)
+            client.allocations.migrate("counter.0", timeout_s=90)
             until(lambda: newest()["phase"] not in STEPS[: STEPS.index(step)], pause_s=0.02)
             node = newest()[role]
             if fault == "kill":
@@ -76,7 +76,7 @@ def test_fault_never_leaves_two_running_copies(cluster: IsolatedCluster, step: s
                 asyncio.run(DevControl(cluster.directory).start(node))
             else:
                 assert cluster.on_node(node, "nft", CUT).returncode == 0
-                until(lambda: client.node(node)["state"] == "lost")
+                until(lambda: client.nodes.get(node)["state"] == "lost")
                 cluster.on_node(node, "nft", "delete table ip cut")
             until(lambda: newest()["phase"] in ("succeeded", "failed") and is_settled(), 150)
             assert "lost its memory" not in newest()["error"] or (fault, role) == ("partition", "source")

@@ -15,7 +15,8 @@ import pytest
 
 from scheduler.model.provisional import is_provisional
 from skerry.base.errors import SkerryError
-from skerry.client.client import PREFER_QUORUM, Client
+from skerry.client.client import Client
+from skerry.client.transport import PREFER_QUORUM
 from skerry.lab.dev.control import DevCluster
 from tests.integration.sandbox_rig import alive
 from tests.support.dev_cluster import COMMAND_S, Cluster
@@ -49,7 +50,7 @@ class Splittable(Cluster):
 
     async def agree(self) -> bool:
         async with self.client("n1") as client:
-            rows = (await client.status())["replicas"]
+            rows = (await client.cluster.status())["replicas"]
         return len(rows) == 3 and len({row["digest"] for row in rows}) == 1 and bool(rows[0]["digest"])
 
 
@@ -85,7 +86,7 @@ async def running(client: Client, name: str, count: int, *, provisional: bool) -
     """Wait until exactly `count` allocations of a job run, according to a fork or else to the quorum."""
 
     async def look() -> Running:
-        shown = await client.job(name)
+        shown = await client.jobs.get(name)
         rows = [row for row in shown["allocations"] if row["state"] == "running" and row["ready"] and row["pid"]]
         is_settled = len(rows) == count and shown.get("provisional", False) == provisional
         return {row["id"]: (row["node"], row["epoch"], row["pid"]) for row in rows if is_settled}
@@ -94,7 +95,7 @@ async def running(client: Client, name: str, count: int, *, provisional: bool) -
 
 
 async def start_provisionally(client: Client, name: str, count: int, **fields: Any) -> Running:
-    response = await eventually(lambda: client.submit(job(name, count) | fields, request_id=name))
+    response = await eventually(lambda: client.jobs.submit(job(name, count) | fields, request_id=name))
     assert response["provisional"]
     started = await running(client, name, count, provisional=True)
     assert all(is_provisional(epoch) for _, epoch, _ in started.values())
@@ -113,12 +114,12 @@ async def test_minority_runs_an_available_job_through_restarts_and_the_merge_ado
     async def is_strong_job_refused() -> bool:
         async with cluster.client("n3", timeout_s=1) as impatient:
             with pytest.raises(SkerryError) as refusal:
-                await impatient.submit(job("ledger", consistency="strong"))
+                await impatient.jobs.submit(job("ledger", consistency="strong"))
         return refusal.value.code == "no-quorum" and "consistency: strong" in refusal.value.message
 
     async with cluster.client("n3") as client:
-        await client.put_secret("default", "edge", {"key": b"value"})
-        await client.jobs()  # a read barrier, so that n3 has the secret
+        await client.secrets.put("default", "edge", {"key": b"value"})
+        await client.jobs.list()  # a read barrier, so that n3 has the secret
     check = ["sh", "-c", 'test "$KEY" = value']
     env = {"KEY": {"secretKeyRef": {"name": "edge", "key": "key"}}}
     prepared = {
@@ -135,8 +136,8 @@ async def test_minority_runs_an_available_job_through_restarts_and_the_merge_ado
         restarted = ("n3", first["default/edge.0"][0])
         await asyncio.gather(*map(cluster.dev.kill, restarted))
         await asyncio.gather(*map(cluster.dev.start, restarted))
-        await eventually(lambda: client.logs("edge.0"))  # its agent has found the fork again
-        assert (await eventually(lambda: client.scale("edge", 3, request_id="grow")))["provisional"]
+        await eventually(lambda: client.allocations.logs("edge.0"))  # its agent has found the fork again
+        assert (await eventually(lambda: client.jobs.scale("edge", 3, request_id="grow")))["provisional"]
         second = await running(client, "edge", 3, provisional=True)
         assert first.items() < second.items()
         async with cluster.client("n3", "n1") as gateway:
@@ -150,8 +151,8 @@ async def test_minority_runs_an_available_job_through_restarts_and_the_merge_ado
 
     await assert_adopted(cluster, "edge", second)
     async with cluster.client("n3") as client:
-        assert "default/ledger" not in [row["job"] for row in (await client.jobs())["jobs"]]
-        await client.stop("edge")
+        assert "default/ledger" not in [row["job"] for row in (await client.jobs.list())["jobs"]]
+        await client.jobs.stop("edge")
 
     async def has_stopped() -> bool:
         return not any(alive(pid) for _, _, pid in second.values())
@@ -180,19 +181,19 @@ async def test_command_line_marks_provisional_work_and_recovers_the_edit_that_lo
     async with cluster.client("n3") as cut_off, cluster.split("n3 a1", "n1 n2 a2 a3"):
         await start_provisionally(cut_off, "both", 2)
         assert re.search(r"both\.1 +a1 +running \(provisional\)", await skerry("job", "show", "both", minority))
-        status = await cut_off.status()
+        status = await cut_off.cluster.status()
         assert [node.get("provisional_session") for node in status["nodes"] if node["id"] == "a1"] == ["n3"]
         assert not any("a1" in alert and "disconnected" in alert for alert in status["alerts"])
         with pytest.raises(SkerryError) as refusal:
             await cut_off._attempt("GET", cluster.dev.apis["n3"], "/v1/jobs", None, PREFER_QUORUM, long_poll=False)
         assert refusal.value.details["provisional"]
         async with cluster.client("n1") as majority:
-            await eventually(lambda: majority.submit(job("both", 1), request_id="committed"))
+            await eventually(lambda: majority.jobs.submit(job("both", 1), request_id="committed"))
 
     async with cluster.client("n3") as client:
 
         async def lost_edit() -> dict[str, Any] | None:
-            return (await client.job("both")).get("lost_edit")
+            return (await client.jobs.get("both")).get("lost_edit")
 
         edit = (await eventually(lost_edit))["edit"]
         assert f"skerry job recover both {edit}" in await skerry("job", "history", "both")

@@ -27,7 +27,7 @@ def small(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     try:
         cluster.start("--replicas", "3", "--agents", "1", "--no-ui")
         with SyncClient(directory=cluster.directory) as client:
-            client.submit(JOB)
+            client.jobs.submit(JOB)
         yield cluster
     finally:
         cluster.run("dev", "stop")
@@ -56,13 +56,13 @@ def wait_for(file: Path, pattern: str) -> None:
 def test_top_exec_and_locks(small: Cluster, tmp_path: Path) -> None:
     with following(small, tmp_path / "top", "top", "--watch"):
         wait_for(tmp_path / "top", r"(?s)a1 +ready +1 .*shop/web\.0 +a1 +\d+m")
-    with SyncClient(directory=small.directory) as client, client.lock("deploy") as lock:
+    with SyncClient(directory=small.directory) as client, client.locks.lock("deploy") as lock:
         assert lock.token
         deadline = time.monotonic() + COMMAND_S
-        while not client.job("shop/web")["counts"]["ready"]:
+        while not client.jobs.get("shop/web")["counts"]["ready"]:
             assert time.monotonic() < deadline
             time.sleep(0.1)
-        assert client.exec("shop/web", ["cat"], stdin=b"hi").stdout == b"hi"
+        assert client.allocations.exec("shop/web", ["cat"], stdin=b"hi").stdout == b"hi"
 
 
 def test_doctor_passes_and_notices_a_wrong_token(small: Cluster) -> None:
@@ -83,14 +83,14 @@ def test_bash_completes_job_and_node_names(small: Cluster) -> None:
 def test_watch_and_follow_survive_the_loss_of_the_leader(small: Cluster, tmp_path: Path) -> None:
     jobs, events = tmp_path / "jobs", tmp_path / "events"
     with SyncClient(directory=small.directory, timeout_s=30) as client:
-        if client.status()["leader"] != "n1":  # the replica that commands try first
-            client.transfer("n1")
+        if client.cluster.status()["leader"] != "n1":  # the replica that commands try first
+            client.members.transfer("n1")
         with following(small, jobs, "job", "ls", "-w"), following(small, events, "events", "--job", "shop/web", "-f"):
             wait_for(jobs, r"shop/web +service +running +1/1 +0 +\d+s")
             wait_for(events, "attempt 1 placed on a1")
             [leader] = subprocess.check_output(["pgrep", "-f", f"skerry replica .*{small.directory}.*n1"]).split()
             os.kill(int(leader), signal.SIGKILL)
-            os.kill(client.job("shop/web")["allocations"][0]["pid"], signal.SIGKILL)
+            os.kill(client.jobs.get("shop/web")["allocations"][0]["pid"], signal.SIGKILL)
             wait_for(jobs, r"running +1/1 +1 ")
             wait_for(events, r"\d\d:\d\d:\d\d  allocation shop/web.0 +attempt 2 placed on a1")
     assert events.read_text().count("attempt 1 placed") == 1

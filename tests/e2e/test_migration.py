@@ -98,7 +98,9 @@ def test_counter_keeps_its_memory_and_files_and_a_process_is_restarted(tmp_path:
         drained = cluster.run("node", "drain", moved["destination"], "--live", "--wait")
         assert (drained.returncode, "with its memory" in drained.stderr) == (0, True), drained.stderr
         with SyncClient(directory=cluster.directory, timeout_s=30) as client:
-            listed = [len(client.migrations(name)["migrations"]) for name in ("counter", "counter.0", "count")]
+            listed = [
+                len(client.allocations.migrations(name)["migrations"]) for name in ("counter", "counter.0", "count")
+            ]
         assert listed == [2, 2, 0]
         outputs = sorted(cluster.directory.glob("a*/allocations/default_counter.0@*/stdout"), key=_epoch)
         counted = [int(line) for output in outputs for line in output.read_text().split()]

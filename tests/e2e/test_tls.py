@@ -131,7 +131,7 @@ async def test_every_link_admits_only_valid_certificates_of_its_roles(cluster: C
     renamed.cluster = "other"
     request = CertificateRequest("", role=Role.NODE, name="revoked", pool="default")
     async with cluster.client() as client:
-        token = (await client.create_join_token())["token"]
+        token = (await client.join_tokens.create())["token"]
         await enrol(tmp_path / "enrolled", token, [cluster.link], request, timeout_s=30)
         for role in Role:
             ours.provision(tmp_path / f"valid-{role}", role, "valid", 600)
@@ -139,7 +139,7 @@ async def test_every_link_admits_only_valid_certificates_of_its_roles(cluster: C
             theirs.provision(tmp_path / f"foreign-{role}", role, "valid", 600)
             renamed.provision(tmp_path / f"renamed-{role}", role, "valid", 600)
             ours.provision(tmp_path / f"revoked-{role}", role, "revoked", 600)
-            await client.revoke_certificate(role, "revoked")
+            await client.cluster.revoke_certificate(role, "revoked")
     async with Client([cluster.api], token=cluster.text("token"), ca_file=cluster.directory / "ca.pem") as first:
         await first.nodes()  # a read barrier: this replica has applied the revocations
 
@@ -189,7 +189,7 @@ async def test_join_token_cannot_be_intercepted_or_take_over_a_name(cluster: Cap
         await enrol(tmp_path / role / name, token, [cluster.link], request, timeout_s=30)
 
     async with cluster.client() as client:
-        tokens = {role: (await client.create_join_token(role))["token"] for role in Role}
+        tokens = {role: (await client.join_tokens.create(role))["token"] for role in Role}
     for role, name in itertools.product(Role, ("a1", "n2")):
         with pytest.raises(EnrolmentRefused, match="belongs to another machine"):
             await attempt(tokens[role], role, name)
@@ -241,7 +241,7 @@ async def test_replica_enrols_and_all_certificates_rotate_with_no_failed_write(
             async def write() -> None:
                 for number in itertools.count():
                     async with cluster.client() as client:  # a new handshake each time
-                        await client.set_namespace("load", {}, weight=1 + number % 2)
+                        await client.namespaces.set("load", {}, weight=1 + number % 2)
                     if all((each / "cert.pem").read_text() != old for each, old in before.items()):
                         return
                     assert time.monotonic() < deadline

@@ -179,7 +179,7 @@ async def _download_backup(client: Client, temporary: Path) -> None:
     # job specs may contain secrets
     private = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
     with os.fdopen(private, "wb") as file:
-        async for chunk in client.backup():
+        async for chunk in client.cluster.backup():
             file.write(chunk)
             update_spinner(f"downloaded {file.tell() / (1 << 20):.1f} MiB")
         file.flush()
@@ -245,7 +245,7 @@ def list_members(target: Target) -> int:
     Examples:
       skerry member ls
     """
-    response = call(target, lambda client: client.members())
+    response = call(target, lambda client: client.members.list())
     if target.output == "json":
         print_json(response)
         return 0
@@ -289,7 +289,7 @@ def add_member(target: Target, name: str, links_address: str, *, learner: bool) 
         raise UsageError(f"{name!r} is not a valid replica ID", hint="a letter, then up to 30 of a-z, 0-9 and -")
     if not re.fullmatch(ADDRESS_PATTERN, links_address):
         raise UsageError(f"{links_address!r} is not a valid address", hint="write HOST:PORT, such as 192.0.2.4:7100")
-    response = call(target, lambda client: client.add_member(name, links_address, learner=learner))
+    response = call(target, lambda client: client.members.add(name, links_address, learner=learner))
     return print_result(
         target, response, f"{name} was added at {links_address}: start it there with `skerry replica --join`"
     )
@@ -307,7 +307,7 @@ def remove_member(target: Target, name: str) -> int:
     Examples:
       skerry member remove n2
     """
-    return print_result(target, call(target, lambda client: client.remove_member(name)), f"{name} is removed")
+    return print_result(target, call(target, lambda client: client.members.remove(name)), f"{name} is removed")
 
 
 @member.command("promote")
@@ -320,7 +320,7 @@ def promote_member(target: Target, name: str) -> int:
     Examples:
       skerry member promote n4
     """
-    response = call(target, lambda client: client.promote_member(name))
+    response = call(target, lambda client: client.members.promote(name))
     return print_result(target, response, f"{name} becomes a voter once it has caught up")
 
 
@@ -336,5 +336,5 @@ def transfer(target: Target, successor: str) -> int:
     Examples:
       skerry member transfer --to n2
     """
-    response = call(target, lambda client: client.transfer(successor))
+    response = call(target, lambda client: client.members.transfer(successor))
     return print_result(target, response, f"{response['leader']} is the leader")

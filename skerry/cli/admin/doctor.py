@@ -40,7 +40,6 @@ from skerry.cli.admin.findings import Finding, Result
 from skerry.cli.common import Target, call, connection_options, find_target
 from skerry.cli.monitor import format_clock_error, isolation_problems
 from skerry.cli.output import echo, escape_controls, is_terminal, print_json, spinner, styled_state
-from skerry.client.client import Client
 from skerry.client.discovery import NoCluster
 from skerry.errors import FAILED, NOT_ALLOWED, OK, exit_code
 
@@ -227,7 +226,7 @@ def check_cluster(target: Target) -> Iterator[Finding]:
     for address in target.addresses:
         single = msgspec.structs.replace(target, addresses=(address,))
         try:
-            token = call(single, Client.whoami)
+            token = call(single, lambda client: client.tokens.whoami())
         except SkerryError as error:
             if exit_code(error) == NOT_ALLOWED:
                 yield Finding("credentials", "failed", error.message, error.hint or "pass a valid --token")
@@ -243,9 +242,9 @@ def check_cluster(target: Target) -> Iterator[Finding]:
     target = msgspec.structs.replace(target, addresses=tuple(reachable))
     yield from _check_tls(target)
     before_s = time.time()
-    status = call(target, lambda client: client.status(digest=False))
+    status = call(target, lambda client: client.cluster.status(digest=False))
     if "next_token" in status and status["available"]:
-        status["nodes"] = call(target, lambda client: client.nodes())["nodes"]
+        status["nodes"] = call(target, lambda client: client.nodes.list())["nodes"]
     skew_s = max(0.0, before_s - status["time_ms"] / 1000, status["time_ms"] / 1000 - time.time())
     problem = f"this machine and {status['answered_by']} differ by {skew_s:.0f} s" if skew_s > SKEW_S_MAX else ""
     yield _judge("clock skew", f"this machine agrees with {status['answered_by']}", problem, SYNC_CLOCK)
@@ -306,7 +305,7 @@ def check_certificates(by_address: dict[str, Any], authorities: list[Any], now_s
 
 
 def check_status(status: dict[str, Any], own_version: str) -> Iterator[Finding]:
-    """Check the quorum, versions and nodes in a response of `Client.status`."""
+    """Check the quorum, versions and nodes in a response of `client.cluster.status`."""
     if not status["available"]:
         remedy = "start the stopped replicas or repair their network; if most are gone for good, see `skerry recover`"
         yield Finding("quorum", "failed", status["summary"], remedy)

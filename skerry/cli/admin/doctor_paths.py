@@ -32,7 +32,7 @@ def choose_peers(names: Sequence[str], rng: random.Random) -> dict[str, list[str
 
 
 async def check_paths(client: Client, nodes: list[dict[str, Any]], vxlan_port: int) -> list[Finding]:
-    """Have the nodes of `Client.nodes` ping each other."""
+    """Have the nodes of `client.nodes.list` ping each other."""
     addresses = {node["id"]: node["address"] for node in nodes if node["connected"] and "subnet" in node}
     untested = {
         node["id"]: "no bridge network" if node["connected"] else "not connected"
@@ -43,7 +43,7 @@ async def check_paths(client: Client, nodes: list[dict[str, Any]], vxlan_port: i
 
     async def probe(node: str, peers: list[str]) -> None:
         try:
-            response = await client.probe(node, peers)
+            response = await client.nodes.probe(node, peers)
         except SkerryError as error:
             if exit_code(error) == NOT_ALLOWED:
                 raise

@@ -82,7 +82,7 @@ async def _ensure_member(
     replica, deadline_s, notified = loaded.config.replica.id, time.monotonic() + timeout_s, False
     while True:
         try:
-            members: list[dict[str, Any]] = (await client.members())["members"]
+            members: list[dict[str, Any]] = (await client.members.list())["members"]
             break
         except Unreachable as error:
             if time.monotonic() >= deadline_s:
@@ -92,7 +92,7 @@ async def _ensure_member(
             notified = True
     addresses = {member["id"]: member["address"] for member in members}
     if addresses.get(replica) != address and (replica in addresses or not _has_been_member(loaded)):
-        await client.add_member(replica, address)
+        await client.members.add(replica, address)
     return members
 
 

@@ -124,7 +124,7 @@ def create(target: Target, role: str, pools: tuple[str, ...], name: str, uses: i
       skerry tls token create --role replica --name n4
     """
     ttl_s = _seconds("--ttl", ttl)
-    response = call(target, lambda c: c.create_join_token(role, pools=pools, name=name, uses=uses, ttl_s=ttl_s))
+    response = call(target, lambda c: c.join_tokens.create(role, pools=pools, name=name, uses=uses, ttl_s=ttl_s))
     command = "agent --join LINK_ADDRESS" if role == "node" else "replica --join API_ADDRESS"
     progress(f"on the new machine: skerry {command} --id {name or 'ID'} --dir DIR --tls-dir DIR --join-token TOKEN")
     return print_result(target, response, response["token"])
@@ -140,7 +140,7 @@ def ls(target: Target) -> int:
     Examples:
       skerry tls token ls
     """
-    response = call(target, lambda client: client.join_tokens())
+    response = call(target, lambda client: client.join_tokens.list())
     rows = (
         [
             row["id"],
@@ -165,7 +165,9 @@ def revoke_token(target: Target, id_: str) -> int:
     Examples:
       skerry tls token revoke 3f9a1c0b7e52
     """
-    return print_result(target, call(target, lambda client: client.revoke_join_token(id_)), f"revoked join token {id_}")
+    return print_result(
+        target, call(target, lambda client: client.join_tokens.revoke(id_)), f"revoked join token {id_}"
+    )
 
 
 @tls.command()
@@ -181,7 +183,7 @@ def revoke(target: Target, role: str, name: str) -> int:
     Examples:
       skerry tls revoke node a7
     """
-    response = call(target, lambda client: client.revoke_certificate(role, name))
+    response = call(target, lambda client: client.cluster.revoke_certificate(role, name))
     return print_result(target, response, f"revoked the certificate of {role} {name}")
 
 
@@ -248,7 +250,7 @@ def create_api_token(
         _check(NAME_PATTERN, text, what)
     ttl_s = None if ttl == "never" else _seconds("--ttl", ttl)
     made = call(
-        target, lambda c: c.create_token(name, scope, namespaces=namespaces, permissions=permissions, ttl_s=ttl_s)
+        target, lambda c: c.tokens.create(name, scope, namespaces=namespaces, permissions=permissions, ttl_s=ttl_s)
     )
     progress(f"created token {name} with ID {made['id']}; expires: {_time(made['expires_ms'])}")
     return print_result(target, made, made["token"])
@@ -264,7 +266,7 @@ def list_api_tokens(target: Target) -> int:
     Examples:
       skerry token ls
     """
-    response = call(target, lambda client: client.tokens())
+    response = call(target, lambda client: client.tokens.list())
     return print_list(target, response, TOKEN_COLUMNS, map(_token_row, response["tokens"]))
 
 
@@ -278,7 +280,7 @@ def revoke_api_token(target: Target, id_: str) -> int:
     Examples:
       skerry token revoke 3f9a1c0b7e52
     """
-    return print_result(target, call(target, lambda client: client.revoke_token(id_)), f"revoked token {id_}")
+    return print_result(target, call(target, lambda client: client.tokens.revoke(id_)), f"revoked token {id_}")
 
 
 @api_token.command()
@@ -290,7 +292,7 @@ def whoami(target: Target) -> int:
     Examples:
       skerry token whoami
     """
-    response = call(target, lambda client: client.whoami())
+    response = call(target, lambda client: client.tokens.whoami())
     return print_list(target, response, TOKEN_COLUMNS, [_token_row(response)])
 
 
@@ -316,7 +318,8 @@ def audit(target: Target, since: str | None, until: str | None, caller: str, ref
         for option, text in (("--since", since), ("--until", until))
     )
     response = call(
-        target, lambda c: c.audit(since_ms=since_ms, until_ms=until_ms, caller=caller, refused=refused, limit=limit)
+        target,
+        lambda c: c.cluster.audit(since_ms=since_ms, until_ms=until_ms, caller=caller, refused=refused, limit=limit),
     )
     for replica, why in response["missing"].items():
         progress(f"warning: the records of {replica} are missing: {why}")

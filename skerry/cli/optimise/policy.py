@@ -185,7 +185,7 @@ def deploy(target: Target, file: Path, pool: str, interval: int | None) -> int:
     from skerry.lab.replay.files import read_model
 
     model = msgspec.to_builtins(read_model(file, PolicyModel))
-    response = call(target, lambda client: client.deploy_policy(model, pool=pool, interval_seconds=interval))
+    response = call(target, lambda client: client.scheduler.deploy_policy(model, pool=pool, interval_seconds=interval))
     return print_result(target, response, "deployed in shadow mode; see `skerry policy show`")
 
 
@@ -200,7 +200,7 @@ def mode(target: Target, mode: str) -> int:
       skerry policy mode active
       skerry policy mode off
     """
-    response = call(target, lambda client: client.set_policy_mode(mode))
+    response = call(target, lambda client: client.scheduler.set_policy_mode(mode))
     return print_result(target, response, f"learned policy: {mode}")
 
 
@@ -213,7 +213,7 @@ def show(target: Target) -> int:
     Examples:
       skerry policy show
     """
-    response = call(target, lambda client: client.scheduler())
+    response = call(target, lambda client: client.scheduler.get())
     if target.output == "json":
         print_json(response)
     elif (learned := response["learned"]) is None:

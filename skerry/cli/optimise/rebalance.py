@@ -34,7 +34,7 @@ def rebalance(target: Target, pool: str, strategy: str | None, dry_run: bool) ->
       skerry rebalance --dry-run --strategy consolidate
       skerry rebalance --pool web
     """
-    plan = call(target, lambda client: client.rebalance(pool, strategy=strategy or "", dry_run=dry_run))
+    plan = call(target, lambda client: client.pools.rebalance(pool, strategy=strategy or "", dry_run=dry_run))
     if target.output == "json":
         print_json(plan)
         return 0
@@ -130,7 +130,7 @@ def set_rebalancing(
     policy |= {"automatic": not manual} | {key: value for key, value in limits.items() if value is not None}
     if lead_seconds is not None:
         policy["forecast"] = {"leadSeconds": lead_seconds}
-    response = call(target, lambda client: client.set_rebalancing(name, policy))
+    response = call(target, lambda client: client.pools.set_rebalancing(name, policy))
     return print_result(target, response, f"pool {name}: {response['outcome']}")
 
 

@@ -41,7 +41,7 @@ def list_sites(target: Target) -> int:
     """
     from scheduler.model.units import format_time
 
-    response = call(target, lambda client: client.sites())
+    response = call(target, lambda client: client.sites.list())
     if target.output == "json":
         print_json(response)
         return 0
@@ -102,7 +102,7 @@ def assign(
         facts = msgspec.to_builtins(msgspec.convert(given, NodeFacts, strict=False))
     except msgspec.ValidationError as error:
         raise UsageError(f"invalid option: {error}", hint="see `skerry site assign --help`") from None
-    response = call(target, lambda client: client.set_node_facts(nodes, facts, clear=clear))
+    response = call(target, lambda client: client.nodes.set_facts(nodes, facts, clear=clear))
     return print_result(target, response, f"{', '.join(nodes)}: {response['outcome']}")
 
 
@@ -127,7 +127,7 @@ def load_latency(target: Target, file: Path, names: tuple[str, ...]) -> int:
         raise UsageError(f"{file} has no row from {missing[0]}", hint="check the spelling of --site")
 
     async def update(client: Client) -> list[dict[str, Any]]:
-        return [await client.set_site(name, latency_ms=table[name]) for name in names or table]
+        return [await client.sites.set(name, latency_ms=table[name]) for name in names or table]
 
     responses = call(target, update)
     text = "\n".join(f"site {each['site']}: {each['outcome']}" for each in responses)
@@ -157,7 +157,7 @@ def load_carbon(target: Target, name: str, file: Path, column: str | None, forec
     series = msgspec.to_builtins(read_carbon(file, column or name))
     if not series["times_ms"]:
         raise UsageError(f"{file}: the column {column or name} is empty", hint="choose another with --column")
-    response = call(target, lambda client: client.set_site(name, **{"forecast" if forecast else "carbon": series}))
+    response = call(target, lambda client: client.sites.set(name, **{"forecast" if forecast else "carbon": series}))
     kept = f"{response['carbon_values']} of {len(series['times_ms'])} values kept"
     return print_result(target, response, f"site {name}: {response['outcome']}, {kept}")
 
@@ -172,5 +172,5 @@ def remove_site(target: Target, name: str) -> int:
     Examples:
       skerry site rm west
     """
-    response = call(target, lambda client: client.remove_site(name))
+    response = call(target, lambda client: client.sites.remove(name))
     return print_result(target, response, f"site {name}: {response['outcome']}")

@@ -307,7 +307,7 @@ async def find_apis(addresses: Sequence[str], token: str, *, degraded: bool = Fa
     async def identify(address: str) -> tuple[str, str, list[str]]:
         url = base_url(address)
         async with Client([url], token=token, timeout_s=QUERY_TIMEOUT_S if degraded else 10.0) as client:
-            status = await client.status()
+            status = await client.cluster.status()
         return status["answered_by"], url, [row["id"] for row in status["replicas"]]
 
     results = await asyncio.gather(*(identify(address) for address in addresses), return_exceptions=True)

@@ -248,9 +248,9 @@ class Supervisor:
     async def _ensure_gateway_token(self) -> bool:
         """Create a token that can only read and report traffic, unless the last one is valid. Needs a quorum."""
         file = self._directory / GATEWAY_CREDENTIAL
-        if file.exists() and await self._query(Client.whoami, GATEWAY_CREDENTIAL):
+        if file.exists() and await self._query(lambda client: client.tokens.whoami(), GATEWAY_CREDENTIAL):
             return True
-        created = await self._query(lambda client: client.create_token("gateway", permissions=["traffic"], ttl_s=None))
+        created = await self._query(lambda client: client.tokens.create("gateway", permissions=["traffic"], ttl_s=None))
         if created:
             write_private(file, created["token"] + "\n")
         return bool(created)
@@ -347,9 +347,9 @@ class Supervisor:
         return all(agent in registered for agent in self._layout.agents)
 
     async def _status(self) -> dict[str, Any]:
-        status = await self._query(Client.status)
+        status = await self._query(lambda client: client.cluster.status())
         if "next_token" in status:
-            status["nodes"] = (await self._query(Client.nodes)).get("nodes", status["nodes"])
+            status["nodes"] = (await self._query(lambda client: client.nodes.list())).get("nodes", status["nodes"])
         return status
 
     async def _query(
@@ -369,7 +369,7 @@ class Supervisor:
 
     async def _report_non_members(self) -> None:
         """Report replicas that are not members, because they were removed or the cluster was restored without them."""
-        members = (await self._query(Client.members)).get("members", ())
+        members = (await self._query(lambda client: client.members.list())).get("members", ())
         apis = {name: api.partition("://")[2] for name, api in self._layout.apis().items()}
         member_ids = [member["id"] for member in members if member["id"] in apis]
         for name in [name for name in apis if member_ids and name not in member_ids]:

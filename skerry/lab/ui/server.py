@@ -31,7 +31,7 @@ from cluster.auth import ISSUED_PREFIX
 from cluster.http.problems import PROBLEM_TYPE, problem_of
 from scheduler.jobspec.resolve import parse_job
 from skerry.base.errors import SkerryError
-from skerry.client.client import new_request_id
+from skerry.client.transport import new_request_id
 from skerry.errors import ApiError, DashboardConflict, DashboardError, DashboardNotFound, Unreachable, UsageError
 from skerry.lab.ui.access import login_token, matches, sign
 from skerry.lab.ui.manual import BackgroundLoad, ManualFaults, scenario_text

@@ -192,12 +192,12 @@ def client(cluster: ReplicaCluster, token: str | None = None) -> Client:
 
 async def issue(cluster: ReplicaCluster, scope: str, *permissions: str, by: str | None = None, **more: Any) -> Any:
     async with client(cluster, by) as admin:
-        return await admin.create_token(more.pop("name", "test"), scope, permissions=permissions, **more)
+        return await admin.tokens.create(more.pop("name", "test"), scope, permissions=permissions, **more)
 
 
 async def revoke(cluster: ReplicaCluster, token: dict[str, Any]) -> None:
     async with client(cluster) as admin:
-        await admin.revoke_token(token["id"])
+        await admin.tokens.revoke(token["id"])
 
 
 async def refusal(request: Any) -> str:
@@ -296,32 +296,32 @@ async def test_a_privileged_job_cannot_be_run_or_changed_without_its_permission(
     lacking = await issue(cluster, "operate", *(set(PERMISSIONS) - {permission}))
     having = await issue(cluster, "submit", permission)
     async with client(cluster, lacking["token"]) as denied, client(cluster, having["token"]) as allowed:
-        assert permission in await refusal(denied.submit(job))
-        assert permission in await refusal(denied.plan(job))
-        await allowed.submit(job)
-        assert permission in await refusal(denied.submit(plain))
-        assert permission in await refusal(denied.promote(key, 1))
-        assert permission in await refusal(denied.scale(key, 2))
-        assert permission in await refusal(denied.restart(key))
-        assert permission in await refusal(denied.migrate(f"{key}.0"))
-        assert permission in await refusal(denied.put_config_map(name, "settings", {"LD_PRELOAD": b"x"}))
-        await allowed.submit(plain)
-        assert permission in await refusal(denied.rollback(key))
-        await allowed.rollback(key)
-        await denied.stop(key)
+        assert permission in await refusal(denied.jobs.submit(job))
+        assert permission in await refusal(denied.jobs.plan(job))
+        await allowed.jobs.submit(job)
+        assert permission in await refusal(denied.jobs.submit(plain))
+        assert permission in await refusal(denied.jobs.promote(key, 1))
+        assert permission in await refusal(denied.jobs.scale(key, 2))
+        assert permission in await refusal(denied.jobs.restart(key))
+        assert permission in await refusal(denied.allocations.migrate(f"{key}.0"))
+        assert permission in await refusal(denied.config_maps.put(name, "settings", {"LD_PRELOAD": b"x"}))
+        await allowed.jobs.submit(plain)
+        assert permission in await refusal(denied.jobs.rollback(key))
+        await allowed.jobs.rollback(key)
+        await denied.jobs.stop(key)
 
 
 async def test_a_read_token_sees_no_env_values(cluster: ReplicaCluster) -> None:
     job = {"name": "with-env", "replicas": 0, "command": ["true"]}
     async with client(cluster) as admin, client(cluster, (await issue(cluster, "read"))["token"]) as reader:
-        await admin.submit(job | {"env": {"KEY": "first-value"}})
-        await admin.submit(
+        await admin.jobs.submit(job | {"env": {"KEY": "first-value"}})
+        await admin.jobs.submit(
             job | {"env": {"KEY": "second-value"}, "initContainers": [INIT | {"env": {"K": "second-value"}}]}
         )
         for caller, sees in ((admin, True), (reader, False)):
-            assert ("second-value" in str(await caller.job("default/with-env"))) == sees
-            assert ("second-value" in str(await caller.plan(job))) == sees
-            assert ("second-value" in str(await caller.history("default/with-env"))) == sees
+            assert ("second-value" in str(await caller.jobs.get("default/with-env"))) == sees
+            assert ("second-value" in str(await caller.jobs.plan(job))) == sees
+            assert ("second-value" in str(await caller.jobs.history("default/with-env"))) == sees
 
 
 async def test_a_namespace_cannot_take_or_see_the_routes_of_another(cluster: ReplicaCluster) -> None:
@@ -329,7 +329,7 @@ async def test_a_namespace_cannot_take_or_see_the_routes_of_another(cluster: Rep
     ours = theirs | {"namespace": "mine"}
     token = (await issue(cluster, "submit", namespaces=["mine"]))["token"]
     async with client(cluster) as admin, client(cluster, token) as user:
-        await admin.put_route(theirs)
+        await admin.routes.put(theirs)
         for change, code in (
             ({"match": {"hosts": ["bank.test"], "path": "/login"}}, "host-taken"),
             ({"match": {}}, "hosts-required"),
@@ -337,40 +337,40 @@ async def test_a_namespace_cannot_take_or_see_the_routes_of_another(cluster: Rep
             ({"backends": [{"service": "default/web"}]}, "bad-route"),
         ):
             with pytest.raises(ApiError) as caught:
-                await user.put_route(ours | change)
+                await user.routes.put(ours | change)
             assert caught.value.code == code
-        created = await user.put_route(ours | {"match": {"hosts": ["mine.test"], "path": "/api/*"}})
+        created = await user.routes.put(ours | {"match": {"hosts": ["mine.test"], "path": "/api/*"}})
         assert "no service mine/web" in created["warnings"][0]
         assert "not a wildcard" in created["warnings"][1]
-        assert [each["route"] for each in (await user.routes())["routes"]] == ["mine/web"]
-        catalog = await admin.catalog()
+        assert [each["route"] for each in (await user.routes.list())["routes"]] == ["mine/web"]
+        catalog = await admin.services.catalog()
         assert list(catalog["routes"]) == ["default/web", "mine/web"]
-        waiting = asyncio.create_task(admin.catalog(catalog["index"], wait_s=30))
-        await user.remove_route("mine", "web")
+        waiting = asyncio.create_task(admin.services.catalog(catalog["index"], wait_s=30))
+        await user.routes.remove("mine", "web")
         assert list((await asyncio.wait_for(waiting, 20))["routes"]) == ["default/web"]
 
 
 async def test_a_namespace_cannot_change_or_see_the_network_policies_of_another(cluster: ReplicaCluster) -> None:
     token = (await issue(cluster, "submit", namespaces=["mine"]))["token"]
     async with client(cluster) as admin, client(cluster, token) as user:
-        await admin.put_network_policy("default", "deny", {"ingress": []})
-        assert (await user.put_network_policy("mine", "own", {"egress": [{}]}))["outcome"] == "created"
+        await admin.network_policies.put("default", "deny", {"ingress": []})
+        assert (await user.network_policies.put("mine", "own", {"egress": [{}]}))["outcome"] == "created"
         invalid = {"ingress": [{"matchExpressions": [{"key": "a", "operator": "In"}]}]}
         for request, code in (
-            (lambda: user.put_network_policy("default", "deny", {"ingress": [{}]}), "forbidden"),
-            (lambda: user.remove_network_policy("default", "deny"), "forbidden"),
-            (lambda: user.network_policy("default", "deny"), "forbidden"),
+            (lambda: user.network_policies.put("default", "deny", {"ingress": [{}]}), "forbidden"),
+            (lambda: user.network_policies.remove("default", "deny"), "forbidden"),
+            (lambda: user.network_policies.get("default", "deny"), "forbidden"),
             (user.catalog, "forbidden"),
-            (lambda: user.network_policy("mine", "deny"), "no-such-network-policy"),
-            (lambda: user.put_network_policy("mine", "own", invalid), "bad-network-policy"),
+            (lambda: user.network_policies.get("mine", "deny"), "no-such-network-policy"),
+            (lambda: user.network_policies.put("mine", "own", invalid), "bad-network-policy"),
         ):
             with pytest.raises(ApiError) as caught:
                 await request()
             assert caught.value.code == code
-        (listed,) = (await user.network_policies())["policies"]
+        (listed,) = (await user.network_policies.list())["policies"]
         assert (listed["policy"], listed["spec"]["egress"]) == ("mine/own", [{"namespace": "mine"}])
-        await user.remove_network_policy("mine", "own")
-        assert [each["id"] for each in (await admin.catalog())["policies"]] == ["default/policy:deny"]
+        await user.network_policies.remove("mine", "own")
+        assert [each["id"] for each in (await admin.services.catalog())["policies"]] == ["default/policy:deny"]
 
 
 async def test_the_host_network_is_not_reached_by_default_or_through_a_service(cluster: ReplicaCluster) -> None:
@@ -383,15 +383,15 @@ async def test_the_host_network_is_not_reached_by_default_or_through_a_service(c
 
     try:
         async with client(cluster) as admin, client(cluster, (await issue(cluster, "submit"))["token"]) as user:
-            await admin.submit(JOB | {"name": "theirs"})
-            await user.submit(JOB | {"name": "ours"})
+            await admin.jobs.submit(JOB | {"name": "theirs"})
+            await user.jobs.submit(JOB | {"name": "ours"})
             networks = await cluster.until(assigned, 30)
             assert (networks["theirs"], networks["ours"]) == ("", "bridge")
-            assert "host-network" in await refusal(user.promote("shop/theirs", 1))
+            assert "host-network" in await refusal(user.jobs.promote("shop/theirs", 1))
             service = {"selector": {"app": "x"}, "ports": [{"port": 80}]}
-            await user.put_service("shop", "front", service)
+            await user.services.put("shop", "front", service)
             published = service | {"ports": [{"port": 80, "nodePort": 30080}]}
-            assert "host-network" in await refusal(user.put_service("shop", "front", published))
+            assert "host-network" in await refusal(user.services.put("shop", "front", published))
     finally:
         await agent.close()
 
@@ -400,31 +400,31 @@ async def test_a_limited_token_learns_no_names_from_other_namespaces(cluster: Re
     token = await issue(cluster, "operate", "host-network", namespaces=["mine"])
     async with client(cluster) as admin, client(cluster, token["token"]) as user:
         for namespace, port in (("hidden", 30001), ("mine", 30002)):
-            await admin.submit(JOB | {"namespace": namespace, "ports": [{"containerPort": 80}]})
-            await admin.put_secret(namespace, "db", {"p": b"x"})
-            await admin.put_config_map(namespace, "settings", {"p": b"x"})
-            await admin.create_token(namespace, namespaces=[namespace])
+            await admin.jobs.submit(JOB | {"namespace": namespace, "ports": [{"containerPort": 80}]})
+            await admin.secrets.put(namespace, "db", {"p": b"x"})
+            await admin.config_maps.put(namespace, "settings", {"p": b"x"})
+            await admin.tokens.create(namespace, namespaces=[namespace])
             service = {"selector": {"app": "x"}, "ports": [{"port": 80, "nodePort": port}]}
-            await admin.put_service(namespace, "front", service)
-        await admin.submit(JOB | {"namespace": "hidden", "name": "only"})
-        await admin.submit(JOB | {"namespace": "mine", "name": "last"})
+            await admin.services.put(namespace, "front", service)
+        await admin.jobs.submit(JOB | {"namespace": "hidden", "name": "only"})
+        await admin.jobs.submit(JOB | {"namespace": "mine", "name": "last"})
         for listing in (
-            Client.jobs,
-            Client.services,
-            Client.secrets,
-            Client.config_maps,
-            Client.namespaces,
-            Client.tokens,
+            lambda client: client.jobs.list(),
+            lambda client: client.services.list(),
+            lambda client: client.secrets.list(),
+            lambda client: client.config_maps.list(),
+            lambda client: client.namespaces.list(),
+            lambda client: client.tokens.list(),
         ):
             everything, limited = str(await listing(admin)), str(await listing(user))
             assert ("hidden" in everything, "mine" in limited, "hidden" in limited) == (True, True, False), listing
         taken = {"selector": {"app": "x"}, "ports": [{"port": 80, "nodePort": 30001}]}
-        for request in (lambda c: c.job("mine/only"), lambda c: c.put_service("mine", "other", taken)):
+        for request in (lambda c: c.jobs.get("mine/only"), lambda c: c.services.put("mine", "other", taken)):
             for caller in (admin, user):
                 with pytest.raises(ApiError) as error:
                     await request(caller)
                 assert ("hidden" in str(error.value)) == (caller is admin)
-        async with asyncio.timeout(30), aclosing(user.events()) as events:
+        async with asyncio.timeout(30), aclosing(user.events.stream()) as events:
             async for event in events:
                 assert "hidden" not in str(event)
                 assert "shop" not in str(event)
@@ -443,12 +443,12 @@ async def test_a_token_cannot_create_or_outlast_more_than_it_has(cluster: Replic
     assert child["expires_ms"] == grandchild["expires_ms"] == parent["expires_ms"]
     async with client(cluster, child["token"]) as user:
         with pytest.raises(ApiError, match="no token with this ID"):
-            await user.revoke_token(parent["id"])
+            await user.tokens.revoke(parent["id"])
     async with client(cluster, (await issue(cluster, "operate", *PERMISSIONS))["token"]) as operator:
-        assert "bootstrap" in await refusal(operator.create_join_token("replica"))
+        assert "bootstrap" in await refusal(operator.join_tokens.create("replica"))
     await revoke(cluster, parent)
     async with client(cluster, grandchild["token"]) as user:
-        await refusal(user.jobs())
+        await refusal(user.jobs.list())
 
 
 @pytest.mark.parametrize("end", ["revocation", "expiry"])
@@ -462,7 +462,7 @@ async def test_open_requests_end_with_their_token(cluster: ReplicaCluster, end: 
         client(cluster, token["token"]) as user,
         asyncio.timeout(15),
     ):
-        poll = asyncio.create_task(refusal(user.catalog(index=1 << 40, wait_s=30)))
+        poll = asyncio.create_task(refusal(user.services.catalog(index=1 << 40, wait_s=30)))
         await stream.receive_bytes()
         if end == "revocation":
             await revoke(cluster, token)
@@ -485,9 +485,9 @@ async def test_the_audit_log_names_callers_on_all_replicas_and_holds_no_secrets(
         with pytest.raises(ProblemResponse):
             await cluster.call("POST", path, body, via="n3", token=token)
     async with client(cluster, token) as user:
-        backup = b"".join([chunk async for chunk in user.backup()])
-        await user.jobs()
-        audit = await user.audit(caller="audited")
+        backup = b"".join([chunk async for chunk in user.cluster.backup()])
+        await user.jobs.list()
+        audit = await user.cluster.audit(caller="audited")
     assert not audit["missing"]
     assert {(row["token"], row["address"]) for row in audit["records"]} == {(made["id"], "127.0.0.1")}
     assert {(row["replica"], row["action"], row.get("target"), row["result"]) for row in audit["records"]} >= {
@@ -506,9 +506,9 @@ async def test_the_audit_log_names_callers_on_all_replicas_and_holds_no_secrets(
 async def test_atomic_submission_needs_the_permissions_of_every_job(cluster: ReplicaCluster) -> None:
     allowed = JOB | {"name": "together"}
     async with client(cluster, (await issue(cluster, "submit", namespaces=["shop"]))["token"]) as limited:
-        assert "bank" in await refusal(limited.submit_all([allowed, JOB | {"namespace": "bank"}]))
-        assert "host-network" in await refusal(limited.submit_all([allowed, JOB | {"network": "host"}]))
-        assert (await limited.submit_all([allowed], expected_versions={"shop/together": 0}))["jobs"]
+        assert "bank" in await refusal(limited.jobs.submit_all([allowed, JOB | {"namespace": "bank"}]))
+        assert "host-network" in await refusal(limited.jobs.submit_all([allowed, JOB | {"network": "host"}]))
+        assert (await limited.jobs.submit_all([allowed], expected_versions={"shop/together": 0}))["jobs"]
 
 
 async def test_a_lagging_replica_knows_new_and_revoked_tokens_and_serves_stale_reads(cluster: ReplicaCluster) -> None:
@@ -525,7 +525,7 @@ async def test_a_lagging_replica_knows_new_and_revoked_tokens_and_serves_stale_r
         Client([cluster.url(lagging)], token=old["token"]) as a,
         Client([cluster.url(lagging)], token=new["token"]) as b,
     ):
-        await asyncio.gather(refusal(a.submit(JOB)), b.whoami())
+        await asyncio.gather(refusal(a.jobs.submit(JOB)), b.tokens.whoami())
 
     for name in cluster.followers(lagging):
         await cluster.replicas[name].kill()

@@ -49,7 +49,7 @@ async def test_one_holder_at_a_time_in_order_while_the_leader_is_killed(tmp_path
         tokens: list[int] = []
 
         async def work(number: int) -> None:
-            async with client_of(cluster) as client, client.lock("db", ttl_s=5) as lock:
+            async with client_of(cluster) as client, client.locks.lock("db", ttl_s=5) as lock:
                 inside.append(number)
                 assert len(inside) == 1, "one holder at a time"
                 tokens.append(int(lock.token.partition(":")[2]))
@@ -64,7 +64,7 @@ async def test_one_holder_at_a_time_in_order_while_the_leader_is_killed(tmp_path
         assert len(tokens) == 6
         assert tokens == sorted(set(tokens)), "tokens rise from holder to holder"
         async with client_of(cluster) as client:
-            assert (await client.locks())["locks"] == []
+            assert (await client.locks.list())["locks"] == []
 
 
 async def test_without_a_majority_a_holder_learns_in_time_that_its_lock_is_lost(tmp_path: Path) -> None:
@@ -95,8 +95,8 @@ async def test_without_a_majority_a_holder_learns_in_time_that_its_lock_is_lost(
         await cluster.until(began)
         async with client_of(cluster) as client:
             with pytest.raises(LockBusy):
-                await client.lock("shell", wait_s=0).acquire()
-            lock = client.lock("python", ttl_s=2)
+                await client.locks.lock("shell", wait_s=0).acquire()
+            lock = client.locks.lock("python", ttl_s=2)
             with pytest.raises(LockLost):
                 await hold_while(lock, pause)
             assert lock.left_s == 0
@@ -143,14 +143,14 @@ async def test_lock_can_be_released_after_an_invalid_name_was_tried(tmp_path: Pa
         await cluster.start()
         await cluster.formed()
         async with client_of(cluster) as client:
-            lock = client.lock("deploy", ttl_s=60)
+            lock = client.locks.lock("deploy", ttl_s=60)
             await lock.acquire()
             with pytest.raises(ApiError, match="does not hold depoly"):
-                await client.release_lock("depoly", lock.session)
-            given_back = await client.release_lock("deploy", lock.session)
+                await client.locks.release("depoly", lock.session)
+            given_back = await client.locks.release("deploy", lock.session)
             assert given_back["state"] == "released"
-            assert await client.release_lock("deploy", lock.session) == given_back
-            assert (await client.locks())["locks"] == []
+            assert await client.locks.release("deploy", lock.session) == given_back
+            assert (await client.locks.list())["locks"] == []
             await lock.release()
 
 
@@ -174,7 +174,7 @@ async def test_children_exit_before_the_next_holder(tmp_path: Path, script: str,
         child, supervisor = map(int, (await cli.stdout.readline()).split())
         os.kill(cli.pid if victim == "cli" else supervisor, signal.Signals[number])
         try:
-            async with client_of(cluster) as client, client.lock("a", wait_s=20):
+            async with client_of(cluster) as client, client.locks.lock("a", wait_s=20):
                 with pytest.raises(ProcessLookupError):
                     os.kill(child, signal.SIGKILL)
         finally:

@@ -27,14 +27,14 @@ async def test_no_write_is_lost_or_duplicated_when_the_leader_dies(tmp_path: Pat
             async def submit(number: int) -> None:
                 async with turns:
                     job = {"name": f"j{number}", "command": ["/bin/true"]}
-                    acknowledged.append(await client.submit(job, request_id=f"r{number}"))
+                    acknowledged.append(await client.jobs.submit(job, request_id=f"r{number}"))
 
             async def strike() -> None:
                 await until(lambda: len(acknowledged) >= JOBS // 3, "a third is done", deadline_s=20)
                 await cluster.replicas[old].kill()
 
             await asyncio.gather(strike(), *(submit(number) for number in range(JOBS)))
-            jobs = (await client.jobs())["jobs"]
+            jobs = (await client.jobs.list())["jobs"]
         new = await cluster.formed()
         assert new != old
         assert {(job["job"], job["version"]) for job in jobs} == {(f"default/j{each}", 1) for each in range(JOBS)}
@@ -55,24 +55,27 @@ async def test_change_whose_response_was_lost_takes_effect_once(tmp_path: Path) 
             Client(relayed, token=cluster.api_token, timeout_s=90) as client,
             Client([cluster.url(name) for name in cluster.names], token=cluster.api_token) as operator,
         ):
-            await asyncio.gather(client.label("a1", put={"a": "1"}), client.label("a1", put={"b": "1"}))
+            await asyncio.gather(client.nodes.label("a1", put={"a": "1"}), client.nodes.label("a1", put={"b": "1"}))
             for relay in relays:
                 relay.cut(forward=False)
-            asked = [asyncio.create_task(work) for work in (client.cordon("a1"), client.label("a1", remove=["a"]))]
+            asked = [
+                asyncio.create_task(work)
+                for work in (client.nodes.cordon("a1"), client.nodes.label("a1", remove=["a"]))
+            ]
 
             async def committed() -> bool:
-                node = await operator.node("a1")
+                node = await operator.nodes.get("a1")
                 return node["state"] == "cordoned" and "a" not in node["labels"]
 
             await cluster.until(committed, timeout_s=60)
-            await operator.cordon("a1", on=False)
-            await operator.label("a1", put={"a": "2"})
-            await cluster.replicas[(await operator.status())["leader"]].kill()
+            await operator.nodes.cordon("a1", on=False)
+            await operator.nodes.label("a1", put={"a": "2"})
+            await cluster.replicas[(await operator.cluster.status())["leader"]].kill()
             assert not [task for task in asked if task.done()], "their answers are lost"
             for relay in relays:
                 relay.heal()
             answers = await asyncio.gather(*asked)
-            node = await operator.node("a1")
+            node = await operator.nodes.get("a1")
         assert (node["state"], node["labels"].get("a")) == ("ready", "2")
         assert answers[0]["state"] == "cordoned", "the first answer, asked for again"
         await asyncio.gather(*(relay.stop() for relay in relays), agent.close())

@@ -252,7 +252,7 @@ async def test_leader_change_is_pushed_to_the_client() -> None:
 async def test_calls_that_overlap_share_a_stream_and_outlive_its_connection() -> None:
     async with bed() as place, Client([place.listening.address], token=TOKEN, timeout_s=5) as client:
         place.gates = {"slow": asyncio.Event()}
-        calls = [asyncio.ensure_future(client.node("slow")) for _ in range(3)]
+        calls = [asyncio.ensure_future(client.nodes.get("slow")) for _ in range(3)]
         await until(lambda: len(place.entered) == 3, "three calls are in progress")
         assert len(place.streams._open) == 1, "the first was alone and went by HTTP"
         place.streams.close()

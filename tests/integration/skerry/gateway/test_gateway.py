@@ -11,6 +11,7 @@ import ssl
 import subprocess
 from contextlib import AsyncExitStack, suppress
 from pathlib import Path
+from types import SimpleNamespace
 
 import aiohttp
 import pytest
@@ -77,7 +78,9 @@ class Rig(AsyncExitStack):
         self.tracer = file_tracer("g1", self.directory, SystemClock(), incarnation="00000000")
         self.callback(self.tracer.close)
         options = Options(name="g1", listen="127.0.0.1:0", listen_admin="127.0.0.1:0", **{"drain_s": 0, **options})
-        self.gateway = Gateway(options, self, self.tracer)
+        config_maps = SimpleNamespace(get=self.config_map, values=self.config_map_values)
+        client = SimpleNamespace(services=self, gateways=self, config_maps=config_maps)
+        self.gateway = Gateway(options, client, self.tracer)
         self.proxy, self.task = self.gateway.proxy, asyncio.create_task(self.gateway.run(self.stop))
         self.push_async_callback(self.shut_down)
         await until(lambda: ("--listen-tls" if options.listen_tls else "--listen") in self.gateway.listeners)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from operator import attrgetter
 from typing import Any
 from urllib.parse import urlencode
 
@@ -77,6 +78,7 @@ class DirectClient(Client):
     def __init__(self, replica: Replica) -> None:
         super().__init__(["127.0.0.1:1"], token=TOKEN)
         self.replica = replica
+        self._transport.call = self._call
 
     async def _call(self, method: str, path: str, *_: Any, query: Any = None, **__: Any) -> Any:
         return await get_json(self.replica, f"{path}?{urlencode({**query, 'stale': 'true'})}")
@@ -85,33 +87,37 @@ class DirectClient(Client):
 @pytest.mark.parametrize(
     ("method", "arguments", "field", "count"),
     [
-        ("nodes", (), "nodes", COUNT),
-        ("jobs", (), "jobs", COUNT + 1),
-        ("job", ("web",), "allocations", COUNT),
-        ("services", (), "services", COUNT + 2),
-        ("service", ("default", "shop"), "endpoints", COUNT),
-        ("routes", (), "routes", COUNT + 1),
-        ("network_policies", (), "policies", COUNT + 1),
-        ("namespaces", (), "namespaces", COUNT + 1),
-        ("locks", (), "locks", COUNT),
-        ("volumes", (), "volumes", COUNT),
-        ("secrets", (), "items", COUNT),
-        ("config_maps", (), "items", COUNT),
+        ("nodes.list", (), "nodes", COUNT),
+        ("jobs.list", (), "jobs", COUNT + 1),
+        ("jobs.get", ("web",), "allocations", COUNT),
+        ("services.list", (), "services", COUNT + 2),
+        ("services.get", ("default", "shop"), "endpoints", COUNT),
+        ("routes.list", (), "routes", COUNT + 1),
+        ("network_policies.list", (), "policies", COUNT + 1),
+        ("namespaces.list", (), "namespaces", COUNT + 1),
+        ("locks.list", (), "locks", COUNT),
+        ("volumes.list", (), "volumes", COUNT),
+        ("secrets.list", (), "items", COUNT),
+        ("config_maps.list", (), "items", COUNT),
     ],
 )
 async def test_client_follows_the_pages(replica: Replica, method: str, arguments: Any, field: str, count: int) -> None:
-    found = await getattr(DirectClient(replica), method)(*arguments)
+    found = await attrgetter(method)(DirectClient(replica))(*arguments)
     assert len(found[field]) == len(set(map(repr, found[field]))) == count
     assert "next_token" not in found
 
 
 async def test_client_limit_and_prefix(replica: Replica) -> None:
     client = DirectClient(replica)
-    job = await client.job("web", limit=PAGE_ITEMS_MAX + 1)
+    job = await client.jobs.get("web", limit=PAGE_ITEMS_MAX + 1)
     assert [each["id"] for each in job["allocations"]] == [f"default/web.{n}" for n in range(PAGE_ITEMS_MAX + 1)]
     assert (job["replicas"], "next_token" in job) == (COUNT, True)
-    assert "next_token" not in await client.job("web", limit=COUNT)
-    assert [each["id"] for each in (await client.nodes(prefix="x104", limit=3))["nodes"]] == ["x104", "x1040", "x1041"]
+    assert "next_token" not in await client.jobs.get("web", limit=COUNT)
+    assert [each["id"] for each in (await client.nodes.list(prefix="x104", limit=3))["nodes"]] == [
+        "x104",
+        "x1040",
+        "x1041",
+    ]
 
 
 async def test_progress_of_a_large_job_counts_all_allocations(replica: Replica) -> None:

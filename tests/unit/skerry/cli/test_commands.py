@@ -25,6 +25,7 @@ from skerry.cli.job import format_change, read_job_file, submit_and_wait
 from skerry.cli.logs import _print_line, _read
 from skerry.cli.output import print_table
 from skerry.errors import ApiError, DevError, JobFailed, NotComplete, NotPlaced, Unreachable, UsageError, exit_code
+from tests.unit.skerry.cli.fake_client import FakeClient
 
 
 @pytest.mark.parametrize(
@@ -272,7 +273,7 @@ def test_unchecked_invariants_are_listed_in_one_paragraph(capsys):
     ]
 
 
-class Logs:
+class Logs(FakeClient):
     """A client whose output comes in three answers, without that of one allocation; the last has nothing new."""
 
     async def logs(self, name: str, *, cursor: str, lines_max: int, wait_ms: int, **_: Any) -> dict[str, Any]:
@@ -305,7 +306,7 @@ def test_a_cell_of_a_table_stays_on_its_line(capsys):
     assert capsys.readouterr().out == "WHY\na\\nb\\x1b[2J\n"
 
 
-class Chatty:
+class Chatty(FakeClient):
     """A client of a workload that has always written one more line when it is asked; 50 were there at first."""
 
     async def logs(self, name: str, *, cursor: str, lines_max: int, wait_ms: int, **_: Any) -> dict[str, Any]:
@@ -346,13 +347,13 @@ def test_logs_follow_survives_a_temporarily_unreachable_node(monkeypatch, capsys
             asyncio.run(_read(CutOff(first), "job", follow, None, shown.extend))  # type: ignore[arg-type]
 
 
-class Waiting:
+class Waiting(FakeClient):
     """A client of a cluster where a job waits for ever."""
 
     async def submit(self, body: Any, **options: Any) -> dict[str, Any]:
         return {"job": "default/web", "index": 7}
 
-    async def job(self, name: str, limit: int | None = None) -> dict[str, Any]:
+    async def get(self, name: str, limit: int | None = None) -> dict[str, Any]:
         return {
             "state": "pending",
             "replicas": 2,
@@ -387,8 +388,8 @@ def test_wait_prints_the_reason_and_that_the_job_keeps_running(monkeypatch, caps
 
 def test_wait_timeout_of_a_running_batch_is_not_reported_as_unplaced():
     class Running(Waiting):
-        async def job(self, name: str, limit: int | None = None) -> dict[str, Any]:
-            return {**await super().job(name), "state": "running"}
+        async def get(self, name: str, limit: int | None = None) -> dict[str, Any]:
+            return {**await super().get(name), "state": "running"}
 
     for kind, error in (("batch", NotComplete), ("service", NotPlaced)):
         with pytest.raises(error):
@@ -405,7 +406,7 @@ def test_wait_timeout_of_a_running_batch_is_not_reported_as_unplaced():
 )
 def test_wait_continues_until_ready_or_rolled_back(state, phase, ready, strategy):
     class NotReady(Waiting):
-        async def job(self, name: str, limit: int | None = None) -> dict[str, Any]:
+        async def get(self, name: str, limit: int | None = None) -> dict[str, Any]:
             rollout = {"phase": phase, "ready": ready, "revision": 2, "updated": 1}
             return {"state": state, "replicas": 2, "allocations": [{"state": "running"}] * 2, "rollout": rollout}
 
@@ -414,7 +415,7 @@ def test_wait_continues_until_ready_or_rolled_back(state, phase, ready, strategy
         asyncio.run(submit_and_wait(NotReady(), body, "r", True, 0.05))  # type: ignore[arg-type]
 
 
-class Ended:
+class Ended(FakeClient):
     """A client of a cluster where the job has ended, as it is in the file."""
 
     async def submit(self, body: Any, **options: Any) -> dict[str, Any]:
@@ -427,13 +428,13 @@ def test_resubmitting_a_finished_batch_reports_that_nothing_runs(capsys):
     assert capsys.readouterr().err == told
 
 
-class GoneBack:
+class GoneBack(FakeClient):
     """A client of a cluster where the second version of a job stalled: the third one is the first again."""
 
     async def submit(self, body: Any, **options: Any) -> dict[str, Any]:
         return {"job": "default/web", "index": 7, "version": 2}
 
-    async def job(self, name: str, limit: int | None = None) -> dict[str, Any]:
+    async def get(self, name: str, limit: int | None = None) -> dict[str, Any]:
         allocations = [{"state": "running"}]
         return {
             "state": "running",
@@ -455,8 +456,8 @@ def test_wait_fails_when_the_revision_is_rolled_back():
 
 def test_wait_fails_when_the_job_is_stopped():
     class Stopped(GoneBack):
-        async def job(self, name: str, limit: int | None = None) -> dict[str, Any]:
-            return {**await super().job(name), "state": "stopped", "version": 2}
+        async def get(self, name: str, limit: int | None = None) -> dict[str, Any]:
+            return {**await super().get(name), "state": "stopped", "version": 2}
 
     with pytest.raises(JobFailed, match="was stopped meanwhile"):
         asyncio.run(submit_and_wait(Stopped(), {"kind": "batch", "replicas": 1}, "r", True, 60))  # type: ignore[arg-type]
@@ -575,7 +576,7 @@ def test_wait_does_not_take_a_restarted_attempt_for_ready(ended, monkeypatch):
         async def submit(self, body: Any, **options: Any) -> dict[str, Any]:
             return {"job": "default/web", "index": 7, "version": 1}
 
-        async def job(self, name: str, limit: int | None = None) -> dict[str, Any]:
+        async def get(self, name: str, limit: int | None = None) -> dict[str, Any]:
             allocations = [{"state": "running", "previous": [{"state": ended}]}]
             rollout = {"phase": "done", "ready": 1}
             return {"state": "running", "version": 1, "replicas": 1, "allocations": allocations, "rollout": rollout}

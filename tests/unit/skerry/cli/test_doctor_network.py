@@ -13,6 +13,7 @@ from scheduler.model.agent_protocol import PROBE_PEERS_MAX, PeerPath, ProbeReply
 from skerry.cli.admin import doctor
 from skerry.cli.admin.doctor_paths import NODES_MAX, check_paths, choose_peers, judge_paths
 from tests.support.isolated_cluster import isolated_network
+from tests.unit.skerry.cli.fake_client import FakeClient
 
 ADDRESSES = {"a1": "10.0.0.1", "a2": "10.0.0.2"}
 
@@ -61,7 +62,7 @@ def test_every_node_of_the_bounded_sample_tests_and_is_tested(count):
     assert {tested[node] for node in plan} == {min(count - 1, PROBE_PEERS_MAX)}
 
 
-class Agents:
+class Agents(FakeClient):
     async def probe(self, node, peers):
         if node == "silent":
             raise NodeUnreachable("no answer")

@@ -10,9 +10,10 @@ import pytest
 from cluster.config.loader import load
 from skerry.cli.admin import join
 from skerry.errors import Unreachable
+from tests.unit.skerry.cli.fake_client import FakeClient
 
 
-class Client:
+class Client(FakeClient):
     """A cluster that answers the second time."""
 
     def __init__(self, *_: Any, **__: Any) -> None:
@@ -24,7 +25,7 @@ class Client:
     async def __aexit__(self, *_: object) -> None:
         pass
 
-    async def members(self) -> dict[str, Any]:
+    async def list(self) -> dict[str, Any]:
         self.asked += 1
         if self.asked < 3:
             raise Unreachable("no answer from 192.0.2.1:7200")

@@ -15,6 +15,7 @@ from skerry.cli.admin import doctor
 from skerry.cli.main import show_error
 from skerry.cli.monitor import format_event, matches, read_events
 from skerry.errors import Unreachable, UsageError
+from tests.unit.skerry.cli.fake_client import FakeClient
 
 HOSTILE = "[bold red]x[/] :smile: \x1b]52;c;AAAA\x07\x1b[8m"
 ESCAPED = r"[bold red]x[/] :smile: \x1b]52;c;AAAA\x07\x1b[8m"
@@ -104,8 +105,8 @@ async def test_following_events_resumes_after_an_outage(monkeypatch):
     monkeypatch.setattr("skerry.cli.monitor.WATCH_INTERVAL_S", 0)
     ends = iter([(3, None), (4, Unreachable("down")), (4, Unreachable("down")), (5, UsageError("revoked"))])
 
-    class Replicas:
-        async def events(self, since=0, follow=True):
+    class Replicas(FakeClient):
+        async def stream(self, since=0, follow=True):
             last, error = next(ends)
             for index in range(since + 1, last + 1):
                 yield {"k": "job", "index": index}

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import json
 from typing import Any
 
-from skerry.client.client import CONCURRENT_CALLS_MAX, Client
+from skerry.client.client import Client
+from skerry.client.transport import CONCURRENT_CALLS_MAX
 from tests.support.virtual_loop import run_virtually
 
 SERVED_S = 0.01
@@ -19,19 +21,20 @@ class SlowCluster(Client):
         super().__init__("n1:1, n2:1, n3:1", token="t", timeout_s=10.0)
         self.asked: list[str] = []
         self._free_s = 0.0
+        self._transport._attempt = self._attempt
 
-    async def _attempt(self, method: str, address: str, path: str, *_: Any, **__: Any) -> dict[str, Any]:
+    async def _attempt(self, method: str, address: str, path: str, *_: Any, **__: Any) -> bytes:
         self.asked.append(path)
         now_s = asyncio.get_running_loop().time()
         self._free_s = max(self._free_s, now_s) + SERVED_S
         await asyncio.sleep(self._free_s - now_s)
-        return {"address": address, "session": "s"}
+        return json.dumps({"address": address, "session": "s"}).encode()
 
 
 def test_queued_requests_neither_time_out_nor_repeat() -> None:
     async def burst() -> list[str]:
         async with SlowCluster() as client:
-            answers = await asyncio.gather(*(client.submit({"name": "x"}) for _ in range(CALLS)))
+            answers = await asyncio.gather(*(client.jobs.submit({"name": "x"}) for _ in range(CALLS)))
         assert {answer["address"] for answer in answers} == {"https://n1:1"}
         return client.asked
 
@@ -41,9 +44,9 @@ def test_queued_requests_neither_time_out_nor_repeat() -> None:
 def test_lock_renewal_skips_the_queue_and_node_writes_do_not_deadlock() -> None:
     async def busy() -> list[str]:
         async with SlowCluster() as client:
-            changes = [asyncio.create_task(client.cordon("a1")) for _ in range(2 * CONCURRENT_CALLS_MAX)]
+            changes = [asyncio.create_task(client.nodes.cordon("a1")) for _ in range(2 * CONCURRENT_CALLS_MAX)]
             await asyncio.sleep(SERVED_S)
-            await client._call("POST", "/v1/sessions/s/renew", {}, timeout_s=3.0)
+            await client._transport.call("POST", "/v1/sessions/s/renew", {}, timeout_s=3.0)
             assert not all(change.done() for change in changes)
             await asyncio.gather(*changes)
         return client.asked

@@ -10,7 +10,6 @@ from typing import Any
 import pytest
 from aiohttp import web
 
-from skerry.client import client as module
 from skerry.client.client import Client
 from skerry.client.retry import EventCursor
 from skerry.errors import Unreachable
@@ -67,12 +66,12 @@ def tells(events: list[dict[str, Any]]) -> Answer:
 
 
 async def test_events_fail_over_and_end_when_no_replica_has_more(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(module, "EVENTS_READ_TIMEOUT_S", 0.2)
+    monkeypatch.setattr("skerry.client.resources.events.READ_TIMEOUT_S", 0.2)
     async with AsyncExitStack() as stack:
         answers = (tells(ALL[:1]), refuses, hangs, tells(ALL[:3]), tells(ALL))
         addresses = [await stack.enter_async_context(replica(answer)) for answer in answers]
         client = await stack.enter_async_context(Client(addresses, token="t"))
-        events = client.events()
+        events = client.events.stream()
         assert [(await anext(events))["what"] for _ in ALL] == list("abcde")
         with pytest.raises(Unreachable, match="event stream"):
             await anext(events)

@@ -7,12 +7,14 @@ import inspect
 import threading
 from contextlib import asynccontextmanager
 from http.server import BaseHTTPRequestHandler, HTTPServer
+from unittest.mock import AsyncMock
 
+import msgspec
 import pytest
 
 from skerry.client import Client, SyncClient
 from skerry.client.http import HttpPool
-from skerry.errors import ApiError, ClientMisused
+from skerry.errors import ApiError, ClientMisused, UnexpectedResponse
 
 SIZED = b"HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\nbody"
 CHUNKED = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n2\r\nbo\r\n2\r\ndy\r\n0\r\n\r\n"
@@ -68,10 +70,15 @@ async def test_connection_is_reused():
 
 
 def test_sync_client_has_the_methods_and_arguments_of_the_async_one():
-    def public(cls):
-        return {name for name in vars(cls) if not name.startswith("_")}
+    def public(instance):
+        return {name for name in dir(instance) if not name.startswith("_")}
 
-    assert public(SyncClient) == public(Client) | {"close"}, "add a line to skerry/client/sync.py"
+    client = Client("localhost:1", token="t")
+    with SyncClient("localhost:1", token="t") as blocking:
+        assert public(blocking) == public(client) | {"close"}, "add the resource to skerry/client/sync.py"
+        for resource in public(client):
+            assert public(getattr(blocking, resource)) == public(getattr(client, resource))
+        assert inspect.signature(blocking.jobs.submit) == inspect.signature(client.jobs.submit)
     assert inspect.signature(SyncClient) == inspect.signature(Client)
 
 
@@ -80,6 +87,28 @@ class Replica(BaseHTTPRequestHandler):
         self.send_response(200 if self.headers["Authorization"] == "Bearer secret" else 403)
         self.end_headers()
         self.wfile.write(b'{"index": 1, "k": "heartbeat", "current": true}\n')
+
+
+class Heartbeat(msgspec.Struct):
+    index: int
+
+
+class Other(msgspec.Struct):
+    index: str
+
+
+@pytest.mark.parametrize(("method", "outcome"), [("GET", "not-done"), ("POST", "unknown")])
+async def test_response_is_decoded_as_the_given_type(method, outcome):
+    async with Client("localhost:1", token="t") as client:
+        transport = client._transport
+        transport._request = AsyncMock(return_value=(200, b'{"index": 1, "added_later": true}'))
+        assert await transport.call(method, "/v1/x", returns=Heartbeat) == Heartbeat(1)
+        assert await transport.get_pages("/v1/x", "items", returns=Heartbeat) == Heartbeat(1)
+        with pytest.raises(UnexpectedResponse, match=r"/v1/x succeeded, but .* `\$.index`") as caught:
+            await transport.call(method, "/v1/x", returns=Other)
+        with pytest.raises(UnexpectedResponse):
+            await transport.get_pages("/v1/x", "items", returns=Other)
+    assert (caught.value.outcome, transport._request.await_count) == (outcome, 4)
 
 
 async def test_sync_client_finds_the_cluster_and_works_inside_an_event_loop(monkeypatch, tmp_path):
@@ -91,12 +120,12 @@ async def test_sync_client_finds_the_cluster_and_works_inside_an_event_loop(monk
         monkeypatch.chdir(tmp_path)
         try:
             with SyncClient() as client:
-                assert client.status()["index"] == 1
-                assert len(list(client.events(follow=False))) == 1
+                assert client.cluster.status()["index"] == 1
+                assert len(list(client.events.stream(follow=False))) == 1
             with pytest.raises(ClientMisused):
-                client.status()
+                client.cluster.status()
             with SyncClient(token="wrong") as client, pytest.raises(ApiError):
-                client.status()
+                client.cluster.status()
         finally:
             server.shutdown()
     assert "skerry-client" not in [thread.name for thread in threading.enumerate()]

@@ -10,7 +10,8 @@ import pytest
 from aiohttp import web
 
 from skerry.base.errors import OutcomeUnknown
-from skerry.client.client import CONCURRENT_CALLS_MAX, Client
+from skerry.client.client import Client
+from skerry.client.transport import CONCURRENT_CALLS_MAX
 from skerry.errors import ClientMisused
 from tests.unit.skerry.client.test_outcomes import JOB, accepts, hangs, replica
 
@@ -18,11 +19,11 @@ from tests.unit.skerry.client.test_outcomes import JOB, accepts, hangs, replica
 @pytest.mark.parametrize(
     "use",
     [
-        lambda client: client.status(),
-        lambda client: client.cordon("a1"),
-        lambda client: client.lock("deploy").acquire(),
-        lambda client: anext(client.events()),
-        lambda client: anext(client.backup()),
+        lambda client: client.cluster.status(),
+        lambda client: client.nodes.cordon("a1"),
+        lambda client: client.locks.lock("deploy").acquire(),
+        lambda client: anext(client.events.stream()),
+        lambda client: anext(client.cluster.backup()),
     ],
 )
 async def test_using_a_closed_client_is_an_error(use: Callable[[Client], Awaitable[Any]]) -> None:
@@ -40,7 +41,7 @@ async def test_opening_twice_fails_and_leaves_the_client_open() -> None:
     async with replica(accepts) as address, Client([address], token="t") as client:
         with pytest.raises(ClientMisused, match="share it"):
             await client.__aenter__()
-        await client.submit(JOB)
+        await client.jobs.submit(JOB)
 
 
 async def test_reopened_client_uses_a_new_session() -> None:
@@ -54,7 +55,9 @@ async def test_reopened_client_uses_a_new_session() -> None:
         client = Client([address], token="t")
         for session in ("s1", "s2"):
             async with client:
-                assert (await client.cordon("a1"))["session"] == session, "the other one was closed with the client"
+                assert (await client.nodes.cordon("a1"))["session"] == session, (
+                    "the other one was closed with the client"
+                )
 
 
 def test_a_client_serves_one_event_loop_at_a_time() -> None:
@@ -62,11 +65,13 @@ def test_a_client_serves_one_event_loop_at_a_time() -> None:
 
     async def more_than_have_a_turn() -> None:
         async with client:
-            await asyncio.gather(*(client.status() for _ in range(CONCURRENT_CALLS_MAX + 1)), return_exceptions=True)
+            await asyncio.gather(
+                *(client.cluster.status() for _ in range(CONCURRENT_CALLS_MAX + 1)), return_exceptions=True
+            )
 
     async def elsewhere() -> None:
         with pytest.raises(ClientMisused, match="another event loop"):
-            await client.status()
+            await client.cluster.status()
 
     async def here() -> None:
         async with client:
@@ -85,7 +90,7 @@ async def test_write_in_flight_at_close_has_unknown_outcome() -> None:
 
     async with replica(takes) as address:
         async with Client([address], token="t") as client:
-            writing = asyncio.create_task(client.submit(JOB, request_id="first"))
+            writing = asyncio.create_task(client.jobs.submit(JOB, request_id="first"))
             await sent.wait()
         with pytest.raises(OutcomeUnknown, match="may have taken effect"):
             await writing
@@ -96,6 +101,6 @@ async def test_trailing_newline_is_stripped_from_the_token() -> None:
         return web.json_response({"sent": request.headers["Authorization"]})
 
     async with replica(echoes) as address, Client([address], token="t\n") as client:
-        assert await client.status() == {"sent": "Bearer t"}
+        assert await client.cluster.status() == {"sent": "Bearer t"}
     with pytest.raises(ClientMisused, match="single line"):
         Client([address], token="t\nu")

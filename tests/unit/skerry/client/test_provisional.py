@@ -30,7 +30,7 @@ class Replica:
 async def test_replica_with_a_quorum_is_preferred():
     minority, majority = Replica("n1", has_quorum=False), Replica("n2", has_quorum=True)
     async with replica(minority.answer) as first, replica(majority.answer) as second:
-        for request in (lambda client: client.submit(JOB), lambda client: client.job("hello")):
+        for request in (lambda client: client.jobs.submit(JOB), lambda client: client.jobs.get("hello")):
             async with Client([first, second], token="t") as client:
                 assert await request(client) == {"by": "n2"}
 
@@ -38,18 +38,18 @@ async def test_replica_with_a_quorum_is_preferred():
 async def test_only_replica_is_asked_once():
     minority = Replica("n1", has_quorum=False)
     async with replica(minority.answer) as address, Client([address], token="t") as client:
-        assert (await client.submit(JOB))["provisional"]
+        assert (await client.jobs.submit(JOB))["provisional"]
     assert minority.requests == 1
 
 
 async def test_silent_replicas_get_only_a_short_time(monkeypatch):
-    monkeypatch.setattr("skerry.client.client.PROVISIONAL_AFTER_S", 0)
+    monkeypatch.setattr("skerry.client.transport.PROVISIONAL_AFTER_S", 0)
     async with (
         replica(Replica("n1", has_quorum=False).answer) as first,
         replica(hangs) as second,
         Client([first, second], token="t", timeout_s=3600) as client,
     ):
-        assert (await client.submit(JOB))["provisional"]
+        assert (await client.jobs.submit(JOB))["provisional"]
 
 
 async def test_client_follows_its_job_until_the_replica_has_merged():
@@ -59,13 +59,13 @@ async def test_client_follows_its_job_until_the_replica_has_merged():
         replica(other.answer) as second,
         Client([first, second], token="t") as client,
     ):
-        assert await client.submit(JOB) == {"by": "n1", "provisional": True}
+        assert await client.jobs.submit(JOB) == {"by": "n1", "provisional": True}
         other.has_quorum = True  # but it does not know the job
-        assert await client.job("hello") == {"by": "n1", "provisional": True}
+        assert await client.jobs.get("hello") == {"by": "n1", "provisional": True}
         one.has_quorum = True
-        assert await client.job("hello") == {"by": "n1"}
+        assert await client.jobs.get("hello") == {"by": "n1"}
         one.has_quorum = False
-        assert await client.job("hello") == {"by": "n2"}
+        assert await client.jobs.get("hello") == {"by": "n2"}
 
 
 async def test_command_line_says_once_why_it_retries(capsys):
@@ -75,5 +75,7 @@ async def test_command_line_says_once_why_it_retries(capsys):
         return web.json_response(refusals.pop(), status=503) if refusals else web.json_response({})
 
     async with replica(answer) as address:
-        await asyncio.to_thread(call, Target((address,), "t", "table", 60, None), lambda client: client.submit(JOB))
+        await asyncio.to_thread(
+            call, Target((address,), "t", "table", 60, None), lambda client: client.jobs.submit(JOB)
+        )
     assert capsys.readouterr() == ("", "n3 has no quorum; retrying for up to 60 s\n")

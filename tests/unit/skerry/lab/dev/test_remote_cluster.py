@@ -67,6 +67,7 @@ async def test_replica_that_is_down_is_inferred_only_if_that_is_unambiguous(monk
         def __init__(self, urls: list[str], **options: Any) -> None:
             super().__init__(urls, **options)
             self.up = urls == ["https://up:1"]
+            self.cluster.status = self.status
 
         async def status(self) -> dict[str, Any]:
             if not self.up:

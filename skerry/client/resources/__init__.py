@@ -1,0 +1,1 @@
+"""One class for each resource of the API. `Client` has an attribute for each."""

@@ -1,0 +1,90 @@
+"""Read the logs of allocations, run commands in them and migrate them."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager
+from typing import Any
+from urllib.parse import quote
+
+from skerry.client.exec import ExecSession
+from skerry.client.resources.jobs import Jobs
+from skerry.client.resources.resource import Resource, job_path
+from skerry.client.transport import PAGE_ITEMS_MAX, PREFER_QUORUM
+from skerry.errors import NotRunning
+
+
+class Allocations(Resource):
+    """The methods of ``client.allocations``."""
+
+    async def logs(
+        self,
+        target: str,
+        *,
+        cursor: str = "",
+        lines_max: int = 1000,
+        wait_ms: int = 0,
+        container: str | None = None,
+        previous: bool = False,
+        raw: bool = False,
+    ) -> dict[str, Any]:
+        """Read the logs of an allocation or job: ``{lines[t, allocation, stream, text], cursor, ended, current}``.
+
+        ``t`` is when the line was written. If that is known only roughly, it is between ``earliest`` and ``t``.
+        A line with ``partial`` was split, and continues in the next line of its allocation and stream.
+        `ended` means that no more lines will come. `current` means that all lines written so far have been read.
+        `container` selects an init container, and `previous` the attempt before the last restart. With `raw`, each
+        line is a piece of a stream: base64 ``data``, and the number of trimmed bytes before it as ``skipped``.
+        """
+        query = {"cursor": cursor, "lines_max": str(lines_max), "wait_ms": str(wait_ms), **PREFER_QUORUM}
+        query |= {"container": container} if container else {}
+        query |= {name: "true" for name, is_set in (("previous", previous), ("raw", raw)) if is_set}
+        path = "/v1/logs/" + quote(target if "/" in target else f"default/{target}", safe="/.")
+        return await self._transport.call("GET", path, query=query, extra_s=wait_ms / 1000)
+
+    @asynccontextmanager
+    async def exec(
+        self, target: str, argv: Sequence[str], *, size: tuple[int, int] | None = None
+    ) -> AsyncIterator[ExecSession]:
+        """Run a command in an allocation, or in a job's first ready one. Leaving the context kills the command.
+
+        With `size` (rows, columns), the command gets a terminal.
+
+        Raises:
+            NotRunning: No such allocation is running.
+            ApiError: With code ``exec-failed``, also from the session, if the command cannot be started.
+        """
+        job, dot, index = target.partition(".")
+        for limit in (PAGE_ITEMS_MAX, None):
+            found = await Jobs(self._transport).get(job, limit=limit)
+            running = [each for each in found["allocations"] if each["state"] == "running"]
+            running = [each for each in running if not dot or each["id"] == f"{found['job']}.{index}"]
+            if running or "next_token" not in found:
+                break
+        if not running:
+            what = f"{target} is not running" if dot else f"no allocation of {target} is running"
+            raise NotRunning(what, hint=f"see `skerry job show {job}`")
+        chosen = max(running, key=lambda each: each["ready"])
+        session = ExecSession(self._transport.call, chosen["id"], chosen["epoch"])
+        async with session.running(argv, size):
+            yield session
+
+    async def migrate(
+        self, allocation: str, node: str = "", *, reason: str = "", live_only: bool = False, timeout_s: float = 300.0
+    ) -> dict[str, Any]:
+        """Begin to move an allocation, such as ``web.0``, to `node` or to the best other node. Returns its ``id``.
+
+        The cluster aborts the migration after `timeout_s`, or with `live_only` if the workload would be restarted.
+        """
+        body = {"node": node, "live_only": live_only, "timeout_ms": round(timeout_s * 1000)}
+        return await self._transport.call(
+            "POST", _migration_path(allocation), body | ({"reason": reason} if reason else {})
+        )
+
+    async def migrations(self, allocation: str) -> dict[str, Any]:
+        """List the recent ``migrations`` of an allocation or a job, newest first, and the newest's ``progress``."""
+        return await self._transport.call("GET", _migration_path(allocation))
+
+
+def _migration_path(allocation: str) -> str:
+    return job_path(allocation).replace("/jobs/", "/migrations/", 1)

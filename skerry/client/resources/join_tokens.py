@@ -1,0 +1,28 @@
+"""Create, list and revoke the tokens with which machines enrol."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+from urllib.parse import quote
+
+from skerry.client.resources.resource import Resource
+
+
+class JoinTokens(Resource):
+    """The methods of ``client.join_tokens``."""
+
+    async def create(
+        self, role: str = "node", *, pools: Sequence[str] = (), name: str = "", uses: int = 1, ttl_s: int = 3600
+    ) -> dict[str, Any]:
+        """Create a token with which up to `uses` machines can enrol. The response's ``token`` is not stored."""
+        body = {"role": role, "pools": list(pools), "name": name, "uses": uses, "ttl_s": ttl_s}
+        return await self._transport.call("POST", "/v1/join-tokens", body)
+
+    async def list(self) -> dict[str, Any]:
+        """List the join tokens."""
+        return await self._transport.call("GET", "/v1/join-tokens")
+
+    async def revoke(self, id: str) -> dict[str, Any]:
+        """Revoke a join token."""
+        return await self._transport.call("POST", f"/v1/join-tokens/{quote(id, safe='')}/revoke", {})

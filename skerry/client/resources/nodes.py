@@ -1,0 +1,65 @@
+"""Inspect nodes, take them out of service, and set their labels, taints and facts."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+from urllib.parse import quote
+
+from skerry.client.resources.resource import Resource
+
+PROBE_S = 10.0
+"""How long a replica may wait for a node that pings others."""
+
+
+class Nodes(Resource):
+    """The methods of ``client.nodes``."""
+
+    async def list(self, *, prefix: str = "", limit: int | None = None) -> dict[str, Any]:
+        """List all nodes, or those whose name starts with `prefix`."""
+        return await self._transport.get_pages("/v1/nodes", "nodes", {"prefix": prefix}, limit)
+
+    async def get(self, node: str) -> dict[str, Any]:
+        """Get one node."""
+        return await self._transport.call("GET", _node_path(node))
+
+    async def probe(self, node: str, peers: Sequence[str]) -> dict[str, Any]:
+        """Have a node ping up to 8 others through the workload network. Returns its ``mtu`` and the ``paths``."""
+        return await self._transport.call("POST", f"{_node_path(node)}/probe", {"peers": list(peers)}, extra_s=PROBE_S)
+
+    async def cordon(self, node: str, *, on: bool = True) -> dict[str, Any]:
+        """Mark a node as unschedulable, or as schedulable again if `on` is False."""
+        return await self._transport.write(f"{_node_path(node)}/{'cordon' if on else 'uncordon'}", {})
+
+    async def drain(self, node: str) -> dict[str, Any]:
+        """Cordon a node and migrate its services, as fast as each job allows."""
+        return await self._transport.write(f"{_node_path(node)}/drain", {})
+
+    async def remove(self, node: str) -> dict[str, Any]:
+        """Remove a lost node permanently and reschedule its allocations."""
+        return await self._transport.write(f"{_node_path(node)}/remove", {})
+
+    async def label(
+        self, node: str, *, put: Mapping[str, str] | None = None, remove: Sequence[str] = ()
+    ) -> dict[str, Any]:
+        """Add labels to a node, and remove labels by key."""
+        return await self._transport.write(
+            f"{_node_path(node)}/labels", {"put": dict(put or {}), "remove": list(remove)}
+        )
+
+    async def taint(
+        self, node: str, *, put: Sequence[Mapping[str, str]] = (), remove: Sequence[Mapping[str, str]] = ()
+    ) -> dict[str, Any]:
+        """Add taints ``{key, value, effect}`` to a node, and remove taints by ``{key, effect}``."""
+        body = {"put": [dict(taint) for taint in put], "remove": [dict(taint) for taint in remove]}
+        return await self._transport.write(f"{_node_path(node)}/taints", body)
+
+    async def set_facts(self, nodes: Sequence[str], facts: Mapping[str, Any], *, clear: bool = False) -> dict[str, Any]:
+        """Set some of ``{site, price: {per_hour, billing}, power: {watts}}``. With `clear`, remove the others."""
+        return await self._transport.call(
+            "POST", "/v1/node-facts", {"nodes": list(nodes), "facts": dict(facts), "clear": clear}
+        )
+
+
+def _node_path(node: str) -> str:
+    return f"/v1/nodes/{quote(node, safe='')}"
