@@ -1,0 +1,48 @@
+"""The responses of `/v1/logs` and `/v1/exec`."""
+
+from __future__ import annotations
+
+from msgspec import Struct
+
+from scheduler.model.responses.provisional import ProvisionalRead
+
+
+class Line(Struct, frozen=True, omit_defaults=True):
+    """One log line of an allocation. `t` is in Unix seconds. See `LogLine` for the optional fields."""
+
+    t: float
+    allocation: str
+    stream: str
+    text: str
+    data: bytes = b""
+    skipped: int = 0
+    earliest: float | None = None
+    partial: bool = False
+
+
+class LogPage(ProvisionalRead, frozen=True, kw_only=True):
+    """Log lines in time order."""
+
+    lines: list[Line]
+    cursor: str
+    """Selects the lines after these."""
+    ended: bool
+    """No more lines will come."""
+    current: bool
+    """Everything written so far has been read."""
+    errors: dict[str, str]
+    """An error code for each allocation whose log could not be read."""
+
+
+class ExecOutput(Struct, frozen=True, tag_field="v", tag=1):
+    """The next output of a command that runs in an allocation."""
+
+    written: int
+    """How many bytes of input the command has been given so far."""
+    stdout: bytes
+    stderr: bytes
+    status: int | None
+    """The exit status, once the command has exited and this is its last output."""
+
+    def __repr__(self) -> str:
+        return f"ExecOutput(written={self.written}, status={self.status})"  # the output may hold secrets
