@@ -462,7 +462,7 @@ def errors_page() -> Iterator[str]:
     }
     yield table(("Exit code", "Meaning"), meanings.items())
     documented = set()
-    for package in PACKAGES:
+    for package in ("skerry.base", *PACKAGES):
         rows = []
         module = importlib.import_module(f"{package}.errors")
         for error in vars(module).values():

@@ -1,31 +1,36 @@
-"""The HTML elements from which reports are built."""
+"""Render the templates in ``templates/``.
+
+Traces and results are untrusted, so every value is escaped unless it is `Markup`. Code that computes SVG shapes builds
+them with `Markup.format`, which escapes its arguments in the same way.
+"""
 
 from __future__ import annotations
 
-import re
-from collections.abc import Iterable, Sequence
-from html import escape
+from importlib.resources import files
+from typing import Final
+
+from jinja2 import Environment, PackageLoader, StrictUndefined
+from markupsafe import Markup
+
+NOTHING: Final = Markup()
+"""Empty markup. Its `join` escapes the parts that are plain text."""
+
+_TEMPLATES: Final = Environment(
+    loader=PackageLoader("chaos.view"),
+    autoescape=True,
+    undefined=StrictUndefined,
+    trim_blocks=True,
+    lstrip_blocks=True,
+    keep_trailing_newline=True,
+)
+_TEMPLATES.filters["thousands"] = "{:,}".format
 
 
-def paragraph(text: str, style: str = "") -> str:
-    """Escape a text as a paragraph. Return "" for an empty text."""
-    return f'<p class="{style}">{escape(text)}</p>' if text else ""
+def render_template(name: str, /, **values: object) -> Markup:
+    """Render a template. A value that it uses and that is missing raises `jinja2.UndefinedError`."""
+    return Markup(_TEMPLATES.get_template(name).render(values))  # noqa: S704  the template has escaped its values
 
 
-def prose(text: str) -> str:
-    """Escape a text that a person wrote as a paragraph, and show the parts in backticks as code."""
-    return re.sub(r"`([^`]+)`", r"<code>\1</code>", paragraph(text))
-
-
-def card(title: str, body: str, style: str = "") -> str:
-    """Frame a title and a body, which are already HTML. Return "" for an empty body."""
-    return f'<section class="card {style}">{f"<h2>{title}</h2>" if title else ""}{body}</section>' if body else ""
-
-
-def table(head: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
-    """Build a table from cells that are already HTML. The first cell of a row is its header."""
-    columns = "".join(f'<th scope="col">{name}</th>' for name in head)
-    body = "".join(
-        f'<tr><th scope="row">{name}</th>{"".join(f"<td>{cell}</td>" for cell in cells)}</tr>' for name, *cells in rows
-    )
-    return f"<table>{f'<thead><tr>{columns}</tr></thead>' if head else ''}<tbody>{body}</tbody></table>"
+def read_asset(name: str) -> str:
+    """Return a style sheet or script from ``assets/``."""
+    return (files("chaos.view") / "assets" / name).read_text(encoding="utf-8")

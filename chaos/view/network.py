@@ -7,15 +7,16 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection, Sequence
-from html import escape
 from itertools import combinations, permutations
 from typing import Any
 
+from markupsafe import Markup
 from msgspec import Struct
 from msgspec.structs import replace
 
 from chaos.trace.members import member_name, member_phase
 from chaos.trace.reachability import HEALTHY, LinkState, Pair, Phase, injected_faults, network_faults, reachability
+from chaos.view.markup import render_template
 from chaos.view.timeline import Timeline
 
 TRANSITION_US = 50_000
@@ -253,14 +254,14 @@ def matrix(timeline: Timeline, since_us: int = 0) -> dict[str, Any]:
     return {"members": members, "nodes": len(kinds), "x": [each.start for each in changes], "phases": phases}
 
 
-def drawing(phase: Phase, leaders: Collection[str], label: str) -> str:
+def drawing(phase: Phase, leaders: Collection[str], label: str) -> Markup:
     """Draw the voters on a circle as SVG. A link that works in one direction only is an arrow."""
     shape = phase.shape
     order = [name for group in shape.groups for name in group]
     names = [*order, *(name for name in phase.voters if name not in order)][:MATRIX_NODES_MAX]
     angles = {name: 2 * math.pi * number / len(names) for number, name in enumerate(names)}
     places = {name: complex(85 + 62 * math.sin(angle), 80 - 62 * math.cos(angle)) for name, angle in angles.items()}
-    parts = []
+    links = []
     for a, b in combinations(names, 2):
         working = [pair for pair in ((a, b), (b, a)) if not phase.link(*pair).cut]
         source, target = (places[name] for name in (working or [(a, b)])[0])
@@ -270,14 +271,15 @@ def drawing(phase: Phase, leaders: Collection[str], label: str) -> str:
             tip = target + 17 * back
             path += f"M{_point(tip + back * (9 + 5j))}L{_point(tip)}L{_point(tip + back * (9 - 5j))}"
         style = "good" if phase.link(a, b) == phase.link(b, a) == HEALTHY else "warn" if working else "cut"
-        parts.append(f'<path class="{style}" d="{path}"/>')
-    for name, place in places.items():
-        parts.append(
-            f'<g class="{"leader" if name in leaders else ""}" transform="translate({_point(place)})">'
-            f'<title>{escape(name)}</title><circle r="15"/><text y="4">{escape(_initials(name))}</text></g>'
-        )
-    height = round(max((place.imag for place in places.values()), default=0)) + 18
-    return f'<svg viewBox="0 0 170 {height}" role="img" aria-label="{escape(label)}">{"".join(parts)}</svg>'
+        links.append((style, path))
+    return render_template(
+        "network.svg",
+        label=label,
+        height=round(max((place.imag for place in places.values()), default=0)) + 18,
+        links=links,
+        members=[(name, _initials(name), _point(place)) for name, place in places.items()],
+        leaders=leaders,
+    )
 
 
 def _initials(name: str) -> str:

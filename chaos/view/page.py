@@ -1,7 +1,7 @@
 """Assemble the HTML page from the template, style sheet, scripts and trace data.
 
 Traces are untrusted. The data is gzipped and base64-encoded so that it cannot inject markup, and the scripts insert it
-only as text. The report escapes its text.
+only as text. The templates escape the report's text.
 The Content Security Policy allows just this style and script, by hash, and no network requests.
 """
 
@@ -10,11 +10,8 @@ from __future__ import annotations
 import base64
 import gzip
 import hashlib
-import html
 from collections.abc import Callable
-from importlib.resources import files
 from pathlib import Path
-from typing import Any
 
 import msgspec
 
@@ -24,6 +21,7 @@ from chaos.explain.summary import explain_trace
 from chaos.scenario.results import RESULT_FILE, TRACE_DIRECTORY, RunResult, read_result
 from chaos.trace.events import Trace
 from chaos.trace.reader import read_trace
+from chaos.view.markup import read_asset, render_template
 from chaos.view.page_data import page_data
 from chaos.view.report import Report
 from chaos.view.timeline import timeline_of
@@ -85,51 +83,34 @@ def write_report(trace: Trace, result: RunResult | None, path: Path, *, title: s
     path.write_text(page, encoding="utf-8", errors="replace")
 
 
-def document(title: str, body: str) -> str:
-    """Return a page without scripts in the report's style, for example for a sweep.
-
-    `body` is HTML that the caller has escaped. It may hold plots, tables, headings and ``<section class="card">``.
-    """
-    style = (files("chaos.view") / "assets" / "theme.css").read_text(encoding="utf-8")
-    return (
-        '<!doctype html>\n<html lang="en"><head><meta charset="utf-8">'
-        f'<meta http-equiv="Content-Security-Policy" content="{html.escape(_policy(style, ""))}">'
-        '<meta name="viewport" content="width=device-width, initial-scale=1"><link rel="icon" href="data:,">'
-        f"<title>{html.escape(title)} · Skerry</title><style>{style}</style></head>"
-        f'<body><main class="sheet"><h1>{html.escape(title)}</h1>{body}</main></body></html>\n'
-    )
+def document(template: str, title: str, **values: object) -> str:
+    """Render a page without scripts in the report's style, from a template that extends ``document.html``."""
+    style = read_asset("theme.css")
+    return str(render_template(template, title=title, style=style, policy=_policy(style, ""), **values))
 
 
 def render(trace: Trace, result: RunResult | None = None, *, title: str) -> str:
     """Render the report and the timeline as HTML. The output is deterministic."""
     findings = trace.derive(check_trace).invariants if result is None else result.invariants
     report = Report(trace.derive(timeline_of), result, findings).html(title)
-    if len(trace.events) > EVENTS_MAX:
-        report += f'<p class="card">The timeline shows only the first {EVENTS_MAX:,} events.</p>'
+    is_cut = len(trace.events) > EVENTS_MAX
+    if is_cut:
         trace = Trace(trace.events[:EVENTS_MAX])
     run = "" if result is None else result.run
-    return assemble(page_data(trace, explain_trace(trace, run), findings, title=title, run=run), report, title=title)
-
-
-def assemble(data: dict[str, Any], report: str, *, title: str) -> str:
-    """Combine the template, style sheets, scripts, report and data into one document."""
-    assets = files("chaos.view") / "assets"
-    style = "".join((assets / name).read_text(encoding="utf-8") for name in ("theme.css", "page.css"))
-    parts = [(assets / name).read_text(encoding="utf-8") for name in SCRIPTS]
-    script = "'use strict';\n(() => {\n" + "\n".join(parts) + "\n})();\n"
-    packed = base64.b64encode(gzip.compress(msgspec.json.encode(data), compresslevel=6, mtime=0)).decode()
-    values = {
-        "POLICY": html.escape(_policy(style, script)),
-        "TITLE": html.escape(title),
-        "REPORT": report,
-        "STYLE": style,
-        "DATA": packed,
-        "SCRIPT": script,
-    }
-    page = (assets / "page.html").read_text(encoding="utf-8")
-    head, *rest = page.split("@@")
-    # Splitting yields alternating text and placeholder names, so inserted values are never scanned for placeholders.
-    return head + "".join(values[part] if position % 2 == 0 else part for position, part in enumerate(rest))
+    data = page_data(trace, explain_trace(trace, run), findings, title=title, run=run)
+    style = read_asset("theme.css") + read_asset("page.css")
+    script = "'use strict';\n(() => {\n" + "\n".join(map(read_asset, SCRIPTS)) + "\n})();\n"
+    page = render_template(
+        "page.html",
+        title=title,
+        report=report,
+        events_shown=EVENTS_MAX if is_cut else 0,
+        data=base64.b64encode(gzip.compress(msgspec.json.encode(data), compresslevel=6, mtime=0)).decode(),
+        style=style,
+        script=script,
+        policy=_policy(style, script),
+    )
+    return str(page)
 
 
 def _policy(style: str, script: str) -> str:

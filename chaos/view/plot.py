@@ -5,18 +5,19 @@ A plot needs no script. Its colours come from `assets/theme.css`, so it follows 
 Example:
     >>> line = Series("p50", [(1, 3.2), (100, 204.0)], style="line-dots")
     >>> plot = Plot("Write latency", Axis("delay (ms)", log=True), Axis("ms"), [line])
-    >>> page = document("Delay sweep", figure(plot))  # `document` is in chaos.view.page
+    >>> html = figure(plot)
 """
 
 from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from html import escape
-from importlib.resources import files
 from typing import Literal
 
+from markupsafe import Markup
 from msgspec import Struct
+
+from chaos.view.markup import NOTHING, read_asset, render_template
 
 WIDTH = 1200
 IMAGE_WIDTH = 720
@@ -31,6 +32,17 @@ COLOURS = 6
 MARK_WIDTH = 3
 
 Point = tuple[float, float | None]
+
+_PATH = Markup('<path class="{style}" d="{path}"/>')
+_TEXT = Markup('<text x="{x}" y="{y}" text-anchor="{anchor}">{text}</text>')
+_ROTATED = Markup('<g transform="rotate(-90)">{text}</g>')
+_ROW_NAME = Markup("<g><title>{title}</title>{text}</g>")
+_SHADE = Markup('<rect class="shade {colour}" x="{x}" y="{y}" width="{width}" height="{height}"/>')
+_BAR = Markup(
+    '<g class="bar {colour}"><title>{title}</title>'
+    '<rect x="{x}" y="{y}" width="{width}" height="{height}" rx="2"/>{text}</g>'
+)
+_MARK = Markup('<rect class="mark {colour}" x="{x}" y="{y}" width="{width}" height="5"><title>{title}</title></rect>')
 
 
 class Axis(Struct, frozen=True):
@@ -146,10 +158,15 @@ def _round_up(value: float) -> float:
     return next(factor * power for factor in (1, 2, 5, 10) if factor * power >= value * (1 - 1e-9))
 
 
-def figure(plot: Plot) -> str:
+def figure(plot: Plot) -> Markup:
     """Render a plot as an HTML `figure` with a caption and a legend. All text is escaped."""
     legend, body, x, bottom = _draw(plot, WIDTH)
     return _figure(plot.title, plot.note, legend, body, plot.x, x, bottom)
+
+
+def empty_figure(title: str, note: str) -> Markup:
+    """Render only the caption of a plot. `note` says why there is nothing to draw."""
+    return render_template("figure.html", title=title, note=note, legend=(), body=NOTHING)
 
 
 def image(plot: Plot) -> str:
@@ -158,21 +175,22 @@ def image(plot: Plot) -> str:
     keys, left, top = [], 16.0, 58
     for name, style, colour in legend:
         kind = "dashed" if style == "dashed" else "line"
-        keys.append(f'<path class="{kind} {escape(colour)}" d="M{left} 42h16"/>{_text(name, left + 21, 46)}')
+        keys += [_PATH.format(style=f"{kind} {colour}", path=f"M{left} 42h16"), _text(name, left + 21, 46)]
         left = round(left + len(name) * CHARACTER_WIDTH + 36)
-    height = top + bottom + BOTTOM + 24
-    return (
-        f'<svg xmlns="http://www.w3.org/2000/svg" class="plot" width="{IMAGE_WIDTH}" height="{height}" '
-        f'viewBox="0 0 {IMAGE_WIDTH} {height}" role="img"><title>{escape(plot.title)}</title>\n'
-        f"<style>{escape((files('chaos.view') / 'assets' / 'theme.css').read_text(encoding='utf-8'), quote=False)}"
-        ":root.plot { margin: 0; font: 12px system-ui, sans-serif; background: var(--ground); }\n"
-        ".plot .title { fill: var(--ink); font-size: 14px; font-weight: 650; }</style>\n"
-        f'<text class="title" x="16" y="24">{escape(plot.title)}</text>{"".join(keys)}\n'
-        f'<g transform="translate(0 {top})">{body}</g></svg>\n'
+    svg = render_template(
+        "image.svg",
+        title=plot.title,
+        width=IMAGE_WIDTH,
+        height=top + bottom + BOTTOM + 24,
+        style=read_asset("theme.css"),
+        keys=NOTHING.join(keys),
+        top=top,
+        body=body,
     )
+    return str(svg)
 
 
-def _draw(plot: Plot, width: int) -> tuple[Sequence[tuple[str, str, str]], str, Scale, float]:
+def _draw(plot: Plot, width: int) -> tuple[Sequence[tuple[str, str, str]], Markup, Scale, float]:
     """Return (legend as (name, style, colour), SVG elements, x scale, y of the x axis)."""
     points = [(x, y) for series in plot.series for x, y in series.points if y is not None and math.isfinite(x + y)]
     x = Scale(plot.x, [each for each, _ in points], LEFT, width - RIGHT)
@@ -181,17 +199,17 @@ def _draw(plot: Plot, width: int) -> tuple[Sequence[tuple[str, str, str]], str, 
     y = Scale(plot.y, [each for _, each in points], bottom, top)
     parts = [_shade(span, x, top, bottom) for span in plot.spans]
     for value, label in y.ticks(max(2, plot.height // 28)):
-        parts.append(f'<path class="grid" d="M{LEFT} {y(value)}H{width - RIGHT}"/>')
+        parts.append(_PATH.format(style="grid", path=f"M{LEFT} {y(value)}H{width - RIGHT}"))
         parts.append(_text(label, LEFT - 8, y(value) + 4, "end"))
     parts.append(_x_axis(plot.x, x, bottom))
     if plot.y.label:
-        parts.append(f'<g transform="rotate(-90)">{_text(plot.y.label, -(top + bottom) / 2, 14, "middle")}</g>')
+        parts.append(_ROTATED.format(text=_text(plot.y.label, -(top + bottom) / 2, 14, "middle")))
     colours = [series.colour or f"c{number % COLOURS}" for number, series in enumerate(plot.series)]
     parts += [_series(series, colour, x, y) for series, colour in zip(plot.series, colours, strict=True)]
     if not points:
         parts.append(_text("No data", (LEFT + width - RIGHT) / 2, (top + bottom) / 2, "middle"))
     legend = [(s.name, s.style, colour) for s, colour in zip(plot.series, colours, strict=True) if s.name and s.points]
-    return legend, labels + "".join(parts), x, bottom
+    return legend, labels + NOTHING.join(parts), x, bottom
 
 
 def strips(
@@ -201,7 +219,7 @@ def strips(
     legend: Sequence[tuple[str, str]],
     note: str = "",
     shades: Sequence[Span] = (),
-) -> str:
+) -> Markup:
     """Render named rows of spans in front of `shades`. `legend` holds (meaning, colour) pairs."""
     x = Scale(axis, [span.end for _, spans in rows for span in spans], LEFT, WIDTH - RIGHT)
     labels, first_top = _span_labels(shades, x)
@@ -210,40 +228,41 @@ def strips(
     for number, (name, spans) in enumerate(rows):
         top = first_top + number * (LABEL_ROW + 3)
         shown = _fitted(name, LEFT - 8)
-        parts.append(f"<g><title>{escape(name)}</title>{_text(shown, LEFT - 8, top + 13, 'end')}</g>")
+        parts.append(_ROW_NAME.format(title=name, text=_text(shown, LEFT - 8, top + 13, "end")))
         visible = [span for span in spans if span.end >= x.low and span.start <= x.high]
         parts += _marks([span for span in visible if span.track is not None], x, top)
         parts += _bars([span for span in visible if span.track is None], x, top)
     keys = [(name, "bar", colour) for name, colour in legend]
-    return _figure(title, note, keys, "".join(parts) + _x_axis(axis, x, bottom), axis, x, bottom)
+    return _figure(title, note, keys, NOTHING.join(parts) + _x_axis(axis, x, bottom), axis, x, bottom)
 
 
 def _figure(
-    title: str, note: str, legend: Sequence[tuple[str, str, str]], body: str, axis: Axis, x: Scale, bottom: float
-) -> str:
-    keys = "".join(
-        f'<li><i class="key {style} {escape(colour)}"></i>{escape(name)}</li>' for name, style, colour in legend
-    )
-    height = bottom + BOTTOM + (18 if axis.label else 0)
-    return (
-        f'<figure class="plot"><figcaption><h3>{escape(title)}</h3><ul>{keys}</ul>'
-        f"{f'<p>{escape(note)}</p>' if note else ''}</figcaption>"
-        f'<div><svg viewBox="0 0 {WIDTH} {height}" role="img" aria-label="{escape(f"{title}. {note}")}" '
-        f'data-x="{LEFT} {WIDTH - RIGHT} {x.low} {x.high}">{body}</svg></div></figure>'
+    title: str, note: str, legend: Sequence[tuple[str, str, str]], body: Markup, axis: Axis, x: Scale, bottom: float
+) -> Markup:
+    return render_template(
+        "figure.html",
+        title=title,
+        note=note,
+        legend=legend,
+        body=body,
+        width=WIDTH,
+        height=bottom + BOTTOM + (18 if axis.label else 0),
+        x_range=(LEFT, WIDTH - RIGHT, x.low, x.high),
     )
 
 
-def _x_axis(axis: Axis, x: Scale, bottom: float) -> str:
-    parts = [f'<path class="axis" d="M{LEFT} {bottom}H{x(x.high):g}"/>']
+def _x_axis(axis: Axis, x: Scale, bottom: float) -> Markup:
+    parts = [_PATH.format(style="axis", path=f"M{LEFT} {bottom}H{x(x.high):g}")]
     for value, label in x.ticks(16):
-        parts.append(f'<path class="axis" d="M{x(value)} {bottom}v4"/>{_text(label, x(value), bottom + 17, "middle")}')
+        parts.append(_PATH.format(style="axis", path=f"M{x(value)} {bottom}v4"))
+        parts.append(_text(label, x(value), bottom + 17, "middle"))
     if axis.label:
         parts.append(_text(axis.label, (LEFT + x(x.high)) / 2, bottom + 36, "middle"))
-    return "".join(parts)
+    return NOTHING.join(parts)
 
 
-def _text(text: str, x: float, y: float, anchor: str = "start") -> str:
-    return f'<text x="{x}" y="{y}" text-anchor="{anchor}">{escape(text)}</text>'
+def _text(text: str, x: float, y: float, anchor: str = "start") -> Markup:
+    return _TEXT.format(text=text, x=x, y=y, anchor=anchor)
 
 
 def _fitted(text: str, room: float, character_width: float = CHARACTER_WIDTH) -> str:
@@ -251,27 +270,28 @@ def _fitted(text: str, room: float, character_width: float = CHARACTER_WIDTH) ->
     return text if len(text) <= most else text[: most - 1] + "…" if most > 3 else ""
 
 
-def _shade(span: Span, x: Scale, top: float, bottom: float) -> str:
+def _shade(span: Span, x: Scale, top: float, bottom: float) -> Markup:
     left, width = x(span.start), max(1.0, round(x(span.end) - x(span.start), 1))
-    return f'<rect class="shade {escape(span.colour)}" x="{left}" y="{top}" width="{width}" height="{bottom - top}"/>'
+    return _SHADE.format(colour=span.colour, x=left, y=top, width=width, height=bottom - top)
 
 
-def _bars(spans: Sequence[Span], x: Scale, top: float) -> list[str]:
+def _bars(spans: Sequence[Span], x: Scale, top: float) -> list[Markup]:
     """Draw one row of bars. A label is shortened to end before the next labelled bar."""
     labelled = sorted((span for span in spans if span.label), key=lambda span: span.start)
     limits = [*(x(span.start) for span in labelled[1:]), WIDTH]
     parts = []
     for span, limit in [*((span, 0.0) for span in spans if not span.label), *zip(labelled, limits, strict=False)]:
         left, width, at = x(span.start), max(1.0, round(x(span.end) - x(span.start), 1)), _label_start(span, x)
+        text = _text(_fitted(span.label, limit - at, _character_width(span)), at, top + 12.5)
         parts.append(
-            f'<g class="bar {escape(span.colour)}"><title>{escape(span.label)}</title>'
-            f'<rect x="{left}" y="{top}" width="{width}" height="{LABEL_ROW - 2}" rx="2"/>'
-            f"{_text(_fitted(span.label, limit - at, _character_width(span)), at, top + 12.5)}</g>"
+            _BAR.format(
+                colour=span.colour, title=span.label, x=left, y=top, width=width, height=LABEL_ROW - 2, text=text
+            )
         )
     return parts
 
 
-def _marks(spans: Sequence[Span], x: Scale, top: float) -> list[str]:
+def _marks(spans: Sequence[Span], x: Scale, top: float) -> list[Markup]:
     """Draw thin marks. Those that begin close together are merged, which bounds the size of a row."""
     cells: dict[tuple[int, int], list[Span]] = {}
     for span in spans:
@@ -280,14 +300,12 @@ def _marks(spans: Sequence[Span], x: Scale, top: float) -> list[str]:
     for (track, _), merged in cells.items():
         left, right = x(min(span.start for span in merged)), x(max(span.end for span in merged))
         title = merged[0].label + (f" (and {len(merged) - 1} more)" if len(merged) > 1 else "")
-        parts.append(
-            f'<rect class="mark {escape(merged[0].colour)}" x="{left}" y="{top + 6 * track}" '
-            f'width="{max(MARK_WIDTH - 1, right - left):.1f}" height="5"><title>{escape(title)}</title></rect>'
-        )
+        width = f"{max(MARK_WIDTH - 1, right - left):.1f}"
+        parts.append(_MARK.format(colour=merged[0].colour, x=left, y=top + 6 * track, width=width, title=title))
     return parts
 
 
-def _span_labels(spans: Sequence[Span], x: Scale) -> tuple[str, int]:
+def _span_labels(spans: Sequence[Span], x: Scale) -> tuple[Markup, int]:
     """Draw the labelled spans in rows, with separate rows for each colour. Also return the y below the last row."""
     by_colour: dict[str, list[list[Span]]] = {}
     for span in sorted((span for span in spans if span.label), key=lambda span: span.start):
@@ -298,7 +316,7 @@ def _span_labels(spans: Sequence[Span], x: Scale) -> tuple[str, int]:
         (min(rows, key=lambda row: row[-1].end) if row is None else row).append(span)
     rows = [row for colour in dict.fromkeys(span.colour for span in spans) for row in by_colour.get(colour, ())]
     parts = [part for number, row in enumerate(rows) for part in _bars(row, x, 2 + number * LABEL_ROW)]
-    return "".join(parts), TOP + len(rows) * LABEL_ROW
+    return NOTHING.join(parts), TOP + len(rows) * LABEL_ROW
 
 
 def _label_end(span: Span, x: Scale) -> float:
@@ -314,7 +332,7 @@ def _label_start(span: Span, x: Scale) -> float:
     return round(x(span.end if x(span.end) - x(span.start) < 6 * CHARACTER_WIDTH else span.start) + 5, 1)
 
 
-def _series(series: Series, colour: str, x: Scale, y: Scale) -> str:
+def _series(series: Series, colour: str, x: Scale, y: Scale) -> Markup:
     runs: list[list[tuple[float, float]]] = [[]]
     for at, value in series.points:
         if value is None or not math.isfinite(at + value):
@@ -331,7 +349,7 @@ def _series(series: Series, colour: str, x: Scale, y: Scale) -> str:
         paths.append(("crosses", "".join(f"M{left - 3} {top - 3}l6 6m0-6l-6 6" for left, top in marks)))
     elif series.style in ("dots", "line-dots"):
         paths.append((series.style, "".join(f"M{left} {top}h0" for left, top in marks)))
-    return "".join(f'<path class="{kind} {escape(colour)}" d="{path}"/>' for kind, path in paths)
+    return NOTHING.join(_PATH.format(style=f"{kind} {colour}", path=path) for kind, path in paths)
 
 
 def _line(run: Sequence[tuple[float, float]], style: str, floor: float) -> str:

@@ -1,6 +1,6 @@
 """Build the part of the page above the timeline: verdict, summary, network drawings, plots, metrics and invariants.
 
-The result is plain HTML and SVG, so it is readable without scripts. Every text from a trace or a result is escaped.
+This module computes the values, and ``templates/report.html`` lays them out. The result is readable without scripts.
 """
 
 from __future__ import annotations
@@ -9,14 +9,16 @@ import inspect
 import math
 from collections import Counter
 from collections.abc import Iterable, Sequence
-from html import escape
 from itertools import pairwise
 
+from markupsafe import Markup
+from msgspec import Struct
 from msgspec.structs import replace
 
 from chaos.checkers import CHECKERS, Finding
 from chaos.explain.headlines import headlines
 from chaos.explain.sentence import duration, pluralise, wall_time
+from chaos.history.wording import COLUMNS, operation_rows
 from chaos.scenario.results import RunResult
 from chaos.scenario.schema import MINIMUMS
 from chaos.trace.clock import run_clock, run_since_s
@@ -25,7 +27,7 @@ from chaos.trace.http_requests import http_requests
 from chaos.trace.members import member_roles, system_run
 from chaos.trace.outages import Outage, outages, outages_by_side
 from chaos.trace.writes import LOAD_STOPPED, WRITES, Write, load_note, measured_writes, percentile_ms, writes
-from chaos.view.markup import card, paragraph, prose, table
+from chaos.view.markup import NOTHING, render_template
 from chaos.view.network import Period, bands, describe, describe_members, drawing, periods
 from chaos.view.plot import COLOURS, Axis, Plot, Point, Series, Span, figure, strips
 from chaos.view.system import SystemReport
@@ -40,7 +42,7 @@ BUCKETS_MAX = 120
 WRITES_PER_BUCKET = 10
 """With fewer writes in a bucket, the throughput plot would show mostly rounding."""
 
-_TONES = {"pass": "good", "fail": "bad"}
+_OUTCOMES = {False: "violated", True: "held", None: "not checked"}
 _TILES = (
     ("client_availability_pct", "Operations that succeeded"),
     ("client_unavailable_ms", "Longest outage of all clients"),
@@ -56,6 +58,52 @@ _TILES = (
     ("acked_lost", "Of those, lost"),
     ("acked_provisional", "Of those, provisional"),
 )
+
+
+class _Violation(Struct, frozen=True):
+    finding: Finding
+    invariant: str
+    ref: str
+    """The event at which the invariant was first violated, or ""."""
+    at_s: float
+
+
+class _Metric(Struct, frozen=True):
+    """A metric and its budget with their unit. Each is "" if there is none."""
+
+    name: str
+    value: str
+    budget: str
+    is_missed: bool
+
+
+class _Drawing(Struct, frozen=True):
+    svg: Markup
+    label: str
+    caption: str
+    start_s: float
+    end_s: float
+    extent: str
+
+
+class _WriteCounts(Struct, frozen=True):
+    sent: int
+    acknowledged: int
+    median: str
+
+
+class _PeriodRow(Struct, frozen=True):
+    start_s: float
+    end_s: float
+    faults: str
+    groups: list[_WriteCounts]
+    """All clients, and then each side."""
+
+
+class _PeriodTable(Struct, frozen=True):
+    columns: list[str]
+    rows: list[_PeriodRow]
+    total: int
 
 
 def violations(timeline: Timeline, findings: Iterable[Finding]) -> list[tuple[Finding, Event | None]]:
@@ -99,32 +147,39 @@ class Report:
             for band in bands(timeline)
         )
 
-    def html(self, title: str) -> str:
+    def html(self, title: str) -> Markup:
         """Return the report."""
-        lesson = self._result.lesson if self._result is not None else ""
-        started_s = self._result.started_s if self._result is not None else None
-        since_s = run_since_s(self._trace, self._run, started_s)
-        lines = headlines(self._trace, self._findings, since_s=since_s, run=self._run)
-        rows = [(escape(each.label), escape(each.text)) for each in lines]
-        summary = card("Summary", table((), rows), "wide summary")
-        states = self._link_states()
-        network = self._network(states)
-        beside, below = (network, "") if len(states) == 1 else ("", network)
-        beside = card("Lesson", prose(lesson)) + beside
-        return "".join(
-            [
-                self._heading(title),
-                self._verdict(),
-                card("Notes", "".join(map(paragraph, self._result.notes if self._result else ())), "reasons warn"),
-                self._tiles(),
-                f'<div class="columns">{summary}{f"<div class=stack>{beside}</div>" if beside else ""}</div>',
-                self._system.lanes(self._axis, self._faults),
-                below,
-                card("What the service's users saw", self._users()),
-                card("What clients saw", "" if self._system_only else self._plots()),
-                card("Writes by period", self._by_period(), "scrolls"),
-                f'<div class="columns">{self._metrics()}{self._invariants()}</div>',
-            ]
+        result = self._result
+        since_s = run_since_s(self._trace, self._run, result.started_s if result else None)
+        states, metrics = self._link_states(), self._metrics()
+        network_remark = "Green: works. Amber: degraded, or works only along the arrow. Dotted: cut."
+        if len(states) > DRAWINGS_MAX:
+            network_remark += f" The timeline shows {pluralise(len(states) - DRAWINGS_MAX, 'more state')}."
+        return render_template(
+            "report.html",
+            title=title,
+            result=result,
+            facts=self._facts(),
+            history_columns=("", *COLUMNS),
+            history_rows=operation_rows(result.history.operations) if result and result.history else (),
+            violations=[self._violation(finding, event) for finding, event in self._violations],
+            reasons=self._other_reasons(),
+            tiles=_tiles(metrics, has_http=bool(result and result.metrics.get("http_requests"))),
+            headlines=headlines(self._trace, self._findings, since_s=since_s, run=self._run),
+            network_states=len(states),
+            drawings=[drawn for state in states[:DRAWINGS_MAX] for drawn in self._drawings(state)],
+            network_remark=network_remark,
+            lanes=self._system.lanes(self._axis, self._faults),
+            logs=self._system.logs(),
+            http_plot=self._users(),
+            plots=[] if self._system_only else self._plots(),
+            origin="run" if self._zero_us else "trace",
+            periods=self._by_period(),
+            metrics=list(metrics.values()),
+            coverage=[name for name, is_reached in result.sometimes.items() if is_reached] if result else (),
+            findings={
+                word: [finding for finding in self._findings if finding.ok is ok] for ok, word in _OUTCOMES.items()
+            },
         )
 
     def _s(self, event: Event) -> float:
@@ -136,66 +191,28 @@ class Report:
     def _visible(self, spans: Iterable[Span]) -> list[Span]:
         return [span for span in spans if span.end >= 0 and span.start <= self.until_s]
 
-    def _heading(self, title: str) -> str:
+    def _facts(self) -> list[str]:
         kinds = Counter(lane.kind for lane in self._timeline.lanes)
         facts = [pluralise(kinds["replica"], "replica"), pluralise(kinds["agent"], "agent")]
-        verdict = ""
         if (result := self._result) is not None:
-            verdict = (
-                f'<span class="verdict {_TONES.get(result.verdict, "warn")}">{escape(result.verdict.upper())}</span>'
-            )
             facts += [f"{result.backend} backend" if result.backend else "", f"seed {result.seed}"]
             facts += [f"{name} = {value}" for name, value in (result.params | result.settings).items()]
         facts += [wall_time(event) for event in self._started if not result or result.backend != "sim"]
-        line = paragraph(" · ".join(filter(None, facts)))
-        return f'<div class="heading">{verdict}<h1>{escape(title)}</h1>{line}</div>'
+        return list(filter(None, facts))
 
-    def _verdict(self) -> str:
-        """Lead with the history only if it is violated. A green card must not be the first thing in a failed run."""
-        history = self._result.history if self._result is not None else None
-        if history is not None and history.ok is False:
-            return self._system.history() + self._reasons()
-        return self._reasons() + self._system.history()
+    def _violation(self, finding: Finding, event: Event | None) -> _Violation:
+        ref, at_s = (event.ref, self._s(event)) if event else ("", 0.0)
+        return _Violation(finding, _invariant(finding.name), ref, at_s)
 
-    def _reasons(self) -> str:
-        """List the violations in the order in which they happened, then the other reasons for the verdict."""
-        violated = self._violations
-        items = [
-            f"{_event_button(event, self._s(event)) if event else ''} <b>{escape(each.name)}</b>: {escape(each.detail)}"
-            + paragraph(_invariant(each.name), "remark")
-            for each, event in violated
-        ]
-        result, tone, title = self._result, "bad", "Violated invariants"
-        if result is not None:
-            listed = tuple(f"{each.name}: " for each, _ in violated)
-            told = (f": {result.history.summary}",) if result.history is not None else ()
-            others = [
-                reason for reason in result.reasons if not reason.startswith(listed) and not reason.endswith(told)
-            ]
-            items += map(escape, others)
-            tone = _TONES.get(result.verdict, "warn")
-            title = {"pass": "Verdict", "fail": "Why it failed"}.get(result.verdict, "Why there is no verdict")
-            if result.breaks:
-                names = escape(", ".join(result.breaks))
-                items.append(f"This run had a deliberate bug switched on: <code>--break {names}</code>.")
-        if not items:
-            return ""
-        jump = '<p><button class="bad">Go to the first violation <kbd>v</kbd></button></p>'
-        body = f"<ul>{''.join(f'<li>{item}</li>' for item in items)}</ul>"
-        return card(title, body + (jump if violated and violated[0][1] else ""), f"reasons {tone}")
-
-    def _tiles(self) -> str:
+    def _other_reasons(self) -> list[str]:
+        """Return the reasons for the verdict, except violated invariants and the history, which are shown apart."""
         if (result := self._result) is None:
-            return ""
-        tiles = []
-        hidden = ("write_p50_ms", "write_p99_ms") if result.metrics.get("http_requests") else ()  # keep to one row
-        for name, label in _TILES:
-            if name not in hidden and (value := result.metrics.get(name)) is not None:
-                limit = result.budget.get(name)
-                budget = "" if limit is None else f"<small>budget {_quantity(name, limit)}</small>"
-                tone = "bad" if _misses(name, value, limit) else "plain"
-                tiles.append(f'<div class="card {tone}">{label}<b>{_quantity(name, value)}</b>{budget}</div>')
-        return f'<div class="tiles">{"".join(tiles)}</div>'
+            return []
+        invariants = tuple(f"{finding.name}: " for finding, _ in self._violations)
+        history = (f": {result.history.summary}",) if result.history is not None else ()
+        return [
+            reason for reason in result.reasons if not reason.startswith(invariants) and not reason.endswith(history)
+        ]
 
     def _link_states(self) -> list[list[Period]]:
         """Group the periods of impaired links by their state, so that a repeated state is drawn once."""
@@ -205,31 +222,22 @@ class Report:
                 states.setdefault(period.label, []).append(period)
         return list(states.values())
 
-    def _network(self, states: Sequence[Sequence[Period]]) -> str:
-        if not states:
-            return ""
-        figures = "".join(self._phase(found) for found in states[:DRAWINGS_MAX])
-        remark = "Green: works. Amber: degraded, or works only along the arrow. Dotted: cut."
-        if len(states) > DRAWINGS_MAX:
-            remark += f" The timeline shows {pluralise(len(states) - DRAWINGS_MAX, 'more state')}."
-        return card("Network", f'<div class="phases">{figures}</div>{paragraph(remark, "remark")}')
-
-    def _phase(self, found: Sequence[Period]) -> str:
+    def _drawings(self, occurrences: Sequence[Period]) -> list[_Drawing]:
         """Draw a state of the network: once for its control links, and once for the links between workloads."""
-        period = found[0]
-        start, end = self._seconds(period.start), self._seconds(period.end)
-        again = f", and {pluralise(len(found) - 1, 'more time')}" if len(found) > 1 else ""
-        when = f"<p>{_span_button(start, end)} for {duration(1000 * (end - start))}{again}</p>"
+        period = occurrences[0]
+        start_s, end_s = self._seconds(period.start), self._seconds(period.end)
+        extent = duration(1000 * (end_s - start_s))
+        if len(occurrences) > 1:
+            extent += f", and {pluralise(len(occurrences) - 1, 'more time')}"
         views = []
         if period.members.links:
             views.append((period.members, describe_members(period.members), *self._roles(period)))
         if period.phase.links:
             views.append((period.phase, describe(self._timeline, period.phase), *self._leadership(period)))
-        return "".join(
-            f'<figure class="phase">{drawing(phase, filled, label)}<figcaption>'
-            f"<b>{escape(label)}</b>{when}{paragraph(text)}</figcaption></figure>"
-            for phase, label, filled, text in views
-        )
+        return [
+            _Drawing(drawing(phase, filled, label), label, caption, start_s, end_s, extent)
+            for phase, label, filled, caption in views
+        ]
 
     def _roles(self, period: Period) -> tuple[list[str], str]:
         """Return the allocations that had the rarest role at the end of a period, and a caption."""
@@ -266,7 +274,7 @@ class Report:
             text += f" Filled: the leader at {self._seconds(period.end):.1f} s."
         return filled, text
 
-    def _users(self) -> str:
+    def _users(self) -> Markup:
         """Plot the HTTP requests that went through the gateway."""
         by_error: dict[str, list[Point]] = {}
         for each in self._trace.derive(http_requests):
@@ -274,7 +282,7 @@ class Report:
                 sent_s = self._s(each.event) - each.latency_ms / 1000
                 by_error.setdefault(each.error, []).append((sent_s, each.latency_ms))
         if not by_error:
-            return ""
+            return NOTHING
         series = [
             Series(
                 f"{error or 'succeeded'} ({len(points)})",
@@ -287,12 +295,10 @@ class Report:
         note = "Each mark is one request through the gateway, at the time it was sent, with its latency. Log scale."
         return figure(Plot("HTTP requests", self._axis, Axis(log=True, unit="ms"), series, self._faults, note, 160))
 
-    def _plots(self) -> str:
+    def _plots(self) -> list[Markup]:
         plots = [figure(self._latency()), figure(self._throughput())] if self._writes else []
         plots += [self._availability(), self._election_timeout()]
-        origin = "run" if self._zero_us else "trace"
-        remark = f"Times count from the start of the {origin}. Click a plot to open that moment in the timeline."
-        return "".join(plots) + paragraph(remark, "remark") if any(plots) else ""
+        return list(filter(None, plots))
 
     def _latency(self) -> Plot:
         def points(found: Iterable[Write]) -> list[Point]:
@@ -359,7 +365,7 @@ class Report:
             if self._run in ("", each.run)
         )
 
-    def _availability(self) -> str:
+    def _availability(self) -> Markup:
         """Draw who led, and when each side's writes were served."""
         rows = []
         for name in self._trace.voters:
@@ -382,9 +388,9 @@ class Report:
         note = " ".join(f"Side {side} uses {', '.join(names)}." for side, names in groups.items() if names != (side,))
         if not self._writes:
             rows += [("fault", [span]) for span in self._faults[:SIDES_MAX]]
-        return strips("Leadership and availability", self._axis, rows, legend, note) if rows else ""
+        return strips("Leadership and availability", self._axis, rows, legend, note) if rows else NOTHING
 
-    def _election_timeout(self) -> str:
+    def _election_timeout(self) -> Markup:
         """Plot each replica's election timeout, if any of them changed during the run."""
         steps: dict[str, list[Point]] = {}
         changed = False
@@ -396,7 +402,7 @@ class Report:
                 steps[event.n] = [*earlier, (self._s(event), ms)]
                 changed |= adapted and self._s(event) >= 0
         if not changed:
-            return ""
+            return NOTHING
         series = [Series(name, [*steps[name], (self.until_s, steps[name][-1][1])], "steps") for name in sorted(steps)]
         values = [ms for found in steps.values() for _, ms in found if ms is not None]
         note = (
@@ -407,7 +413,7 @@ class Report:
         shades = [replace(span, label="") for span in self._faults]
         return figure(Plot("Election timeout", self._axis, Axis(unit="ms"), series, shades, note, 110))
 
-    def _by_period(self) -> str:
+    def _by_period(self) -> _PeriodTable:
         """Tabulate each side's writes between consecutive faults and heals."""
         edges = {0, self.until_s, *(edge for span in self._faults for edge in (span.start, span.end))}
         inside = sorted(edge for edge in edges if 0 <= edge <= self.until_s)
@@ -419,44 +425,32 @@ class Report:
             ended = [each for each in self._first_attempts() if each.ended and start < self._s(each.ended) <= end]
             active = "; ".join(span.label for span in self._faults if span.start <= start and end <= span.end)
             groups = [ended, *([each for each in ended if each.side == side] for side in sides)]
-            rows.append((_span_button(start, end), escape(active or "none"), *map(_outcomes, groups)))
-        head = ("Period", "Fault", "All clients", *(f"Via {escape(side)}" for side in sides))
-        remark = (
-            "First attempts that were acknowledged, and their median latency. An attempt counts for the period in "
-            "which it was answered or timed out, so a write that was in flight when a fault began may still succeed."
-        )
-        if len(spans) > PERIODS_MAX:
-            remark += f" Only the first {PERIODS_MAX} of {len(spans)} periods are listed."
-        return table(head, rows) + paragraph(remark, "remark") if rows else ""
+            rows.append(_PeriodRow(start, end, active, list(map(_count_writes, groups))))
+        columns = ["Period", "Fault", "All clients", *(f"Via {side}" for side in sides)]
+        return _PeriodTable(columns, rows, len(spans))
 
-    def _metrics(self) -> str:
+    def _metrics(self) -> dict[str, _Metric]:
+        """Return the metrics that were measured or have a budget, by name."""
         if (result := self._result) is None:
-            return ""
-        rows = []
+            return {}
+        metrics = {}
         for name in result.metrics | result.budget:
             value, limit = result.metrics.get(name), result.budget.get(name)
             if value is not None or limit is not None:
-                over = ' <b class="bad">missed</b>' if _misses(name, value, limit) else ""
-                shown = "not measured" if value is None else _quantity(name, value)
-                budget = "" if limit is None else _quantity(name, limit) + over
-                rows.append((f"<code>{escape(name)}</code>", shown, budget))
-        reached = ", ".join(name for name, seen in result.sometimes.items() if seen) or "none"
-        listing = table(("Metric", "Value", "Budget"), rows) + paragraph(f"Coverage points: {reached}.", "remark")
-        return card("", f"<details><summary>All {len(rows)} metrics</summary>{listing}</details>")
+                metrics[name] = _Metric(
+                    name, _quantity(name, value), _quantity(name, limit), _misses(name, value, limit)
+                )
+        return metrics
 
-    def _invariants(self) -> str:
-        words = {False: "violated", True: "held", None: "not checked"}
-        counts = Counter(each.ok for each in self._findings)
-        rows = [
-            (escape(each.name), '<b class="bad">violated</b>' if ok is False else word, f"{each.checked:,}")
-            for ok, word in words.items()
-            for each in self._findings
-            if each.ok is ok
-        ]
-        line = ", ".join(f"{counts[ok]} {word}" for ok, word in words.items())
-        remark = paragraph("An invariant is not checked if the run gave it nothing to compare.", "remark")
-        listing = table(("Invariant", "Result", "Comparisons"), rows)
-        return card("", f"<details><summary>Invariants: {line}</summary>{remark}{listing}</details>")
+
+def _tiles(metrics: dict[str, _Metric], *, has_http: bool) -> list[tuple[str, _Metric]]:
+    """Return the main metrics with their labels."""
+    hidden = ("write_p50_ms", "write_p99_ms") if has_http else ()  # keep to one row
+    return [
+        (label, metrics[name])
+        for name, label in _TILES
+        if name in metrics and metrics[name].value and name not in hidden
+    ]
 
 
 def _invariant(name: str) -> str:
@@ -479,22 +473,12 @@ def _misses(metric: str, value: int | None, limit: int | None) -> bool:
     return value < limit if metric.partition(".")[0] in MINIMUMS else value > limit
 
 
-def _quantity(metric: str, value: float) -> str:
+def _quantity(metric: str, value: int | None) -> str:
     unit = {"ms": " ms", "pct": " %"}.get(metric.partition(".")[0].rpartition("_")[2], "")
-    return f"{value:,}{unit}"
+    return "" if value is None else f"{value:,}{unit}"
 
 
-def _outcomes(sent: Sequence[Write]) -> str:
-    if not sent:
-        return '<span class="remark">no responses</span>'
-    acknowledged, median_ms = sum(each.acknowledged for each in sent), percentile_ms(sent, 50)
-    count = f'<b class="{"plain" if acknowledged == len(sent) else "bad"}">{acknowledged}</b> of {len(sent)}'
-    return count if median_ms is None else f'{count} <span class="remark">· {duration(median_ms)}</span>'
-
-
-def _span_button(start_s: float, end_s: float) -> str:
-    return f'<button class="jump" data-span="{start_s} {end_s}">{start_s:.1f} s to {end_s:.1f} s</button>'
-
-
-def _event_button(event: Event, at_s: float) -> str:
-    return f'<button class="jump" data-ref="{escape(event.ref)}">{at_s:.3f} s</button>'
+def _count_writes(sent: Sequence[Write]) -> _WriteCounts:
+    median_ms = percentile_ms(sent, 50)
+    median = "" if median_ms is None else duration(median_ms)
+    return _WriteCounts(len(sent), sum(write.acknowledged for write in sent), median)

@@ -1,18 +1,20 @@
-"""Build the parts of a report that show a system under test: its history's verdict, its allocations and its clients."""
+"""Build the parts of a report that show a system under test: its allocations, their logs and its clients."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from html import escape
 from itertools import zip_longest
+
+from markupsafe import Markup
+from msgspec import Struct
 
 from chaos.explain.sentence import duration
 from chaos.history.jepsen import Verdict, pair_calls
-from chaos.history.wording import COLUMNS, operation_rows, show
+from chaos.history.wording import show
 from chaos.trace.events import Event
 from chaos.trace.members import member_histories, member_name, member_roles
 from chaos.trace.operations import ClientOperation, by_client, client_operations, measured_outages
-from chaos.view.markup import card, paragraph, table
+from chaos.view.markup import NOTHING
 from chaos.view.plot import Axis, Span, strips
 from chaos.view.timeline import Timeline
 
@@ -23,6 +25,14 @@ ROLE_COLOURS = ("c0", "c2", "c3", "c5")
 STATE_COLOURS = {"starting": "c1", "paused": "c4", "exited": "bad"}
 OUTCOMES = {"ok": ("ok", "good", 0), "fail": ("fail", "soft", 1), "info": ("outcome unknown", "warn", 2)}
 """The name, colour and track of each outcome."""
+
+
+class Log(Struct, frozen=True):
+    """The end of an allocation's log. `extent` says how many lines it has, and how many are shown."""
+
+    allocation: str
+    extent: str
+    text: str
 
 
 class SystemReport:
@@ -37,7 +47,6 @@ class SystemReport:
         trace = timeline.trace
         self._timeline = timeline
         self._zero_us = zero_us
-        self._verdict = verdict
         self.operations = trace.derive(client_operations).get(run, [])
         self._outages = trace.derive(measured_outages).get(run, {}).get("", [])
         self.members = {
@@ -61,25 +70,15 @@ class SystemReport:
     def _s(self, event: Event) -> float:
         return (self._timeline.us(event) - self._zero_us) / 1e6
 
-    def history(self) -> str:
-        """Return the history's verdict, with the operations that show a violation."""
-        if (verdict := self._verdict) is None:
-            return ""
-        rows = [
-            (f'<b class="bad">#{number}</b>', *map(escape, cells))
-            for number, cells in enumerate(operation_rows(verdict.operations), 1)
-        ]
-        counts = ", ".join(f"{name}: {count:,}" for name, count in verdict.counts.items())
-        body = paragraph(verdict.summary, "lead") + (table(("", *COLUMNS), rows) if rows else "")
-        tone = {True: "good", False: "bad", None: "warn"}[verdict.ok]
-        return card(f"History ({escape(verdict.model)})", body + paragraph(counts, "remark"), f"reasons {tone}")
+    def _names(self) -> list[str]:
+        names = {*self.members, *by_client(self.operations), *self._logs}
+        return sorted(names, key=lambda name: (len(name), name))
 
-    def lanes(self, axis: Axis, faults: Sequence[Span]) -> str:
-        """Draw each allocation's roles, log lines and client operations under the faults, and list the logs."""
-        clients = by_client(self.operations)
-        names = sorted({*self.members, *clients, *self._logs}, key=lambda name: (len(name), name))
+    def lanes(self, axis: Axis, faults: Sequence[Span]) -> Markup:
+        """Draw each allocation's roles, log lines and client operations under the faults."""
+        clients, names = by_client(self.operations), self._names()
         if not names:
-            return ""
+            return NOTHING
         seen = {role for events in self.members.values() for event in events for role in member_roles(event)}
         colours = {role: ROLE_COLOURS[number % len(ROLE_COLOURS)] for number, role in enumerate(sorted(seen))}
         rows: list[tuple[str, Sequence[Span]]] = []
@@ -99,8 +98,11 @@ class SystemReport:
         note = "Roles are probed about once per second. Point at an operation or a log line to read it."
         if len(names) > LANES_MAX:
             note += f" Only the first {LANES_MAX} of {len(names)} allocations are shown."
-        plot = strips("Allocations and clients", axis, rows, legend, note, faults)
-        return card("The system", plot + "".join(map(self._log, names[:LANES_MAX])))
+        return strips("Allocations and clients", axis, rows, legend, note, faults)
+
+    def logs(self) -> list[Log]:
+        """Return the logs of the allocations that have a lane."""
+        return [self._log(name) for name in self._names()[:LANES_MAX] if name in self._logs]
 
     def _states(self, events: Sequence[Event], colours: dict[str, str], until_s: float) -> list[Span]:
         spans, attempt = [], events[0].number("attempt") if events else 0
@@ -127,9 +129,8 @@ class SystemReport:
             if operation is not None and operation.client == client
         ]
 
-    def _log(self, name: str) -> str:
-        if not (lines := sorted(self._logs.get(name, ()), key=lambda line: line[0])):
-            return ""
+    def _log(self, name: str) -> Log:
+        lines = sorted(self._logs[name], key=lambda line: line[0])
         text = "\n".join(f"{at_s:8.3f} s  {text}" for at_s, text in lines[-LOG_LINES_MAX:])
-        part = f"the last {LOG_LINES_MAX} of {len(lines):,}" if len(lines) > LOG_LINES_MAX else len(lines)
-        return f"<details><summary>Log of {escape(name)} (lines: {part})</summary><pre>{escape(text)}</pre></details>"
+        extent = f"the last {LOG_LINES_MAX} of {len(lines):,}" if len(lines) > LOG_LINES_MAX else str(len(lines))
+        return Log(name, extent, text)

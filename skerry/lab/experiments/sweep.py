@@ -5,7 +5,6 @@ from __future__ import annotations
 import csv
 import re
 from collections.abc import Sequence
-from html import escape
 from pathlib import Path
 from typing import Final
 
@@ -18,7 +17,6 @@ from chaos.faults.parameters import parse_seconds
 from chaos.scenario.results import RunResult, prepare_run_directory, worst_verdict
 from chaos.scenario.runner import Progress
 from chaos.scenario.schema import BUDGET, MINIMUMS, PER_SIDE, UNBUDGETED, Scenario
-from chaos.view.markup import prose
 from chaos.view.page import document
 from chaos.view.plot import Axis, Plot, Series, figure
 from skerry.errors import UsageError
@@ -145,23 +143,20 @@ def _page(sweep: Sweep, metrics: Sequence[str]) -> str:
     first = sweep.points[0].runs[0]
     seeds = ", ".join(str(run.seed) for run in sweep.points[0].runs)
     header, rows = table(sweep, metrics)
-    head = "".join(f"<th>{escape(name)}</th>" for name in (*header, "reports"))
-    body = "".join(
-        f"<tr>{''.join(f'<td>{escape(cell)}</td>' for cell in row)}<td>{' '.join(map(_link, point.runs))}</td></tr>"
-        for row, point in zip(rows, sweep.points, strict=True)
-    )
     return document(
+        "sweep.html",
         f"{sweep.scenario}: sweep of {sweep.parameter}",
-        prose(f"{first.lesson} Backend: {first.backend}. Seeds: {seeds}.")
-        + f'<section class="card"><h2>Median (range)</h2><table><thead><tr>{head}</tr></thead>{body}</table></section>'
-        f'<section class="card">{"".join(figure(_plot(sweep, name)) for name in metrics)}</section>',
+        introduction=f"{first.lesson} Backend: {first.backend}. Seeds: {seeds}.",
+        columns=header,
+        rows=[(row, map(_link, point.runs)) for row, point in zip(rows, sweep.points, strict=True)],
+        plots=[figure(_plot(sweep, name)) for name in metrics],
     )
 
 
-def _link(run: RunResult) -> str:
+def _link(run: RunResult) -> tuple[str, str]:
+    """Return a run's label, and the path of its report relative to the sweep's directory, or ""."""
     report = Path(run.report)
-    label = f"{run.seed}: {escape(run.verdict)}"
-    return f'<a href="{escape(report.parent.name)}/{report.name}">{label}</a>' if run.report else label
+    return f"{run.seed}: {run.verdict}", f"{report.parent.name}/{report.name}" if run.report else ""
 
 
 def _plot(sweep: Sweep, metric: str) -> Plot:

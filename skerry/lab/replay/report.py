@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
-from html import escape
 from itertools import accumulate
 from typing import Final
 
+from markupsafe import Markup
+
 from chaos.view.page import document
-from chaos.view.plot import Axis, Plot, Series, figure
+from chaos.view.plot import Axis, Plot, Series, empty_figure, figure
 from scheduler.engine.rules.gpus import WHOLE
 from skerry.lab.replay.description import Description
 from skerry.lab.replay.meter import HOUR_MS, Sample
@@ -66,27 +67,19 @@ def render(title: str, description: Description, results: Sequence[Result], note
             ),
         ],
     }
-    text = "".join(f"<p>{escape(note)}</p>" for note in (f"{size}. The baseline is {results[0].policy}.", *notes))
-    cards = {"Summary": [_table(results)], **sections}
-    body = "".join(f'<section class="card"><h2>{name}</h2>{"".join(parts)}</section>' for name, parts in cards.items())
-    return document(title, text + body)
+    return document(
+        "replay.html",
+        title,
+        notes=[f"{size}. The baseline is {results[0].policy}.", *notes],
+        policies=[result.policy for result in results],
+        comparison=comparison(results),
+        sections=sections,
+    )
 
 
 def _wait_minutes(part: Sequence[Sample]) -> float:
     started = sum(each.started for each in part)
     return sum(each.waited_s for each in part) / started / 60 if started else math.nan
-
-
-def _table(results: Sequence[Result]) -> str:
-    rows = []
-    for shown, cells in comparison(results):
-        row = f"<th>{escape(shown.label)}</th>"
-        for text, change in cells:
-            kind = "soft" if not change or not shown.better else "good" if change * shown.better > 0 else "bad"
-            row += f"<td>{text}" + (f' <span class="change {kind}">{change:+,.1f}%</span>' if change else "") + "</td>"
-        rows.append(f"<tr>{row}</tr>")
-    head = "".join(f"<th>{escape(result.policy)}</th>" for result in results)
-    return f"<table><thead><tr><th></th>{head}</tr></thead><tbody>{''.join(rows)}</tbody></table>"
 
 
 class _Plots:
@@ -104,11 +97,11 @@ class _Plots:
 
     def level(
         self, title: str, unit: str, value: Callable[[Sequence[Sample]], float], note: str = "", needs: str = ""
-    ) -> str:
+    ) -> Markup:
         """Plot a value of each group of intervals."""
         return self._draw(title, unit, [list(map(value, parts)) for parts in self._parts.values()], note, needs)
 
-    def total(self, title: str, unit: str, amount: str, needs: str = "") -> str:
+    def total(self, title: str, unit: str, amount: str, needs: str = "") -> Markup:
         """Plot the running total of a field of `Sample`."""
         lines = [
             list(accumulate(sum(getattr(each, amount) for each in part) for part in parts))
@@ -116,11 +109,11 @@ class _Plots:
         ]
         return self._draw(title, unit, lines, "The total so far.", needs)
 
-    def _draw(self, title: str, unit: str, lines: Sequence[Sequence[float]], note: str, needs: str) -> str:
+    def _draw(self, title: str, unit: str, lines: Sequence[Sequence[float]], note: str, needs: str) -> Markup:
         known = [value for line in lines for value in line if not math.isnan(value)]
         if not any(known):
             verdict = "Zero under every policy." if known else f"No data. {needs}"
-            return f'<figure class="plot"><figcaption><h3>{title}</h3><p>{verdict}</p></figcaption></figure>'
+            return empty_figure(title, verdict)
         series = list[Series]()
         for (policy, parts), line in zip(self._parts.items(), lines, strict=True):
             points = [(p[-1].end_ms / self._unit_ms, y) for p, y in zip(parts, line, strict=True) if not math.isnan(y)]

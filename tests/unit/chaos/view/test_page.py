@@ -67,7 +67,7 @@ def test_nothing_in_a_trace_becomes_markup():
     evil = render(_evil_trace(), title=EVIL)
     assert "img" not in Outline(evil).tags
     assert "hacked = 1</script>" not in evil
-    assert html.escape(EVIL) in evil, "the title is shown, as text"
+    assert EVIL in html.unescape(evil), "the title is shown, as text"
 
 
 def test_page_makes_no_requests_and_its_policy_forbids_them(page):
