@@ -14,7 +14,7 @@ from tempfile import TemporaryDirectory
 import click
 
 from chaos.view.page import write_report
-from tests.support.browser import chromium, tab
+from tests.support.browser import PageLog, chromium, load, settle, tab
 from tests.support.traces.view_runs import long_run
 
 SIZES = (50_000, 250_000)
@@ -29,11 +29,12 @@ FRAME_MS = """[1, 0.1, 0.01].flatMap((width) => [0, 0.3, 0.6].map((at) => {
 async def _open(browser: str, file: Path) -> tuple[float, float]:
     """Return the time to open a report and the median time to draw a frame, in milliseconds."""
     async with tab(browser) as page:
-        await page.open(file.as_uri())
-        await page.settle()
-        opened_ms = await page.run("performance.now()")
-        assert not page.errors, page.errors
-        return opened_ms, median(await page.run(FRAME_MS))
+        log = PageLog(page)
+        await load(page, file.as_uri())
+        await settle(page)
+        opened_ms = await page.evaluate("performance.now()")
+        assert not log.errors, log.errors
+        return opened_ms, median(await page.evaluate(FRAME_MS))
 
 
 @click.command()

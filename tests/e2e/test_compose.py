@@ -16,7 +16,8 @@ import pytest
 
 from chaos.scenario.results import RunResult
 from skerry.lab.ui.access import login_token
-from tests.support.browser import chromium, tab
+from tests.support.browser import PageLog, chromium, load, press, shows, tab
+from tests.support.browser import until as until_on_page
 from tests.support.compose_cluster import (
     SERVICES,
     ComposeCluster,
@@ -214,24 +215,27 @@ async def test_dashboard_isolates_the_leader_heals_and_opens_the_trace(cluster: 
     leader = "document.querySelector('[data-role=leader]').dataset.id"
     with chromium() as browser:
         async with tab(browser) as page:
-            await page.open(printed_urls()[0])
-            await page.shows("Healthy")
-            await page.press("Isolate the leader")
-            await page.until("document.querySelector('.faults li')")
-            [old] = re.findall(r"isolate (n\d)", await page.run("document.querySelector('.faults').innerText"))
-            await page.until(f"document.querySelectorAll('[data-role=leader]').length === 1 && {leader} !== '{old}'")
-            await page.shows("no quorum: 1 of 3 replicas answer")  # the old leader's own view
-            await page.until("document.querySelectorAll('.link.bad:not(.session)').length === 4")
-            await page.press("Heal all")
-            await page.shows("Healthy")
-            await page.until("!document.querySelector('.link.bad')")
-            await page.press("Open trace")
-            await page.shows("Open in a new tab", limit_s=120)
-            assert await page.run("document.querySelector('.heading .badge').innerText") == "pass"
-            assert page.errors == []
-            await page.open(await page.run("document.querySelector('iframe').src"))
-            await page.until(
-                f"/isolat|cut off/i.test(document.body.innerText) && document.body.innerText.includes('{old}')"
+            log = PageLog(page)
+            await load(page, printed_urls()[0])
+            await shows(page, "Healthy")
+            await press(page, "Isolate the leader")
+            await until_on_page(page, "document.querySelector('.faults li')")
+            [old] = re.findall(r"isolate (n\d)", await page.evaluate("document.querySelector('.faults').innerText"))
+            await until_on_page(
+                page, f"document.querySelectorAll('[data-role=leader]').length === 1 && {leader} !== '{old}'"
+            )
+            await shows(page, "no quorum: 1 of 3 replicas answer")  # the old leader's own view
+            await until_on_page(page, "document.querySelectorAll('.link.bad:not(.session)').length === 4")
+            await press(page, "Heal all")
+            await shows(page, "Healthy")
+            await until_on_page(page, "!document.querySelector('.link.bad')")
+            await press(page, "Open trace")
+            await shows(page, "Open in a new tab", limit_s=120)
+            assert await page.evaluate("document.querySelector('.heading .badge').innerText") == "pass"
+            assert log.errors == []
+            await load(page, await page.evaluate("document.querySelector('iframe').src"))
+            await until_on_page(
+                page, f"/isolat|cut off/i.test(document.body.innerText) && document.body.innerText.includes('{old}')"
             )
 
 

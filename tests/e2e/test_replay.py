@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.browser import chromium, tab
+from tests.support.browser import PageLog, chromium, shows, tab, until
 
 pytestmark = pytest.mark.browser
 
@@ -30,9 +30,10 @@ async def test_example_compares_policies_and_writes_a_report_that_needs_no_netwo
     address = (tmp_path / "replay.html").as_uri()
     with chromium() as browser:
         async with tab(browser) as page:
-            await page.ask("Page.navigate", url=address)
-            await page.shows("The baseline is spread")
-            await page.until("document.readyState === 'complete'")
+            log = PageLog(page)
+            await page.goto(address)
+            await shows(page, "The baseline is spread")
+            await until(page, "document.readyState === 'complete'")
             for title in (
                 "CPU used",
                 "Waiting time",
@@ -44,6 +45,6 @@ async def test_example_compares_policies_and_writes_a_report_that_needs_no_netwo
                 "Client latency",
             ):
                 lines = f"document.querySelectorAll('svg[aria-label^=\"{title}.\"] path.line').length"
-                assert await page.run(lines) == len(policies), title
-            assert page.errors == []
-            assert [request for request in page.requests if not request.startswith("data:")] == [address]
+                assert await page.evaluate(lines) == len(policies), title
+            assert log.errors == []
+            assert [request for request in log.requests if not request.startswith("data:")] == [address]

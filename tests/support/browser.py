@@ -1,12 +1,13 @@
-"""Drive a headless Chromium through the DevTools protocol."""
+"""Drive the machine's Chromium with Playwright.
+
+The browser is started here and not by Playwright, because it needs a seccomp filter; see `_without_netlink`.
+"""
 
 from __future__ import annotations
 
 import asyncio
-import base64
 import contextlib
 import errno
-import itertools
 import json
 import os
 import platform
@@ -20,15 +21,14 @@ import tempfile
 import time
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
-from typing import Any
 
-import aiohttp
+from playwright.async_api import Page, async_playwright
 
 from agents.sandboxer.linux import seccomp
 
 NAMES = ("chromium", "chromium-browser", "google-chrome")
 START_S = 20.0
-ANSWER_S = 30.0
+TIMEOUT_S = 30.0
 LISTENING = re.compile(r"DevTools listening on ws://([^/]+)/")
 
 
@@ -36,106 +36,55 @@ def find_chromium() -> str | None:
     return next((path for name in NAMES if (path := shutil.which(name))), None)
 
 
-class Page:
-    """One tab.  `requests` are the addresses it asked for, `errors` what its scripts complained about."""
+class PageLog:
+    """The addresses that a page requests from now on, and the errors of its scripts and its console."""
 
-    def __init__(self, connection: aiohttp.ClientWebSocketResponse) -> None:
-        self._socket = connection
-        self._numbers = itertools.count(1)
-        self._waiting: dict[int, asyncio.Future[dict[str, Any]]] = {}
+    def __init__(self, page: Page) -> None:
         self.requests: list[str] = []
         self.errors: list[str] = []
+        page.on("request", lambda request: self.requests.append(request.url))
+        page.on("pageerror", lambda error: self.errors.append(str(error)))
+        page.on("console", lambda message: message.type == "error" and self.errors.append(message.text))
 
-    async def listen(self) -> None:
-        async for frame in self._socket:
-            message = frame.json()
-            if "id" in message:
-                waiting = self._waiting.pop(message["id"], None)
-                if waiting is not None and not waiting.done():
-                    waiting.set_result(message)
-                continue
-            method, params = message["method"], message["params"]
-            if method == "Network.requestWillBeSent":
-                self.requests.append(params["request"]["url"])
-            elif method == "Runtime.exceptionThrown":
-                details = params["exceptionDetails"]
-                self.errors.append(details.get("exception", {}).get("description") or details["text"])
-            elif method == "Log.entryAdded" and params["entry"]["level"] == "error":
-                self.errors.append(params["entry"]["text"])
 
-    async def ask(self, method: str, **params: Any) -> dict[str, Any]:
-        number = next(self._numbers)
-        answer: asyncio.Future[dict[str, Any]] = asyncio.get_running_loop().create_future()
-        self._waiting[number] = answer
-        await self._socket.send_json({"id": number, "method": method, "params": params})
-        message = await asyncio.wait_for(answer, ANSWER_S)
-        assert "error" not in message, f"{method}: {message['error']}"
-        return message["result"]
+async def until(page: Page, script: str, limit_s: float = TIMEOUT_S) -> None:
+    """Wait for an expression to become true. `wait_for_function` needs `eval`, which the pages' policy forbids."""
+    deadline = time.monotonic() + limit_s
+    while not await page.evaluate(f"() => {{ try {{ return !!({script}); }} catch {{ return false; }} }}"):
+        assert time.monotonic() < deadline, f"not within {limit_s} s: {script}; errors: {await page.page_errors()}"
+        await asyncio.sleep(0.02)
 
-    async def run(self, script: str) -> Any:
-        """The value of an expression; a promise is waited for."""
-        result = await self.ask("Runtime.evaluate", expression=script, returnByValue=True, awaitPromise=True)
-        assert "exceptionDetails" not in result, result["exceptionDetails"]
-        return result["result"].get("value")
 
-    async def until(self, script: str, limit_s: float = ANSWER_S) -> None:
-        """Wait for an expression to become true, asked after every frame of the page."""
-        ready = f"""new Promise((done) => {{
-          let over = false;
-          setTimeout(() => {{ over = true; }}, 5000);
-          const look = () => {{ let is = false; try {{ is = !!({script}); }} catch {{ /* not yet */ }}
-            if (is || over) done(is); else setTimeout(look, 10); }};
-          look(); }})"""
-        try:
-            async with asyncio.timeout(limit_s):
-                while not await self.run(ready):  # in rounds, because a single request has a shorter timeout
-                    pass
-        except TimeoutError:
-            raise AssertionError(f"not within {limit_s} s: {script}; the page's errors: {self.errors}") from None
+async def shows(page: Page, text: str, limit_s: float = TIMEOUT_S) -> None:
+    """Wait until the page shows this text."""
+    await until(page, f"document.body.innerText.includes({json.dumps(text)})", limit_s)
 
-    async def open(self, address: str) -> None:
-        await self.ask("Page.navigate", url=address)
-        await self.until("document.documentElement.dataset.ready === 'yes'")
 
-    async def size(self, width: int, height: int) -> None:
-        shape = {"width": width, "height": height, "deviceScaleFactor": 1, "mobile": False}
-        await self.ask("Emulation.setDeviceMetricsOverride", **shape)
-        await self.settle()
+async def load(page: Page, address: str) -> None:
+    """Open a report or the dashboard, and wait until its script has drawn it."""
+    await page.goto(address)
+    await until(page, "document.documentElement.dataset.ready === 'yes'")
 
-    async def settle(self) -> None:
-        """Two frames later everything asked for is drawn."""
-        await self.run("new Promise((done) => requestAnimationFrame(() => requestAnimationFrame(done)))")
 
-    async def key(self, name: str, text: str = "") -> None:
-        extra = {"text": text} if text else {}
-        await self.ask("Input.dispatchKeyEvent", type="keyDown", key=name, **extra)
-        await self.ask("Input.dispatchKeyEvent", type="keyUp", key=name)
-        await self.settle()
+async def settle(page: Page) -> None:
+    """Wait for two frames, after which every pending change is drawn."""
+    await page.evaluate("new Promise((done) => requestAnimationFrame(() => requestAnimationFrame(done)))")
 
-    async def mouse(self, kind: str, x: float, y: float, **more: Any) -> None:
-        await self.ask("Input.dispatchMouseEvent", type=kind, x=x, y=y, **more)
 
-    async def click(self, x: float, y: float) -> None:
-        await self.mouse("mouseMoved", x, y)
-        await self.mouse("mousePressed", x, y, button="left", buttons=1, clickCount=1)
-        await self.mouse("mouseReleased", x, y, button="left", clickCount=1)
-        await self.settle()
+async def type_key(page: Page, key: str) -> None:
+    """Press a key, and wait until its effect is drawn."""
+    await page.keyboard.press(key)
+    await settle(page)
 
-    async def press(self, label: str) -> None:
-        """Wait for the control whose name starts with `label`, in the open dialog if there is one, and click it."""
-        control = f"""[...(document.querySelector('dialog[open]') ?? document)
-          .querySelectorAll('button, a, [role=button]')]
-          .find((each) => (each.ariaLabel ?? each.textContent).startsWith({json.dumps(label)}))"""
-        await self.until(control)
-        await self.run(f"{control}.dispatchEvent(new MouseEvent('click', {{bubbles: true, cancelable: true}}))")
 
-    async def shows(self, text: str, limit_s: float = ANSWER_S) -> None:
-        """Wait until the page shows this text."""
-        await self.until(f"document.body.innerText.includes({json.dumps(text)})", limit_s)
+async def press(page: Page, label: str) -> None:
+    """Click the button or link whose name starts with `label`, in the open dialog if there is one.
 
-    async def picture(self, file: Path) -> None:
-        shot = await self.ask("Page.captureScreenshot", format="png")
-        await asyncio.to_thread(file.write_bytes, base64.b64decode(shot["data"]))
+    It is a real click, so it fails if the control is hidden, disabled or covered.
+    """
+    scope = page.locator("dialog[open]") if await page.locator("dialog[open]").count() else page
+    name = re.compile("^" + re.escape(label).replace("/", r"\/"))
+    await scope.get_by_role("button", name=name).or_(scope.get_by_role("link", name=name)).first.click()
 
 
 def _without_netlink() -> seccomp.Filter:
@@ -197,18 +146,12 @@ def _debugging_address(process: subprocess.Popen[bytes], said: Path) -> str:
 
 @contextlib.asynccontextmanager
 async def tab(browser: str, *, width: int = 1440, height: int = 860) -> AsyncIterator[Page]:
-    """A new tab of the browser at this address."""
-    async with aiohttp.ClientSession() as session:
-        async with session.put(f"{browser}/json/new?about:blank") as answer:
-            made = await answer.json()
-        async with session.ws_connect(made["webSocketDebuggerUrl"], max_msg_size=0) as connection:
-            page = Page(connection)
-            listening = asyncio.ensure_future(page.listen())
-            for domain in ("Page", "Runtime", "Network", "Log"):
-                await page.ask(f"{domain}.enable")
-            await page.size(width, height)
-            try:
-                yield page
-            finally:
-                listening.cancel()
-        await session.get(f"{browser}/json/close/{made['id']}")
+    """Open a new tab, without cookies, in the browser at this address."""
+    async with async_playwright() as playwright:
+        connected = await playwright.chromium.connect_over_cdp(browser)
+        context = await connected.new_context(viewport={"width": width, "height": height})
+        context.set_default_timeout(1000 * TIMEOUT_S)
+        try:
+            yield await context.new_page()
+        finally:
+            await context.close()

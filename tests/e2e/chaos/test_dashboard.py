@@ -9,6 +9,7 @@ from collections.abc import Iterator
 
 import pytest
 from aiohttp.test_utils import TestServer
+from playwright.async_api import Page
 
 from chaos.backends.live import open_backend
 from chaos.backends.protocols import ApiResponse
@@ -18,7 +19,7 @@ from scheduler.model.routes import Backend, Match, RouteSpec
 from skerry.lab.dev.control import DevCluster
 from skerry.lab.ui.access import login_token
 from skerry.lab.ui.server import Dashboard
-from tests.support.browser import Page, chromium, tab
+from tests.support.browser import PageLog, chromium, load, press, shows, tab, type_key, until
 from tests.support.dashboard import TOKEN, FakeCluster, dashboard
 from tests.support.isolated_cluster import isolated_cluster
 from tests.support.large_cluster import get, large_replica
@@ -35,50 +36,50 @@ def browser() -> Iterator[str]:
 
 
 async def enter(page: Page) -> None:
-    await page.key("Enter", "\r")
+    await type_key(page, "Enter")
 
 
 async def test_login_keyboard_and_forms(browser, tmp_path):
     cluster = FakeCluster(tmp_path)
     async with dashboard(cluster, tmp_path) as client, tab(browser) as page:
-        await page.open(str(client.make_url("/")))
-        await page.shows("Log in to Skerry")
+        log = PageLog(page)
+        await load(page, str(client.make_url("/")))
+        await shows(page, "Log in to Skerry")
         assert cluster.requests == []
-        page.errors.clear()  # the 401 responses
-        await page.open(str(client.make_url(f"/?token={TOKEN}")))
-        await page.shows("Topology")
-        assert TOKEN not in await page.run("location.href")
+        log.errors.clear()  # the 401 responses
+        await load(page, str(client.make_url(f"/?token={TOKEN}")))
+        await shows(page, "Topology")
+        assert TOKEN not in await page.evaluate("location.href")
 
-        await page.run("""document.querySelector('[aria-label^="Link from n1 to n2"]').focus()""")
+        await page.evaluate("""document.querySelector('[aria-label^="Link from n1 to n2"]').focus()""")
         await enter(page)
-        assert await page.run("document.activeElement.textContent") == "Cut"
+        assert await page.evaluate("document.activeElement.textContent") == "Cut"
         await enter(page)
-        await page.until("document.querySelectorAll('.link.bad').length === 2")
+        await until(page, "document.querySelectorAll('.link.bad').length === 2")
         assert sorted(await cluster.active()) == [("n1", "n2"), ("n2", "n1")]
-        assert await page.run("document.activeElement.textContent") == "Cut", "a refresh keeps the focus"
+        assert await page.evaluate("document.activeElement.textContent") == "Cut", "a refresh keeps the focus"
 
-        await page.key("f")
-        await page.shows("Inject a fault")
-        await page.run("""{ const select = document.querySelector('[name=fault]');
-          select.value = 'delay'; select.dispatchEvent(new Event('change', {bubbles: true})); }""")
-        await page.run("document.querySelector('[name=latency]').value = 'soon'")
-        await page.press("Inject")
-        await page.shows("is not a duration")
-        page.errors.clear()  # the 400 response
-        await page.run("document.querySelector('[name=latency]').value = '70ms'")
-        await page.press("Inject")
-        await page.until("""document.querySelector('[aria-label="Link from n1 to n3: 70 ms"]')""")
+        await type_key(page, "f")
+        await shows(page, "Inject a fault")
+        await page.select_option("[name=fault]", "delay")
+        await page.fill("[name=latency]", "soon")
+        await press(page, "Inject")
+        await shows(page, "is not a duration")
+        log.errors.clear()  # the 400 response
+        await page.fill("[name=latency]", "70ms")
+        await press(page, "Inject")
+        await until(page, """document.querySelector('[aria-label="Link from n1 to n3: 70 ms"]')""")
 
-        await page.until("!document.querySelector('dialog[open]')")
-        await page.key("s")
-        await page.press("Split")
-        await page.until("document.querySelectorAll('.faults li').length === 3")
+        await until(page, "!document.querySelector('dialog[open]')")
+        await type_key(page, "s")
+        await press(page, "Split")
+        await until(page, "document.querySelectorAll('.faults li').length === 3")
         for key, text in (("2", "Shard owner"), ("5", "minority-leader"), ("6", "No runs yet")):
-            await page.until("!document.querySelector('dialog[open]')")
-            await page.key(key)
-            await page.shows(text)
-        assert page.errors == []
-        assert {url.split("/")[2] for url in page.requests} == {f"127.0.0.1:{client.port}"}
+            await until(page, "!document.querySelector('dialog[open]')")
+            await type_key(page, key)
+            await shows(page, text)
+        assert log.errors == []
+        assert {url.split("/")[2] for url in log.requests} == {f"127.0.0.1:{client.port}"}
 
 
 @pytest.mark.root
@@ -95,9 +96,8 @@ async def test_clicks_cut_delay_and_kill_real_allocations(tmp_path):
         return f"""document.querySelector('[aria-label^="{label}"]')"""
 
     async def click(label: str, action: str) -> None:
-        await page.until(drawn(label))
-        await page.run(f"{drawn(label)}.dispatchEvent(new Event('click'))")
-        await page.press(action)
+        await press(page, label)
+        await press(page, action)
 
     with isolated_cluster(tmp_path, agents=2, node_namespaces=False) as running, chromium() as browser:
         running.json("run", str(tmp_path / "peer.json"), "--wait")
@@ -107,18 +107,19 @@ async def test_clicks_cut_delay_and_kill_real_allocations(tmp_path):
             TestServer(Dashboard(cluster, backend, tmp_path, {}).application()) as server,
             tab(browser, height=1300) as page,
         ):
-            await page.open(f"{server.make_url('/')}?token={login_token(cluster.token)}#/jobs/default/peer")
+            log = PageLog(page)
+            await load(page, f"{server.make_url('/')}?token={login_token(cluster.token)}#/jobs/default/peer")
             await click("Link from peer.0 to peer.1", "Cut")
-            await page.until(drawn("Link from peer.1 to peer.0: cut"))
+            await until(page, drawn("Link from peer.1 to peer.0: cut"))
             await click("Allocation peer.2", "Delay its links by")
-            await page.until(drawn("Link from peer.0 to peer.2: 100 ms"))
+            await until(page, drawn("Link from peer.0 to peer.2: 100 ms"))
             assert await asyncio.gather(*(asyncio.to_thread(reaches, 0, peer) for peer in (1, 2))) == [False, True]
             await click("Allocation peer.1", "Kill")
-            await page.until(drawn("Allocation peer.1: killed"))
-            await page.press("Heal all")
-            await page.until(drawn("Allocation peer.1: running"))
-            await page.until("!document.querySelector('.link.bad, .link.warn')")
-            assert page.errors == []
+            await until(page, drawn("Allocation peer.1: killed"))
+            await press(page, "Heal all")
+            await until(page, drawn("Allocation peer.1: running"))
+            await until(page, "!document.querySelector('.link.bad, .link.warn')")
+            assert log.errors == []
 
 
 async def test_relayed_routes_are_drawn_for_the_leader_or_the_selection(browser, tmp_path):
@@ -128,14 +129,15 @@ async def test_relayed_routes_are_drawn_for_the_leader_or_the_selection(browser,
         row |= {"topology": "mesh", "routes": [{"to": other, "via": ["n2"], "round_trip_ms": 2.5, "direct": False}]}
     drawn = "[...document.querySelectorAll('.route')].map((each) => each.dataset.path).join()"
     async with dashboard(cluster, tmp_path) as client, tab(browser) as page:
-        await page.open(str(client.make_url(f"/?token={TOKEN}")))
-        await page.shows("mesh topology, 2 relayed")
-        assert await page.run(drawn) == "n1 n2 n3"
-        await page.run("""document.querySelector('[aria-label^="Link from n3 to n1"]').focus()""")
+        log = PageLog(page)
+        await load(page, str(client.make_url(f"/?token={TOKEN}")))
+        await shows(page, "mesh topology, 2 relayed")
+        assert await page.evaluate(drawn) == "n1 n2 n3"
+        await page.evaluate("""document.querySelector('[aria-label^="Link from n3 to n1"]').focus()""")
         await enter(page)
-        await page.shows("via n2, 2.5 ms round trip")
-        assert await page.run(drawn) == "n3 n2 n1"
-        assert page.errors == []
+        await shows(page, "via n2, 2.5 ms round trip")
+        assert await page.evaluate(drawn) == "n3 n2 n1"
+        assert log.errors == []
 
 
 async def test_nodes_page_shows_sites_and_the_reason_for_each_move(browser, tmp_path):
@@ -157,13 +159,12 @@ async def test_nodes_page_shows_sites_and_the_reason_for_each_move(browser, tmp_
     west = {"site": "west", "nodes": [], "grams_per_kwh": None, "measured_ms": 1, "latency_ms": {}}
     cluster.documents["/v1/sites"] = {"sites": [north, west]}
     async with dashboard(cluster, tmp_path) as client, tab(browser) as page:
-        await page.open(str(client.make_url(f"/?token={TOKEN}")))
-        await page.shows("n1")
-        await page.run("location.hash = '#/nodes'")
-        await page.shows(move["reason"])
+        await load(page, str(client.make_url(f"/?token={TOKEN}")))
+        await shows(page, "n1")
+        await page.evaluate("location.hash = '#/nodes'")
+        await shows(page, move["reason"])
         for text in (why, "41 g CO2/kWh", "europe 15 ms, america 95 ms", "stale"):
-            await page.shows(text)
-        await page.picture(tmp_path / "nodes.png")
+            await shows(page, text)
 
 
 async def test_job_page_shows_drivers_and_migrations(browser, tmp_path):
@@ -181,10 +182,11 @@ async def test_job_page_shows_drivers_and_migrations(browser, tmp_path):
         "/v1/migrations/default/web": {"migrations": migrations},
     }
     async with dashboard(cluster, tmp_path) as client, tab(browser) as page:
-        await page.open(str(client.make_url(f"/?token={TOKEN}#/jobs/default/web")))
+        log = PageLog(page)
+        await load(page, str(client.make_url(f"/?token={TOKEN}#/jobs/default/web")))
         for text in ("gvisor", "checkpoint", "paused for 412 ms", "the connection broke"):
-            await page.shows(text)
-        assert page.errors == []
+            await shows(page, text)
+        assert log.errors == []
 
 
 async def test_untrusted_text_and_reports_cannot_run_in_the_page(browser, tmp_path):
@@ -202,15 +204,15 @@ async def test_untrusted_text_and_reports_cannot_run_in_the_page(browser, tmp_pa
       try { document.body.append(localStorage.getItem('skerry-token')); } catch { document.body.append('denied'); }
       document.documentElement.dataset.ready = 'yes';</script>""")
     async with dashboard(cluster, tmp_path) as client, tab(browser) as page:
-        await page.open(str(client.make_url(f"/?token={TOKEN}#/jobs/default/web")))
-        await page.shows(f"log {HOSTILE}")
-        assert await page.run("document.querySelector('#injected')") is None
+        await load(page, str(client.make_url(f"/?token={TOKEN}#/jobs/default/web")))
+        await shows(page, f"log {HOSTILE}")
+        assert await page.evaluate("document.querySelector('#injected')") is None
         parse = f"try {{ document.body.innerHTML = {json.dumps(HOSTILE)}; }} catch (error) {{ error.name }}"
-        assert await page.run(parse) == "TypeError"
-        await page.run("location.hash = '#/runs/run'")
-        await page.shows(f"Runs / {HOSTILE}")
-        await page.open(await page.run("document.querySelector('iframe').src"))
-        await page.shows("denied")
+        assert await page.evaluate(parse) == "TypeError"
+        await page.evaluate("location.hash = '#/runs/run'")
+        await shows(page, f"Runs / {HOSTILE}")
+        await load(page, await page.evaluate("document.querySelector('iframe').src"))
+        await shows(page, "denied")
 
 
 async def test_routes_lead_to_a_job_with_its_charts_and_scaling_decisions(browser, tmp_path):
@@ -239,21 +241,22 @@ async def test_routes_lead_to_a_job_with_its_charts_and_scaling_decisions(browse
         "/v1/migrations/default/web": {"migrations": []},
     }
     async with dashboard(cluster, tmp_path) as client, tab(browser) as page:
-        await page.open(str(client.make_url(f"/?token={TOKEN}#/routes")))
-        await page.shows("shop.example.com/")
-        await page.run("document.querySelector('td a').click()")
+        log = PageLog(page)
+        await load(page, str(client.make_url(f"/?token={TOKEN}#/routes")))
+        await shows(page, "shop.example.com/")
+        await page.locator("td a").first.click()
         for text in ("P95 error 42%", "measured 17", "capacity 20", "errors/s 0", "History and forecast", HOSTILE):
-            await page.shows(text)
-        paths = await page.run("[...document.querySelectorAll('.series')].map((path) => path.getAttribute('d'))")
+            await shows(page, text)
+        paths = await page.evaluate("[...document.querySelectorAll('.series')].map((path) => path.getAttribute('d'))")
         assert all(path and "NaN" not in path for path in paths)
-        measured = await page.run("document.querySelector('.series.series-0').getAttribute('d')")
+        measured = await page.evaluate("document.querySelector('.series.series-0').getAttribute('d')")
         assert measured.count("M") == 2, "a missing measurement is a gap"
-        assert await page.run("document.querySelector('.mark').textContent") == f"1 → 2: {HOSTILE}"
-        assert page.errors == []
+        assert await page.evaluate("document.querySelector('.mark').textContent") == f"1 → 2: {HOSTILE}"
+        assert log.errors == []
 
         del cluster.documents["/v1/jobs/default/web/autoscaling"]
-        await page.until("document.querySelector('[aria-label=Autoscaling] [role=alert]')")
-        await page.shows("Placement")
+        await until(page, "document.querySelector('[aria-label=Autoscaling] [role=alert]')")
+        await shows(page, "Placement")
 
 
 class LargeCluster(FakeCluster):
@@ -278,28 +281,28 @@ def large_cluster(tmp_path):
 
 async def test_large_cluster_is_shown_in_pages(browser, large_cluster, tmp_path):
     async def search(text: str) -> None:
-        await page.run(f"""{{ const input = document.querySelector('[type=search]');
-          input.value = '{text}'; input.dispatchEvent(new Event('input')); }}""")
+        await page.fill("[type=search]", text)
 
     async def visit(name: str, text: str) -> None:
-        await page.run(f"location.hash = '#/{name}'")
-        await page.shows(text)
-        assert await page.run("document.querySelectorAll('*').length") < 6000
+        await page.evaluate(f"location.hash = '#/{name}'")
+        await shows(page, text)
+        assert await page.evaluate("document.querySelectorAll('*').length") < 6000
 
     async with dashboard(large_cluster, tmp_path) as client, tab(browser) as page:
-        await page.open(str(client.make_url(f"/?token={TOKEN}")))
+        log = PageLog(page)
+        await load(page, str(client.make_url(f"/?token={TOKEN}")))
         await visit("cluster", "0 of 1,050 ready")
-        await page.shows("1,040 more nodes")
+        await shows(page, "1,040 more nodes")
         await visit("nodes", "200 nodes on page 1, of 1,050")
-        await page.press("Next")
-        await page.shows("x299")
+        await press(page, "Next")
+        await shows(page, "x299")
         await search("x104")
-        await page.shows("11 nodes, of 1,050")
+        await shows(page, "11 nodes, of 1,050")
         await visit("jobs", "200 jobs on page 1")
         await search("x999/")
-        await page.shows("x999/api")
+        await shows(page, "x999/api")
         await visit("jobs/default/web", "first 200 of 1,050")
-        await page.shows("of 1,050 nodes")
+        await shows(page, "of 1,050 nodes")
         await visit("routes", "200 routes on page 1")
-        assert page.errors == []
+        assert log.errors == []
     assert large_cluster.largest_bytes < 1 << 19

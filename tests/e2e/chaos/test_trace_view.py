@@ -8,11 +8,12 @@ from collections.abc import AsyncIterator, Callable, Iterator
 from pathlib import Path
 
 import pytest
+from playwright.async_api import Page
 
 from chaos.trace.events import Event, Trace
 from chaos.trace.reader import read_trace
 from chaos.view.page import render
-from tests.support.browser import Page, chromium, tab
+from tests.support.browser import PageLog, chromium, load, settle, tab, type_key, until
 from tests.support.traces.builder import good_run
 from tests.support.traces.view_runs import long_run, partitioned_run
 
@@ -40,10 +41,11 @@ def browser() -> Iterator[str]:
 @pytest.fixture
 async def page(browser: str) -> AsyncIterator[Page]:
     async with tab(browser) as opened:
+        log = PageLog(opened)
         yield opened
-        assert opened.errors == []
+        assert log.errors == []
         # from a file, and nothing else: no request leaves the page
-        assert [each for each in opened.requests if not each.startswith(("file://", "data:", "about:"))] == []
+        assert [each for each in log.requests if not each.startswith(("file://", "data:", "about:"))] == []
 
 
 @pytest.fixture
@@ -60,7 +62,7 @@ def written(tmp_path: Path) -> Callable[[Trace], str]:
 
 async def _place(page: Page, kind: str, test: str = "true") -> tuple[int, float, float]:
     """(event, x, y on the screen) of the first event of a kind for which `test` of `e` holds."""
-    found = await page.run(f"""(() => {{
+    found = await page.evaluate(f"""(() => {{
       const {{ run, view, layout }} = skerry;
       for (let e = 0; e < run.count; e++) {{
         if (run.name(e) !== '{kind}' || !({test})) continue;
@@ -74,18 +76,19 @@ async def _place(page: Page, kind: str, test: str = "true") -> tuple[int, float,
 
 
 async def test_the_page_draws_lanes_and_a_click_shows_an_event_with_its_causes(page, written, good):
-    await page.open(written(good))
-    assert await page.run("skerry.run.count") == len(good.events)
-    assert await page.run("document.getElementById('facts').textContent") != ""
-    colours = await page.run("""(() => { const c = document.getElementById('chart');
+    await load(page, written(good))
+    assert await page.evaluate("skerry.run.count") == len(good.events)
+    assert await page.evaluate("document.getElementById('facts').textContent") != ""
+    colours = await page.evaluate("""(() => { const c = document.getElementById('chart');
       const d = c.getContext('2d').getImageData(0, 0, c.width, c.height).data, seen = new Set();
       for (let i = 0; i < d.length; i += 4) seen.add(d[i] << 16 | d[i + 1] << 8 | d[i + 2]);
       return seen.size; })()""")
     assert colours > 20, "lanes, roles, arrows and words are drawn"
     event, x, y = await _place(page, "role", "run.field(e, 'role') === 'leader' && run.field(e, 'term') === 2")
-    await page.click(x, y)
-    assert await page.run("skerry.state.picked") == event
-    shown = await page.run("document.getElementById('pane-event').textContent")
+    await page.mouse.click(x, y)
+    await settle(page)
+    assert await page.evaluate("skerry.state.picked") == event
+    shown = await page.evaluate("document.getElementById('pane-event').textContent")
     ref = good.events[event].ref
     assert ref in shown
     assert "becomes leader in term 2" in shown
@@ -93,8 +96,8 @@ async def test_the_page_draws_lanes_and_a_click_shows_an_event_with_its_causes(p
 
 
 async def _hash(page: Page) -> str:
-    await page.until("location.hash.includes('ev=')")
-    return await page.run("location.hash")
+    await until(page, "location.hash.includes('ev=')")
+    return await page.evaluate("location.hash")
 
 
 async def test_the_past_and_future_of_an_event_follow_messages_and_nothing_else(page, written):
@@ -112,10 +115,10 @@ async def test_the_past_and_future_of_an_event_follow_messages_and_nothing_else(
         )
     ]
     trace = Trace(events)
-    await page.open(written(trace) + "#ev=n2/1/2")
+    await load(page, written(trace) + "#ev=n2/1/2")
 
     async def cone(side: str) -> list[str]:
-        members = await page.run(f"[...skerry.state.cone.{side}.member]")
+        members = await page.evaluate(f"[...skerry.state.cone.{side}.member]")
         return [event.ref for event, member in zip(trace.events, members, strict=True) if member]
 
     assert await cone("past") == ["n1/1/1", "n1/1/2", "n2/1/1", "n2/1/2"]
@@ -124,51 +127,53 @@ async def test_the_past_and_future_of_an_event_follow_messages_and_nothing_else(
 
 async def test_url_records_the_view_and_keys_move_it(page, written, good):
     leader = next(event for event in good.events if event.f.get("role") == "leader")
-    await page.open(written(good) + f"#t=0.5&w=0.25&ev={leader.ref}")
-    first, width = await page.run("[skerry.view.first / 1e6, skerry.view.span * skerry.view.scale / 1e6]")
+    await load(page, written(good) + f"#t=0.5&w=0.25&ev={leader.ref}")
+    first, width = await page.evaluate("[skerry.view.first / 1e6, skerry.view.span * skerry.view.scale / 1e6]")
     assert (round(first, 3), round(width, 3)) == (0.5, 0.25)
-    assert await page.run("skerry.run.ref(skerry.state.picked)") == leader.ref
-    await page.run("document.getElementById('chart').focus()")
-    await page.key("+", "+")
-    assert await page.run("skerry.view.span * skerry.view.scale / 1e6") < 0.2
-    before = await page.run("skerry.view.first")
-    await page.key("ArrowRight")
-    assert await page.run("skerry.view.first") > before
-    await page.key(".", ".")
-    assert await page.run("skerry.run.ref(skerry.state.picked)") != leader.ref
-    await page.key("Escape")
-    assert await page.run("skerry.state.picked") == -1
-    await page.key("f", "f")
-    assert await page.run("skerry.view.first <= 0 && skerry.view.last >= skerry.run.end")
+    assert await page.evaluate("skerry.run.ref(skerry.state.picked)") == leader.ref
+    await page.evaluate("document.getElementById('chart').focus()")
+    await type_key(page, "+")
+    assert await page.evaluate("skerry.view.span * skerry.view.scale / 1e6") < 0.2
+    before = await page.evaluate("skerry.view.first")
+    await type_key(page, "ArrowRight")
+    assert await page.evaluate("skerry.view.first") > before
+    await type_key(page, ".")
+    assert await page.evaluate("skerry.run.ref(skerry.state.picked)") != leader.ref
+    await type_key(page, "Escape")
+    assert await page.evaluate("skerry.state.picked") == -1
+    await type_key(page, "f")
+    assert await page.evaluate("skerry.view.first <= 0 && skerry.view.last >= skerry.run.end")
 
 
 async def test_the_wheel_zooms_where_the_pointer_is_and_a_drag_moves(page, written, good):
-    await page.open(written(good))
+    await load(page, written(good))
     _, x, y = await _place(page, "fault")
     under = f"skerry.view.us({x} - document.getElementById('chart').getBoundingClientRect().left)"
-    before = await page.run(under)
-    scale = await page.run("skerry.view.scale")
-    await page.mouse("mouseWheel", x, y, deltaX=0, deltaY=-240)
-    await page.until(f"skerry.view.scale < {scale} / 1.5")
-    assert abs(await page.run(under) - before) < scale, "what was under the pointer stays there, to a pixel"
-    first = await page.run("skerry.view.first")
-    await page.mouse("mousePressed", 600, 500, button="left", buttons=1, clickCount=1)
-    await page.mouse("mouseMoved", 500, 500, button="left", buttons=1)
-    await page.mouse("mouseReleased", 500, 500, button="left", clickCount=1)
-    await page.until(f"skerry.view.first > {first}")
-    assert await page.run("skerry.state.picked") == -1, "a drag picks nothing"
+    before = await page.evaluate(under)
+    scale = await page.evaluate("skerry.view.scale")
+    await page.mouse.move(x, y)
+    await page.mouse.wheel(0, -240)
+    await until(page, f"skerry.view.scale < {scale} / 1.5")
+    assert abs(await page.evaluate(under) - before) < scale, "what was under the pointer stays there, to a pixel"
+    first = await page.evaluate("skerry.view.first")
+    await page.mouse.move(600, 500)
+    await page.mouse.down()
+    await page.mouse.move(500, 500)
+    await page.mouse.up()
+    await until(page, f"skerry.view.first > {first}")
+    assert await page.evaluate("skerry.state.picked") == -1, "a drag picks nothing"
 
 
 async def test_search_finds_text_and_refs(page, written, good):
-    await page.open(written(good))
-    await page.run("document.getElementById('chart').focus()")
-    await page.key("/", "/")
-    await page.ask("Input.insertText", text="outcome-unknown")
-    await page.until("skerry.state.hits && skerry.state.hits.length === 1")
-    assert "1 event" in await page.run("document.getElementById('pane-found').textContent")
+    await load(page, written(good))
+    await page.evaluate("document.getElementById('chart').focus()")
+    await type_key(page, "/")
+    await page.keyboard.insert_text("outcome-unknown")
+    await until(page, "skerry.state.hits && skerry.state.hits.length === 1")
+    assert "1 event" in await page.evaluate("document.getElementById('pane-found').textContent")
     ref = good.events[5].ref
-    await page.run(f"(() => {{ const f = document.getElementById('find'); f.value = '{ref}'; f.oninput(); }})()")
-    await page.until("skerry.state.picked === 5")
+    await page.evaluate(f"(() => {{ const f = document.getElementById('find'); f.value = '{ref}'; f.oninput(); }})()")
+    await until(page, "skerry.state.picked === 5")
 
 
 async def test_hostile_trace_is_rendered_as_text(page, written):
@@ -184,14 +189,14 @@ async def test_hostile_trace_is_rendered_as_text(page, written):
         Event((1 << 40) + (i << 16), f"n{i % 3}{EVIL}", EVIL, i, 0.0, kind, dict.fromkeys(names, EVIL) | {"do": "bind"})
         for i, kind in enumerate(kinds)
     ]
-    await page.open(written(Trace(events)))
+    await load(page, written(Trace(events)))
     for event in range(len(events)):
-        await page.run(f"skerry.actions.pick({event}, true)")
-        assert await page.run("document.getElementById('pane-event').textContent.includes('</script>')")
-    await page.run("(() => { const f = document.getElementById('find'); f.value = 'onerror'; f.oninput(); })()")
-    await page.until("skerry.state.hits && skerry.state.hits.length > 0")
-    await page.settle()
-    assert await page.run("window.hacked === undefined && document.querySelectorAll('img').length === 0")
+        await page.evaluate(f"skerry.actions.pick({event}, true)")
+        assert await page.evaluate("document.getElementById('pane-event').textContent.includes('</script>')")
+    await page.evaluate("(() => { const f = document.getElementById('find'); f.value = 'onerror'; f.oninput(); })()")
+    await until(page, "skerry.state.hits && skerry.state.hits.length > 0")
+    await settle(page)
+    assert await page.evaluate("window.hacked === undefined && document.querySelectorAll('img').length === 0")
 
 
 async def test_concurrent_faults_are_selectable_and_cut_links_do_not_affect_other_lines(page, written):
@@ -209,12 +214,12 @@ async def test_concurrent_faults_are_selectable_and_cut_links_do_not_affect_othe
         Event((1 << 40) + (ms << 16), node, "1", number, 0.0, kind, fields)
         for number, (ms, node, kind, fields) in enumerate(told, 1)
     ]
-    await page.open(written(Trace(events)))
-    assert await page.run("[3, 7].map((y) => skerry.run.field(skerry.picker.at(600, y), 'kind'))") == [
+    await load(page, written(Trace(events)))
+    assert await page.evaluate("[3, 7].map((y) => skerry.run.field(skerry.picker.at(600, y), 'kind'))") == [
         "cut",
         "slow-disk",
     ]
-    left = await page.run("""(() => { const { painter } = skerry.picker; let left;
+    left = await page.evaluate("""(() => { const { painter } = skerry.picker; let left;
       painter.gridlines = () => { left = painter.g.getLineDash(); };  // drawn after the links
       painter.draw();
       return left; })()""")
@@ -225,13 +230,13 @@ async def test_long_node_names_are_distinguishable_and_events_show_utc_time(page
     names = [f"replica-in-the-north-{number}" for number in (1, 2)]
     names.append(f"{'x' * 300}.example.org")
     events = [Event(1_800_000_000_250 << 16, name, "1", 1, 1_800_000_000.25, "role", {"term": 1}) for name in names]
-    await page.open(written(Trace(events)))
-    painted = await page.run(PAINTED)
+    await load(page, written(Trace(events)))
+    painted = await page.evaluate(PAINTED)
     assert set(names[:2]) <= set(painted)
-    await page.run("skerry.actions.hover(20, skerry.layout.lanes[2].line)")
-    assert await page.run("document.getElementById('tip').textContent") == names[2]
-    await page.run("skerry.actions.pick(0)")
-    assert "2027-01-15 08:00:00.250" in await page.run("document.getElementById('pane-event').textContent")
+    await page.evaluate("skerry.actions.hover(20, skerry.layout.lanes[2].line)")
+    assert await page.evaluate("document.getElementById('tip').textContent") == names[2]
+    await page.evaluate("skerry.actions.pick(0)")
+    assert "2027-01-15 08:00:00.250" in await page.evaluate("document.getElementById('pane-event').textContent")
 
 
 async def test_messages_are_labelled_when_few_are_in_view(page, written):
@@ -245,8 +250,8 @@ async def test_messages_are_labelled_when_few_are_in_view(page, written):
         Event((1 << 40) + (ms << 16), node, "1", number, 0.0, kind, fields)
         for number, (ms, node, kind, fields) in enumerate(told, 1)
     ]
-    await page.open(written(Trace(events)))
-    assert {"vote-request", "append"} <= set(await page.run(PAINTED))
+    await load(page, written(Trace(events)))
+    assert {"vote-request", "append"} <= set(await page.evaluate(PAINTED))
 
 
 async def test_violations_are_listed_first_and_link_to_their_events(page, written, tmp_path):
@@ -255,98 +260,98 @@ async def test_violations_are_listed_first_and_link_to_their_events(page, writte
     made.emit("client", "note", text="long after")
     for heal in made.lines("heal", "proxy")[:1]:
         heal["counters"] = {**heal["counters"], "bytes_since_fault": 21}
-    await page.open(written(made.trace(tmp_path / "trace")))
+    await load(page, written(made.trace(tmp_path / "trace")))
     first = "document.querySelector('.story button')"
-    assert (await page.run(f"{first}.textContent")).startswith("VIOLATED link-cut-silent")
-    await page.run(f"{first}.click()")
-    shown_s = await page.run("skerry.view.span * skerry.view.scale / 1e6")
+    assert (await page.evaluate(f"{first}.textContent")).startswith("VIOLATED link-cut-silent")
+    await page.locator(".story button").first.click()
+    shown_s = await page.evaluate("skerry.view.span * skerry.view.scale / 1e6")
     assert shown_s < 10, "not the whole minute up to the end"
 
 
 async def test_an_empty_trace_says_so_instead_of_failing(page, written):
-    await page.open(written(Trace([])))
-    assert await page.run("document.getElementById('status').textContent") == "nothing was recorded"
+    await load(page, written(Trace([])))
+    assert await page.evaluate("document.getElementById('status').textContent") == "nothing was recorded"
     for key in ("+", "ArrowRight", "Enter", "]", "n"):
-        await page.key(key)
+        await type_key(page, key)
 
 
 @pytest.mark.parametrize(("width", "height"), [(360, 640), (800, 420), (1920, 1080)])
 async def test_nothing_overflows_a_window_of_any_size(page, written, good, width, height):
-    await page.size(width, height)
-    await page.open(written(good))
-    wide, tall = await page.run("[document.documentElement.scrollWidth, timeline.scrollHeight]")
+    await page.set_viewport_size({"width": width, "height": height})
+    await load(page, written(good))
+    wide, tall = await page.evaluate("[document.documentElement.scrollWidth, timeline.scrollHeight]")
     assert (wide <= width, tall <= height) == (True, True)
-    assert await page.run("document.getElementById('chart').clientHeight") > 100
+    assert await page.evaluate("document.getElementById('chart').clientHeight") > 100
 
 
 async def test_a_long_run_is_drawn_as_density_until_it_is_zoomed_in(page, written):
-    await page.open(written(long_run(12_000)))
-    assert await page.run("skerry.figures.mode") == "density"
-    await page.run("skerry.view.show(skerry.run.end / 2, 100e3), skerry.draw()")
-    assert await page.run("skerry.figures.mode") == "arrows"
+    await load(page, written(long_run(12_000)))
+    assert await page.evaluate("skerry.figures.mode") == "density"
+    await page.evaluate("skerry.view.show(skerry.run.end / 2, 100e3), skerry.draw()")
+    assert await page.evaluate("skerry.figures.mode") == "arrows"
 
 
 async def _rows(page: Page, table: str) -> list[str]:
     """The rows of a table at the cursor. A committed entry is marked with a star."""
-    return await page.run(f"""[...document.querySelectorAll('#{table} tbody tr')].map((row) =>
+    return await page.evaluate(f"""[...document.querySelectorAll('#{table} tbody tr')].map((row) =>
       [...row.cells].map((cell) => (cell.textContent || '-') + (cell.matches('.committed') ? '*' : '')).join(' '))""")
 
 
 async def test_matrix_and_logs_follow_the_cursor(page, written):
-    await page.open(written(partitioned_run().trace()))
-    await page.run("document.querySelector('.phase button').focus()")
-    await page.key("Enter", "\r")
-    assert await page.run("[document.activeElement.id, skerry.state.cursor]") == ["chart", 2e6]
+    await load(page, written(partitioned_run().trace()))
+    await page.evaluate("document.querySelector('.phase button').focus()")
+    await type_key(page, "Enter")
+    assert await page.evaluate("[document.activeElement.id, skerry.state.cursor]") == ["chart", 2e6]
     assert await _rows(page, "matrix") == ["n1 - ✕ ✕", "n2 ✕ - ✓", "n3 ✕ ✓ -"]
     assert await _rows(page, "logs") == [
         "n1 follower 1 1* 1* 1 -",
         "n2 leader 2 1* 1* 2* 2*",
         "n3 follower 2 1* 1* 2* 2*",
     ]
-    await page.key(">", ">")
-    assert await page.run("skerry.state.cursor") > 2e6
-    await page.run("location.hash = '#at=3.5'")
-    await page.until("document.getElementById('cursor-time').textContent === '3.500 s'")
+    await type_key(page, ">")
+    assert await page.evaluate("skerry.state.cursor") > 2e6
+    await page.evaluate("location.hash = '#at=3.5'")
+    await until(page, "document.getElementById('cursor-time').textContent === '3.500 s'")
     assert (await _rows(page, "matrix"))[0] == "n1 - ✓ ✓"
     assert (await _rows(page, "logs"))[0] == "n1 follower 2 1* 1* 2* 2*"
-    assert {"client-n1", "client-n2"} <= set(await page.run(PAINTED))
+    assert {"client-n1", "client-n2"} <= set(await page.evaluate(PAINTED))
 
 
 async def test_a_key_jumps_to_the_first_violation_if_there_is_one(page, written):
     made = partitioned_run()
     second = made.at(2500, "n3", "role", role="leader", term=2)
     made.at(3500, "n1", "role", role="leader", term=2)
-    await page.open(written(made.trace()))
-    violation = await page.run("skerry.run.violation.event")
-    await page.key("v", "v")
-    assert await page.run("[skerry.state.picked, document.activeElement.id]") == [violation, "chart"]
-    assert "First violation" in await page.run("document.getElementById('pane-event').textContent")
-    assert await page.run(f"!!document.querySelector('#report [data-ref=\"{second.ref}\"]')")
-    await page.key("r", "r")
-    assert await page.run("scrollY") == 0
+    await load(page, written(made.trace()))
+    violation = await page.evaluate("skerry.run.violation.event")
+    await type_key(page, "v")
+    assert await page.evaluate("[skerry.state.picked, document.activeElement.id]") == [violation, "chart"]
+    assert "First violation" in await page.evaluate("document.getElementById('pane-event').textContent")
+    assert await page.evaluate(f"!!document.querySelector('#report [data-ref=\"{second.ref}\"]')")
+    await type_key(page, "r")
+    assert await page.evaluate("scrollY") == 0
 
 
 async def test_run_with_a_deliberate_bug_writes_a_report_that_leads_to_it(page, tmp_path):
     arguments = ["chaos", "run", "minority-leader", "--backend", "sim", "--break", "no-check-quorum"]
     process = await asyncio.create_subprocess_exec(sys.executable, "-m", "skerry", *arguments, "--out", str(tmp_path))
     assert await process.wait() == 1
-    await page.open((tmp_path / "report.html").as_uri())
-    text = await page.run("report.innerText")
+    await load(page, (tmp_path / "report.html").as_uri())
+    text = await page.evaluate("report.innerText")
     assert text.startswith("FAIL")
     for expected in ("cut-off-leader-steps-down", "--break no-check-quorum", "LESSON", "Latency", "Throughput"):
         assert expected in text
-    await page.run("document.querySelector('.reasons button.bad').click()")
-    await page.settle()
+    await page.click(".reasons button.bad")
+    await settle(page)
     leaders = [row for row in await _rows(page, "logs") if " leader " in row]
     assert leaders[0].startswith("n1 leader 2"), "the old leader has not stepped down"
     assert (await _rows(page, "matrix"))[0].startswith("n1 - ✕ ✕")
 
 
 async def test_theme_follows_the_system_and_the_button(page, written, good):
-    await page.ask("Emulation.setEmulatedMedia", features=[{"name": "prefers-color-scheme", "value": "dark"}])
-    await page.open(written(good))
+    await page.emulate_media(color_scheme="dark")
+    await load(page, written(good))
     looks = "[getComputedStyle(document.body).backgroundColor, getComputedStyle(chart).filter !== 'none']"
-    assert await page.run(looks) == ["rgb(14, 19, 24)", True]
-    await page.run("theme.click()")
-    assert await page.run(looks) == ["rgb(244, 246, 249)", False]
-    assert await page.run("violation.hidden"), "this run violates nothing"
+    assert await page.evaluate(looks) == ["rgb(14, 19, 24)", True]
+    await page.click("#theme")
+    assert await page.evaluate(looks) == ["rgb(244, 246, 249)", False]
+    assert await page.evaluate("violation.hidden"), "this run violates nothing"
