@@ -23,7 +23,8 @@ from agents.sandboxer.drivers.microvm.precopy import Qmp
 from agents.sandboxer.output import WORK
 from agents.sandboxer_client import WorkloadRecord
 from skerry.errors import UsageError
-from tests.integration.sandbox_rig import Rig, assignment, until
+from tests.integration.sandbox_rig import Rig, assignment
+from tests.support.polling import eventually
 
 METHODS = ("pre-copy", "stop-and-copy")
 TARGET = 0.2
@@ -79,7 +80,7 @@ async def _migrate(
         await receiving
     await rig.client.migrate(destination.allocation, 1, "resume")
     resumed_at = time.time()
-    await until(lambda: _output(destination).st_size, "the guest continues", TIMEOUT_S)
+    await eventually(lambda: _output(destination).st_size, "the guest continues", TIMEOUT_S)
     silent_s = time.time() - _output(source).st_mtime
     await rig.client.stop(source.allocation, 1, 0)
     await rig.exited(source.allocation)
@@ -107,7 +108,7 @@ async def run_bench(runs: int, ballast_mib: int, gbit_per_s: float) -> dict[str,
                 (programs / name).symlink_to("busybox")
             disk.build(str(programs.parent), 0)
             source = await _start(rig, 0, ballast_mib)
-            await until(lambda: _output(source).st_size, "the guest counts", TIMEOUT_S)
+            await eventually(lambda: _output(source).st_size, "the guest counts", TIMEOUT_S)
             for number, method in enumerate(METHODS * runs, 1):
                 destination = await _start(rig, number, ballast_mib)
                 results[method].append(await _migrate(rig, source, destination, method, gbit_per_s))

@@ -9,10 +9,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.test_stack import eventually, nodes_of, succeed
+from tests.e2e.test_stack import nodes_of, succeed
 from tests.support import images
 from tests.support.dev_cluster import EXAMPLES
 from tests.support.isolated_cluster import cluster_with_images
+from tests.support.polling import until
 
 pytestmark = [pytest.mark.root, pytest.mark.netns]
 
@@ -43,14 +44,14 @@ def test_computation_finishes_while_a_node_is_lost(tmp_path: Path) -> None:
         cluster.json("node", "cordon", "a3")
         succeed(cluster, "run", str(EXAMPLES / "dask/primes.yaml"))
 
-        eventually(lambda: "20% counted" in cluster.run("logs", "dask-primes").stdout)
+        until(lambda: "20% counted" in cluster.run("logs", "dask-primes").stdout)
         cluster.on_node("a3", "ip", "link", "set", "eth0", "down").check_returncode()
         assert "100%" not in succeed(cluster, "logs", "dask-primes")
 
-        eventually(lambda: cluster.json("job", "show", "dask-primes")["state"] in ("complete", "failed"), timeout_s=300)
+        until(lambda: cluster.json("job", "show", "dask-primes")["state"] in ("complete", "failed"), timeout_s=300)
         print(output := succeed(cluster, "logs", "dask-primes"))
         assert f"primes: {PRIMES_BELOW_A_MILLION}" in output
         assert re.search(r"transfers: .*': [1-9]", output)
         assert re.search(r"a3 .*lost", succeed(cluster, "node", "ls"))
-        eventually(lambda: "a3" not in nodes_of(cluster, "dask-worker"))
+        until(lambda: "a3" not in nodes_of(cluster, "dask-worker"))
         succeed(cluster, "run", str(EXAMPLES / "dask/cluster.yaml"), "--wait")  # the replacement becomes ready

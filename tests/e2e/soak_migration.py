@@ -14,8 +14,9 @@ import pytest
 
 from skerry.client.sync import SyncClient
 from skerry.lab.dev.control import DevControl
-from tests.e2e.test_migration import cluster_with_counter, served, until
+from tests.e2e.test_migration import cluster_with_counter, served
 from tests.support.isolated_cluster import IsolatedCluster
+from tests.support.polling import until
 
 pytestmark = [pytest.mark.root, pytest.mark.netns]
 
@@ -78,7 +79,7 @@ def test_fault_never_leaves_two_running_copies(cluster: IsolatedCluster, step: s
                 assert cluster.on_node(node, "nft", CUT).returncode == 0
                 until(lambda: client.nodes.get(node)["state"] == "lost")
                 cluster.on_node(node, "nft", "delete table ip cut")
-            until(lambda: newest()["phase"] in ("succeeded", "failed") and is_settled(), 150)
+            until(lambda: newest()["phase"] in ("succeeded", "failed") and is_settled(), timeout_s=150)
             assert "lost its memory" not in newest()["error"] or (fault, role) == ("partition", "source")
             print(step, fault, role, newest()["phase"], newest()["error"], "counter:", served(cluster)[1])
         finally:

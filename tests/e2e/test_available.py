@@ -8,7 +8,7 @@ import re
 import signal
 import subprocess
 import sys
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Iterator
 from typing import Any, TypeVar
 
 import pytest
@@ -20,6 +20,7 @@ from skerry.client.transport import PREFER_QUORUM
 from skerry.lab.dev.control import DevCluster
 from tests.integration.sandbox_rig import alive
 from tests.support.dev_cluster import COMMAND_S, Cluster
+from tests.support.polling import eventually
 
 T = TypeVar("T")
 Running = dict[str, tuple[str, int, int]]
@@ -72,16 +73,6 @@ def job(name: str, replicas: int = 1, consistency: str = "available") -> dict[st
     }  # fmt: skip
 
 
-async def eventually(attempt: Callable[[], Awaitable[T]]) -> T:
-    """Repeat `attempt` until it returns something true."""
-    async with asyncio.timeout(COMMAND_S):
-        while True:
-            with contextlib.suppress(SkerryError):
-                if result := await attempt():
-                    return result
-            await asyncio.sleep(0.1)
-
-
 async def running(client: Client, name: str, count: int, *, provisional: bool) -> Running:
     """Wait until exactly `count` allocations of a job run, according to a fork or else to the quorum."""
 
@@ -91,11 +82,13 @@ async def running(client: Client, name: str, count: int, *, provisional: bool) -
         is_settled = len(rows) == count and shown.get("provisional", False) == provisional
         return {row["id"]: (row["node"], row["epoch"], row["pid"]) for row in rows if is_settled}
 
-    return await eventually(look)
+    return await eventually(look, ignoring=(SkerryError,), pause_s=0.1)
 
 
 async def start_provisionally(client: Client, name: str, count: int, **fields: Any) -> Running:
-    response = await eventually(lambda: client.jobs.submit(job(name, count) | fields, request_id=name))
+    response = await eventually(
+        lambda: client.jobs.submit(job(name, count) | fields, request_id=name), ignoring=(SkerryError,), pause_s=0.1
+    )
     assert response["provisional"]
     started = await running(client, name, count, provisional=True)
     assert all(is_provisional(epoch) for _, epoch, _ in started.values())
@@ -107,7 +100,7 @@ async def assert_adopted(cluster: Splittable, name: str, before: Running) -> Non
         async with cluster.client(replica) as client:
             assert await running(client, name, len(before), provisional=False) == before
     assert all(alive(pid) for _, _, pid in before.values())
-    await eventually(cluster.agree)
+    await eventually(cluster.agree, ignoring=(SkerryError,), pause_s=0.1)
 
 
 async def test_minority_runs_an_available_job_through_restarts_and_the_merge_adopts_it(cluster: Splittable) -> None:
@@ -131,13 +124,19 @@ async def test_minority_runs_an_available_job_through_restarts_and_the_merge_ado
     async with cluster.client("n3") as client, cluster.split("n3 a1 a2", "n1 n2 a3"):
         first = await start_provisionally(client, "edge", 2, **prepared)
         assert {node for node, _, _ in first.values()} <= {"a1", "a2"}
-        await eventually(is_strong_job_refused)
+        await eventually(is_strong_job_refused, ignoring=(SkerryError,), pause_s=0.1)
 
         restarted = ("n3", first["default/edge.0"][0])
         await asyncio.gather(*map(cluster.dev.kill, restarted))
         await asyncio.gather(*map(cluster.dev.start, restarted))
-        await eventually(lambda: client.allocations.logs("edge.0"))  # its agent has found the fork again
-        assert (await eventually(lambda: client.jobs.scale("edge", 3, request_id="grow")))["provisional"]
+        await eventually(
+            lambda: client.allocations.logs("edge.0"), ignoring=(SkerryError,), pause_s=0.1
+        )  # its agent has found the fork again
+        assert (
+            await eventually(
+                lambda: client.jobs.scale("edge", 3, request_id="grow"), ignoring=(SkerryError,), pause_s=0.1
+            )
+        )["provisional"]
         second = await running(client, "edge", 3, provisional=True)
         assert first.items() < second.items()
         async with cluster.client("n3", "n1") as gateway:
@@ -147,7 +146,7 @@ async def test_minority_runs_an_available_job_through_restarts_and_the_merge_ado
             async def has_moved_to_the_quorum() -> bool:
                 return not (await gateway.catalog(catalog["index"]))["provisional"]
 
-            await eventually(has_moved_to_the_quorum)
+            await eventually(has_moved_to_the_quorum, ignoring=(SkerryError,), pause_s=0.1)
 
     await assert_adopted(cluster, "edge", second)
     async with cluster.client("n3") as client:
@@ -157,7 +156,7 @@ async def test_minority_runs_an_available_job_through_restarts_and_the_merge_ado
     async def has_stopped() -> bool:
         return not any(alive(pid) for _, _, pid in second.values())
 
-    await eventually(has_stopped)
+    await eventually(has_stopped, ignoring=(SkerryError,), pause_s=0.1)
 
 
 @pytest.mark.soak
@@ -188,14 +187,18 @@ async def test_command_line_marks_provisional_work_and_recovers_the_edit_that_lo
             await cut_off._attempt("GET", cluster.dev.apis["n3"], "/v1/jobs", None, PREFER_QUORUM, long_poll=False)
         assert refusal.value.details["provisional"]
         async with cluster.client("n1") as majority:
-            await eventually(lambda: majority.jobs.submit(job("both", 1), request_id="committed"))
+            await eventually(
+                lambda: majority.jobs.submit(job("both", 1), request_id="committed"),
+                ignoring=(SkerryError,),
+                pause_s=0.1,
+            )
 
     async with cluster.client("n3") as client:
 
         async def lost_edit() -> dict[str, Any] | None:
             return (await client.jobs.get("both")).get("lost_edit")
 
-        edit = (await eventually(lost_edit))["edit"]
+        edit = (await eventually(lost_edit, ignoring=(SkerryError,), pause_s=0.1))["edit"]
         assert f"skerry job recover both {edit}" in await skerry("job", "history", "both")
         await skerry("job", "recover", "both", edit)
         await running(client, "both", 2, provisional=False)

@@ -16,6 +16,7 @@ import pytest
 
 from skerry.client import SyncClient
 from tests.support.dev_cluster import COMMAND_S, Cluster
+from tests.support.polling import until
 
 pytestmark = pytest.mark.root
 JOB = {"name": "web", "namespace": "shop", "command": ["/bin/sleep", "600"]}
@@ -47,10 +48,7 @@ def following(cluster: Cluster, file: Path, *arguments: str) -> Iterator[None]:
 
 
 def wait_for(file: Path, pattern: str) -> None:
-    deadline = time.monotonic() + COMMAND_S
-    while not re.search(pattern, text := file.read_text()):
-        assert time.monotonic() < deadline, text
-        time.sleep(0.1)
+    until(file.read_text, f"the file contains {pattern}", accept=re.compile(pattern).search)
 
 
 def test_top_exec_and_locks(small: Cluster, tmp_path: Path) -> None:

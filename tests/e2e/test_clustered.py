@@ -13,11 +13,12 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.test_stack import WAIT, allocations, eventually, nodes_of, succeed
+from tests.e2e.test_stack import WAIT, allocations, nodes_of, succeed
 from tests.support import images
 from tests.support.budget import SOAK
 from tests.support.dev_cluster import EXAMPLES
 from tests.support.isolated_cluster import IsolatedCluster, cluster_with_images
+from tests.support.polling import until
 
 pytestmark = [pytest.mark.root, pytest.mark.netns]
 
@@ -74,7 +75,7 @@ def wait_for_output(cluster: IsolatedCluster, allocation: str, script: str, patt
         print(printed := output(cluster, allocation, script))  # pytest shows it if the wait fails
         return re.search(pattern, printed)
 
-    match: re.Match[str] = eventually(search, SETTLE_S)
+    match: re.Match[str] = until(search, timeout_s=SETTLE_S)
     return match
 
 
@@ -86,7 +87,7 @@ def etcdctl(cluster: IsolatedCluster, *arguments: str) -> str:
         print(ran.stderr)
         return ran.stdout if ran.returncode == 0 else ""
 
-    return str(eventually(attempt, SETTLE_S))
+    return str(until(attempt, timeout_s=SETTLE_S))
 
 
 def test_etcd_with_peer_certificates_survives_a_rolling_restart(cluster: IsolatedCluster) -> None:
@@ -108,7 +109,7 @@ def test_etcd_rejects_the_peer_certificate_from_another_address(cluster: Isolate
     subnet = next(node["subnet"] for node in cluster.json("node", "ls")["nodes"] if node["id"] == "a1")
     prefix = subnet.rpartition(".")[0]
     rejection = rf'rejected connection from "{prefix}\.[01]:.*does not match any of DNSNames'
-    eventually(lambda: any(re.search(rejection, line["text"]) for line in cluster.json("logs", member)["lines"]))
+    until(lambda: any(re.search(rejection, line["text"]) for line in cluster.json("logs", member)["lines"]))
     succeed(cluster, "stop", "etcd")  # its leader takes seconds to exit, which would delay the teardown
 
 

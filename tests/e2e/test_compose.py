@@ -7,8 +7,7 @@ import re
 import shutil
 import subprocess
 import sys
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 
 import msgspec
@@ -16,8 +15,7 @@ import pytest
 
 from chaos.scenario.results import RunResult
 from skerry.lab.ui.access import login_token
-from tests.support.browser import PageLog, chromium, load, press, shows, tab
-from tests.support.browser import until as until_on_page
+from tests.support.browser import PageLog, chromium, load, press, shows, tab, wait_for_script
 from tests.support.compose_cluster import (
     SERVICES,
     ComposeCluster,
@@ -29,6 +27,7 @@ from tests.support.compose_cluster import (
 from tests.support.dev_cluster import COMMAND_S, EXAMPLES
 from tests.support.experiments import CONTROLS, surprises
 from tests.support.images import busybox, docker_archive, stock
+from tests.support.polling import until
 
 pytestmark = [pytest.mark.docker, pytest.mark.root, pytest.mark.timeout(1800)]
 
@@ -47,14 +46,6 @@ def cluster() -> Iterator[ComposeCluster]:
         made.down()
     assert made.left() == []
     assert [path for id in ids for path in cgroups_of(id)] == []
-
-
-def until(condition: Callable[[], object], timeout_s: float = 60.0) -> None:
-    """Ask every 200 ms until it holds."""
-    deadline = time.monotonic() + timeout_s
-    while not condition():
-        assert time.monotonic() < deadline, f"not within {timeout_s} s"
-        time.sleep(0.2)
 
 
 def test_up_returns_with_three_replicas_and_four_ready_nodes(cluster: ComposeCluster) -> None:
@@ -219,22 +210,22 @@ async def test_dashboard_isolates_the_leader_heals_and_opens_the_trace(cluster: 
             await load(page, printed_urls()[0])
             await shows(page, "Healthy")
             await press(page, "Isolate the leader")
-            await until_on_page(page, "document.querySelector('.faults li')")
+            await wait_for_script(page, "document.querySelector('.faults li')")
             [old] = re.findall(r"isolate (n\d)", await page.evaluate("document.querySelector('.faults').innerText"))
-            await until_on_page(
+            await wait_for_script(
                 page, f"document.querySelectorAll('[data-role=leader]').length === 1 && {leader} !== '{old}'"
             )
             await shows(page, "no quorum: 1 of 3 replicas answer")  # the old leader's own view
-            await until_on_page(page, "document.querySelectorAll('.link.bad:not(.session)').length === 4")
+            await wait_for_script(page, "document.querySelectorAll('.link.bad:not(.session)').length === 4")
             await press(page, "Heal all")
             await shows(page, "Healthy")
-            await until_on_page(page, "!document.querySelector('.link.bad')")
+            await wait_for_script(page, "!document.querySelector('.link.bad')")
             await press(page, "Open trace")
             await shows(page, "Open in a new tab", limit_s=120)
             assert await page.evaluate("document.querySelector('.heading .badge').innerText") == "pass"
             assert log.errors == []
             await load(page, await page.evaluate("document.querySelector('iframe').src"))
-            await until_on_page(
+            await wait_for_script(
                 page, f"/isolat|cut off/i.test(document.body.innerText) && document.body.innerText.includes('{old}')"
             )
 
@@ -310,7 +301,7 @@ def test_kill_and_pause_go_through_the_supervisors(cluster: ComposeCluster) -> N
     assert process_states("a4", "agent") == []
     assert sorted(cluster.json("chaos", "heal")["healed"]) == ["a4 started", "n2 resumed"]
     assert len(process_states("a4", "agent")) == 1
-    until(lambda: json.loads(cluster.cli("status", "-o", "json", code=None)).get("healthy"), 300)
+    until(lambda: json.loads(cluster.cli("status", "-o", "json", code=None)).get("healthy"), timeout_s=300)
 
 
 def test_replica_that_lost_its_volume_restarts_empty_and_catches_up(cluster: ComposeCluster) -> None:
@@ -324,7 +315,7 @@ def test_replica_that_lost_its_volume_restarts_empty_and_catches_up(cluster: Com
         status = cluster.json("status")
         return status["survives"] == 1 and len({row["digest"] for row in status["replicas"]}) == 1
 
-    until(whole, 30.0)
+    until(whole, timeout_s=30.0)
 
 
 def test_services_that_start_before_the_replicas_wait_for_them(cluster: ComposeCluster) -> None:
@@ -341,7 +332,7 @@ def test_services_that_start_before_the_replicas_wait_for_them(cluster: ComposeC
     cluster.command("docker", "start", *clients)
     until(lambda: "no replica responds" in dashboard())
     cluster.command("docker", "start", *replicas)
-    until(lambda: '"health":"healthy"' in dashboard(), 300)
+    until(lambda: '"health":"healthy"' in dashboard(), timeout_s=300)
     ready = "import urllib.request; print(urllib.request.urlopen('http://127.0.0.1:7300/ready').status)"
     until(lambda: "200" in cluster.command("docker", "exec", clients[1], "python", "-c", ready, code=None))
     states = cluster.command("docker", "inspect", "--format", "{{.State.Status}}/{{.RestartCount}}", *clients)

@@ -5,21 +5,14 @@ from __future__ import annotations
 import contextlib
 import http.client
 import json
-import time
 
 import pytest
 
 from tests.support import images, wasm
 from tests.support.dev_cluster import EXAMPLES, Cluster
+from tests.support.polling import until
 
 pytestmark = pytest.mark.root
-
-
-def until(condition):
-    deadline = time.monotonic() + 90
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.2)
 
 
 @pytest.fixture(scope="module")

@@ -12,8 +12,7 @@ import signal
 import socket
 import subprocess
 import sys
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -21,6 +20,7 @@ import pytest
 
 from skerry.lab.dev.control import DevControl
 from tests.support.isolated_cluster import isolated_cluster
+from tests.support.polling import until
 
 pytestmark = [pytest.mark.root, pytest.mark.netns, pytest.mark.skipif(not shutil.which("wrk"), reason="needs wrk")]
 
@@ -53,16 +53,6 @@ def request(method: str = "GET") -> tuple[int, str]:
         connection.request(method, "/")
         response = connection.getresponse()
         return response.status, response.read().decode()
-
-
-def until(condition: Callable[[], Any]) -> None:
-    deadline = time.monotonic() + 60
-    while True:
-        with contextlib.suppress(ConnectionRefusedError):
-            if condition():
-                return
-        assert time.monotonic() < deadline
-        time.sleep(0.1)
 
 
 def versions() -> list[str]:
@@ -114,20 +104,20 @@ def test_no_get_fails_during_an_update_a_crash_and_the_loss_of_all_replicas(tmp_
         (tmp_path / "route.json").write_text(json.dumps({"name": "web", "backends": [{"service": "web"}]}))
         cluster.json("route", "apply", str(tmp_path / "route.json"))
         deploy("1")
-        until(lambda: request()[0] == 200 and versions() == ["1"] * 3)
+        until(lambda: request()[0] == 200 and versions() == ["1"] * 3, ignoring=(ConnectionRefusedError,))
 
         load = ("-t1", "-c8", "-d10m", "--timeout=30s", f"-s{tmp_path / 'pace.lua'}", "http://{}:{}/".format(*ADDRESS))
         wrk = stack.enter_context(running("wrk", *load, stdout=subprocess.PIPE))
         deploy("2")
-        until(lambda: versions() == ["2"] * 3)
+        until(lambda: versions() == ["2"] * 3, ignoring=(ConnectionRefusedError,))
         crash_a_backend()
-        until(lambda: versions() == ["2"] * 3)
+        until(lambda: versions() == ["2"] * 3, ignoring=(ConnectionRefusedError,))
         for replica in ("n1", "n2", "n3"):
             asyncio.run(DevControl(cluster.directory).kill(replica))
-        until(lambda: traced("reading the catalog"))
+        until(lambda: traced("reading the catalog"), ignoring=(ConnectionRefusedError,))
         opened = traced('"state":"open"')
         crash_a_backend()  # only retries and the circuit breaker can hide this one
-        until(lambda: traced('"state":"open"') > opened and versions() == ["2"] * 2)
+        until(lambda: traced('"state":"open"') > opened and versions() == ["2"] * 2, ignoring=(ConnectionRefusedError,))
 
         wrk.send_signal(signal.SIGINT)
         report = wrk.communicate(timeout=30)[0]

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import json
 import os
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -13,6 +12,7 @@ import pytest
 
 from agents.sandboxer.cgroups import detect
 from tests.support.dev_cluster import EXAMPLES, Cluster
+from tests.support.polling import until
 
 pytestmark = pytest.mark.root
 EVERY = os.sched_getaffinity(0)
@@ -32,13 +32,6 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     finally:
         running.json("dev", "stop")
         assert running.cgroups() == []
-
-
-def eventually(condition: Callable[[], object]) -> None:
-    deadline = time.monotonic() + 90
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.1)
 
 
 def run(cluster: Cluster, name: str, script: str, **more: Any) -> None:
@@ -61,12 +54,10 @@ def test_a_pinned_job_takes_its_cpu_from_a_throttled_one_and_returns_it(cluster:
     assert set((blkio / "blkio.throttle.write_bps_device").read_text().split()[1::2]) == {str(50 << 20)}
     assert "static, single-numa-node" in cluster.run("node", "show", "a1").stdout
 
-    eventually(
-        lambda: any(each["pressure_percent"]["cpu"] for each in cluster.json("top", "--job", "busy")["allocations"])
-    )
+    until(lambda: any(each["pressure_percent"]["cpu"] for each in cluster.json("top", "--job", "busy")["allocations"]))
     assert "CPU WAIT" in cluster.run("top", "--pressure").stdout.upper()
     cluster.json("stop", "pinned")
-    eventually(lambda: os.sched_getaffinity(busy["pid"]) == EVERY)
+    until(lambda: os.sched_getaffinity(busy["pid"]) == EVERY)
     cluster.json("stop", "busy")
 
 

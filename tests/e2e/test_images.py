@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import json
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -12,6 +11,7 @@ import pytest
 
 from tests.support import images
 from tests.support.dev_cluster import Cluster
+from tests.support.polling import until
 
 pytestmark = pytest.mark.root
 
@@ -35,13 +35,6 @@ def submit(cluster: Cluster, name: str, *options: str, code: int = 0, **fields: 
 
 def output(cluster: Cluster, *arguments: str) -> str:
     return cluster.run("logs", *arguments).stdout
-
-
-def until(condition: Callable[[], object]) -> None:
-    deadline = time.monotonic() + 60
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.1)
 
 
 def test_init_container_survives_an_agent_restart_and_ends_with_a_stop(cluster: Cluster) -> None:

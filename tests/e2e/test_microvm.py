@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import json
-import time
-from collections.abc import Callable
 from pathlib import Path
 
 import pytest
@@ -14,6 +12,7 @@ from tests.support.dev_cluster import EXAMPLES
 from tests.support.guest_kernel import guest_kernel
 from tests.support.images import Entry, busybox
 from tests.support.isolated_cluster import isolated_cluster
+from tests.support.polling import until
 
 pytestmark = [pytest.mark.root, pytest.mark.netns, pytest.mark.qemu, pytest.mark.timeout(900)]
 
@@ -23,13 +22,6 @@ echo "$(stat -c %u /owned) $(wget -qO- http://counter)"
 """
 """Makes the guest resolve a name and open a connection, and shows that file owners do not depend on the node."""
 CLIENT = "while :; do curl -sS -m 20 http://counter/cgi-bin/count; sleep 0.5; done"
-
-
-def wait_for(condition: Callable[[], object]) -> None:
-    deadline = time.monotonic() + 300
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(1)
 
 
 def test_counter_is_reached_by_name_and_continues_after_migration(tmp_path: Path) -> None:
@@ -50,19 +42,27 @@ def test_counter_is_reached_by_name_and_continues_after_migration(tmp_path: Path
             return [a["node"] for a in cluster.json("job", "show", "counter")["allocations"] if a["state"] == "running"]
 
         for node in ("a1", "a2"):
-            wait_for(lambda: cluster.json("node", "show", node)["labels"]["skerry/driver.microvm"] == "true")  # noqa: B023
+            until(
+                lambda: cluster.json("node", "show", node)["labels"]["skerry/driver.microvm"] == "true",  # noqa: B023
+                timeout_s=300,
+                pause_s=1,
+            )
         for each in (job, client):
             (tmp_path / "job.json").write_text(json.dumps(each))
             cluster.json("run", str(tmp_path / "job.json"))
-        wait_for(lambda: cluster.run("logs", "client").returncode == 0 and max(served(), default=0) > 2)
+        until(
+            lambda: cluster.run("logs", "client").returncode == 0 and max(served(), default=0) > 2,
+            timeout_s=300,
+            pause_s=1,
+        )
         [destination] = {"a1", "a2"} - set(running())
 
         moved = cluster.json("migrate", "counter.0", "--to", destination)
 
         assert (moved["live"], moved["method"]) == (True, "pre-copy")
-        wait_for(lambda: running() == [destination])
+        until(lambda: running() == [destination], timeout_s=300, pause_s=1)
         before = len(served())
-        wait_for(lambda: len(served()) > before + 1)
+        until(lambda: len(served()) > before + 1, timeout_s=300, pause_s=1)
         counts = served()
         assert counts == sorted(counts)
         assert int(lines("counter")[0]) > 2, "the destination's output begins where the source's ended"

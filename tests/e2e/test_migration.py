@@ -5,9 +5,8 @@ from __future__ import annotations
 import contextlib
 import json
 import socket
-import time
 import urllib.request
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -18,16 +17,9 @@ from skerry.client.sync import SyncClient
 from tests.support.dev_cluster import EXAMPLES
 from tests.support.images import CACHE, stock
 from tests.support.isolated_cluster import IsolatedCluster, isolated_cluster
+from tests.support.polling import until
 
 pytestmark = [pytest.mark.root, pytest.mark.netns]
-
-
-def until(condition: Callable[[], Any], seconds: float = 90, pause_s: float = 0.2) -> Any:
-    deadline = time.monotonic() + seconds
-    while not (found := condition()):
-        assert time.monotonic() < deadline
-        time.sleep(pause_s)
-    return found
 
 
 def submit(cluster: IsolatedCluster, job: dict[str, Any]) -> None:

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import json
 import math
+import operator
 import re
 import shutil
 import ssl
 import subprocess
 import threading
-import time
 from collections.abc import Callable, Iterator
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
@@ -24,6 +24,7 @@ from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import ExportTrace
 
 from tests.support import images
 from tests.support.dev_cluster import EXAMPLES, Cluster
+from tests.support.polling import until
 from tests.support.replicas import free_ports
 
 DEPLOY = EXAMPLES.parent / "deploy"
@@ -110,13 +111,6 @@ def example(cluster: Cluster, guide: str, word: str) -> Any:
     return yaml.safe_load(text)
 
 
-def until(problems: Callable[[], object]) -> None:
-    deadline = time.monotonic() + 90
-    while remaining := problems():
-        assert time.monotonic() < deadline, remaining
-        time.sleep(0.3)
-
-
 def api(cluster: Cluster, replica: str, path: str, body: object = None, **headers: str) -> Any:
     info = json.loads((cluster.directory / "dev.json").read_text())
     headers |= {"Authorization": f"Bearer {Path(info['token_file']).read_text().strip()}"}
@@ -131,7 +125,11 @@ def submit(cluster: Cluster, name: str, headers: dict[str, str] | None = None, *
 
 
 def test_prometheus_and_a_collector_see_what_happens(cluster: Cluster, query: Any, collector: Any) -> None:
-    until(lambda: query("count(skerry_node_oom_kills_total) + count(skerry_leading)") != [5])
+    until(
+        lambda: query("count(skerry_node_oom_kills_total) + count(skerry_leading)") != [5],
+        accept=operator.not_,
+        pause_s=0.3,
+    )
     cluster.json("member", "transfer")
     image = f"oci:{images.busybox(cluster.directory.parent / 'busybox')}:latest"
     accepted = submit(
@@ -171,7 +169,7 @@ def test_prometheus_and_a_collector_see_what_happens(cluster: Cluster, query: An
         "count(skerry_node_certificate_expiry_timestamp_seconds > time()) == 2",
         "count(skerry_certificate_expiry_timestamp_seconds > time()) == 6",
     ]
-    until(lambda: [each for each in expressions if not query(each)])
+    until(lambda: [each for each in expressions if not query(each)], accept=operator.not_, pause_s=0.3)
     assert query('skerry_node_memory_bytes{instance!=""}') == []
 
     def incomplete(replica: str) -> object:
@@ -181,7 +179,7 @@ def test_prometheus_and_a_collector_see_what_happens(cluster: Cluster, query: An
         return None if complete else usage
 
     for replica in ("n1", "n2", "n3"):
-        until(lambda replica=replica: incomplete(replica))
+        until(lambda replica=replica: incomplete(replica), accept=operator.not_, pause_s=0.3)
 
     def edges() -> set[tuple[str, str, str]]:
         spans = [(service, span) for service, span in collector.spans if span.trace_id.hex() == TRACE]
@@ -196,7 +194,7 @@ def test_prometheus_and_a_collector_see_what_happens(cluster: Cluster, query: An
         for edge in text.split(",")
     }
     assert accepted["trace_id"] == TRACE
-    until(lambda: edges() ^ expected)
+    until(lambda: edges() ^ expected, accept=operator.not_, pause_s=0.3)
     failed = {
         span.name for _, span in collector.spans if span.trace_id.hex() == broken["trace_id"] and span.status.code
     }
@@ -252,17 +250,25 @@ def test_traefik_and_prometheus_follow_the_catalog_as_the_gateway_does(
     assert "there is no service default/missing" in applied.stderr
     gateway = json.loads((cluster.directory / "dev.json").read_text())["gateway_url"]
     assert get(gateway) == "v1", "the first request starts the gateway"
-    until(lambda: get(traefik) != "v1" or api(cluster, "n1", "/v1/services/default/web")["ready"] != 2)
+    until(
+        lambda: get(traefik) != "v1" or api(cluster, "n1", "/v1/services/default/web")["ready"] != 2,
+        accept=operator.not_,
+        pause_s=0.3,
+    )
     token = cluster.json("token", "ls")["tokens"][-1]
     assert (token["name"], token["scope"], token["permissions"]) == ("gateway", "read", ["traffic"])
 
     api(cluster, "n1", "/v1/jobs", {"job": job | {"env": {"VERSION": "v2"}}, "request_id": "v2"})
     for url in (traefik, gateway):
-        until(lambda url=url: get(url, **{"X-Try": 'a"`b'}) != "v2")
+        until(lambda url=url: get(url, **{"X-Try": 'a"`b'}) != "v2", accept=operator.not_, pause_s=0.3)
         assert 2 <= [get(url) for _ in range(200)].count("v2") <= 50
         assert [get(url, Host=host) for host in ("a.b.shop.test", "shop.test", "a.shopxtest")] == ["v1", "404", "404"]
         assert [get(url + path) == "503" for path in ("/api", "/api/x", "/apis")] == [True, True, False]
-    until(lambda: not query('v2{service="web", canary="true"}') or not query('v1{service="web", canary="false"}'))
+    until(
+        lambda: not query('v2{service="web", canary="true"}') or not query('v1{service="web", canary="false"}'),
+        accept=operator.not_,
+        pause_s=0.3,
+    )
 
     invalid = cluster.run("route", "apply", "-", stdin=json.dumps(routes[3] | {"backends": [{"servce": "web"}]}))
     assert (invalid.returncode, "did you mean service?" in invalid.stderr) == (1, True)
@@ -270,7 +276,11 @@ def test_traefik_and_prometheus_follow_the_catalog_as_the_gateway_does(
     cluster.json("route", "rm", "wild")
     assert "default/wild" not in (listed := cluster.run("route", "ls").stdout)
     assert "web (canary) 10%" in listed
-    until(lambda: {get(url, Host="a.shop.test") for url in (traefik, gateway)} != {"404"})
+    until(
+        lambda: {get(url, Host="a.shop.test") for url in (traefik, gateway)} != {"404"},
+        accept=operator.not_,
+        pause_s=0.3,
+    )
 
 
 def test_every_alert_fires_in_its_rule_tests() -> None:

@@ -11,8 +11,7 @@ import socket
 import subprocess
 import sys
 import threading
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -26,6 +25,7 @@ from chaos.backends.netns.namespaces import Namespace
 from skerry.lab.dev.control import DevControl
 from tests.integration.sandbox_rig import alive
 from tests.support.isolated_cluster import RESOLVER, IsolatedCluster, isolated_cluster, isolated_network
+from tests.support.polling import until
 
 pytestmark = [pytest.mark.root, pytest.mark.netns]
 
@@ -83,13 +83,6 @@ def ask(cluster: IsolatedCluster, name: str, node: str, *hosts: str, **fields: A
     """Run a job whose first action is to connect to each host."""
     run(cluster, name, node, CLIENT, *hosts, kind="batch", restartPolicy="Never", **fields)
     return dict(line.split()[-2:] for line in cluster.run("logs", name).stdout.splitlines())
-
-
-def eventually(condition: Callable[[], object]) -> None:
-    deadline = time.monotonic() + 30
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.05)
 
 
 def shell(command: str) -> str:
@@ -163,7 +156,7 @@ def test_plain_cluster_works_behind_dockers_firewall_and_leaves_nothing(
             cluster.json("dev", "stop")
         assert (machine_state(), firewall.forwarding()) == (before, {"lo": "0", "eth0": "0"})
         assert resolver
-        eventually(lambda: not alive(resolver))
+        until(lambda: not alive(resolver))
 
 
 def test_allocation_has_one_address_that_outlives_agents_and_replicas(tmp_path: Path) -> None:
@@ -185,9 +178,9 @@ def test_allocation_has_one_address_that_outlives_agents_and_replicas(tmp_path: 
 
         def talks_on() -> None:
             rounds = out / "rounds"
-            eventually(rounds.exists)
+            until(rounds.exists)
             before = rounds.stat().st_size
-            eventually(lambda: rounds.stat().st_size > before + 3)
+            until(lambda: rounds.stat().st_size > before + 3)
 
         talks_on()
         talker = allocation(cluster, "talker")
@@ -198,7 +191,7 @@ def test_allocation_has_one_address_that_outlives_agents_and_replicas(tmp_path: 
             control(cluster, *command)
             talks_on()
         control(cluster, "start", "n1")
-        eventually(lambda: cluster.run("job", "show", "talker").returncode == 0)
+        until(lambda: cluster.run("job", "show", "talker").returncode == 0)
         talks_on()
         assert (talker["restarts"], allocation(cluster, "talker")["epoch"]) == (0, talker["epoch"])
         assert alive(talker["pid"]), "it would have exited at the first error"
@@ -213,14 +206,14 @@ def test_provisional_work_gets_addresses_and_names_and_keeps_them_in_the_merge(t
         cluster.environment |= {"SKERRY_ADDRESS": cluster.info["apis"]["n1"]}
         cluster.environment |= {"SKERRY_TOKEN_FILE": str(cluster.directory / "token")}
         cluster.environment |= {"SKERRY_CA_FILE": cluster.info["ca_file"]}
-        eventually(lambda: "provisional" in cluster.run("job", "show", "old").stdout)
+        until(lambda: "provisional" in cluster.run("job", "show", "old").stdout)
         run(cluster, "new", "a1", SERVER, "6379", consistency="available", ingress=[{"labels": {"role": "api"}}])
         before = {job: allocation(cluster, job)["address"] for job in ("old", "new")}
         assert before["old"] != before["new"]
         answers = ask(cluster, "api", "a2", "old", "new-0.new", consistency="available", labels={"role": "api"})
         assert answers == {"old": "a1", "new-0.new": "a1"}
         control(cluster, "start", "n2")
-        eventually(lambda: "adopted" in cluster.run("job", "history", "new").stdout)
+        until(lambda: "adopted" in cluster.run("job", "history", "new").stdout)
         assert {job: allocation(cluster, job)["address"] for job in before} == before
         assert ask(cluster, "later", "a2", "new", labels={"role": "api"}) == {"new": "a1"}
 
@@ -253,10 +246,10 @@ def test_workloads_connect_by_name_across_nodes(tmp_path: Path, sockets: list[so
             "response = dns.query.udp(dns.message.make_query('redis', 'A'), gateway, 0.3);"
             "print(socket.create_connection((str(response.answer[0][0]), 6379), 5).recv(9).decode())"
         )
-        eventually(lambda: cluster.on_node("a3", sys.executable, "-c", program).stdout == "a1\n")
+        until(lambda: cluster.on_node("a3", sys.executable, "-c", program).stdout == "a1\n")
 
         os.kill(cluster.info["supervisor"], signal.SIGKILL)
-        eventually(lambda: not any(alive(pid) for pid in (cluster.info["supervisor"], *cluster.info["pids"].values())))
+        until(lambda: not any(alive(pid) for pid in (cluster.info["supervisor"], *cluster.info["pids"].values())))
         cluster.json("dev", "stop")
         assert shell("nft list ruleset") == ""
         assert firewall.forwarding() == {"lo": "0", "eth0": "0"}

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import json
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from typing import Any
 
 import pytest
 
 from tests.support.dev_cluster import Cluster
+from tests.support.polling import until
 
 pytestmark = pytest.mark.root
 
@@ -33,14 +33,6 @@ def submit(cluster: Cluster, name: str, cpu: str, *options: str, **fields: Any) 
     cluster.json("run", str(file), *options)
 
 
-def until(read: Callable[[], Any], condition: Callable[[Any], Any]) -> Any:
-    deadline = time.monotonic() + 120
-    while not condition(value := read()):
-        assert time.monotonic() < deadline, value
-        time.sleep(0.5)
-    return value
-
-
 def running_on(cluster: Cluster, job: str) -> list[str]:
     return sorted(
         each["node"] for each in cluster.json("job", "show", job)["allocations"] if each["state"] == "running"
@@ -51,7 +43,7 @@ def test_hot_node_is_relieved_and_then_left_alone(cluster: Cluster) -> None:
     cluster.json("node", "cordon", "a2")
     submit(cluster, "busy", "30m", replicas=2, **BUSY)
     cluster.json("node", "uncordon", "a2")
-    until(lambda: cluster.run("rebalance", "--dry-run").stdout, lambda text: "is younger than 300 s" in text)
+    until(lambda: cluster.run("rebalance", "--dry-run").stdout, accept=lambda text: "is younger than 300 s" in text)
     assert "not enabled in pool default" in cluster.run("rebalance").stderr
 
     enable = (
@@ -68,16 +60,18 @@ def test_hot_node_is_relieved_and_then_left_alone(cluster: Cluster) -> None:
         "0",
     )
     cluster.json(*enable, "--manual")
-    shown = until(lambda: cluster.run("rebalance", "--dry-run").stdout, lambda text: "balance would move 1" in text)
+    shown = until(
+        lambda: cluster.run("rebalance", "--dry-run").stdout, accept=lambda text: "balance would move 1" in text
+    )
     assert "expected" in shown
     assert running_on(cluster, "busy") == ["a1", "a1"]
 
     cluster.json(*enable, "--score-load")
-    until(lambda: running_on(cluster, "busy"), lambda nodes: nodes == ["a1", "a2"])
-    explained = until(lambda: cluster.run("explain", "busy").stdout, lambda text: "measured-load" in text)
+    until(lambda: running_on(cluster, "busy"), accept=lambda nodes: nodes == ["a1", "a2"])
+    explained = until(lambda: cluster.run("explain", "busy").stdout, accept=lambda text: "measured-load" in text)
     assert "to balance load: a1 was at" in explained
     assert "moves from a1 to a2 to balance load" in cluster.run("events").stdout
-    until(lambda: cluster.run("rebalance", "--dry-run").stdout, lambda text: "within the threshold" in text)
+    until(lambda: cluster.run("rebalance", "--dry-run").stdout, accept=lambda text: "within the threshold" in text)
 
 
 def test_blocked_large_job_runs_after_defragmentation(cluster: Cluster) -> None:
@@ -88,7 +82,7 @@ def test_blocked_large_job_runs_after_defragmentation(cluster: Cluster) -> None:
     submit(cluster, "large", "180m", "--no-wait")
     assert "0 of 2 nodes fit" in cluster.run("explain", "large").stdout
     cluster.json("pool", "rebalancing", "default", "--strategy", "defragment", "--cooldown", "1", "--manual")
-    until(lambda: cluster.run("rebalance").stdout, lambda text: "default/large.0 then fits on" in text)
-    until(lambda: running_on(cluster, "large"), bool)
-    until(lambda: running_on(cluster, "small"), lambda nodes: len(nodes) == 2 and nodes[0] == nodes[1])
+    until(lambda: cluster.run("rebalance").stdout, accept=lambda text: "default/large.0 then fits on" in text)
+    until(lambda: running_on(cluster, "large"), accept=bool)
+    until(lambda: running_on(cluster, "small"), accept=lambda nodes: len(nodes) == 2 and nodes[0] == nodes[1])
     assert "to make room for default/large.0" in cluster.run("pool", "show", "default").stdout

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.browser import PageLog, chromium, shows, tab, until
+from tests.support.browser import PageLog, chromium, shows, tab, wait_for_script
 
 pytestmark = pytest.mark.browser
 
@@ -33,7 +33,7 @@ async def test_example_compares_policies_and_writes_a_report_that_needs_no_netwo
             log = PageLog(page)
             await page.goto(address)
             await shows(page, "The baseline is spread")
-            await until(page, "document.readyState === 'complete'")
+            await wait_for_script(page, "document.readyState === 'complete'")
             for title in (
                 "CPU used",
                 "Waiting time",

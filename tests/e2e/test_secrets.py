@@ -9,11 +9,9 @@ import json
 import os
 import signal
 import subprocess
-import time
 import zlib
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
 import msgpack
 import pytest
@@ -23,6 +21,7 @@ from scheduler.model.agent_protocol import ValuesReply, ValuesRequest
 from tests.support import images
 from tests.support.dev_cluster import Cluster
 from tests.support.fake_agent import FakeAgent
+from tests.support.polling import until
 
 pytestmark = pytest.mark.root
 
@@ -56,13 +55,6 @@ def small(tmp_path: Path) -> Iterator[Cluster]:
         yield cluster
     finally:
         cluster.run("dev", "stop")
-
-
-def eventually(probe: Callable[[], Any]) -> None:
-    deadline = time.monotonic() + 40
-    while not probe():
-        assert time.monotonic() < deadline
-        time.sleep(0.2)
 
 
 def has_marker(data: bytes) -> bool:
@@ -129,7 +121,7 @@ def run_from_private_registry(cluster: Cluster, directory: Path) -> None:
 
 
 def check_output(cluster: Cluster, job: str) -> None:
-    eventually(lambda: "read-only\n" in cluster.run("logs", job).stdout)
+    until(lambda: "read-only\n" in cluster.run("logs", job).stdout)
     logs = cluster.run("logs", job).stdout
     for content in (b"db://" + MARKER + b"@host", KEY):
         assert hashlib.sha256(content).hexdigest() in logs
@@ -143,7 +135,7 @@ def test_secret_reaches_the_workload_and_no_file(small: Cluster, tmp_path: Path)
     small.json("config-map", "put", "app", "level=visible-setting")
     assert "secret default/db does not exist" in small.json("job", "plan", str(job))["warnings"][0]
     assert "warning: secret default/db does not exist" in small.run("run", str(job)).stderr
-    eventually(lambda: "secret default/db does not exist" in small.run("job", "show", "web").stdout)
+    until(lambda: "secret default/db does not exist" in small.run("job", "show", "web").stdout)
     assert "default/web.0: secret default/db does not exist" in small.json("explain", "web")["reason"]
 
     put = ("secret", "put", "db", f"password={MARKER.decode()}", "--from-file", str(key))
@@ -160,7 +152,7 @@ def test_secret_reaches_the_workload_and_no_file(small: Cluster, tmp_path: Path)
     init = {"name": "leak", "command": ["/bin/sh", "-c", "echo $PASSWORD; exit 1"], "env": JOB["env"]}
     job.write_text(json.dumps({"name": "leak", "command": ["/bin/true"], "initContainers": [init]}))
     small.json("run", str(job))
-    eventually(lambda: "init container leak: " in small.run("job", "show", "leak").stdout)
+    until(lambda: "init container leak: " in small.run("job", "show", "leak").stdout)
     small.json("stop", "leak")
 
     outputs = [small.json("secret", "ls"), small.json("secret", "show", "db"), small.json("job", "show", "web")]
@@ -175,7 +167,7 @@ def test_secret_reaches_the_workload_and_no_file(small: Cluster, tmp_path: Path)
     assert leaks(small) == []
     assert len(in_memory()) == 3
     small.json("stop", "image")
-    eventually(lambda: len(in_memory()) == 1)
+    until(lambda: len(in_memory()) == 1)
 
     # The job pins the first version, which must be readable after the key is rotated.
     old_key = (small.directory / "secrets-key").read_text()

@@ -14,7 +14,7 @@ import subprocess
 import time
 import urllib.error
 import urllib.request
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -26,6 +26,7 @@ from tests.integration.sandbox_rig import alive
 from tests.support import images
 from tests.support.dev_cluster import EXAMPLES
 from tests.support.isolated_cluster import IsolatedCluster, cluster_with_images
+from tests.support.polling import until
 
 pytestmark = [pytest.mark.root, pytest.mark.netns]
 
@@ -106,14 +107,6 @@ def succeed(cluster: IsolatedCluster, *arguments: str, stdin: str | None = None)
     return ran.stdout
 
 
-def eventually(condition: Callable[[], Any], timeout_s: float = 60) -> Any:
-    deadline = time.monotonic() + timeout_s
-    while not (result := condition()):
-        assert time.monotonic() < deadline
-        time.sleep(0.1)
-    return result
-
-
 def allocations(cluster: IsolatedCluster, job: str) -> list[dict[str, Any]]:
     return list(cluster.json("job", "show", job)["allocations"])
 
@@ -155,7 +148,7 @@ def test_parts_start_once_and_connect_by_name(cluster: IsolatedCluster) -> None:
 def test_update_and_drain_under_load_drop_no_request(cluster: IsolatedCluster) -> None:
     load = {"name": "load", "command": ["/usr/bin/python3", "-c", LOAD], "nodeSelector": {"skerry/node": "a1"}}
     succeed(cluster, "run", "-", stdin=json.dumps(load))
-    eventually(lambda: "nginx" in cluster.run("logs", "load").stdout)
+    until(lambda: "nginx" in cluster.run("logs", "load").stdout)
     cluster.json("node", "cordon", "a1")
     cluster.json("node", "cordon", "a2")  # so the load crosses nodes, and the drain has something to move
     succeed(cluster, "run", "-", *WAIT, stdin=edited("web", "GREETING: Hello", "GREETING: Welcome"))
@@ -165,7 +158,7 @@ def test_update_and_drain_under_load_drop_no_request(cluster: IsolatedCluster) -
     cluster.json("node", "drain", "a3", "--wait")
     assert nodes_of(cluster, "web") <= {"a1", "a2"}
     cluster.json("stop", "load")
-    output = eventually(lambda: re.search(r"(?s).*total \d+", cluster.run("logs", "load").stdout))[0]
+    output = until(lambda: re.search(r"(?s).*total \d+", cluster.run("logs", "load").stdout))[0]
     assert "FAILED" not in output
     assert all(f"{host} {word}" in output for host in ("web:8000", "nginx") for word in ("Hello", "Welcome"))
     cluster.json("node", "uncordon", "a3")
@@ -203,7 +196,7 @@ def test_probe_hook_and_storage_limit_apply_inside_an_image(cluster: IsolatedClu
     }
     succeed(cluster, "run", "-", stdin=f"{json.dumps(unhealthy)}\n---\n{json.dumps(big)}")
     ends = {
-        job: eventually(lambda job=job: [each["exit"] for each in allocations(cluster, job) if each.get("exit")])[0]
+        job: until(lambda job=job: [each["exit"] for each in allocations(cluster, job) if each.get("exit")])[0]
         for job in ("unhealthy", "big")
     }
     assert ends["unhealthy"]["detail"].endswith("sh exited with code 3: output withheld, because the job uses secrets")
@@ -221,7 +214,7 @@ def test_data_survives_an_agent_restart_and_an_update(cluster: IsolatedCluster) 
     control(cluster, "kill", "a1", "a2")
     control(cluster, "start", "a1", "a2")
     logs = [cluster.directory / f"logs/{node}.log" for node in ("a1", "a2")]
-    eventually(lambda: all(log.read_text().count("sandboxer connected") == 2 for log in logs))
+    until(lambda: all(log.read_text().count("sandboxer connected") == 2 for log in logs))
     assert visit(cluster, url)["visits"] == visits + 1
 
     updates = (edited(job, "readinessProbe:", "shutdown_delay_seconds: 0\nreadinessProbe:") for job in before)
@@ -230,7 +223,7 @@ def test_data_survives_an_agent_restart_and_an_update(cluster: IsolatedCluster) 
         (new,) = allocations(cluster, job)
         assert (new["node"], new["attempt"]) == (old["node"], old["attempt"] + 1)
     assert "fast shutdown request" in shell(f"cat {cluster.directory}/a*/*/*postgres*/stderr")  # the image's STOPSIGNAL
-    after = eventually(lambda: visit_if_up(cluster, url))  # each node learns of the new endpoints by itself
+    after = until(lambda: visit_if_up(cluster, url))  # each node learns of the new endpoints by itself
     assert after["visits"] > visits + 1
     assert after["notes"] == ["it's kept"]
 
@@ -294,6 +287,6 @@ def test_dev_stop_leaves_nothing(cluster: IsolatedCluster) -> None:
 
     assert cluster.cgroups() == []
     assert not any(path.exists() for path in secret_files)
-    eventually(lambda: not [pid for pid, names in processes().items() if names & namespaces and alive(pid)])
-    eventually(lambda: [link["ifname"] for link in json.loads(shell("ip -json link"))] == ["lo"])
-    eventually(lambda: shell("ip netns list-id") == "")
+    until(lambda: not [pid for pid, names in processes().items() if names & namespaces and alive(pid)])
+    until(lambda: [link["ifname"] for link in json.loads(shell("ip -json link"))] == ["lo"])
+    until(lambda: shell("ip netns list-id") == "")

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import json
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from tests.support.dev_cluster import COMMAND_S, EXAMPLES, Cluster
+from tests.support.dev_cluster import EXAMPLES, Cluster
+from tests.support.polling import until
 
 pytestmark = pytest.mark.root
 
@@ -23,13 +23,6 @@ def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         yield cluster
     finally:
         cluster.run("dev", "stop")
-
-
-def until(condition: Callable[[], object]) -> None:
-    deadline = time.monotonic() + COMMAND_S
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.1)
 
 
 def batch(cluster: Cluster, tmp_path: Path, name: str, script: str, code: int, **fields: Any) -> str:

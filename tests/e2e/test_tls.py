@@ -10,7 +10,7 @@ import ssl
 import subprocess
 import sys
 import time
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 
 import pytest
@@ -28,6 +28,7 @@ from scheduler.server.identity import LINK_ROUTES, PUBLIC, PUBLIC_EXCHANGES_MAX
 from skerry.client.client import Client
 from skerry.lab.dev.layout import free_ports, load_or_make_layout
 from tests.support.dev_cluster import Cluster
+from tests.support.polling import until
 
 pytestmark = pytest.mark.root
 
@@ -94,13 +95,6 @@ async def connections_closed() -> AsyncIterator[None]:
     """Keep the event loop running briefly after a test, because aiohttp does not wait for TLS connections to close."""
     yield
     await asyncio.sleep(0.25)
-
-
-def until(condition: Callable[[], object]) -> None:
-    deadline = time.monotonic() + 60
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.05)
 
 
 async def try_link(address: str, path: str, context: ssl.SSLContext, replica: str = "") -> str:

@@ -11,7 +11,7 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Iterator
 from ipaddress import IPv4Network
 from pathlib import Path
 from typing import Any
@@ -28,6 +28,7 @@ from scheduler.model.task import Task
 from scheduler.model.types import Capacity, Limits, Workload
 from tests.support.guest_kernel import guest_kernel
 from tests.support.network_range import own_range
+from tests.support.polling import eventually
 
 DEADLINE_S = 30.0
 BOOT_DEADLINE_S = 200.0
@@ -98,16 +99,6 @@ def alive(pid: int) -> bool:
     except (FileNotFoundError, ProcessLookupError):  # the latter if it exits between open and read
         return False
     return state not in (b"Z", b"X")
-
-
-async def until(condition: Callable[[], object], what: str, deadline_s: float = DEADLINE_S) -> None:
-    """Wait for a condition of the outside world, with a deadline."""
-    try:
-        async with asyncio.timeout(deadline_s):
-            while not condition():  # noqa: ASYNC110 - nothing tells of another process
-                await asyncio.sleep(0.01)
-    except TimeoutError:
-        raise AssertionError(f"not within {deadline_s} s: {what}") from None
 
 
 both_drivers = pytest.mark.parametrize("driver", ["process", "oci"])
@@ -225,7 +216,7 @@ class Rig:
         signal.pidfd_send_signal(pidfd, signal.SIGKILL)
         os.close(pidfd)
         await self.client.close()
-        await until(lambda: not any(alive(process) for process in (pid, *journal)), "the sandboxer died")
+        await eventually(lambda: not any(alive(process) for process in (pid, *journal)), "the sandboxer died")
 
     async def end(self) -> None:
         """Stop everything and check that nothing is left, also after a failure."""
@@ -238,7 +229,7 @@ class Rig:
                 await client.stop(record.allocation, record.epoch, 0)
         await client.shutdown(stop_workloads=True)
         await client.close()
-        await until(lambda: not alive(pid), "the sandboxer ended")
+        await eventually(lambda: not alive(pid), "the sandboxer ended")
         assert trees(self.node) == []
         assert claims(self.directory) == []
 

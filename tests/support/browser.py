@@ -5,7 +5,6 @@ The browser is started here and not by Playwright, because it needs a seccomp fi
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import errno
 import json
@@ -25,6 +24,7 @@ from pathlib import Path
 from playwright.async_api import Page, async_playwright
 
 from agents.sandboxer.linux import seccomp
+from tests.support.polling import eventually
 
 NAMES = ("chromium", "chromium-browser", "google-chrome")
 START_S = 20.0
@@ -47,23 +47,21 @@ class PageLog:
         page.on("console", lambda message: message.type == "error" and self.errors.append(message.text))
 
 
-async def until(page: Page, script: str, limit_s: float = TIMEOUT_S) -> None:
+async def wait_for_script(page: Page, script: str, limit_s: float = TIMEOUT_S) -> None:
     """Wait for an expression to become true. `wait_for_function` needs `eval`, which the pages' policy forbids."""
-    deadline = time.monotonic() + limit_s
-    while not await page.evaluate(f"() => {{ try {{ return !!({script}); }} catch {{ return false; }} }}"):
-        assert time.monotonic() < deadline, f"not within {limit_s} s: {script}; errors: {await page.page_errors()}"
-        await asyncio.sleep(0.02)
+    guarded = f"() => {{ try {{ return !!({script}); }} catch {{ return false; }} }}"
+    await eventually(lambda: page.evaluate(guarded), script, limit_s, pause_s=0.02)
 
 
 async def shows(page: Page, text: str, limit_s: float = TIMEOUT_S) -> None:
     """Wait until the page shows this text."""
-    await until(page, f"document.body.innerText.includes({json.dumps(text)})", limit_s)
+    await wait_for_script(page, f"document.body.innerText.includes({json.dumps(text)})", limit_s)
 
 
 async def load(page: Page, address: str) -> None:
     """Open a report or the dashboard, and wait until its script has drawn it."""
     await page.goto(address)
-    await until(page, "document.documentElement.dataset.ready === 'yes'")
+    await wait_for_script(page, "document.documentElement.dataset.ready === 'yes'")
 
 
 async def settle(page: Page) -> None:

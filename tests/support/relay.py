@@ -1,68 +1,99 @@
-"""A TCP relay that simulates a partition by dropping all data without closing connections."""
+"""A TCP relay that simulates partitions without closing connections."""
 
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 
 
 class Relay:
-    """One directed link: whoever connects reaches `port`, while it is open."""
+    """Forward TCP connections to a port on loopback.
 
-    def __init__(self, port: int) -> None:
-        self.target = port
+    `hold` delays all data until `release`, as a partition does that is shorter than TCP's timeout. `cut` discards data,
+    so the connections that it affects never work again.
+    """
+
+    def __init__(self, upstream_port: Callable[[], int]) -> None:
+        self._upstream_port = upstream_port
         self.port = 0
+        self.forward_cut = False
+        self.backward_cut = False
+        self.forward_bytes_swallowed = 0
+        self.opened = 0
+        self._flowing = asyncio.Event()
+        self._flowing.set()
         self._server: asyncio.Server | None = None
-        self._open = asyncio.Event()
-        self._open.set()
+        self._writers: list[asyncio.StreamWriter] = []
         self._tasks: set[asyncio.Task[None]] = set()
-        self._writers: set[asyncio.StreamWriter] = set()
+        self._doomed: set[int] = set()
 
-    async def start(self, port: int) -> None:
-        self._server = await asyncio.start_server(self._connected, "127.0.0.1", port)
-        self.port = port
+    async def start(self, port: int = 0) -> None:
+        self._server = await asyncio.start_server(self._accept, "127.0.0.1", port)
+        self.port = self._server.sockets[0].getsockname()[1]
 
-    def cut(self) -> None:
-        """Nothing passes from now on; connections stay open and hang."""
-        self._open.clear()
-
-    def heal(self) -> None:
-        """What waited passes."""
-        self._open.set()
-
-    async def close(self) -> None:
-        if self._server is not None:
-            self._server.close()
-        for task in list(self._tasks):
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
-        for writer in self._writers:
-            writer.transport.abort()
-
-    async def _connected(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         task = asyncio.current_task()
         assert task is not None
         self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
-        self._writers.add(writer)
-        await self._open.wait()
+        self.opened += 1
+        number = self.opened
+        self._writers.append(writer)
         try:
-            far_reader, far_writer = await asyncio.open_connection("127.0.0.1", self.target)
-        except OSError:
-            writer.transport.abort()
+            await self._flowing.wait()
+            upstream_reader, upstream_writer = await asyncio.open_connection("127.0.0.1", self._upstream_port())
+        except (OSError, asyncio.CancelledError):
+            writer.close()
             return
-        self._writers.add(far_writer)
-        async with asyncio.TaskGroup() as group:
-            group.create_task(self._pump(reader, far_writer))
-            group.create_task(self._pump(far_reader, writer))
-        self._writers -= {writer, far_writer}
-
-    async def _pump(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        self._writers.append(upstream_writer)
         try:
-            while data := await reader.read(1 << 16):
-                await self._open.wait()
+            await asyncio.gather(
+                self._pump(number, reader, upstream_writer, True),
+                self._pump(number, upstream_reader, writer, False),
+            )
+        except asyncio.CancelledError:
+            return  # stop() ends it; streams log a cancelled acceptor as an error
+
+    async def _pump(
+        self, number: int, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, forward: bool
+    ) -> None:
+        try:
+            while data := await reader.read(65536):
+                await self._flowing.wait()
+                if self.forward_cut if forward else self.backward_cut:
+                    self._doomed.add(number)  # bytes are lost: this connection can never be right again
+                if number in self._doomed:
+                    self.forward_bytes_swallowed += len(data) if forward else 0
+                    continue
                 writer.write(data)
                 await writer.drain()
-        except OSError:
+        except (ConnectionError, asyncio.CancelledError):
             pass
         finally:
+            if number not in self._doomed:
+                writer.close()
+
+    def hold(self) -> None:
+        self._flowing.clear()
+
+    def release(self) -> None:
+        self._flowing.set()
+
+    def cut(self, *, forward: bool = True, backward: bool = True) -> None:
+        self.forward_cut, self.backward_cut = forward, backward
+
+    def heal(self, *, end_connections: bool = True) -> None:
+        """Let new connections through; old ones get EOF (as Toxiproxy does) or hang for ever."""
+        self.forward_cut = self.backward_cut = False
+        if end_connections:
+            for writer in self._writers:
+                writer.close()
+            self._writers.clear()
+
+    async def stop(self) -> None:
+        if self._server is not None:
+            self._server.close()
+        for writer in self._writers:
             writer.close()
+        for task in list(self._tasks):
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)

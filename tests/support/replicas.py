@@ -8,7 +8,6 @@ import secrets
 import signal
 import socket
 import sys
-import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -18,6 +17,7 @@ import msgspec
 
 from tests.support.fork_server import ForkedProcess
 from tests.support.network_range import own_range
+from tests.support.polling import eventually
 
 ROOT = Path(__file__).resolve().parents[2]
 PROGRAM = """
@@ -203,15 +203,12 @@ class ReplicaCluster:
         return str(await self.until(probe, timeout_s))
 
     async def until(self, probe: Callable[[], Any], timeout_s: float = 10.0) -> Any:
-        """Poll `probe` until it says something true."""
-        deadline = time.monotonic() + timeout_s
-        while True:
-            found = await probe()
-            if found:
-                return found
-            if time.monotonic() > deadline:
-                raise AssertionError(f"not within {timeout_s} s; logs:\n{self.logs()}")
-            await asyncio.sleep(0.02)
+        """Like `eventually`, with the replicas' logs in a failure."""
+        try:
+            return await eventually(probe, timeout_s=timeout_s, pause_s=0.02)
+        except AssertionError as error:
+            error.add_note(self.logs())
+            raise
 
     def logs(self) -> str:
         return "\n".join(

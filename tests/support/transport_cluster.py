@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
@@ -17,18 +17,11 @@ from cluster.runtime.rng import SeededRng
 from cluster.telemetry.trace import Tracer, file_tracer
 from cluster.transport.transport import LinkIdentity, PeerTransport
 from raft.messages import Append, AppendReply, Entry, Message
+from tests.support.polling import eventually
+from tests.support.relay import Relay
 
 TOKEN = "a-token-for-tests"
 DEADLINE_S = 8.0
-
-
-async def until(condition: Callable[[], Any], what: str, deadline_s: float = DEADLINE_S) -> None:
-    """Wait for a condition of the loop's own state, looking on every turn of the loop; fails loudly."""
-    loop = asyncio.get_running_loop()
-    end = loop.time() + deadline_s
-    while not condition():
-        assert loop.time() < end, f"within {deadline_s} s it never came true that {what}"
-        await asyncio.sleep(0.002)
 
 
 class Member:
@@ -127,85 +120,6 @@ def reply(number: int) -> AppendReply:
     return AppendReply(1, True, number, 0, 0, 0)
 
 
-class Relay:
-    """Forwards TCP to `upstream`; each direction can be swallowed, and connections can be ended."""
-
-    def __init__(self, upstream_port: Callable[[], int]) -> None:
-        self._upstream_port = upstream_port
-        self.port = 0
-        self.forward_cut = False
-        self.backward_cut = False
-        self.forward_bytes_swallowed = 0
-        self.opened = 0
-        self._server: asyncio.Server | None = None
-        self._writers: list[asyncio.StreamWriter] = []
-        self._tasks: set[asyncio.Task[None]] = set()
-        self._doomed: set[int] = set()
-
-    async def start(self) -> None:
-        self._server = await asyncio.start_server(self._accept, "127.0.0.1", 0)
-        self.port = self._server.sockets[0].getsockname()[1]
-
-    async def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        task = asyncio.current_task()
-        assert task is not None
-        self._tasks.add(task)
-        self.opened += 1
-        number = self.opened
-        self._writers.append(writer)
-        try:
-            upstream_reader, upstream_writer = await asyncio.open_connection("127.0.0.1", self._upstream_port())
-        except OSError:
-            writer.close()
-            return
-        self._writers.append(upstream_writer)
-        try:
-            await asyncio.gather(
-                self._pump(number, reader, upstream_writer, True),
-                self._pump(number, upstream_reader, writer, False),
-            )
-        except asyncio.CancelledError:
-            return  # stop() ends it; streams log a cancelled acceptor as an error
-
-    async def _pump(
-        self, number: int, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, forward: bool
-    ) -> None:
-        try:
-            while data := await reader.read(65536):
-                if self.forward_cut if forward else self.backward_cut:
-                    self._doomed.add(number)  # bytes are lost: this connection can never be right again
-                if number in self._doomed:
-                    self.forward_bytes_swallowed += len(data) if forward else 0
-                    continue
-                writer.write(data)
-                await writer.drain()
-        except (ConnectionError, asyncio.CancelledError):
-            pass
-        finally:
-            if number not in self._doomed:
-                writer.close()
-
-    def cut(self, *, forward: bool = True, backward: bool = True) -> None:
-        self.forward_cut, self.backward_cut = forward, backward
-
-    def heal(self, *, end_connections: bool = True) -> None:
-        """Let new connections through; old ones get EOF (as Toxiproxy does) or hang for ever."""
-        self.forward_cut = self.backward_cut = False
-        if end_connections:
-            for writer in self._writers:
-                writer.close()
-            self._writers.clear()
-
-    async def stop(self) -> None:
-        if self._server is not None:
-            self._server.close()
-        for writer in self._writers:
-            writer.close()
-        for task in list(self._tasks):
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
-
-
 @asynccontextmanager
 async def pair(*, relayed: bool = False, **overrides: Any) -> AsyncIterator[tuple[Member, Member, dict[str, Relay]]]:
     """n1 and n2; with `relayed`, each dials the other through the relay named ``n1~n2`` or ``n2~n1``."""
@@ -240,4 +154,4 @@ def is_up(member: Member, peer: str) -> bool:
 
 
 async def both_up(one: Member, two: Member) -> None:
-    await until(lambda: is_up(one, two.node) and is_up(two, one.node), "both links are up")
+    await eventually(lambda: is_up(one, two.node) and is_up(two, one.node), "both links are up")

@@ -9,7 +9,7 @@ import json
 import os
 import signal
 import sys
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 
 import aiohttp
@@ -22,6 +22,7 @@ from chaos.errors import AgentRefused
 from chaos.faults.links import LinkFault
 from skerry.lab.dev.control import DevCluster
 from tests.support.isolated_cluster import IsolatedCluster, isolated_cluster
+from tests.support.polling import eventually
 
 pytestmark = [pytest.mark.root, pytest.mark.netns]
 
@@ -60,12 +61,6 @@ async def harness(cluster: IsolatedCluster, lease_ms: int = 10_000) -> AsyncIter
     async with open_backend(DevCluster(cluster.info), lease_ms=lease_ms) as backend:
         assert backend.workloads is not None
         yield backend.workloads
-
-
-async def until(condition: Callable[[], bool]) -> None:
-    async with asyncio.timeout(30):
-        while not condition():  # noqa: ASYNC110
-            await asyncio.sleep(0.02)
 
 
 async def in_state(workloads: Workloads, allocation: str, state: str) -> Allocation:
@@ -164,7 +159,7 @@ async def test_pause_freezes_until_its_last_fault_is_healed(cluster: IsolatedClu
     async with harness(cluster) as workloads:
         await workloads.pause("f1", [FIRST, "default/absent.0"])
         await workloads.pause("f2", [FIRST])
-        await until(lambda: is_frozen(cluster, FIRST))
+        await eventually(lambda: is_frozen(cluster, FIRST))
         assert not is_frozen(cluster, SECOND)
         with pytest.raises(NotSent, match="paused"):
             await workloads.run(FIRST, ["true"])
@@ -182,7 +177,7 @@ async def test_killed_harness_leaves_no_fault(cluster: IsolatedCluster) -> None:
     try:
         assert process.stdout is not None
         assert await process.stdout.readline() == b"injected\n"
-        await until(lambda: is_frozen(cluster, FIRST))
+        await eventually(lambda: is_frozen(cluster, FIRST))
     finally:
         process.kill()
         await process.wait()
@@ -198,11 +193,11 @@ async def test_pause_ends_with_a_killed_agent_and_returns_after_its_restart(clus
     async with harness(cluster, LEASE_MS) as workloads:
         node = (await in_state(workloads, FIRST, "running")).node
         await workloads.pause("f1", [FIRST])
-        await until(lambda: is_frozen(cluster, FIRST))
+        await eventually(lambda: is_frozen(cluster, FIRST))
         await control.kill(node)
-        await until(lambda: not is_frozen(cluster, FIRST))
+        await eventually(lambda: not is_frozen(cluster, FIRST))
         await control.start(node)
-        await until(lambda: is_frozen(cluster, FIRST))
+        await eventually(lambda: is_frozen(cluster, FIRST))
         assert (await workloads.heal("f1")).lapsed == (node,)
         assert not is_frozen(cluster, FIRST)
 
@@ -215,8 +210,8 @@ async def test_pause_survives_a_killed_sandboxer_and_does_not_block_a_stop(clust
         client = await SandboxClient.connect(cluster.directory / node, start_if_absent=False)
         await asyncio.to_thread(cluster.on_node, node, "kill", f"-{signal.SIGKILL}", str(client.hello.pid))
         await client.close()
-        await until(lambda: not is_frozen(cluster, FIRST))
-        await until(lambda: is_frozen(cluster, FIRST))
+        await eventually(lambda: not is_frozen(cluster, FIRST))
+        await eventually(lambda: is_frozen(cluster, FIRST))
         await asyncio.to_thread(cluster.json, "job", "restart", "idle")
         await in_state(workloads, FIRST, "starting")
         assert (await workloads.heal("f1")).lapsed == (node,)
@@ -229,14 +224,14 @@ async def test_pause_ends_when_a_node_that_lost_both_agent_and_sandboxer_restart
     async with harness(cluster) as workloads:
         node = (await in_state(workloads, FIRST, "running")).node
         await workloads.pause("f1", [FIRST])
-        await until(lambda: is_frozen(cluster, FIRST))
+        await eventually(lambda: is_frozen(cluster, FIRST))
         client = await SandboxClient.connect(cluster.directory / node, start_if_absent=False)
         await client.close()
         await control.kill(node)
         os.kill(client.hello.pid, signal.SIGKILL)
         assert (await workloads.heal("f1")).lapsed == (node,)
     await control.start(node)
-    await until(lambda: not is_frozen(cluster, FIRST))
+    await eventually(lambda: not is_frozen(cluster, FIRST))
     async with harness(cluster) as workloads:
         await in_state(workloads, FIRST, "running")
 

@@ -19,7 +19,7 @@ from scheduler.model.routes import Backend, Match, RouteSpec
 from skerry.lab.dev.control import DevCluster
 from skerry.lab.ui.access import login_token
 from skerry.lab.ui.server import Dashboard
-from tests.support.browser import PageLog, chromium, load, press, shows, tab, type_key, until
+from tests.support.browser import PageLog, chromium, load, press, shows, tab, type_key, wait_for_script
 from tests.support.dashboard import TOKEN, FakeCluster, dashboard
 from tests.support.isolated_cluster import isolated_cluster
 from tests.support.large_cluster import get, large_replica
@@ -55,7 +55,7 @@ async def test_login_keyboard_and_forms(browser, tmp_path):
         await enter(page)
         assert await page.evaluate("document.activeElement.textContent") == "Cut"
         await enter(page)
-        await until(page, "document.querySelectorAll('.link.bad').length === 2")
+        await wait_for_script(page, "document.querySelectorAll('.link.bad').length === 2")
         assert sorted(await cluster.active()) == [("n1", "n2"), ("n2", "n1")]
         assert await page.evaluate("document.activeElement.textContent") == "Cut", "a refresh keeps the focus"
 
@@ -68,14 +68,14 @@ async def test_login_keyboard_and_forms(browser, tmp_path):
         log.errors.clear()  # the 400 response
         await page.fill("[name=latency]", "70ms")
         await press(page, "Inject")
-        await until(page, """document.querySelector('[aria-label="Link from n1 to n3: 70 ms"]')""")
+        await wait_for_script(page, """document.querySelector('[aria-label="Link from n1 to n3: 70 ms"]')""")
 
-        await until(page, "!document.querySelector('dialog[open]')")
+        await wait_for_script(page, "!document.querySelector('dialog[open]')")
         await type_key(page, "s")
         await press(page, "Split")
-        await until(page, "document.querySelectorAll('.faults li').length === 3")
+        await wait_for_script(page, "document.querySelectorAll('.faults li').length === 3")
         for key, text in (("2", "Shard owner"), ("5", "minority-leader"), ("6", "No runs yet")):
-            await until(page, "!document.querySelector('dialog[open]')")
+            await wait_for_script(page, "!document.querySelector('dialog[open]')")
             await type_key(page, key)
             await shows(page, text)
         assert log.errors == []
@@ -110,15 +110,15 @@ async def test_clicks_cut_delay_and_kill_real_allocations(tmp_path):
             log = PageLog(page)
             await load(page, f"{server.make_url('/')}?token={login_token(cluster.token)}#/jobs/default/peer")
             await click("Link from peer.0 to peer.1", "Cut")
-            await until(page, drawn("Link from peer.1 to peer.0: cut"))
+            await wait_for_script(page, drawn("Link from peer.1 to peer.0: cut"))
             await click("Allocation peer.2", "Delay its links by")
-            await until(page, drawn("Link from peer.0 to peer.2: 100 ms"))
+            await wait_for_script(page, drawn("Link from peer.0 to peer.2: 100 ms"))
             assert await asyncio.gather(*(asyncio.to_thread(reaches, 0, peer) for peer in (1, 2))) == [False, True]
             await click("Allocation peer.1", "Kill")
-            await until(page, drawn("Allocation peer.1: killed"))
+            await wait_for_script(page, drawn("Allocation peer.1: killed"))
             await press(page, "Heal all")
-            await until(page, drawn("Allocation peer.1: running"))
-            await until(page, "!document.querySelector('.link.bad, .link.warn')")
+            await wait_for_script(page, drawn("Allocation peer.1: running"))
+            await wait_for_script(page, "!document.querySelector('.link.bad, .link.warn')")
             assert log.errors == []
 
 
@@ -255,7 +255,7 @@ async def test_routes_lead_to_a_job_with_its_charts_and_scaling_decisions(browse
         assert log.errors == []
 
         del cluster.documents["/v1/jobs/default/web/autoscaling"]
-        await until(page, "document.querySelector('[aria-label=Autoscaling] [role=alert]')")
+        await wait_for_script(page, "document.querySelector('[aria-label=Autoscaling] [role=alert]')")
         await shows(page, "Placement")
 
 

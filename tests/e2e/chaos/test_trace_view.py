@@ -13,7 +13,7 @@ from playwright.async_api import Page
 from chaos.trace.events import Event, Trace
 from chaos.trace.reader import read_trace
 from chaos.view.page import render
-from tests.support.browser import PageLog, chromium, load, settle, tab, type_key, until
+from tests.support.browser import PageLog, chromium, load, settle, tab, type_key, wait_for_script
 from tests.support.traces.builder import good_run
 from tests.support.traces.view_runs import long_run, partitioned_run
 
@@ -96,7 +96,7 @@ async def test_the_page_draws_lanes_and_a_click_shows_an_event_with_its_causes(p
 
 
 async def _hash(page: Page) -> str:
-    await until(page, "location.hash.includes('ev=')")
+    await wait_for_script(page, "location.hash.includes('ev=')")
     return await page.evaluate("location.hash")
 
 
@@ -153,14 +153,14 @@ async def test_the_wheel_zooms_where_the_pointer_is_and_a_drag_moves(page, writt
     scale = await page.evaluate("skerry.view.scale")
     await page.mouse.move(x, y)
     await page.mouse.wheel(0, -240)
-    await until(page, f"skerry.view.scale < {scale} / 1.5")
+    await wait_for_script(page, f"skerry.view.scale < {scale} / 1.5")
     assert abs(await page.evaluate(under) - before) < scale, "what was under the pointer stays there, to a pixel"
     first = await page.evaluate("skerry.view.first")
     await page.mouse.move(600, 500)
     await page.mouse.down()
     await page.mouse.move(500, 500)
     await page.mouse.up()
-    await until(page, f"skerry.view.first > {first}")
+    await wait_for_script(page, f"skerry.view.first > {first}")
     assert await page.evaluate("skerry.state.picked") == -1, "a drag picks nothing"
 
 
@@ -169,11 +169,11 @@ async def test_search_finds_text_and_refs(page, written, good):
     await page.evaluate("document.getElementById('chart').focus()")
     await type_key(page, "/")
     await page.keyboard.insert_text("outcome-unknown")
-    await until(page, "skerry.state.hits && skerry.state.hits.length === 1")
+    await wait_for_script(page, "skerry.state.hits && skerry.state.hits.length === 1")
     assert "1 event" in await page.evaluate("document.getElementById('pane-found').textContent")
     ref = good.events[5].ref
     await page.evaluate(f"(() => {{ const f = document.getElementById('find'); f.value = '{ref}'; f.oninput(); }})()")
-    await until(page, "skerry.state.picked === 5")
+    await wait_for_script(page, "skerry.state.picked === 5")
 
 
 async def test_hostile_trace_is_rendered_as_text(page, written):
@@ -194,7 +194,7 @@ async def test_hostile_trace_is_rendered_as_text(page, written):
         await page.evaluate(f"skerry.actions.pick({event}, true)")
         assert await page.evaluate("document.getElementById('pane-event').textContent.includes('</script>')")
     await page.evaluate("(() => { const f = document.getElementById('find'); f.value = 'onerror'; f.oninput(); })()")
-    await until(page, "skerry.state.hits && skerry.state.hits.length > 0")
+    await wait_for_script(page, "skerry.state.hits && skerry.state.hits.length > 0")
     await settle(page)
     assert await page.evaluate("window.hacked === undefined && document.querySelectorAll('img').length === 0")
 
@@ -311,7 +311,7 @@ async def test_matrix_and_logs_follow_the_cursor(page, written):
     await type_key(page, ">")
     assert await page.evaluate("skerry.state.cursor") > 2e6
     await page.evaluate("location.hash = '#at=3.5'")
-    await until(page, "document.getElementById('cursor-time').textContent === '3.500 s'")
+    await wait_for_script(page, "document.getElementById('cursor-time').textContent === '3.500 s'")
     assert (await _rows(page, "matrix"))[0] == "n1 - ✓ ✓"
     assert (await _rows(page, "logs"))[0] == "n1 follower 2 1* 1* 2* 2*"
     assert {"client-n1", "client-n2"} <= set(await page.evaluate(PAINTED))

@@ -37,9 +37,10 @@ from scheduler.model.agent_protocol import ProbeRequest
 from scheduler.model.catalog import CatalogUpdate, Endpoint, JobEntry, Policy, Service, ServicePort
 from scheduler.model.network import ClusterNetwork, NodeSubnet
 from scheduler.model.types import NetworkRule, PortMapping
-from tests.integration.sandbox_rig import CLUSTER, Rig, assignment, until
+from tests.integration.sandbox_rig import CLUSTER, Rig, assignment
 from tests.support.catalogs import NODE, history
 from tests.support.isolated_cluster import isolated_network
+from tests.support.polling import eventually
 
 pytestmark = [pytest.mark.root, pytest.mark.netns]
 
@@ -325,7 +326,7 @@ async def test_flows_of_an_allowed_peer_end_with_the_peer(world: World) -> None:
         world.outside.socket(socket.SOCK_DGRAM, address="10.200.9.1").sendto(b"node", (db.address, 7))
         return not list(iter(lambda: echo.recv(9), b"node"))
 
-    await until(is_denied, "whoever has the address next is denied")
+    await eventually(is_denied, "whoever has the address next is denied")
 
 
 async def test_node_with_another_subnet_gives_up_its_old_address(world: World) -> None:
@@ -354,7 +355,7 @@ async def test_rules_that_are_removed_right_after_an_update_are_restored(world: 
     await world.publish(policies=(Policy("n/db", ()),))
     shell(f"nft {damage.format(bridge_name(CLUSTER, node.rig.node))}")
     assert client.connect(db.address, 80) == "refused"
-    await until(lambda: client.connect(db.address, 80, timeout_s=SILENCE_S) == "dropped", "the policy holds again")
+    await eventually(lambda: client.connect(db.address, 80, timeout_s=SILENCE_S) == "dropped", "the policy holds again")
 
 
 async def test_translated_reply_cannot_become_a_packet_for_the_tunnel(world: World) -> None:
@@ -446,7 +447,7 @@ async def test_rules_routes_and_names_survive_updates_restarts_and_flushes(world
             return ask(dns.message.make_query(name, "A"), second.gateway, timeout=TIMEOUT_S)
 
     new_echo.settimeout(0.01)
-    await until(moved, "the UDP flow moves to the new endpoint")
+    await eventually(moved, "the UDP flow moves to the new endpoint")
     new.socket(port=80)
     bridge = bridge_name(CLUSTER, second.rig.node)
     resolver = firewall.resolver_pid(bridge)
@@ -467,10 +468,10 @@ async def test_rules_routes_and_names_survive_updates_restarts_and_flushes(world
         f"ip route flush root {NETWORK.range} type unreachable",
     ):
         shell(damage)
-        await until(lambda: client.connect(VIP, 80, timeout_s=0.05) == "open", f"{damage} is repaired")
-    await until(lambda: shell("ip route").count("unreachable") == 2, "the range is unreachable again")
+        await eventually(lambda: client.connect(VIP, 80, timeout_s=0.05) == "open", f"{damage} is repaired")
+    await eventually(lambda: shell("ip route").count("unreachable") == 2, "the range is unreachable again")
     os.kill(resolver, signal.SIGKILL)
-    await until(lambda: firewall.resolver_pid(bridge) not in (0, resolver), "the DNS server is started again")
+    await eventually(lambda: firewall.resolver_pid(bridge) not in (0, resolver), "the DNS server is started again")
     assert str(lookup("web").answer[0][0]) == VIP
     assert new.connect(second.gateway, resolver_process.DNS_PORT, REMOTE.address) == "open"
     with new.namespace.entered(), pytest.raises(dns.exception.Timeout):  # not an open resolver
@@ -495,8 +496,8 @@ async def test_node_reports_why_names_do_not_resolve(world: World, monkeypatch: 
             patched.setattr(manager, "ensure_resolver", lambda *_: resolver_process.DNS_PORT)
             patched.setattr(target, name, broken)
             network.on_catalog(replace(network.catalog.full(), index=network.catalog.index + 1))
-            await until(lambda problem=problem: problem in "".join(network.problems), problem)
-        await until(lambda: not network.problems, "the warning ends")
+            await eventually(lambda problem=problem: problem in "".join(network.problems), problem)
+        await eventually(lambda: not network.problems, "the warning ends")
 
 
 async def test_firewall_that_drops_forwarded_traffic_is_opened_unless_forbidden(world: World) -> None:
@@ -508,7 +509,7 @@ async def test_firewall_that_drops_forwarded_traffic_is_opened_unless_forbidden(
     workload = await node.run("n/out.0")
     world.outside.socket(port=80)
     shell("iptables -P FORWARD DROP")
-    await until(lambda: "agent.open_firewall" in "".join(node.network.problems), "the remedy is reported")
+    await eventually(lambda: "agent.open_firewall" in "".join(node.network.problems), "the remedy is reported")
     assert workload.connect(THERE, 80, timeout_s=SILENCE_S) == "dropped"
     assert "drops forwarded traffic" in (await node.network.probe(ProbeRequest(1, ("remote",)))).failure
     await node.stop_agent()
@@ -538,10 +539,12 @@ async def test_overlapping_range_and_missing_vxlan_are_clear_errors(
         await world.publish(healthy=False)
         with pytest.raises(PrestartFailed, match="the kernel has no VXLAN: run `modprobe vxlan`"):
             await node.run("n/web.0")
-    await until(lambda: not node.network.problems, "the node recovers by itself")
+    await eventually(lambda: not node.network.problems, "the node recovers by itself")
     await node.run("n/web.0")
     shell(f"ip route add 10.200.9.0/25 nexthop via {THERE} nexthop via {STRANGER}")
-    await until(lambda: "route to 10.200.9.0/25" in "".join(node.network.problems), "a later route is reported too")
+    await eventually(
+        lambda: "route to 10.200.9.0/25" in "".join(node.network.problems), "a later route is reported too"
+    )
     shell("ip route delete 10.200.9.0/25")
 
 

@@ -34,7 +34,7 @@ class Field:
     def __init__(self, directory: Path, cluster: ReplicaCluster) -> None:
         self.directory = directory
         self.cluster = cluster
-        self.proxies = {node: Relay(cluster.link_ports["n1"]) for node in NODES}
+        self.proxies = {node: Relay(lambda: cluster.link_ports["n1"]) for node in NODES}
         self.agents: dict[str, AgentProcess] = {}
 
     async def start(self) -> None:
@@ -95,7 +95,7 @@ class Field:
         agent = self.agents[node].process
         assert agent is not None
         if how == "cut off":
-            self.proxies[node].cut()
+            self.proxies[node].hold()
         else:
             agent.send_signal(signal.SIGSTOP if how == "stopped" else signal.SIGKILL)
 
@@ -103,7 +103,7 @@ class Field:
         agent = self.agents[node]
         assert agent.process is not None
         if how == "cut off":
-            self.proxies[node].heal()
+            self.proxies[node].release()
         elif how == "stopped":
             agent.process.send_signal(signal.SIGCONT)
         else:
@@ -126,13 +126,13 @@ async def field(tmp_path: Path, other_cgroups: object) -> AsyncIterator[Field]:
             yield field
         finally:
             for relay in field.proxies.values():
-                relay.heal()
+                relay.release()
             for agent in field.agents.values():
                 if agent.process is not None and agent.process.poll() is None:
                     agent.process.send_signal(signal.SIGCONT)
                 await agent.clean_up()
             for relay in field.proxies.values():
-                await relay.close()
+                await relay.stop()
 
 
 def alive(pid: int) -> bool:

@@ -27,23 +27,23 @@ class Partitioned(ReplicaCluster):
     async def __aenter__(self) -> Partitioned:
         await super().__aenter__()
         for (fr, to), port in self.relay_ports.items():
-            self.proxies[fr, to] = Relay(self.link_ports[to])
+            self.proxies[fr, to] = Relay(lambda to=to: self.link_ports[to])
             await self.proxies[fr, to].start(port)
         return self
 
     async def __aexit__(self, *exc: object) -> None:
         await super().__aexit__(*exc)
         for relay in self.proxies.values():
-            await relay.close()
+            await relay.stop()
 
     def isolate(self, node: str) -> None:
         for pair, relay in self.proxies.items():
             if node in pair:
-                relay.cut()
+                relay.hold()
 
     def heal(self) -> None:
         for relay in self.proxies.values():
-            relay.heal()
+            relay.release()
 
 
 @pytest.fixture
@@ -111,7 +111,7 @@ async def test_a_cut_off_leader_serves_no_stale_read_and_confirms_no_heartbeat(c
 async def test_follower_cut_off_from_the_leader_reports_unknown_outcome(cluster: Partitioned) -> None:
     leader = await cluster.whole()
     follower = next(cluster.followers(leader))
-    cluster.proxies[follower, leader].cut()
+    cluster.proxies[follower, leader].hold()
     with pytest.raises(ProblemResponse) as caught:
         await cluster.submit("deaf", via=follower)
     assert caught.value.code in ("outcome-unknown", "peer-unreachable", "not-leader", "no-quorum")

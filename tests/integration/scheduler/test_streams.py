@@ -8,8 +8,9 @@ from typing import Any
 
 from skerry.client.client import Client
 from tests.support.fake_agent import FakeAgent
+from tests.support.polling import eventually
+from tests.support.relay import Relay
 from tests.support.replicas import ReplicaCluster
-from tests.support.transport_cluster import Relay, until
 
 JOBS = 240
 AT_ONCE = 80
@@ -30,7 +31,7 @@ async def test_no_write_is_lost_or_duplicated_when_the_leader_dies(tmp_path: Pat
                     acknowledged.append(await client.jobs.submit(job, request_id=f"r{number}"))
 
             async def strike() -> None:
-                await until(lambda: len(acknowledged) >= JOBS // 3, "a third is done", deadline_s=20)
+                await eventually(lambda: len(acknowledged) >= JOBS // 3, "a third is done", timeout_s=20)
                 await cluster.replicas[old].kill()
 
             await asyncio.gather(strike(), *(submit(number) for number in range(JOBS)))

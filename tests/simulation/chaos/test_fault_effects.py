@@ -34,7 +34,8 @@ from chaos.sim.sandboxer import SANDBOXER_DIRECTORY
 from chaos.sim.scenarios import scenario_profile
 from chaos.sim.world import ProcessHost, SimHost, World
 from tests.support.faults.network_effects import MEASUREMENTS, measure, network_faults
-from tests.support.faults.probes import PORT, REPLICAS, FixedRoles, ProbedNetwork, scheduled, until
+from tests.support.faults.probes import PORT, REPLICAS, FixedRoles, ProbedNetwork, scheduled
+from tests.support.polling import eventually
 
 
 def simulate(replicas: int, test: Callable[[SimCluster, ProcessHost, Any], Awaitable[None]]) -> None:
@@ -150,10 +151,10 @@ class Lab:
 
     async def start(self) -> None:
         self.cluster.start()
-        await until(self.cluster.leader, "a leader")
+        await eventually(self.cluster.leader, "a leader")
         self.leader = self.cluster.leader() or ""
         await self.submit(replicas=1)
-        await until(self.node.running, "the workload")
+        await eventually(self.node.running, "the workload")
 
     @contextlib.asynccontextmanager
     async def fault(self, parameters: str = 'target = "leader"') -> AsyncIterator[None]:
@@ -243,26 +244,26 @@ async def node_loses(lab: Lab, lost: set[str], *, identity: bool = False) -> Non
         assert ALL_PARTS - lab.running_parts() == lost
         kept = {AGENT_DIRECTORY, SANDBOXER_DIRECTORY} & set(lab.host("a1").disks.names())
         assert len(kept) == (0 if identity else 2)
-    await until(lambda: lab.running_parts() >= {"agent", "sandboxer"}, "the node to start")
+    await eventually(lambda: lab.running_parts() >= {"agent", "sandboxer"}, "the node to start")
     assert lab.lost_unsynced("a1") == ("workload" in lost)
 
 
 async def sandboxer_dies_in_the_next_launch(lab: Lab) -> None:
     for point in range(len(CRASH_POINTS) - 1):  # the last one is in a workload's exit
-        await until(lambda: lab.running_parts() == ALL_PARTS, "the node to run")
+        await eventually(lambda: lab.running_parts() == ALL_PARTS, "the node to run")
         sandboxer = lab.node.sandboxer
         assert sandboxer is not None
         async with lab.fault(f"{ON_AGENT}; point = {point}"):
             await asyncio.sleep(2)
             assert sandboxer.process.alive
             await lab.submit(replicas=1)
-            await until(lambda old=sandboxer: not old.process.alive, "the sandboxer to die")
+            await eventually(lambda old=sandboxer: not old.process.alive, "the sandboxer to die")
         await asyncio.sleep(5)
 
 
 async def capacity_changes(lab: Lab) -> None:
     async with lab.fault(f"{ON_AGENT}; cpu = 1234"):
-        await until(lambda: "agent" not in lab.running_parts(), "the agent to stop")
+        await eventually(lambda: "agent" not in lab.running_parts(), "the agent to stop")
     await lab.recovers()
     nodes = await lab.status.get("/v1/nodes")
     assert nodes is not None
@@ -324,7 +325,7 @@ async def replica_exits_on_its_next_write(lab: Lab) -> None:
     async with lab.fault():
         with contextlib.suppress(NoResponse, AssertionError):
             await lab.submit(timeout_s=1)
-        await until(lambda: not process.alive, "the replica to exit")
+        await eventually(lambda: not process.alive, "the replica to exit")
         assert "Input/output error" in repr(process.exited.exception())
     await lab.recovers()
 
@@ -359,18 +360,18 @@ async def data_is_erased(lab: Lab) -> None:
     async with lab.fault():
         assert DATA not in lab.host().disks.names()
         assert await lab.port() == "silent"
-    await until(lambda: DATA in lab.host().disks.names(), "the replica to start")
+    await eventually(lambda: DATA in lab.host().disks.names(), "the replica to start")
     assert "marker" not in durable_files(lab)
 
 
 async def successor_loses_power(lab: Lab) -> None:
     loop = asyncio.get_running_loop()
     async with lab.fault('after = "300ms"'):
-        await until(lambda: lab.cluster.leader() not in (None, lab.leader), "a successor")
+        await eventually(lambda: lab.cluster.leader() not in (None, lab.leader), "a successor")
         successor, elected_s = lab.cluster.leader() or "", loop.time()
-        await until(lambda: not lab.host(successor).powered, "the successor to lose power")
+        await eventually(lambda: not lab.host(successor).powered, "the successor to lose power")
         assert loop.time() - elected_s == pytest.approx(0.3, abs=0.02)
-        await until(lab.cluster.leader, "a third leader, which needs the first one's vote")
+        await eventually(lab.cluster.leader, "a third leader, which needs the first one's vote")
     await lab.recovers()
 
 

@@ -19,6 +19,7 @@ from chaos.faults.links import Pair
 from chaos.scenario.cluster_status import StatusReader
 from chaos.scenario.nemesis import Nemesis
 from chaos.scenario.schema import ScheduledFault, fault_schedule, parse_scenario
+from tests.support.polling import eventually
 
 REPLICAS = ("n1", "n2", "n3", "n4", "n5")
 AGENT = "a1"
@@ -36,13 +37,6 @@ def scheduled(step: str) -> ScheduledFault:
     """Parse a step as a scenario file would contain it, with ``;`` for line breaks."""
     lines = ['name = "measure"', 'duration = "60s"', "[[at]]", 't = "0s"', 'for = "60s"', *step.split(";")]
     return fault_schedule(parse_scenario("\n".join(lines), "measure.toml"))[0]
-
-
-async def until(holds: Callable[[], object], what: str) -> None:
-    deadline_s = asyncio.get_running_loop().time() + TIMEOUT_S
-    while not holds():
-        assert asyncio.get_running_loop().time() < deadline_s, f"timed out: {what}"
-        await asyncio.sleep(0.005)
 
 
 class Events:
@@ -158,7 +152,7 @@ class ProbedNetwork:
             async with asyncio.timeout(within_s):
                 connection, end = await self._dial(pair)
                 message = self._write(end, connection, HEADER.size)
-                await until(lambda: message in self.arrived_s or end.closed, "a message on a new connection")
+                await eventually(lambda: message in self.arrived_s or end.closed, "a message on a new connection")
         except (TimeoutError, ConnectionError):
             return False
         if keep:

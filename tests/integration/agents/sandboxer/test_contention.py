@@ -11,7 +11,8 @@ from msgspec.structs import replace
 
 from agents.sandboxer.cgroups import detect
 from scheduler.model.types import Capacity
-from tests.integration.sandbox_rig import CLUSTER, Rig, assignment, until
+from tests.integration.sandbox_rig import CLUSTER, Rig, assignment
+from tests.support.polling import eventually
 
 pytestmark = pytest.mark.root
 
@@ -44,7 +45,7 @@ async def test_workload_above_its_memory_request_is_oom_killed_first(rig: Rig) -
     within = await rig.client.start(
         assignment("default/within.0", "python3", "-c", hold, memory=0, booked=Capacity(1, MACHINE_BYTES * 9 // 10, 9))
     )
-    await until(lambda: Path(within.output, "stdout").read_text(), "it has its memory")
+    await eventually(lambda: Path(within.output, "stdout").read_text(), "it has its memory")
     tree = Path(detect.read_mounts().v1["memory"], detect.tree_name(None, CLUSTER, rig.node))
     limit = tree / "memory.limit_in_bytes"
     assert MACHINE_BYTES * 9 // 10 < int(limit.read_text()) < MACHINE_BYTES, "something is left to the system"
@@ -66,7 +67,7 @@ async def test_oom_killer_picks_by_usage_over_limit_and_priority(rig: Rig, prior
     for name, used, limit in (("small", 40, 56), ("large", 70, 512)):
         wanted = assignment(f"default/{name}.0", "python3", "-c", hold, str(used), memory=limit * MIB)
         record = await rig.client.start(replace(wanted, priority=priority if name == "small" else 0))
-        await until(Path(record.output, "stdout").read_text, "it has its memory")
+        await eventually(Path(record.output, "stdout").read_text, "it has its memory")
     tree = Path(detect.read_mounts().v1["memory"], detect.tree_name(None, CLUSTER, rig.node))
     (tree / "memory.limit_in_bytes").write_text(str(160 * MIB))
     await rig.client.usage()

@@ -20,7 +20,8 @@ from agents.sandboxer import journal, protocol
 from agents.sandboxer.cgroups import base
 from agents.sandboxer.linux import syscalls
 from agents.sandboxer_client import SandboxerGone, SandboxerRefused
-from tests.integration.sandbox_rig import CLUSTER, Rig, alive, assignment, both_drivers, children, trees, until
+from tests.integration.sandbox_rig import CLUSTER, Rig, alive, assignment, both_drivers, children, trees
+from tests.support.polling import eventually
 
 pytestmark = pytest.mark.root
 
@@ -73,7 +74,7 @@ async def test_sandboxer_kill_spares_keep_workloads_kills_stop_workloads_and_pre
     await rig.renew(60.0)
     strict = await rig.client.start(assignment("default/strict.0", "sleep", "100", on_disconnect="stop", epoch=7))
     await rig.kill_sandboxer()
-    await until(lambda: not alive(strict.pid), "the stop workload died with it")
+    await eventually(lambda: not alive(strict.pid), "the stop workload died with it")
     assert alive(keep.pid)
     await rig.connect()
     assert rig.client.incarnation != first
@@ -114,7 +115,7 @@ async def test_active_deadline_counts_from_the_original_start_after_adoption(rig
     short = await rig.client.start(assignment("default/short.0", "sleep", "100", active_deadline_s=2))
     over_s = time.monotonic() + 2
     await rig.kill_sandboxer()
-    await until(lambda: time.monotonic() > over_s, "its time is over")
+    await eventually(lambda: time.monotonic() > over_s, "its time is over")
     assert alive(short.pid)
     await rig.connect()
     adopted = await rig.record("default/short.0")
@@ -131,7 +132,7 @@ async def test_exit_while_no_sandboxer_ran_has_unknown_status(rig: Rig, shared: 
     record = await rig.client.start(assignment("default/gone.0", *waits_for(shared / "go", 3)))
     await rig.kill_sandboxer()
     (shared / "go").touch()
-    await until(lambda: syscalls.process_stat(record.pid) is None, "it ended and was reaped")
+    await eventually(lambda: syscalls.process_stat(record.pid) is None, "it ended and was reaped")
     await rig.connect()
     ended = (await rig.exited("default/gone.0")).exit
     assert ended is not None
@@ -155,7 +156,7 @@ async def test_fences_and_exits_outlive_the_sandboxer(rig: Rig) -> None:
     await rig.client.stop("default/b.0", 30, 0)
     await rig.client.start(assignment("default/c.0", "true", epoch=40))
     record = await rig.exited("default/c.0", 40)
-    await until(lambda: not os.path.exists(record.cgroup), "its exit is durable")
+    await eventually(lambda: not os.path.exists(record.cgroup), "its exit is durable")
     await rig.client.forget("default/c.0", 40)
     await rig.client.start(assignment("default/d.0", "true", epoch=50))  # what was journalled before it is durable
     await rig.kill_sandboxer()
@@ -195,7 +196,7 @@ async def test_kill_at_every_step_of_a_start_and_an_exit(
         go.touch()
     request = asyncio.ensure_future(rig.client.start(assignment("default/w.0", "/bin/sh", "-c", script, epoch=3)))
     await asyncio.wait([request], timeout=30)
-    await until(lambda: not alive(dying), f"it died at {step}")
+    await eventually(lambda: not alive(dying), f"it died at {step}")
     await asyncio.gather(request, return_exceptions=True)
     await rig.client.close()
     await rig.connect()
@@ -211,7 +212,7 @@ async def test_kill_at_every_step_of_a_start_and_an_exit(
     again = await rig.client.start(assignment("default/w.0", "/bin/sh", "-c", script, epoch=3))
     assert again.state == "exited"
     assert not ran or marker.read_text() == "x\n"
-    await until(lambda: not os.path.exists(record.cgroup), "its cgroup is removed")
+    await eventually(lambda: not os.path.exists(record.cgroup), "its cgroup is removed")
     assert (await rig.client.start(assignment("default/w.0", "sleep", "9", epoch=4))).state == "running"
 
 
@@ -222,7 +223,7 @@ async def test_a_stop_whose_sandboxer_died_is_finished_by_the_next(make_rig: Cal
     record = await rig.client.start(assignment("default/w.0", "sleep", "100", epoch=3))
     with pytest.raises(SandboxerGone):
         await rig.client.stop("default/w.0", 3, 5)
-    await until(lambda: not alive(dying), "it died")
+    await eventually(lambda: not alive(dying), "it died")
     await rig.client.close()
     await rig.connect()
     ended = (await rig.exited("default/w.0", 3)).exit
@@ -248,7 +249,7 @@ async def test_a_reused_process_id_is_never_signalled(rig: Rig) -> None:
         assert not alive(record.pid)
         stranger.kill()
     linux_kill(os.pidfd_open(init))
-    await until(lambda: not alive(init), "the init ended, and with it its hold on the node's users")
+    await eventually(lambda: not alive(init), "the init ended, and with it its hold on the node's users")
 
 
 async def test_orphan_cgroups_are_removed_at_startup(rig: Rig) -> None:
@@ -256,7 +257,7 @@ async def test_orphan_cgroups_are_removed_at_startup(rig: Rig) -> None:
     for tree in trees(rig.node):
         os.mkdir(f"{tree}/default_half.0@4")
     await rig.connect()
-    await until(lambda: not any(os.path.exists(f"{tree}/default_half.0@4") for tree in trees(rig.node)), "removed")
+    await eventually(lambda: not any(os.path.exists(f"{tree}/default_half.0@4") for tree in trees(rig.node)), "removed")
     assert await rig.client.list() == []
 
 
@@ -357,7 +358,7 @@ async def test_shutdown_without_stop_workloads_leaves_them_running(rig: Rig) -> 
     record = await rig.client.start(assignment("default/w.0", "sleep", "100"))
     pid = rig.client.hello.pid
     await rig.client.shutdown(stop_workloads=False)
-    await until(lambda: not alive(pid), "it left")
+    await eventually(lambda: not alive(pid), "it left")
     assert alive(record.pid)
     await rig.client.close()
     await rig.connect()

@@ -22,9 +22,10 @@ from agents.sandboxer_client import SandboxerRefused, WorkloadRecord
 from scheduler.model import drivers
 from scheduler.model.task import Realtime
 from skerry.base.errors import SkerryError
-from tests.integration.sandbox_rig import DEADLINE_S, Rig, alive, assignment, command_name, until
+from tests.integration.sandbox_rig import DEADLINE_S, Rig, alive, assignment, command_name
 from tests.support import wasm
 from tests.support.budget import sample
+from tests.support.polling import eventually
 
 PROGRAMS = {
     "exit": "echo out; echo err >&2; exit 3",
@@ -96,7 +97,7 @@ async def start(node: Rig, name: str, program: str, on_disconnect: str = "keep")
     record = await request_start(node, name, program, on_disconnect)
     if program == "wait":
         assert record.state == "running", record
-        await until(lambda: output(record) == "ready\n", "the workload wrote its line", deadline_s=200)
+        await eventually(lambda: output(record) == "ready\n", "the workload wrote its line", timeout_s=200)
     return record
 
 
@@ -105,7 +106,7 @@ async def start_fenced(node: Rig, name: str) -> list[int]:
     if node.driver != "microvm":
         return processes(await start(node, name, "wait", "stop"))
     record = await request_start(node, name, "wait", "stop")
-    await until(lambda: any(command_name(pid).startswith("qemu") for pid in processes(record)), "QEMU runs")
+    await eventually(lambda: any(command_name(pid).startswith("qemu") for pid in processes(record)), "QEMU runs")
     return processes(record)
 
 
@@ -197,7 +198,7 @@ async def test_stop_workload_dies_with_the_sandboxer(node: Rig) -> None:
     await node.renew(120)
     fenced = await start_fenced(node, "d/orphan.0")
     await node.kill_sandboxer()
-    await until(lambda: not any(map(alive, fenced)), "the workload died")
+    await eventually(lambda: not any(map(alive, fenced)), "the workload died")
     await node.connect()
 
 
@@ -217,7 +218,7 @@ async def test_exec_reports_status_and_errors_and_is_killed_when_cancelled(node:
     with pytest.raises(SandboxerRefused, match="missing"):
         await run("/missing")
     running = asyncio.create_task(run("/bin/sh", "-c", "echo pid=$$; exec sleep 600"))
-    await until(lambda: "pid=" in (node.directory / "exec").read_text(), "the command runs")
+    await eventually(lambda: "pid=" in (node.directory / "exec").read_text(), "the command runs")
     running.cancel()
     pid = (node.directory / "exec").read_text().rpartition("=")[2].strip()
     async with asyncio.timeout(DEADLINE_S):

@@ -13,7 +13,8 @@ import pytest
 from agents.hooks import Launch
 from agents.sandboxer.execs import EXECS_PER_ATTEMPT_MAX
 from agents.sandboxer_client import SandboxerRefused, WorkloadRecord
-from tests.integration.sandbox_rig import Rig, assignment, both_drivers, until
+from tests.integration.sandbox_rig import Rig, assignment, both_drivers
+from tests.support.polling import eventually
 
 pytestmark = [pytest.mark.root, both_drivers]
 
@@ -42,7 +43,7 @@ async def test_command_is_set_up_like_the_workload_also_after_adoption(rig: Rig,
     launch = Launch.of(job)
     launch.spec = {"user": {"uid": uid, "gid": 5, "groups": [7]}, "capabilities": ["CHOWN", "KILL"]}
     stdout = Path((await rig.client.start(job, launch=launch)).output, "stdout")
-    await until(lambda: stdout.read_text().endswith("end\n"), "the workload has described itself")
+    await eventually(lambda: stdout.read_text().endswith("end\n"), "the workload has described itself")
     expected = await asyncio.to_thread(stdout.read_text)
     assert await run(rig, "sh", "-c", DESCRIBE) == (0, expected)
     await rig.kill_sandboxer()
@@ -73,7 +74,7 @@ async def test_status_terminal_and_errors(rig: Rig) -> None:
 async def test_command_and_its_children_are_killed(rig: Rig, ending: str) -> None:
     record = await rig.client.start(assignment(NAME, "sleep", "60"))
     task = asyncio.create_task(run(rig, "sh", "-c", "sleep 60 & wait"))
-    await until(lambda: processes(record) == 3, "the command and its child run")
+    await eventually(lambda: processes(record) == 3, "the command and its child run")
     if ending == "stop":
         await rig.client.stop(NAME, 1)
         assert await task == (137, "")
@@ -83,7 +84,7 @@ async def test_command_and_its_children_are_killed(rig: Rig, ending: str) -> Non
     else:
         await (rig.client.close() if ending == "disconnect" else rig.kill_sandboxer())
     await asyncio.gather(task, return_exceptions=True)
-    await until(lambda: processes(record) == 1, "only the workload is left")
+    await eventually(lambda: processes(record) == 1, "only the workload is left")
 
 
 async def test_number_of_commands_is_limited(rig: Rig) -> None:

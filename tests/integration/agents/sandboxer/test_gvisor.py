@@ -17,7 +17,8 @@ from agents.hooks import Launch
 from agents.sandboxer.drivers import checkpoint
 from agents.sandboxer.spec import Mount
 from agents.sandboxer_client import WorkloadRecord
-from tests.integration.sandbox_rig import Rig, assignment, children, until
+from tests.integration.sandbox_rig import Rig, assignment, children
+from tests.support.polling import eventually
 
 pytestmark = [pytest.mark.root, pytest.mark.asyncio(loop_scope="module")]
 
@@ -63,7 +64,7 @@ async def test_workload_with_read_only_mounts_is_migrated(node: Rig, tmp_path: P
     old, new = (f"d/{name}.{int(read_only_root)}" for name in ("old", "new"))
     source = await start(node, old, tmp_path, read_only_root=read_only_root, incoming=False)
     destination = await start(node, new, tmp_path, read_only_root=read_only_root, incoming=True)
-    await until(lambda: lines(source), "the source counts", deadline_s=100)
+    await eventually(lambda: lines(source), "the source counts", timeout_s=100)
     full = os.statvfs_result((1, 1, 0, 0, checkpoint.SPARE_BYTES + 100_000, 0, 0, 0, 0, 0))
     [sandbox] = (pid for pid in children(source.pid) if b"boot" in Path(f"/proc/{pid}/cmdline").read_bytes())  # noqa: ASYNC240
     with mock.patch("os.statvfs", return_value=full), pytest.raises(OSError, match="has 64 MiB free"):
@@ -77,7 +78,7 @@ async def test_workload_with_read_only_mounts_is_migrated(node: Rig, tmp_path: P
     with received:
         await asyncio.gather(send(), node.client.migrate(new, 1, "receive", received.fileno()))
     await node.client.migrate(new, 1, "resume")
-    await until(lambda: len(lines(destination)) > 1, "the destination counts", deadline_s=100)
+    await eventually(lambda: len(lines(destination)) > 1, "the destination counts", timeout_s=100)
     assert lines(destination)[1].split() == [str(len(lines(source)) + 2), *lines(source)[0].split()[1:]]
     assert "secretsecretkept" in lines(source)[0]
     for name in (old, new):

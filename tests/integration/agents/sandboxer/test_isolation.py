@@ -8,7 +8,8 @@ from pathlib import Path
 import pytest
 
 from agents.sandboxer_client import WorkloadRecord
-from tests.integration.sandbox_rig import Rig, assignment, until
+from tests.integration.sandbox_rig import Rig, assignment
+from tests.support.polling import eventually
 
 pytestmark = pytest.mark.root
 
@@ -111,7 +112,7 @@ async def test_two_workloads_neither_see_nor_signal_nor_share_memory_with_each_o
     name = f"skerry-{rig.node}"
     leaves = f"ipcmk -M 4096 >/dev/null; touch /dev/shm/{name}; hostname first; echo ready; exec sleep 100"
     first = await rig.client.start(assignment("p/first.0", "/bin/sh", "-c", leaves))
-    await until(lambda: Path(first.output, "stdout").read_text() == "ready\n", "the first one has left its traces")
+    await eventually(lambda: Path(first.output, "stdout").read_text() == "ready\n", "the first one has left its traces")
     shows = f"""ls -d /proc/[0-9]* | wc -l; kill -0 {first.pid} 2>/dev/null || echo no-such
         ls /dev/shm | wc -l; ipcs -m | grep -c 0x; hostname"""
     said = (await output_of(rig, "p/second.0", "/bin/sh", "-c", shows)).split()

@@ -11,7 +11,8 @@ from collections.abc import Callable
 import pytest
 
 from agents.sandboxer_client import SandboxerRefused
-from tests.integration.sandbox_rig import Rig, alive, assignment, both_drivers, until
+from tests.integration.sandbox_rig import Rig, alive, assignment, both_drivers
+from tests.support.polling import eventually
 
 pytestmark = pytest.mark.root
 
@@ -32,7 +33,7 @@ async def test_lease_expiry_without_an_agent_stops_only_stop_workloads(rig: Rig)
     )
     keep = await rig.client.start(assignment("default/keep.0", "sleep", "100"))
     await rig.client.close()
-    await until(lambda: not alive(strict.pid), "the stop workload is fenced")
+    await eventually(lambda: not alive(strict.pid), "the stop workload is fenced")
     late_s = (now_ns() - deadline_ns) / 1e9 - 1.0
     assert -0.05 <= late_s <= LATE_S
     assert alive(keep.pid)
@@ -47,7 +48,7 @@ async def test_past_the_deadline_or_under_an_older_registration_nothing_starts(r
     deadline_ns = await rig.renew(0.2, 5)
     with pytest.raises(SandboxerRefused) as older:
         await rig.client.start(strict, registration=4)
-    await until(lambda: now_ns() > deadline_ns, "the lease ran out")
+    await eventually(lambda: now_ns() > deadline_ns, "the lease ran out")
     with pytest.raises(SandboxerRefused) as late:
         await rig.client.start(strict, registration=5)
     assert (older.value.reason, late.value.reason, late.value.retry_may_help) == ("no-lease", "no-lease", True)
@@ -61,7 +62,7 @@ async def test_sandboxer_paused_past_the_deadline_fences_before_applying_a_renew
     strict = await rig.client.start(sleeper, registration=5)
     os.kill(rig.client.hello.pid, signal.SIGSTOP)
     try:
-        await until(lambda: now_ns() > deadline_ns, "the lease ran out")
+        await eventually(lambda: now_ns() > deadline_ns, "the lease ran out")
         renewal = asyncio.ensure_future(rig.client.renew(now_ns() + 30_000_000_000, 6))
         await asyncio.sleep(0)  # it is in the socket when the sandboxer goes on
     finally:

@@ -18,7 +18,8 @@ from agents.hooks import Launch
 from agents.sandboxer.drivers.microvm import disk
 from agents.sandboxer.drivers.microvm.precopy import Qmp
 from agents.sandboxer_client import SandboxerRefused, WorkloadRecord
-from tests.integration.sandbox_rig import Rig, assignment, children, until
+from tests.integration.sandbox_rig import Rig, assignment, children
+from tests.support.polling import eventually
 
 pytestmark = [pytest.mark.root, pytest.mark.qemu, pytest.mark.asyncio(loop_scope="module")]
 
@@ -46,7 +47,7 @@ async def node(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Rig]:
     try:
         await rig.connect()
         record = await start(rig, "d/vm.0")
-        await until(lambda: len(counted(record)) > 1, "the guest counts", deadline_s=200)
+        await eventually(lambda: len(counted(record)) > 1, "the guest counts", timeout_s=200)
         yield rig
     finally:
         await rig.end()
@@ -142,7 +143,7 @@ async def test_source_continues_after_a_broken_transfer_and_the_destination_fail
     assert not counted(await node.exited("d/broken.0"))
     await node.client.migrate("d/vm.0", 1, "resume")
     before = len(counted(source))
-    await until(lambda: len(counted(source)) > before + 1, "the source counts again")
+    await eventually(lambda: len(counted(source)) > before + 1, "the source counts again")
 
 
 async def transfer(node: Rig, destination: str, image: str = "image") -> WorkloadRecord:
@@ -176,7 +177,7 @@ async def test_source_continues_if_a_complete_transfer_is_not_committed(node: Ri
     await node.connect()
     assert len(counted(source)) == before
     await node.client.migrate("d/vm.0", 1, "resume")
-    await until(lambda: len(counted(source)) > before + 1, "the source counts again")
+    await eventually(lambda: len(counted(source)) > before + 1, "the source counts again")
     await node.client.stop("d/unused.0", 1)
     assert not counted(await node.exited(destination.allocation))
 
@@ -184,7 +185,7 @@ async def test_source_continues_if_a_complete_transfer_is_not_committed(node: Ri
 async def test_migrated_guest_continues_at_a_new_address_and_gets_its_stop_signal(node: Rig) -> None:
     source, destination = await record_of(node, "d/vm.0"), await transfer(node, "d/moved.0")
     await node.client.migrate("d/moved.0", 1, "resume")
-    await until(lambda: len(counted(destination)) > 1, "the destination counts")
+    await eventually(lambda: len(counted(destination)) > 1, "the destination counts")
     assert destination.address != source.address
     assert get(destination) == SECRET
     await node.client.stop("d/moved.0", 1)

@@ -17,7 +17,8 @@ import pytest
 from agents.hooks import Launch
 from agents.sandboxer.spec import Mount
 from agents.sandboxer_client import SandboxerGone, WorkloadRecord
-from tests.integration.sandbox_rig import Rig, assignment, children, command_name, until
+from tests.integration.sandbox_rig import Rig, assignment, children, command_name
+from tests.support.polling import eventually
 
 pytestmark = pytest.mark.root
 
@@ -76,7 +77,7 @@ def listing(root: Path) -> list[Path]:
 
 async def nothing_is_left(rig: Rig) -> None:
     pid = rig.client.hello.pid
-    await until(lambda: [*map(command_name, children(pid))] == ["skerry-journal"], "all processes have ended")
+    await eventually(lambda: [*map(command_name, children(pid))] == ["skerry-journal"], "all processes have ended")
     assert str(rig.directory) not in await asyncio.to_thread(Path("/proc/self/mounts").read_text)
 
 
@@ -114,7 +115,7 @@ async def test_other_user_has_a_home_and_binds_low_ports_on_the_bridge(rig: Rig,
 async def test_host_network_and_stop_signal_after_adoption(rig: Rig, image: Path) -> None:
     script = "trap 'echo bye; exit 7' QUIT; readlink /proc/self/ns/net; while :; do sleep 0.02; done"
     record = await start(rig, image, script, network="host", stop_signal=int(signal.SIGQUIT))
-    await until(lambda: output(record), "it runs")
+    await eventually(lambda: output(record), "it runs")
     await rig.kill_sandboxer()
     await rig.connect()
     await rig.client.stop(NAME, 1, 30)
@@ -191,7 +192,7 @@ async def test_hanging_runc_blocks_nothing_and_a_stop_ends_it(make_rig: Callable
     await nothing_is_left(rig)
     hang.touch()
     starting = asyncio.create_task(rig.client.start(assignment(NAME, "true")))
-    await until(lambda: not hang.exists(), "runc hangs")
+    await eventually(lambda: not hang.exists(), "runc hangs")
     await rig.client.stop(NAME, 1, 60)
     ended = (await starting).exit
     assert ended is not None

@@ -18,7 +18,8 @@ from agents.sandboxer.cgroups import base
 from agents.sandboxer.linux import uids
 from agents.sandboxer_client import WorkloadRecord
 from tests.integration.agents.sandboxer.test_isolation import output_of, said_by
-from tests.integration.sandbox_rig import Rig, assignment, trees, until
+from tests.integration.sandbox_rig import Rig, assignment, trees
+from tests.support.polling import eventually
 
 pytestmark = pytest.mark.root
 
@@ -71,7 +72,7 @@ async def test_init_has_the_same_uid_and_no_privileges(rig: Rig) -> None:
     path = next(tree for tree in trees(rig.node) if "/pids/" in tree) + "/u_w.0@1"
     identity = json.loads(base.get_identity(path) or b"")
     init = identity["init"]
-    await until(lambda: status_of(init)["CapPrm"].strip() == "0" * 16, "the init, which may be later, waits")
+    await eventually(lambda: status_of(init)["CapPrm"].strip() == "0" * 16, "the init, which may be later, waits")
     assert status_of(init)["Uid"].split() == status_of(init)["Gid"].split() == [str(user_of(record))] * 4
 
 
@@ -100,7 +101,7 @@ async def test_working_directory_is_usable_below_a_private_directory(rig: Rig) -
     assert said_by(record).splitlines() == ["/scratch", "/scratch /tmp", "one", "three", "fixed", "two"]
     assert owner_of(record, "file")[0] == owner_of(record)[0] in uids.parse_range("")
     await rig.client.forget("u/w.0", 1)
-    await until(lambda: not Path(record.output).exists(), "all of it is removed")
+    await eventually(lambda: not Path(record.output).exists(), "all of it is removed")
 
 
 async def test_node_keeps_its_range_when_its_sandboxer_is_killed(rig: Rig) -> None:

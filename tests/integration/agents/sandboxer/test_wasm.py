@@ -20,8 +20,9 @@ import wasmtime
 from agents.hooks import Launch
 from agents.sandboxer.spec import Mount
 from agents.sandboxer_client import WorkloadRecord
-from tests.integration.sandbox_rig import Rig, alive, assignment, children, command_name, until
+from tests.integration.sandbox_rig import Rig, alive, assignment, children, command_name
 from tests.support import wasm
+from tests.support.polling import eventually
 
 pytestmark = [pytest.mark.root, pytest.mark.asyncio(loop_scope="module")]
 NUMBERS = itertools.count()
@@ -138,7 +139,7 @@ async def test_second_start_maps_the_cached_code_and_cannot_reach_the_cache(node
     first, second = await start(node, program), await start(node, program)
     assert "memfd:skerry-module" not in Path(f"/proc/{first.pid}/maps").read_text()
     assert "memfd:skerry-module" in Path(f"/proc/{second.pid}/maps").read_text()
-    await until(lambda: Path(second.output, "stdout").read_text(), "the module ran")
+    await eventually(lambda: Path(second.output, "stdout").read_text(), "the module ran")
     status = Path(f"/proc/{second.pid}/status").read_text()
     assert "Seccomp:\t2" in status
     assert "Uid:\t0\t" not in status
@@ -150,9 +151,9 @@ async def test_second_start_maps_the_cached_code_and_cannot_reach_the_cache(node
 
 async def test_fork_server_is_replaced_and_its_workloads_survive(node: Rig) -> None:
     record = await start(node, wasm.module(wasm.sleep(600)))
-    await until(lambda: children(fork_server(node)), "the next launcher was forked")
+    await eventually(lambda: children(fork_server(node)), "the next launcher was forked")
     processes = [fork_server(node), *children(fork_server(node))]
     os.kill(processes[0], signal.SIGKILL)
-    await until(lambda: not any(map(alive, processes)), "the fork server and its launcher died")
+    await eventually(lambda: not any(map(alive, processes)), "the fork server and its launcher died")
     assert (await run(node, wasm.module(wasm.exit_with(7))))[0].code == 7
     assert alive(record.pid)

@@ -15,7 +15,8 @@ import pytest
 from agents.sandboxer import protocol
 from agents.sandboxer.cgroups import detect
 from agents.sandboxer_client import SandboxClient, SandboxerRefused, SandboxerUnavailable, WorkloadRecord
-from tests.integration.sandbox_rig import CLUSTER, Decoys, Rig, alive, assignment, both_drivers, children, trees, until
+from tests.integration.sandbox_rig import CLUSTER, Decoys, Rig, alive, assignment, both_drivers, children, trees
+from tests.support.polling import eventually
 
 pytestmark = pytest.mark.root
 
@@ -41,7 +42,7 @@ async def test_command_starts_in_working_dir_or_else_in_its_scratch_directory(ri
     script = ("/bin/sh", "-c", 'echo "$(pwd -P) $HOME"')
     chosen = await rig.client.start(assignment("default/chosen.0", *script, working_dir="/usr/share"))
     default = await rig.client.start(assignment("default/default.0", *script))
-    await until(lambda: bool(output(chosen) and output(default)), "both have printed their directory")
+    await eventually(lambda: bool(output(chosen) and output(default)), "both have printed their directory")
     assert output(chosen).split()[0] == "/usr/share"
     directory, home = output(default).split()
     assert directory == home
@@ -109,7 +110,7 @@ async def test_a_program_that_cannot_be_executed_is_start_failed_with_the_reason
     assert (record.exit.reason, record.exit.code, record.exit.status_known) == ("start-failed", None, False)
     assert says in record.exit.detail
     assert command in record.exit.detail
-    await until(lambda: not os.path.exists(record.cgroup), "its cgroup is removed")
+    await eventually(lambda: not os.path.exists(record.cgroup), "its cgroup is removed")
 
 
 @pytest.mark.parametrize(
@@ -139,7 +140,7 @@ async def test_directories_a_thousand_deep_are_removed_without_harm(rig: Rig) ->
     assert ended is not None
     assert ended.code == 0
     await rig.client.forget("default/deep.0", 1)
-    await until(lambda: not os.path.exists(record.output), "its working directory is removed")
+    await eventually(lambda: not os.path.exists(record.output), "its working directory is removed")
     assert await rig.record("default/deep.0") is None, "who removed it still answers"
 
 
@@ -197,7 +198,7 @@ async def test_cpu_is_limited_to_the_quota_and_usage_is_reported(rig: Rig) -> No
 async def test_stopped_workload_can_exit_during_its_grace_period(rig: Rig) -> None:
     script = "trap 'echo bye; exit 5' TERM; echo up; while :; do sleep 0.05; done"
     record = await rig.client.start(assignment("default/kind.0", "/bin/sh", "-c", script))
-    await until(lambda: "up" in output(record), "it runs")
+    await eventually(lambda: "up" in output(record), "it runs")
     await rig.client.stop("default/kind.0", 1, 20)
     ended = (await rig.exited("default/kind.0")).exit
     assert ended is not None
@@ -208,7 +209,7 @@ async def test_stopped_workload_can_exit_during_its_grace_period(rig: Rig) -> No
 async def test_a_workload_that_ignores_sigterm_is_killed_after_its_grace(rig: Rig) -> None:
     script = "trap '' TERM; echo up; while :; do sleep 0.05; done"
     record = await rig.client.start(assignment("default/deaf.0", "/bin/sh", "-c", script))
-    await until(lambda: "up" in output(record), "it runs")
+    await eventually(lambda: "up" in output(record), "it runs")
     began = time.monotonic()
     await rig.client.stop("default/deaf.0", 1, 0.4)  # shorter than its own
     ended = (await rig.exited("default/deaf.0")).exit
@@ -220,7 +221,7 @@ async def test_a_workload_that_ignores_sigterm_is_killed_after_its_grace(rig: Ri
 async def test_a_stop_without_a_grace_uses_the_workloads_own(rig: Rig) -> None:
     script = "trap '' TERM; echo up; while :; do sleep 0.05; done"
     record = await rig.client.start(assignment("default/own.0", "/bin/sh", "-c", script, grace_s=1))
-    await until(lambda: "up" in output(record), "it runs")
+    await eventually(lambda: "up" in output(record), "it runs")
     began = time.monotonic()
     await rig.client.stop("default/own.0", 1, None)
     ended = (await rig.exited("default/own.0")).exit
@@ -242,7 +243,7 @@ async def test_a_plain_program_ends_at_sigterm_without_waiting(rig: Rig) -> None
 async def test_leftover_processes_are_killed_when_the_main_process_exits(rig: Rig) -> None:
     script = "setsid sleep 1000 & setsid sleep 1000 & echo ready; sleep 0.2; exit 4"
     record = await rig.client.start(assignment("default/mess.0", "/bin/sh", "-c", script))
-    await until(lambda: "ready" in output(record), "it runs")
+    await eventually(lambda: "ready" in output(record), "it runs")
     left = children(record.pid)
     assert len(left) >= 2
     ended = (await rig.exited("default/mess.0")).exit
@@ -416,7 +417,7 @@ async def test_output_is_bounded_on_disk_and_offsets_stay_valid(rig: Rig) -> Non
     record = await rig.client.start(assignment("default/loud.0", "/bin/sh", "-c", script))
     await rig.exited("default/loud.0")
     path = Path(record.output, "stdout")
-    await until(lambda: path.stat().st_blocks * 512 <= 1 << 20, "the oldest output is punched out")
+    await eventually(lambda: path.stat().st_blocks * 512 <= 1 << 20, "the oldest output is punched out")
     assert os.stat(path).st_size == 300 * 16384 + 6
     data = (await asyncio.to_thread(path.read_bytes)).lstrip(b"\0")
     assert len(data) <= 1 << 20
@@ -438,7 +439,7 @@ async def test_shutdown_stops_all_workloads_and_leaves_nothing(rig: Rig, other_c
     await rig.client.shutdown(stop_workloads=True)
     assert trees(rig.node) == []
     assert not (rig.directory / protocol.SOCKET_NAME).exists()
-    await until(lambda: not any(alive(pid) for pid in [*pids, sandboxer]), "every process is gone")
+    await eventually(lambda: not any(alive(pid) for pid in [*pids, sandboxer]), "every process is gone")
     other_cgroups.check()
 
 
@@ -448,7 +449,7 @@ async def test_sigterm_shuts_down_in_the_same_way(rig: Rig) -> None:
     pidfd = os.pidfd_open(sandboxer)
     signal.pidfd_send_signal(pidfd, signal.SIGTERM)
     os.close(pidfd)
-    await until(lambda: not alive(sandboxer), "it ended")
+    await eventually(lambda: not alive(sandboxer), "it ended")
     assert not alive(record.pid)
     assert trees(rig.node) == []
     assert not (rig.directory / protocol.SOCKET_NAME).exists()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from typing import Any
 
 import aiohttp
@@ -15,6 +15,7 @@ from toxiproxy.exceptions import InvalidToxic, NotFound, ProxyExists
 
 from chaos.backends.proxy.proxies import Registry
 from chaos.backends.proxy.server import application
+from tests.support.polling import eventually
 
 DEADLINE_S = 10.0
 
@@ -78,13 +79,6 @@ class World:
         reader, writer = await asyncio.open_connection(*_split(self.registry.get(name).spec.listen))
         self.writers.append(writer)
         return reader, writer
-
-
-async def until(condition: Callable[[], bool]) -> None:
-    """Counters have no one to wake us: look again until the deadline."""
-    async with asyncio.timeout(DEADLINE_S):
-        while not condition():  # noqa: ASYNC110
-            await asyncio.sleep(0.005)
 
 
 def _split(address: str) -> tuple[str, int]:
@@ -211,7 +205,9 @@ async def test_blackhole_drops_bytes_already_buffered_in_the_proxy(world: World)
     streams[1].write(b"more")
     counters = world.registry.get("n1~n2").counters["upstream"]
 
-    await until(lambda: counters.received >= 200_004 and counters.discarded + counters.forwarded >= counters.received)
+    await eventually(
+        lambda: counters.received >= 200_004 and counters.discarded + counters.forwarded >= counters.received
+    )
     assert counters.forwarded == at_cut
     await world.call("DELETE", "/proxies/n1~n2/toxics/cut")
     assert await asyncio.wait_for(streams[0].read(), DEADLINE_S) == b""  # closed, so that peers dial again
@@ -265,7 +261,7 @@ async def test_connection_during_blackhole_is_accepted_but_not_dialed_upstream(w
     writer.write(b"anyone there?")
     counters = world.registry.get("n1~n2").counters["upstream"]
 
-    await until(lambda: counters.discarded >= 13)
+    await eventually(lambda: counters.discarded >= 13)
     assert world.upstream.connections == 0
     assert counters.forwarded == 0
     await world.call("POST", "/reset")
@@ -283,7 +279,7 @@ async def test_one_direction_can_be_cut_alone(world: World) -> None:
     await world.upstream.until(lambda: world.upstream.received == b"12")
     counters = world.registry.get("n1~n2").counters["downstream"]
 
-    await until(lambda: counters.discarded >= 1)
+    await eventually(lambda: counters.discarded >= 1)
     assert counters.forwarded == 1
     streams[1].close()
     await world.upstream.until(lambda: world.upstream.ended == 1)
@@ -298,7 +294,7 @@ async def test_a_side_that_closes_during_a_cut_is_not_noticed_until_the_heal(wor
     world.upstream.writers[0].write(b"x" * 10)
     counters = world.registry.get("n1~n2").counters["downstream"]
 
-    await until(lambda: counters.discarded >= 10)
+    await eventually(lambda: counters.discarded >= 10)
     assert world.upstream.ended == 0
     world.registry.remove_toxic("n1~n2", "timeout_upstream")
     await world.upstream.until(lambda: world.upstream.ended == 1)
@@ -371,7 +367,7 @@ async def test_latency_delays_and_its_removal_delivers_at_once(world: World) -> 
     await world.upstream.until(lambda: world.upstream.received == b"12")
     counters = world.registry.get("n1~n2").counters["downstream"]
 
-    await until(lambda: counters.received >= 2)
+    await eventually(lambda: counters.received >= 2)
     world.registry.remove_toxic("n1~n2", "latency_downstream")
     assert await asyncio.wait_for(streams[0].readexactly(1), DEADLINE_S) == b"2"
     streams[1].close()
@@ -384,7 +380,7 @@ async def test_held_bytes_are_delivered_after_the_hold_on_the_same_connection(wo
     streams[1].write(b"held")
     counters = world.registry.get("n1~n2").counters["upstream"]
 
-    await until(lambda: counters.received >= 5)
+    await eventually(lambda: counters.received >= 5)
     assert counters.forwarded == 1
     world.registry.remove_toxic("n1~n2", "hold_upstream")
     assert await asyncio.wait_for(streams[0].readexactly(4), DEADLINE_S) == b"held"
@@ -402,7 +398,7 @@ async def test_toxicity_is_drawn_once_per_connection_from_the_seed(world: World)
             before = relay.counters["downstream"].received
             discarded = relay.counters["downstream"].discarded
             writer.write(b"x")
-            await until(lambda before=before: relay.counters["downstream"].received > before)  # type: ignore[misc]
+            await eventually(lambda before=before: relay.counters["downstream"].received > before)  # type: ignore[misc]
             outcomes.append(relay.counters["downstream"].discarded > discarded)
             writer.close()
         await registry.close()

@@ -20,7 +20,7 @@ from cluster.net.interfaces import DialFailed
 from cluster.net.tcp import AiohttpNetwork
 from raft.errors import NotLeader
 from skerry.base.errors import OutcomeUnknown
-from tests.support.transport_cluster import until
+from tests.support.polling import eventually
 
 READ, SUBMIT = "token-that-reads", "token-that-submits"
 READER = Access(Scope.READ)
@@ -311,7 +311,7 @@ async def test_calls_past_the_limit_are_429_and_streams_do_not_count():
     async with served(requests_max=2) as (api, http):
         api.hold = asyncio.Event()
         waiting = [asyncio.create_task(http.get("/v1/things/a", headers=auth())) for _ in range(2)]
-        await until(lambda: api.entered == 2, "two calls are in progress")
+        await eventually(lambda: api.entered == 2, "two calls are in progress")
         async with http.get("/v1/things/a", headers=auth()) as answer:
             assert (answer.status, (await problem(answer))["code"]) == (429, "too-many-requests")
         async with http.get("/v1/events", headers=auth()) as answer:

@@ -21,7 +21,7 @@ from cluster.net.tcp import AiohttpNetwork
 from skerry.base.errors import OutcomeUnknown
 from skerry.client.client import Client
 from skerry.client.stream import Stream, open_stream
-from tests.support.transport_cluster import until
+from tests.support.polling import eventually
 
 TOKEN = "token-that-reads"
 LIMITS = StreamLimits(calls_max=4, body_bytes_max=1000, write_s=0.2, streams_max=3)
@@ -112,7 +112,7 @@ async def test_responses_arrive_out_of_order_and_requests_wait_for_credits() -> 
     async with bed() as place, opened(place) as stream:
         place.gates = {f"slow{i}": asyncio.Event() for i in range(4)}
         slow = [asyncio.ensure_future(stream.call("GET", f"/v1/nodes/slow{i}")) for i in range(4)]
-        await until(lambda: len(place.entered) == 4, "four calls are in progress")
+        await eventually(lambda: len(place.entered) == 4, "four calls are in progress")
         late = asyncio.ensure_future(stream.call("GET", "/v1/nodes/late"))
         place.gates["slow2"].set()
         assert (await slow[2]).body == b'{"name":"slow2"}'
@@ -141,7 +141,7 @@ async def test_cancelled_request_returns_its_credit() -> None:
     async with bed() as place, opened(place) as stream:
         place.gates = {"slow": asyncio.Event()}
         calls = [asyncio.ensure_future(stream.call("GET", "/v1/nodes/slow")) for _ in range(4)]
-        await until(lambda: len(place.entered) == 4, "four calls are in progress")
+        await eventually(lambda: len(place.entered) == 4, "four calls are in progress")
         unsent = asyncio.ensure_future(stream.call("GET", "/v1/nodes/never"))
         await asyncio.sleep(0)
         for call in (*calls, unsent):
@@ -207,7 +207,7 @@ async def test_client_that_stops_reading_is_disconnected() -> None:
         transport = ws._response.connection.transport  # type: ignore[union-attr]
         transport.pause_reading()
         await ws.send_bytes(encode_requests([(i, "GET", "/large", b"") for i in range(4)]))
-        await until(lambda: not place.streams._open, "the client was cut")
+        await eventually(lambda: not place.streams._open, "the client was cut")
 
 
 async def test_fast_client_is_rate_limited() -> None:
@@ -220,7 +220,7 @@ async def test_fast_client_is_rate_limited() -> None:
 
 async def test_idle_stream_is_closed_and_the_client_notices() -> None:
     async with bed(StreamLimits(idle_s=0.05)) as place, opened(place) as stream:
-        await until(lambda: stream.ended, "the stream ended")
+        await eventually(lambda: stream.ended, "the stream ended")
         assert not place.streams._open
 
 
@@ -246,17 +246,17 @@ async def test_leader_change_is_pushed_to_the_client() -> None:
         assert (stream.node, stream.leader) == ("n1", "n1")
         place.leader = "n3"
         place.streams.leader_changed()
-        await until(lambda: stream.leader == "n3", "the client heard of n3")
+        await eventually(lambda: stream.leader == "n3", "the client heard of n3")
 
 
 async def test_calls_that_overlap_share_a_stream_and_outlive_its_connection() -> None:
     async with bed() as place, Client([place.listening.address], token=TOKEN, timeout_s=5) as client:
         place.gates = {"slow": asyncio.Event()}
         calls = [asyncio.ensure_future(client.nodes.get("slow")) for _ in range(3)]
-        await until(lambda: len(place.entered) == 3, "three calls are in progress")
+        await eventually(lambda: len(place.entered) == 3, "three calls are in progress")
         assert len(place.streams._open) == 1, "the first was alone and went by HTTP"
         place.streams.close()
-        await until(lambda: len(place.entered) == 5, "the two of the stream were asked again")
+        await eventually(lambda: len(place.entered) == 5, "the two of the stream were asked again")
         place.gates["slow"].set()
         assert [(await each)["name"] for each in calls] == ["slow"] * 3
 
@@ -265,7 +265,7 @@ async def test_in_flight_request_has_unknown_outcome_after_a_disconnect() -> Non
     async with bed() as place, opened(place) as stream:
         place.gates = {"slow": asyncio.Event()}
         call = asyncio.ensure_future(stream.call("GET", "/v1/nodes/slow"))
-        await until(lambda: len(place.entered) == 1, "the call is in progress")
+        await eventually(lambda: len(place.entered) == 1, "the call is in progress")
         place.streams.close()
         with pytest.raises(OutcomeUnknown):
             await call

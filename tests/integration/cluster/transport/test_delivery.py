@@ -11,7 +11,8 @@ from cluster.errors import PeerError, PeerNotReached, PeerUnreachable
 from cluster.runtime.clock import SystemClock
 from cluster.transport.framing import Pong, Request
 from raft.errors import NotLeader
-from tests.support.transport_cluster import Member, append, both_up, is_up, pair, reply, until
+from tests.support.polling import eventually
+from tests.support.transport_cluster import Member, append, both_up, is_up, pair, reply
 
 
 async def test_messages_arrive_in_order_in_both_directions():
@@ -20,7 +21,7 @@ async def test_messages_arrive_in_order_in_both_directions():
         for number in range(200):
             one.links.send("n2", append(number, entries=3))
             two.links.send("n1", reply(number))
-        await until(lambda: len(two.heard) == 200 and len(one.heard) == 200, "all messages arrived")
+        await eventually(lambda: len(two.heard) == 200 and len(one.heard) == 200, "all messages arrived")
         assert two.indexes("n1") == list(range(200))
         assert two.heard[0] == ("n1", append(0, entries=3))
         assert [m.match_index for _, m in one.heard] == list(range(200))
@@ -31,7 +32,7 @@ async def test_linked_peers_learn_each_others_command_version():
         await both_up(one, two)
         assert (one.links.command_versions(), two.links.command_versions()) == ({"n2": 2}, {"n1": 1})
         await two.stop()
-        await until(lambda: one.links.command_versions() == {}, "n2 is gone")
+        await eventually(lambda: one.links.command_versions() == {}, "n2 is gone")
 
 
 async def test_messages_from_one_loop_iteration_share_a_frame():
@@ -40,7 +41,7 @@ async def test_messages_from_one_loop_iteration_share_a_frame():
         before = one.links.peers_status()[0].sent_bytes
         for number in range(100):
             one.links.send("n2", append(number))
-        await until(lambda: len(two.heard) == 100, "all messages arrived")
+        await eventually(lambda: len(two.heard) == 100, "all messages arrived")
         status = one.links.peers_status()[0]
         assert status.sent_messages == 100
         assert status.sent_bytes - before < 100 * 30  # heartbeats of about a dozen bytes, not a frame each
@@ -63,7 +64,7 @@ async def test_megabyte_batch_does_not_starve_heartbeats():
         await both_up(one, two)
         for number in range(8):
             one.links.send("n2", append(number, entries=8000))
-        await until(lambda: len(two.heard) == 8, "the large appends arrived")
+        await eventually(lambda: len(two.heard) == 8, "the large appends arrived")
         assert len(two.heard[-1][1].entries) == 8000
 
 
@@ -130,7 +131,7 @@ async def test_more_requests_than_the_limit_are_refused_as_overloaded():
         await both_up(one, two)
         two.hold = asyncio.Event()
         waiting = [asyncio.create_task(one.links.request("n2", "slow", b"", timeout_s=5)) for _ in range(4)]
-        await until(lambda: len(two.served) == 4, "four requests are in progress")
+        await eventually(lambda: len(two.served) == 4, "four requests are in progress")
         with pytest.raises(PeerError) as caught:
             await one.links.request("n2", "fifth", b"", timeout_s=5)
         assert (caught.value.peer_code, caught.value.peer_retryable) == ("overloaded", True)
@@ -143,7 +144,7 @@ async def test_a_request_in_flight_fails_at_once_when_the_peer_dies():
         await both_up(one, two)
         two.hold = asyncio.Event()
         task = asyncio.create_task(one.links.request("n2", "propose", b"", timeout_s=30))
-        await until(lambda: two.served, "the request is in progress")
+        await eventually(lambda: two.served, "the request is in progress")
         loop = asyncio.get_running_loop()
         started = loop.time()
         await two.stop()
@@ -158,10 +159,10 @@ async def test_a_restarted_peer_is_reached_again_within_a_quarter_second():
         await both_up(one, two)
         addresses = {"n1": f"127.0.0.1:{one.port}", "n2": "127.0.0.1:1"}
         await two.stop()
-        await until(lambda: not is_up(one, "n2"), "the loss is noticed")
+        await eventually(lambda: not is_up(one, "n2"), "the loss is noticed")
         loop = asyncio.get_running_loop()
         refused_until = loop.time() + 0.5
-        await until(lambda: loop.time() > refused_until, "dials were refused for a while")
+        await eventually(lambda: loop.time() > refused_until, "dials were refused for a while")
         await two.listen_first()
         two.start(addresses)
         started = loop.time()
@@ -171,7 +172,7 @@ async def test_a_restarted_peer_is_reached_again_within_a_quarter_second():
             one.links.send("n2", append(1))
             return len(two.heard) > heard
 
-        await until(arrived, "a message arrives at the restarted peer")
+        await eventually(arrived, "a message arrives at the restarted peer")
         assert loop.time() - started < 0.75  # 190 ms of jittered pause at most; the rest is for a loaded machine
 
 
@@ -181,7 +182,7 @@ async def test_the_trace_pairs_every_send_with_its_recv(tmp_path):
         for number in range(20):
             one.links.send("n2", append(number, entries=1))
         await one.links.request("n2", "hello", b"", timeout_s=3)
-        await until(lambda: len(two.heard) == 20, "all arrived")
+        await eventually(lambda: len(two.heard) == 20, "all arrived")
     events = [json.loads(line) for path in sorted(tmp_path.iterdir()) for line in path.read_text().splitlines()]
     sends = {e["m"]: e for e in events if e["k"] == "send"}
     recvs = {e["m"]: e for e in events if e["k"] == "recv"}
@@ -203,7 +204,7 @@ async def test_only_heartbeats_are_sampled(tmp_path):
         for number in range(100):
             one.links.send("n2", append(number))
         one.links.send("n2", append(100, entries=1))
-        await until(lambda: len(two.heard) == 101, "all arrived")
+        await eventually(lambda: len(two.heard) == 101, "all arrived")
     events = [json.loads(line) for path in sorted(tmp_path.iterdir()) for line in path.read_text().splitlines()]
     sends = [e for e in events if e["k"] == "send" and e["type"] == "append"]
     recvs = [e for e in events if e["k"] == "recv" and e["type"] == "append"]
@@ -232,7 +233,7 @@ async def test_exited_peer_is_reported_as_down():
         await both_up(one, two)
         assert one.gone == []
         await two.stop()
-        await until(lambda: "n2" in one.gone, "nobody listens there, and its link closed")
+        await eventually(lambda: "n2" in one.gone, "nobody listens there, and its link closed")
 
 
 async def test_responses_to_an_earlier_incarnation_are_ignored():
@@ -240,7 +241,7 @@ async def test_responses_to_an_earlier_incarnation_are_ignored():
         await both_up(one, two)
         two.hold = asyncio.Event()
         before = [asyncio.create_task(one.links.request("n2", "propose", b"%d" % n, timeout_s=9)) for n in range(2)]
-        await until(lambda: len(two.served) == 2, "the first life's requests are being served")
+        await eventually(lambda: len(two.served) == 2, "the first life's requests are being served")
         for task in before:
             task.cancel()
         await one.stop()
@@ -248,7 +249,7 @@ async def test_responses_to_an_earlier_incarnation_are_ignored():
         one.start({"n1": "127.0.0.1:1", "n2": f"127.0.0.1:{two.port}"})
         await both_up(one, two)
         after = [asyncio.create_task(one.links.request("n2", "read", b"%d" % n, timeout_s=9)) for n in range(2)]
-        await until(lambda: len(two.served) == 4, "the second life's requests are being served")
+        await eventually(lambda: len(two.served) == 4, "the second life's requests are being served")
         two.hold.set()
         assert await asyncio.gather(*after) == [b"read:0", b"read:1"]
 
@@ -257,10 +258,10 @@ async def test_request_past_its_deadline_is_not_started():
     async with pair() as (one, two, _):
         await both_up(one, two)
         link, clock = one.links._links["n2"], SystemClock()
-        await until(lambda: link.peer_clock_ns(0), "n2 has told what its clock says")
+        await eventually(lambda: link.peer_clock_ns(0), "n2 has told what its clock says")
         link.on_pong(Pong(link.session.number, 1, clock.now_ns() - 5_000_000_000))  # a partition held it up
         assert clock.now_ns() - 1_000_000_000 < link.peer_clock_ns(0) <= clock.now_ns()
         for number, (method, after_s) in enumerate([("late", -0.001), ("in-time", 5.0)], 1):
             two.links._rpc.serve("n1", Request(number, method, 1000, b"", False, link.peer_clock_ns(after_s)))
-        await until(lambda: two.served, "a call was begun")
+        await eventually(lambda: two.served, "a call was begun")
         assert [method for _, method, _ in two.served] == ["in-time"]

@@ -15,7 +15,8 @@ from structlog.testing import capture_logs
 from cluster.net.interfaces import ListenLimits
 from cluster.net.tcp import AiohttpNetwork, listen
 from cluster.transport.framing import Hello, encode_hello
-from tests.support.transport_cluster import TOKEN, Member, append, both_up, pair, until
+from tests.support.polling import eventually
+from tests.support.transport_cluster import TOKEN, Member, append, both_up, pair
 
 
 def hello(**changes) -> str:
@@ -107,7 +108,7 @@ async def test_both_sides_log_a_refusal_clearly():
             one.start({"n1": "x:1", "n2": f"127.0.0.1:{two.port}"})
             two.start({"n2": "x:1", "n1": f"127.0.0.1:{one.port}"})
             refusals = lambda: {line["event"] for line in logs if line.get("code") == "wrong-cluster"}  # noqa: E731
-            await until(lambda: len(refusals()) == 2, "dialler and dialled logged it")
+            await eventually(lambda: len(refusals()) == 2, "dialler and dialled logged it")
         finally:
             for member in (one, two):
                 await member.stop()
@@ -132,7 +133,7 @@ async def test_replaced_store_is_disconnected_and_rejected():
     async with pair() as (one, two, _):
         await both_up(one, two)
         one.retired = (two.store_id,)
-        await until(lambda: two.links.peers_status()[0].why == "retired-store", "the refusal")
+        await eventually(lambda: two.links.peers_status()[0].why == "retired-store", "the refusal")
         assert not two.links.peers_status()[0].outgoing
         assert two.links.peers_status()[0].incoming, "its own door is its own affair"
 
@@ -144,7 +145,7 @@ async def test_a_second_live_process_with_the_same_store_is_refused_until_the_fi
         assert (status, problem["code"]) == (409, "duplicate-store")
         assert (await send_hello(one, hello(store_id="f" * 32)))[1]["code"] == "duplicate-node"
         one.links.send("n2", append(1))
-        await until(lambda: two.heard, "the first process's links work on")
+        await eventually(lambda: two.heard, "the first process's links work on")
 
 
 async def open_link(member: Member, http: aiohttp.ClientSession) -> aiohttp.ClientWebSocketResponse:
@@ -283,10 +284,10 @@ async def test_full_port_evicts_idle_connections_but_not_active_ones():
 
     try:
         silent = [await dial(b""), await dial(b"")]
-        await until(lambda: listener.connections == 2, "two connections are open")
+        await eventually(lambda: listener.connections == 2, "two connections are open")
         served = [await dial(), await dial()]
         assert [await ended(reader) for reader in silent] == [b"", b""]
-        await until(lambda: len(asked) == 2, "both that ask are being answered")
+        await eventually(lambda: len(asked) == 2, "both that ask are being answered")
         assert await ended(await dial()) == b""
         assert listener.refused == 1
         go_on.set()

@@ -8,7 +8,8 @@ import pytest
 
 from cluster.errors import PeerUnreachable
 from tests.support.budget import sample
-from tests.support.transport_cluster import Member, append, both_up, pair, until
+from tests.support.polling import eventually
+from tests.support.transport_cluster import Member, append, both_up, pair
 
 HEAL_S = 0.8  # 300 ms are promised on a quiet machine; tests share theirs
 
@@ -23,7 +24,7 @@ async def flows(source: Member, target: Member, base: int) -> None:
         source.links.send(target.node, append(number))
         return any(index > base for index in target.indexes(source.node))
 
-    await until(arrived, f"messages flow from {source.node} to {target.node}")
+    await eventually(arrived, f"messages flow from {source.node} to {target.node}")
 
 
 async def lost(source: Member, target: Member, relay_swallows, base: int) -> None:
@@ -34,14 +35,14 @@ async def lost(source: Member, target: Member, relay_swallows, base: int) -> Non
         source.links.send(target.node, append(base))
         return relay_swallows() > before
 
-    await until(swallowed, "the cut swallows messages")
+    await eventually(swallowed, "the cut swallows messages")
     assert base not in target.indexes(source.node)
 
 
 async def wait_s(seconds: float) -> None:
     loop = asyncio.get_running_loop()
     end = loop.time() + seconds
-    await until(lambda: loop.time() >= end, "time passed", seconds + 5)
+    await eventually(lambda: loop.time() >= end, "time passed", seconds + 5)
 
 
 async def test_a_cut_of_one_direction_leaves_the_other_open():
@@ -134,5 +135,5 @@ async def test_hanging_dials_during_a_cut_stay_bounded():
         for relay in relays.values():
             relay.heal()
         await asyncio.gather(flows(one, two, 10_000), flows(two, one, 20_000))
-        await until(lambda: not one.links._links["n2"]._attempts, "the other attempts were given up")
-        await until(lambda: two.links._acceptor.count("n1") == 1, "one link remains at the peer")
+        await eventually(lambda: not one.links._links["n2"]._attempts, "the other attempts were given up")
+        await eventually(lambda: two.links._acceptor.count("n1") == 1, "one link remains at the peer")

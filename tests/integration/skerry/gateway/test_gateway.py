@@ -29,18 +29,13 @@ from skerry.gateway.server import Gateway, Options, read_catalog
 from tests.support import wasm
 from tests.support.dev_cluster import EXAMPLES
 from tests.support.gateway import catalog_response
+from tests.support.polling import eventually
 
 OK = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok"
 FAILED = b"HTTP/1.1 503 No\r\nContent-Length: 0\r\n\r\n"
 GET = b"GET / HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n"
 POST = b"POST / HTTP/1.1\r\nHost: a\r\nConnection: close\r\n"
 CHUNKED = POST + b"Transfer-Encoding: chunked\r\n\r\n"
-
-
-async def until(condition):
-    async with asyncio.timeout(30):
-        while not condition():  # noqa: ASYNC110
-            await asyncio.sleep(0.005)
 
 
 class Rig(AsyncExitStack):
@@ -83,7 +78,7 @@ class Rig(AsyncExitStack):
         self.gateway = Gateway(options, client, self.tracer)
         self.proxy, self.task = self.gateway.proxy, asyncio.create_task(self.gateway.run(self.stop))
         self.push_async_callback(self.shut_down)
-        await until(lambda: ("--listen-tls" if options.listen_tls else "--listen") in self.gateway.listeners)
+        await eventually(lambda: ("--listen-tls" if options.listen_tls else "--listen") in self.gateway.listeners)
         self.url = f"http://{self.gateway.listeners['--listen'].address}"
         self.http = await self.enter_async_context(aiohttp.ClientSession())
 
@@ -96,7 +91,7 @@ class Rig(AsyncExitStack):
     async def route(self, *ports, more=(), **route):
         before = self.proxy.catalog
         self.catalogs.put_nowait(catalog_response([route, *more], {"web": ports}))
-        await until(lambda: self.proxy.catalog is not before)
+        await eventually(lambda: self.proxy.catalog is not before)
 
     async def script(self, *responses):
         """Start an endpoint that sends `responses` in turn, and repeats the last. A trailing <close> closes."""
@@ -270,7 +265,7 @@ async def test_oversized_request_is_refused_and_counted(rig, data, status, code)
 async def test_body_that_turns_malformed_gets_400_at_once(rig):
     await rig.route(await rig.script(OK))
     reader, writer = await rig.connect(CHUNKED + b"1\r\nx\r\n")
-    await until(lambda: rig.proxy.active)
+    await eventually(lambda: rig.proxy.active)
     writer.write(b"zz\r\n")
     assert b" 400 " in await asyncio.wait_for(reader.readline(), 30)
 
@@ -337,7 +332,7 @@ async def test_client_that_pipelines_without_reading_is_disconnected(rig):
     port = await rig.script(b"HTTP/1.1 200 OK\r\nContent-Length: 60000\r\n\r\n" + bytes(60_000))
     await rig.route(port, timeouts={"idle_ms": 50})
     await rig.connect(b"GET / HTTP/1.1\r\nHost: a\r\n\r\n" * 1000)
-    await until(lambda: rig.received and not rig.gateway.listeners["--listen"].connections)
+    await eventually(lambda: rig.received and not rig.gateway.listeners["--listen"].connections)
     assert len(rig.received) < 1000
 
 
@@ -418,7 +413,7 @@ async def test_websocket_outlives_its_route_and_holds_no_request_slot(rig):
         assert await ws.receive_bytes() == bytes(5 << 20)
         await ws.send_str("bye")
         assert (await ws.receive()).data == 4001
-    await until(lambda: not rig.proxy.active)
+    await eventually(lambda: not rig.proxy.active)
 
 
 @pytest.mark.parametrize("failure", [b"<close>", FAILED, b"", OK[:-1] + b"<close>"])
@@ -500,10 +495,10 @@ async def test_leaky_bucket_delays_a_request_and_a_disconnect_frees_its_slot(rig
     await rig.route(await rig.script(OK), rate_limits=[limit])
     assert await rig.status() == 200
     _, writer = await rig.connect(GET)
-    await until(lambda: rig.proxy.active)
+    await eventually(lambda: rig.proxy.active)
     assert (await rig.status(), len(rig.received)) == (429, 1)
     writer.close()
-    await until(lambda: not rig.proxy.active)
+    await eventually(lambda: not rig.proxy.active)
     assert await rig.metric("requests_total", status="499") == 1
 
 
@@ -511,7 +506,7 @@ async def test_overloaded_gateway_sheds_low_priority_first(bare):
     await bare.start(requests_max=2)
     await bare.route(await bare.script(b"", OK), more=[{"name": "low", "match": {"path": "/low"}, "priority": "low"}])
     await bare.connect(GET)
-    await until(lambda: bare.received)
+    await eventually(lambda: bare.received)
     response = await bare.send(GET.replace(b"/", b"/low", 1))
     assert all(each in response for each in (b" 503 ", b"Retry-After: 1", b"overloaded"))
     assert await bare.status() == 200
@@ -523,7 +518,7 @@ async def test_route_whose_service_hangs_leaves_room_for_other_routes(bare):
     await bare.route(await bare.script(OK), more=[hangs])
     for _ in range(20):
         await bare.connect(GET.replace(b"/", b"/hangs", 1))
-    await until(lambda: bare.proxy.active + bare.proxy.errors.total() == 20)
+    await eventually(lambda: bare.proxy.active + bare.proxy.errors.total() == 20)
     assert await bare.status() == 200
 
 
@@ -552,9 +547,9 @@ async def test_final_report_does_not_overtake_an_earlier_one(rig):
     rig.report_traffic = report_slowly
     rig.reports.clear()
     rig.proxy.report_now.set()
-    await until(lambda: sent)
+    await eventually(lambda: sent)
     rig.stop.set()
-    await until(lambda: rig.proxy.draining)
+    await eventually(lambda: rig.proxy.draining)
     arrive.set()
     await rig.task
     assert rig.reports == sent
@@ -563,7 +558,7 @@ async def test_final_report_does_not_overtake_an_earlier_one(rig):
 async def test_requests_wait_in_a_bounded_queue_until_an_endpoint_is_ready(rig):
     await rig.route(queue={"size": 2})
     waiting = [asyncio.create_task(rig.status(POST + b"Content-Length: 1\r\n\r\nx")) for _ in range(2)]
-    await until(lambda: any(each.queued == 2 for report in rig.reports for each in report.services))
+    await eventually(lambda: any(each.queued == 2 for report in rig.reports for each in report.services))
     assert await rig.metric("queued_requests") == 2
     assert b"queue-full" in await rig.send(GET)
     await rig.route(await rig.script(OK))
@@ -593,7 +588,7 @@ async def test_last_catalog_serves_without_replicas_even_after_a_restart(bare, t
     await bare.route(await bare.script(OK))
     bare.catalogs.put_nowait(catalog_response([{"backends": []}], {}))
     bare.catalogs.put_nowait(None)
-    await until(lambda: len(bare.trace("gateway.control")) == 2)
+    await eventually(lambda: len(bare.trace("gateway.control")) == 2)
     assert await bare.status() == 200
     await bare.shut_down()
     await bare.start(catalog_file=file)
@@ -604,9 +599,9 @@ async def test_shutdown_finishes_requests_in_progress(bare):
     await bare.start(drain_s=30)
     await bare.route(await bare.script(OK))
     reader, writer = await bare.connect(b"POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 2\r\n\r\nx")
-    await until(lambda: bare.proxy.active)
+    await eventually(lambda: bare.proxy.active)
     bare.stop.set()
-    await until(lambda: bare.proxy.draining)
+    await eventually(lambda: bare.proxy.draining)
     assert await bare.status(GET.replace(b"/", b"/ready", 1), "--listen-admin") == 503
     with pytest.raises(ConnectionRefusedError):
         await bare.connect(GET)
@@ -667,7 +662,7 @@ async def test_filter_changes_headers_or_answers_and_follows_its_config_map(rig,
     assert rig.received[0].endswith(b"\r\n\r\nhi")
 
     rig.config_maps, stored = None, rig.config_maps
-    await until(lambda: rig.refused_reads > 1)
+    await eventually(lambda: rig.refused_reads > 1)
     assert await rig.status() == 405, "the module stays in use while no replica answers"
     rig.config_maps = stored
     del stored["default", "guard"]

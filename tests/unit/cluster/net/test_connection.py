@@ -15,7 +15,7 @@ from cluster.auth import Access, Authorizer, Scope
 from cluster.http.server import Api, Call, Route
 from cluster.net.interfaces import ListenLimits
 from cluster.net.tcp import Listener, make_handler
-from tests.support.transport_cluster import until
+from tests.support.polling import eventually
 
 BODY = b'{"text": "PUT /echo HTTP/1.1"}'
 PUT = b"PUT /echo HTTP/1.1\r\nHost: x\r\nContent-Type: application/json\r\n"
@@ -254,7 +254,7 @@ async def test_idle_connections_are_closed_but_active_ones_are_not() -> None:
     await turns()
     served.hold.clear()
     waiting.send(GET % 1)
-    await until(lambda: idle.ended, "the idle connection is cut")
+    await eventually(lambda: idle.ended, "the idle connection is cut")
     assert not waiting.ended
     served.hold.set()
     await turns()

@@ -14,7 +14,7 @@ import uvloop
 
 from cluster.net.interfaces import ChannelClosed, UpgradeRequest
 from cluster.net.tcp import AiohttpNetwork, SocketChannel
-from tests.support.transport_cluster import until
+from tests.support.polling import eventually
 
 UPGRADE = (
     b"GET /ws HTTP/1.1\r\nHost: x\r\nUpgrade: websocket\r\nConnection: upgrade\r\n"
@@ -80,7 +80,7 @@ def test_try_send_fails_until_the_peer_reads() -> None:
                 sent += 1
                 assert sent * len(piece) < FULL_BYTES, "it never was too much"
             await reader.readexactly(sent * (4 + len(piece)))
-            await until(lambda: channel.try_send(b"again"), "there is room again")
+            await eventually(lambda: channel.try_send(b"again"), "there is room again")
             assert await reader.readexactly(7) == b"\x82\x05again"
 
     uvloop.run(main())

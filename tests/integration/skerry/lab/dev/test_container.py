@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
@@ -18,16 +18,11 @@ from skerry.lab.dev.control import RemoteCluster, named_addresses
 from skerry.lab.dev.layout import free_ports
 from skerry.lab.dev.processes import Child
 from skerry.lab.ui.access import supervisor_token
+from tests.support.polling import eventually
 
 
 def remote(token: str = "secret") -> RemoteCluster:
     return RemoteCluster({}, token=token, chaos_api="", chaos_token=None, trace=Path())
-
-
-async def until(condition: Callable[[], Awaitable[object]]) -> None:
-    async with asyncio.timeout(30):
-        while not await condition():  # noqa: ASYNC110
-            await asyncio.sleep(0.01)
 
 
 @pytest.fixture
@@ -36,7 +31,7 @@ async def supervisor(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIt
     monkeypatch.setenv("SKERRY_SUPERVISORS", f"n1=127.0.0.1:{port}, down=127.0.0.1:{unused}")
     child = Child("n1", [], None, dict(os.environ), launcher=["sh", "-c", "exec sleep 600"])
     task = asyncio.create_task(supervise(child, ("127.0.0.1", port), supervisor_token("secret", "n1"), tmp_path))
-    await until(remote().pids)
+    await eventually(remote().pids)
     yield task
     task.cancel()
     await asyncio.gather(task, return_exceptions=True)
@@ -71,7 +66,7 @@ async def test_expired_fault_is_undone_and_traced(supervisor: asyncio.Task[int],
     async def running() -> bool:
         return (await cluster.states())["n1"] == "running"
 
-    await until(running)
+    await eventually(running)
     supervisor.cancel()
     await asyncio.gather(supervisor, return_exceptions=True)
     [heal] = read_trace(tmp_path).kind("heal")
