@@ -21,8 +21,10 @@ from scheduler.state.apply import (
     isolation,
     job_lifecycle,
     labels_taints,
+    live_drain,
     merge,
     migrations,
+    moves,
     node_lifecycle,
     pinning,
     plan_apply,
@@ -94,7 +96,7 @@ class FSM(ClusterState):
             case commands.RegisterNode():
                 return node_lifecycle.register(store, index, command)
             case commands.SetNodeState():
-                return node_lifecycle.set_state(store, index, command)
+                return live_drain.set_state(store, index, command)
             case commands.RemoveNode():
                 return node_lifecycle.remove(store, index, command)
             case commands.CreateApiToken():
@@ -145,6 +147,7 @@ class FSM(ClusterState):
             case commands.SetPool():
                 return set_pool(store.pools, store.nodes, index, command)
             case commands.RemovePool():
+                rebalancing.forget_round(store, command.pool)
                 return remove_pool(store.pools, store.nodes, index, command)
             case commands.PutService():
                 return services.put_service(store, index, command)
@@ -188,10 +191,10 @@ class FSM(ClusterState):
                 return migrations.report(store, index, command)
             case commands.AbortMigration():
                 return migrations.abort(store, index, command)
+            case commands.AdvanceMoves():
+                return moves.advance(store, index, command)
             case commands.Rebalance():
                 return rebalancing.start_round(store, index, command)
-            case commands.AdvanceRound():
-                return rebalancing.advance(store, index, command)
             case commands.SetOwners():
                 return shards.set_owners(store.shards, index, command)
             case commands.Once():

@@ -30,7 +30,7 @@ from chaos.checkers.client_requests import (
 )
 from chaos.checkers.harness import internal_assertions, link_cut_silent, trace_complete, weaknesses
 from chaos.checkers.identity import no_impersonation, relayed_by_members
-from chaos.checkers.migrations import resumed_by_decision
+from chaos.checkers.migrations import live_drain_keeps_memory, resumed_by_decision
 from chaos.checkers.node_leases import (
     Fencing,
     LeaseStartsAtSend,
@@ -201,6 +201,7 @@ CHECKERS: dict[str, Checker] = {
     "relayed-by-members": relayed_by_members,
     "at-most-one-process": at_most_one_process,
     "resumed-by-decision": resumed_by_decision,
+    "live-drain-keeps-memory": live_drain_keeps_memory,
     "surplus-copy-stops": surplus_copy_stops,
     "no-unrequested-stop": no_unrequested_stop,
     "no-orphan": no_orphan,

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from agents.migration.migrator import Migrator, _Part
 from scheduler.model.migration import Migration
+from scheduler.state.apply.live_drain import LiveDrainPolicy
+from scheduler.state.moves import Batch
 
 _send, _receive = Migrator._send, Migrator._receive
 
@@ -23,3 +25,7 @@ async def resume_after_receiving(self: Migrator, part: _Part) -> None:
 def start_at_once(migration: Migration) -> bool:
     """`restart-overlaps-source`: start the destination without waiting for the source to exit."""
     return bool(migration.method)
+
+
+def never_wait(self: LiveDrainPolicy, batch: Batch, time_ms: int) -> None:
+    """`live-drain-does-not-wait`: go on with a live drain as soon as its last migration has begun."""

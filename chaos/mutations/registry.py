@@ -503,9 +503,15 @@ ALL = (
     ),
     Mutation(
         "destination-runs-before-commit",
-        "until the handover is committed, an abort can still resume the source",
+        "until the migration is committed, an abort can still resume the source",
         _AGENT, "agents.migration.migrator", "Migrator._receive", migration.resume_after_receiving,
         "resumed-by-decision",
+    ),
+    Mutation(
+        "live-drain-does-not-wait",
+        "a drain stops allocations, so it may begin only after those that can keep their memory have moved",
+        _REPLICA, "scheduler.state.apply.live_drain", "LiveDrainPolicy.check_batch", migration.never_wait,
+        "live-drain-keeps-memory",
     ),
     Mutation(
         "restart-overlaps-source",

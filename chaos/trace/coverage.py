@@ -269,6 +269,7 @@ COVERAGE_POINTS: Final[dict[str, Count]] = {
     "plan-rejected": _count_events("place", do="refuse"),
     "allocation-preempted": lambda trace: sum("gang" not in event.f for event in trace.kind("preempt")),
     "allocation-moved": _count_events("rebalance", do="move"),
+    "drained-live": _count_events("live-drain", do="done"),
     "migrated-live": _count_events("migrate", do="succeeded", method="simulated"),
     "migrated-by-restart": _count_events("migrate", do="succeeded", method="restart"),
     "migrated-by-stop-start": _count_events("migrate", do="succeeded", method="stop-start"),

@@ -6,7 +6,7 @@ from agents.sandboxer.events import INCOMING, PAUSED, RESUMING
 from chaos.trace.events import Event, Trace
 from scheduler.model.migration import RESTART, Phase
 
-HANDED_OVER = (Phase.COMMITTED, Phase.SUCCEEDED)
+COMMITTED_PHASES = (Phase.COMMITTED, Phase.SUCCEEDED)
 
 
 def phases(trace: Trace) -> dict[int, dict[str, Event]]:

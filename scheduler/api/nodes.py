@@ -22,7 +22,7 @@ from scheduler.api.services import (
     read_page,
     session_holders,
 )
-from scheduler.engine import place
+from scheduler.controllers.migration import best_target
 from scheduler.errors import AllocationNotFound, CommandRejected, LabelReserved, NodeNotFound
 from scheduler.explain.reasons import TAINT_REMEDIES
 from scheduler.leases.clients import serial_reused
@@ -46,7 +46,6 @@ from scheduler.model.types import (
 )
 from scheduler.state import ClusterState, views
 from scheduler.state.apply.migrations import HINTS, check_source
-from scheduler.state.apply.plan_apply import ignoring_attempts
 from scheduler.state.results import MigrationResult, NodeResult
 from scheduler.state.tables.allocations import NONE
 
@@ -59,6 +58,14 @@ _SET_BY_AGENTS: Final = {
 """Labels that come from the agent's configuration, with the setting for each. The API cannot set them."""
 
 _NODE = re.compile(NAME_PATTERN)
+
+
+class DrainQuery(IdempotencyQuery, frozen=True):
+    """Query parameters of a drain."""
+
+    live: bool = False
+    """Cordon the node, migrate the allocations that can keep their memory, and only then drain it. The node's
+    `live_drain` shows the progress."""
 
 
 class LabelRequest(Struct, forbid_unknown_fields=True):
@@ -159,7 +166,10 @@ class NodeHandlers:
 
     async def drain(self, call: Call) -> dict[str, Any]:
         """Mark a node unschedulable and move its services elsewhere. Batch jobs may finish."""
-        return await self._set_state(call, NodeState.DRAINING)
+        if not call.query.live:
+            return await self._set_state(call, NodeState.DRAINING)
+        command = SetNodeState(_node_path(call), NodeState.DRAINING.value, self._services.wall_ms(), live=True)
+        return {**await self._change(call, command), "state": NodeState.CORDONED.value}
 
     async def uncordon(self, call: Call) -> dict[str, Any]:
         """Make a node schedulable again."""
@@ -239,14 +249,8 @@ class MigrationHandlers:
         absent, state = await self._services.disconnected_nodes(), self._services.state
         if (found := check_source(state.store, allocation, epoch)) is not None:
             raise CommandRejected(*found, HINTS[found[0]])
-        row = state.store.find(allocation, epoch)
-        job, source = state.store.job_of(row), state.store.nodes.names[state.store.attempts.node[row]]
-        nodes = state.store.nodes
-        without_addresses = [nodes.names[slot] for slot in nodes.without_addresses if job.needs_address]
-        with ignoring_attempts(state.store, [row]):
-            view = state.cluster_view([*absent, source, *without_addresses], now_ms=self._services.wall_ms())
-            node = place(view, views.request_for(job, view.resources, state.store.attempts.ordinal[row])).node
-        if node is None:
+        node = best_target(state, state.store.find(allocation, epoch), self._services.wall_ms(), absent)
+        if not node:
             hint = "name a node with --to, to see why it does not fit there"
             raise CommandRejected("destination-refused", f"{allocation} fits on no other node", hint)
         return node

@@ -43,6 +43,7 @@ from scheduler.api.logs import LogsHandler, LogsQuery
 from scheduler.api.members import AddMemberRequest, MemberHandlers, TransferRequest
 from scheduler.api.namespaces import NamespaceHandlers, SetNamespaceRequest
 from scheduler.api.nodes import (
+    DrainQuery,
     LabelRequest,
     MigrateRequest,
     MigrationHandlers,
@@ -476,7 +477,13 @@ def _table(services: Services, events: EventStreamHandler, metrics: Metrics, tra
             errors=(*READ_ERRORS, NodeNotFound, NodeUnreachable),
         ),
         write_node(f"{node}/cordon", nodes.cordon, "Mark a node unschedulable."),
-        write_node(f"{node}/drain", nodes.drain, "Move allocations off a node, within their disruption budgets."),
+        write_node(
+            f"{node}/drain",
+            nodes.drain,
+            "Move allocations off a node, within their disruption budgets.",
+            query=DrainQuery,
+            codes=("cannot-migrate", "migration-busy"),
+        ),
         write_node(f"{node}/uncordon", nodes.uncordon, "Make a node schedulable again."),
         write_node(f"{node}/remove", nodes.remove, "Permanently remove a lost node and reschedule its allocations."),
         write_node(f"{node}/labels", nodes.label, "Set or remove a node's labels.", body=LabelRequest),

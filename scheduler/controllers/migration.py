@@ -1,30 +1,88 @@
-"""The controller that aborts migrations at their deadline."""
+"""The controller that starts queued moves, and aborts migrations at their deadline."""
 
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable, Sequence
+from typing import Any
 
-from scheduler.controllers.leader import Controller
-from scheduler.model.commands import AbortMigration
+from scheduler.controllers.leader import RETRY_S, Controller
+from scheduler.engine import place
+from scheduler.model.commands import AbortMigration, AdvanceMoves
+from scheduler.state import ClusterState, views
 from scheduler.state.apply.migrations import can_abort
+from scheduler.state.apply.moves import next_step
+from scheduler.state.apply.plan_apply import ignoring_attempts
 
 IDLE_S = 30.0
 POLL_S = 0.5
 
 
 class MigrationController(Controller):
-    """Propose the abort of each migration that has taken too long."""
+    """Advance the queue of moves, and propose the abort of each migration that has taken too long.
+
+    Args:
+        absent: Returns the nodes without a session.
+    """
+
+    def __init__(self, *, absent: Callable[[], Sequence[str]], **shared: Any) -> None:
+        super().__init__(**shared)
+        self._absent = absent
 
     def applied(self, index: int) -> None:
-        """Wake the loop if a migration is in progress."""
-        if self._state.store.migrations.active:
+        """Wake the loop if there is a migration or a queued move."""
+        if self._has_work():
             self._woken.set()
 
     async def run(self) -> None:
         """Run until cancelled."""
         while True:
-            for each in self._state.store.migrations.active:
-                if can_abort(each) and each.deadline_ms <= (now_ms := self._wall_ms()):
-                    why = f"it timed out after {(each.deadline_ms - each.began_ms) / 1000:g} s in phase {each.phase}"
-                    await self._propose(AbortMigration(each.id, why, now_ms), "a migration was not aborted")
-            await (asyncio.sleep(POLL_S) if self._state.store.migrations.active else self._woken.wait(IDLE_S))
+            await self._abort_overdue()
+            while (command := advance_due(self._state, self._wall_ms(), self._absent())) is not None:
+                if await self._propose(command, "a move was not committed") is None:
+                    break
+            await asyncio.sleep(RETRY_S)
+            await self._woken.wait(POLL_S if self._has_work() else IDLE_S)
+
+    def _has_work(self) -> bool:
+        store = self._state.store
+        return bool(store.migrations.active) or store.moves.has_running
+
+    async def _abort_overdue(self) -> None:
+        for migration in self._state.store.migrations.active:
+            now_ms = self._wall_ms()
+            if can_abort(migration) and migration.deadline_ms <= now_ms:
+                timeout_s = (migration.deadline_ms - migration.began_ms) / 1000
+                why = f"it timed out after {timeout_s:g} s in phase {migration.phase}"
+                await self._propose(AbortMigration(migration.id, why, now_ms), "a migration was not aborted")
+
+
+def advance_due(state: ClusterState, now_ms: int, absent: Sequence[str] = ()) -> AdvanceMoves | None:
+    """Return the command for the oldest batch that can take a step at `now_ms` (Unix milliseconds), if any."""
+    for batch in state.store.moves.running():
+        step = next_step(state.store, batch, now_ms)
+        if step is None:
+            continue
+        move = step.start
+        if move is None or move.target:
+            return AdvanceMoves(batch.requester, batch.scope, batch.id, now_ms)
+        row = state.store.find(move.allocation, move.epoch)
+        target = best_target(state, row, now_ms, absent)
+        if not target and absent and best_target(state, row, now_ms, ()):
+            # Agents are without a session for a moment when their replica dies. Soon they are back, or declared lost.
+            continue
+        return AdvanceMoves(batch.requester, batch.scope, batch.id, now_ms, move.allocation, target)
+    return None
+
+
+def best_target(state: ClusterState, row: int, now_ms: int, absent: Sequence[str]) -> str:
+    """Return the best other node for a live attempt, or "" if it fits on none.
+
+    Apply cannot make this choice, because sessions, load scores and profiles are not replicated.
+    """
+    store, nodes = state.store, state.store.nodes
+    job, source = store.job_of(row), nodes.names[store.attempts.node[row]]
+    without_addresses = [nodes.names[slot] for slot in nodes.without_addresses if job.needs_address]
+    with ignoring_attempts(store, [row]):
+        view = state.cluster_view([*absent, source, *without_addresses], now_ms=now_ms)
+        return place(view, views.request_for(job, view.resources, store.attempts.ordinal[row])).node or ""

@@ -235,13 +235,10 @@ def _preemption_note(state: ClusterState, job: JobRecord) -> str:
     nominations = [each for holder, each in valid_nominations(store) if holder is job and each.ordinal in job.pending]
     if all(each.held for each in nominations):
         return ""
-    last = store.pools.row(store.nodes.entries[nominations[0].slot].pool).last_round
-    if last is not None and (last.beneficiary, last.moves[0].source) == (
-        job.allocation(nominations[0].ordinal),
-        names[nominations[0].slot],
-    ):
-        moved = _format_nodes([move.allocation for move in last.moves])
-        return f"the rebalancer is freeing capacity on {last.moves[0].source} by moving {moved}"
+    batch = store.moves.making_room_on(names[nominations[0].slot])
+    if batch is not None and batch.beneficiary == job.allocation(nominations[0].ordinal):
+        moved = _format_nodes([move.allocation for move in batch.moves])
+        return f"the {batch.requester} is freeing capacity on {batch.moves[0].source} by moving {moved}"
     nodes = [names[each.slot] for each in nominations]
     shown = _format_nodes(nodes)
     return f"lower-priority allocations are being preempted for {len(nodes)} ({shown})"

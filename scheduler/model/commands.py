@@ -17,10 +17,10 @@ from scheduler.errors import REASON_MAX, BadCommand, CommandTooNew
 from scheduler.model.catalog import NetworkPolicySpec, ServiceSpec
 from scheduler.model.drivers import Isolation
 from scheduler.model.features.learning import LearnedPolicy, Mode, PolicyDecision
-from scheduler.model.features.rebalancing import MOVES_MAX, PlannedMove, RebalancePolicy, Strategy
+from scheduler.model.features.rebalancing import MOVES_MAX, RebalancePolicy, Strategy
 from scheduler.model.features.sites import CarbonSeries, Latencies, NodeFacts
 from scheduler.model.images import ImageNames
-from scheduler.model.migration import REPORTS_MAX, TIMEOUT_MS, TIMEOUT_MS_MAX, MigrationReport, Why
+from scheduler.model.migration import REPORTS_MAX, TIMEOUT_MS, TIMEOUT_MS_MAX, MigrationReport, Move, Why
 from scheduler.model.network import ClusterNetwork
 from scheduler.model.pins import ImageDigest, ImageName
 from scheduler.model.provisional import JobMerge, ProvisionalIndex
@@ -325,6 +325,8 @@ class SetNodeState(Struct, frozen=True, gc=False, array_like=True, tag=7):
     node: str
     state: str
     time_ms: TimeMs
+    live: bool = False
+    """Before a drain, migrate the allocations that can keep their memory."""
 
 
 class SetOwners(Struct, frozen=True, gc=False, array_like=True, tag=20):
@@ -634,22 +636,26 @@ class AbortMigration(Struct, frozen=True, gc=False, array_like=True, tag=170):
 
 
 class Rebalance(Struct, frozen=True, gc=False, array_like=True, tag=178):
-    """Record one round of voluntary moves in a pool. `AdvanceRound` starts them."""
+    """Record one round of voluntary moves in a pool. `AdvanceMoves` starts them."""
 
     pool: PoolName
     strategy: Strategy
-    moves: Annotated[tuple[PlannedMove, ...], Meta(min_length=1, max_length=MOVES_MAX)]
+    moves: Annotated[tuple[Move, ...], Meta(min_length=1, max_length=MOVES_MAX)]
     beneficiary: Annotated[str, Meta(max_length=253)]
     """With `defragment`, the pending allocation for which the moves' source is kept."""
     time_ms: TimeMs
 
 
-class AdvanceRound(Struct, frozen=True, gc=False, array_like=True, tag=179):
-    """Start the next move of the round that began at log index `round`. The state machine selects it."""
+class AdvanceMoves(Struct, frozen=True, gc=False, array_like=True, tag=179):
+    """Take the next step in the batch of moves that was queued at log index `batch`. The state machine selects it."""
 
-    pool: PoolName
-    round: Epoch
+    requester: Identity
+    scope: Identity
+    batch: Epoch
     time_ms: TimeMs
+    allocation: Annotated[str, Meta(max_length=253)] = ""
+    target: Annotated[str, Meta(max_length=253)] = ""
+    """The best node for `allocation`, whose move names no target. Empty if it fits on none."""
 
 
 class SetSite(Struct, frozen=True, array_like=True, tag=190):
@@ -926,7 +932,7 @@ Command = (
     | SetLearnedPolicy
     | RecordDecision
     | Rebalance
-    | AdvanceRound
+    | AdvanceMoves
 )
 
 

@@ -1,4 +1,4 @@
-"""The record of a migration, and what the cluster and the two agents tell each other about it.
+"""The record of a migration, what the cluster and the two agents tell each other about it, and queued moves.
 
 ::
 
@@ -108,3 +108,43 @@ class MigrationReport(Struct, frozen=True, gc=False, array_like=True):
     size_bytes: Count = 0
     downtime_ms: Count = 0
     why: Why = ""
+
+
+class Move(Struct, frozen=True):
+    """A request to migrate one attempt. With an empty `target`, the best node is chosen when the move starts."""
+
+    allocation: Annotated[str, Meta(max_length=253)]
+    epoch: Count
+    source: Annotated[str, Meta(max_length=253)]
+    target: Annotated[str, Meta(max_length=253)]
+    reason: Why
+
+
+class MoveOutcome(Struct, frozen=True):
+    """A move that has left the queue: the ID of its migration, or else why it was skipped."""
+
+    allocation: str
+    migration: int = 0
+    why: str = ""
+
+
+class BatchState(StrEnum):
+    """The state of a batch of queued moves."""
+
+    RUNNING = "running"
+    DONE = "done"
+    FAILED = "failed"
+
+
+class LiveDrain(Struct, frozen=True):
+    """The progress of a node's live drain. Once it is done, the node is drained as usual."""
+
+    id: int
+    """The log index at which it began."""
+    state: BatchState
+    waiting: int
+    """The number of allocations that wait for their turn."""
+    outcomes: tuple[MoveOutcome, ...]
+    code: str
+    error: str
+    """Why it failed. The node then stays cordoned."""

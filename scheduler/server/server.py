@@ -438,7 +438,7 @@ class Replica:
         self.controllers: list[Controller] = [
             ClockController(**shared),
             GcController(kept_ms=1000 * self.config.retention.finished_jobs_s, **shared),
-            MigrationController(**shared),
+            MigrationController(absent=self.scheduling.absent, **shared),
             DeploymentController(**shared),
             PeriodicController(**shared),
             EvictionController(**shared),

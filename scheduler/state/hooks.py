@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 
 from scheduler.engine.inputs import Scorer
+from scheduler.state.moves import MovePolicy
 from scheduler.state.pages import Section
 from scheduler.state.results import Change
 from scheduler.state.tables.jobs import JobRecord
@@ -21,6 +22,10 @@ class FeatureState:
     def sections(self) -> dict[str, Section]:
         """Return the replicated sections by name. The names must be unique in the store."""
         return {}
+
+    def move_policy(self, requester: str) -> MovePolicy | None:
+        """Return the rules for the moves that this feature queues under the name `requester`, if it does."""
+        return None
 
     def rebuild(self) -> None:
         """Rebuild derived data after loading. The core's tables are complete by then."""

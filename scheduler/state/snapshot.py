@@ -59,6 +59,7 @@ def rebuild(store: StateStore, index: int, checkpoint: Callable[[], None] = lamb
     store.dynamic_ports.cursors.rebuild()
     store.volumes.rebuild()
     store.merges.rebuild()
+    store.moves.rebuild()
     store.clients.rebuild()
     store.locks.rebuild(index)
     store.namespaces.named.rebuild()

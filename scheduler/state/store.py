@@ -36,6 +36,7 @@ from scheduler.state.estimates import Estimates
 from scheduler.state.evaluations import due_ms, next_attempt, split_due
 from scheduler.state.holds import Holds
 from scheduler.state.hooks import FeatureState
+from scheduler.state.moves import MoveQueue
 from scheduler.state.pages import Int64s, Section
 from scheduler.state.results import Change
 from scheduler.state.tables.allocations import (
@@ -102,6 +103,7 @@ class StateStore:
         self.identities = IdentityTable(self.usage)
         self.merges = MergeTable(self.usage)
         self.migrations = MigrationTable()
+        self.moves = MoveQueue(self.migrations)
         self.shards = ShardTable()
         self.nominations = Nominations()
         self.command_version = 0
@@ -524,6 +526,7 @@ class StateStore:
             self.services,
             self.dynamic_ports,
             self.migrations,
+            self.moves,
             self.bookings,
             self.holds,
             self.network_policies,

@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from ipaddress import IPv4Address
 from itertools import chain, islice, takewhile
-from typing import Any, Final
+from typing import Any, Final, cast
 
 import msgspec
 import numpy as np
@@ -19,9 +19,11 @@ from scheduler.engine.usage import UNIT, dominant_share, total_capacity
 from scheduler.jobspec.schema import default_min_ready_s, min_ready_ms
 from scheduler.model.agent_protocol import Assignment, StopOrder
 from scheduler.model.drivers import AUTO, PROCESS
+from scheduler.model.features.rebalancing import REBALANCER, Round, Strategy
 from scheduler.model.images import full_name
 from scheduler.model.lifecycle import JobState, job_state
 from scheduler.model.limits import LIMITS
+from scheduler.model.migration import LiveDrain
 from scheduler.model.provisional import PROVISIONAL_BASE
 from scheduler.model.resources import amounts_of, capacity_fields, vector
 from scheduler.model.task import shown_task_fields
@@ -34,6 +36,7 @@ from scheduler.model.types import (
     allocation_id,
     format_taint,
 )
+from scheduler.state.moves import LIVE_DRAIN
 from scheduler.state.pages import Int64s
 from scheduler.state.store import StateStore
 from scheduler.state.tables.allocations import IS_LIVE, NONE, STATE_CODE, STATES, AttemptTable
@@ -604,6 +607,13 @@ def pool_names(store: StateStore) -> list[str]:
     return sorted(dict.fromkeys((DEFAULT_POOL, *with_nodes, *(row.pool for row in store.pools.named))))
 
 
+def _last_round(store: StateStore, pool: str) -> Round | None:
+    batch = store.moves.get(REBALANCER, pool)
+    if batch is None:
+        return None
+    return Round(batch.id, batch.time_ms, cast(Strategy, batch.purpose), batch.moves, batch.waiting, batch.beneficiary)
+
+
 def pool(store: StateStore, name: str) -> dict[str, Any]:
     """Describe a pool's overcommit factors, capacity and usage."""
     nodes = store.nodes
@@ -615,7 +625,7 @@ def pool(store: StateStore, name: str) -> dict[str, Any]:
         "pool": name,
         "overcommit": store.pools.overcommit(name).formatted(),
         "rebalance": msgspec.to_builtins(store.pools.row(name).rebalance),
-        "last_round": msgspec.to_builtins(store.pools.row(name).last_round),
+        "last_round": msgspec.to_builtins(_last_round(store, name)),
         "nodes": len(slots),
         "offered": capacity_fields(amounts_of(offered.sum(axis=1).tolist(), nodes.capacities.resources)),
         "allocated": capacity_fields(amounts_of(taken.sum(axis=1).tolist(), nodes.capacities.resources)),
@@ -644,15 +654,24 @@ def node_detail(store: StateStore, slot: int, now_ms: int) -> dict[str, Any]:
     """Describe a node with its live attempts, ports and stop orders."""
     attempts = store.attempts
     placed = sorted(store.nodes.rows[slot], key=lambda row: (attempts.job[row], attempts.ordinal[row]))
+    drain = _live_drain(store, slot)
     return {
         **node(store, slot),
         **(displaced(store, slot, now_ms) if slot in store.nodes.draining else {}),
+        **({"live_drain": msgspec.to_builtins(drain)} if drain else {}),
         "allocations": [_attempt(store, row) for row in placed],
         "ports": [format_port(port) for port, holders in sorted(store.nodes.port_holders.items()) if slot in holders],
         "stops": [
             {"id": stop.allocation, "epoch": stop.epoch, "index": stop.index} for stop in desired(store, slot)[1]
         ],
     }
+
+
+def _live_drain(store: StateStore, slot: int) -> LiveDrain | None:
+    batch = store.moves.get(LIVE_DRAIN, store.nodes.names[slot])
+    if batch is None:
+        return None
+    return LiveDrain(batch.id, batch.state, len(batch.waiting), batch.outcomes, batch.code, batch.error)
 
 
 def _attempt(store: StateStore, row: int) -> dict[str, Any]:

@@ -256,6 +256,8 @@ _MESSAGES = {
     ("place", "release"): "attempt {attempt} ended on {node} ({why})",
     ("place", "refuse"): "placement on {node} rejected ({why})",
     **{("migrate", phase.value): "migration from {source} to {destination}: {do} ({why})" for phase in Phase},
+    **{("live-drain", do): "live drain {do}" for do in ("began", "done", "cancelled")},
+    ("live-drain", "failed"): "live drain failed, and the node stays cordoned: {why}",
     ("roll", None): "version {version}: {phase}",
     ("autoscale", None): "autoscaled from {before} to {after}: {why}",
     **{("merge", do): f"merge, {do}: {{subject}}: {{why}}" for do in get_args(Decision)},

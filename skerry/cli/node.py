@@ -5,13 +5,15 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Callable
+from http import HTTPStatus
 from typing import Any, TypeVar
 
 import click
+import msgspec
 
 from cluster.config.quantities import UnitError
 from scheduler.model.drivers import node_drivers
-from scheduler.model.migration import RESTART, TIMEOUT_MS, TIMEOUT_MS_MAX, Phase
+from scheduler.model.migration import RESTART, TIMEOUT_MS, TIMEOUT_MS_MAX, BatchState, LiveDrain, MoveOutcome, Phase
 from scheduler.model.types import TaintEffect, parse_label, parse_taint
 from scheduler.model.units import format_gpu
 from skerry.cli.common import (
@@ -117,6 +119,9 @@ def show_node(target: Target, name: str) -> int:
     echo(f"node {response['id']}: {response['state']}, isolation {response['isolation']['level']}")
     for line in (*_drain_details(response), *_tied_details(response)):
         echo(f"  {line}")
+    if (drain := response.get("live_drain")) and drain["state"] != BatchState.DONE:
+        detail = drain["error"] or f"{drain['waiting']} allocation(s) wait for their turn"
+        echo(f"  live drain {drain['state']}: {detail}")
     if response["isolation"].get("why"):
         print_note(f"  {response['isolation']['why']}")
     echo(f"pool       {response['pool']}")
@@ -180,15 +185,17 @@ def drain_node(target: Target, name: str, live: bool, wait: bool, wait_s: float)
     such services, and exits 3 if the node is not empty or they are not ready by the timeout. It does not wait for
     allocations that are tied to the node, such as by a local volume: they are listed, and start again after uncordon.
 
+    With --live, the node stays cordoned if an allocation that can keep its memory is not moved. Interrupting this
+    command does not stop the drain: run it again to keep watching, or cancel the drain with `skerry node uncordon`.
+
     \b
     Examples:
       skerry node drain a1 --wait
       skerry node drain a1 --live --wait
     """
-    if live:
-        call(target, lambda client: _migrate_all(client, name))
+    begun = call(target, lambda client: _drain_live(client, name)) if live else None
     with spinner(f"draining {name}", shown=wait):
-        response = call(target, lambda client: _drain(client, name, wait_s if wait else 0.0))
+        response = call(target, lambda client: _drain(client, name, wait_s if wait else 0.0, begun))
     if target.output == "json":
         print_json(response)
     else:
@@ -199,28 +206,44 @@ def drain_node(target: Target, name: str, live: bool, wait: bool, wait_s: float)
     return 0
 
 
-async def _migrate_all(client: Client, name: str) -> None:
-    """Cordon a node, and migrate those of its allocations that can keep their memory.
+async def _drain_live(client: Client, name: str) -> dict[str, Any]:
+    """Begin or join the live drain of a node, and print its progress until the node is draining.
+
+    The cluster ends a live drain that has stalled, which limits this wait.
 
     Raises:
-        MigrationFailed: One that can has not been moved. A drain would restart it.
+        MigrationFailed, ApiError: The live drain was cancelled, or failed and left the node cordoned.
     """
-    await client.nodes.cordon(name)
-    for allocation in [each["id"] for each in (await client.nodes.get(name))["allocations"]]:
-        try:
-            ended = await _migrate(client, allocation, "", f"{name} is drained", True, TIMEOUT_MS / 1000)
-        except ApiError as error:
-            if error.code not in ("cannot-migrate", "no-such-allocation"):
-                error.hint = f"{name} stays cordoned; retry, or drain it without --live"
-                raise
-            progress(error.message)
-            continue
-        if ended["phase"] == Phase.SUCCEEDED:
-            progress(_describe_migration(ended))
-        elif ended["note"]:
-            progress(f"{allocation} is left to the drain: {ended['note']}")
-        else:
-            raise _failure(ended, f"{name} stays cordoned; retry, or drain it without --live")
+    response = await client.nodes.drain(name, live=True)
+    printed: set[MoveOutcome] = set()
+    while True:
+        drain = msgspec.convert((await client.nodes.get(name)).get("live_drain"), LiveDrain | None)
+        if drain is None:
+            raise MigrationFailed(f"the live drain of {name} was cancelled", hint=f"see `skerry node show {name}`")
+        for outcome in drain.outcomes:
+            if outcome not in printed:
+                printed.add(outcome)
+                await _print_outcome(client, outcome)
+        if drain.state is BatchState.DONE:
+            return {**response, "outcome": "draining", "state": "draining"}
+        if drain.state is BatchState.FAILED:
+            hint = f"{name} stays cordoned; retry, or drain it without --live"
+            if drain.code == MigrationFailed.code:
+                raise MigrationFailed(drain.error, hint=hint)
+            raise ApiError({"code": drain.code, "detail": drain.error, "hint": hint}, HTTPStatus.CONFLICT.value)
+        await asyncio.sleep(POLL_S)
+
+
+async def _print_outcome(client: Client, outcome: MoveOutcome) -> None:
+    """Print what a live drain did with one allocation. A failure is left to the drain's own error."""
+    if not outcome.migration:
+        progress(outcome.why)
+        return
+    ended = await _watch_migration(client, outcome.allocation, outcome.migration, TIMEOUT_MS / 1000)
+    if ended is not None and ended["phase"] == Phase.SUCCEEDED:
+        progress(_describe_migration(ended))
+    elif ended is not None and ended["note"]:
+        progress(f"{outcome.allocation} is left to the drain: {ended['note']}")
 
 
 @click.command()
@@ -248,7 +271,7 @@ def migrate(target: Target, allocation: str, destination: str, live_only: bool, 
     """Move a running allocation to another node, and wait until it runs there.
 
     A gvisor or microvm workload keeps its memory. Any other service is restarted: the old copy stops once the new one
-    is ready, or first if the job's on_disconnect is keep or stop. If the migration fails before the handover, the
+    is ready, or first if the job's on_disconnect is keep or stop. If the migration fails before it is committed, the
     workload continues where it was. Interrupting this command does not abort the migration.
 
     \b
@@ -256,38 +279,40 @@ def migrate(target: Target, allocation: str, destination: str, live_only: bool, 
       skerry migrate counter.0 --to a2
       skerry migrate web.1 --live-only
     """
-    ended = call(target, lambda client: _migrate(client, allocation, destination, "", live_only, deadline_s))
+    ended = call(target, lambda client: _migrate(client, allocation, destination, live_only, deadline_s))
     if ended["phase"] != Phase.SUCCEEDED:
-        raise _failure(ended, f"`skerry job show {ended['allocation'].rpartition('.')[0]}` shows where it runs now")
+        hint = f"`skerry job show {ended['allocation'].rpartition('.')[0]}` shows where it runs now"
+        raise MigrationFailed(f"{ended['allocation']} was not migrated: {ended['error']}", hint=hint)
     return print_result(target, {"v": 1, **ended}, _describe_migration(ended))
 
 
 async def _migrate(
-    client: Client, allocation: str, destination: str, reason: str, live_only: bool, deadline_s: float
+    client: Client, allocation: str, destination: str, live_only: bool, deadline_s: float
 ) -> dict[str, Any]:
     """Begin a migration, print its progress, and return its record once it has ended."""
-    begun = await client.allocations.migrate(
-        allocation, destination, reason=reason, live_only=live_only, timeout_s=deadline_s
-    )
+    begun = await client.allocations.migrate(allocation, destination, live_only=live_only, timeout_s=deadline_s)
+    ended = await _watch_migration(client, allocation, begun["id"], deadline_s)
+    if ended is None:
+        raise NotPlaced("the result of the migration is no longer recorded", hint="see `skerry job show`")
+    return ended
+
+
+async def _watch_migration(client: Client, allocation: str, number: int, deadline_s: float) -> dict[str, Any] | None:
+    """Print a migration's progress, and return its record once it has ended, or None if it is no longer retained."""
     shown, give_up_s = "", asyncio.get_running_loop().time() + deadline_s + ABORT_S
     while asyncio.get_running_loop().time() < give_up_s:
         response = await client.allocations.migrations(allocation)
-        found: dict[str, Any] | None = next(
-            (each for each in response["migrations"] if each["id"] == begun["id"]), None
-        )
-        if found is None:
-            break
-        if found["phase"] in (Phase.SUCCEEDED, Phase.FAILED):
-            return found
-        details = ": ".join(filter(None, (found["phase"], found["error"] or response["progress"])))
-        if shown != (shown := f"{found['allocation']} from {found['source']} to {found['destination']}: {details}"):
-            progress(shown)
+        by_id: dict[int, dict[str, Any]] = {migration["id"]: migration for migration in response["migrations"]}
+        migration = by_id.get(number)
+        if migration is None or migration["phase"] in (Phase.SUCCEEDED, Phase.FAILED):
+            return migration
+        details = ": ".join(filter(None, (migration["phase"], migration["error"] or response["progress"])))
+        line = f"{migration['allocation']} from {migration['source']} to {migration['destination']}: {details}"
+        if line != shown:
+            progress(line)
+            shown = line
         await asyncio.sleep(POLL_S)
     raise NotPlaced(f"the migration has not ended: {shown}", hint="check its nodes with `skerry node ls`")
-
-
-def _failure(migration: dict[str, Any], hint: str) -> MigrationFailed:
-    return MigrationFailed(f"{migration['allocation']} was not migrated: {migration['error']}", hint=hint)
 
 
 def _describe_migration(migration: dict[str, Any]) -> str:
@@ -300,8 +325,9 @@ def _describe_migration(migration: dict[str, Any]) -> str:
     return f"{moved} and was restarted, because {migration['note']} (method {migration['method']}, {downtime})"
 
 
-async def _drain(client: Client, name: str, wait_s: float) -> dict[str, Any]:
-    response = await client.nodes.drain(name)
+async def _drain(client: Client, name: str, wait_s: float, begun: dict[str, Any] | None) -> dict[str, Any]:
+    """Drain a node, unless a live drain has `begun` that already, and wait up to `wait_s` until it is empty."""
+    response = begun or await client.nodes.drain(name)
     left = await _drain_status(client, name)
     try:
         async with asyncio.timeout(wait_s) if wait_s else contextlib.nullcontext():

@@ -147,13 +147,21 @@ class Transport:
             self._calls -= 1
         return _decode(raw, returns, method, path)
 
-    async def write(self, path: str, body: Mapping[str, Any], *, returns: type[T] = _ANY_OBJECT) -> T:
+    async def write(
+        self,
+        path: str,
+        body: Mapping[str, Any],
+        *,
+        returns: type[T] = _ANY_OBJECT,
+        query: Mapping[str, str] | None = None,
+    ) -> T:
         """Send a write that has no request ID, using a session and serial number to make retries safe."""
         self._check_open()
         async with self._slots:  # queue first, because the session could expire during the wait
             key = await self._write_session.next_key()
+            query = {**(query or {}), **key}
             try:
-                return await self.call("POST", path, body, returns=returns, query=key, timeout_s=self._timeout_s)
+                return await self.call("POST", path, body, returns=returns, query=query, timeout_s=self._timeout_s)
             except ApiError as error:
                 if error.code == "session-expired":
                     self._write_session.discard(key)

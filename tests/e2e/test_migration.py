@@ -5,6 +5,8 @@ from __future__ import annotations
 import contextlib
 import json
 import socket
+import subprocess
+import sys
 import urllib.request
 from collections.abc import Iterator
 from pathlib import Path
@@ -98,6 +100,41 @@ def test_counter_keeps_its_memory_and_files_and_a_process_is_restarted(tmp_path:
         counted = [int(line) for output in outputs for line in output.read_text().split()]
         assert (len(outputs), counted) == (3, list(range(1, len(counted) + 1)))
         assert "FAIL" not in cluster.run("trace", "check", str(cluster.directory / "trace")).stdout
+
+
+def test_live_drain_continues_after_its_client_is_killed(tmp_path: Path) -> None:
+    with cluster_with_counter(tmp_path) as cluster, SyncClient(directory=cluster.directory, timeout_s=30) as client:
+        [allocation] = cluster.json("job", "show", "counter")["allocations"]
+        source = allocation["node"]
+        other = {"a1": "a2", "a2": "a1"}[source]
+        cluster.json("node", "cordon", other)
+        sleeper = {"image": f"oci:{stock('busybox')}", "runtimeClassName": "gvisor", "command": ["sleep", "600"]}
+        submit(cluster, sleeper | {"name": "second"})
+        submit(cluster, {"name": "plain", "command": ["sleep", "600"]})
+        cluster.json("node", "uncordon", other)
+        before = served(cluster)[1]
+
+        command = [sys.executable, "-m", "skerry", "node", "drain", source, "--live", "--wait"]
+        with subprocess.Popen(command, env=cluster.environment) as draining:
+            try:
+                until(lambda: client.allocations.migrations("counter")["migrations"], pause_s=0.02)
+            finally:
+                draining.kill()
+        assert not client.allocations.migrations("plain")["migrations"], (
+            "the client was killed too late to show anything"
+        )
+
+        until(lambda: not client.nodes.get(source)["allocations"])
+        assert client.nodes.get(source)["state"] == "draining"
+        for name in ("counter", "second"):
+            [migration] = client.allocations.migrations(name)["migrations"]
+            assert (migration["phase"], migration["live"]) == ("succeeded", True)
+        assert served(cluster)[1] >= before
+        assert "FAIL" not in cluster.run("trace", "check", str(cluster.directory / "trace")).stdout
+
+        refused = cluster.run("node", "drain", other, "--live")
+        assert (refused.returncode, "fits on no other node" in refused.stderr) == (1, True), refused.stderr
+        assert "live drain failed" in cluster.run("node", "show", other).stdout
 
 
 def _epoch(output: Path) -> int:

@@ -12,7 +12,7 @@ from chaos.checkers.agent_processes import AttemptId, attempt_of
 from chaos.checkers.base import REFS_MAX, Finding, Rule, Verdict
 from chaos.trace.capacity import Allocatable
 from chaos.trace.events import Event, Incarnation, Trace
-from chaos.trace.migrations import HANDED_OVER, is_destination
+from chaos.trace.migrations import COMMITTED_PHASES, is_destination
 from chaos.trace.provisional import fork_events, is_adopted_between, log_position
 from chaos.trace.raft_state import STATE_REPLACED, AppliedRanges, snapshot_installs
 from scheduler.model.catalog import DYNAMIC_PORTS
@@ -22,7 +22,7 @@ Fields = dict[str, Any]
 
 APPLIED_KINDS = (
     "job", "volume", "status", "place", "node", "preempt", "roll", "pool", "namespace", "address", "autoscale",
-    "gateway", "booking", "deadline", "migrate", "rebalance",
+    "gateway", "booking", "deadline", "migrate", "rebalance", "live-drain",
 )  # fmt: skip
 """Event kinds that a replica traces when it applies an entry."""
 
@@ -302,7 +302,7 @@ def one_bind_per_attempt(trace: Trace) -> Finding:
         lost: set[str] = set()
         for event in events:
             if event.k == "migrate":
-                if event.f.get("do") in HANDED_OVER and event.number("id") in destinations:
+                if event.f.get("do") in COMMITTED_PHASES and event.number("id") in destinations:
                     live[event.text("allocation")] = destinations.pop(event.number("id"))
                 continue
             bound = bound_of.setdefault(event.text("job"), {})

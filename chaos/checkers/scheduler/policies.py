@@ -15,7 +15,7 @@ from chaos.checkers.scheduler.placement import applied_from_start
 from chaos.trace.attempts import attempts
 from chaos.trace.events import Event, Trace, is_row
 from chaos.trace.faults import fault_intervals
-from chaos.trace.migrations import HANDED_OVER, is_destination
+from chaos.trace.migrations import COMMITTED_PHASES, is_destination
 from chaos.trace.provisional import log_position
 from scheduler.model.provisional import is_provisional
 
@@ -126,7 +126,7 @@ class RunningAllocations:
 
     def _migrated(self, event: Event) -> list[str]:
         allocation, epoch = event.text("allocation"), event.number("id")
-        if event.f.get("do") in HANDED_OVER and (allocation, epoch) in self._destinations:
+        if event.f.get("do") in COMMITTED_PHASES and (allocation, epoch) in self._destinations:
             self._stop([allocation])
             self._placed[allocation] = epoch
             if self._destinations.pop((allocation, epoch)):

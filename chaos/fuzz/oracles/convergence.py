@@ -17,11 +17,13 @@ from chaos.fuzz.workloads.generator import EXCLUSIVE_LABELS, NEVER_READY, PASSWO
 from chaos.sim.os.kernel import Workload
 from chaos.sim.profile import EVICTING_TAINT, SPECIAL_TAINT, NodeProfile
 from scheduler.fsm import FSM
+from scheduler.model.migration import BatchState
 from scheduler.model.provisional import is_provisional
 from scheduler.model.resources import capacity_fields
 from scheduler.model.task import has_local_volumes
 from scheduler.model.types import OUT_OF_SERVICE, AllocationState, NodeState, format_taint
 from scheduler.state.apply.preemption import valid_nominations_on
+from scheduler.state.moves import LIVE_DRAIN
 from scheduler.state.snapshot import restore_store
 from scheduler.state.tables.allocations import NONE
 from scheduler.state.tables.jobs import JobRecord
@@ -339,11 +341,14 @@ def check_migrations(state: FSM, processes: Mapping[str, Mapping[AttemptKey, Wor
 
 
 def check_drains(state: FSM) -> str:
-    """Check that no service remains on a draining node when its disruption budget allows a move.
+    """Check that live drains have ended, and that no service remains on a draining node when its budget allows a move.
 
     Services that are in a rollout or have pending allocations are exempt.
     """
     store = state.store
+    for batch in store.moves.running():
+        if batch.requester == LIVE_DRAIN:
+            return f"the live drain of {batch.scope} has not ended"
     for node, slot in sorted(store.nodes.slot_of.items()):
         entry = store.nodes.entries[slot]
         for row in sorted(store.nodes.rows[slot]) if entry.state is NodeState.DRAINING and not entry.lost_index else ():
@@ -544,7 +549,7 @@ def check_node_records(state: FSM, millicores: Mapping[str, int], operations: Ma
             for group, kinds in _GROUPS.items()
             if call.kind in kinds
         }
-        if "state" in last and entry.state.value != NODE_STATE_AFTER[last["state"]]:
+        if "state" in last and entry.state.value != _expected_state(state, node, last["state"]):
             return f"{node} is {entry.state.value}, but the last operation was {last['state']}"
         if "label" in last and entry.all_labels().get("touched") != "yes":
             return f"{node} lost the label that it was given"
@@ -553,6 +558,13 @@ def check_node_records(state: FSM, millicores: Mapping[str, int], operations: Ma
             if group in last and (last[group] == group) != given:
                 return f"{node} has the taints {entry.given_taints}, but the last operation was {last[group]}"
     return ""
+
+
+def _expected_state(state: FSM, node: str, operation: str) -> str:
+    """Return the state of a node after its last operation. A live drain that failed leaves it cordoned."""
+    live_drain = state.store.moves.get(LIVE_DRAIN, node)
+    has_failed = operation == "drain" and live_drain is not None and live_drain.state is BatchState.FAILED
+    return NODE_STATE_AFTER["cordon" if has_failed else operation]
 
 
 def _job_of(key: AttemptKey) -> str:

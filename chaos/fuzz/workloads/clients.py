@@ -207,6 +207,8 @@ def request_of(call: Call) -> tuple[str, dict[str, Any] | None]:
             return f"/v1/pools/{call.target}/remove", {}
         case "transfer-leader":
             return "/v1/members/transfer", {"to": call.target}
+        case "drain" if call.live:
+            return f"/v1/nodes/{call.target}/drain?live=true", {}
         case "label":
             return f"/v1/nodes/{call.target}/labels", {"put": {"touched": "yes"}}
         case "taint" | "untaint" | "evict" | "unevict":

@@ -90,6 +90,8 @@ TEAM_SHARE: Final = 0.3
 """Fraction of jobs in the second namespace."""
 DRAINED_SHARE: Final = 0.5
 """Fraction of drained nodes that are never uncordoned."""
+LIVE_DRAIN_SHARE: Final = 0.5
+"""The share of the operator's drains that are live."""
 POOL_PERCENT: Final = 10
 """Percentage of jobs that may use any pool. The same percentage targets the second pool, if there is one."""
 REPLACE_SHARE: Final = 0.6
@@ -194,6 +196,8 @@ class Call(Struct, frozen=True, omit_defaults=True):
     """The rebalancing policy that a `rebalance` call sets."""
     expected: int | None = None
     """Apply the call only if the job is at this version."""
+    live: bool = False
+    """Whether a drain is live."""
 
 
 def draw_load(profile: Profile) -> tuple[Call, ...]:
@@ -775,7 +779,8 @@ def _operator_calls(rng: Random, profile: Profile, end_ms: int) -> list[Call]:
             (("cordon", "uncordon"), ("drain", "uncordon"), ("taint", "untaint"), ("label", "label"))
         )
         replica = rng.choice(profile.replica_names)
-        calls.append(Call(at_ms, done, node, f"op{number}.1", replica))
+        live = done == "drain" and stream(profile.seed, f"live drain {number}").random() < LIVE_DRAIN_SHARE
+        calls.append(Call(at_ms, done, node, f"op{number}.1", replica, live=live))
         if done != "drain" or stream(profile.seed, f"drain {number}").random() >= DRAINED_SHARE:
             calls.append(Call(until_ms, undone, node, f"op{number}.2", replica))
     return calls

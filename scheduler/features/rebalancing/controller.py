@@ -25,7 +25,7 @@ from scheduler.engine.inputs import NO_LOAD_SCORES, LoadScores
 from scheduler.engine.profiles import profile_name
 from scheduler.features.learning.policy import STRATEGY_OF, Observer, choose
 from scheduler.features.rebalancing.planner import LEADER_WORK_MAX, command_for, load_scores, plan_round, sum_loads
-from scheduler.features.rebalancing.rules import advance_due, check_pool
+from scheduler.features.rebalancing.rules import RebalancingState, check_pool
 from scheduler.model.agent_protocol import Heartbeat
 from scheduler.model.commands import RecordDecision
 from scheduler.model.features.learning import REASON_CHARS_MAX, Action, Deployment, PolicyDecision
@@ -102,10 +102,15 @@ class Rebalancer(Controller):
         self._decided_s = -inf
         self._expiry: asyncio.TimerHandle | None = None
         self.moves = 0
-        """The number of moves that this replica has started."""
+        """The number of moves that started while this replica was the leader."""
+        self._started_before = 0
 
     def applied(self, index: int) -> None:
-        """Wake the loop, which looks for new policies and for moves that can start."""
+        """Wake the loop, which looks for new policies, and count the moves that started."""
+        started = self._state.store.feature(RebalancingState).rounds.started
+        if self._leading:
+            self.moves += max(0, started - self._started_before)
+        self._started_before = started
         if self._leading and (len(self._state.store.pools.named) or self._state.store.profiles.learned):
             self._woken.set()
 
@@ -253,20 +258,11 @@ class Rebalancer(Controller):
                     for row in pools:
                         await self._rebalance(row.pool)
                     await self._decide()
-                for row in rows:
-                    await self._advance(row.pool)
                 await asyncio.sleep(RETRY_S)
                 await self._woken.wait(max(0.0, due_s - loop.time()) if pools or self._trackers else inf)
         finally:
             self._leading, self._trackers, self._planned_ms, self._scores = False, {}, {}, {}
             self._observer = None
-
-    async def _advance(self, pool: str) -> None:
-        """Start the moves of a pool's round that can begin now."""
-        while (command := advance_due(self._state.store, pool, self._wall_ms())) is not None:
-            if (committed := await self._propose(command, "a move was not committed")) is None:
-                return
-            self.moves += any(each.id == committed.index for each in self._state.store.migrations.all())
 
     async def _measure(self, pools: Sequence[PoolRow]) -> None:
         before, self._trackers = self._trackers, {}

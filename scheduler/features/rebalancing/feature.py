@@ -8,6 +8,8 @@ from scheduler.api.services import Services
 from scheduler.features.feature import Feature, ReplicaParts
 from scheduler.features.rebalancing.controller import REBALANCER_RPC, Rebalancer
 from scheduler.features.rebalancing.routes import RebalancingHandlers
+from scheduler.features.rebalancing.rules import RebalancingState
+from scheduler.state.store import StateStore
 
 
 class Rebalancing(Feature):
@@ -27,6 +29,11 @@ class Rebalancing(Feature):
             wall_ms=replica.wall_ms,
             log=replica.log,
         )
+
+    @staticmethod
+    def create_state(store: StateStore) -> RebalancingState:
+        """Create the hooks into the queue of moves."""
+        return RebalancingState(store)
 
     async def serve(self, body: bytes) -> bytes:
         """Handle a request of another replica's rebalancer."""

@@ -29,7 +29,8 @@ from scheduler.engine.rules.selectors import Int64s, Mask
 from scheduler.engine.selection import preference_scores
 from scheduler.features.rebalancing import rules as rebalancing
 from scheduler.model.commands import Rebalance
-from scheduler.model.features.rebalancing import STRATEGIES, PlannedMove, PoolLoad, RebalancePolicy, RoundPlan, Strategy
+from scheduler.model.features.rebalancing import STRATEGIES, PoolLoad, RebalancePolicy, RoundPlan, Strategy
+from scheduler.model.migration import Move
 from scheduler.state import ClusterState
 from scheduler.state.apply.reservation import CLASSES_MAX, NODES_MAX, TURN_MS, WAITED_MS, starving
 from scheduler.state.store import StateStore
@@ -392,11 +393,11 @@ class _Pool:
                     free = gpus.left_after(free, each.running.job.spec.gpu_thousandths)
             self.devices[target] = free
 
-    def move_of(self, step: _Step) -> PlannedMove:
+    def move_of(self, step: _Step) -> Move:
         """Describe a planned move."""
         row, names = step.running.row, self.view.names
         source, target = names[step.running.slot], names[step.target]
-        return PlannedMove(self.store.allocation_of(row), self.store.attempts.epoch[row], source, target, step.reason)
+        return Move(self.store.allocation_of(row), self.store.attempts.epoch[row], source, target, step.reason)
 
     @property
     def turn(self) -> int:

@@ -1,7 +1,7 @@
-"""Apply Rebalance and AdvanceRound: accept a round of voluntary moves, and start them one by one as migrations.
+"""Apply Rebalance: accept a round of voluntary moves, and give the queue of moves the rules for starting them.
 
-A round only records its moves. Each then begins in a log entry of its own, where every rule is checked again. A move
-waits while its job or one of its nodes is busy with another migration, and is skipped for any other obstacle.
+A round is one batch in that queue. A move waits while its job or one of its nodes is busy with another migration, and
+is skipped for any other obstacle.
 """
 
 from __future__ import annotations
@@ -9,23 +9,21 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
-from msgspec.structs import replace
-
-from scheduler.model.commands import AdvanceRound, Migrate, Placement, Rebalance
-from scheduler.model.features.rebalancing import PlannedMove, Round, Strategy
-from scheduler.model.migration import Phase
+from scheduler.model.commands import Migrate, Placement, Rebalance
+from scheduler.model.features.rebalancing import REBALANCER, Strategy
+from scheduler.model.migration import Move, Phase
 from scheduler.model.types import ALL_POOLS, RestartPolicy
 from scheduler.state.apply import migrations
 from scheduler.state.apply.plan_apply import check_constraints, check_job, check_node, check_quota
 from scheduler.state.apply.preemption import Rejection, check_capacity, check_gpus, valid_nominations
 from scheduler.state.evaluations import next_attempt
+from scheduler.state.hooks import FeatureState
+from scheduler.state.moves import Batch, BatchStep, MovePolicy, Obstacle, Reaction
 from scheduler.state.results import Change, Result
 from scheduler.state.store import StateStore
 from scheduler.state.tables.jobs import JobRecord
 from scheduler.state.tables.reservations import Nomination
 
-STALLED_MS: Final = 600_000
-"""The remaining moves of a round are skipped once none has started for this long."""
 RETRY_MS: Final = 600_000
 """An attempt whose migration failed is left alone for this long."""
 HINTS: Final = {
@@ -36,6 +34,18 @@ HINTS: Final = {
 _BUSY: Final = "migration-busy"
 
 
+class RebalancingState(FeatureState):
+    """The hooks of rebalancing. It needs no table: a policy is a pool's setting, and a round is a batch of moves."""
+
+    def __init__(self, store: StateStore) -> None:
+        self._store = store
+        self.rounds = RoundPolicy(store)
+
+    def move_policy(self, requester: str) -> MovePolicy | None:
+        """Return the rules for the moves of rounds."""
+        return self.rounds if requester == REBALANCER else None
+
+
 def start_round(store: StateStore, index: int, command: Rebalance) -> Result:
     """Record a round and nominate its beneficiary, or change nothing."""
     found = check_pool(store, command.pool, command.strategy, command.time_ms)
@@ -44,7 +54,17 @@ def start_round(store: StateStore, index: int, command: Rebalance) -> Result:
     if found is not None:
         return Result(index=index, code=found[0], message=found[1], hint=HINTS[found[0]])
     moves = command.moves
-    _save(store, command.pool, Round(index, command.time_ms, command.strategy, moves, moves, command.beneficiary))
+    batch = Batch(
+        id=index,
+        requester=REBALANCER,
+        scope=command.pool,
+        purpose=command.strategy,
+        beneficiary=command.beneficiary,
+        time_ms=command.time_ms,
+        moves=moves,
+        waiting=moves,
+    )
+    store.moves.put(batch)
     job, ordinal = store.locate(command.beneficiary)
     if job is not None:
         slot = store.nodes.slot_of[moves[0].source]
@@ -56,13 +76,12 @@ def start_round(store: StateStore, index: int, command: Rebalance) -> Result:
 
 def check_pool(store: StateStore, pool: str, strategy: Strategy | None, time_ms: int) -> Rejection | None:
     """Return why the pool allows no round of this strategy, or of any, at `time_ms` (Unix milliseconds)."""
-    row = store.pools.row(pool)
-    policy, last = row.rebalance, row.last_round
+    policy, last = store.pools.row(pool).rebalance, store.moves.get(REBALANCER, pool)
     if not (strategy in policy.strategies if strategy else policy.strategies):
         return "rebalancing-off", f"{strategy or 'rebalancing'} is not enabled in pool {pool}"
     if last is None:
         return None
-    if last.waiting or any(store.migrations.of(move.allocation, move.epoch) for move in last.moves):
+    if store.moves.is_moving(last):
         return "round-too-soon", f"the last round of pool {pool} is still in progress"
     if abs(time_ms - last.time_ms) < 1000 * policy.cooldown_seconds:  # in either direction: a clock may have been wrong
         return "round-too-soon", f"pool {pool} is in its cooldown of {policy.cooldown_seconds} s"
@@ -87,63 +106,53 @@ def _check_round(store: StateStore, command: Rebalance) -> Rejection | None:
     return check_beneficiary(store, job, ordinal, store.nodes.slot_of[moves[0].source], rows)
 
 
-def advance(store: StateStore, index: int, command: AdvanceRound) -> Result:
-    """Start the next move of a pool's round that can begin, and skip those before it that never will."""
-    last = store.pools.row(command.pool).last_round
-    if last is None or last.index != command.round:
-        return Result(index=index)
-    move, skipped = _next_move(store, command.pool, last, command.time_ms)
-    changes = [_event("skip", index, command.pool, last, each, why) for each, why in skipped.items()]
-    after = replace(last, waiting=tuple(each for each in last.waiting if each != move and each not in skipped))
-    if move is not None:
-        after = replace(after, time_ms=command.time_ms)
-        policy = store.job_of(store.find(move.allocation, move.epoch)).spec.workload.on_disconnect
-        changes.append(
-            _event("move", index, command.pool, last, move, move.reason, on_disconnect=policy, at_ms=command.time_ms)
-        )
-        migrate = Migrate(move.allocation, move.epoch, move.target, move.reason, command.time_ms)
-        changes += migrations.migrate(store, index, migrate).changes
-    _save(store, command.pool, after)
-    return Result(index=index, changes=tuple(changes))
+def forget_round(store: StateStore, pool: str) -> None:
+    """End the round and the cooldown of a pool whose settings are removed."""
+    store.moves.discard(REBALANCER, pool)
 
 
-def advance_due(store: StateStore, pool: str, now_ms: int) -> AdvanceRound | None:
-    """Return the command that starts or skips moves of the pool's round at `now_ms` (Unix milliseconds), if any."""
-    last = store.pools.row(pool).last_round
-    if last is None or not any(_next_move(store, pool, last, now_ms)):
+class RoundPolicy(MovePolicy):
+    """The rules for the moves of a round.
+
+    Attributes:
+        started: The number of moves that were started in this store. It is not replicated.
+    """
+
+    def __init__(self, store: StateStore) -> None:
+        self._store = store
+        self.started = 0
+
+    def check_batch(self, batch: Batch, time_ms: int) -> Obstacle | None:
+        """Give up a round that has lost its purpose."""
+        if batch.purpose not in self._store.pools.row(batch.scope).rebalance.strategies:
+            return Obstacle(Reaction.FAIL, "rebalancing-off", f"{batch.purpose} was turned off")
+        job, ordinal = self._store.locate(batch.beneficiary)
+        if batch.beneficiary and (job is None or ordinal not in job.pending):
+            return Obstacle(Reaction.FAIL, "round-outdated", f"{batch.beneficiary} is no longer pending")
         return None
-    return AdvanceRound(pool, last.index, now_ms)
+
+    def check_move(self, batch: Batch, move: Move, time_ms: int) -> Obstacle | None:
+        """Check every rule of a voluntary move again."""
+        rejection = check_move(self._store, batch.scope, move, time_ms)
+        if rejection is None:
+            return None
+        code, why = rejection
+        if code == _BUSY:
+            return Obstacle(Reaction.WAIT, code, why)
+        # The other moves alone would not make enough room for a beneficiary.
+        return Obstacle(Reaction.FAIL if batch.beneficiary else Reaction.SKIP, code, why)
+
+    def stepped(self, index: int, batch: Batch, step: BatchStep) -> list[Change]:
+        """Report the moves that were skipped or started."""
+        changes = [_event("skip", index, batch, move, why) for move, why in step.skipped.items()]
+        if (move := step.start) is not None:
+            self.started += 1
+            policy = self._store.job_of(self._store.find(move.allocation, move.epoch)).spec.workload.on_disconnect
+            changes.append(_event("move", index, batch, move, move.reason, on_disconnect=policy, at_ms=batch.time_ms))
+        return changes
 
 
-def _next_move(
-    store: StateStore, pool: str, last: Round, time_ms: int
-) -> tuple[PlannedMove | None, dict[PlannedMove, str]]:
-    """Return the first waiting move that can begin, and the moves to skip with the reason."""
-    skipped: dict[PlannedMove, str] = {}
-    if why := _why_abandoned(store, pool, last, time_ms) if last.waiting else "":
-        return None, dict.fromkeys(last.waiting, why)
-    for move in last.waiting:
-        if (found := check_move(store, pool, move, time_ms)) is None:
-            return move, skipped
-        if found[0] != _BUSY:
-            if last.beneficiary:  # the other moves alone do not make enough room
-                return None, dict.fromkeys(last.waiting, found[1])
-            skipped[move] = found[1]
-    return None, skipped
-
-
-def _why_abandoned(store: StateStore, pool: str, last: Round, time_ms: int) -> str:
-    if last.strategy not in store.pools.row(pool).rebalance.strategies:
-        return f"{last.strategy} was turned off"
-    if abs(time_ms - last.time_ms) >= STALLED_MS:
-        return "the round has stalled"
-    job, ordinal = store.locate(last.beneficiary)
-    if last.beneficiary and (job is None or ordinal not in job.pending):
-        return f"{last.beneficiary} is no longer pending"
-    return ""
-
-
-def check_move(store: StateStore, pool: str, move: PlannedMove, time_ms: int) -> Rejection | None:
+def check_move(store: StateStore, pool: str, move: Move, time_ms: int) -> Rejection | None:
     """Return why a move cannot begin now, or None."""
     row, slots = store.find(move.allocation, move.epoch), store.nodes.slot_of
     if not store.is_live(row) or store.attempts.node[row] != slots.get(move.source):
@@ -221,16 +230,12 @@ def check_beneficiary(
     )
 
 
-def _save(store: StateStore, pool: str, last: Round) -> None:
-    store.pools.named.put(replace(store.pools.row(pool), last_round=last))
-
-
-def _event(do: str, index: int, pool: str, last: Round, move: PlannedMove, why: str, **more: str | int) -> Change:
+def _event(do: str, index: int, batch: Batch, move: Move, why: str, **more: str | int) -> Change:
     return "rebalance", {
         "do": do,
         "index": index,
-        "pool": pool,
-        "round": last.index,
+        "pool": batch.scope,
+        "round": batch.id,
         "allocation": move.allocation,
         "job": move.allocation.rpartition(".")[0],
         "node": move.source,

@@ -7,8 +7,11 @@ from typing import Annotated, Final, Literal
 from msgspec import Meta, Struct
 
 from scheduler.model.features.autoscaling import LEAD_STEPS_MAX, Predictive
+from scheduler.model.migration import Move
 
 MOVES_MAX: Final = 64
+REBALANCER: Final = "rebalancer"
+"""The name under which rounds are queued. Their scopes are pools."""
 Strategy = Literal["defragment", "balance", "consolidate"]
 STRATEGIES: Final[tuple[Strategy, ...]] = ("defragment", "balance", "consolidate")
 """In the order in which they are tried."""
@@ -68,26 +71,16 @@ class RebalancePolicy(Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
 NO_REBALANCING: Final = RebalancePolicy()
 
 
-class PlannedMove(Struct, frozen=True):
-    """The move of one attempt to another node."""
-
-    allocation: Annotated[str, Meta(max_length=253)]
-    epoch: Annotated[int, Meta(ge=0, le=1 << 62)]
-    source: Annotated[str, Meta(max_length=253)]
-    target: Annotated[str, Meta(max_length=253)]
-    reason: Annotated[str, Meta(max_length=512)]
-
-
 class Round(Struct, frozen=True):
-    """A committed round."""
+    """A committed round, as the API shows it. It is stored as a batch in the queue of moves."""
 
     index: int
     """The log index at which it began."""
     time_ms: int
     """When it began or last started a move, in Unix milliseconds. The cooldown counts from then."""
     strategy: Strategy
-    moves: tuple[PlannedMove, ...]
-    waiting: tuple[PlannedMove, ...]
+    moves: tuple[Move, ...]
+    waiting: tuple[Move, ...]
     """The moves that have been neither started nor skipped."""
     beneficiary: str = ""
 
@@ -108,7 +101,7 @@ class RoundPlan(Struct, frozen=True, kw_only=True):
     pool: str
     strategy: Strategy | None = None
     """The strategy that found the moves."""
-    moves: tuple[PlannedMove, ...] = ()
+    moves: tuple[Move, ...] = ()
     beneficiary: str = ""
     """The pending allocation that fits on the moves' source afterwards."""
     before: PoolLoad | None = None

@@ -1,9 +1,14 @@
-"""Apply Migrate, ReportMigration and AbortMigration: hand an allocation over to another node.
+"""Apply Migrate, ReportMigration and AbortMigration: migrate an allocation to another node.
+
+The two agents do the work and report each step, and the log decides. `scheduler.model.migration` shows the phases.
+One entry, the *commit*, makes the destination the allocation's owner. A live destination runs only after that entry,
+and a paused source runs again only after an abort. The log holds only one of the two. If the agents agreed on the
+switch between themselves, a broken connection would leave each unsure whether the other copy runs.
 
 The destination is an ordinary attempt, so it holds its capacity, ports and quota from the start, and is stopped and
-released like any other. Until the handover is committed, it sits behind the source in the allocation's chain of
-attempts. Rollouts, budgets and restarts therefore see only the source. After every command, `follow` aborts the
-migrations that it has made pointless.
+released like any other. Until the commit, it sits behind the source in the allocation's chain of attempts. Rollouts,
+budgets and restarts therefore see only the source, and need no rules for migrations. Instead, after every command,
+`follow` aborts the migrations that the command has made pointless.
 """
 
 from __future__ import annotations
@@ -226,7 +231,9 @@ def _followed(store: StateStore, migration: Migration, index: int, time_ms: int)
         if destination != NONE and store.attempts.state(destination) is AllocationState.COMPLETE:
             return replace(migration, phase=Phase.SUCCEEDED)
         if ended := _ended(store, destination):
-            return replace(migration, phase=Phase.FAILED, error=f"after the handover, the new attempt {ended}")
+            return replace(
+                migration, phase=Phase.FAILED, error=f"after the migration was committed, the new attempt {ended}"
+            )
         if not migration.is_live and store.attempts.is_ready(destination):
             return replace(migration, phase=Phase.SUCCEEDED, downtime_ms=max(0, time_ms - migration.stopped_ms))
         return migration

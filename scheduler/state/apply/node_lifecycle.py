@@ -27,6 +27,7 @@ from scheduler.model.resources import capacity_fields
 from scheduler.model.types import AllocationState, Exit, NodeState
 from scheduler.state.apply.labels_taints import evict, labels_taints_event, no_such_node, with_taint_times
 from scheduler.state.apply.volumes import lose_volumes
+from scheduler.state.moves import LIVE_DRAIN
 from scheduler.state.results import Change, LossResult, NodeResult
 from scheduler.state.store import LOST_EXIT, StateStore
 from scheduler.state.tables.allocations import NONE
@@ -247,6 +248,7 @@ def remove(store: StateStore, index: int, command: RemoveNode) -> NodeResult:
     changes = _end_attempts(store, slot, index, command.time_ms, replace(LOST_EXIT, detail="the node was removed"))
     changes += lose_volumes(store, index, command.node)
     entry = store.nodes.remove(slot, index)
+    store.moves.discard(LIVE_DRAIN, command.node)
     for feature in store.features:
         feature.node_removed(command.node)
     store.identities.revoke("node", command.node, command.time_ms)

@@ -75,12 +75,9 @@ def _precedence(nominated: tuple[JobRecord, Nomination]) -> tuple[int, int]:
 
 
 def _is_vacated(store: StateStore, slot: int) -> bool:
-    """Return whether a round of defragmentation is still moving allocations off a node."""
-    entry = store.nodes.entries[slot]
-    last = store.pools.row(entry.pool).last_round
-    if last is None or not last.beneficiary or last.moves[0].source != entry.node:
-        return False
-    return bool(last.waiting) or any(store.migrations.of(move.allocation, move.epoch) for move in last.moves)
+    """Return whether allocations are still being moved off a node to make room for a pending one."""
+    batch = store.moves.making_room_on(store.nodes.names[slot])
+    return batch is not None and store.moves.is_moving(batch)
 
 
 def check_capacity(

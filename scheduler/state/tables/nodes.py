@@ -23,7 +23,7 @@ from scheduler.engine.rules.resources import port_number
 from scheduler.engine.rules.selectors import Mask, Topology
 from scheduler.model.catalog import DYNAMIC_PORTS
 from scheduler.model.commands import RemovePool, SetPool
-from scheduler.model.features.rebalancing import NO_REBALANCING, RebalancePolicy, Round
+from scheduler.model.features.rebalancing import NO_REBALANCING, RebalancePolicy
 from scheduler.model.limits import POOLS_MAX
 from scheduler.model.network import ClusterNetwork
 from scheduler.model.resources import EXTENDED_FROM, NO_OVERCOMMIT, Overcommit, amounts_of, vector
@@ -121,7 +121,6 @@ class PoolRow(Struct, frozen=True, array_like=True):
     pool: str
     overcommit: Overcommit = NO_OVERCOMMIT
     rebalance: RebalancePolicy = NO_REBALANCING
-    last_round: Round | None = None
 
 
 class PoolTable:

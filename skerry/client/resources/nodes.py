@@ -31,9 +31,13 @@ class Nodes(Resource):
         """Mark a node as unschedulable, or as schedulable again if `on` is False."""
         return await self._transport.write(f"{_node_path(node)}/{'cordon' if on else 'uncordon'}", {})
 
-    async def drain(self, node: str) -> dict[str, Any]:
-        """Cordon a node and migrate its services, as fast as each job allows."""
-        return await self._transport.write(f"{_node_path(node)}/drain", {})
+    async def drain(self, node: str, *, live: bool = False) -> dict[str, Any]:
+        """Cordon a node and move its services, as fast as each job allows.
+
+        With `live`, the cluster first migrates the allocations that can keep their memory. `get` shows the progress as
+        ``live_drain``.
+        """
+        return await self._transport.write(f"{_node_path(node)}/drain", {}, query={"live": "true"} if live else None)
 
     async def remove(self, node: str) -> dict[str, Any]:
         """Remove a lost node permanently and reschedule its allocations."""

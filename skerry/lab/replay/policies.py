@@ -12,9 +12,10 @@ from msgspec import Struct
 from msgspec.structs import replace
 from numpy.typing import NDArray
 
+from scheduler.controllers.migration import advance_due
 from scheduler.features.learning.policy import STRATEGY_OF, Observer, choose
 from scheduler.features.rebalancing.planner import command_for, load_scores, plan_round
-from scheduler.features.rebalancing.rules import advance_due, check_pool
+from scheduler.features.rebalancing.rules import check_pool
 from scheduler.jobspec.schema import REQUIRED
 from scheduler.model import commands
 from scheduler.model.features.learning import FEATURES, Action, PolicyModel
@@ -112,7 +113,7 @@ class Rebalancer:
         plan = plan_round(state, DEFAULT_POOL, self._policy, loads, now_ms, absent=cluster.absent, only=strategy)
         if (command := command_for(plan, now_ms)) is None or not cluster.apply(command).ok:
             return 0
-        while advance := advance_due(state.store, DEFAULT_POOL, now_ms):
+        while advance := advance_due(state, now_ms):
             cluster.apply(advance)
             cluster.settle()
         return len(plan.moves)

@@ -46,6 +46,7 @@ def full_run() -> TraceBuilder:
     autoscaled(made)
     booked(made)
     migrated(made)
+    drained_live(made)
     status(made, "default/web.0", 1)
     status(made, "default/web.0", 2)
     delivered(made)
@@ -315,6 +316,15 @@ def migrated(made: TraceBuilder) -> None:
         made.append_and_commit(ALL, [("migrate", {"do": phase, **migration})])
     for state in ("resuming", "paused"):
         made.emit("a1", "run", do="switched", allocation="default/mover.0", epoch=800, migration=state)
+
+
+def drained_live(made: TraceBuilder) -> None:
+    """A live drain moves one allocation. Only the events that its checker reads are there."""
+    migration = {"id": 950, "allocation": "default/mover.1", "source_epoch": 850, "source": "a8"}
+    made.append_and_commit(ALL, [("live-drain", {"do": "began", "node": "a8"})])
+    for phase, method in (("reserved", ""), ("succeeded", "checkpoint")):
+        made.append_and_commit(ALL, [("migrate", {"do": phase, "method": method, "why": "a8 is drained", **migration})])
+    made.append_and_commit(ALL, [("live-drain", {"do": "done", "node": "a8"})])
 
 
 def surplus_stopped(made: TraceBuilder) -> None:

@@ -54,6 +54,12 @@ def resumed_without_abort(made: TraceBuilder) -> None:
     made.remove(lambda line: line["k"] == "migrate" and line["do"] == "aborting")
 
 
+def drained_after_a_failed_migration(made: TraceBuilder) -> None:
+    for line in made.lines("migrate"):
+        if line["do"] == "succeeded":
+            line["do"] = "failed"
+
+
 def vote_forgotten(made: TraceBuilder) -> None:
     first(made, "store", "n3", term=2)["candidate"] = "n1"
 
@@ -761,6 +767,7 @@ FORGERIES: list[tuple[Forge, str]] = [
     (committed_below_a_read, "repeatable-reads"),
     (acknowledged_before_its_timestamp, "external-consistency"),
     (timestamp_before_the_request, "external-consistency"),
+    (drained_after_a_failed_migration, "live-drain-keeps-memory"),
     (resumed_without_abort, "resumed-by-decision"),
     (vote_forgotten, "vote-durability"),
     (term_forgotten, "vote-durability"),
@@ -1014,6 +1021,7 @@ def test_every_checker_has_a_forgery_that_it_finds() -> None:
 
 EVIDENCE: dict[str, Callable[[Line], bool]] = {
     "election-safety": lambda line: line["k"] == "role",
+    "live-drain-keeps-memory": lambda line: line["k"] == "live-drain",
     "resumed-by-decision": lambda line: line["k"] == "migrate",
     "atomic-submission": lambda line: line["k"] == "op",
     "timestamps-increase": lambda line: line["k"] == "job",

@@ -192,6 +192,12 @@ def test_a_service_that_could_move_is_not_left_on_a_drained_node():
     assert convergence.check_drains(world.state) == ""
 
 
+def test_live_drain_must_end():
+    world = World("a1")
+    world.apply(commands.SetNodeState("a1", "draining", world.now_ms, live=True))
+    assert convergence.check_drains(world.state) == "the live drain of a1 has not ended"
+
+
 def test_service_with_an_allocation_on_a_lost_node_may_stay_on_a_drained_node():
     world = World("a1", "a2")
     world.submit(job("web", replicas=2, available_min=1))

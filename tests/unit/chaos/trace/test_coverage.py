@@ -75,6 +75,7 @@ REACHED: dict[str, list[Told]] = {
     "request-retried": [op("submit", "ok"), op("submit", "ok")],
     "plan-rejected": [place("refuse", "a1", 3)],
     "allocation-preempted": [("n1", "preempt", {"job": "default/j", "victims": ["default/k.0"]})],
+    "drained-live": [("n1", "live-drain", {"do": "done", "node": "a1"})],
     "allocation-moved": [("n1", "rebalance", {"do": "move", "allocation": "default/k.0"})],
     "migrated-live": [("n1", "migrate", {"do": "succeeded", "method": "simulated"})],
     "migrated-by-restart": [("n1", "migrate", {"do": "succeeded", "method": "restart"})],

@@ -11,10 +11,11 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
+from scheduler.controllers.migration import advance_due
 from scheduler.explain.placement import explain
 from scheduler.features.learning.policy import Observer
 from scheduler.features.rebalancing.planner import command_for, load_scores, plan_round
-from scheduler.features.rebalancing.rules import RETRY_MS, STALLED_MS, advance_due
+from scheduler.features.rebalancing.rules import RETRY_MS
 from scheduler.fsm import FSM
 from scheduler.jobspec.resolve import load_job
 from scheduler.model import commands
@@ -35,6 +36,7 @@ from scheduler.model.types import (
     WeightedNodeTerm,
 )
 from scheduler.planner.planner import Planner, make_plan
+from scheduler.state.apply.moves import STALLED_MS
 from scheduler.state.apply.reservation import WAITED_MS
 from scheduler.usage.load import STALE_MS, Load, Loads, LoadTracker
 from tests.support.dev_cluster import EXAMPLES
@@ -94,7 +96,7 @@ class Cluster(World):
 
     def advance(self) -> list[tuple[str, str]]:
         events = []
-        while (command := advance_due(self.state.store, "default", self.now_ms)) is not None:
+        while (command := advance_due(self.state, self.now_ms)) is not None:
             events += [
                 (fields["do"], fields["why"]) for kind, fields in self.apply(command).changes if kind == "rebalance"
             ]
@@ -235,7 +237,7 @@ MEANWHILE: dict[str, Callable[[Cluster], Any]] = {
 def test_each_move_is_checked_again_when_it_starts(why: str) -> None:
     cluster = hot()
     cluster.apply(cluster.command())
-    late = advance_due(cluster.state.store, "default", cluster.now_ms)
+    late = advance_due(cluster.state, cluster.now_ms)
     assert late is not None
     MEANWHILE[why](cluster)
     ((_, event),) = cluster.apply(replace(late, time_ms=cluster.now_ms)).changes

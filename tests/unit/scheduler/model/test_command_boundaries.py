@@ -20,7 +20,7 @@ from scheduler.model import commands
 from scheduler.model.agent_protocol import Desired, Frame, decode_frame, encode_frame
 from scheduler.model.catalog import NetworkPolicySpec, ServicePort, ServiceSpec
 from scheduler.model.features.learning import LearnedPolicy, PolicyDecision
-from scheduler.model.features.rebalancing import PlannedMove
+from scheduler.model.features.rebalancing import Move
 from scheduler.model.features.sites import CarbonSeries, NodeFacts, PowerCurve, Price
 from scheduler.model.migration import MigrationReport, Step
 from scheduler.model.provisional import PROVISIONAL_BASE, Edit, JobMerge, ProvisionalAttempt
@@ -101,8 +101,8 @@ def cluster() -> tuple[World, list[commands.Command]]:
         commands.RemoveGateway("edge", 1),
         commands.RestartJob("default", "web", "restart", now),
         commands.Plan((world.at("default/web.1", "a2", spares=(("a1", 1),)), preemption), "n1", "", now),
-        commands.Rebalance("default", "balance", (PlannedMove("default/web.0", 1, "a1", "a2", "why"),), "", now),
-        commands.AdvanceRound("default", 1, now),
+        commands.Rebalance("default", "balance", (Move("default/web.0", 1, "a1", "a2", "why"),), "", now),
+        commands.AdvanceMoves("rebalancer", "default", 1, now),
         commands.NodesLost((commands.Loss("a1", "i1", 1, 5),), "n1", now),
         commands.Migrate(*victim, "a2", "test", now),
         commands.ReportMigration("a1", (MigrationReport(1, Step.OFFERED, "checkpoint", b"c"),), now),

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from scheduler.errors import CommandTooNew
 from scheduler.model import commands
 from scheduler.model.features.learning import PolicyDecision
-from scheduler.model.features.rebalancing import PlannedMove
+from scheduler.model.features.rebalancing import Move
 from scheduler.model.features.sites import NodeFacts
 from scheduler.model.migration import MigrationReport, Step
 from scheduler.model.types import Capacity
@@ -290,8 +290,8 @@ def test_command_for_a_deleted_object_stops_no_replica() -> None:
         commands.ReportVolumes("a9", "i1", (("default/gone", 7),), 1),
         commands.RemoveObject("secret", "default", "gone", False, 1),
         commands.PutObject("secret", "default", "gone", (), b"", 1, 1),
-        commands.Rebalance("default", "defragment", (PlannedMove(gone, 1, "a9", "a8", "why"),), gone, 1),
-        commands.AdvanceRound("default", 1, 1),
+        commands.Rebalance("default", "defragment", (Move(gone, 1, "a9", "a8", "why"),), gone, 1),
+        commands.AdvanceMoves("rebalancer", "default", 1, 1),
     )
     makes = {
         commands.AddGateway,
