@@ -50,7 +50,7 @@ from scheduler.model.limits import FIXED_LIMITS, LIMITS, Unit
 from scheduler.model.routes import Backend, RouteSpec
 from scheduler.model.types import Capacity, Gpus
 from scheduler.model.units import format_memory
-from scheduler.server.metrics import add_metrics, autoscaler_metrics
+from scheduler.server.metrics import add_metrics
 from skerry.base.errors import SkerryError
 from skerry.cli.main import root
 from skerry.errors import exit_code
@@ -413,7 +413,6 @@ def metrics_page() -> Iterator[str]:
     )
     config = MagicMock(http=Config().http, trace=Config().trace)
     config.security.api_token = "unused"  # noqa: S105
-    metrics.read_many(lambda: autoscaler_metrics(stub))
     for feature in registry.FEATURES:
         feature(MagicMock(state=state)).add_metrics(metrics)
     make_api(config, stub, stub, metrics, lambda: None, stub, ())._observe("GET", "/", 200, 0.0)

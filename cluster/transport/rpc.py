@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Container
 from typing import Any, Protocol
 
 import msgspec
@@ -75,7 +75,7 @@ class Rpc:
         *,
         clock: Clock,
         requests_max: int,
-        sampled_methods: frozenset[str],
+        sampled_methods: Container[str],
         log: Any,
     ) -> None:
         self._tracer = tracer

@@ -139,13 +139,14 @@ class PeerTransport:
         )
         self._links: dict[str, PeerLink] = {}
         self._relayed: dict[str, RelayedLink] = {}
+        self._sampled_methods = set(sampled_methods)
         self._rpc = Rpc(
             tracer,
             serve,
             self._link_to,
             clock=clock,
             requests_max=requests_max,
-            sampled_methods=frozenset(sampled_methods),
+            sampled_methods=self._sampled_methods,
             log=self._log,
         )
         self._tasks: dict[str, asyncio.Task[None]] = {}
@@ -218,6 +219,10 @@ class PeerTransport:
         if link is None:
             raise not_reached(to, method, "no such peer")
         return await self._rpc.request(link, method, body, timeout_s=timeout_s)
+
+    def trace_by_sampling(self, method: str) -> None:
+        """Add an RPC method to `sampled_methods`."""
+        self._sampled_methods.add(method)
 
     def sockets(self) -> dict[str, UpgradeHandler]:
         """Return the upgrade handlers that the link port must serve."""

@@ -439,10 +439,8 @@ class JobHandlers:
         if _may_be_preparing(job.spec.workload.task, counts(state.store, job)):
             for name, text in sorted((await self._progress(key)).items())[:1]:
                 found["reason"] += f"; {name}: {text}"
-        if job.spec.autoscaling is not None:
-            status = await self._services.autoscaler.status(job)
-            forecast = status.forecast and replace(status.forecast, history=())
-            found["autoscaling"] = msgspec.to_builtins(replace(status, series=(), forecast=forecast))
+        for explain_feature in self._services.explainers:
+            found |= await explain_feature(job)
         return {"v": 1, "index": index, **hide_others(call.caller, state.store, found)}
 
     async def _reason(self, call: Call, record: JobRecord, job: dict[str, Any]) -> str:

@@ -1,11 +1,10 @@
-"""Scheduler profile endpoints: show and set the profile of the cluster or of a namespace, or a learned policy."""
+"""Scheduler profile endpoints: show and set the profile of the cluster or of a namespace."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 from typing import Annotated, Any
 
-import msgspec
 from msgspec import Meta, Struct
 
 from cluster.errors import BadRequest
@@ -13,8 +12,7 @@ from cluster.http.server import Call
 from scheduler.api.services import Services
 from scheduler.engine.profiles import SPREAD
 from scheduler.errors import JobFileError
-from scheduler.model.commands import SetLearnedPolicy, SetProfile
-from scheduler.model.features.learning import Deployment, Mode, QTable
+from scheduler.model.commands import SetProfile
 from scheduler.model.types import Name, ResolvedJob
 
 
@@ -25,13 +23,6 @@ class SetProfileRequest(Struct, forbid_unknown_fields=True):
     """None removes the setting."""
     namespace: Name | None = None
     """None sets the cluster-wide default."""
-
-
-class PolicyModeRequest(Struct, forbid_unknown_fields=True):
-    """Request to change the mode of the learned policy."""
-
-    mode: Mode
-    """`off` removes the policy."""
 
 
 class ProfileHandlers:
@@ -47,22 +38,17 @@ class ProfileHandlers:
         chosen = dict(sorted(state.store.profiles.selected.items()))
         profile = chosen.pop("", SPREAD.name)
         known = sorted(state.profiles)
+        of_features: dict[str, object] = {}
+        for feature in state.store.features:
+            of_features |= feature.describe_scheduler()
         return {
             "v": 1,
             "index": state.index,
             "profile": profile,
             "namespaces": chosen,
             "profiles": known,
-            "learned": _describe(state.store.profiles.learned),
+            **of_features,
         }
-
-    async def deploy(self, call: Call) -> dict[str, Any]:
-        """Replace the learned policy. It starts in shadow mode."""
-        return {"v": 1, **await self._services.write(SetLearnedPolicy("shadow", call.body))}
-
-    async def set_mode(self, call: Call) -> dict[str, Any]:
-        """Activate, deactivate or remove the learned policy."""
-        return {"v": 1, **await self._services.write(SetLearnedPolicy(call.body.mode, None))}
 
     async def choose(self, call: Call) -> dict[str, Any]:
         """Set or clear a profile. Running allocations are not moved."""
@@ -71,19 +57,6 @@ class ProfileHandlers:
             raise BadRequest(f"there is no profile {body.profile}", hint=hint)
         command = SetProfile(body.namespace or "", body.profile or "", self._services.wall_ms())
         return {"v": 1, "namespace": body.namespace, **await self._services.write(command)}
-
-
-def _describe(deployed: Deployment | None) -> dict[str, Any] | None:
-    if deployed is None:
-        return None
-    policy = deployed.policy
-    return {
-        "kind": "q-table" if isinstance(policy.model.function, QTable) else "network",
-        "mode": deployed.mode,
-        "pool": policy.pool,
-        "interval_seconds": policy.period_s,
-        "decisions": msgspec.to_builtins(deployed.decisions),
-    }
 
 
 def unknown_profile_hint(profile: str, known: Mapping[str, object]) -> str:

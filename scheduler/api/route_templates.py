@@ -42,7 +42,6 @@ _REJECTIONS = {
     "/v1/traffic": "too-many-gateways",
     "/v1/migrations": "cannot-migrate migration-busy destination-refused",
     "/v1/volumes": "no-such-volume volume-in-use",
-    "/v1/scheduler/policy": "no-learned-policy no-such-pool shadow-first",
     "/v1/sessions": "too-many-sessions",
     "/v1/locks": "bad-lock lock-held lock-not-held lock-asked-already serial-reused too-many-locks too-many-waiting",
     "/v1/join-tokens": "no-such-join-token too-many-join-tokens",

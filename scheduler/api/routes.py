@@ -53,7 +53,7 @@ from scheduler.api.nodes import (
     TaintRequest,
 )
 from scheduler.api.pools import PoolHandlers, SetPoolRequest
-from scheduler.api.profiles import PolicyModeRequest, ProfileHandlers, SetProfileRequest
+from scheduler.api.profiles import ProfileHandlers, SetProfileRequest
 from scheduler.api.provisional import ForkDispatcher
 from scheduler.api.route_templates import (
     JSON_OBJECT,
@@ -111,14 +111,10 @@ from scheduler.errors import (
     TokenNotFound,
     TraceNotFound,
 )
-from scheduler.features.autoscaling.routes import AutoscalingHandlers
 from scheduler.jobspec.routes import RouteDocument, route_schemas
 from scheduler.jobspec.schema import job_schemas
 from scheduler.model.agent_protocol import ExecStart, ExecStep
 from scheduler.model.catalog import NetworkPolicySpec, ServiceSpec
-from scheduler.model.features.autoscaling import AutoscalingStatus
-from scheduler.model.features.learning import LearnedPolicy
-from scheduler.model.features.traffic import TrafficReport
 from scheduler.model.secrets import CONFIG_MAP, SECRET, Kind
 from skerry.base.errors import SkerryError
 
@@ -248,7 +244,7 @@ def _guarded(route: Route, services: Services) -> Route:
 def _table(services: Services, events: EventStreamHandler, metrics: Metrics, trace: TraceHandlers) -> list[Route]:
     jobs, nodes, members = JobHandlers(services), NodeHandlers(services), MemberHandlers(services.members)
     namespaces, pools, profiles = NamespaceHandlers(services), PoolHandlers(services), ProfileHandlers(services)
-    volumes, autoscaling = VolumeHandlers(services), AutoscalingHandlers(services)
+    volumes = VolumeHandlers(services)
     transactions = TransactionHandlers(services)
     identities, tokens = IdentityHandlers(services), TokenHandlers(services)
     locks, status = LockHandlers(services), StatusHandler(services)
@@ -373,22 +369,6 @@ def _table(services: Services, events: EventStreamHandler, metrics: Metrics, tra
             f"{job}/history",
             fork.read(lambda each: JobHandlers(each).history),
             "List a job's revisions and merge decisions, newest first.",
-        ),
-        read_job(f"{job}/autoscaling", autoscaling.show, "Show a job's autoscaling.", returns=AutoscalingStatus),
-        get(
-            "/v1/traffic",
-            autoscaling.report,
-            "Report a gateway's traffic to the autoscaler.",
-            method="POST",
-            permissions=(Permission.TRAFFIC,),
-            body=TrafficReport,
-            errors=WRITE_ERRORS,
-        ),
-        write(
-            "/v1/gateways/{gateway}/remove",
-            autoscaling.forget,
-            "Stop waiting for a gateway's traffic reports.",
-            errors=(*WRITE_ERRORS, NotFound),
         ),
         read_fork(
             "/v1/explain/{namespace}/{name}",
@@ -521,8 +501,6 @@ def _table(services: Services, events: EventStreamHandler, metrics: Metrics, tra
             "Set the scheduler profile of the cluster or a namespace.",
             body=SetProfileRequest,
         ),
-        write("/v1/scheduler/policy", profiles.deploy, "Run a learned policy in shadow mode.", body=LearnedPolicy),
-        write("/v1/scheduler/policy/mode", profiles.set_mode, "Set the learned policy's mode.", body=PolicyModeRequest),
         write_session("/v1/sessions", locks.open, "Open a client session.", body=OpenSessionRequest),
         write_session(f"{session}/renew", locks.renew, "Renew a client session.", audited=False),
         write_session(f"{session}/close", locks.close, "Close a session, freeing its locks."),

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import base64
-from collections.abc import Awaitable, Callable, Collection, Iterable
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from itertools import islice
 from typing import Annotated, Any, Protocol, TypeVar
@@ -23,7 +23,6 @@ from scheduler.api.usage import UsageHandlers
 from scheduler.encryption import Keyring
 from scheduler.errors import JobError, JobNotFound
 from scheduler.explain.merges import lost_edit
-from scheduler.features.autoscaling.controller import Autoscaler
 from scheduler.leases.clients import ClientSessions
 from scheduler.model.commands import Command, NodeChange, Serial
 from scheduler.protocols import Trace
@@ -37,6 +36,7 @@ from scheduler.sessions.catalog import CatalogPublisher
 from scheduler.sessions.logs import LogReader
 from scheduler.sessions.relay import AgentRelay
 from scheduler.state import ClusterState
+from scheduler.state.tables.jobs import JobRecord
 
 K = TypeVar("K", str, int)
 _log = structlog.get_logger("api")
@@ -120,6 +120,7 @@ class Services(Struct, frozen=True, kw_only=True):
         state: The replicated state. Handlers only read it.
         proposer: Proposes commands and takes read barriers.
         wall_ms: Returns Unix time in milliseconds.
+        explainers: Each returns a feature's fields of a job's explanation.
         commit_wait: With commit wait, returns once a timestamp has passed. `proposer` does this for its results.
         check_usable: Raises StateDiverged while the local state must not be used.
         clients: Client sessions and locks.
@@ -141,7 +142,7 @@ class Services(Struct, frozen=True, kw_only=True):
     agents: AgentRelay
     log_reader: LogReader
     usage: UsageHandlers
-    autoscaler: Autoscaler
+    explainers: Sequence[Callable[[JobRecord], Awaitable[Mapping[str, object]]]]
     members: Members
     snapshot: Snapshots
     event_broker: EventBroker

@@ -9,33 +9,26 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import accumulate, islice
+from operator import attrgetter
 from typing import Annotated, Any, Final, Literal
 from zlib import crc32
 
-import msgspec
 from msgspec import Meta, Struct
-from msgspec.structs import replace
 
 from cluster.http.server import Call
 from scheduler.model.node_metrics import (
     BUCKETS_S,
-    NO_PRESSURE,
     PRESSURES,
     PROBES,
-    AllocationUsage,
     JobMetrics,
     NodeMetrics,
     Pressure,
     Timings,
 )
-from scheduler.replication.proposals import Peers, decode_rpc
-from scheduler.sessions.registry import SessionRegistry
 from scheduler.state import ClusterState
 from scheduler.state.store import StateStore
-from skerry.base.errors import SkerryError
+from scheduler.usage.feed import Busiest, NodeSample, Page, Sample, UsageFeed, keep_busiest
 
-USAGE_RPC: Final = "usage"
-RPC_TIMEOUT_S: Final = 2.0
 LISTED_MAX: Final = 5000
 NODES_LISTED: Final = 100, 1000
 """The lower and upper bound of `UsageQuery.limit` for the nodes."""
@@ -69,39 +62,15 @@ class NodeMetricsQuery(Struct, frozen=True):
             raise ValueError("shard must be less than shards - at `$.shard`")
 
 
-class _Allocation(Struct, frozen=True, gc=False, array_like=True):
-    id: str
-    node: str
-    usage: AllocationUsage
-    requests: tuple[int, int]
-    limits: tuple[int, int]
-    pressure: Pressure = NO_PRESSURE
-
-
-class _Report(Struct, frozen=True, array_like=True):
-    """One replica's part. `nodes` holds (heartbeat number, millicores, bytes). `matched` may exceed the limit."""
-
-    nodes: dict[str, tuple[int, int, int]]
-    allocations: list[_Allocation]
-    matched: int
-    pressure: dict[str, Pressure] = {}
-    """By node."""
-
-
-_request_decoder = msgspec.msgpack.Decoder(tuple[UsageQuery, tuple[str, ...]])
-_report_decoder = msgspec.msgpack.Decoder(_Report)
-
-
 class UsageHandlers:
-    """Handlers for `/v1/usage` and `/metrics/nodes`. `others` returns the IDs of the other replicas."""
+    """Handlers for `/v1/usage` and `/metrics/nodes`. `node_metrics` returns those of this replica's nodes."""
 
     def __init__(
-        self, *, state: ClusterState, sessions: SessionRegistry, others: Callable[[], Sequence[str]], peers: Peers
+        self, state: ClusterState, feed: UsageFeed, node_metrics: Callable[[], Mapping[str, NodeMetrics]]
     ) -> None:
         self._state = state
-        self._sessions = sessions
-        self._others = others
-        self._peers = peers
+        self._feed = feed
+        self._node_metrics = node_metrics
 
     async def show(self, call: Call) -> dict[str, Any]:
         """Return the usage of nodes and allocations. The usage of a node without a recent heartbeat is null.
@@ -111,28 +80,29 @@ class UsageHandlers:
         """
         query: UsageQuery = call.query
         namespaces = call.caller.namespaces
-        others, body = self._others(), msgspec.msgpack.encode((query, namespaces))
-        answers = await asyncio.gather(self._local(query, namespaces), *(self._ask(peer, body) for peer in others))
-        reports = [report for report in answers if report is not None]
-        newest: dict[str, tuple[int, int, int]] = {}
-        pressure: dict[str, Pressure | None] = {}
-        for report in reports:  # just after an agent has moved, two replicas have a recent heartbeat
-            newer = {node: each for node, each in report.nodes.items() if each > newest.get(node, (0,))}
-            newest |= newer
-            pressure |= {node: report.pressure.get(node) for node in newer}
-            await asyncio.sleep(0)
-        listed = [each for one in reports for each in one.allocations if one.nodes[each.node] is newest.get(each.node)]
-        top, allocations = _top(listed, query), list[dict[str, Any]]()
+        selection = Busiest(
+            sort=query.sort,
+            limit=query.limit,
+            node=query.node,
+            namespace=query.namespace,
+            job=query.job,
+            allowed=namespaces,
+        )
+        pages: list[Page] = []
+        unreachable = await self._feed.read_all(selection, pages.append)
+        newest, listed = await _newest_reports(pages)
+        top, allocations = keep_busiest(listed, selection), list[dict[str, Any]]()
         for first in range(0, len(top), CHUNK_ITEMS):
             allocations += map(_allocation_row, top[first : first + CHUNK_ITEMS])
             await asyncio.sleep(0)
-        store, column = self._state.store, 1 if query.sort == "cpu" else 2
+        store = self._state.store
+        used = attrgetter("cpu_millicores" if query.sort == "cpu" else "memory_bytes")
         names = [] if namespaces else [node for node in store.nodes.slot_of if query.node in ("", node)]
-        names.sort(key=lambda node: -newest[node][column] if node in newest else 1)
+        names.sort(key=lambda node: -used(newest[node]) if node in newest else 1)
         nodes: list[dict[str, Any]] = []
         for node in sorted(names[: min(max(query.limit, NODES_LISTED[0]), NODES_LISTED[1])]):
             if node in store.nodes.slot_of:
-                nodes.append(_node_row(store, node, newest.get(node)) | _pressure(pressure.get(node)))
+                nodes.append(_node_row(store, node, newest.get(node)))
                 if len(nodes) % (CHUNK_ITEMS // 10) == 0:
                     await asyncio.sleep(0)
         return {
@@ -140,19 +110,15 @@ class UsageHandlers:
             "nodes": nodes,
             "node_count": len(names),
             "allocations": allocations,
-            "truncated": len(listed) > query.limit or any(one.matched > query.limit for one in reports),
-            "unreachable": [peer for peer, report in zip(others, answers[1:], strict=True) if report is None],
+            "truncated": len(listed) > query.limit or any(page.is_truncated for page in pages),
+            "unreachable": unreachable,
         }
-
-    async def serve(self, body: bytes) -> bytes:
-        """Handle a `USAGE_RPC` request. Raises BadRpc."""
-        return msgspec.msgpack.encode(await self._local(*decode_rpc(_request_decoder.decode, body)))
 
     async def metrics(self, call: Call) -> bytes:
         """Return the metrics of this replica's nodes in the Prometheus text format."""
         lines: list[str] = []
         query: NodeMetricsQuery = call.query
-        nodes = self._sessions.metrics()
+        nodes = self._node_metrics()
         selected = {node: nodes[node] for node in sorted(nodes) if crc32(node.encode()) % query.shards == query.shard}
         for line in render_node_metrics(selected):
             lines.append(line)
@@ -160,55 +126,17 @@ class UsageHandlers:
                 await asyncio.sleep(0)
         return "".join(lines).encode()
 
-    async def _ask(self, peer: str, body: bytes) -> _Report | None:
-        try:
-            return _report_decoder.decode(await self._peers.request(peer, USAGE_RPC, body, timeout_s=RPC_TIMEOUT_S))
-        except (SkerryError, msgspec.DecodeError):
-            return None
 
-    async def _local(self, query: UsageQuery, namespaces: tuple[str, ...]) -> _Report:
-        nodes: dict[str, tuple[int, int, int]] = {}
-        found: list[_Allocation] = []
-        pressure: dict[str, Pressure] = {}
-        work, matched, column = 0, 0, 0 if query.sort == "cpu" else 1
-        floor = -1  # once the limit is exceeded, a node needs an allocation that uses more than this
-        for node, beat in self._sessions.heartbeats().items():
-            if query.node in ("", node):
-                cpu_millicores = sum(each[0] for each in beat.usage.values())
-                nodes[node] = (beat.number, min(cpu_millicores, 1 << 62), beat.node_usage[1])
-                pressure[node] = beat.metrics.pressure if beat.metrics else NO_PRESSURE
-                stalled = beat.metrics.allocation_pressure if beat.metrics else {}
-                if any(each[column] > floor for each in beat.usage.values()):
-                    more = list(_allocations(self._state.store, node, beat.usage, query, namespaces))
-                    matched += len(more)
-                    found += [replace(each, pressure=stalled[each.id]) if each.id in stalled else each for each in more]
-                if (work := work + 1 + len(beat.usage)) >= CHUNK_ITEMS:
-                    work = 0
-                    if len(found) >= query.limit + CHUNK_ITEMS:
-                        found = _top(found, query)
-                        floor = found[-1].usage[column] if found else 1 << 63
-                    await asyncio.sleep(0)
-        return _Report(nodes, _top(found, query), matched, pressure)
-
-
-def _allocations(
-    store: StateStore, node: str, usage: Mapping[str, AllocationUsage], query: UsageQuery, namespaces: tuple[str, ...]
-) -> Iterator[_Allocation]:
-    """Yield the matching allocations. The state decides which are on the node, so a node cannot report another's."""
-    slot, attempts = store.nodes.slot_of.get(node), store.attempts
-    rows = () if slot is None else store.nodes.rows[slot]
-    for name, row in {store.job_of(row).allocation(attempts.ordinal[row]): row for row in rows}.items():
-        job = store.job_of(row)
-        wanted = query.namespace in ("", job.namespace) and query.job in ("", job.name)
-        if wanted and name in usage and (not namespaces or job.namespace in namespaces):
-            need, limits = attempts.need(row), store.jobs.spec_of(job, attempts.version[row]).workload.limits
-            requests = need.cpu_millicores, need.memory_bytes
-            yield _Allocation(name, node, usage[name], requests, (limits.cpu_millicores, limits.memory_bytes))
-
-
-def _top(allocations: list[_Allocation], query: UsageQuery) -> list[_Allocation]:
-    column = 0 if query.sort == "cpu" else 1
-    return sorted(allocations, key=lambda each: (-each.usage[column], each.id))[: query.limit]
+async def _newest_reports(pages: Sequence[Page]) -> tuple[dict[str, NodeSample], list[Sample]]:
+    """Merge the replicas' pages. Just after an agent has moved, two have a recent heartbeat, and the later one wins."""
+    newest: dict[str, NodeSample] = {}
+    for page in pages:
+        for node, reported in page.nodes.items():
+            if node not in newest or reported.heartbeat > newest[node].heartbeat:
+                newest[node] = reported
+        await asyncio.sleep(0)
+    samples = [sample for page in pages for sample in page.samples if page.nodes[sample.node] is newest[sample.node]]
+    return newest, samples
 
 
 def _amounts(cpu_millicores: int | None, memory_bytes: int | None) -> dict[str, int | None]:
@@ -219,28 +147,29 @@ def _pressure(pressure: Pressure | None) -> dict[str, Any]:
     return {"pressure_percent": pressure and {name: each / 10 for name, each in zip(PRESSURES, pressure, strict=True)}}
 
 
-def _node_row(store: StateStore, node: str, reported: tuple[int, int, int] | None) -> dict[str, Any]:
+def _node_row(store: StateStore, node: str, reported: NodeSample | None) -> dict[str, Any]:
     slot = store.nodes.slot_of[node]
     entry, requests = store.nodes.entries[slot], store.nodes.used(slot)
     return {
         "id": node,
         "state": entry.display_state,
         "allocations": len(store.nodes.rows[slot]),
-        "usage": None if reported is None else _amounts(*reported[1:]),
+        "usage": None if reported is None else _amounts(reported.cpu_millicores, reported.memory_bytes),
         "requests": _amounts(requests.cpu_millicores, requests.memory_bytes),
         "capacity": _amounts(entry.capacity.cpu_millicores, entry.capacity.memory_bytes),
+        **_pressure(None if reported is None else reported.pressure),
     }
 
 
-def _allocation_row(each: _Allocation) -> dict[str, Any]:
+def _allocation_row(sample: Sample) -> dict[str, Any]:
     return {
-        "id": each.id,
-        "job": each.id.rpartition(".")[0],
-        "node": each.node,
-        "usage": _amounts(*each.usage[:2]) | {"pids": each.usage[2]},
-        "requests": _amounts(*each.requests),
-        "limits": _amounts(each.limits[0] or None, each.limits[1] or None),
-        **_pressure(each.pressure),
+        "id": sample.allocation,
+        "job": sample.allocation.rpartition(".")[0],
+        "node": sample.node,
+        "usage": _amounts(*sample.usage[:2]) | {"pids": sample.usage[2]},
+        "requests": _amounts(*sample.requests),
+        "limits": _amounts(sample.limits[0] or None, sample.limits[1] or None),
+        **_pressure(sample.pressure),
     }
 
 

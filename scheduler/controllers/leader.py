@@ -17,8 +17,6 @@ from scheduler.errors import JobError
 from scheduler.model.commands import Command, QuarantineJob, encode
 from scheduler.replication.proposals import Committed, Consensus
 from scheduler.state import ClusterState
-from scheduler.usage.forecast import Forecast
-from scheduler.usage.predictor import Predictor
 from skerry.base.errors import SkerryError
 
 READY_S = 5.0
@@ -119,15 +117,6 @@ class Controller:
                 command = QuarantineJob(error.job, error.version, error.reason, self._wall_ms())
                 await self._propose(command, "the job was not quarantined")
                 await asyncio.sleep(RETRY_S)
-
-    async def _forecast(self, predictor: Predictor, fit: Callable[[], Forecast]) -> None:
-        """Fit a forecast in a thread. If that fails, the job does without one until the next fit."""
-        try:
-            predictor.forecast = await asyncio.to_thread(fit)
-        except Exception as error:  # a forecast changes no state, so it is no reason to end the replica
-            self._log.error("a forecast failed", error=repr(error), exc_info=error)
-            history, problem = predictor.history, f"internal error while forecasting: {type(error).__name__}"
-            predictor.forecast = Forecast(history.end_ms, history.step_ms, problem=problem)
 
     async def _propose(self, command: Command, failure: str) -> Committed | None:
         """Commit a command. On an error, log `failure` and return None: the next pass proposes it again."""

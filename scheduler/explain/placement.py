@@ -204,13 +204,9 @@ def _build_explanation(
 
 
 def _profile_reason(state: ClusterState, record: JobRecord) -> str:
-    """Say why the learned policy selected the profile that this job uses, or return "" if it did not."""
+    """Say why the profile that this job uses was selected automatically, or return "" if it was not."""
     table = state.store.profiles
-    if table.learned is None or (decision := table.learned.selected) is None:
-        return ""
-    if record.spec.profile or record.namespace in table.selected:
-        return ""
-    return f"the learned policy selected {decision.action}: {decision.reason}"
+    return "" if record.spec.profile or record.namespace in table.selected else table.reason
 
 
 def _driver_choice(state: ClusterState, record: JobRecord, row: int, best: str | None) -> dict[str, Any]:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import ClassVar
 
 from msgspec import Struct
 
@@ -12,34 +11,36 @@ from cluster.telemetry.log import Logger
 from cluster.telemetry.metrics import Metrics
 from scheduler.api.services import Services
 from scheduler.controllers.leader import Controller
-from scheduler.model.agent_protocol import Heartbeat
 from scheduler.protocols import Trace
-from scheduler.replication.proposals import Consensus, Peers
+from scheduler.replication.proposals import Consensus
+from scheduler.replication.rpc import Replicas
 from scheduler.state import ClusterState
 from scheduler.state.catalog import CatalogFeed
 from scheduler.state.hooks import FeatureState
 from scheduler.state.store import StateStore
+from scheduler.state.tables.jobs import JobRecord
+from scheduler.usage.feed import UsageFeed
+from scheduler.usage.meter import LoadMeter
 
 
 class ReplicaParts(Struct, frozen=True, kw_only=True):
     """The parts of a replica that features may use.
 
     Attributes:
-        node: This replica's ID.
-        others: Returns the IDs of the other replicas.
+        replicas: Adds the feature's RPCs between replicas.
         absent: Returns the nodes without a session.
-        heartbeats: Returns the recent heartbeat of each node that is connected to this replica.
+        usage: What the agents measure.
+        meter: The smoothed load of pools, on the leader.
         now_s: Returns monotonic seconds.
         wall_ms: Returns Unix milliseconds.
     """
 
-    node: str
     state: ClusterState
     consensus: Consensus
-    peers: Peers
-    others: Callable[[], Sequence[str]]
+    replicas: Replicas
     absent: Callable[[], Sequence[str]]
-    heartbeats: Callable[[], Mapping[str, Heartbeat]]
+    usage: UsageFeed
+    meter: LoadMeter
     catalog: CatalogFeed
     trace: Trace
     log: Logger
@@ -51,11 +52,8 @@ class Feature:
     """One feature on one replica. A subclass overrides what it needs, and is listed in `registry.FEATURES`.
 
     Attributes:
-        rpc: The name of the peer RPC that `serve` handles, or "".
         controller: Runs while this replica is the leader.
     """
-
-    rpc: ClassVar[str] = ""
 
     def __init__(self, replica: ReplicaParts) -> None:
         self.controller: Controller | None = None
@@ -65,9 +63,9 @@ class Feature:
         """Create the feature's tables and its hooks into apply. Forks and dry runs have stores of their own."""
         return FeatureState()
 
-    async def serve(self, body: bytes) -> bytes:
-        """Handle a request of another replica to `rpc`."""
-        raise NotImplementedError
+    async def explain_job(self, job: JobRecord) -> Mapping[str, object]:
+        """Return the fields of a job's explanation that the replicated state alone cannot supply."""
+        return {}
 
     def routes(self, services: Services) -> list[Route]:
         """Return the feature's API routes."""

@@ -6,6 +6,7 @@ from typing import Final
 
 from scheduler.features.autoscaling.feature import Autoscaling
 from scheduler.features.feature import Feature
+from scheduler.features.learning.feature import Learning
 from scheduler.features.rebalancing.feature import Rebalancing
 from scheduler.features.sites.feature import Sites
 
@@ -13,4 +14,5 @@ FEATURES: Final[tuple[type[Feature], ...]] = (
     Sites,
     Autoscaling,
     Rebalancing,
+    Learning,
 )

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterator
-from itertools import islice
 from math import inf
 from typing import Final
 
@@ -19,7 +18,6 @@ from raft.node.telemetry import ConsistencyStatus, Counters
 from scheduler.controllers.worker import PlanStats, SchedulingService
 from scheduler.engine.rules.gpus import WHOLE, FragmentationModel, sum_devices
 from scheduler.engine.usage import fragmented, stranded_shares, utilisation
-from scheduler.features.autoscaling.controller import Autoscaler
 from scheduler.fsm import FSM
 from scheduler.model.resources import GPU
 from scheduler.replication.overload import SubmissionLimiter
@@ -28,8 +26,6 @@ from scheduler.replication.timestamps import CommitClock
 from scheduler.sessions.registry import SessionRegistry
 from scheduler.state.store import StateStore
 
-AUTOSCALED_JOBS_MAX: Final = 100
-"""The most autoscaled jobs that have series of their own."""
 _DIVISORS: Final = {"cpu": 1000, GPU: WHOLE}
 """Divisors for resources that are tracked in thousandths but exported in whole units."""
 
@@ -217,30 +213,3 @@ def cluster_metrics(store: StateStore) -> Iterator[Metric]:
         ),
     ):
         yield family(f"resource_{name}", description, samples, labels=("resource",))
-
-
-def autoscaler_metrics(autoscaler: Autoscaler) -> Iterator[Metric]:
-    """Yield this replica's decisions and, on the leader, the state of each autoscaled job."""
-    decisions = [((direction,), count) for direction, count in autoscaler.decisions.items()]
-    yield family(
-        "autoscaler_decisions", "Replica count changes committed here", decisions, labels=("direction",), counts=True
-    )
-    labels = ("namespace", "workload")
-    evaluated = iter(autoscaler.evaluated())
-    listed = islice(evaluated, AUTOSCALED_JOBS_MAX)
-    jobs = [((job.namespace, job.name), job, metrics, found) for job, metrics, found in listed]
-    description = f"Autoscaled jobs that have no series, because only the {AUTOSCALED_JOBS_MAX} oldest do"
-    yield family("autoscaler_metrics_truncated", description, [((), sum(1 for _ in evaluated))])
-    replicas = [(key, job.replicas) for key, job, _, _ in jobs]
-    yield family("autoscaler_replicas", "Replicas of an autoscaled job", replicas, labels=labels)
-    bounds = [(key, job.spec.autoscaling.max_replicas) for key, job, _, _ in jobs if job.spec.autoscaling]
-    yield family("autoscaler_max_replicas", "Upper bound of an autoscaled job", bounds, labels=labels)
-    readings = [((*key, each.name), each) for key, _, metrics, _ in jobs for each in metrics]
-    needed = [(key, each.total / each.target) for key, each in readings]
-    description = "A metric's total, divided by its target per replica"
-    yield family("autoscaler_needed_replicas", description, needed, labels=(*labels, "metric"))
-    missing = [(key, float(bool(each.missing))) for key, each in readings]
-    description = "1 while a metric is incomplete, which prevents scale-downs"
-    yield family("autoscaler_metric_missing", description, missing, labels=(*labels, "metric"))
-    errors = [(key, found.error) for key, _, _, found in jobs if found and found.error is not None]
-    yield family("autoscaler_forecast_error", "95th percentile of the relative forecast error", errors, labels=labels)

@@ -37,10 +37,9 @@ from raft.messages import Entry, Message
 from raft.node.driver import Driver
 from raft.node.telemetry import DriverStatus, describe_slow_disks
 from raft.storage.log_store import LogStore
-from scheduler.api import usage
 from scheduler.api.events import EventStreamHandler
 from scheduler.api.routes import api_limits, make_api, make_streams, problem
-from scheduler.api.security import audit
+from scheduler.api.security.audit import AuditReader
 from scheduler.api.services import Services
 from scheduler.api.usage import UsageHandlers
 from scheduler.controllers.clock import ClockController
@@ -56,9 +55,7 @@ from scheduler.controllers.worker import SchedulingService
 from scheduler.encryption import Keyring, read_key_file
 from scheduler.engine.inputs import Profile
 from scheduler.engine.profiles import BUILT_IN
-from scheduler.features.autoscaling import controller as autoscaler
-from scheduler.features.autoscaling.controller import AUTOSCALER_RPC, Autoscaler
-from scheduler.features.feature import ReplicaParts
+from scheduler.features.feature import Feature, ReplicaParts
 from scheduler.features.registry import FEATURES
 from scheduler.fsm import FSM
 from scheduler.leases import renewals
@@ -79,12 +76,13 @@ from scheduler.replication.events import EventBroker
 from scheduler.replication.health import ClusterHealth, ReplicaStatus
 from scheduler.replication.members import Members
 from scheduler.replication.overload import SubmissionLimiter
-from scheduler.replication.proposals import BadRpc, Proposals
+from scheduler.replication.proposals import Proposals
+from scheduler.replication.rpc import Replicas
 from scheduler.replication.state_machine import RaftStateMachine
 from scheduler.replication.timestamps import CommitClock
 from scheduler.replication.versions import VersionGate
 from scheduler.server.identity import CertificateIssuer, LinkGuard, load_credentials
-from scheduler.server.metrics import add_metrics, autoscaler_metrics
+from scheduler.server.metrics import add_metrics
 from scheduler.sessions import relay
 from scheduler.sessions.logs import LogReader
 from scheduler.sessions.redirect import Redirector
@@ -94,6 +92,8 @@ from scheduler.sessions.secrets import ValueService
 from scheduler.state.apply.clock_steps import STEP_MS
 from scheduler.state.catalog import CatalogFeed
 from scheduler.state.results import decode_result, encode_result
+from scheduler.usage.feed import UsageFeed
+from scheduler.usage.meter import LoadMeter
 from skerry.base.errors import SkerryError
 
 STOP_S = 1.8
@@ -255,13 +255,7 @@ class Replica:
             on_peer_down=lambda peer: self.driver.peer_gone(peer),
             requests_max=max(config.links.requests_max, LINKS_REQUESTS_MIN),
             ping_ns=config.links.ping_ms * MS_NS,
-            sampled_methods=(
-                health.STATUS_RPC,
-                renewals.RENEW,
-                renewals.RENEW_CLIENTS,
-                AUTOSCALER_RPC,
-                *(feature.rpc for feature in FEATURES if feature.rpc),
-            ),
+            sampled_methods=(health.STATUS_RPC, renewals.RENEW, renewals.RENEW_CLIENTS),
             on_rejected=self._link_rejected,
             topology=config.links.topology,
             wall_clock=self._wall_clock,
@@ -278,6 +272,13 @@ class Replica:
             admit=VersionGate(
                 settings.id, self.links.command_versions, check=self._check_command, stamp=self.commit_clock.stamp
             ).admit,
+        )
+        self.replicas = Replicas(
+            node=settings.id,
+            others=self._peer_ids,
+            leader=self._leader,
+            peers=self.links,
+            trace_by_sampling=self.links.trace_by_sampling,
         )
         self.proposals = Proposals(
             node=settings.id,
@@ -445,24 +446,24 @@ class Replica:
             ReservationController(**shared),
         ]
 
-    def _add_features(self) -> None:
+    def _add_features(self, usage: UsageFeed) -> list[Feature]:
         """Create the optional features, and add their controllers."""
         parts = ReplicaParts(
-            node=self.node,
             state=self.state,
             consensus=self.driver,
-            peers=self.links,
-            others=self._peer_ids,
+            replicas=self.replicas,
             absent=self.scheduling.absent,
-            heartbeats=self.sessions.heartbeats,
+            usage=usage,
+            meter=LoadMeter(usage, self.state, self._wall_ms, self._log),
             catalog=self.sessions.catalog,
             trace=self.tracer,
             log=self._log,
             now_s=self._now_s,
             wall_ms=self._wall_ms,
         )
-        self.features = [feature(parts) for feature in FEATURES]
-        self.controllers += [feature.controller for feature in self.features if feature.controller]
+        features = [feature(parts) for feature in FEATURES]
+        self.controllers += [feature.controller for feature in features if feature.controller]
+        return features
 
     def _add_provisional(self, registry: Callable[..., SessionRegistry]) -> None:
         """Create available mode, and the agent sessions of its fork."""
@@ -576,29 +577,16 @@ class Replica:
         self.clients = ClientSessions(
             state=self.state, proposer=self.proposals, renewals=self.client_renewals, wall_ms=self._wall_ms
         )
-        self.autoscaler = Autoscaler(
-            node=self.node,
-            others=self._peer_ids,
-            peers=self.links,
-            heartbeats=self.sessions.heartbeats,
-            catalog=self.sessions.catalog,
-            trace=self.tracer,
-            now_s=self._now_s,
-            consensus=self.driver,
-            state=self.state,
-            wall_ms=self._wall_ms,
-            log=log,
-        )
-        self.controllers += [self.autoscaler]
-        self._add_features()
+        usage = UsageFeed(self.replicas, self.state, self.sessions.heartbeats)
+        features = self._add_features(usage)
         self.services = Services(
-            autoscaler=self.autoscaler,
+            explainers=[feature.explain_job for feature in features],
             catalog=self.sessions.publisher,
             node=self.node,
             state=self.state,
             proposer=self.proposals,
             health=self.health,
-            usage=UsageHandlers(state=self.state, sessions=self.sessions, others=self._peer_ids, peers=self.links),
+            usage=UsageHandlers(self.state, usage, self.sessions.metrics),
             agents=self.agents,
             log_reader=LogReader(self.agents),
             members=self.members,
@@ -610,7 +598,7 @@ class Replica:
             check_usable=self.consistency_guard.check,
             clients=self.clients,
             keyring=self._keyring,
-            audit=audit.AuditReader(self.node, self.audit_log, self._peer_ids, self.links),
+            audit=AuditReader(self.audit_log, self.replicas),
             ca_pem=self._credentials.ca_pem if self._credentials else "",
             generation=self._generation,
             provisional=self.provisional,
@@ -636,10 +624,9 @@ class Replica:
             links=self.links,
             gc_pauses=self._host.gc_pauses,
         )
-        self.metrics.read_many(lambda: autoscaler_metrics(self.autoscaler))
-        for feature in self.features:
+        for feature in features:
             feature.add_metrics(self.metrics)
-        routes = [route for feature in self.features for route in feature.routes(self.services)]
+        routes = [route for feature in features for route in feature.routes(self.services)]
         self.api = make_api(config, self.services, self.events, self.metrics, self._leader, self.tenants, routes)
         self.streams = make_streams(config, self.api, self._leader)
 
@@ -805,20 +792,11 @@ class Replica:
                 return await self.client_renewals.serve(body)
             case health.STATUS_RPC:
                 return await self.health.serve(sender, body)
-            case audit.AUDIT_RPC:
-                return await self.services.audit.serve(body)
-            case autoscaler.AUTOSCALER_RPC:
-                return await self.autoscaler.serve(body)
-            case usage.USAGE_RPC:
-                return await self.services.usage.serve(body)
             case relay.SESSION_REQUEST:
                 return await self.agents.serve(body)
             case members.MEMBERS:
                 return await self.members.serve(body)
-        for feature in self.features:
-            if feature.rpc and method == feature.rpc:
-                return await feature.serve(body)
-        raise BadRpc(f"replica {sender} called unknown method {method!r}", hint="check the replicas' versions")
+        return await self.replicas.serve(sender, method, body)
 
     def _role_changed(self, change: RoleChanged) -> None:
         self._log.info("role", role=change.role.value, term=change.term, leader=change.leader, why=change.why)

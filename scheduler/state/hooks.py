@@ -47,3 +47,7 @@ class FeatureState:
     def describe_node(self, node: Registration) -> Mapping[str, object]:
         """Return the feature's fields of a node's summary in the API."""
         return {}
+
+    def describe_scheduler(self) -> Mapping[str, object]:
+        """Return the feature's fields of the scheduler's settings in the API."""
+        return {}

@@ -1,1 +1,1 @@
-"""The measured CPU and memory usage of allocations, and its forecast."""
+"""The measured CPU and memory usage of allocations, and its forecast. Start with `feed`."""

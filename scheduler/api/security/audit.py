@@ -3,24 +3,16 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
 
-import msgspec
 from msgspec import Struct
 
 from cluster.auth import AuditRecord
 from cluster.http.server import Call
 from cluster.telemetry.audit import AuditLog, AuditQuery
 from raft.errors import StoreError
-from raft.messages import DECODE_ERRORS
-from scheduler.replication.proposals import Peers, decode_rpc
-from skerry.base.errors import SkerryError
+from scheduler.replication.rpc import Replicas
 
-AUDIT_RPC = "audit"
 TIMEOUT_S = 2.0
-
-_query_decoder = msgspec.msgpack.Decoder(AuditQuery)
-_records_decoder = msgspec.msgpack.Decoder(list[AuditRecord])
 
 
 class AuditResponse(Struct, frozen=True):
@@ -33,36 +25,18 @@ class AuditResponse(Struct, frozen=True):
 
 
 class AuditReader:
-    """Handler for `/v1/audit` and for `AUDIT_RPC`. `others` returns the IDs of the other replicas."""
+    """Handler for `/v1/audit`."""
 
-    def __init__(self, node: str, log: AuditLog, others: Callable[[], Sequence[str]], peers: Peers) -> None:
+    def __init__(self, log: AuditLog, replicas: Replicas) -> None:
         self.log = log
-        self._node = node
-        self._others = others
-        self._peers = peers
+        self._rpc = replicas.add_rpc("audit", AuditQuery, list[AuditRecord], self._read, timeout_s=TIMEOUT_S)
 
     async def show(self, call: Call) -> AuditResponse:
         """Ask every replica, and merge the responses by time."""
         query: AuditQuery = call.query
-        missing: dict[str, str] = {}
-
-        async def ask(replica: str) -> list[AuditRecord]:
-            try:
-                if replica == self._node:
-                    return await self._read(query)
-                body = msgspec.msgpack.encode(query)
-                return _records_decoder.decode(await self._peers.request(replica, AUDIT_RPC, body, timeout_s=TIMEOUT_S))
-            except (SkerryError, *DECODE_ERRORS) as error:
-                missing[replica] = str(error)
-                return []
-
-        parts = await asyncio.gather(*map(ask, (self._node, *self._others())))
-        records = sorted((record for part in parts for record in part), key=lambda record: record.time_ms)
-        return AuditResponse(1, records[-query.limit :], missing)
-
-    async def serve(self, body: bytes) -> bytes:
-        """Handle another replica's request. Raises BadRpc or StoreError."""
-        return msgspec.msgpack.encode(await self._read(decode_rpc(_query_decoder.decode, body)))
+        parts, errors = await self._rpc.ask_all(query)
+        records = sorted((record for part in parts.values() for record in part), key=lambda record: record.time_ms)
+        return AuditResponse(1, records[-query.limit :], {replica: str(error) for replica, error in errors.items()})
 
     async def _read(self, query: AuditQuery) -> list[AuditRecord]:
         try:

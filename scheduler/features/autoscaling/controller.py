@@ -3,21 +3,21 @@
 ::
 
     gateway --report--> any replica --forward--> leader: Measurements -> Recommender -> AutoscaleJob -> Raft log
-    agent --heartbeat--> its replica <--poll---- leader
+    agent --heartbeat--> its replica <--UsageFeed-- leader
 
-Measurements stay in the leader's memory. The poll also reconciles the replicas' copies of each load history, so that a
-new leader can forecast at once.
+Measurements stay in the leader's memory. The leader also reconciles the replicas' copies of each load history,
+so that a new leader can forecast at once.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import lru_cache
 from itertools import accumulate, islice
-from typing import Any, Final
+from typing import Final
 
 import msgspec
 from msgspec import Struct
@@ -25,11 +25,11 @@ from msgspec.structs import replace
 
 from raft.errors import NoQuorum
 from scheduler.controllers.leader import Controller
-from scheduler.errors import REASON_MAX
+from scheduler.errors import REASON_MAX, JobNotFound
 from scheduler.features.autoscaling.measurements import FRESH_S, Attempt, Measurements, Traffic
 from scheduler.features.autoscaling.recommender import Recommendation, Recommender
 from scheduler.features.autoscaling.table import GatewayTable
-from scheduler.model.agent_protocol import Heartbeat
+from scheduler.features.feature import ReplicaParts
 from scheduler.model.commands import AutoscaleJob
 from scheduler.model.features.autoscaling import (
     TRAFFIC_METRICS,
@@ -42,16 +42,14 @@ from scheduler.model.features.autoscaling import (
 )
 from scheduler.model.features.traffic import TrafficReport
 from scheduler.model.secrets import CONFIG_MAP, Values
-from scheduler.protocols import Trace
-from scheduler.replication.proposals import Peers, decode_rpc
-from scheduler.state.catalog import STEP_ENTRIES, CatalogFeed
+from scheduler.state.catalog import STEP_ENTRIES
 from scheduler.state.tables.jobs import JobRecord
+from scheduler.usage.feed import OfJobs, Page
+from scheduler.usage.fitting import fit_in_thread
 from scheduler.usage.forecast import Forecast, History
 from scheduler.usage.predictor import Predictor
 from skerry.base.errors import SkerryError
 
-AUTOSCALER_RPC: Final = "autoscaler"
-RPC_TIMEOUT_S: Final = 2.0
 INTERVAL_S: Final = 1.0
 PAUSE_S: Final = 0.05
 """Minimum time between two passes, however many requests wake the controller."""
@@ -60,37 +58,15 @@ REJECTED_S: Final = 10.0
 POINT_INTERVAL_S: Final = 1.9
 POINTS_KEPT: Final = 600
 HISTORIES_PER_POLL: Final = 4
-ALLOCATIONS_PER_BATCH: Final = 2048
-"""Allocations sampled before yielding to the event loop."""
 JOBS_PER_BATCH: Final = 16
 """Jobs evaluated before their decisions are committed."""
 
 
-class _Forward(Struct, frozen=True, tag=1):
-    """Pass a report on to the leader."""
+class _Merged(Struct, frozen=True):
+    """A replica's response to the leader's histories: the results of merging them, and checksums of all its copies."""
 
-    report: TrafficReport
-
-
-class _Show(Struct, frozen=True, tag=2):
-    """Ask the leader for a job's status."""
-
-    job: str
-
-
-class _Poll(Struct, frozen=True, tag=3):
-    """Ask a replica for its nodes' usage. It merges `histories`, and returns the results."""
-
-    histories: dict[str, History]
-
-
-class _Polled(Struct, frozen=True):
-    samples: list[tuple[Attempt, int, int]]
     histories: dict[str, History]
     digests: dict[str, int]
-
-
-_request_decoder = msgspec.msgpack.Decoder(_Forward | _Show | _Poll)
 
 
 class _Tracked:
@@ -107,30 +83,16 @@ class _Tracked:
 
 
 class Autoscaler(Controller):
-    """Evaluate every autoscaled job once a second while this replica leads, and serve the leader's polls otherwise.
+    """Evaluate every autoscaled job once a second while this replica leads, and keep load histories otherwise."""
 
-    Args:
-        node: This replica's ID.
-        others: Returns the IDs of the other replicas.
-        heartbeats: Returns the recent heartbeat of each node that is connected to this replica.
-        now_s: Monotonic seconds.
-    """
-
-    def __init__(
-        self,
-        *,
-        node: str,
-        others: Callable[[], Sequence[str]],
-        peers: Peers,
-        heartbeats: Callable[[], Mapping[str, Heartbeat]],
-        catalog: CatalogFeed,
-        trace: Trace,
-        now_s: Callable[[], float],
-        **shared: Any,
-    ) -> None:
-        super().__init__(**shared)
-        self._node, self._others, self._peers = node, others, peers
-        self._heartbeats, self._catalog, self._trace, self._now_s = heartbeats, catalog, trace, now_s
+    def __init__(self, replica: ReplicaParts) -> None:
+        super().__init__(consensus=replica.consensus, state=replica.state, wall_ms=replica.wall_ms, log=replica.log)
+        self._replicas, self._usage, self._catalog = replica.replicas, replica.usage, replica.catalog
+        self._trace, self._now_s = replica.trace, replica.now_s
+        add_rpc = replica.replicas.add_rpc
+        self._report_rpc = add_rpc("traffic-report", TrafficReport, None, self._serve_report, is_frequent=True)
+        self._status_rpc = add_rpc("autoscaling-status", str, AutoscalingStatus, self._serve_status, is_frequent=True)
+        self._history_rpc = add_rpc("load-history", dict[str, History], _Merged, self._serve_merge, is_frequent=True)
         self._leading = False
         self._measurements = Measurements()
         self._tracked: dict[int, _Tracked] = {}
@@ -152,55 +114,41 @@ class Autoscaler(Controller):
 
     async def report(self, report: TrafficReport) -> None:
         """Deliver a gateway's report to the leader. Raises NoQuorum if it is not reachable."""
-        if self._leading:
-            self._record(report)
-        else:
-            await self._ask_leader(_Forward(report))
+        await self._report_rpc.ask_leader(report)
 
     async def status(self, job: JobRecord) -> AutoscalingStatus:
         """Describe a job's autoscaling. If the leader is not reachable, the measurements are left out."""
         if not self._leading and job.number in self._state.store.jobs.autoscaled:
-            with suppress(SkerryError, msgspec.DecodeError):
-                return msgspec.msgpack.decode(await self._ask_leader(_Show(job.id)), type=AutoscalingStatus)
+            with suppress(SkerryError):
+                return await self._status_rpc.ask_leader(job.id)
         return self._status(job)
 
-    async def serve(self, body: bytes) -> bytes:
-        """Handle an `AUTOSCALER_RPC` request. Raises BadRpc, or NoQuorum if it needs the leader."""
-        request = decode_rpc(_request_decoder.decode, body)
-        if isinstance(request, _Poll):
-            samples = await self._local_samples()
-            merged = {key: each.history for key, each in self._merge(request.histories).items()}
-            digests = {key: each.digest for key, each in self._predictors.items()}
-            return msgspec.msgpack.encode(_Polled(samples, merged, digests))
+    def _check_leading(self) -> None:
         if not self._leading:
-            raise NoQuorum(f"{self._node} is not the leader", hint="retry")
-        if isinstance(request, _Forward):
-            self._record(request.report)
-            return b""
-        job = self._state.store.jobs.get(request.job)
-        return msgspec.msgpack.encode(job and self._status(job))
+            raise NoQuorum(f"{self._replicas.node} is not the leader", hint="retry")
 
-    async def _ask_leader(self, request: _Forward | _Show) -> bytes:
-        leader = self._consensus.leader
-        if leader is None or leader == self._node:
-            raise NoQuorum("the autoscaler has no leader", hint="retry; see `skerry status`")
-        try:
-            return await self._request(leader, request)
-        except SkerryError as error:
-            raise NoQuorum(f"the autoscaler on {leader} did not answer: {error.message}", hint="retry") from None
+    async def _serve_status(self, name: str) -> AutoscalingStatus:
+        self._check_leading()
+        if (job := self._state.store.jobs.get(name)) is None:
+            raise JobNotFound(f"there is no job {name}", hint="see `skerry job ls`", job=name)
+        return self._status(job)
 
-    async def _request(self, peer: str, request: _Forward | _Show | _Poll) -> bytes:
-        return await self._peers.request(peer, AUTOSCALER_RPC, msgspec.msgpack.encode(request), timeout_s=RPC_TIMEOUT_S)
+    async def _serve_merge(self, histories: dict[str, History]) -> _Merged:
+        merged = {key: predictor.history for key, predictor in self._merge(histories).items()}
+        return _Merged(merged, {key: predictor.digest for key, predictor in self._predictors.items()})
 
-    def _record(self, report: TrafficReport) -> None:
+    async def _serve_report(self, report: TrafficReport) -> None:
+        self._check_leading()
         jobs = self._state.store.jobs
         if not jobs.autoscaled:
             return
         self._catalog.advance(STEP_ENTRIES)
         services = self._catalog.catalog.services
-        kept = [each for each in report.services if each.service in services]  # their jobs may be autoscaled next
+        # The traffic of every service is kept, because its job may be autoscaled next.
+        kept = [traffic for traffic in report.services if traffic.service in services]
         self._measurements.add_report(self._now_s(), report.gateway, report.interval_ms / 1000, kept)
-        called = (jobs.get(job) for each in kept if each.queued or each.requests for job in services[each.service].jobs)
+        in_use = (services[traffic.service] for traffic in kept if traffic.queued or traffic.requests)
+        called = (jobs.get(name) for service in in_use for name in service.jobs)
         if any(job is not None and not job.replicas and job.number in jobs.autoscaled for job in called):
             self._woken.set()
 
@@ -235,28 +183,19 @@ class Autoscaler(Controller):
 
     # --- usage and histories ------------------------------------------------------------------
 
-    async def _local_samples(self) -> list[tuple[Attempt, int, int]]:
-        """Return the steady usage of the autoscaled attempts on this replica's nodes. A node reports only its own.
+    async def _poll(self, replica: str) -> None:
+        """Sample a replica's nodes, and reconcile its histories. If it fails, its allocations count as missing."""
+        began_s = self._now_s()
 
-        The agent decides what is steady. Only it knows when a sample began, and its answer survives a leader change.
-        """
-        heartbeats = self._heartbeats()
-        unsteady = {node: frozenset(beat.unsteady) for node, beat in heartbeats.items() if beat.unsteady}
-        samples, examined = [], 0
-        for position, job in enumerate(self._jobs(), 1):
-            store, policy = self._state.store, job.spec.autoscaling
-            if store.jobs.get(job.id) is job and policy and any(m.name not in TRAFFIC_METRICS for m in policy.metrics):
-                for ordinal in range(job.wanted):
-                    if (examined := examined + 1) % ALLOCATIONS_PER_BATCH == 0:
-                        await asyncio.sleep(0)
-                    if store.is_live(row := job.newest_row(ordinal)):
-                        node, name = store.nodes.names[store.attempts.node[row]], job.allocation(ordinal)
-                        usage = heartbeats[node].usage.get(name) if node in heartbeats else None
-                        if usage is not None and name not in unsteady.get(node, ()):
-                            samples.append(((name, store.attempts.epoch[row]), usage[0], usage[1]))
-            if position % JOBS_PER_BATCH == 0:
-                await asyncio.sleep(0)
-        return samples
+        def record(page: Page) -> None:
+            for sample in page.samples:
+                self._measurements.add_sample(began_s, (sample.allocation, sample.epoch), *sample.usage[:2])
+
+        measured = tuple(job.number for job in self._jobs() if _needs_usage(job))
+        requests: list[Awaitable[object]] = [self._usage.read(replica, OfJobs(measured), record)] if measured else []
+        if replica != self._replicas.node:
+            requests.append(self._reconcile_histories(replica))
+        await asyncio.gather(*requests)
 
     def _predictor(self, job: JobRecord) -> Predictor | None:
         policy = job.spec.autoscaling
@@ -267,42 +206,42 @@ class Autoscaler(Controller):
         self._predictors[key].policy = policy.predictive
         return self._predictors[key]
 
+    def _predictive_jobs(self) -> list[tuple[JobRecord, Predictor]]:
+        return [(job, predictor) for job in self._jobs() if (predictor := self._predictor(job))]
+
     def _merge(self, histories: Mapping[str, History]) -> dict[str, Predictor]:
         """Merge another replica's histories, and return their predictors. Drop those of jobs that have none now."""
-        self._predictors = {_history_key(job): each for job in self._jobs() if (each := self._predictor(job))}
+        self._predictors = {_history_key(job): predictor for job, predictor in self._predictive_jobs()}
         merged = {key: self._predictors[key] for key in histories if key in self._predictors}
         for key, predictor in merged.items():
             if predictor.history != histories[key]:
                 predictor.merge(histories[key], self._wall_ms())
         return merged
 
-    async def _poll(self, peer: str) -> None:
+    async def _reconcile_histories(self, peer: str) -> None:
         keys = [key for key in self._differing.pop(peer, ()) if key in self._predictors]
         sent = {key: self._predictors[key].history for key in islice(keys, HISTORIES_PER_POLL)}
-        began_s = self._now_s()
         try:
-            polled = msgspec.msgpack.decode(await self._request(peer, _Poll(sent)), type=_Polled)
-        except (SkerryError, msgspec.DecodeError):
-            return  # its nodes' allocations count as missing
-        for sample in polled.samples:
-            self._measurements.add_sample(began_s, *sample)
-        self._merge(polled.histories)
-        # Those that were just sent go last, so that a copy that never converges cannot starve the others.
+            merged = await self._history_rpc.ask(peer, sent)
+        except SkerryError:
+            return
+        self._merge(merged.histories)
+        # The histories that were just sent go last, so that a copy that never converges cannot starve the others.
         order = dict.fromkeys(
             [*keys[HISTORIES_PER_POLL:], *(key for key in self._predictors if key not in sent), *sent]
         )
         self._differing[peer] = [
-            key for key in order if key in self._predictors and polled.digests.get(key) != self._predictors[key].digest
+            key for key in order if key in self._predictors and merged.digests.get(key) != self._predictors[key].digest
         ]
 
     async def _fit(self) -> None:
         self._merge({})
-        for job, predictor in [(job, each) for job in self._jobs() if (each := self._predictor(job))]:
+        for job, predictor in self._predictive_jobs():
             if (source := predictor.policy.model) is not None:
                 row = self._state.store.objects.get(CONFIG_MAP, job.namespace, source.name)
                 predictor.model = None if row is None else _config_map_values(row.payload).get(source.key)
             if (fit := predictor.due(self._wall_ms())) is not None:
-                await self._forecast(predictor, fit)
+                await fit_in_thread(predictor, fit, self._log)
 
     # --- the leader's loop --------------------------------------------------------------------
 
@@ -326,14 +265,13 @@ class Autoscaler(Controller):
                     continue
                 if (now_s := self._now_s()) >= sampled_s + INTERVAL_S:
                     sampled_s = now_s
-                    polls = {peer: task for peer, task in polls.items() if _is_running(task)}
-                    polls |= {
-                        each: asyncio.create_task(self._poll(each)) for each in self._others() if each not in polls
-                    }
+                    # Each replica has a task of its own, so that a slow one does not make the others' samples stale.
+                    polls = {replica: task for replica, task in polls.items() if _is_running(task)}
+                    for replica in (self._replicas.node, *self._replicas.others()):
+                        if replica not in polls:
+                            polls[replica] = asyncio.create_task(self._poll(replica))
                     if fitting is None or not _is_running(fitting):
                         fitting = asyncio.create_task(self._fit())
-                    for sample in await self._local_samples():
-                        self._measurements.add_sample(now_s, *sample)
                 await asyncio.sleep(PAUSE_S)  # the polls usually return meanwhile
                 await self._evaluate_all()
                 await self._woken.wait(max(0.0, sampled_s + INTERVAL_S - self._now_s()))
@@ -357,7 +295,7 @@ class Autoscaler(Controller):
                     with jobs.guard(job := jobs.by_number[number], "autoscaling"):
                         if (command := self._evaluate(job, services.get(job.id, ()))) is not None:
                             commits.append((self._tracked[number], job.replicas, command))
-            await asyncio.gather(asyncio.sleep(0), *(self._commit(*each) for each in commits))
+            await asyncio.gather(asyncio.sleep(0), *(self._commit(*commit) for commit in commits))
 
     def _services_by_job(self) -> dict[str, list[str]]:
         self._catalog.advance(STEP_ENTRIES)
@@ -372,7 +310,7 @@ class Autoscaler(Controller):
     def _share(self, job: JobRecord, service: str) -> float:
         """Return the fraction of a service's traffic that goes to one of its jobs, judging by their replicas."""
         selected = filter(None, map(self._state.store.jobs.get, self._catalog.catalog.services[service].jobs))
-        total = sum(max(1, each.desired) for each in selected if not each.stopped)
+        total = sum(max(1, other.desired) for other in selected if not other.stopped)
         return max(1, job.desired) / max(1, total)
 
     def _evaluate(self, job: JobRecord, services: Sequence[str]) -> AutoscaleJob | None:
@@ -397,7 +335,7 @@ class Autoscaler(Controller):
             predictor.observe(now_ms, load)
 
         is_ready = [store.is_live(row) and store.attempts.is_ready(row) for row in rows]
-        found = tracked.recommender.recommend(
+        recommended = tracked.recommender.recommend(
             now_s,
             job.replicas,
             tracked.metrics,
@@ -406,28 +344,32 @@ class Autoscaler(Controller):
             hold="a rollout is in progress" if job.status.rolling_out else "",
             ready=is_ready,
         )
-        found = self._feasible(job, found, is_ready)
+        recommended = self._feasible(job, recommended, is_ready)
         until_s, refused, message = tracked.rejected
-        if found.replicas == refused and now_s < until_s:
-            found = Recommendation(job.replicas, f"{found.reason}; {refused} replicas were rejected: {message}")
-        tracked.reason = found.reason
+        if recommended.replicas == refused and now_s < until_s:
+            recommended = Recommendation(
+                job.replicas, f"{recommended.reason}; {refused} replicas were rejected: {message}"
+            )
+        tracked.reason = recommended.reason
         if now_s >= tracked.point_s + POINT_INTERVAL_S:
             tracked.point_s = now_s
             forecast = predictor.forecast.at(now_ms) if predictor and predictor.forecast else None
             tracked.series.append(Point(now_ms, job.replicas, len(ready), load, forecast, *self._shown(traffic)))
-        if found.replicas == job.replicas:
+        if recommended.replicas == job.replicas:
             return None
         self._trace.emit(
             "autoscale-input",
             job=job.id,
             based_on=job.submitted_index,
             before=job.replicas,
-            after=found.replicas,
+            after=recommended.replicas,
             metrics=[metric.name for metric in policy.metrics],
             gateways=self._measurements.gateways,
             measured=[attempt[0] for attempt in live if self._measurements.has_sample(attempt)],
         )
-        return AutoscaleJob(job.id, job.version, job.submitted_index, found.replicas, found.reason[:REASON_MAX], now_ms)
+        return AutoscaleJob(
+            job.id, job.version, job.submitted_index, recommended.replicas, recommended.reason[:REASON_MAX], now_ms
+        )
 
     def _missing_gateways(self) -> str:
         return self._measurements.missing_gateways(sorted(self._state.store.feature(GatewayTable).named.number_of))
@@ -456,18 +398,20 @@ class Autoscaler(Controller):
             name, UNITS[name], total, target or request * (metric.average_utilization or 0) / 100, missing
         )
 
-    def _feasible(self, job: JobRecord, found: Recommendation, ready: list[bool]) -> Recommendation:
+    def _feasible(self, job: JobRecord, recommended: Recommendation, ready: list[bool]) -> Recommendation:
         """Keep a scale-out within the quota, and a scale-down from stopping ready allocations that are needed."""
-        count = found.replicas
+        count = recommended.replicas
         if count > job.replicas:
             left = self._state.store.namespaces.quota_left(job.namespace, job.usage)
             if left is not None and (most := max(job.replicas, job.live - job.status.surge + left)) < count:
-                return Recommendation(most, f"{found.reason}; limited to {most} by the quota of {job.namespace}")
+                return Recommendation(most, f"{recommended.reason}; limited to {most} by the quota of {job.namespace}")
         elif count < job.replicas:  # the highest indexes stop first, whether they are ready or not
             ready_below = list(accumulate(ready[: job.replicas], initial=0))
             if (least := ready_below.index(min(count, ready_below[-1]))) > count:
-                return Recommendation(least, f"{found.reason}; keeping {least}, because lower indexes are not ready")
-        return found
+                return Recommendation(
+                    least, f"{recommended.reason}; keeping {least}, because lower indexes are not ready"
+                )
+        return recommended
 
     async def _commit(self, tracked: _Tracked, before: int, command: AutoscaleJob) -> None:
         committed = await self._propose(command, "a scaling decision was not committed")
@@ -486,6 +430,11 @@ def _config_map_values(payload: bytes) -> Values:
         return msgspec.msgpack.decode(payload, type=Values)
     except msgspec.DecodeError:
         return {}
+
+
+def _needs_usage(job: JobRecord) -> bool:
+    policy = job.spec.autoscaling
+    return policy is not None and any(metric.name not in TRAFFIC_METRICS for metric in policy.metrics)
 
 
 def _history_key(job: JobRecord) -> str:

@@ -2,15 +2,46 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+
+import msgspec
+from msgspec.structs import replace
+
+from cluster.http.server import Route
+from cluster.telemetry.metrics import Metrics
+from scheduler.api.services import Services
+from scheduler.features.autoscaling.controller import Autoscaler
+from scheduler.features.autoscaling.metrics import autoscaler_metrics
+from scheduler.features.autoscaling.routes import AutoscalingHandlers
 from scheduler.features.autoscaling.table import GatewayTable
-from scheduler.features.feature import Feature
+from scheduler.features.feature import Feature, ReplicaParts
 from scheduler.state.store import StateStore
+from scheduler.state.tables.jobs import JobRecord
 
 
 class Autoscaling(Feature):
     """The autoscaler."""
 
+    def __init__(self, replica: ReplicaParts) -> None:
+        self.controller = self._autoscaler = Autoscaler(replica)
+
     @staticmethod
     def create_state(store: StateStore) -> GatewayTable:
         """Create the table of gateways."""
         return GatewayTable()
+
+    async def explain_job(self, job: JobRecord) -> Mapping[str, object]:
+        """Return the job's autoscaling status, without the time series."""
+        if job.spec.autoscaling is None:
+            return {}
+        status = await self._autoscaler.status(job)
+        forecast = status.forecast and replace(status.forecast, history=())
+        return {"autoscaling": msgspec.to_builtins(replace(status, series=(), forecast=forecast))}
+
+    def routes(self, services: Services) -> list[Route]:
+        """Return the routes for gateways and for a job's status."""
+        return AutoscalingHandlers(services, self._autoscaler).routes()
+
+    def add_metrics(self, metrics: Metrics) -> None:
+        """Export the decisions, and the readings of each job."""
+        metrics.read_many(lambda: autoscaler_metrics(self._autoscaler))

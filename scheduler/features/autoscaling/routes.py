@@ -4,10 +4,13 @@ from __future__ import annotations
 
 from typing import Any
 
+from cluster.auth import Permission
 from cluster.errors import NotFound
-from cluster.http.server import Call
+from cluster.http.server import Call, Route
 from scheduler.api.jobs import job_path
+from scheduler.api.route_templates import WRITE_ERRORS, get, read_job, write
 from scheduler.api.services import READ_S, WRITE_S, Services
+from scheduler.features.autoscaling.controller import Autoscaler
 from scheduler.features.autoscaling.table import GatewayTable
 from scheduler.model.commands import AddGateway, RemoveGateway
 from scheduler.model.features.autoscaling import AutoscalingStatus
@@ -18,8 +21,35 @@ from scheduler.model.types import job_id
 class AutoscalingHandlers:
     """Handlers for `/v1/traffic`, `/v1/gateways` and a job's `/autoscaling`."""
 
-    def __init__(self, services: Services) -> None:
+    def __init__(self, services: Services, autoscaler: Autoscaler) -> None:
         self._services = services
+        self._autoscaler = autoscaler
+
+    def routes(self) -> list[Route]:
+        """Declare the routes."""
+        return [
+            read_job(
+                "/v1/jobs/{namespace}/{name}/autoscaling",
+                self.show,
+                "Show a job's autoscaling.",
+                returns=AutoscalingStatus,
+            ),
+            get(
+                "/v1/traffic",
+                self.report,
+                "Report a gateway's traffic to the autoscaler.",
+                method="POST",
+                permissions=(Permission.TRAFFIC,),
+                body=TrafficReport,
+                errors=WRITE_ERRORS,
+            ),
+            write(
+                "/v1/gateways/{gateway}/remove",
+                self.forget,
+                "Stop waiting for a gateway's traffic reports.",
+                errors=(*WRITE_ERRORS, NotFound),
+            ),
+        ]
 
     async def report(self, call: Call) -> dict[str, Any]:
         """Accept a gateway's report. Its first report registers the gateway, and its final one removes it."""
@@ -27,7 +57,7 @@ class AutoscalingHandlers:
         assert isinstance(report, TrafficReport), "the route declares its body"
         if not report.final and report.gateway not in services.state.store.feature(GatewayTable).named:
             (await services.proposer.propose(AddGateway(report.gateway), timeout_s=WRITE_S)).checked_result()
-        await services.autoscaler.report(report)
+        await self._autoscaler.report(report)
         if report.final:
             await self._remove(report.gateway)
         return {"v": 1}
@@ -53,4 +83,4 @@ class AutoscalingHandlers:
         key = job_id(*job_path(call))
         if (job := self._services.state.store.jobs.get(key)) is None:
             raise self._services.job_not_found(key)
-        return await self._services.autoscaler.status(job)
+        return await self._autoscaler.status(job)

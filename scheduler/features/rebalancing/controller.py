@@ -2,104 +2,57 @@
 
 ::
 
-    agent --heartbeat--> its replica <--poll, with the load scores-- leader: LoadTracker -> plan_round -> Rebalance
+    leader: LoadMeter -> plan_round -> Rebalance -> Raft log
+                      -> load_scores -> every replica's planner
 
 Measurements stay in the leader's memory, so a new leader measures for half a window before it moves by load.
-The learned policy decides from the same measurements, so it runs here too.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Sequence
 from math import inf
-from typing import Any, Final
+from typing import Final
 
-import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
 from raft.errors import NoQuorum
 from scheduler.controllers.leader import RETRY_S, Controller
 from scheduler.engine.inputs import NO_LOAD_SCORES, LoadScores
-from scheduler.engine.profiles import profile_name
-from scheduler.features.learning.policy import STRATEGY_OF, Observer, choose
+from scheduler.features.feature import ReplicaParts
 from scheduler.features.rebalancing.planner import LEADER_WORK_MAX, command_for, load_scores, plan_round, sum_loads
 from scheduler.features.rebalancing.rules import RebalancingState, check_pool
-from scheduler.model.agent_protocol import Heartbeat
-from scheduler.model.commands import RecordDecision
-from scheduler.model.features.learning import REASON_CHARS_MAX, Action, Deployment, PolicyDecision
 from scheduler.model.features.rebalancing import RebalancePolicy, RoundPlan, Strategy
-from scheduler.model.node_metrics import AllocationUsage
-from scheduler.replication.proposals import Peers, decode_rpc
-from scheduler.state.tables.nodes import PoolRow
+from scheduler.state import ClusterState
 from scheduler.usage.load import STALE_MS, STEP_ALLOCATIONS, Loads, LoadTracker, NodeLoad
-from skerry.base.errors import SkerryError
 
-REBALANCER_RPC: Final = "rebalancer"
-RPC_TIMEOUT_S: Final = 2.0
 PLAN_TIMEOUT_S: Final = 6.0
 INTERVAL_S: Final = 5.0
 """The time between two passes. A short window or cooldown lowers it, down to a second."""
-PAGE_ALLOCATIONS: Final = 1000
-"""A response to a poll ends after the node with which it reaches this many allocations."""
 
 
-class _Poll(Struct, frozen=True, tag=1):
-    """Ask a replica for the usage on its nodes in these pools, from the node that follows `after` by name."""
-
-    pools: tuple[str, ...]
-    after: str = ""
-    scores: dict[str, dict[str, int]] | None = None
-
-
-class _Polled(Struct, frozen=True):
-    usage: dict[str, dict[str, AllocationUsage]]
-    """By node and allocation."""
-    more: bool
-
-
-class _Plan(Struct, frozen=True, tag=2):
+class _Plan(Struct, frozen=True):
     """Ask the leader to plan a round."""
 
     pool: str
     strategy: Strategy | None
 
 
-_request_decoder = msgspec.msgpack.Decoder(_Poll | _Plan)
-
-
 class Rebalancer(Controller):
-    """Measure and rebalance pools while this replica leads, and serve the leader's polls otherwise.
+    """Measure and rebalance pools while this replica leads, and accept the leader's load scores otherwise."""
 
-    Args:
-        node: This replica's ID.
-        others: Returns the IDs of the other replicas.
-        heartbeats: Returns the recent heartbeat of each node that is connected to this replica.
-        absent: Returns the nodes without a session.
-    """
-
-    def __init__(
-        self,
-        *,
-        node: str,
-        others: Callable[[], Sequence[str]],
-        peers: Peers,
-        heartbeats: Callable[[], Mapping[str, Heartbeat]],
-        absent: Callable[[], Sequence[str]],
-        **shared: Any,
-    ) -> None:
-        super().__init__(**shared)
-        self._node, self._others, self._peers = node, others, peers
-        self._heartbeats, self._absent = heartbeats, absent
+    def __init__(self, replica: ReplicaParts) -> None:
+        super().__init__(consensus=replica.consensus, state=replica.state, wall_ms=replica.wall_ms, log=replica.log)
+        self._node, self._meter, self._absent = replica.replicas.node, replica.meter, replica.absent
+        add_rpc = replica.replicas.add_rpc
+        self._plan_rpc = add_rpc("plan-round", _Plan, RoundPlan, self._serve_plan, timeout_s=PLAN_TIMEOUT_S)
+        self._scores_rpc = add_rpc("load-scores", LoadScores, None, self._serve_scores, is_frequent=True)
         self._leading = False
-        self._trackers: dict[str, LoadTracker] = {}
         self._planned_ms: dict[str, int] = {}
         """When each pool was last planned by load."""
         self._scores: dict[str, dict[str, int]] = {}
-        self._observer: tuple[int, Observer] | None = None
-        """That of the learned policy, with the index of its deployment."""
-        self._decided_s = -inf
         self._expiry: asyncio.TimerHandle | None = None
         self.moves = 0
         """The number of moves that started while this replica was the leader."""
@@ -111,7 +64,7 @@ class Rebalancer(Controller):
         if self._leading:
             self.moves += max(0, started - self._started_before)
         self._started_before = started
-        if self._leading and (len(self._state.store.pools.named) or self._state.store.profiles.learned):
+        if self._leading and len(self._state.store.pools.named):
             self._woken.set()
 
     # --- requests, on any replica -------------------------------------------------------------
@@ -125,41 +78,21 @@ class Rebalancer(Controller):
         Raises:
             NoQuorum: The leader is not reachable.
         """
-        if self._leading:
-            return await self._plan_here(pool, strategy)
-        leader = self._consensus.leader
-        if leader is None or leader == self._node:
-            raise NoQuorum("the rebalancer has no leader", hint="retry; see `skerry status`")
-        try:
-            return msgspec.msgpack.decode(
-                await self._request(leader, _Plan(pool, strategy), PLAN_TIMEOUT_S), type=RoundPlan
-            )
-        except SkerryError as error:
-            raise NoQuorum(f"the rebalancer on {leader} did not answer: {error.message}", hint="retry") from None
+        return await self._plan_rpc.ask_leader(_Plan(pool, strategy))
 
-    async def serve(self, body: bytes) -> bytes:
-        """Handle a `REBALANCER_RPC` request. Raises BadRpc, or NoQuorum if it needs the leader."""
-        request = decode_rpc(_request_decoder.decode, body)
-        if isinstance(request, _Poll):
-            return msgspec.msgpack.encode(self._answer(request))
+    async def _serve_plan(self, request: _Plan) -> RoundPlan:
         if not self._leading:
             raise NoQuorum(f"{self._node} is not the leader", hint="retry")
-        return msgspec.msgpack.encode(await self._plan_here(request.pool, request.strategy))
-
-    async def _request(self, peer: str, request: _Poll | _Plan, timeout_s: float = RPC_TIMEOUT_S) -> bytes:
-        body = msgspec.msgpack.encode(request)
-        return await self._peers.request(peer, REBALANCER_RPC, body, timeout_s=timeout_s)
-
-    async def _plan_here(self, pool: str, strategy: Strategy | None) -> RoundPlan:
+        pool = request.pool
         policy = self._state.store.pools.row(pool).rebalance
         if not policy.strategies:
             policy = replace(policy, strategies=("defragment", "balance"))
-        if (tracker := self._trackers.get(pool)) is not None:
-            loads = await self._loads(tracker)
+        if (tracker := self._meter.tracker(pool)) is not None:
+            loads = await summed_loads(self._state, tracker, self._wall_ms())
         else:
-            await self._sample({pool: (tracker := LoadTracker(policy))}, None)
-            loads = await self._loads(tracker, settled=False)
-        return self._search(pool, policy, loads, strategy)
+            tracker = await self._meter.sample_once(pool, policy)
+            loads = await summed_loads(self._state, tracker, self._wall_ms(), settled=False)
+        return self._search(pool, policy, loads, request.strategy)
 
     def _search(self, pool: str, policy: RebalancePolicy, loads: Loads, only: Strategy | None) -> RoundPlan:
         now_ms, absent = self._wall_ms(), self._absent()
@@ -167,24 +100,8 @@ class Rebalancer(Controller):
 
     # --- measurements -------------------------------------------------------------------------
 
-    def _answer(self, poll: _Poll) -> _Polled:
-        """Return a page of usage. The state decides what is on a node, so a node cannot report another's load."""
-        if poll.scores is not None:
-            self._use_scores(poll.scores)
-        store, heartbeats = self._state.store, self._heartbeats()
-        usage: dict[str, dict[str, AllocationUsage]] = {}
-        count = 0
-        for node in sorted(node for node in heartbeats if node > poll.after):
-            if count >= PAGE_ALLOCATIONS:
-                return _Polled(usage, more=True)
-            if (slot := store.nodes.slot_of.get(node)) is not None and store.nodes.entries[slot].pool in poll.pools:
-                reported = heartbeats[node].usage
-                names = (
-                    store.allocation_of(row) for row in store.nodes.rows[slot] if not store.attempts.stop_index[row]
-                )
-                usage[node] = {name: reported[name] for name in names if name in reported}
-                count += 1 + len(usage[node])
-        return _Polled(usage, more=False)
+    async def _serve_scores(self, scores: LoadScores) -> None:
+        self._use_scores(scores)
 
     def _use_scores(self, scores: LoadScores) -> None:
         """Place by these scores, until they are stale."""
@@ -195,47 +112,18 @@ class Rebalancer(Controller):
         if scores != self._state.load_scores:
             self._state.load_scores = scores
 
-    async def _sample(self, trackers: Mapping[str, LoadTracker], scores: dict[str, dict[str, int]] | None) -> None:
-        """Add one sample of every reachable node to the trackers, and hand out the load scores."""
-        now_ms = self._wall_ms()
-
-        async def poll(replica: str) -> None:
-            request = _Poll(tuple(trackers), scores=scores)
-            while True:
-                try:
-                    polled = (
-                        self._answer(request)
-                        if replica == self._node
-                        else msgspec.msgpack.decode(await self._request(replica, request), type=_Polled)
-                    )
-                except (SkerryError, msgspec.DecodeError):
-                    return  # its nodes count as unmeasured
-                for node, usage in polled.usage.items():
-                    if (entry := self._state.registration(node)) is not None and entry.pool in trackers:
-                        trackers[entry.pool].observe(now_ms, node, usage)
-                if not polled.more:
-                    return
-                request = _Poll(request.pools, max(polled.usage))
+    async def _measure(self, pools: Sequence[str], interval_s: float) -> None:
+        """Sample the pools, and compute their load scores."""
+        measuring = self._meter.measure(self, pools, interval_s)
+        # The previous scores go out during the sample, so that an unreachable replica delays a pass only once.
+        await (asyncio.gather(measuring, self._scores_rpc.ask_all(self._scores)) if pools else measuring)
+        self._scores = {}
+        for pool in pools:
+            tracker = self._meter.tracker(pool)
+            if tracker is not None and tracker.policy.scores_load:
+                loads = await summed_loads(self._state, tracker, self._wall_ms())
+                self._scores[pool] = load_scores(self._state, pool, tracker.policy, loads, self._wall_ms())
                 await asyncio.sleep(0)
-
-        await asyncio.gather(*map(poll, (self._node, *self._others())))
-        for tracker in trackers.values():
-            for _ in tracker.end_sample_in_steps(now_ms):
-                await asyncio.sleep(0)
-
-    async def _loads(self, tracker: LoadTracker, *, settled: bool = True) -> Loads:
-        """Return the recent measurements with their totals by node, and yield to the event loop meanwhile."""
-        now_ms, totals, count = self._wall_ms(), dict[str, NodeLoad](), 0
-        loads = tracker.loads(now_ms, settled=settled)
-        for node in loads.nodes:
-            store = self._state.store
-            if (slot := store.nodes.slot_of.get(node)) is not None:
-                totals[node] = sum_loads(store, slot, tracker.policy, loads, now_ms)
-                count += 1 + len(store.nodes.rows[slot])
-            if count >= STEP_ALLOCATIONS:
-                count = 0
-                await asyncio.sleep(0)
-        return replace(loads, totals=totals)
 
     # --- the leader's loop --------------------------------------------------------------------
 
@@ -243,49 +131,23 @@ class Rebalancer(Controller):
         """Rebalance until cancelled. Every run starts without measurements."""
         self._leading = True
         loop, due_s = asyncio.get_running_loop(), 0.0
+        measured: list[str] = []
         try:
             while True:
                 rows = [row for _, row in self._state.store.pools.named.rows.items()]
                 pools = [row for row in rows if row.rebalance.strategies or row.rebalance.needs_load]
-                interval_s = min((_interval_s(row.rebalance) for row in pools), default=INTERVAL_S)
-                if (learned := self._state.store.profiles.learned) is not None:
-                    interval_s = min(interval_s, learned.policy.period_s)
-                    if (observed := self._state.store.pools.row(learned.policy.pool)) not in pools:
-                        pools.append(observed)
+                interval_s = min((sample_interval_s(row.rebalance) for row in pools), default=INTERVAL_S)
                 if loop.time() >= due_s:
                     due_s = loop.time() + interval_s
-                    await self._measure(pools)
+                    measured = [row.pool for row in pools if row.rebalance.needs_load]
+                    await self._measure(measured, interval_s)
                     for row in pools:
                         await self._rebalance(row.pool)
-                    await self._decide()
                 await asyncio.sleep(RETRY_S)
-                await self._woken.wait(max(0.0, due_s - loop.time()) if pools or self._trackers else inf)
+                await self._woken.wait(max(0.0, due_s - loop.time()) if pools or measured else inf)
         finally:
-            self._leading, self._trackers, self._planned_ms, self._scores = False, {}, {}, {}
-            self._observer = None
-
-    async def _measure(self, pools: Sequence[PoolRow]) -> None:
-        before, self._trackers = self._trackers, {}
-        learned = self._state.store.profiles.learned
-        for row in pools:
-            if row.rebalance.needs_load or (learned is not None and learned.policy.pool == row.pool):
-                tracker = before.get(row.pool)
-                if tracker is None or tracker.policy.forecast != row.rebalance.forecast:
-                    tracker = LoadTracker(row.rebalance)
-                tracker.policy = row.rebalance
-                self._trackers[row.pool] = tracker
-        if not self._trackers:
-            self._scores = {}
-            return
-        await self._sample(self._trackers, self._scores)
-        self._scores = {}
-        for pool, tracker in self._trackers.items():
-            for predictor, fit in tracker.fits_due(self._wall_ms()):
-                await self._forecast(predictor, fit)
-            if tracker.policy.scores_load:
-                loads = await self._loads(tracker)
-                self._scores[pool] = load_scores(self._state, pool, tracker.policy, loads, self._wall_ms())
-                await asyncio.sleep(0)
+            self._leading, self._planned_ms, self._scores = False, {}, {}
+            self._meter.watch(self, ())
 
     async def _rebalance(self, pool: str) -> None:
         """Start a round if one is due. Planning by load reads every allocation, so it happens once per cooldown."""
@@ -293,9 +155,10 @@ class Rebalancer(Controller):
         policy = store.pools.row(pool).rebalance
         if not policy.automatic or check_pool(store, pool, None, now_ms) is not None:
             return
-        if pool in self._trackers and abs(now_ms - self._planned_ms.get(pool, 0)) >= 1000 * policy.cooldown_seconds:
+        tracker = self._meter.tracker(pool)
+        if tracker is not None and abs(now_ms - self._planned_ms.get(pool, 0)) >= 1000 * policy.cooldown_seconds:
             self._planned_ms[pool] = now_ms
-            plan = self._search(pool, policy, await self._loads(self._trackers[pool]), None)
+            plan = self._search(pool, policy, await summed_loads(self._state, tracker, now_ms), None)
         elif "defragment" in policy.strategies and store.jobs.pending:
             plan = self._search(pool, policy, Loads(), "defragment")
         else:
@@ -308,56 +171,23 @@ class Rebalancer(Controller):
             else:
                 self._log.info("rebalancing", pool=pool, strategy=plan.strategy, moves=len(plan.moves))
 
-    # --- the learned policy -------------------------------------------------------------------
 
-    async def _decide(self) -> None:
-        """Take a decision if one is due, and record it unless it repeats the last one."""
-        deployed, now_s = self._state.store.profiles.learned, asyncio.get_running_loop().time()
-        if deployed is None or (tracker := self._trackers.get(deployed.policy.pool)) is None:
-            return
-        if self._observer is None or self._observer[0] != deployed.index:
-            self._observer, self._decided_s = (deployed.index, Observer(deployed.policy.pool)), -inf
-        if now_s < self._decided_s + deployed.policy.period_s:
-            return
-        now_ms, moved = self._wall_ms(), False
-        features = self._observer[1].observe(self._state, await self._loads(tracker), now_ms, self._absent())
-        if isinstance(features, str):  # it looks again after the next sample
-            action, reason, outcome = None, features, "paused"
-        else:
-            self._decided_s = now_s
-            action, reason = choose(deployed.policy.model, features)
-            outcome, moved = await self._act(deployed, action)
-        decision = PolicyDecision(now_ms, deployed.mode, action, reason[:REASON_CHARS_MAX], outcome[:REASON_CHARS_MAX])
-        if moved or not deployed.decisions or not _repeats(decision, deployed.decisions[0]):
-            await self._propose(RecordDecision(deployed.index, decision), "a policy's decision was not committed")
-
-    async def _act(self, deployed: Deployment, action: Action | None) -> tuple[str, bool]:
-        """Start the round that an action asks for. Return the outcome, and whether the cluster changes."""
-        store, pool, is_active = self._state.store, deployed.policy.pool, deployed.mode == "active"
-        if action is None:
-            return "nothing changes", False
-        if action not in STRATEGY_OF:  # `RecordDecision` selects the profile
-            if action == profile_name(store.profiles.selected, "", ""):
-                return "it is the profile already", False
-            return f"{'selected' if is_active else 'would select'} the profile {action}", is_active
-        if (found := check_pool(store, pool, STRATEGY_OF[action], self._wall_ms())) is not None:
-            return f"not allowed: {found[1]}", False
-        plan = await self._plan_here(pool, STRATEGY_OF[action])
-        idle = f"; {len(plan.idle_nodes)} idle node(s) can be powered off" if plan.idle_nodes else ""
-        moves = tuple(replace(each, reason=f"{each.reason} (learned policy)") for each in plan.moves)
-        if (command := command_for(replace(plan, moves=moves), self._wall_ms())) is None:
-            return f"nothing to move{idle}", False
-        if not is_active:
-            return f"would move {len(moves)} allocation(s){idle}", False
-        committed = await self._propose(command, "a round of rebalancing was not committed")
-        if committed is None or committed.result.code:
-            return f"the round failed: {committed.result.message if committed else 'it was not committed'}", False
-        return f"moving {len(moves)} allocation(s){idle}", True
+async def summed_loads(state: ClusterState, tracker: LoadTracker, now_ms: int, *, settled: bool = True) -> Loads:
+    """Return `tracker.loads` with the totals by node, and yield to the event loop meanwhile."""
+    loads = tracker.loads(now_ms, settled=settled)
+    totals: dict[str, NodeLoad] = {}
+    count = 0
+    for node in loads.nodes:
+        store = state.store
+        if (slot := store.nodes.slot_of.get(node)) is not None:
+            totals[node] = sum_loads(store, slot, tracker.policy, loads, now_ms)
+            count += 1 + len(store.nodes.rows[slot])
+        if count >= STEP_ALLOCATIONS:
+            count = 0
+            await asyncio.sleep(0)
+    return replace(loads, totals=totals)
 
 
-def _repeats(new: PolicyDecision, old: PolicyDecision) -> bool:
-    return (new.mode, new.action, new.outcome) == (old.mode, old.action, old.outcome)
-
-
-def _interval_s(policy: RebalancePolicy) -> float:
+def sample_interval_s(policy: RebalancePolicy) -> float:
+    """Return the longest time between two samples of a pool."""
     return max(1.0, min(INTERVAL_S, policy.window_seconds / 4, policy.cooldown_seconds))

@@ -6,7 +6,7 @@ from cluster.http.server import Route
 from cluster.telemetry.metrics import Metrics
 from scheduler.api.services import Services
 from scheduler.features.feature import Feature, ReplicaParts
-from scheduler.features.rebalancing.controller import REBALANCER_RPC, Rebalancer
+from scheduler.features.rebalancing.controller import Rebalancer
 from scheduler.features.rebalancing.routes import RebalancingHandlers
 from scheduler.features.rebalancing.rules import RebalancingState
 from scheduler.state.store import StateStore
@@ -15,29 +15,13 @@ from scheduler.state.store import StateStore
 class Rebalancing(Feature):
     """The rebalancer."""
 
-    rpc = REBALANCER_RPC
-
     def __init__(self, replica: ReplicaParts) -> None:
-        self.controller = self.rebalancer = Rebalancer(
-            node=replica.node,
-            others=replica.others,
-            peers=replica.peers,
-            heartbeats=replica.heartbeats,
-            absent=replica.absent,
-            consensus=replica.consensus,
-            state=replica.state,
-            wall_ms=replica.wall_ms,
-            log=replica.log,
-        )
+        self.controller = self.rebalancer = Rebalancer(replica)
 
     @staticmethod
     def create_state(store: StateStore) -> RebalancingState:
         """Create the hooks into the queue of moves."""
         return RebalancingState(store)
-
-    async def serve(self, body: bytes) -> bytes:
-        """Handle a request of another replica's rebalancer."""
-        return await self.rebalancer.serve(body)
 
     def routes(self, services: Services) -> list[Route]:
         """Return the routes that plan and start a round."""

@@ -157,8 +157,6 @@ class Deployment(Struct, frozen=True):
     """Newest first. A decision that only repeats the one before is not recorded."""
     has_decided: bool = False
     """Whether this model has chosen an action in this cluster."""
-    selected: PolicyDecision | None = None
-    """The decision that selected the cluster's profile, unless an operator has changed that since."""
 
 
 def decode_model(data: bytes, kind: type[T]) -> T:

@@ -10,14 +10,12 @@ from collections.abc import Callable, Mapping
 from typing import Any, Final
 
 from msgspec import Struct
-from msgspec.structs import replace
 
 from cluster.config.quantities import UnitError
 from scheduler.engine.rules.resources import Amounts
 from scheduler.engine.usage import DIMENSIONS, Usage, count_within_limits, in_order, is_dimension
 from scheduler.model.commands import QUOTAS_MAX, SetNamespace, SetProfile
 from scheduler.model.drivers import Isolation
-from scheduler.model.features.learning import Deployment
 from scheduler.model.limits import LIMITS, NAMESPACES_MAX
 from scheduler.model.resources import STORAGE
 from scheduler.model.units import (
@@ -241,12 +239,12 @@ class ProfileTable:
 
     Attributes:
         selected: Namespace -> profile, with "" for the cluster. Replaced by a new object on each change.
-        learned: The learned policy, which may select the cluster's profile.
+        reason: Why the cluster's profile was selected automatically, or "" if an operator selected it.
     """
 
     def __init__(self) -> None:
         self.selected: dict[str, str] = {}
-        self.learned: Deployment | None = None
+        self.reason = ""
 
     def sections(self) -> dict[str, Section]:
         """Return the replicated sections."""
@@ -254,16 +252,16 @@ class ProfileTable:
         def put(selected: dict[str, str]) -> None:
             self.selected = selected
 
-        def put_learned(learned: list[Deployment]) -> None:
-            self.learned = learned[0] if learned else None
+        def put_reason(reason: str) -> None:
+            self.reason = reason
 
         return {
             "profiles/chosen": Value(dict[str, str], lambda: self.selected, put),
-            "profiles/learned": Value(list[Deployment], lambda: [self.learned] if self.learned else [], put_learned),
+            "profiles/reason": Value(str, lambda: self.reason, put_reason),
         }
 
 
-def set_profile(table: ProfileTable, index: int, command: SetProfile) -> NamespaceResult:
+def set_profile(table: ProfileTable, index: int, command: SetProfile, reason: str = "") -> NamespaceResult:
     """Select a profile or clear the selection. Running allocations do not move."""
     namespace, profile = command.namespace, command.profile
     if table.selected.get(namespace, "") == profile:
@@ -278,7 +276,7 @@ def set_profile(table: ProfileTable, index: int, command: SetProfile) -> Namespa
             hint="clear unused selections, or select one profile for the whole cluster",
         )
     table.selected = {**others, namespace: profile} if profile else others
-    if not namespace and table.learned is not None:
-        table.learned = replace(table.learned, selected=None)
+    if not namespace:
+        table.reason = reason
     fields = {"index": index, "namespace": namespace, "profile": profile}
     return NamespaceResult(index=index, namespace=namespace, outcome="set", changes=(("profile", fields),))

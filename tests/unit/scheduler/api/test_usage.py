@@ -10,7 +10,6 @@ from unittest.mock import MagicMock
 import pytest
 
 from cluster.auth import Caller
-from raft.errors import Overloaded
 from scheduler.api import usage as usage_module
 from scheduler.api.usage import NodeMetricsQuery, UsageHandlers, UsageQuery
 from scheduler.fsm import FSM
@@ -18,7 +17,9 @@ from scheduler.leases.table import LeaseTiming
 from scheduler.model.agent_protocol import Heartbeat
 from scheduler.model.node_metrics import BUCKETS_S, JobMetrics, NodeMetrics, Timings
 from scheduler.sessions.registry import SessionRegistry
+from scheduler.usage.feed import UsageFeed
 from tests.support.scheduler_world import World, job
+from tests.unit.scheduler.linked_replicas import LinkedReplicas
 
 
 async def usage(beats: dict[str, dict[str, Heartbeat]], *namespaces: str, **query: Any) -> dict[str, Any]:
@@ -27,16 +28,11 @@ async def usage(beats: dict[str, dict[str, Heartbeat]], *namespaces: str, **quer
     world.submit(job(replicas=2, cpu_millicores=250))
     world.plan(world.at("default/web.0", "a1"), world.at("default/web.1", "a2"))
 
-    async def request(peer: str, method: str, body: bytes, timeout_s: float) -> bytes:
-        if peer not in beats:
-            raise Overloaded("busy")
-        return await replica(peer).serve(body)
-
-    def replica(name: str) -> UsageHandlers:
-        sessions, peers = SimpleNamespace(heartbeats=lambda: beats[name]), SimpleNamespace(request=request)
-        return UsageHandlers(state=world.state, sessions=sessions, others=lambda: ["n2", "n3"], peers=peers)
-
-    return await replica("n1").show(SimpleNamespace(query=UsageQuery(**query), caller=Caller(namespaces=namespaces)))
+    replicas = LinkedReplicas("n1", "n2", "n3")
+    replicas.down = replicas.by_id.keys() - beats.keys()
+    feeds = {name: UsageFeed(replicas.by_id[name], world.state, beats[name].copy) for name in beats}
+    call = SimpleNamespace(query=UsageQuery(**query), caller=Caller(namespaces=namespaces))
+    return await UsageHandlers(world.state, feeds["n1"], dict).show(call)
 
 
 BEATS = {
@@ -63,14 +59,13 @@ async def test_limit_keeps_the_largest() -> None:
 
 
 async def test_large_cluster_lists_the_busiest(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(usage_module, "CHUNK_ITEMS", 10)
+    monkeypatch.setattr("scheduler.usage.feed.STEP_SAMPLES", 10)
     loads = [number * 37 % 150 for number in range(150)]
     world = World(*(f"a{number}" for number in range(150)))
     world.submit(job(replicas=150))
     world.plan(*(world.at(f"default/web.{number}", f"a{number}") for number in range(150)))
     beats = {f"a{n}": Heartbeat(1, {f"default/web.{n}": (load, 0, 1)}, (0, 0)) for n, load in enumerate(loads)}
-    sessions = SimpleNamespace(heartbeats=lambda: beats)
-    handlers = UsageHandlers(state=world.state, sessions=sessions, others=list, peers=None)
+    handlers = UsageHandlers(world.state, UsageFeed(LinkedReplicas("n1").by_id["n1"], world.state, beats.copy), dict)
     found = await handlers.show(SimpleNamespace(query=UsageQuery(limit=3), caller=Caller()))
     assert [each["usage"]["cpu_millicores"] for each in found["allocations"]] == [149, 148, 147]
     assert sorted(each["usage"]["cpu_millicores"] for each in found["nodes"]) == [*range(50, 150)]
@@ -84,8 +79,7 @@ async def test_node_metrics_are_capped_and_shards_cover_them_all(monkeypatch: py
         jobs=(JobMetrics("default", "web"),), cpu_ns=0, memory_bytes=0, oom_kills=0, probe_failures=(0, 0, 0),
         starts=timings, start_failures=0, pulls=timings, pull_failures=0, certificate_expires_s=1,
     )  # fmt: skip
-    sessions = SimpleNamespace(metrics=lambda: {f"a{number}": report for number in range(30)})
-    handlers = UsageHandlers(state=None, sessions=sessions, others=list, peers=None)
+    handlers = UsageHandlers(None, None, lambda: {f"a{number}": report for number in range(30)})
 
     async def scrape(**query: int) -> list[str]:
         text = (await handlers.metrics(SimpleNamespace(query=NodeMetricsQuery(**query)))).decode()

@@ -37,6 +37,7 @@ from scheduler.model.types import (
     UpdatePolicy,
 )
 from scheduler.state.apply import deployment, labels_taints, reservation
+from scheduler.usage.meter import LoadMeter
 from tests.support.scheduler_world import BAD, World, job
 from tests.support.state_views import whole
 from tests.support.virtual_loop import run_virtually
@@ -117,7 +118,9 @@ def test_error_leaves_no_partial_counts_for_apply(monkeypatch: pytest.MonkeyPatc
     assert world.plan(world.at("default/bad.0", "a1")).refused
 
 
-REBALANCER = partial(Rebalancer, node="n1", others=tuple, peers=Mock(), heartbeats=dict, absent=tuple)
+def rebalancer(**shared: Any) -> Rebalancer:
+    meter = LoadMeter(Mock(), shared["state"], shared["wall_ms"], shared["log"])
+    return Rebalancer(Mock(meter=meter, absent=tuple, **shared))
 
 
 @pytest.mark.parametrize(
@@ -132,7 +135,7 @@ REBALANCER = partial(Rebalancer, node="n1", others=tuple, peers=Mock(), heartbea
             {"tolerations": (Toleration("a", "Exists", "", "NoExecute", 60),)},
         ),
         (ReservationController, reservation, "request_for", {"cpu_millicores": 5000}),
-        (REBALANCER, rebalance, "request_for", {"gpu_thousandths": 2000}),
+        (rebalancer, rebalance, "request_for", {"gpu_thousandths": 2000}),
     ],
 )
 def test_controller_quarantines_the_job_and_keeps_running(

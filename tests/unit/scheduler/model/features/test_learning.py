@@ -10,6 +10,7 @@ import numpy as np
 import pytest
 
 from scheduler.explain.placement import explain
+from scheduler.features.learning.table import PolicyTable
 from scheduler.fsm import FSM
 from scheduler.model.commands import RecordDecision, SetLearnedPolicy, SetProfile
 from scheduler.model.features.learning import MODEL_BYTES_MAX, LearnedPolicy, PolicyDecision, PolicyModel, decode_model
@@ -68,12 +69,13 @@ def test_only_an_active_policy_that_has_run_in_shadow_mode_selects_a_profile() -
     assert "it is idle" in explain(world.state, "default/web", 1)["profile_reason"]
     restored = FSM()
     restored.restore(world.state.index, 1, world.state.freeze().chunks())
-    assert restored.store.profiles.learned == table.learned
+    assert restored.store.feature(PolicyTable).deployed == world.state.store.feature(PolicyTable).deployed
+    assert restored.store.profiles.reason == table.reason
     world.apply(SetProfile("", "spread", 1))
     assert explain(world.state, "default/web", 1)["profile_reason"] == ""
     world.apply(SetLearnedPolicy("off", None))
     world.apply(RecordDecision(active, decision))
-    assert (table.selected, table.learned) == ({"": "spread"}, None)
+    assert (table.selected, world.state.store.feature(PolicyTable).deployed) == ({"": "spread"}, None)
 
 
 def test_lstm_forecasts_each_step_ahead_despite_a_gap() -> None:

@@ -1,0 +1,56 @@
+"""The endpoints that deploy a learned policy and set its mode. `GET /v1/scheduler` shows the policy."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from msgspec import Struct
+
+from cluster.http.server import Call, Route
+from scheduler.api.route_templates import write
+from scheduler.api.services import Services
+from scheduler.model.commands import SetLearnedPolicy
+from scheduler.model.features.learning import LearnedPolicy, Mode
+
+_REJECTIONS = ("no-learned-policy", "no-such-pool", "shadow-first")
+
+
+class PolicyModeRequest(Struct, forbid_unknown_fields=True):
+    """Request to change the mode of the learned policy."""
+
+    mode: Mode
+    """`off` removes the policy."""
+
+
+class PolicyHandlers:
+    """Handlers for `/v1/scheduler/policy`."""
+
+    def __init__(self, services: Services) -> None:
+        self._services = services
+
+    def routes(self) -> list[Route]:
+        """Declare the routes."""
+        return [
+            write(
+                "/v1/scheduler/policy",
+                self.deploy,
+                "Run a learned policy in shadow mode.",
+                body=LearnedPolicy,
+                codes=_REJECTIONS,
+            ),
+            write(
+                "/v1/scheduler/policy/mode",
+                self.set_mode,
+                "Set the learned policy's mode.",
+                body=PolicyModeRequest,
+                codes=_REJECTIONS,
+            ),
+        ]
+
+    async def deploy(self, call: Call) -> dict[str, Any]:
+        """Replace the learned policy. It starts in shadow mode."""
+        return {"v": 1, **await self._services.write(SetLearnedPolicy("shadow", call.body))}
+
+    async def set_mode(self, call: Call) -> dict[str, Any]:
+        """Activate, deactivate or remove the learned policy."""
+        return {"v": 1, **await self._services.write(SetLearnedPolicy(call.body.mode, None))}
