@@ -32,7 +32,7 @@ from cluster.auth import Access, Scope
 from cluster.config.settings import Config, all_keys
 from cluster.http.problems import STATUSES, Problem
 from cluster.telemetry.metrics import Durations, Metrics
-from cluster.transport.transport import PeerRoute
+from cluster.transport.topology import PeerRoute
 from raft.node.telemetry import Counters
 from scheduler.api.routes import SCHEDULER_STATUSES, make_api
 from scheduler.api.services import NAMES_LISTED_MAX, PAGE_BYTES_MAX, PAGE_ITEMS_MAX

@@ -11,6 +11,8 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from itertools import combinations, pairwise
 
+from msgspec import Struct
+
 from cluster.config.settings import Topology
 
 HOPS_MAX = 8
@@ -104,3 +106,18 @@ def reported_delay_ms(previous_ms: int | None, measured_ms: int) -> int:
     if previous_ms is None or abs(measured_ms - previous_ms) > max(CHANGE_MS_MIN, CHANGE_SHARE_MIN * previous_ms):
         return measured_ms
     return previous_ms
+
+
+class PeerRoute(Struct, frozen=True):
+    """How a replica reaches one peer.
+
+    Attributes:
+        via: The relays, in order; empty for the direct link.
+        round_trip_ms: Measured end to end; None if the peer does not respond.
+        direct: Whether the direct link works, even if it is not used.
+    """
+
+    to: str
+    via: tuple[str, ...]
+    round_trip_ms: float | None
+    direct: bool

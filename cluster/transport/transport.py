@@ -31,6 +31,7 @@ from cluster.transport.inbound import LIVE_NS, InboundLink, LinkAcceptor
 from cluster.transport.outbound import PING_NS_DEFAULT, LinkContext, PeerLink
 from cluster.transport.relay import RelayedLink, Router
 from cluster.transport.rpc import Rpc, not_reached
+from cluster.transport.topology import PeerRoute
 from cluster.transport.tracing import WireTrace, counter_of
 from raft.messages import Message
 from raft.protocols import Clock, Rng
@@ -69,21 +70,6 @@ class PeerStatus(Struct, frozen=True):
     sent_bytes: int
     sent_messages: int
     dropped_messages: int
-
-
-class PeerRoute(Struct, frozen=True):
-    """How a replica reaches one peer.
-
-    Attributes:
-        via: The relays, in order; empty for the direct link.
-        round_trip_ms: Measured end to end; None if the peer does not respond.
-        direct: Whether the direct link works, even if it is not used.
-    """
-
-    to: str
-    via: tuple[str, ...]
-    round_trip_ms: float | None
-    direct: bool
 
 
 class PeerTransport:

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-from typing import Annotated, Any
+from typing import Annotated
 
 import msgspec
 from msgspec import Meta
+from msgspec.structs import asdict
 
 from cluster.auth import Permission
 from cluster.errors import BadRequest
@@ -28,6 +29,23 @@ from scheduler.model.commands import (
     RemoveService,
 )
 from scheduler.model.provisional import PROVISIONAL_BASE, is_provisional
+from scheduler.model.responses.catalog import CatalogNode, CatalogResponse
+from scheduler.model.responses.services import (
+    BackendSummary,
+    NetworkPolicyList,
+    NetworkPolicyResponse,
+    NetworkPolicySummary,
+    NetworkPolicyWriteResponse,
+    RouteList,
+    RouteResponse,
+    RouteSummary,
+    RouteWriteResponse,
+    ServiceEndpoint,
+    ServiceList,
+    ServiceResponse,
+    ServiceSummary,
+    ServiceWriteResponse,
+)
 from scheduler.model.routes import RouteSpec
 from scheduler.model.types import Name, job_id
 from scheduler.provisional.catalog import ForkFeed
@@ -61,26 +79,23 @@ class CatalogHandlers:
     def __init__(self, services: Services) -> None:
         self._services = services
 
-    async def ls(self, call: Call) -> dict[str, Any]:
+    async def ls(self, call: Call) -> ServiceList:
         """List services by name."""
         await self._services.read_barrier(call.query)
         await self._services.catalog.refresh()
         feed = self._services.catalog.feed
         index, services = self._services.state.index, feed.catalog.services
 
-        def describe(name: str) -> dict[str, Any] | None:
+        def describe(name: str) -> ServiceSummary | None:
             return feed.summary(services[name]) if name in services else None
 
         def cost(name: str) -> int:
             return 1 + len(services[name].jobs) // JOBS_PER_COST if name in services else 1
 
-        return {
-            "v": 1,
-            "index": index,
-            **await read_page(call.query, "services", visible(call, services), describe, cost),
-        }
+        page = await read_page(call.query, "services", visible(call, services), describe, cost)
+        return ServiceList(index=index, services=page.items, next_token=page.next_token)
 
-    async def show(self, call: Call) -> dict[str, Any]:
+    async def show(self, call: Call) -> ServiceResponse:
         """Show a service and one page of its endpoints."""
         name, feed = job_id(*_path(call)), self._services.catalog.feed
         await self._services.read_barrier(call.query)
@@ -88,12 +103,13 @@ class CatalogHandlers:
         if (service := feed.catalog.services.get(name)) is None:
             hint = "see `skerry service ls`; a job is a service only while it has ports and is not stopped"
             raise ServiceNotFound(f"there is no service {name}", hint=hint, service=name)
-        head, endpoints = {"v": 1, "index": self._services.state.index, **feed.detail(service)}, feed.catalog.endpoints
+        index, endpoints = self._services.state.index, feed.catalog.endpoints
+        summary, warnings = feed.summary(service), feed.warnings(service)
 
-        def describe(key: str) -> dict[str, Any] | None:
+        def describe(key: str) -> ServiceEndpoint | None:
             job, _, allocation, epoch = key.split(" ")
-            found = endpoints.get(job, {}).get((allocation, int(epoch)))
-            return None if found is None else describe_endpoint(service, found)
+            endpoint = endpoints.get(job, {}).get((allocation, int(epoch)))
+            return None if endpoint is None else describe_endpoint(service, endpoint)
 
         keys = (  # the length puts web.2 before web.10
             f"{job} {len(allocation):03} {allocation} {epoch:020}"
@@ -101,19 +117,24 @@ class CatalogHandlers:
             for allocation, epoch in list(endpoints.get(job, ()))
         )
         await asyncio.sleep(0)  # the warnings have looked at every job
-        return head | await read_page(call.query, "endpoints", keys, describe)
+        page = await read_page(call.query, "endpoints", keys, describe)
+        return ServiceResponse(
+            **asdict(summary), index=index, warnings=warnings, endpoints=page.items, next_token=page.next_token
+        )
 
-    async def put(self, call: Call) -> dict[str, Any]:
+    async def put(self, call: Call) -> ServiceWriteResponse:
         """Create or replace a selector service."""
         spec: ServiceSpec = call.body
         _check_path(call, spec)
         if spec.node_ports():
             call.caller.require_permission(Permission.HOST_NETWORK, "a nodePort")
-        return {"v": 1, "service": job_id(*_path(call)), **await self._services.write(PutService(spec))}
+        return ServiceWriteResponse(service=job_id(*_path(call)), **await self._services.write(PutService(spec)))
 
-    async def remove(self, call: Call) -> dict[str, Any]:
+    async def remove(self, call: Call) -> ServiceWriteResponse:
         """Remove a selector service."""
-        return {"v": 1, "service": job_id(*_path(call)), **await self._services.write(RemoveService(*_path(call)))}
+        return ServiceWriteResponse(
+            service=job_id(*_path(call)), **await self._services.write(RemoveService(*_path(call)))
+        )
 
     async def watch(self, call: Call) -> bytes:
         """Return the whole catalog once it has changed after the query's index, or when the wait is over.
@@ -139,26 +160,25 @@ class CatalogHandlers:
         services.check_usable()
         if query.routed:
             check_serves_routes(call.caller, feed.catalog.routes.values())
-        head = {
-            "v": 1,
-            "generation": services.generation(),
-            "provisional": overlay is not None,
-            "index": services.state.index if overlay is None else changed_at,
-            **({} if overlay is None else {"committed_index": services.state.index, "overlay": overlay}),
-        }
+        generation, committed_index = services.generation(), services.state.index
 
-        def document(catalog: Catalog) -> dict[str, Any]:
+        def document(catalog: Catalog) -> CatalogResponse:
             full = (catalog if overlay is None else catalog.combined(overlay)).full()
-            return head | {
-                "service_range": SERVICE_RANGE,
-                "network": full.network,
-                "services": full.services,
-                "endpoints": full.endpoints,
-                "policies": full.policies,
-                "jobs": full.jobs,
-                "nodes": {each.node: {"address": each.address, "subnet": each.subnet} for each in full.nodes},
-                "routes": {name: shown_route(call.caller, route) for name, route in catalog.routes.items()},
-            }
+            return CatalogResponse(
+                generation=generation,
+                provisional=overlay is not None,
+                index=committed_index if overlay is None else changed_at,
+                committed_index=None if overlay is None else committed_index,
+                overlay=overlay,
+                service_range=SERVICE_RANGE,
+                network=full.network,
+                services=full.services,
+                endpoints=full.endpoints,
+                policies=full.policies,
+                jobs=full.jobs,
+                nodes={node.node: CatalogNode(address=node.address, subnet=node.subnet) for node in full.nodes},
+                routes={name: shown_route(call.caller, route) for name, route in catalog.routes.items()},
+            )
 
         return await export(_routed(feed.catalog) if query.routed else feed.catalog, document)
 
@@ -176,7 +196,7 @@ class RouteHandlers:
     def __init__(self, services: Services) -> None:
         self._services = services
 
-    async def ls(self, call: Call) -> dict[str, Any]:
+    async def ls(self, call: Call) -> RouteList:
         """List routes by name."""
         await self._services.read_barrier(call.query)
         catalog, index = await self._catalog(), self._services.state.index
@@ -188,28 +208,29 @@ class RouteHandlers:
 
         names = visible(call, routes)
         page = await read_page(call.query, "routes", names, lambda name: _describe(call, feed, routes[name]), cost)
-        return {"v": 1, "index": index, **page}
+        return RouteList(index=index, routes=page.items, next_token=page.next_token)
 
-    async def show(self, call: Call) -> dict[str, Any]:
+    async def show(self, call: Call) -> RouteResponse:
         """Show a route and its backends."""
         name = job_id(*_path(call))
         await self._services.read_barrier(call.query)
         catalog = await self._catalog()
         if (route := catalog.routes.get(name)) is None:
             raise RouteNotFound(f"there is no route {name}", hint="see `skerry route ls`", route=name)
-        return {"v": 1, "index": self._services.state.index, **_describe(call, self._services.catalog.feed, route)}
+        summary = _describe(call, self._services.catalog.feed, route)
+        return RouteResponse(**asdict(summary), index=self._services.state.index)
 
-    async def put(self, call: Call) -> dict[str, Any]:
+    async def put(self, call: Call) -> RouteWriteResponse:
         """Create or replace a route. Its services need not exist yet."""
         spec = parse_route(call.body)
         _check_path(call, spec)
         result = await self._services.write(PutRoute(spec, call.caller.namespaces))
         await self._services.catalog.refresh()
-        return {"v": 1, "route": spec.id, **result, "warnings": _warnings(self._services.catalog.feed, spec)}
+        return RouteWriteResponse(route=spec.id, **result, warnings=_warnings(self._services.catalog.feed, spec))
 
-    async def remove(self, call: Call) -> dict[str, Any]:
+    async def remove(self, call: Call) -> RouteWriteResponse:
         """Remove a route."""
-        return {"v": 1, "route": job_id(*_path(call)), **await self._services.write(RemoveRoute(*_path(call)))}
+        return RouteWriteResponse(route=job_id(*_path(call)), **await self._services.write(RemoveRoute(*_path(call))))
 
     async def _catalog(self) -> Catalog:
         await self._services.catalog.refresh()
@@ -222,37 +243,37 @@ class NetworkPolicyHandlers:
     def __init__(self, services: Services) -> None:
         self._services = services
 
-    async def ls(self, call: Call) -> dict[str, Any]:
+    async def ls(self, call: Call) -> NetworkPolicyList:
         """List network policies by name."""
         await self._services.read_barrier(call.query)
         index, policies = self._services.state.index, self._services.state.store.network_policies.named
 
-        def describe(name: str) -> dict[str, Any] | None:
+        def describe(name: str) -> NetworkPolicySummary | None:
             spec = policies.get(name)
-            return None if spec is None else {"policy": name, "spec": spec}
+            return None if spec is None else NetworkPolicySummary(policy=name, spec=spec)
 
         page = await read_page(call.query, "policies", visible(call, policies.number_of), describe)
-        return {"v": 1, "index": index, **page}
+        return NetworkPolicyList(index=index, policies=page.items, next_token=page.next_token)
 
-    async def show(self, call: Call) -> dict[str, Any]:
+    async def show(self, call: Call) -> NetworkPolicyResponse:
         """Show a network policy."""
         name = job_id(*_path(call))
         await self._services.read_barrier(call.query)
         if (spec := self._services.state.store.network_policies.named.get(name)) is None:
             hint = "see `skerry network-policy ls`"
             raise NetworkPolicyNotFound(f"there is no network policy {name}", hint=hint, policy=name)
-        return {"v": 1, "index": self._services.state.index, "policy": name, "spec": spec}
+        return NetworkPolicyResponse(index=self._services.state.index, policy=name, spec=spec)
 
-    async def put(self, call: Call) -> dict[str, Any]:
+    async def put(self, call: Call) -> NetworkPolicyWriteResponse:
         """Create or replace a network policy. Its jobs need not exist yet."""
         spec = resolve_network_policy(call.body)
         _check_path(call, spec)
-        return {"v": 1, "policy": spec.id, **await self._services.write(PutNetworkPolicy(spec))}
+        return NetworkPolicyWriteResponse(policy=spec.id, **await self._services.write(PutNetworkPolicy(spec)))
 
-    async def remove(self, call: Call) -> dict[str, Any]:
+    async def remove(self, call: Call) -> NetworkPolicyWriteResponse:
         """Remove a network policy."""
         result = await self._services.write(RemoveNetworkPolicy(*_path(call)))
-        return {"v": 1, "policy": job_id(*_path(call)), **result}
+        return NetworkPolicyWriteResponse(policy=job_id(*_path(call)), **result)
 
 
 def _routed(catalog: Catalog) -> Catalog:
@@ -264,20 +285,20 @@ def _routed(catalog: Catalog) -> Catalog:
     return Catalog(catalog.generation, catalog.index, None, services, endpoints, routes=catalog.routes)
 
 
-def _describe(call: Call, feed: CatalogFeed, route: RouteSpec) -> dict[str, Any]:
-    total = sum(each.weight for each in route.backends)
+def _describe(call: Call, feed: CatalogFeed, route: RouteSpec) -> RouteSummary:
+    total = sum(backend.weight for backend in route.backends)
     backends = [
-        {
-            "service": each.service,
-            "port": each.port,
-            "revision": each.revision,
-            "percent": round(100 * each.weight / total, 2),
-            "ready": feed.count_targets(route.namespace, each),
-        }
-        for each in route.backends
+        BackendSummary(
+            service=backend.service,
+            port=backend.port,
+            revision=backend.revision,
+            percent=round(100 * backend.weight / total, 2),
+            ready=feed.count_targets(route.namespace, backend),
+        )
+        for backend in route.backends
     ]
     spec = shown_route(call.caller, route)
-    return {"route": route.id, "spec": spec, "backends": backends, "warnings": _warnings(feed, route)}
+    return RouteSummary(route=route.id, spec=spec, backends=backends, warnings=_warnings(feed, route))
 
 
 def _warnings(feed: CatalogFeed, route: RouteSpec) -> list[str]:

@@ -13,7 +13,8 @@ from itertools import islice
 from typing import Any
 
 import msgspec
-from msgspec.structs import replace
+from msgspec import Struct
+from msgspec.structs import fields, replace
 
 from cluster.errors import Forbidden
 from cluster.http.server import Call
@@ -22,6 +23,18 @@ from scheduler.api.security.access import check_serves_routes
 from scheduler.api.services import Services
 from scheduler.model.catalog import Catalog, Endpoint
 from scheduler.model.limits import EXPORT_TARGETS_MAX
+from scheduler.model.responses.catalog import (
+    CatalogResponse,
+    PrometheusTargetGroup,
+    TraefikConfig,
+    TraefikHttp,
+    TraefikLoadBalancer,
+    TraefikRouter,
+    TraefikServer,
+    TraefikService,
+    TraefikShare,
+    TraefikWeighted,
+)
 from scheduler.model.routes import Match, RouteSpec
 from scheduler.model.types import PortMapping, job_id
 
@@ -44,7 +57,7 @@ class ExportHandlers:
     async def traefik(self, call: Call) -> bytes:
         """Return the routes and services as Traefik's dynamic configuration."""
 
-        def build(catalog: Catalog, includes: Includes) -> dict[str, Any]:
+        def build(catalog: Catalog, includes: Includes) -> TraefikConfig:
             # Of a route's sensitive values, only those of its match are exported.
             matching = (route for route in catalog.routes.values() if route.match.headers and includes(route.namespace))
             check_serves_routes(call.caller, matching)
@@ -100,7 +113,9 @@ def _count_targets(catalog: Catalog, includes: Includes) -> int:
 
 def _encoded(value: Any) -> Iterator[bytes]:
     """Yield a value's JSON in pieces, because the encoder holds the GIL. An iterator becomes an array."""
-    if isinstance(value, dict):
+    if isinstance(value, CatalogResponse | TraefikConfig | TraefikHttp):  # the structs that grow with the catalog
+        yield from _encoded(_top_level(value))
+    elif isinstance(value, dict):
         yield b"{"
         for number, (key, each) in enumerate(value.items()):
             yield b"," * bool(number) + msgspec.json.encode(key) + b":"
@@ -117,12 +132,20 @@ def _encoded(value: Any) -> Iterator[bytes]:
         yield msgspec.json.encode(value)
 
 
-def traefik_config(catalog: Catalog, includes: Includes) -> dict[str, Any]:
+def _top_level(document: Struct) -> dict[str, object]:
+    """Return the keys and values that the encoder would write for a struct that omits its defaults."""
+    config = document.__struct_config__
+    tag = {config.tag_field: config.tag} if config.tag_field else {}
+    values = ((field, getattr(document, field.name)) for field in fields(document))
+    return {**tag, **{field.encode_name: value for field, value in values if value is not field.default}}
+
+
+def traefik_config(catalog: Catalog, includes: Includes) -> TraefikConfig:
     """Build a dynamic configuration for Traefik 3, with the matches and weights of the routes.
 
     Each TCP port of a service also becomes the Traefik service ``NAMESPACE_NAME_PORT``, for hand-written routers.
     """
-    services: dict[str, Any] = {
+    services = {
         f"{service.namespace}_{service.name}_{port.port}": _load_balancer(catalog.backends(service, port))
         for _, service in sorted(catalog.services.items())
         for port in service.ports
@@ -135,18 +158,21 @@ def traefik_config(catalog: Catalog, includes: Includes) -> dict[str, Any]:
     hosts = [(route, number, host) for route in routes for number, host in enumerate(route.match.hosts or ("",))]
     hosts.sort(key=lambda each: (*_precedence(each[0].match, each[2]), each[0].id))
     routers = {
-        f"{_name(route)}_{number}": {"rule": _rule(route.match, host), "service": _name(route), "priority": priority}
+        f"{_name(route)}_{number}": TraefikRouter(
+            rule=_rule(route.match, host), service=_name(route), priority=priority
+        )
         for priority, (route, number, host) in enumerate(reversed(hosts), start=1)
     }
-    sections = {name: section for name, section in (("routers", routers), ("services", services)) if section}
-    return {"http": sections} if sections else {}  # Traefik rejects empty sections
+    if not services:
+        return TraefikConfig()
+    return TraefikConfig(http=TraefikHttp(routers=routers or None, services=services))
 
 
 def _name(route: RouteSpec) -> str:
     return f"{route.namespace}_{route.name}_route"
 
 
-def _route_services(catalog: Catalog, route: RouteSpec) -> dict[str, Any]:
+def _route_services(catalog: Catalog, route: RouteSpec) -> dict[str, TraefikService]:
     """Return a route's weighted service and its parts. A backend without endpoints gets no share.
 
     Traefik cannot run a route's filter. Such a route gets no servers, so that its requests cannot bypass the filter.
@@ -158,13 +184,14 @@ def _route_services(catalog: Catalog, route: RouteSpec) -> dict[str, Any]:
             targets = catalog.targets(route.namespace, replace(backend, revision="stable"))
         if backend.weight and targets and route.filter is None:
             services[f"{_name(route)}_{number}"] = _load_balancer(targets)
-            shares.append({"name": f"{_name(route)}_{number}", "weight": backend.weight})
-    return services | {_name(route): {"weighted": {"services": shares}} if shares else _load_balancer([])}
+            shares.append(TraefikShare(name=f"{_name(route)}_{number}", weight=backend.weight))
+    whole = TraefikService(weighted=TraefikWeighted(services=shares)) if shares else _load_balancer([])
+    return services | {_name(route): whole}
 
 
-def _load_balancer(targets: list[tuple[Endpoint, PortMapping]]) -> dict[str, Any]:
-    servers = [{"url": f"http://{_address(*target)}"} for target in targets]
-    return {"loadBalancer": {"passHostHeader": True} | ({"servers": servers} if servers else {})}
+def _load_balancer(targets: list[tuple[Endpoint, PortMapping]]) -> TraefikService:
+    servers = [TraefikServer(url=f"http://{_address(*target)}") for target in targets]
+    return TraefikService(load_balancer=TraefikLoadBalancer(pass_host_header=True, servers=servers or None))
 
 
 def _precedence(match: Match, host: str) -> tuple[int, ...]:
@@ -190,12 +217,12 @@ def _rule(match: Match, host: str) -> str:
     return " && ".join([*parts, *(matcher("Header", *header) for header in match.headers.items())])
 
 
-def prometheus_targets(catalog: Catalog, includes: Includes) -> Iterator[dict[str, Any]]:
+def prometheus_targets(catalog: Catalog, includes: Includes) -> Iterator[PrometheusTargetGroup]:
     """Yield one target for each TCP port of each service's endpoints, including those that are not ready."""
     return (
-        {
-            "targets": [_address(endpoint, target)],
-            "labels": {
+        PrometheusTargetGroup(
+            targets=[_address(endpoint, target)],
+            labels={
                 "__meta_skerry_namespace": service.namespace,
                 "__meta_skerry_service": service.name,
                 "__meta_skerry_job": job.partition("/")[2],
@@ -206,7 +233,7 @@ def prometheus_targets(catalog: Catalog, includes: Includes) -> Iterator[dict[st
                 "__meta_skerry_ready": str(endpoint.ready).lower(),
                 "__meta_skerry_canary": str(endpoint.canary).lower(),
             },
-        }
+        )
         for _, service in sorted(catalog.services.items())
         if includes(service.namespace)
         for job in service.jobs

@@ -360,7 +360,9 @@ class JobHandlers:
             return 1 if job is None else 1 + job.wanted // SUMMARY_ALLOCATIONS
 
         names = itertools.chain(state.store.jobs.by_id, (each for each in changed if not state.store.jobs.get(each)))
-        return {"v": 1, "index": index, **await read_page(query, "jobs", visible(call, names), describe, cost)}
+        page = await read_page(query, "jobs", visible(call, names), describe, cost)
+        more = {"next_token": page.next_token} if page.next_token else {}
+        return {"v": 1, "index": index, "jobs": page.items, **more}
 
     async def show(self, call: Call) -> dict[str, Any]:
         """Show one job with the first page of its allocations. Later pages have only the allocations."""

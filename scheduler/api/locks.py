@@ -3,14 +3,25 @@
 from __future__ import annotations
 
 import re
-from typing import Annotated, Any
+from typing import Annotated
 
 from msgspec import Meta, Struct
+from msgspec.structs import asdict
 
 from cluster.http.server import Call
 from scheduler.api.services import WRITE_S, Services, read_page
 from scheduler.errors import LockNameError
 from scheduler.model.commands import LOCK_PATTERN, Identity, Serial, TtlMs
+from scheduler.model.responses.locks import (
+    AcquireResponse,
+    LockList,
+    LockResponse,
+    LockSummary,
+    ReleaseResponse,
+    SessionClosedResponse,
+    SessionOpenedResponse,
+    SessionRenewedResponse,
+)
 from scheduler.state.tables.sessions_locks import LockRow
 
 WAIT_MS_MAX = 60_000
@@ -48,23 +59,23 @@ class LockHandlers:
         self._services = services
         self._sessions = services.clients
 
-    async def open(self, call: Call) -> dict[str, Any]:
+    async def open(self, call: Call) -> SessionOpenedResponse:
         """Open a session."""
         body: OpenSessionRequest = call.body
         opened = await self._sessions.open(body.ttl_ms, body.client, timeout_s=WRITE_S)
-        return {"v": 1, "session": opened.session, "ttl_ms": opened.ttl_ms, "index": opened.index}
+        return SessionOpenedResponse(session=opened.session, ttl_ms=opened.ttl_ms, index=opened.index)
 
-    async def renew(self, call: Call) -> dict[str, Any]:
+    async def renew(self, call: Call) -> SessionRenewedResponse:
         """Renew a session for `ttl_ms`, measured from when the request was sent."""
         session = call.path["session"]
-        return {"v": 1, "session": session, "ttl_ms": await self._sessions.renew(session)}
+        return SessionRenewedResponse(session=session, ttl_ms=await self._sessions.renew(session))
 
-    async def close(self, call: Call) -> dict[str, Any]:
+    async def close(self, call: Call) -> SessionClosedResponse:
         """Close a session."""
         session = call.path["session"]
-        return {"v": 1, "session": session, "index": await self._sessions.close(session, timeout_s=WRITE_S)}
+        return SessionClosedResponse(session=session, index=await self._sessions.close(session, timeout_s=WRITE_S))
 
-    async def acquire(self, call: Call) -> dict[str, Any]:
+    async def acquire(self, call: Call) -> AcquireResponse:
         """Acquire a lock, or queue for it."""
         lock, body = _lock_path(call), call.body
         if not self._services.generation():  # still joining: tokens would have generation 0
@@ -73,47 +84,47 @@ class LockHandlers:
             body.session, body.serial, lock, wait_s=body.wait_ms / 1000, timeout_s=WRITE_S
         )
         token = self._token(result.token) if result.token else None
-        return {"v": 1, "lock": lock, "state": result.outcome, "session": body.session, "token": token}
+        return AcquireResponse(lock=lock, state=result.outcome, session=body.session, token=token)
 
-    async def release(self, call: Call) -> dict[str, Any]:
+    async def release(self, call: Call) -> ReleaseResponse:
         """Release a lock, or leave its queue."""
         lock, body = _lock_path(call), call.body
         result = await self._sessions.release(body.session, body.serial, lock, timeout_s=WRITE_S)
-        return {"v": 1, "lock": lock, "state": result.outcome, "session": body.session, "index": result.index}
+        return ReleaseResponse(lock=lock, state=result.outcome, session=body.session, index=result.index)
 
-    async def ls(self, call: Call) -> dict[str, Any]:
+    async def ls(self, call: Call) -> LockList:
         """List the locks that are held."""
         await self._services.read_barrier(call.query)
         state = self._services.state
         index, locks = state.index, state.store.locks.named
 
-        def describe(name: str) -> dict[str, Any] | None:
+        def describe(name: str) -> LockSummary | None:
             return None if (row := locks.get(name)) is None else self._describe(row)
 
-        return {"v": 1, "index": index, **await read_page(call.query, "locks", locks.number_of, describe)}
+        page = await read_page(call.query, "locks", locks.number_of, describe)
+        return LockList(index=index, locks=page.items, next_token=page.next_token)
 
-    async def show(self, call: Call) -> dict[str, Any]:
+    async def show(self, call: Call) -> LockResponse:
         """Show one lock. An unknown lock is reported as free."""
         lock = _lock_path(call)
         await self._services.read_barrier(call.query)
         state = self._services.state
         row = state.store.locks.get(lock)
-        document = (
-            {"lock": lock, "state": "free"} if row is None else {**self._describe(row), "line": list(row.waiting)}
-        )
-        return {"v": 1, "index": state.index, **document}
+        if row is None:
+            return LockResponse(index=state.index, lock=lock, state="free")
+        return LockResponse(**asdict(self._describe(row)), index=state.index, line=list(row.waiting))
 
-    def _describe(self, row: LockRow) -> dict[str, Any]:
+    def _describe(self, row: LockRow) -> LockSummary:
         session = self._services.state.store.clients.get(row.session)
-        return {
-            "lock": row.lock,
-            "state": "held",
-            "session": row.session,
-            "client": "" if session is None else session.client,
-            "token": self._token(row.token),
-            "since_ms": row.since_ms,
-            "waiting": len(row.waiting),
-        }
+        return LockSummary(
+            lock=row.lock,
+            state="held",
+            session=row.session,
+            client="" if session is None else session.client,
+            token=self._token(row.token),
+            since_ms=row.since_ms,
+            waiting=len(row.waiting),
+        )
 
     def _token(self, index: int) -> str:
         return f"{self._services.generation()}:{index}"

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Any
+from typing import Annotated
 
-import msgspec
 from msgspec import Meta, Struct
 
 from cluster.config.settings import ADDRESS_PATTERN, ID_PATTERN
 from cluster.errors import BadRequest
 from cluster.http.server import Call
+from scheduler.model.responses.members import MemberChangeResponse, MemberList, TransferResponse
 from scheduler.replication.members import Add, Members, Promote, Remove
 
 
@@ -33,29 +33,29 @@ class MemberHandlers:
     def __init__(self, members: Members) -> None:
         self._members = members
 
-    async def ls(self, call: Call) -> dict[str, Any]:
+    async def ls(self, call: Call) -> MemberList:
         """List the members. This works without a quorum."""
-        return {"v": 1, **msgspec.to_builtins(await self._members.show())}
+        return await self._members.show()
 
-    async def add(self, call: Call) -> dict[str, Any]:
+    async def add(self, call: Call) -> MemberChangeResponse:
         """Add a replica as a learner. Unless `learner` is set, it becomes a voter once it has caught up."""
         body: AddMemberRequest = call.body
         if not body.address.rpartition(":")[0] or body.address.endswith(":0"):
             raise BadRequest(f"{body.address!r} has no host or no port", hint="use the replica's peer address")
         return await self._change(Add(body.id, body.address, body.learner))
 
-    async def remove(self, call: Call) -> dict[str, Any]:
+    async def remove(self, call: Call) -> MemberChangeResponse:
         """Remove a replica, whether or not it is running."""
         return await self._change(Remove(call.path["member"]))
 
-    async def promote(self, call: Call) -> dict[str, Any]:
+    async def promote(self, call: Call) -> MemberChangeResponse:
         """Promote a learner to voter."""
         return await self._change(Promote(call.path["member"]))
 
-    async def transfer(self, call: Call) -> dict[str, Any]:
+    async def transfer(self, call: Call) -> TransferResponse:
         """Transfer leadership."""
-        return {"v": 1, "leader": await self._members.transfer(call.body.to)}
+        return TransferResponse(leader=await self._members.transfer(call.body.to))
 
-    async def _change(self, change: Add | Remove | Promote) -> dict[str, Any]:
+    async def _change(self, change: Add | Remove | Promote) -> MemberChangeResponse:
         index = await self._members.change(change)
-        return {"v": 1, "id": change.id, "index": index}
+        return MemberChangeResponse(id=change.id, index=index)

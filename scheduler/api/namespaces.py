@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import re
-from typing import Annotated, Any
+from typing import Annotated
 
 from msgspec import Meta, Struct
+from msgspec.structs import asdict
 
 from cluster.config.quantities import UnitError
 from cluster.errors import BadRequest
@@ -13,6 +14,7 @@ from cluster.http.server import Call
 from scheduler.api.services import Services, read_page
 from scheduler.model.commands import QUOTAS_MAX, WEIGHT_MAX, QuotaName, SetNamespace
 from scheduler.model.drivers import Isolation
+from scheduler.model.responses.namespaces import NamespaceList, NamespaceResponse, NamespaceWriteResponse
 from scheduler.model.types import NAME_PATTERN
 from scheduler.state.tables.namespaces import parse_amount
 from scheduler.state.views import cluster_capacity, namespace, namespace_names
@@ -38,23 +40,24 @@ class NamespaceHandlers:
     def __init__(self, services: Services) -> None:
         self._services = services
 
-    async def ls(self, call: Call) -> dict[str, Any]:
+    async def ls(self, call: Call) -> NamespaceList:
         """List the namespaces that store something or have settings."""
         await self._services.read_barrier(call.query)
         state = self._services.state
         index, total = state.index, cluster_capacity(state.store)
         names = filter(call.caller.sees, namespace_names(state.store))
         page = await read_page(call.query, "namespaces", names, lambda name: namespace(state.store, name, total))
-        return {"v": 1, "index": index, **page}
+        return NamespaceList(index=index, namespaces=page.items, next_token=page.next_token)
 
-    async def show(self, call: Call) -> dict[str, Any]:
+    async def show(self, call: Call) -> NamespaceResponse:
         """Show one namespace. Every valid name exists implicitly."""
         name = _name(call)
         await self._services.read_barrier(call.query)
         state = self._services.state
-        return {"v": 1, "index": state.index, **namespace(state.store, name, cluster_capacity(state.store))}
+        summary = namespace(state.store, name, cluster_capacity(state.store))
+        return NamespaceResponse(**asdict(summary), index=state.index)
 
-    async def set(self, call: Call) -> dict[str, Any]:
+    async def set(self, call: Call) -> NamespaceWriteResponse:
         """Change quotas, shares, weight and minimum isolation. Running allocations are not stopped."""
         body: SetNamespaceRequest = call.body
         try:
@@ -65,12 +68,12 @@ class NamespaceHandlers:
         command = SetNamespace(_name(call), put, body.remove, body.weight or 0, now_ms, minimum_isolation=minimum)
         return await self._propose(command)
 
-    async def remove(self, call: Call) -> dict[str, Any]:
+    async def remove(self, call: Call) -> NamespaceWriteResponse:
         """Remove all quotas and reset the shares, the weight and the minimum isolation."""
         return await self._propose(SetNamespace(_name(call), {}, (), 1, self._services.wall_ms(), reset=True))
 
-    async def _propose(self, command: SetNamespace) -> dict[str, Any]:
-        return {"v": 1, "namespace": command.namespace, **await self._services.write(command)}
+    async def _propose(self, command: SetNamespace) -> NamespaceWriteResponse:
+        return NamespaceWriteResponse(namespace=command.namespace, **await self._services.write(command))
 
 
 def _name(call: Call) -> str:

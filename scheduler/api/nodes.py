@@ -7,10 +7,10 @@ from __future__ import annotations
 
 import re
 from functools import partial
-from typing import Annotated, Any, Final, Literal
+from typing import Annotated, Any, Final, Literal, TypeVar
 
 from msgspec import Meta, Struct
-from msgspec.structs import asdict
+from msgspec.structs import asdict, replace
 
 from cluster.http.server import Call
 from scheduler.api.services import (
@@ -26,9 +26,18 @@ from scheduler.controllers.migration import best_target
 from scheduler.errors import AllocationNotFound, CommandRejected, LabelReserved, NodeNotFound
 from scheduler.explain.reasons import TAINT_REMEDIES
 from scheduler.leases.clients import serial_reused
-from scheduler.model.agent_protocol import PeerPath, ProbePeers, ProbeReply, ProbeRequest
+from scheduler.model.agent_protocol import ProbePeers, ProbeReply, ProbeRequest
 from scheduler.model.commands import Labels, Migrate, NodeChange, RemoveNode, SetNodeLabels, SetNodeState, SetNodeTaints
 from scheduler.model.migration import TIMEOUT_MS, TIMEOUT_MS_MAX, Migration, Phase, Why
+from scheduler.model.responses.nodes import (
+    NodeConsumption,
+    NodeFields,
+    NodeList,
+    NodeProbeResponse,
+    NodeResponse,
+    NodeSummary,
+    NodeWriteResponse,
+)
 from scheduler.model.types import (
     CPU_POLICY_LABEL,
     GPU_LABEL,
@@ -56,6 +65,8 @@ _SET_BY_AGENTS: Final = {
     TOPOLOGY_POLICY_LABEL: "agent.topology_policy",
 }
 """Labels that come from the agent's configuration, with the setting for each. The API cannot set them."""
+
+NodeT = TypeVar("NodeT", bound=NodeFields)
 
 _NODE = re.compile(NAME_PATTERN)
 
@@ -103,15 +114,6 @@ class NodeProbeRequest(Struct, forbid_unknown_fields=True):
     peers: ProbePeers
 
 
-class NodeProbeResponse(Struct, frozen=True, kw_only=True):
-    """The MTU of the node's workloads and a result for each peer, or else why the node's own network does not work."""
-
-    v: int = 1
-    mtu: int
-    paths: tuple[PeerPath, ...]
-    failure: str
-
-
 class MigrateRequest(Struct, forbid_unknown_fields=True):
     """Request to migrate an allocation to `node`, or to the best other node if that is empty."""
 
@@ -128,7 +130,7 @@ class NodeHandlers:
     def __init__(self, services: Services) -> None:
         self._services = services
 
-    async def ls(self, call: Call) -> dict[str, Any]:
+    async def ls(self, call: Call) -> NodeList:
         """List one page of nodes."""
         await self._services.read_barrier(call.query)
         sessions = session_holders(await self._services.replica_statuses())
@@ -137,17 +139,17 @@ class NodeHandlers:
         page = await read_page(
             call.query, "nodes", names, lambda name: node_summary(state, name, sessions), partial(node_cost, state)
         )
-        return {"v": 1, "index": index, **page}
+        return NodeList(index=index, nodes=page.items, next_token=page.next_token)
 
-    async def show(self, call: Call) -> dict[str, Any]:
+    async def show(self, call: Call) -> NodeResponse:
         """Show one node with its allocations."""
         node = _node_path(call)
         await self._services.read_barrier(call.query)
-        found = self._services.state.node(node, self._services.wall_ms())
-        if found is None:
+        detail = self._services.state.node(node, self._services.wall_ms())
+        if detail is None:
             raise _not_found(node)
         sessions = session_holders(await self._services.replica_statuses())
-        return {"v": 1, "index": self._services.state.index, **_with_session(found, sessions)}
+        return replace(_with_session(detail, sessions), index=self._services.state.index)
 
     async def probe(self, call: Call) -> NodeProbeResponse:
         """Have a node's agent test the path to other nodes."""
@@ -160,22 +162,22 @@ class NodeHandlers:
         assert isinstance(reply, ProbeReply), "a session matches the type of each reply"
         return NodeProbeResponse(mtu=reply.mtu, paths=reply.paths, failure=reply.failure)
 
-    async def cordon(self, call: Call) -> dict[str, Any]:
+    async def cordon(self, call: Call) -> NodeWriteResponse:
         """Mark a node unschedulable. Its allocations keep running."""
         return await self._set_state(call, NodeState.CORDONED)
 
-    async def drain(self, call: Call) -> dict[str, Any]:
+    async def drain(self, call: Call) -> NodeWriteResponse:
         """Mark a node unschedulable and move its services elsewhere. Batch jobs may finish."""
         if not call.query.live:
             return await self._set_state(call, NodeState.DRAINING)
         command = SetNodeState(_node_path(call), NodeState.DRAINING.value, self._services.wall_ms(), live=True)
-        return {**await self._change(call, command), "state": NodeState.CORDONED.value}
+        return replace(await self._change(call, command), state=NodeState.CORDONED.value)
 
-    async def uncordon(self, call: Call) -> dict[str, Any]:
+    async def uncordon(self, call: Call) -> NodeWriteResponse:
         """Make a node schedulable again."""
         return await self._set_state(call, NodeState.READY)
 
-    async def label(self, call: Call) -> dict[str, Any]:
+    async def label(self, call: Call) -> NodeWriteResponse:
         """Set or remove a node's labels."""
         node, body = _node_path(call), call.body
         for key, setting in _SET_BY_AGENTS.items():
@@ -184,7 +186,7 @@ class NodeHandlers:
                 raise LabelReserved(f"{key} comes from the agent's configuration", hint=hint)
         return await self._change(call, SetNodeLabels(node, body.put, body.remove, self._services.wall_ms()))
 
-    async def taint(self, call: Call) -> dict[str, Any]:
+    async def taint(self, call: Call) -> NodeWriteResponse:
         """Add or remove taints. A NoExecute taint evicts allocations that do not tolerate it."""
         node, body = _node_path(call), call.body
         put = tuple(Taint(taint.key, taint.value, taint.effect) for taint in body.put)
@@ -200,15 +202,15 @@ class NodeHandlers:
                 rejection.code, f"the taint {automatic[0]} on {node} is set automatically", hint
             ) from None
 
-    async def remove(self, call: Call) -> dict[str, Any]:
+    async def remove(self, call: Call) -> NodeWriteResponse:
         """Permanently remove a lost node."""
         return await self._change(call, RemoveNode(_node_path(call), self._services.wall_ms()))
 
-    async def _set_state(self, call: Call, state: NodeState) -> dict[str, Any]:
+    async def _set_state(self, call: Call, state: NodeState) -> NodeWriteResponse:
         command = SetNodeState(_node_path(call), state.value, self._services.wall_ms())
-        return {**await self._change(call, command), "state": state.value}
+        return replace(await self._change(call, command), state=state.value)
 
-    async def _change(self, call: Call, command: NodeChange) -> dict[str, Any]:
+    async def _change(self, call: Call, command: NodeChange) -> NodeWriteResponse:
         query: IdempotencyQuery = call.query
         try:
             result = (await self._services.change(query, command)).result
@@ -218,7 +220,7 @@ class NodeHandlers:
             raise
         if not isinstance(result, NodeResult) or result.node != command.node:
             raise serial_reused(query.session, query.serial)
-        return {"v": 1, "node": command.node, "index": result.index, "outcome": result.outcome}
+        return NodeWriteResponse(node=command.node, index=result.index, outcome=result.outcome)
 
 
 class MigrationHandlers:
@@ -284,16 +286,18 @@ def node_cost(state: ClusterState, name: str) -> int:
 
 def node_summary(
     state: ClusterState, name: str, sessions: dict[str, tuple[str, tuple[int, int]]]
-) -> dict[str, Any] | None:
+) -> NodeSummary | None:
     """Describe a node for lists, with its session and resource usage. Return None if it does not exist."""
     slot = state.store.nodes.slot_of.get(name)
     return None if slot is None else _with_session(views.node(state.store, slot), sessions)
 
 
-def _with_session(node: dict[str, Any], sessions: dict[str, tuple[str, tuple[int, int]]]) -> dict[str, Any]:
-    session, usage = sessions.get(node["id"], (None, (0, 0)))
-    used = None if session is None else {"cpu_ns": usage[0], "memory_bytes": usage[1]}
-    return {**node, "session": session, "connected": session is not None, "used": used}
+def _with_session(node: NodeT, sessions: dict[str, tuple[str, tuple[int, int]]]) -> NodeT:
+    if node.id not in sessions:
+        return node
+    replica, (cpu_ns, memory_bytes) = sessions[node.id]
+    used = NodeConsumption(cpu_ns=cpu_ns, memory_bytes=memory_bytes)
+    return replace(node, session=replica, connected=True, used=used)
 
 
 def _node_path(call: Call) -> str:

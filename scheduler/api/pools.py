@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import re
-from typing import Annotated, Any
+from typing import Annotated
 
 from msgspec import Meta, Struct
+from msgspec.structs import asdict
 
 from cluster.config.quantities import UnitError
 from cluster.errors import BadRequest
@@ -15,6 +16,7 @@ from scheduler.errors import PoolNotFound
 from scheduler.model.commands import RemovePool, SetPool
 from scheduler.model.features.rebalancing import RebalancePolicy
 from scheduler.model.resources import parse_factor
+from scheduler.model.responses.pools import PoolList, PoolResponse, PoolWriteResponse
 from scheduler.model.types import ALL_POOLS, NAME_PATTERN
 from scheduler.state.store import StateStore
 from scheduler.state.views import pool, pool_names
@@ -44,21 +46,22 @@ class PoolHandlers:
     def __init__(self, services: Services) -> None:
         self._services = services
 
-    async def ls(self, call: Call) -> dict[str, Any]:
+    async def ls(self, call: Call) -> PoolList:
         """List the pools that have nodes or settings."""
         await self._services.read_barrier(call.query)
         state = self._services.state
         index, names = state.index, pool_names(state.store)
         page = await read_page(call.query, "pools", names, lambda name: pool(state.store, name))
-        return {"v": 1, "index": index, **page}
+        return PoolList(index=index, pools=page.items, next_token=page.next_token)
 
-    async def show(self, call: Call) -> dict[str, Any]:
+    async def show(self, call: Call) -> PoolResponse:
         """Show one pool."""
         await self._services.read_barrier(call.query)
         state = self._services.state
-        return {"v": 1, "index": state.index, **pool(state.store, existing_pool(state.store, call))}
+        summary = pool(state.store, existing_pool(state.store, call))
+        return PoolResponse(**asdict(summary), index=state.index)
 
-    async def set(self, call: Call) -> dict[str, Any]:
+    async def set(self, call: Call) -> PoolWriteResponse:
         """Create a pool or change its settings. Running allocations are not stopped."""
         factors: OvercommitFactors = call.body.overcommit
         try:
@@ -70,12 +73,12 @@ class PoolHandlers:
             raise BadRequest(str(error), hint=error.hint) from None
         return await self._propose(SetPool(_name(call), cpu, memory, self._services.wall_ms(), call.body.rebalance))
 
-    async def remove(self, call: Call) -> dict[str, Any]:
+    async def remove(self, call: Call) -> PoolWriteResponse:
         """Remove a pool's settings."""
         return await self._propose(RemovePool(_name(call), self._services.wall_ms()))
 
-    async def _propose(self, command: SetPool | RemovePool) -> dict[str, Any]:
-        return {"v": 1, "pool": command.pool, **await self._services.write(command)}
+    async def _propose(self, command: SetPool | RemovePool) -> PoolWriteResponse:
+        return PoolWriteResponse(pool=command.pool, **await self._services.write(command))
 
 
 def existing_pool(store: StateStore, call: Call) -> str:

@@ -26,6 +26,7 @@ from scheduler.errors import (
     NodeNotFound,
     SessionExpired,
 )
+from scheduler.model.responses.nodes import NodeWriteResponse
 from skerry.base.errors import OutcomeUnknown
 
 _REJECTIONS = {
@@ -83,6 +84,8 @@ write = partial(_route, method="POST", scope=Scope.OPERATE, audited=True, return
 listing = partial(read, reach=Reach.HANDLER)
 submit = partial(write, scope=Scope.SUBMIT, returns=JobWriteResponse, errors=(*WRITE_ERRORS, JobNotFound))
 edit = partial(submit, query=WriteQuery, provisional=True)
-write_node = partial(write, query=IdempotencyQuery, errors=(*WRITE_ERRORS, NodeNotFound, SessionExpired))
+write_node = partial(
+    write, query=IdempotencyQuery, returns=NodeWriteResponse, errors=(*WRITE_ERRORS, NodeNotFound, SessionExpired)
+)
 write_session = partial(write, scope=Scope.SUBMIT, errors=(*WRITE_ERRORS, SessionExpired))
 write_member = partial(write, errors=(*WRITE_ERRORS, MembershipRefused))

@@ -49,7 +49,6 @@ from scheduler.api.nodes import (
     MigrationHandlers,
     NodeHandlers,
     NodeProbeRequest,
-    NodeProbeResponse,
     TaintRequest,
 )
 from scheduler.api.pools import PoolHandlers, SetPoolRequest
@@ -73,7 +72,6 @@ from scheduler.api.route_templates import (
     write_session,
 )
 from scheduler.api.security.access import acting_on_job, hide_others_in_error
-from scheduler.api.security.audit import AuditResponse
 from scheduler.api.security.identities import CreateJoinTokenRequest, IdentityHandlers, RevokeCertificateRequest
 from scheduler.api.security.secrets import ObjectHandlers, PutObjectRequest, RemoveObjectRequest
 from scheduler.api.security.tokens import CreateTokenRequest, StoredTokens, TokenHandlers
@@ -115,6 +113,50 @@ from scheduler.jobspec.routes import RouteDocument, route_schemas
 from scheduler.jobspec.schema import job_schemas
 from scheduler.model.agent_protocol import ExecStart, ExecStep
 from scheduler.model.catalog import NetworkPolicySpec, ServiceSpec
+from scheduler.model.responses.catalog import CatalogResponse, PrometheusTargetGroup, TraefikConfig
+from scheduler.model.responses.locks import (
+    AcquireResponse,
+    LockList,
+    LockResponse,
+    ReleaseResponse,
+    SessionClosedResponse,
+    SessionOpenedResponse,
+    SessionRenewedResponse,
+)
+from scheduler.model.responses.members import MemberChangeResponse, MemberList, TransferResponse
+from scheduler.model.responses.namespaces import NamespaceList, NamespaceResponse, NamespaceWriteResponse
+from scheduler.model.responses.nodes import NodeList, NodeProbeResponse, NodeResponse
+from scheduler.model.responses.pools import PoolList, PoolResponse, PoolWriteResponse
+from scheduler.model.responses.secrets import (
+    ObjectList,
+    ObjectPutResponse,
+    ObjectRemovedResponse,
+    ObjectResponse,
+    ObjectValuesResponse,
+)
+from scheduler.model.responses.services import (
+    NetworkPolicyList,
+    NetworkPolicyResponse,
+    NetworkPolicyWriteResponse,
+    RouteList,
+    RouteResponse,
+    RouteWriteResponse,
+    ServiceList,
+    ServiceResponse,
+    ServiceWriteResponse,
+)
+from scheduler.model.responses.status import LivenessResponse, ReadinessResponse, StatusResponse, TraceFileList
+from scheduler.model.responses.tokens import (
+    AuditResponse,
+    CertificateRevokedResponse,
+    JoinTokenCreatedResponse,
+    JoinTokenList,
+    TokenCreatedResponse,
+    TokenList,
+    TokenRevokedResponse,
+    WhoamiResponse,
+)
+from scheduler.model.responses.volumes import VolumeList, VolumeWriteResponse
 from scheduler.model.secrets import CONFIG_MAP, SECRET, Kind
 from skerry.base.errors import SkerryError
 
@@ -278,8 +320,20 @@ def _table(services: Services, events: EventStreamHandler, metrics: Metrics, tra
         key_errors = (SecretsKeyError,) if kind == SECRET else ()
         permissions = (Permission.SECRETS,) if kind == SECRET else ()
         return [
-            listing(f"/v1/{kind}s", objects.ls, f"List {noun}s without their values.", query=NamespaceListQuery),
-            read(one, objects.show, f"Show a {noun} without its values.", errors=(*READ_ERRORS, ObjectNotFound)),
+            listing(
+                f"/v1/{kind}s",
+                objects.ls,
+                f"List {noun}s without their values.",
+                query=NamespaceListQuery,
+                returns=ObjectList,
+            ),
+            read(
+                one,
+                objects.show,
+                f"Show a {noun} without its values.",
+                errors=(*READ_ERRORS, ObjectNotFound),
+                returns=ObjectResponse,
+            ),
             read(
                 f"{one}/values",
                 objects.values,
@@ -287,6 +341,7 @@ def _table(services: Services, events: EventStreamHandler, metrics: Metrics, tra
                 permissions=permissions,
                 audited=kind == SECRET,
                 errors=(*READ_ERRORS, ObjectNotFound, *key_errors),
+                returns=ObjectValuesResponse,
             ),
             write(
                 one,
@@ -296,6 +351,7 @@ def _table(services: Services, events: EventStreamHandler, metrics: Metrics, tra
                 permissions=permissions,
                 body=PutObjectRequest,
                 errors=(*WRITE_ERRORS, *key_errors),
+                returns=ObjectPutResponse,
             ),
             write(
                 f"{one}/remove",
@@ -305,17 +361,24 @@ def _table(services: Services, events: EventStreamHandler, metrics: Metrics, tra
                 permissions=permissions,
                 body=RemoveObjectRequest,
                 errors=(*WRITE_ERRORS, ObjectNotFound),
+                returns=ObjectRemovedResponse,
             ),
         ]
 
     async def metrics_text(call: Call) -> bytes:
         return metrics.render()
 
-    async def healthz(call: Call) -> dict[str, Any]:
-        return {"v": 1, "ok": True}
+    async def healthz(call: Call) -> LivenessResponse:
+        return LivenessResponse(ok=True)
 
     return [
-        get("/v1/status", status.show, "Show cluster health; works without a quorum.", query=StatusQuery),
+        get(
+            "/v1/status",
+            status.show,
+            "Show cluster health; works without a quorum.",
+            query=StatusQuery,
+            returns=StatusResponse,
+        ),
         edit(
             "/v1/jobs",
             fork.write(lambda each: JobHandlers(each).submit),
@@ -384,13 +447,14 @@ def _table(services: Services, events: EventStreamHandler, metrics: Metrics, tra
         ),
         exec_route(exec_path, summary="Start a command in an allocation.", body=ExecStart),
         exec_route(f"{exec_path}/io", summary="Exchange a command's input and output.", audited=False, body=ExecStep),
-        listing("/v1/services", catalog.ls, "List services.", query=NamespaceListQuery),
+        listing("/v1/services", catalog.ls, "List services.", query=NamespaceListQuery, returns=ServiceList),
         read(
             service,
             catalog.show,
             "Show a service and its endpoints.",
             query=PageQuery,
             errors=(*READ_ERRORS, ServiceNotFound),
+            returns=ServiceResponse,
         ),
         write(
             service,
@@ -399,11 +463,23 @@ def _table(services: Services, events: EventStreamHandler, metrics: Metrics, tra
             method="PUT",
             scope=Scope.SUBMIT,
             body=ServiceSpec,
+            returns=ServiceWriteResponse,
         ),
-        write(service, catalog.remove, "Remove a selector service.", method="DELETE", scope=Scope.SUBMIT),
-        listing("/v1/routes", http_routes.ls, "List HTTP routes.", query=NamespaceListQuery),
+        write(
+            service,
+            catalog.remove,
+            "Remove a selector service.",
+            method="DELETE",
+            scope=Scope.SUBMIT,
+            returns=ServiceWriteResponse,
+        ),
+        listing("/v1/routes", http_routes.ls, "List HTTP routes.", query=NamespaceListQuery, returns=RouteList),
         read(
-            http_route, http_routes.show, "Show an HTTP route and its backends.", errors=(*READ_ERRORS, RouteNotFound)
+            http_route,
+            http_routes.show,
+            "Show an HTTP route and its backends.",
+            errors=(*READ_ERRORS, RouteNotFound),
+            returns=RouteResponse,
         ),
         write(
             http_route,
@@ -414,10 +490,30 @@ def _table(services: Services, events: EventStreamHandler, metrics: Metrics, tra
             body=RouteDocument,
             schemas=route_schemas,
             errors=(*WRITE_ERRORS, RouteInvalid),
+            returns=RouteWriteResponse,
         ),
-        write(http_route, http_routes.remove, "Remove an HTTP route.", method="DELETE", scope=Scope.SUBMIT),
-        listing("/v1/network-policies", policies.ls, "List network policies.", query=NamespaceListQuery),
-        read(policy, policies.show, "Show a network policy.", errors=(*READ_ERRORS, NetworkPolicyNotFound)),
+        write(
+            http_route,
+            http_routes.remove,
+            "Remove an HTTP route.",
+            method="DELETE",
+            scope=Scope.SUBMIT,
+            returns=RouteWriteResponse,
+        ),
+        listing(
+            "/v1/network-policies",
+            policies.ls,
+            "List network policies.",
+            query=NamespaceListQuery,
+            returns=NetworkPolicyList,
+        ),
+        read(
+            policy,
+            policies.show,
+            "Show a network policy.",
+            errors=(*READ_ERRORS, NetworkPolicyNotFound),
+            returns=NetworkPolicyResponse,
+        ),
         write(
             policy,
             policies.put,
@@ -426,16 +522,36 @@ def _table(services: Services, events: EventStreamHandler, metrics: Metrics, tra
             scope=Scope.SUBMIT,
             body=NetworkPolicySpec,
             errors=(*WRITE_ERRORS, NetworkPolicyInvalid),
+            returns=NetworkPolicyWriteResponse,
         ),
-        write(policy, policies.remove, "Remove a network policy.", method="DELETE", scope=Scope.SUBMIT),
-        read("/v1/catalog", catalog.watch, "Get the service catalog, or wait for it to change.", query=CatalogQuery),
-        listing("/v1/catalog/traefik", exports.traefik, "Export routes for Traefik.", query=NamespaceQuery),
+        write(
+            policy,
+            policies.remove,
+            "Remove a network policy.",
+            method="DELETE",
+            scope=Scope.SUBMIT,
+            returns=NetworkPolicyWriteResponse,
+        ),
+        read(
+            "/v1/catalog",
+            catalog.watch,
+            "Get the service catalog, or wait for it to change.",
+            query=CatalogQuery,
+            returns=CatalogResponse,
+        ),
+        listing(
+            "/v1/catalog/traefik",
+            exports.traefik,
+            "Export routes for Traefik.",
+            query=NamespaceQuery,
+            returns=TraefikConfig,
+        ),
         listing(
             "/v1/catalog/prometheus",
             exports.prometheus,
             "Export endpoints for Prometheus' service discovery.",
             query=NamespaceQuery,
-            returns=list[JSON_OBJECT],
+            returns=list[PrometheusTargetGroup],
         ),
         get(
             "/v1/usage",
@@ -444,8 +560,8 @@ def _table(services: Services, events: EventStreamHandler, metrics: Metrics, tra
             reach=Reach.HANDLER,
             query=UsageQuery,
         ),
-        read("/v1/nodes", nodes.ls, "List nodes.", query=ListQuery),
-        read(node, nodes.show, "Show a node.", errors=(NodeNotFound,)),
+        read("/v1/nodes", nodes.ls, "List nodes.", query=ListQuery, returns=NodeList),
+        read(node, nodes.show, "Show a node.", errors=(NodeNotFound,), returns=NodeResponse),
         get(
             f"{node}/probe",
             nodes.probe,
@@ -468,10 +584,29 @@ def _table(services: Services, events: EventStreamHandler, metrics: Metrics, tra
         write_node(f"{node}/remove", nodes.remove, "Permanently remove a lost node and reschedule its allocations."),
         write_node(f"{node}/labels", nodes.label, "Set or remove a node's labels.", body=LabelRequest),
         write_node(f"{node}/taints", nodes.taint, "Add or remove a node's taints.", body=TaintRequest),
-        listing("/v1/namespaces", namespaces.ls, "List namespaces with their quotas and usage.", query=ListQuery),
-        read(namespace, namespaces.show, "Show a namespace."),
-        write(namespace, namespaces.set, "Change its settings.", reach=Reach.CLUSTER, body=SetNamespaceRequest),
-        write(f"{namespace}/remove", namespaces.remove, "Remove quotas and weight.", reach=Reach.CLUSTER),
+        listing(
+            "/v1/namespaces",
+            namespaces.ls,
+            "List namespaces with their quotas and usage.",
+            query=ListQuery,
+            returns=NamespaceList,
+        ),
+        read(namespace, namespaces.show, "Show a namespace.", returns=NamespaceResponse),
+        write(
+            namespace,
+            namespaces.set,
+            "Change its settings.",
+            reach=Reach.CLUSTER,
+            body=SetNamespaceRequest,
+            returns=NamespaceWriteResponse,
+        ),
+        write(
+            f"{namespace}/remove",
+            namespaces.remove,
+            "Remove quotas and weight.",
+            reach=Reach.CLUSTER,
+            returns=NamespaceWriteResponse,
+        ),
         *object_routes(SECRET),
         *object_routes(CONFIG_MAP),
         read(migration, migrations.ls, "List the recent migrations of an allocation or a job."),
@@ -482,18 +617,31 @@ def _table(services: Services, events: EventStreamHandler, metrics: Metrics, tra
             body=MigrateRequest,
             errors=(*WRITE_ERRORS, AllocationNotFound),
         ),
-        listing("/v1/volumes", volumes.ls, "List local volumes.", query=NamespaceListQuery),
+        listing("/v1/volumes", volumes.ls, "List local volumes.", query=NamespaceListQuery, returns=VolumeList),
         write(
             "/v1/volumes/{namespace}/{name}/remove",
             volumes.remove,
             "Remove a local volume and its data.",
             query=VolumeQuery,
+            returns=VolumeWriteResponse,
         ),
-        write("/v1/volumes/{namespace}/{name}/adopt", volumes.adopt, "Adopt an unknown volume.", query=VolumeQuery),
-        read("/v1/pools", pools.ls, "List node pools with their capacity and allocated resources.", query=ListQuery),
-        read(pool, pools.show, "Show a pool.", errors=(PoolNotFound,)),
-        write(pool, pools.set, "Create or configure a pool.", body=SetPoolRequest),
-        write(f"{pool}/remove", pools.remove, "Remove a pool's settings."),
+        write(
+            "/v1/volumes/{namespace}/{name}/adopt",
+            volumes.adopt,
+            "Adopt an unknown volume.",
+            query=VolumeQuery,
+            returns=VolumeWriteResponse,
+        ),
+        read(
+            "/v1/pools",
+            pools.ls,
+            "List node pools with their capacity and allocated resources.",
+            query=ListQuery,
+            returns=PoolList,
+        ),
+        read(pool, pools.show, "Show a pool.", errors=(PoolNotFound,), returns=PoolResponse),
+        write(pool, pools.set, "Create or configure a pool.", body=SetPoolRequest, returns=PoolWriteResponse),
+        write(f"{pool}/remove", pools.remove, "Remove a pool's settings.", returns=PoolWriteResponse),
         read("/v1/scheduler", profiles.show, "Show the scheduler profiles."),
         write(
             "/v1/scheduler",
@@ -501,24 +649,52 @@ def _table(services: Services, events: EventStreamHandler, metrics: Metrics, tra
             "Set the scheduler profile of the cluster or a namespace.",
             body=SetProfileRequest,
         ),
-        write_session("/v1/sessions", locks.open, "Open a client session.", body=OpenSessionRequest),
-        write_session(f"{session}/renew", locks.renew, "Renew a client session.", audited=False),
-        write_session(f"{session}/close", locks.close, "Close a session, freeing its locks."),
-        read("/v1/locks", locks.ls, "List held locks.", query=ListQuery),
-        read(lock, locks.show, "Show a lock's holder and queue.", errors=(*READ_ERRORS, LockNameError)),
         write_session(
-            f"{lock}/acquire", locks.acquire, "Acquire a lock for a session, or queue for it.", body=AcquireRequest
+            "/v1/sessions", locks.open, "Open a client session.", body=OpenSessionRequest, returns=SessionOpenedResponse
         ),
-        write_session(f"{lock}/release", locks.release, "Release a lock.", body=ReleaseRequest),
-        get("/v1/whoami", tokens.whoami, "Show what the caller's token allows.", reach=Reach.ANY),
-        listing("/v1/tokens", tokens.ls, "List the API tokens.", scope=Scope.OPERATE),
-        write("/v1/tokens", tokens.create, "Create an API token.", reach=Reach.HANDLER, body=CreateTokenRequest),
+        write_session(
+            f"{session}/renew", locks.renew, "Renew a client session.", audited=False, returns=SessionRenewedResponse
+        ),
+        write_session(
+            f"{session}/close", locks.close, "Close a session, freeing its locks.", returns=SessionClosedResponse
+        ),
+        read("/v1/locks", locks.ls, "List held locks.", query=ListQuery, returns=LockList),
+        read(
+            lock,
+            locks.show,
+            "Show a lock's holder and queue.",
+            errors=(*READ_ERRORS, LockNameError),
+            returns=LockResponse,
+        ),
+        write_session(
+            f"{lock}/acquire",
+            locks.acquire,
+            "Acquire a lock for a session, or queue for it.",
+            body=AcquireRequest,
+            returns=AcquireResponse,
+        ),
+        write_session(
+            f"{lock}/release", locks.release, "Release a lock.", body=ReleaseRequest, returns=ReleaseResponse
+        ),
+        get(
+            "/v1/whoami", tokens.whoami, "Show what the caller's token allows.", reach=Reach.ANY, returns=WhoamiResponse
+        ),
+        listing("/v1/tokens", tokens.ls, "List the API tokens.", scope=Scope.OPERATE, returns=TokenList),
+        write(
+            "/v1/tokens",
+            tokens.create,
+            "Create an API token.",
+            reach=Reach.HANDLER,
+            body=CreateTokenRequest,
+            returns=TokenCreatedResponse,
+        ),
         write(
             "/v1/tokens/{id}/revoke",
             tokens.revoke,
             "Revoke an API token and those created with it.",
             reach=Reach.HANDLER,
             errors=(*WRITE_ERRORS, TokenNotFound),
+            returns=TokenRevokedResponse,
         ),
         get(
             "/v1/audit",
@@ -528,33 +704,44 @@ def _table(services: Services, events: EventStreamHandler, metrics: Metrics, tra
             query=AuditQuery,
             returns=AuditResponse,
         ),
-        read("/v1/join-tokens", identities.ls, "List the join tokens.", scope=Scope.OPERATE),
+        read("/v1/join-tokens", identities.ls, "List the join tokens.", scope=Scope.OPERATE, returns=JoinTokenList),
         write(
             "/v1/join-tokens",
             identities.create,
             "Create a join token. One for a replica needs the bootstrap token.",
             permissions=tuple(Permission),
             body=CreateJoinTokenRequest,  # a node controls the workloads that it gets
+            returns=JoinTokenCreatedResponse,
         ),
-        write("/v1/join-tokens/{id}/revoke", identities.revoke_token, "Revoke a join token."),
+        write(
+            "/v1/join-tokens/{id}/revoke", identities.revoke_token, "Revoke a join token.", returns=TokenRevokedResponse
+        ),
         write(
             "/v1/certificates/revoke",
             identities.revoke_certificate,
             "Revoke the certificate of a node or replica.",
             body=RevokeCertificateRequest,
             errors=(*WRITE_ERRORS, NotFound),
+            returns=CertificateRevokedResponse,
         ),
-        get("/v1/members", members.ls, "List the replicas; works without a quorum."),
+        get("/v1/members", members.ls, "List the replicas; works without a quorum.", returns=MemberList),
         write_member(
             "/v1/members",
             members.add,
             "Add a replica; it votes once it has caught up.",
             scope=Scope.ADMIN,
             body=AddMemberRequest,
+            returns=MemberChangeResponse,
         ),
-        write_member("/v1/members/transfer", members.transfer, "Transfer leadership.", body=TransferRequest),
-        write_member(f"{member}/remove", members.remove, "Remove a replica."),
-        write_member(f"{member}/promote", members.promote, "Promote a learner to voter."),
+        write_member(
+            "/v1/members/transfer",
+            members.transfer,
+            "Transfer leadership.",
+            body=TransferRequest,
+            returns=TransferResponse,
+        ),
+        write_member(f"{member}/remove", members.remove, "Remove a replica.", returns=MemberChangeResponse),
+        write_member(f"{member}/promote", members.promote, "Promote a learner to voter.", returns=MemberChangeResponse),
         download(
             "/v1/backup",
             BackupHandler(services).stream,
@@ -573,7 +760,7 @@ def _table(services: Services, events: EventStreamHandler, metrics: Metrics, tra
             query=EventsQuery,
             media=NDJSON,
         ),
-        get("/v1/trace", trace.ls, "List the trace files on this replica."),
+        get("/v1/trace", trace.ls, "List the trace files on this replica.", returns=TraceFileList),
         download(
             "/v1/trace/{file}",
             trace.stream,
@@ -591,13 +778,14 @@ def _table(services: Services, events: EventStreamHandler, metrics: Metrics, tra
             returns=None,
             media=CONTENT_TYPE,
         ),
-        get("/healthz", healthz, "Liveness check.", scope=Scope.PUBLIC),
+        get("/healthz", healthz, "Liveness check.", scope=Scope.PUBLIC, returns=LivenessResponse),
         get(
             "/readyz",
             status.ready,
             "Readiness check: the replica knows a leader and is caught up.",
             reach=Reach.ANY,
             errors=(NotReady,),
+            returns=ReadinessResponse,
         ),
     ]
 

@@ -7,7 +7,7 @@ import base64
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from itertools import islice
-from typing import Annotated, Any, Protocol, TypeVar
+from typing import Annotated, Generic, Protocol, TypedDict, TypeVar
 
 import msgspec
 import structlog
@@ -39,6 +39,7 @@ from scheduler.state import ClusterState
 from scheduler.state.tables.jobs import JobRecord
 
 K = TypeVar("K", str, int)
+T = TypeVar("T")
 _log = structlog.get_logger("api")
 
 READ_S = 3.0
@@ -102,6 +103,20 @@ class IdempotencyQuery(Struct, frozen=True):
 
     session: Annotated[str, Meta(max_length=253)] = ""
     serial: Serial = 0
+
+
+class Written(TypedDict):
+    """The fields of a `WriteResponse`, as keyword arguments."""
+
+    index: int
+    outcome: str
+
+
+class Page(Struct, Generic[T], frozen=True):
+    """The items of one page. The `next_token` of the last page is ""."""
+
+    items: list[T]
+    next_token: str
 
 
 class Snapshots(Protocol):
@@ -201,7 +216,7 @@ class Services(Struct, frozen=True, kw_only=True):
         applied.checked_result()
         return applied
 
-    async def write(self, command: Command) -> dict[str, Any]:
+    async def write(self, command: Command) -> Written:
         """Propose a command and return the ``index`` and ``outcome`` of its response. Raises like `change`."""
         result = (await self.proposer.propose(command, timeout_s=WRITE_S)).checked_result()
         return {"index": result.index, "outcome": result.outcome}
@@ -247,16 +262,16 @@ async def read_page(
     query: PageQuery,
     field: str,
     keys: Iterable[str],
-    describe: Callable[[str], Any],
+    describe: Callable[[str], T | None],
     cost: Callable[[str], int] = lambda _: 1,
-) -> dict[str, Any]:
-    """Return ``{field: items, next_token?}`` for one page in key order, yielding to the event loop as it goes.
+) -> Page[T]:
+    """Return one page in key order, yielding to the event loop as it goes.
 
     At most `PAGE_ITEMS_MAX` keys are examined, so a filtered page may be short or empty and still not be the last.
 
     Args:
         query: Selects the page.
-        field: The name of the list in the response.
+        field: The name of the list, so that its tokens fit no other list.
         keys: The distinct keys of all items, in any order. An iterator must not depend on data that can change.
         describe: Returns a key's item, or None if it is filtered out or has been removed meanwhile.
         cost: The work of describing an item, as a multiple of that for an ordinary one.
@@ -271,19 +286,19 @@ async def read_page(
         following = sorted(following)[: PAGE_ITEMS_MAX + 1]
         if len(chunk) == CHUNK_KEYS:
             await asyncio.sleep(0)
-    parts, size, work, examined = list[bytes](), 0, 0, 0
+    items: list[T] = []
+    size, work, examined = 0, 0, 0
     for key in following[:PAGE_ITEMS_MAX]:
         if (work := work + cost(key)) > CHUNK_ITEMS:
             work = cost(key)
             await asyncio.sleep(0)
         after, examined = key, examined + 1
         if (item := describe(key)) is not None:
-            parts.append(msgspec.json.encode(item))
-            size += len(parts[-1])
-            if len(parts) == query.limit or size >= PAGE_BYTES_MAX:
+            items.append(item)
+            size += len(msgspec.json.encode(item))
+            if len(items) == query.limit or size >= PAGE_BYTES_MAX:
                 break
-    more = {"next_token": page_token(field, after)} if examined < len(following) else {}
-    return {field: msgspec.Raw(b"[" + b",".join(parts) + b"]"), **more}
+    return Page(items, page_token(field, after) if examined < len(following) else "")
 
 
 def visible(call: Call, keys: Iterable[str]) -> Iterable[str]:

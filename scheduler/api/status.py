@@ -7,12 +7,12 @@ quarantined job or an unknown volume raises a warning, which does not degrade th
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import Container, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import islice
-from typing import Any
 
-from msgspec import to_builtins
+from msgspec.structs import replace
 
 from cluster.http.server import Call
 from raft.node.telemetry import LEARNER, ConsistencyStatus
@@ -20,7 +20,9 @@ from scheduler.api.nodes import node_cost, node_summary
 from scheduler.api.services import Limit, ListQuery, Services, read_page, session_holders
 from scheduler.errors import NotReady
 from scheduler.explain.placement import quarantine_reason
-from scheduler.model.types import DISK_PRESSURE, NodeState, TaintEffect
+from scheduler.model.responses.nodes import NodeSummary
+from scheduler.model.responses.status import Health, NodeCounts, ReadinessResponse, ReplicaSummary, StatusResponse
+from scheduler.model.types import DISK_PRESSURE, TaintEffect
 from scheduler.replication.health import UNREACHABLE, QuorumHealth, ReplicaStatus, quorum_health
 from scheduler.state import ClusterState
 from scheduler.state.tables.nodes import Registration
@@ -44,59 +46,59 @@ class StatusHandler:
     def __init__(self, services: Services) -> None:
         self._services = services
 
-    async def show(self, call: Call) -> dict[str, Any]:
+    async def show(self, call: Call) -> StatusResponse:
         """Report health, replicas and a page of nodes within a second. Alerts and ``node_counts`` cover all nodes.
 
         Nodes come from this replica's applied state.
         """
         rows = await self._services.replica_statuses(digest=call.query.digest)
-        found = quorum_health(rows)
+        quorum = quorum_health(rows)
         state, sessions = self._services.state, session_holders(rows)
         provisional = {node: row.id for row in rows for node in row.provisional_sessions}
 
-        def describe(name: str) -> dict[str, Any] | None:
+        def describe(name: str) -> NodeSummary | None:
             node = node_summary(state, name, sessions)
-            return node | {"provisional_session": provisional[name]} if node and name in provisional else node
+            return replace(node, provisional_session=provisional[name]) if node and name in provisional else node
 
         page = await read_page(call.query, "nodes", state.store.nodes.slot_of, describe, partial(node_cost, state))
         counts, affected = await survey_nodes(state, sessions, provisional)
         alerts = [
-            *replica_alerts(rows, found),
+            *replica_alerts(rows, quorum),
             *(alert("node", names, problem) for problem, names in affected.items()),
         ]
         if suspects := self._services.state.suspect_nodes():
             alerts.append(alert("node", suspects, "ranked down for placement: jobs that work elsewhere fail there"))
         if missing := sorted(state.store.volumes.missing):
             alerts.append(alert("volume", missing, "files are missing (restore them, or use `skerry volume rm`)"))
-        health = "unavailable" if not found.available else "degraded" if alerts else "healthy"
-        tolerance = f"survives {found.survives} more replica {'failure' if found.survives == 1 else 'failures'}"
-        return {
-            "v": 1,
-            "summary": f"{health}; {found.why or tolerance}",
-            "health": health,
-            "healthy": health == "healthy",
-            "available": found.available,
-            "survives": found.survives,
-            "why": found.why,
-            "leader": found.leader,
-            "term": found.term,
-            "time_ms": self._services.wall_ms(),
-            "answered_by": self._services.node,
-            "shard_owners": self._services.state.store.shards.owners,
-            "network": state.store.nodes.subnets.network,
-            "alerts": alerts,
-            "warnings": [
+        health: Health = "unavailable" if not quorum.available else "degraded" if alerts else "healthy"
+        tolerance = f"survives {quorum.survives} more replica {'failure' if quorum.survives == 1 else 'failures'}"
+        return StatusResponse(
+            summary=f"{health}; {quorum.why or tolerance}",
+            health=health,
+            healthy=health == "healthy",
+            available=quorum.available,
+            survives=quorum.survives,
+            why=quorum.why,
+            leader=quorum.leader,
+            term=quorum.term,
+            time_ms=self._services.wall_ms(),
+            answered_by=self._services.node,
+            shard_owners=self._services.state.store.shards.owners,
+            network=state.store.nodes.subnets.network,
+            alerts=alerts,
+            warnings=[
                 *(line for row in rows for line in row.warning.splitlines()),
                 *route_warnings(rows),
                 *_quarantine_warnings(self._services.state),
                 *_unknown_volume_warnings(state),
             ],
-            "replicas": [_row(row) for row in rows],
-            "node_counts": counts,
-            **page,
-        }
+            replicas=[_row(row) for row in rows],
+            node_counts=counts,
+            nodes=page.items,
+            next_token=page.next_token,
+        )
 
-    async def ready(self, call: Call) -> dict[str, Any]:
+    async def ready(self, call: Call) -> ReadinessResponse:
         """Return the leader and the applied index, or raise NotReady.
 
         A replica is ready if it knows a leader and has applied every entry that it knows to be committed. A partitioned
@@ -105,7 +107,7 @@ class StatusHandler:
         row = self._services.health.own()
         if reason := not_ready_reason(row):
             raise NotReady(reason, hint="retry later; `skerry status` shows the cluster's health")
-        return {"v": 1, "ready": True, "id": row.id, "leader": row.leader, "applied_index": row.applied_index}
+        return ReadinessResponse(ready=True, id=row.id, leader=row.leader, applied_index=row.applied_index)
 
 
 def alert(noun: str, names: Sequence[str], problem: str) -> str:
@@ -116,14 +118,9 @@ def alert(noun: str, names: Sequence[str], problem: str) -> str:
 
 async def survey_nodes(
     state: ClusterState, connected: Container[str], provisional: Mapping[str, str]
-) -> tuple[dict[str, int], dict[str, list[str]]]:
-    """Return the ``node_counts`` of the status, and the sorted nodes that have each problem.
-
-    Each node counts in one state. It is ``disconnected`` if it has no session and is not lost yet. ``allocations``
-    counts the live attempts on all nodes.
-    """
-    states = (*(each.value for each in NodeState), "provisional", "disconnected", "lost")
-    counts = dict.fromkeys(("total", "connected", *states, "allocations"), 0)
+) -> tuple[NodeCounts, dict[str, list[str]]]:
+    """Count the nodes by state, and return the sorted nodes that have each problem."""
+    counts = Counter[str]()
     nodes, affected = state.store.nodes, dict[str, list[str]]()
     for name in sorted(nodes.slot_of):
         if (slot := nodes.slot_of.get(name)) is None:
@@ -137,7 +134,7 @@ async def survey_nodes(
             affected.setdefault(problem, []).append(name)
         if counts["total"] % SURVEY_CHUNK == 0:
             await asyncio.sleep(0)
-    return counts, affected
+    return NodeCounts(**counts), affected
 
 
 def _condition(node: Registration, is_connected: bool, provisional: str | None) -> tuple[str, str]:
@@ -193,22 +190,22 @@ def _unknown_volume_warnings(state: ClusterState) -> list[str]:
     return [alert("volume", names, "unknown to the cluster (use `skerry volume adopt` or `rm`)")] if names else []
 
 
-def _row(row: ReplicaStatus) -> dict[str, Any]:
-    return {
-        "id": row.id,
-        "role": row.role,
-        "term": row.term,
-        "leader": row.leader,
-        "commit_index": row.commit_index,
-        "applied_index": row.applied_index,
-        "digest": row.digest,
-        "state": row.consistency,
-        "election_timeout_ms": row.election_timeout_ms,
-        "program": row.version,
-        "topology": row.topology,
-        "routes": to_builtins(row.routes),
-        "clock_error_us": row.clock_error_us,
-    }
+def _row(row: ReplicaStatus) -> ReplicaSummary:
+    return ReplicaSummary(
+        id=row.id,
+        role=row.role,
+        term=row.term,
+        leader=row.leader,
+        commit_index=row.commit_index,
+        applied_index=row.applied_index,
+        digest=row.digest,
+        state=row.consistency,
+        election_timeout_ms=row.election_timeout_ms,
+        program=row.version,
+        topology=row.topology,
+        routes=row.routes,
+        clock_error_us=row.clock_error_us,
+    )
 
 
 def not_ready_reason(row: ReplicaStatus) -> str:

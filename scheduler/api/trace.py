@@ -10,7 +10,7 @@ import asyncio
 import os
 import re
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated
 
 from msgspec import Meta, Struct
 
@@ -18,6 +18,7 @@ from cluster.http.server import Call
 from cluster.net.interfaces import Request
 from raft.errors import Overloaded
 from scheduler.errors import TraceNotFound
+from scheduler.model.responses.status import TraceFile, TraceFileList
 
 FILES_MAX = 10_000
 STREAMS_MAX = 8
@@ -43,9 +44,9 @@ class TraceHandlers:
         self._directory = directory
         self._open_streams = 0
 
-    async def ls(self, call: Call) -> dict[str, Any]:
+    async def ls(self, call: Call) -> TraceFileList:
         """List the trace files with their sizes."""
-        return {"v": 1, "files": await asyncio.to_thread(self._list)}
+        return TraceFileList(files=await asyncio.to_thread(self._list))
 
     async def stream(self, call: Call) -> None:
         """Stream one file from ``?offset=`` to its last complete line."""
@@ -79,16 +80,16 @@ class TraceHandlers:
         except (ConnectionError, TimeoutError):
             request.abort()  # the client sees a truncated response
 
-    def _list(self) -> list[dict[str, Any]]:
+    def _list(self) -> list[TraceFile]:
         if self._directory is None or not self._directory.is_dir():
             return []
         with os.scandir(self._directory) as entries:
-            found: list[dict[str, Any]] = [
-                {"name": entry.name, "bytes": entry.stat(follow_symlinks=False).st_size}
+            files = [
+                TraceFile(name=entry.name, bytes=entry.stat(follow_symlinks=False).st_size)
                 for entry in entries
                 if FILE_NAME.fullmatch(entry.name) and entry.is_file(follow_symlinks=False)
             ]
-        return sorted(found, key=lambda file: file["name"])[:FILES_MAX]
+        return sorted(files, key=lambda file: file.name)[:FILES_MAX]
 
     def _open_file(self, name: str) -> int:
         if self._directory is None or not FILE_NAME.fullmatch(name):

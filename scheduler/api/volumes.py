@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from itertools import chain
-from typing import Annotated, Any, TypeVar
+from typing import Annotated, TypeVar
 
 import msgspec
 from msgspec import Meta, Struct
@@ -12,6 +12,7 @@ from cluster.errors import BadRequest
 from cluster.http.server import Call
 from scheduler.api.services import Services, read_page, visible
 from scheduler.model.commands import AdoptVolume, RemoveVolume
+from scheduler.model.responses.volumes import VolumeList, VolumeSummary, VolumeUser, VolumeWriteResponse
 from scheduler.model.volumes import VolumeState
 from scheduler.state.store import StateStore
 from scheduler.state.tables.volumes import UnknownVolume, VolumeRow
@@ -32,43 +33,45 @@ class VolumeHandlers:
     def __init__(self, services: Services) -> None:
         self._services = services
 
-    async def ls(self, call: Call) -> dict[str, Any]:
+    async def ls(self, call: Call) -> VolumeList:
         """List known and unknown local volumes, each with its node, its state and the allocations that use it."""
         await self._services.read_barrier(call.query)
         index, store = self._services.state.index, self._services.state.store
         known, unknown = store.volumes.named, store.volumes.unknown
 
-        def describe(name: str) -> dict[str, Any] | None:
+        def describe(name: str) -> VolumeSummary | None:
             row = known.get(name) or unknown.get(name)
             return None if row is None else _view(store, row)
 
         names = visible(call, chain(known.number_of, unknown.number_of))
-        return {"v": 1, "index": index, **await read_page(call.query, "volumes", names, describe)}
+        page = await read_page(call.query, "volumes", names, describe)
+        return VolumeList(index=index, volumes=page.items, next_token=page.next_token)
 
-    async def remove(self, call: Call) -> dict[str, Any]:
+    async def remove(self, call: Call) -> VolumeWriteResponse:
         """Remove a volume that is not in use. Its node deletes the files as soon as it is connected."""
         return await self._write(call, RemoveVolume)
 
-    async def adopt(self, call: Call) -> dict[str, Any]:
+    async def adopt(self, call: Call) -> VolumeWriteResponse:
         """Let jobs use an unknown volume."""
         if not call.query.unknown_on:
             raise BadRequest("unknown_on is missing", hint="name the node that has the unknown volume")
         return await self._write(call, AdoptVolume, self._services.wall_ms())
 
-    async def _write(self, call: Call, kind: type[C], *more: int) -> dict[str, Any]:
+    async def _write(self, call: Call, kind: type[C], *more: int) -> VolumeWriteResponse:
         namespace, name = call.path["namespace"], call.path["name"]
         try:
             command = msgspec.convert([kind.__struct_config__.tag, namespace, name, call.query.unknown_on, *more], kind)
         except msgspec.ValidationError:
             shown = f"{namespace}/{name}"[:200]
             raise BadRequest(f"{shown!r} is not a valid volume name", hint="see `skerry volume ls`") from None
-        return {"v": 1, "namespace": namespace, "name": name, **await self._services.write(command)}
+        return VolumeWriteResponse(namespace=namespace, name=name, **await self._services.write(command))
 
 
-def _view(store: StateStore, row: VolumeRow | UnknownVolume) -> dict[str, Any]:
+def _view(store: StateStore, row: VolumeRow | UnknownVolume) -> VolumeSummary:
     namespace, _, name = row.volume.partition("/")
-    head = {"namespace": namespace, "name": name, "node": row.node}
     if isinstance(row, UnknownVolume):
-        return {**head, "state": VolumeState.UNKNOWN.value, "created_ms": 0, "users": []}
-    users = [{"allocation": user.allocation, "writes": user.writes} for user in store.volumes.users(row)]
-    return {**head, "state": row.state.value, "created_ms": row.created_ms, "users": users}
+        state, created_ms, users = VolumeState.UNKNOWN, 0, []
+    else:
+        state, created_ms = row.state, row.created_ms
+        users = [VolumeUser(allocation=user.allocation, writes=user.writes) for user in store.volumes.users(row)]
+    return VolumeSummary(namespace=namespace, name=name, node=row.node, state=state, created_ms=created_ms, users=users)

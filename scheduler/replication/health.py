@@ -14,7 +14,7 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
-from cluster.transport.transport import PeerRoute
+from cluster.transport.topology import PeerRoute
 from raft.core.quorum import majority
 from raft.node.telemetry import LEARNER, ConsistencyStatus
 from scheduler.replication.proposals import Peers, decode_rpc

@@ -13,6 +13,7 @@ from raft.core.confchange import AddMember, Change, PromoteMember, RemoveMember,
 from raft.errors import MembershipRefused, NoSuccessor, NotLeader
 from raft.messages import Configuration, ReplicaId
 from raft.node.driver import Driver
+from scheduler.model.responses.members import Member, MemberList
 from scheduler.replication import proposals
 from scheduler.replication.proposals import LeaderResponse, Proposals, decode_rpc, timeout_seconds
 from skerry.base.errors import SkerryError
@@ -64,40 +65,8 @@ class MembersRequest(Struct, frozen=True, array_like=True):
     term: int
 
 
-class Member(Struct, frozen=True):
-    """One member. Only the leader fills in `match_index`, `lag_entries` and `heard_ms`.
-
-    Attributes:
-        store: The ID of the member's log store, or "" until it has connected.
-        role: leader, voter, learner, joining or leaving (during joint consensus), observer (a permanent learner) or
-            awaited (never connected).
-        address: The peer address.
-        match_index: The last log index that it has stored durably.
-        lag_entries: How many entries it is behind the leader.
-        heard_ms: Time since its last response.
-    """
-
-    id: str
-    store: str
-    role: str
-    address: str
-    match_index: int | None = None
-    lag_entries: int | None = None
-    heard_ms: int | None = None
-
-
-class Membership(Struct, frozen=True):
-    """The cluster's identity and members. `index` is the log index of this configuration."""
-
-    cluster: str
-    generation: int
-    index: int
-    leader: str | None
-    members: tuple[Member, ...]
-
-
 _request_decoder = msgspec.msgpack.Decoder(MembersRequest)
-_membership_decoder = msgspec.msgpack.Decoder(Membership)
+_membership_decoder = msgspec.msgpack.Decoder(MemberList)
 
 
 class Members:
@@ -129,7 +98,7 @@ class Members:
         self._now_ns = now_ns
         self._on_removed = on_removed
 
-    async def show(self) -> Membership:
+    async def show(self) -> MemberList:
         """List the members. Falls back to the local view if no leader responds."""
         try:
             response = await self._run_on_leader(ListMembers(), LIST_S)
@@ -231,18 +200,18 @@ class Members:
             )
         return await self._driver.transfer_leadership(to or None, why="an operator requested it")
 
-    def _local_view(self) -> Membership:
+    def _local_view(self) -> MemberList:
         core = self._driver.core
         configuration = core.configuration
         if configuration is None:
-            return Membership("", 0, 0, None, ())
+            return MemberList(cluster="", generation=0, index=0, leader=None, members=())
         replicas = sorted({**configuration.addresses, **members(configuration)})
-        return Membership(
-            configuration.cluster_id,
-            configuration.generation,
-            core.configuration_index,
-            core.leader,
-            tuple(self._member(configuration, replica) for replica in replicas),
+        return MemberList(
+            cluster=configuration.cluster_id,
+            generation=configuration.generation,
+            index=core.configuration_index,
+            leader=core.leader,
+            members=tuple(self._member(configuration, replica) for replica in replicas),
         )
 
     def _member(self, configuration: Configuration, replica: str) -> Member:

@@ -12,7 +12,7 @@ from typing import Any, Final, TypeVar
 
 import msgspec
 from msgspec import Raw, Struct
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
 from scheduler.model.agent_protocol import FRAME_BYTES_MAX
 from scheduler.model.catalog import (
@@ -29,6 +29,7 @@ from scheduler.model.catalog import (
     paginate,
 )
 from scheduler.model.network import NodeSubnet
+from scheduler.model.responses.services import ServiceEndpoint, ServicePortSummary, ServiceSummary
 from scheduler.model.routes import Backend
 from scheduler.model.types import PortMapping
 from scheduler.state.apply.deployment import canary_versions
@@ -371,40 +372,41 @@ class CatalogFeed:
                 return name
         return None
 
-    def summary(self, service: Service) -> dict[str, Any]:
+    def summary(self, service: Service) -> ServiceSummary:
         """Describe a service for lists."""
-        served = [(each, count) for each, count in self._kinds_of(service) if _serves(service, each)]
-        spec, omitted = self._state.store.services.specs.get(service.id), len(service.jobs) - JOBS_LISTED_MAX
-        return {
-            "service": service.id,
-            "address": service.address or None,
-            "ports": [{"protocol": port.protocol, **msgspec.to_builtins(port)} for port in service.ports],
-            "selector": spec and spec.selector,
-            "jobs": list(service.jobs[:JOBS_LISTED_MAX]),
-            **({"jobs_omitted": omitted} if omitted > 0 else {}),
-            "ready": sum(count for each, count in served if each.ready),
-            "total": sum(count for _, count in served),
-        }
+        served = [(endpoint, count) for endpoint, count in self._kinds_of(service) if _serves(service, endpoint)]
+        spec = self._state.store.services.specs.get(service.id)
+        return ServiceSummary(
+            service=service.id,
+            address=service.address or None,
+            ports=[ServicePortSummary(**asdict(port)) for port in service.ports],
+            selector=None if spec is None else spec.selector,
+            jobs=list(service.jobs[:JOBS_LISTED_MAX]),
+            jobs_omitted=max(0, len(service.jobs) - JOBS_LISTED_MAX),
+            ready=sum(count for endpoint, count in served if endpoint.ready),
+            total=sum(count for _, count in served),
+        )
 
-    def detail(self, service: Service) -> dict[str, Any]:
-        """Describe a service, with warnings about jobs that it selects but cannot reach."""
-        return {**self.summary(service), "warnings": _warnings(self._state.store, service)}
+    def warnings(self, service: Service) -> list[str]:
+        """Warn about the jobs that a service selects but cannot reach."""
+        return _warnings(self._state.store, service)
 
 
-def describe_endpoint(service: Service, each: Endpoint) -> dict[str, Any] | None:
+def describe_endpoint(service: Service, endpoint: Endpoint) -> ServiceEndpoint | None:
     """Describe an endpoint of one of a service's jobs, or return None if it has none of the service's ports."""
-    if not _serves(service, each):
+    if not _serves(service, endpoint):
         return None
-    return {
-        "allocation": each.allocation,
-        "name": f"{each.hostname}.{service.name}",
-        "address": each.address,
-        "node": each.node,
-        "node_address": each.node_address,
-        "ready": each.ready,
-        "terminating": each.terminating,
-        "ports": [msgspec.to_builtins(to) for port in service.ports if (to := port.target(each.ports))],
-    }
+    targets = (port.target(endpoint.ports) for port in service.ports)
+    return ServiceEndpoint(
+        allocation=endpoint.allocation,
+        name=f"{endpoint.hostname}.{service.name}",
+        address=endpoint.address,
+        node=endpoint.node,
+        node_address=endpoint.node_address,
+        ready=endpoint.ready,
+        terminating=endpoint.terminating,
+        ports=[target for target in targets if target is not None],
+    )
 
 
 def _kind(endpoint: Endpoint) -> Endpoint:

@@ -19,6 +19,7 @@ from scheduler.engine.profiles import BUILT_IN
 from scheduler.model import commands
 from scheduler.model.agent_protocol import Assignment, StopOrder
 from scheduler.model.commands import Command
+from scheduler.model.responses.nodes import NodeResponse, NodeSummary
 from scheduler.model.types import ResolvedJob
 from scheduler.state import views
 from scheduler.state.apply import (
@@ -283,13 +284,13 @@ class ClusterState(ABC):
         """Describe an allocation (``namespace/name.index``) by its newest attempt, or return None."""
         return views.allocation(self.store, allocation)
 
-    def nodes(self) -> Iterator[dict[str, Any]]:
+    def nodes(self) -> Iterator[NodeSummary]:
         """Yield summaries of all nodes by id. Each node is read when it is yielded."""
         for name in sorted(self.store.nodes.slot_of):
             if (slot := self.store.nodes.slot_of.get(name)) is not None:
                 yield views.node(self.store, slot)
 
-    def node(self, node: str, now_ms: int = 0) -> dict[str, Any] | None:
+    def node(self, node: str, now_ms: int = 0) -> NodeResponse | None:
         """Describe a node with its allocations, or return None. Readiness is judged at `now_ms`."""
         slot = self.store.nodes.slot_of.get(node)
         return None if slot is None else views.node_detail(self.store, slot, now_ms)

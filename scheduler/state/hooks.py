@@ -7,6 +7,7 @@ run inside apply, so they must be deterministic, and should return at once for j
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from typing import Any
 
 from scheduler.engine.inputs import Scorer
 from scheduler.state.moves import MovePolicy
@@ -44,7 +45,7 @@ class FeatureState:
         """
         return None
 
-    def describe_node(self, node: Registration) -> Mapping[str, object]:
+    def describe_node(self, node: Registration) -> Mapping[str, Any]:
         """Return the feature's fields of a node's summary in the API."""
         return {}
 

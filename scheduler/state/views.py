@@ -26,6 +26,20 @@ from scheduler.model.limits import LIMITS
 from scheduler.model.migration import LiveDrain
 from scheduler.model.provisional import PROVISIONAL_BASE
 from scheduler.model.resources import amounts_of, capacity_fields, vector
+from scheduler.model.responses.namespaces import LimitShare, NamespaceSummary
+from scheduler.model.responses.nodes import (
+    DisplacedJob,
+    DrainBlocker,
+    ExclusiveCpus,
+    GpuAvailability,
+    NodeFields,
+    NodeIsolation,
+    NodeResponse,
+    NodeSummary,
+    PendingStop,
+    TiedAllocation,
+)
+from scheduler.model.responses.pools import PoolOvercommit, PoolSummary
 from scheduler.model.task import shown_task_fields
 from scheduler.model.types import (
     DEFAULT_POOL,
@@ -60,20 +74,19 @@ _POOL_NODES_LISTED: Final = 100
 """The most node names listed for a pool."""
 
 
-def drain_blockers(store: StateStore, slot: int) -> list[dict[str, Any]]:
-    """List ``{job, allocations, why}`` for the allocations on a draining node that have no stop order yet."""
+def drain_blockers(store: StateStore, slot: int) -> list[DrainBlocker]:
+    """List the jobs with allocations on a draining node that have no stop order yet."""
     attempts = store.attempts
     remaining = Counter(attempts.job[row] for row in store.nodes.rows[slot] if not attempts.stop_index[row])
     jobs = sorted((store.jobs.by_number[number] for number in remaining), key=lambda job: job.id)
-    return [{"job": job.id, "allocations": remaining[job.number], "why": _drain_reason(store, job)} for job in jobs]
+    return [DrainBlocker(job=job.id, allocations=remaining[job.number], why=_drain_reason(store, job)) for job in jobs]
 
 
-def displaced(store: StateStore, slot: int, now_ms: int) -> dict[str, list[dict[str, Any]]]:
+def displaced(store: StateStore, slot: int, now_ms: int) -> tuple[list[DisplacedJob], list[TiedAllocation]]:
     """List the service allocations that left a draining node and have not been ready anywhere since.
 
     Returns:
-        tied: [{allocation, why}] for those that can only wait for the node.
-        displaced: [{job, allocations}], with the number of the others.
+        The allocations that can run elsewhere, counted by job, and the allocations that can only wait for the node.
     """
     left = sorted(_not_replaced(store, slot, now_ms), key=lambda each: (each[0].id, each[1]))
     node = store.nodes.names[slot]
@@ -85,10 +98,10 @@ def displaced(store: StateStore, slot: int, now_ms: int) -> dict[str, list[dict[
     for (job, ordinal), own_reason in zip(left, reasons, strict=True):
         why = own_reason or following[job.id]
         if why and ordinal in job.pending:
-            tied.append({"allocation": job.allocation(ordinal), "why": why})
+            tied.append(TiedAllocation(allocation=job.allocation(ordinal), why=why))
         else:
             counts[job.id] += 1
-    return {"displaced": [{"job": job, "allocations": count} for job, count in counts.items()], "tied": tied}
+    return [DisplacedJob(job=job, allocations=count) for job, count in counts.items()], tied
 
 
 def _not_replaced(store: StateStore, slot: int, now_ms: int) -> Iterator[tuple[JobRecord, int]]:
@@ -537,35 +550,39 @@ def limits(job: JobRecord) -> dict[str, int]:
     return {"cpu_millicores": bounds.cpu_millicores, "memory_bytes": bounds.memory_bytes, "pids": bounds.pids}
 
 
-def node(store: StateStore, slot: int) -> dict[str, Any]:
-    """Summarize a node, without its allocations."""
+def node(store: StateStore, slot: int) -> NodeSummary:
+    """Summarize a node, without its allocations. The state does not know its session, so it has none here."""
     entry = store.nodes.entries[slot]
-    return {
-        "id": entry.node,
-        "state": entry.display_state,
-        **({"waits_for": drain_blockers(store, slot)} if slot in store.nodes.draining else {}),
-        "settled": entry.settled,
-        "owner": store.shards.owner(entry.node),
-        "labels": entry.all_labels(),
-        "taints": [format_taint(taint) for taint in entry.all_taints()],
-        "isolation": {"level": entry.isolation, "why": entry.isolation_why},
-        "pool": entry.pool,
+    return NodeSummary(
+        id=entry.node,
+        state=entry.display_state,
+        waits_for=drain_blockers(store, slot) if slot in store.nodes.draining else None,
+        settled=entry.settled,
+        owner=store.shards.owner(entry.node),
+        labels=entry.all_labels(),
+        taints=[format_taint(taint) for taint in entry.all_taints()],
+        isolation=NodeIsolation(level=entry.isolation, why=entry.isolation_why),
+        pool=entry.pool,
         **{name: value for feature in store.features for name, value in feature.describe_node(entry).items()},
-        "capacity": capacity_fields(entry.capacity),
-        "offered": capacity_fields(store.nodes.offered(entry)),
-        "allocated": capacity_fields(store.nodes.used(slot)),
-        "overallocated": store.nodes.overallocated(slot),
-        **gpus(store, slot),
-        **exclusive_cpus(store, slot),
-        "allocations": len(store.nodes.rows[slot]),
-        "ready": sum(map(store.attempts.is_ready, store.nodes.rows[slot])),
-        "incarnation": entry.incarnation,
-        "boot_id": entry.boot_id,
-        "generation": entry.generation,
-        "address": entry.address,
-        **({"subnet": entry.subnet, "free_addresses": store.nodes.free_addresses(slot)} if entry.subnet else {}),
-        "created_ms": entry.created_ms,
-    }
+        capacity=capacity_fields(entry.capacity),
+        offered=capacity_fields(store.nodes.offered(entry)),
+        allocated=capacity_fields(store.nodes.used(slot)),
+        overallocated=store.nodes.overallocated(slot),
+        gpus=gpus(store, slot),
+        exclusive_cpus=exclusive_cpus(store, slot),
+        allocations=len(store.nodes.rows[slot]),
+        ready=sum(map(store.attempts.is_ready, store.nodes.rows[slot])),
+        incarnation=entry.incarnation,
+        boot_id=entry.boot_id,
+        generation=entry.generation,
+        address=entry.address,
+        subnet=entry.subnet or None,
+        free_addresses=store.nodes.free_addresses(slot),
+        created_ms=entry.created_ms,
+        session=None,
+        connected=False,
+        used=None,
+    )
 
 
 def namespace_names(store: StateStore) -> list[str]:
@@ -584,21 +601,21 @@ def cluster_capacity(store: StateStore) -> Amounts:
     return total_capacity(view.resources, view.capacity, nodes.gpus.total(len(nodes)))
 
 
-def namespace(store: StateStore, name: str, total: Amounts) -> dict[str, Any]:
+def namespace(store: StateStore, name: str, total: Amounts) -> NamespaceSummary:
     """Describe a namespace's quotas, usage, shares of the limits and dominant share of the `total` capacity."""
     row, taken = store.namespaces.get(name), store.namespaces.usage.of(name)
     stored = {**store.usage.of(name), "host-ports": max(store.dynamic_ports.held_by(name).values(), default=0)}
-    return {
-        "namespace": name,
-        "weight": row.weight,
-        "minimum_isolation": row.minimum_isolation,
-        "quota": format_amounts(row.quota),
-        "used": format_amounts(taken),
-        "share_percent": round(100 * dominant_share(taken, total, 1) / UNIT, 1),
-        "limits": {
-            limit: {"used": stored.get(limit, 0), "share": store.namespaces.share(name, limit)} for limit in LIMITS
+    return NamespaceSummary(
+        namespace=name,
+        weight=row.weight,
+        minimum_isolation=row.minimum_isolation,
+        quota=format_amounts(row.quota),
+        used=format_amounts(taken),
+        share_percent=round(100 * dominant_share(taken, total, 1) / UNIT, 1),
+        limits={
+            limit: LimitShare(used=stored.get(limit, 0), share=store.namespaces.share(name, limit)) for limit in LIMITS
         },
-    }
+    )
 
 
 def pool_names(store: StateStore) -> list[str]:
@@ -614,57 +631,57 @@ def _last_round(store: StateStore, pool: str) -> Round | None:
     return Round(batch.id, batch.time_ms, cast(Strategy, batch.purpose), batch.moves, batch.waiting, batch.beneficiary)
 
 
-def pool(store: StateStore, name: str) -> dict[str, Any]:
+def pool(store: StateStore, name: str) -> PoolSummary:
     """Describe a pool's overcommit factors, capacity and usage."""
     nodes = store.nodes
     slots = np.array(sorted(nodes.slots_in_pool(name)), dtype=np.int64)
     offered, taken = (
         np.array([column.gather(slots) for column in each]) for each in (nodes.allocatable, nodes.allocated)
     )
-    return {
-        "pool": name,
-        "overcommit": store.pools.overcommit(name).formatted(),
-        "rebalance": msgspec.to_builtins(store.pools.row(name).rebalance),
-        "last_round": msgspec.to_builtins(_last_round(store, name)),
-        "nodes": len(slots),
-        "offered": capacity_fields(amounts_of(offered.sum(axis=1).tolist(), nodes.capacities.resources)),
-        "allocated": capacity_fields(amounts_of(taken.sum(axis=1).tolist(), nodes.capacities.resources)),
-        "overallocated": [nodes.names[slot] for slot in slots[(taken > offered).any(axis=0)][:_POOL_NODES_LISTED]],
-    }
+    return PoolSummary(
+        pool=name,
+        overcommit=PoolOvercommit(**store.pools.overcommit(name).formatted()),
+        rebalance=store.pools.row(name).rebalance,
+        last_round=_last_round(store, name),
+        nodes=len(slots),
+        offered=capacity_fields(amounts_of(offered.sum(axis=1).tolist(), nodes.capacities.resources)),
+        allocated=capacity_fields(amounts_of(taken.sum(axis=1).tolist(), nodes.capacities.resources)),
+        overallocated=[nodes.names[slot] for slot in slots[(taken > offered).any(axis=0)][:_POOL_NODES_LISTED]],
+    )
 
 
-def gpus(store: StateStore, slot: int) -> dict[str, Any]:
+def gpus(store: StateStore, slot: int) -> GpuAvailability | None:
     """Describe a node's GPU model and free shares, if it has GPUs."""
     held = store.nodes.entries[slot].gpus
     if not held.count:
-        return {}
+        return None
     free = store.nodes.gpus.free_of(slot)[: held.count]
-    return {"gpus": {"model": held.model, "free_thousandths": [max(0, left) for left in free]}}
+    return GpuAvailability(model=held.model, free_thousandths=[max(0, left) for left in free])
 
 
-def exclusive_cpus(store: StateStore, slot: int) -> dict[str, Any]:
+def exclusive_cpus(store: StateStore, slot: int) -> ExclusiveCpus | None:
     """Describe a node's topology policy and its CPUs by NUMA node, if it has the static CPU policy."""
     pool = store.nodes.cpus.pools.get(slot)
     if pool is None:
-        return {}
-    return {"exclusive_cpus": {"topology_policy": pool.policy, "total": list(pool.sizes), "free": list(pool.free)}}
+        return None
+    return ExclusiveCpus(topology_policy=pool.policy, total=list(pool.sizes), free=list(pool.free))
 
 
-def node_detail(store: StateStore, slot: int, now_ms: int) -> dict[str, Any]:
+def node_detail(store: StateStore, slot: int, now_ms: int) -> NodeResponse:
     """Describe a node with its live attempts, ports and stop orders."""
-    attempts = store.attempts
+    attempts, summary = store.attempts, node(store, slot)
     placed = sorted(store.nodes.rows[slot], key=lambda row: (attempts.job[row], attempts.ordinal[row]))
-    drain = _live_drain(store, slot)
-    return {
-        **node(store, slot),
-        **(displaced(store, slot, now_ms) if slot in store.nodes.draining else {}),
-        **({"live_drain": msgspec.to_builtins(drain)} if drain else {}),
-        "allocations": [_attempt(store, row) for row in placed],
-        "ports": [format_port(port) for port, holders in sorted(store.nodes.port_holders.items()) if slot in holders],
-        "stops": [
-            {"id": stop.allocation, "epoch": stop.epoch, "index": stop.index} for stop in desired(store, slot)[1]
-        ],
-    }
+    _, stops = desired(store, slot)
+    displaced_jobs, tied = displaced(store, slot, now_ms) if slot in store.nodes.draining else (None, None)
+    return NodeResponse(
+        **{name: getattr(summary, name) for name in NodeFields.__struct_fields__},
+        allocations=[_attempt(store, row) for row in placed],
+        ports=[format_port(port) for port, holders in sorted(store.nodes.port_holders.items()) if slot in holders],
+        stops=[PendingStop(id=stop.allocation, epoch=stop.epoch, index=stop.index) for stop in stops],
+        displaced=displaced_jobs,
+        tied=tied,
+        live_drain=_live_drain(store, slot),
+    )
 
 
 def _live_drain(store: StateStore, slot: int) -> LiveDrain | None:

@@ -206,9 +206,7 @@ class World:
     def free(self, node: str) -> tuple[int, int, int]:
         found = self.state.node(node)
         assert found is not None
-        return tuple(
-            found["capacity"][key] - found["allocated"][key] for key in ("cpu_millicores", "memory_bytes", "pids")
-        )  # type: ignore[return-value]
+        return tuple(found.capacity[key] - found.allocated[key] for key in ("cpu_millicores", "memory_bytes", "pids"))  # type: ignore[return-value]
 
 
 def fits_on(state: FSM, job: str, slot: int, without: Collection[int], count: int = 1) -> bool:

@@ -4,24 +4,14 @@ from __future__ import annotations
 
 import asyncio
 
-from msgspec import Struct
-
 from cluster.auth import AuditRecord
 from cluster.http.server import Call
 from cluster.telemetry.audit import AuditLog, AuditQuery
 from raft.errors import StoreError
+from scheduler.model.responses.tokens import AuditResponse
 from scheduler.replication.rpc import Replicas
 
 TIMEOUT_S = 2.0
-
-
-class AuditResponse(Struct, frozen=True):
-    """The newest matching records of all replicas, oldest first."""
-
-    v: int
-    records: list[AuditRecord]
-    missing: dict[str, str]
-    """The replicas whose records could not be read, with the reason."""
 
 
 class AuditReader:
@@ -36,7 +26,8 @@ class AuditReader:
         query: AuditQuery = call.query
         parts, errors = await self._rpc.ask_all(query)
         records = sorted((record for part in parts.values() for record in part), key=lambda record: record.time_ms)
-        return AuditResponse(1, records[-query.limit :], {replica: str(error) for replica, error in errors.items()})
+        missing = {replica: str(error) for replica, error in errors.items()}
+        return AuditResponse(records=records[-query.limit :], missing=missing)
 
     async def _read(self, query: AuditQuery) -> list[AuditRecord]:
         try:

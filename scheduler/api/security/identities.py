@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import hashlib
 import secrets
-from typing import Annotated, Any, Literal
+from typing import Annotated, Literal
 
 from msgspec import Meta, Struct
+from msgspec.structs import asdict
 
 from cluster.auth import Access, Scope
 from cluster.config.settings import Id, Pool
@@ -15,6 +16,13 @@ from cluster.http.server import Call
 from cluster.identity.enrolment import join_token
 from scheduler.api.services import READ_S, WRITE_S, Services
 from scheduler.model.commands import Command, CreateJoinToken, JoinToken, RevokeIdentity, RevokeJoinToken
+from scheduler.model.responses.tokens import (
+    CertificateRevokedResponse,
+    JoinTokenCreatedResponse,
+    JoinTokenList,
+    JoinTokenSummary,
+    TokenRevokedResponse,
+)
 
 
 class CreateJoinTokenRequest(Struct, forbid_unknown_fields=True):
@@ -40,7 +48,7 @@ class IdentityHandlers:
     def __init__(self, services: Services) -> None:
         self._services = services
 
-    async def create(self, call: Call) -> dict[str, Any]:
+    async def create(self, call: Call) -> JoinTokenCreatedResponse:
         """Create a join token. Only this response contains it."""
         body: CreateJoinTokenRequest = call.body
         if body.role == "replica":  # a replica receives the bootstrap token and the key for secrets
@@ -54,19 +62,19 @@ class IdentityHandlers:
         token = JoinToken(digest, body.role, body.name, body.pools, body.uses, expires_ms)
         call.admission.target = f"{token.role} ({token.id})"
         await self._commit(CreateJoinToken(token, now_ms))
-        return {"v": 1, "token": join_token(self._services.ca_pem, secret), **_describe(token)}
+        return JoinTokenCreatedResponse(token=join_token(self._services.ca_pem, secret), **asdict(_describe(token)))
 
-    async def ls(self, call: Call) -> dict[str, Any]:
+    async def ls(self, call: Call) -> JoinTokenList:
         """List the join tokens that have not expired."""
         await self._services.read_barrier(call.query)
         now_ms, tokens = self._services.wall_ms(), self._services.state.store.identities.tokens
-        return {"v": 1, "tokens": [_describe(token) for token in tokens if token.expires_ms > now_ms]}
+        return JoinTokenList(tokens=[_describe(token) for token in tokens if token.expires_ms > now_ms])
 
-    async def revoke_token(self, call: Call) -> dict[str, Any]:
+    async def revoke_token(self, call: Call) -> TokenRevokedResponse:
         """Revoke a join token."""
-        return {"v": 1, "id": call.path["id"], "index": await self._commit(RevokeJoinToken(call.path["id"][:64]))}
+        return TokenRevokedResponse(id=call.path["id"], index=await self._commit(RevokeJoinToken(call.path["id"][:64])))
 
-    async def revoke_certificate(self, call: Call) -> dict[str, Any]:
+    async def revoke_certificate(self, call: Call) -> CertificateRevokedResponse:
         """Revoke a certificate, which disconnects its holder."""
         role, name, services = call.body.role, call.body.name, self._services
         call.admission.target = f"{role} {name}"
@@ -78,7 +86,7 @@ class IdentityHandlers:
         if role == "node" and name not in store.nodes.slot_of and f"node/{name}" not in store.identities.enrolments:
             raise NotFound(f"there is no node {name}", hint="see `skerry node ls`")
         index = await self._commit(RevokeIdentity(role, name, services.wall_ms()))
-        return {"v": 1, "role": role, "name": name, "index": index}
+        return CertificateRevokedResponse(role=role, name=name, index=index)
 
     async def _commit(self, command: Command) -> int:
         applied = await self._services.proposer.propose(command, timeout_s=WRITE_S)
@@ -90,6 +98,7 @@ class IdentityHandlers:
             raise BadRequest("this cluster does not use TLS", hint="for an agent, see `skerry tls node-token --help`")
 
 
-def _describe(token: JoinToken) -> dict[str, Any]:
-    fields = ("id", "role", "name", "pools", "uses", "expires_ms")
-    return {field: getattr(token, field) for field in fields}
+def _describe(token: JoinToken) -> JoinTokenSummary:
+    return JoinTokenSummary(
+        id=token.id, role=token.role, name=token.name, pools=token.pools, uses=token.uses, expires_ms=token.expires_ms
+    )

@@ -8,6 +8,7 @@ from typing import Annotated, Any
 
 import msgspec
 from msgspec import Meta, Struct
+from msgspec.structs import asdict
 
 from cluster.errors import BadRequest
 from cluster.http.server import Call
@@ -17,6 +18,14 @@ from scheduler.encryption import key_id_of
 from scheduler.errors import ObjectNotFound
 from scheduler.model.commands import PutObject, ReencryptSecret, RemoveObject
 from scheduler.model.limits import OBJECT_BYTES_MAX
+from scheduler.model.responses.secrets import (
+    ObjectList,
+    ObjectPutResponse,
+    ObjectRemovedResponse,
+    ObjectResponse,
+    ObjectSummary,
+    ObjectValuesResponse,
+)
 from scheduler.model.secrets import SECRET, Kind, Values, describe, needs_of
 from scheduler.model.task import KEYS_MAX, NAME_PATTERN, DataKey, ObjectName
 from scheduler.model.types import ResolvedJob, job_id
@@ -51,28 +60,28 @@ class ObjectHandlers:
         self._services = services
         self._kind = kind
 
-    async def ls(self, call: Call) -> dict[str, Any]:
+    async def ls(self, call: Call) -> ObjectList:
         """List the objects without their values."""
         await self._services.read_barrier(call.query)
         state, namespace = self._services.state, call.query.namespace
         index, used = state.index, await self._users(namespace)
         rows = {f"{row.namespace}/{row.name}": row for row in state.store.objects.named if row.kind == self._kind}
         page = await read_page(call.query, "items", visible(call, rows), lambda name: _summary(rows[name], used))
-        return {"v": 1, "index": index, **page}
+        return ObjectList(index=index, items=page.items, next_token=page.next_token)
 
-    async def show(self, call: Call) -> dict[str, Any]:
+    async def show(self, call: Call) -> ObjectResponse:
         """Show one object without its values."""
         row = await self._read(call)
-        state = self._services.state
-        return {"v": 1, "index": state.index, **_summary(row, await self._users(row.namespace))}
+        index = self._services.state.index
+        return ObjectResponse(**asdict(_summary(row, await self._users(row.namespace))), index=index)
 
-    async def values(self, call: Call) -> dict[str, Any]:
+    async def values(self, call: Call) -> ObjectValuesResponse:
         """Return the values of one object in base64."""
         row = await self._read(call)
         data = self._services.keyring.decode(row.kind, row.namespace, row.name, row.payload)
-        return {"v": 1, "namespace": row.namespace, "name": row.name, "version": row.version, "data": data}
+        return ObjectValuesResponse(namespace=row.namespace, name=row.name, version=row.version, data=data)
 
-    async def put(self, call: Call) -> dict[str, Any]:
+    async def put(self, call: Call) -> ObjectPutResponse:
         """Create or replace an object.
 
         The command is conditional on the version that was read, so a delayed duplicate cannot undo a later write.
@@ -105,12 +114,12 @@ class ObjectHandlers:
         payload = keyring.encode(*key, keyring.decode(*key, row.payload))
         await self._services.write(ReencryptSecret(row.namespace, row.name, row.index, payload))
 
-    async def remove(self, call: Call) -> dict[str, Any]:
+    async def remove(self, call: Call) -> ObjectRemovedResponse:
         """Remove an object and its old versions. Running workloads keep their values."""
         key = self._key(call)
         await self._check_users(call, key)
         command = RemoveObject(*key, call.body.force, self._services.wall_ms())
-        return {"v": 1, "namespace": key[1], "name": key[2], **await self._services.write(command)}
+        return ObjectRemovedResponse(namespace=key[1], name=key[2], **await self._services.write(command))
 
     async def _users(self, namespace: str) -> dict[tuple[Kind, str, str], list[str]]:
         """Like `users`, but yield to the event loop if there are many jobs."""
@@ -128,12 +137,19 @@ class ObjectHandlers:
         for job in (await self._users(key[1])).get(key, []):
             check_existing_job(call.caller, self._services.state.store, job)
 
-    async def _written(self, key: tuple[Kind, str, str], version: int, index: int, outcome: str) -> dict[str, Any]:
+    async def _written(self, key: tuple[Kind, str, str], version: int, index: int, outcome: str) -> ObjectPutResponse:
         _, namespace, name = key
         used_by = (await self._users(namespace)).get(key, [])
-        written = {"version": version, "index": index, "outcome": outcome, **_used_by(used_by)}
-        outdated = [job for job in used_by[:NAMES_LISTED_MAX] if self._pins_another(job, key, index)]
-        return {"v": 1, "namespace": namespace, "name": name, **written, "outdated": outdated}
+        return ObjectPutResponse(
+            namespace=namespace,
+            name=name,
+            version=version,
+            index=index,
+            outcome=outcome,
+            used_by=used_by[:NAMES_LISTED_MAX],
+            used_by_omitted=_omitted(used_by),
+            outdated=[job for job in used_by[:NAMES_LISTED_MAX] if self._pins_another(job, key, index)],
+        )
 
     def _pins_another(self, name: str, key: tuple[Kind, str, str], index: int) -> bool:
         """Return whether a job needs a restart to get the version of an object that `index` wrote."""
@@ -204,18 +220,19 @@ def _checked(data: Values) -> Values:
     return data
 
 
-def _used_by(jobs: list[str]) -> dict[str, Any]:
-    omitted = len(jobs) - NAMES_LISTED_MAX
-    return {"used_by": jobs[:NAMES_LISTED_MAX], **({"used_by_omitted": omitted} if omitted > 0 else {})}
+def _omitted(jobs: list[str]) -> int:
+    return max(0, len(jobs) - NAMES_LISTED_MAX)
 
 
-def _summary(row: ObjectRow, used: dict[tuple[Kind, str, str], list[str]]) -> dict[str, Any]:
-    return {
-        "namespace": row.namespace,
-        "name": row.name,
-        "version": row.version,
-        "keys": row.keys,
-        "updated_ms": row.updated_ms,
-        **_used_by(used.get((row.kind, row.namespace, row.name), [])),
-        **({"key_id": key_id_of(row.payload)} if row.kind == SECRET else {}),
-    }
+def _summary(row: ObjectRow, used: dict[tuple[Kind, str, str], list[str]]) -> ObjectSummary:
+    used_by = used.get((row.kind, row.namespace, row.name), [])
+    return ObjectSummary(
+        namespace=row.namespace,
+        name=row.name,
+        version=row.version,
+        keys=row.keys,
+        updated_ms=row.updated_ms,
+        used_by=used_by[:NAMES_LISTED_MAX],
+        used_by_omitted=_omitted(used_by),
+        key_id=key_id_of(row.payload) if row.kind == SECRET else None,
+    )

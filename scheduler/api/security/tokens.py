@@ -9,10 +9,10 @@ from __future__ import annotations
 import hashlib
 import re
 import secrets
-from typing import Annotated, Any, Literal
+from typing import Annotated, Literal
 
-import msgspec
 from msgspec import Meta, Struct
+from msgspec.structs import asdict
 
 from cluster.auth import ISSUED_PREFIX, Caller, Permission, Scope, tokens_equal
 from cluster.errors import Forbidden, TooManyRequests, Unauthorized
@@ -21,6 +21,13 @@ from raft.errors import NoQuorum
 from scheduler.api.services import READ_S, WRITE_S, Services
 from scheduler.errors import TokenNotFound
 from scheduler.model.commands import ApiToken, CreateApiToken, RevokeApiToken
+from scheduler.model.responses.tokens import (
+    TokenCreatedResponse,
+    TokenList,
+    TokenRevokedResponse,
+    TokenSummary,
+    WhoamiResponse,
+)
 from scheduler.model.types import Name
 
 NAMESPACES_MAX = 64
@@ -93,7 +100,7 @@ class TokenHandlers:
     def __init__(self, services: Services) -> None:
         self._services = services
 
-    async def create(self, call: Call) -> dict[str, Any]:
+    async def create(self, call: Call) -> TokenCreatedResponse:
         """Create a token. Only this response contains it."""
         body: CreateTokenRequest = call.body
         caller, secret, now_ms = call.caller, secrets.token_hex(24), self._services.wall_ms()
@@ -113,16 +120,17 @@ class TokenHandlers:
             )
         call.admission.target = f"{token.name} ({token.id})"
         applied = await self._services.proposer.propose(CreateApiToken(token, now_ms), timeout_s=WRITE_S)
-        return {"v": 1, "token": f"{ISSUED_PREFIX}{applied.checked_result().index}_{secret}", **_describe(token)}
+        issued = f"{ISSUED_PREFIX}{applied.checked_result().index}_{secret}"
+        return TokenCreatedResponse(token=issued, **asdict(_describe(token)))
 
-    async def ls(self, call: Call) -> dict[str, Any]:
+    async def ls(self, call: Call) -> TokenList:
         """List the tokens that have not expired."""
         await self._services.read_barrier(call.query)
         now_ms, tokens = self._services.wall_ms(), self._services.state.store.identities.api_tokens
         shown = [each for each in tokens if not each.has_expired(now_ms) and not call.caller.excess_of(_holder(each))]
-        return {"v": 1, "tokens": [_describe(each) for each in sorted(shown, key=lambda each: each.name)]}
+        return TokenList(tokens=[_describe(each) for each in sorted(shown, key=lambda each: each.name)])
 
-    async def revoke(self, call: Call) -> dict[str, Any]:
+    async def revoke(self, call: Call) -> TokenRevokedResponse:
         """Revoke a token, and the tokens that were created with it."""
         services = self._services
         await services.proposer.barrier(timeout_s=READ_S)
@@ -131,11 +139,11 @@ class TokenHandlers:
             raise TokenNotFound("there is no token with this ID", hint="`skerry token ls` shows the IDs")
         call.admission.target = token.name
         applied = await services.proposer.propose(RevokeApiToken(token.id), timeout_s=WRITE_S)
-        return {"v": 1, "id": token.id, "index": applied.checked_result().index}
+        return TokenRevokedResponse(id=token.id, index=applied.checked_result().index)
 
-    async def whoami(self, call: Call) -> dict[str, Any]:
+    async def whoami(self, call: Call) -> WhoamiResponse:
         """Describe the caller's own token."""
-        return {"v": 1, **msgspec.structs.asdict(call.caller)}
+        return WhoamiResponse(**asdict(call.caller))
 
 
 def _digest(secret: str) -> str:
@@ -153,5 +161,5 @@ def _holder(token: ApiToken) -> Caller:
     )
 
 
-def _describe(token: ApiToken) -> dict[str, Any]:
-    return {**msgspec.structs.asdict(_holder(token)), "parent": token.parent}
+def _describe(token: ApiToken) -> TokenSummary:
+    return TokenSummary(**asdict(_holder(token)), parent=token.parent)

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-from typing import Any
-
-import msgspec
 from msgspec import Struct
+from msgspec.structs import asdict
 
 from cluster.http.server import Call, Route
 from scheduler.api.pools import existing_pool
@@ -16,6 +14,7 @@ from scheduler.features.rebalancing.controller import Rebalancer
 from scheduler.features.rebalancing.planner import command_for
 from scheduler.features.rebalancing.rules import HINTS, check_pool
 from scheduler.model.features.rebalancing import Strategy
+from scheduler.model.responses.pools import RoundResponse
 
 
 class RebalanceRequest(Struct, frozen=True, forbid_unknown_fields=True):
@@ -42,6 +41,7 @@ class RebalancingHandlers:
                 "Show the moves that a round of rebalancing would make.",
                 query=RebalanceRequest,
                 errors=(PoolNotFound,),
+                returns=RoundResponse,
             ),
             write(
                 path,
@@ -50,18 +50,19 @@ class RebalancingHandlers:
                 body=RebalanceRequest,
                 errors=(PoolNotFound,),
                 codes=tuple(HINTS),
+                returns=RoundResponse,
             ),
         ]
 
-    async def plan_round(self, call: Call) -> dict[str, Any]:
+    async def plan_round(self, call: Call) -> RoundResponse:
         """Return the moves that a round would make now, whether or not the pool has opted in."""
         services = self._services
         await services.read_barrier(ReadQuery())
         async with services.dry_runs.take(call):
             plan = await self._rebalancer.plan(existing_pool(services.state.store, call), call.query.strategy)
-        return {"v": 1, **msgspec.to_builtins(plan)}
+        return RoundResponse(**asdict(plan))
 
-    async def start_round(self, call: Call) -> dict[str, Any]:
+    async def start_round(self, call: Call) -> RoundResponse:
         """Start one round now, within the pool's policy. Without moves, nothing is committed."""
         services, strategy = self._services, call.body.strategy
         await services.read_barrier(ReadQuery())
@@ -73,4 +74,4 @@ class RebalancingHandlers:
         plan = await self._rebalancer.plan(pool, strategy)
         if (command := command_for(plan, services.wall_ms())) is not None:
             (await services.proposer.propose(command, timeout_s=WRITE_S)).checked_result()
-        return {"v": 1, **msgspec.to_builtins(plan)}
+        return RoundResponse(**asdict(plan))

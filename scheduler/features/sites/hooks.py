@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-
-import msgspec
+from typing import Any
 
 from scheduler.features.sites.cleaner_hour import wait_for_cleaner_hour
 from scheduler.features.sites.table import SiteTable
@@ -30,9 +29,9 @@ class SiteHooks(SiteTable):
         """Forget the node's facts."""
         self.set_facts(node, NO_FACTS)
 
-    def describe_node(self, node: Registration) -> Mapping[str, object]:
+    def describe_node(self, node: Registration) -> Mapping[str, Any]:
         """Return the node's site, price and power curve, as far as they are known."""
         facts = self.facts(node.node)
         site = facts.site or node.all_labels().get(SITE_LABEL)
         known = {"site": site, "price": facts.price, "power": facts.power}
-        return {name: msgspec.to_builtins(value) for name, value in known.items() if value}
+        return {name: value for name, value in known.items() if value}

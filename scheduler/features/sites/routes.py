@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-from typing import Any
 
 from msgspec import Struct
 
@@ -15,6 +14,7 @@ from scheduler.errors import NodeNotFound
 from scheduler.features.sites.table import SiteTable
 from scheduler.model.commands import NodeNames, RemoveSite, SetNodeFacts, SetSite
 from scheduler.model.features.sites import NO_FACTS, CarbonSeries, Latencies, NodeFacts, Site
+from scheduler.model.responses.sites import NodeFactsResponse, SiteList, SiteSummary, SiteWriteResponse
 from scheduler.model.types import NAME_PATTERN
 
 
@@ -44,7 +44,7 @@ class SiteHandlers:
     def __init__(self, services: Services) -> None:
         self._services = services
 
-    async def ls(self, call: Call) -> dict[str, Any]:
+    async def ls(self, call: Call) -> SiteList:
         """List the sites that have data or nodes."""
         await self._services.read_barrier(call.query)
         state, now_ms = self._services.state, self._services.wall_ms()
@@ -55,12 +55,13 @@ class SiteHandlers:
             if site_of[slot]:
                 members.setdefault(site_of[slot], []).append(node)
 
-        def describe(name: str) -> dict[str, Any]:
+        def describe(name: str) -> SiteSummary:
             return _describe(known.sites.get(name) or Site(name), members[name], now_ms)
 
-        return {"v": 1, "index": state.index, **await read_page(call.query, "sites", members, describe)}
+        index, page = state.index, await read_page(call.query, "sites", members, describe)
+        return SiteList(index=index, sites=page.items, next_token=page.next_token)
 
-    async def set(self, call: Call) -> dict[str, Any]:
+    async def set(self, call: Call) -> SiteWriteResponse:
         """Create or update a site. Values outside the retained periods never reach the log."""
         body: SetSiteRequest = call.body
         name, now_ms = _name(call), self._services.wall_ms()
@@ -74,47 +75,65 @@ class SiteHandlers:
             raise BadRequest(f"no value of the forecast for {name} lies in the next seven days", hint=hint)
         kept = sum(len(series.times_ms) for series in (carbon, forecast) if series)
         written = await self._services.write(SetSite(name, body.latency_ms, carbon, forecast, now_ms))
-        return {"v": 1, "site": name, "carbon_values": kept, **written}
+        return SiteWriteResponse(site=name, carbon_values=kept, **written)
 
-    async def remove(self, call: Call) -> dict[str, Any]:
+    async def remove(self, call: Call) -> SiteWriteResponse:
         """Remove a site's latencies and carbon data."""
         name = _name(call)
-        return {"v": 1, "site": name, **await self._services.write(RemoveSite(name, self._services.wall_ms()))}
+        return SiteWriteResponse(site=name, **await self._services.write(RemoveSite(name, self._services.wall_ms())))
 
-    async def set_node_facts(self, call: Call) -> dict[str, Any]:
+    async def set_node_facts(self, call: Call) -> NodeFactsResponse:
         """Set the site, price or power curve of nodes. Running allocations are not moved."""
         body: NodeFactsRequest = call.body
         written = await self._services.write(SetNodeFacts(body.nodes, body.facts, body.clear))
-        return {"v": 1, "nodes": list(body.nodes), **written}
+        return NodeFactsResponse(nodes=list(body.nodes), **written)
 
 
 def routes(services: Services) -> list[Route]:
     """Return the routes for sites and node facts."""
     sites = SiteHandlers(services)
     return [
-        read("/v1/sites", sites.ls, "List sites with their nodes, latencies and carbon intensity.", query=ListQuery),
-        write("/v1/sites/{site}", sites.set, "Update a site's latencies or carbon data.", body=SetSiteRequest),
-        write("/v1/sites/{site}/remove", sites.remove, "Remove a site's latencies and carbon data."),
+        read(
+            "/v1/sites",
+            sites.ls,
+            "List sites with their nodes, latencies and carbon intensity.",
+            query=ListQuery,
+            returns=SiteList,
+        ),
+        write(
+            "/v1/sites/{site}",
+            sites.set,
+            "Update a site's latencies or carbon data.",
+            body=SetSiteRequest,
+            returns=SiteWriteResponse,
+        ),
+        write(
+            "/v1/sites/{site}/remove",
+            sites.remove,
+            "Remove a site's latencies and carbon data.",
+            returns=SiteWriteResponse,
+        ),
         write(
             "/v1/node-facts",
             sites.set_node_facts,
             "Set the site, price or power curve of nodes.",
             body=NodeFactsRequest,
             errors=(*WRITE_ERRORS, NodeNotFound),
+            returns=NodeFactsResponse,
         ),
     ]
 
 
-def _describe(site: Site, nodes: list[str], now_ms: int) -> dict[str, Any]:
-    return {
-        "site": site.name,
-        "nodes": nodes[:NAMES_LISTED_MAX],
-        "node_count": len(nodes),
-        "latency_ms": site.latency_ms,
-        "grams_per_kwh": site.intensity(now_ms),
-        "measured_ms": max(site.carbon.times_ms, default=None),
-        "forecast_until_ms": max(site.forecast.times_ms, default=None),
-    }
+def _describe(site: Site, nodes: list[str], now_ms: int) -> SiteSummary:
+    return SiteSummary(
+        site=site.name,
+        nodes=nodes[:NAMES_LISTED_MAX],
+        node_count=len(nodes),
+        latency_ms=site.latency_ms,
+        grams_per_kwh=site.intensity(now_ms),
+        measured_ms=max(site.carbon.times_ms, default=None),
+        forecast_until_ms=max(site.forecast.times_ms, default=None),
+    )
 
 
 def _name(call: Call) -> str:

@@ -16,6 +16,7 @@ from types import SimpleNamespace
 import aiohttp
 import pytest
 from aiohttp import web
+from msgspec import to_builtins
 from prometheus_client.parser import text_string_to_metric_families
 
 from cluster.net.tcp import listen
@@ -687,7 +688,7 @@ async def test_filter_that_fails_rejects_the_request(rig):
 
 def test_traefik_gets_no_servers_for_a_route_with_a_filter():
     catalog = read_catalog(catalog_response([{}, {"name": "guarded", "filter": filter_of()}], {"web": [8000]}))
-    services = traefik_config(catalog, lambda _: True)["http"]["services"]
+    services = to_builtins(traefik_config(catalog, lambda _: True))["http"]["services"]
     assert "weighted" in services["default_web_route"]
     assert services["default_guarded_route"] == {"loadBalancer": {"passHostHeader": True}}
 

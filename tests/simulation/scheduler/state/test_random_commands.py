@@ -411,14 +411,14 @@ class RandomCommands(RuleBasedStateMachine):
     @invariant()
     def allocated_capacity_matches_the_attempts(self) -> None:
         for shown in self.state.nodes():
-            held = [fields for fields in self.cache.values() if fields["node"] == shown["id"]]
-            for key, amount in shown["allocated"].items():
+            held = [fields for fields in self.cache.values() if fields["node"] == shown.id]
+            for key, amount in shown.allocated.items():
                 assert amount == sum(fields["requests"].get(key, 0) for fields in held)
             ports = [port for fields in held for port in fields["ports"]]
             assert len(ports) == len(set(ports)), "a port has one holder"
-            detail = self.state.node(shown["id"])
+            detail = self.state.node(shown.id)
             assert detail is not None
-            assert sorted(detail["ports"], key=str) == sorted(ports, key=str)
+            assert sorted(detail.ports, key=str) == sorted(ports, key=str)
 
     @invariant()
     def the_queues_hold_exactly_what_the_rule_says(self) -> None:

@@ -16,6 +16,7 @@ from scheduler.api.security.access import HIDDEN, admitted_job, check_existing_j
 from scheduler.api.security.tokens import CreateTokenRequest, StoredTokens, TokenHandlers
 from scheduler.fsm import FSM
 from scheduler.model.commands import ApiToken, CreateApiToken, RevokeApiToken
+from scheduler.model.responses.tokens import TokenCreatedResponse
 from scheduler.replication.proposals import Applied
 from tests.support.api_calls import api_call
 from tests.support.limits import shrink
@@ -49,7 +50,7 @@ class LaggingReplica:
         index = self.world.state.index + len(self.unapplied)
         return Applied(index, 1, SimpleNamespace(code="", index=index))
 
-    async def issue(self) -> dict[str, Any]:
+    async def issue(self) -> TokenCreatedResponse:
         return await TokenHandlers(self.services).create(api_call(body=CreateTokenRequest("ci", "submit")))
 
     def admit(self, token: str, *, audited: bool = False) -> Any:
@@ -67,18 +68,18 @@ async def test_a_lagging_replica_accepts_a_new_token_and_refuses_a_revoked_one(c
             await replica.barrier(timeout_s=1)
 
     made = await replica.issue()
-    await request(made["token"])
-    replica.unapplied.append(RevokeApiToken(made["id"]))
+    await request(made.token)
+    replica.unapplied.append(RevokeApiToken(made.id))
     with pytest.raises(Unauthorized, match="revoked"):
-        await request(made["token"])
+        await request(made.token)
     assert len(served) == (1 if change else 2), "a change is not begun, and a read's result is withheld"
 
 
 async def test_a_delayed_duplicate_does_not_revive_a_revoked_token() -> None:
     replica = LaggingReplica()
     made = await replica.issue()
-    replica.unapplied += [RevokeApiToken(made["id"]), replica.unapplied[0]]
-    assert await StoredTokens(replica.services).find(made["token"]) is None
+    replica.unapplied += [RevokeApiToken(made.id), replica.unapplied[0]]
+    assert await StoredTokens(replica.services).find(made.token) is None
 
 
 async def test_unknown_tokens_cannot_use_up_the_read_barriers(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -29,4 +29,4 @@ class JoiningReplica:
 async def test_token_from_a_joining_replica_exceeds_all_earlier_tokens() -> None:
     call: Any = SimpleNamespace(path={"lock": "db"}, body=AcquireRequest("s", 1))
     services: Any = JoiningReplica()
-    assert (await LockHandlers(services).acquire(call))["token"] == "3:70"
+    assert (await LockHandlers(services).acquire(call)).token == "3:70"

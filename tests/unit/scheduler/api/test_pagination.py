@@ -166,6 +166,6 @@ async def test_page_ends_at_its_size_limit_and_a_filtered_one_may_be_empty(monke
     monkeypatch.setattr(services, "CHUNK_KEYS", 100)
     keys = [f"{number:04}" for number in reversed(range(COUNT))]
     large = await read_page(PageQuery(), "items", keys, lambda _: "x" * (services.PAGE_BYTES_MAX // 2))
-    assert large["next_token"] == page_token("items", "0001")
+    assert large.next_token == page_token("items", "0001")
     empty = await read_page(PageQuery(), "items", keys, lambda _: None)
-    assert (bytes(empty["items"]), empty["next_token"]) == (b"[]", page_token("items", f"{PAGE_ITEMS_MAX - 1:04}"))
+    assert (empty.items, empty.next_token) == ([], page_token("items", f"{PAGE_ITEMS_MAX - 1:04}"))

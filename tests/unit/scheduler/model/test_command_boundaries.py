@@ -176,7 +176,7 @@ def apply_and_use(data: bytes) -> None:
         assert next_ms(CronSchedule("* * * * *"), max(record.status.run_ms, record.status.time_ms))
         msgspec.json.encode((result.changes, state.job(record.id), explain(state, record.id, world.now_ms)))
     for node in state.nodes():
-        decode_frame(encode_frame(Frame("", 0, 0, Desired(1, 1, *state.desired_for(node["id"])))))
+        decode_frame(encode_frame(Frame("", 0, 0, Desired(1, 1, *state.desired_for(node.id)))))
     FSM().restore(state.index, 1, state.freeze().chunks())
 
 

@@ -13,6 +13,7 @@ from scheduler.errors import JobFileError
 from scheduler.explain.placement import explain
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.model.commands import Plan
+from scheduler.model.responses.nodes import DrainBlocker
 from scheduler.model.types import Gpus, UpdatePolicy
 from scheduler.planner.planner import Planner, make_plan
 from scheduler.state.apply.deployment import rollout_due
@@ -194,7 +195,7 @@ def test_drain_respects_the_budget_and_continues_as_replacements_run() -> None:
         look(world)
         assert running(world) >= 3
         act(world)
-    assert world.state.node("a1")["allocations"] == []  # type: ignore[index]
+    assert world.state.node("a1").allocations == []
 
 
 def test_a_drain_waits_for_a_budget_that_allows_nothing_until_that_changes() -> None:
@@ -319,9 +320,9 @@ def test_explanations_name_the_blocking_budget() -> None:
     world = guarded("a1", replicas=2, needed=2)
     world.submit(job("high", cpu_millicores=500, priority=9))
     world.cordon("a1", "draining")
-    node = world.state.node("a1") or {}
-    assert node["waits_for"] == [
-        {"job": "default/low", "allocations": 2, "why": "its disruption budget: 2 available, 2 required"}
+    node = world.state.node("a1")
+    assert node.waits_for == [
+        DrainBlocker(job="default/low", allocations=2, why="its disruption budget: 2 available, 2 required")
     ]
     assert "2 on a1, which is draining: its disruption budget: 2 available, 2 required" in why(world, "low")
     world.cordon("a1", "ready")

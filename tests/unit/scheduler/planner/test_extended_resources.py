@@ -84,12 +84,12 @@ def test_only_nodes_with_enough_free_capacity_are_chosen() -> None:
     )
     node = world.state.node("a2")
     assert node is not None
-    assert node["allocated"] == {
+    assert node.allocated == {
         "cpu_millicores": 100, "memory_bytes": 64 << 20, "pids": 64, "storage_bytes": 4 * GIB, FPGA: 2
     }  # fmt: skip
     world.stop()
     world.ends("default/web.0", STOPPED)
-    assert world.state.node("a2")["allocated"].get(FPGA, 0) == 0  # type: ignore[index]
+    assert world.state.node("a2").allocated.get(FPGA, 0) == 0
 
 
 def test_the_nearest_node_is_one_that_has_the_resource() -> None:
@@ -137,7 +137,7 @@ def test_tcp_and_udp_ports_with_one_number_do_not_conflict() -> None:
     assert [world.state_of(f"default/{name}.0") for name in ("dns", "late", "web")] == ["placed", "pending", "placed"]
     node = world.state.node("a1")
     assert node is not None
-    assert node["ports"] == [53, 80, "53/UDP"]
+    assert node.ports == [53, 80, "53/UDP"]
     change = explained(world, "default/late")["nearest"]["change"]
     assert change == "free port 53/UDP on a1 (held by default/dns.0)"
     assert world.plan(world.at("default/late.0", "a1")).refused[0].reason == "port 53/UDP is taken on the node"

@@ -101,10 +101,10 @@ def test_attempt_without_ports_is_an_endpoint_from_its_report_until_its_exit() -
     world.report(WEB_0, "running", ready=False)
     assert addresses(reader) == [world.formatted(WEB_0)["address"]] == ["10.9.0.2"]
     assert Reader(CatalogFeed(restored(world))).read().endpoints == reader.catalog.endpoints
-    assert restored(world).node("a1")["free_addresses"] == 4
+    assert restored(world).node("a1").free_addresses == 4
     world.ends(WEB_0)
     assert addresses(reader) == []
-    assert world.state.node("a1")["free_addresses"] == 5
+    assert world.state.node("a1").free_addresses == 5
 
 
 @pytest.mark.parametrize("address", ["10.9.0.10", "8.8.8.8", "10.9.0.0", "10.9.0.1", "10.9.0.7"])

@@ -66,7 +66,7 @@ def test_reading_does_not_change_the_digest() -> None:
 def replayed_free(world: World) -> tuple[int, ...]:
     node = replayed(world).node("a1")
     assert node is not None
-    return tuple(node["capacity"][key] - node["allocated"][key] for key in ("cpu_millicores", "memory_bytes", "pids"))
+    return tuple(node.capacity[key] - node.allocated[key] for key in ("cpu_millicores", "memory_bytes", "pids"))
 
 
 def test_digest_changes_with_every_entry() -> None:

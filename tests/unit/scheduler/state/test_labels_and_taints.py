@@ -15,6 +15,7 @@ from scheduler.engine.rules.taints import is_tolerated, tolerates
 from scheduler.errors import CommandRejected, LabelReserved
 from scheduler.explain.placement import explain
 from scheduler.model import commands
+from scheduler.model.responses.nodes import NodeResponse
 from scheduler.model.types import (
     DISK_PRESSURE,
     OUT_OF_SERVICE,
@@ -44,7 +45,7 @@ def label(world: World, node: str, remove: tuple[str, ...] = (), **labels: str) 
     return world.apply(commands.SetNodeLabels(node, labels, remove, world.now_ms))
 
 
-def shown(world: World, node: str) -> dict[str, Any]:
+def shown(world: World, node: str) -> NodeResponse:
     found = world.state.node(node)
     assert found is not None
     return found
@@ -230,15 +231,15 @@ def test_reregistration_replaces_agent_labels_and_taints_but_keeps_operator_ones
     register({"disk": "ssd", "zone": "x"}, DB)
     label(world, "a1", zone="y", rack="7")
     taint(world, "a1", Taint("slow", "", PREFER))
-    assert shown(world, "a1")["labels"] == {"disk": "ssd", "zone": "y", "rack": "7", "skerry/node": "a1"} | POOL
-    assert shown(world, "a1")["taints"] == ["dedicated=db:NoSchedule", "slow:PreferNoSchedule"]
+    assert shown(world, "a1").labels == {"disk": "ssd", "zone": "y", "rack": "7", "skerry/node": "a1"} | POOL
+    assert shown(world, "a1").taints == ["dedicated=db:NoSchedule", "slow:PreferNoSchedule"]
     assert label(world, "a1", remove=("disk",)).code == "bad-node-mark"
     assert taint(world, "a1", remove=(("dedicated", ""),)).code == "bad-node-mark"
     assert register({"disk": "hdd"}).outcome == "updated"
-    assert shown(world, "a1")["labels"] == {"disk": "hdd", "zone": "y", "rack": "7", "skerry/node": "a1"} | POOL
-    assert shown(world, "a1")["taints"] == ["slow:PreferNoSchedule"]
+    assert shown(world, "a1").labels == {"disk": "hdd", "zone": "y", "rack": "7", "skerry/node": "a1"} | POOL
+    assert shown(world, "a1").taints == ["slow:PreferNoSchedule"]
     assert label(world, "a1", remove=("zone",)).outcome == "unlabelled"
-    assert "zone" not in shown(world, "a1")["labels"]
+    assert "zone" not in shown(world, "a1").labels
     assert label(world, "a1", **{"skerry/node": "liar"}).code == "bad-node-mark"
     assert label(world, "nobody", a="b").code == "no-such-node"
 

@@ -11,6 +11,7 @@ from cluster.config.quantities import UnitError
 from scheduler.explain.placement import explain
 from scheduler.fsm import FSM
 from scheduler.model import commands
+from scheduler.model.responses.namespaces import NamespaceSummary
 from scheduler.state.tables.namespaces import format_amount, parse_amount
 from scheduler.state.views import cluster_capacity, namespace, namespace_names
 from tests.support.scheduler_world import GIB, MIB, World, job
@@ -156,12 +157,16 @@ def test_namespaces_are_listed_with_quota_use_and_share():
     world.schedule()
     store = world.state.store
     assert [namespace(store, name, cluster_capacity(store)) for name in sorted(namespace_names(store))] == [
-        {
-            "namespace": "team", "weight": 2, "quota": {"memory": "1Gi"}, "share_percent": 50.0,
-            "minimum_isolation": "container", "limits": ANY,
-            "used": {"cpu": "200m", "memory": "512Mi", "pids": "20", "allocations": "2"},
-        }
-    ]  # fmt: skip
+        NamespaceSummary(
+            namespace="team",
+            weight=2,
+            quota={"memory": "1Gi"},
+            share_percent=50.0,
+            minimum_isolation="container",
+            limits=ANY,
+            used={"cpu": "200m", "memory": "512Mi", "pids": "20", "allocations": "2"},
+        )
+    ]
 
 
 @pytest.mark.parametrize(

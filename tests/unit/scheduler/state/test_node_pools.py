@@ -227,12 +227,12 @@ def test_overallocated_node_is_reported() -> None:
     world.schedule()
     node = world.state.node("a1")
     assert node is not None
-    assert (node["pool"], node["overallocated"]) == ("default", [])
-    assert (node["capacity"]["cpu_millicores"], node["offered"]["cpu_millicores"]) == (1000, 2000)
+    assert (node.pool, node.overallocated) == ("default", [])
+    assert (node.capacity["cpu_millicores"], node.offered["cpu_millicores"]) == (1000, 2000)
     world.apply(commands.RemovePool("default", 0))
     node = world.state.node("a1")
     assert node is not None
-    assert (node["overallocated"], node["offered"]) == (["cpu"], node["capacity"])
+    assert (node.overallocated, node.offered) == (["cpu"], node.capacity)
     world.submit(job("late"))
     assert world.schedule().placed == ()
     found = explain(world.state, "default/late", 0)

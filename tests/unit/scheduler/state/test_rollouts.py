@@ -12,6 +12,7 @@ from chaos.mutations import apply_mutations
 from scheduler.errors import JobFileError
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.model import commands
+from scheduler.model.responses.nodes import DisplacedJob
 from scheduler.model.types import (
     AT_ONCE,
     LabelSelector,
@@ -270,7 +271,7 @@ def test_drain_moves_one_allocation_at_a_time() -> None:
         cluster.now_ms += 1_000
     assert cluster.running() == 4
     assert cluster.state.desired_for("a1") == ((), ())
-    assert cluster.state.node("a1")["state"] == "draining"  # type: ignore[index]
+    assert cluster.state.node("a1").state == "draining"
 
 
 def test_affine_allocations_leave_a_drained_rack_together_or_not_at_all() -> None:
@@ -284,8 +285,8 @@ def test_affine_allocations_leave_a_drained_rack_together_or_not_at_all() -> Non
     home = cluster.formatted(f"{WEB}.0")["node"]
     cluster.cordon(home, "draining")
     cluster.settle()
-    (waits,) = cluster.state.node(home)["waits_for"]  # type: ignore[index]
-    assert waits["why"].endswith("pod affinity keeps them together: with strategy Recreate all would move at once")
+    (waits,) = cluster.state.node(home).waits_for
+    assert waits.why.endswith("pod affinity keeps them together: with strategy Recreate all would move at once")
     cluster.submit(replace(together, update=AT_ONCE))
     cluster.settle()
     assert {cluster.formatted(f"{WEB}.{n}")["node"] for n in range(4)} == {"a1", "b1"} - {home}
@@ -303,7 +304,7 @@ def test_drained_service_is_displaced_until_its_replacement_is_ready() -> None:
     cluster = Cluster("a1")
 
     def displaced() -> Any:
-        return (cluster.state.node("a1", cluster.now_ms) or {})["displaced"]
+        return cluster.state.node("a1", cluster.now_ms).displaced
 
     cluster.cordon("a1", "draining")
     assert displaced() == []
@@ -313,12 +314,12 @@ def test_drained_service_is_displaced_until_its_replacement_is_ready() -> None:
     cluster.cordon("a1", "draining")
     assert displaced() == []
     cluster.settle(seconds=2)
-    assert displaced() == [{"job": WEB, "allocations": 1}]
+    assert displaced() == [DisplacedJob(job=WEB, allocations=1)]
     cluster.register("a2")
     assert cluster.schedule().placed
-    assert displaced() == [{"job": WEB, "allocations": 1}]
+    assert displaced() == [DisplacedJob(job=WEB, allocations=1)]
     cluster.nodes_act()
-    assert displaced() == [{"job": WEB, "allocations": 1}]
+    assert displaced() == [DisplacedJob(job=WEB, allocations=1)]
     cluster.now_ms += ROLLING.ready_ms
     assert displaced() == []
 
@@ -328,7 +329,7 @@ def test_drained_service_stays_displaced_while_its_replacement_crashes(ready_ms:
     cluster, allocation = Cluster("a1"), f"{WEB}.0"
 
     def displaced() -> Any:
-        return (cluster.state.node("a1", cluster.now_ms) or {})["displaced"]
+        return cluster.state.node("a1", cluster.now_ms).displaced
 
     cluster.submit(replace(web("1", 1, ready_ms=ready_ms), backoff_limit=backoff_limit))
     cluster.settle(seconds=8)
@@ -342,7 +343,7 @@ def test_drained_service_stays_displaced_while_its_replacement_crashes(ready_ms:
         assert displaced() or not (crashes or ready_ms)
         cluster.ends(allocation, BAD)
         cluster.now_ms += 600_000
-        assert displaced() == [{"job": WEB, "allocations": 1}]
+        assert displaced() == [DisplacedJob(job=WEB, allocations=1)]
         cluster.restart()
     cluster.stop()
     assert displaced() == []

@@ -137,7 +137,7 @@ def test_selector_service_follows_labels_and_warns_about_missing_ports() -> None
     world.schedule()
     world.runs("default/web.0")
     assert reader.backends("front") == ["web-0"]
-    (warning,) = reader.feed.detail(reader.catalog.services["default/front"])["warnings"]
+    (warning,) = reader.feed.warnings(reader.catalog.services["default/front"])
     assert "default/mute" in warning
     assert "port http/TCP" in warning
     world.submit(job(labels={"app": "blog"}))
@@ -175,7 +175,7 @@ def test_numeric_target_port_needs_a_declaration_only_on_the_host_network() -> N
     put(world)
     world.submit(job("bridged", labels={"app": "shop"}, ports=[]))
     world.submit(job("hosted", labels={"app": "shop"}, ports=[], network="host"))
-    (warning,) = reader.feed.detail(reader.read().services["default/front"])["warnings"]
+    (warning,) = reader.feed.warnings(reader.read().services["default/front"])
     assert "default/hosted" in warning
 
 

@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from scheduler.model.responses.nodes import DisplacedJob, NodeResponse, TiedAllocation
 from tests.unit.chaos.checkers.test_against_fsm import Told
 from tests.unit.scheduler.state.test_job_kinds import running, settle, spec
 
@@ -19,7 +20,7 @@ def affinity(field: str, key: str, *nodes: str) -> dict[str, Any]:
     return {"affinity": {"nodeAffinity": {REQUIRED: {"nodeSelectorTerms": [term]}}}}
 
 
-def drained(**jobs: dict[str, Any]) -> tuple[Told, dict[str, Any]]:
+def drained(**jobs: dict[str, Any]) -> tuple[Told, NodeResponse]:
     """Run the jobs on a1, add a2, drain a1 and describe it."""
     world = Told()
     world.register("a1", labels={"disk": "ssd"})
@@ -29,7 +30,7 @@ def drained(**jobs: dict[str, Any]) -> tuple[Told, dict[str, Any]]:
     world.register("a2")
     world.cordon("a1", "draining")
     settle(world)
-    return world, world.state.node("a1", world.now_ms) or {}
+    return world, world.state.node("a1", world.now_ms)
 
 
 @pytest.mark.parametrize(
@@ -45,8 +46,8 @@ def drained(**jobs: dict[str, Any]) -> tuple[Told, dict[str, Any]]:
 )
 def test_drain_stops_and_names_all_tied_allocations(fields: dict[str, Any], why: str) -> None:
     world, node = drained(db={"replicas": 3, **fields})
-    assert (node["allocations"], node["displaced"]) == ([], [])
-    assert node["tied"] == [{"allocation": f"default/db.{ordinal}", "why": why} for ordinal in range(3)]
+    assert (node.allocations, node.displaced) == ([], [])
+    assert node.tied == [TiedAllocation(allocation=f"default/db.{ordinal}", why=why) for ordinal in range(3)]
     assert world.finding("surge-limits").ok is not False
     world.cordon("a1", "ready")
     settle(world)
@@ -56,7 +57,7 @@ def test_drain_stops_and_names_all_tied_allocations(fields: dict[str, Any], why:
 def test_allocation_that_must_run_beside_a_tied_one_is_tied() -> None:
     term = {"topologyKey": "skerry/node", "labelSelector": {"matchLabels": {"app": "db"}}}
     _, node = drained(db=VOLUME | {"labels": {"app": "db"}}, proxy={"affinity": {"podAffinity": {REQUIRED: [term]}}})
-    assert node["tied"][1] == {"allocation": "default/proxy.0", "why": "its pod affinity to default/db"}
+    assert node.tied[1] == TiedAllocation(allocation="default/proxy.0", why="its pod affinity to default/db")
 
 
 @pytest.mark.parametrize(
@@ -64,13 +65,13 @@ def test_allocation_that_must_run_beside_a_tied_one_is_tied() -> None:
 )
 def test_allocation_that_lacks_another_node_is_not_tied(fields: dict[str, Any]) -> None:
     _, node = drained(web=fields)
-    assert (node["displaced"], node["tied"]) == ([{"job": "default/web", "allocations": 1}], [])
+    assert (node.displaced, node.tied) == ([DisplacedJob(job="default/web", allocations=1)], [])
 
 
 def test_disruption_budget_still_blocks_the_drain_of_tied_allocations() -> None:
     _, node = drained(db=VOLUME | {"replicas": 2, "disruptionBudget": {"maxUnavailable": 1}})
-    assert (len(node["allocations"]), len(node["tied"])) == (1, 1)
-    assert "disruption budget" in node["waits_for"][0]["why"]
+    assert (len(node.allocations), len(node.tied)) == (1, 1)
+    assert "disruption budget" in node.waits_for[0].why
 
 
 def test_two_drains_do_not_take_down_two_members_with_volumes() -> None:

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+from msgspec import to_builtins
+
 from scheduler.model import commands
+from scheduler.model.responses.nodes import NodeIsolation
 from tests.support.scheduler_world import GIB, LOST, World, job
 from tests.support.state_queries import next_due_ms
 
@@ -57,7 +60,7 @@ def test_shrunken_node_keeps_its_attempts_and_takes_no_new_work() -> None:
     assert done.outcome == "updated"
     node = world.state.node("a1")
     assert node is not None
-    assert (node["capacity"]["cpu_millicores"], node["allocated"]["cpu_millicores"]) == (150, 200)
+    assert (node.capacity["cpu_millicores"], node.allocated["cpu_millicores"]) == (150, 200)
     world.submit(job("more"))
     assert world.plan(world.at("default/more.0", "a1")).refused[0].code == "no-cpu"
     assert world.schedule().placed == ()
@@ -72,7 +75,7 @@ def test_a_cordoned_node_keeps_its_work_and_gets_no_more() -> None:
     assert len(world.state.desired_for("a1")[0]) == 2
     assert world.cordon("a1").outcome == "unchanged"
     assert world.register("a1", incarnation="i2").ok
-    assert world.state.node("a1")["state"] == "cordoned"  # type: ignore[index]
+    assert world.state.node("a1").state == "cordoned"
     world.cordon("a1", "ready")
     assert len(world.schedule().placed) == 1
 
@@ -93,8 +96,8 @@ def test_unknown_node_has_no_assignments() -> None:
 def test_nodes_are_shown_with_the_documented_keys() -> None:
     world = filled()
     (shown,) = world.state.nodes()
-    assert {"id", "state", "owner", "isolation", "capacity", "allocated"} <= shown.keys()
-    assert shown["isolation"] == {"level": "full", "why": ""}
+    assert {"id", "state", "owner", "isolation", "capacity", "allocated"} <= to_builtins(shown).keys()
+    assert shown.isolation == NodeIsolation(level="full", why="")
     detail = world.state.node("a1")
     assert detail is not None
-    assert [item["id"] for item in detail["allocations"]] == ["default/web.0", "default/web.1"]
+    assert [item["id"] for item in detail.allocations] == ["default/web.0", "default/web.1"]

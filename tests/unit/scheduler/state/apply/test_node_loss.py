@@ -60,7 +60,7 @@ def test_attempts_on_a_lost_node_become_unknown_and_keep_their_capacity() -> Non
     assert (kind, fields["do"], fields["node"], fields["unknown"]) == ("node", "lost", node, 1)
     shown = made.state.node(node)
     assert shown is not None
-    assert shown["state"] == "lost"
+    assert shown.state == "lost"
     assert made.lose(node).refused == ((node, "node-lost"),), "once is enough"
 
 
@@ -89,7 +89,7 @@ def test_a_stop_allocation_is_placed_elsewhere_at_once() -> None:
     assert (allocation, attempt) == (WEB, 2)
     assert node_of(made) == other(node)
     assert made.free(node) != made.free(other(node)) or made.free(node)[0] == 3900, "both are booked"
-    assert [row["id"] for row in (made.state.node(node) or {})["allocations"]] == [WEB]
+    assert [row["id"] for row in made.state.node(node).allocations] == [WEB]
 
 
 def test_nothing_is_placed_on_a_lost_node() -> None:
@@ -310,7 +310,7 @@ def test_a_cordoned_node_that_was_lost_comes_back_cordoned() -> None:
     made.cordon(node)
     made.lose(node)
     made.register(node)
-    assert (made.state.node(node) or {})["state"] == "cordoned"
+    assert made.state.node(node).state == "cordoned"
 
 
 @pytest.mark.parametrize("spec", [{}, {"on_disconnect": "stop"}])
@@ -364,7 +364,7 @@ def test_removed_node_disappears_and_its_allocations_are_placed_elsewhere() -> N
     made.lose(node)
     assert remove(made, node).outcome == "removed"
     assert (made.state.registration(node), made.state.node(node)) == (None, None)
-    assert [shown["id"] for shown in made.state.nodes()] == [other(node)]
+    assert [shown.id for shown in made.state.nodes()] == [other(node)]
     made.now_ms += 60_000  # it is an attempt that was lost, and the next one backs off
     [(allocation, attempt, _)] = made.schedule().placed
     assert (allocation, attempt, node_of(made)) == (WEB, 2, other(node))
@@ -374,7 +374,7 @@ def test_removed_node_disappears_and_its_allocations_are_placed_elsewhere() -> N
     assert [each["node"] for each in said["nodes"]] == [other(node)]
     again = FSM()
     again.restore(made.state.index, 1, made.state.freeze().chunks())
-    assert [shown["id"] for shown in again.nodes()] == [other(node)]
+    assert [shown.id for shown in again.nodes()] == [other(node)]
     assert remove(made, node).code == "no-such-node"
 
 

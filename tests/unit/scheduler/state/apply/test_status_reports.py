@@ -57,7 +57,7 @@ def test_only_the_exit_report_frees_capacity() -> None:
     done = world.ends("default/web.0", STOPPED)
     assert world.free(node) == (4000, 4 << 30, 1000)
     assert [(kind, fields["do"]) for kind, fields in done.changes] == [("place", "release")]
-    assert world.state.node(node)["ports"] == []  # type: ignore[index]
+    assert world.state.node(node).ports == []
 
 
 def test_a_repeated_or_older_report_is_stale() -> None:

@@ -39,7 +39,7 @@ def world() -> Sharded:
 def test_there_are_no_owners_before_the_first_epoch(world: Sharded) -> None:
     assert world.state.store.shards.epoch == 0
     assert world.owner("a1") is None
-    assert [node["owner"] for node in world.state.nodes()] == [None] * 12
+    assert [node.owner for node in world.state.nodes()] == [None] * 12
 
 
 def test_set_owners_requires_the_next_epoch(world: Sharded) -> None:
@@ -47,7 +47,7 @@ def test_set_owners_requires_the_next_epoch(world: Sharded) -> None:
     assert (granted.ok, granted.epoch, granted.owners) == (True, 1, ALL)
     ((kind, fields),) = granted.changes
     assert (kind, fields["owners"], fields["epoch"], fields["by"]) == ("shard", list(ALL), 1, "n1")
-    assert {node["owner"] for node in world.state.nodes()} == set(ALL)
+    assert {node.owner for node in world.state.nodes()} == set(ALL)
     assert fields["probes"] == [world.owner(key) for key in PROBES]
     for epoch in (0, 1, 3):
         assert world.own("n1", epoch=epoch).code == "stale-epoch"
