@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final, assert_never
 
-from scheduler.features.autoscaling.table import GatewayTable
+from scheduler.features.autoscaling import rules as autoscaling
 from scheduler.features.deadlines import rules as deadlines
 from scheduler.features.learning import rules as learning
 from scheduler.features.rebalancing import rules as rebalancing
@@ -80,11 +80,11 @@ class FSM(ClusterState):
             case commands.ScaleJob():
                 return job_lifecycle.scale(store, index, command)
             case commands.AutoscaleJob():
-                return job_lifecycle.autoscale(store, index, command)
+                return autoscaling.autoscale(store, index, command)
             case commands.AddGateway():
-                return store.feature(GatewayTable).add(index, command)
+                return autoscaling.add_gateway(store, index, command)
             case commands.RemoveGateway():
-                return store.feature(GatewayTable).remove(index, command)
+                return autoscaling.remove_gateway(store, index, command)
             case commands.RestartJob():
                 return job_lifecycle.restart(store, index, command)
             case commands.MergeProvisional():

@@ -396,7 +396,7 @@ ALL = (
     Mutation(
         "stale-scaling-applied",
         "a job can be edited or scaled between the autoscaler's decision and its commit",
-        _REPLICA, "scheduler.state.apply.job_lifecycle", "is_outdated", autoscaling.never_outdated,
+        _REPLICA, "scheduler.features.autoscaling.rules", "is_outdated", autoscaling.never_outdated,
         "scaling-decision-current",
     ),
     Mutation(

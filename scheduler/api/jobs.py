@@ -334,10 +334,11 @@ class JobHandlers:
         merges = hide_others(call.caller, state.store, merge_history(state.store, key))
         if revisions is None and not merges:
             raise self._services.job_not_found(key)
-        job = state.store.jobs.get(key)
-        decisions = () if job is None else state.store.jobs.decisions.get(job.number, ())
-        scaling = {"scaling": msgspec.to_builtins(decisions[::-1])} if decisions else {}
-        return {"v": 1, "index": state.index, "job": key, "revisions": revisions or [], "merges": merges, **scaling}
+        history = {"v": 1, "index": state.index, "job": key, "revisions": revisions or [], "merges": merges}
+        if (job := state.store.jobs.get(key)) is not None:
+            for feature in state.store.features:
+                history |= feature.describe_history(job)
+        return history
 
     async def ls(self, call: Call) -> dict[str, Any]:
         """List one page of jobs, optionally filtered by namespace and state."""

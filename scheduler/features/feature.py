@@ -63,7 +63,7 @@ class Feature:
         """Create the feature's tables and its hooks into apply. Forks and dry runs have stores of their own."""
         return FeatureState()
 
-    async def explain_job(self, job: JobRecord) -> Mapping[str, object]:
+    async def explanation_fields(self, job: JobRecord) -> Mapping[str, object]:
         """Return the fields of a job's explanation that the replicated state alone cannot supply."""
         return {}
 

@@ -310,7 +310,7 @@ class Replica:
             self.scheduling.applied,
             self.node_leases.applied,
             self.client_leases.applied,
-            self.clients.applied,
+            self.services.clients.applied,
             *(controller.applied for controller in self.controllers),
         ]
         leader_tasks = [self.shard_controller.run, self.node_leases.run, self.client_leases.run]
@@ -565,8 +565,8 @@ class Replica:
             share=lambda: len(self.state.store.nodes.slot_of) / max(1, len(self.state.store.shards.owners)),
             now_s=self._now_s,
         )
-        self.agents = AgentRelay(others=self._peer_ids, sessions=self.sessions, peers=self.links)
-        self.members = Members(
+        agents = AgentRelay(others=self._peer_ids, sessions=self.sessions, peers=self.links)
+        membership = Members(
             node=self.node,
             driver=self.driver,
             proposer=self.proposals,
@@ -574,29 +574,29 @@ class Replica:
             now_ns=self._clock.now_ns,
             on_removed=self._issuer.revoke_replica if self._issuer else None,
         )
-        self.clients = ClientSessions(
+        clients = ClientSessions(
             state=self.state, proposer=self.proposals, renewals=self.client_renewals, wall_ms=self._wall_ms
         )
         usage = UsageFeed(self.replicas, self.state, self.sessions.heartbeats)
         features = self._add_features(usage)
         self.services = Services(
-            explainers=[feature.explain_job for feature in features],
+            explainers=[feature.explanation_fields for feature in features],
             catalog=self.sessions.publisher,
             node=self.node,
             state=self.state,
             proposer=self.proposals,
             health=self.health,
             usage=UsageHandlers(self.state, usage, self.sessions.metrics),
-            agents=self.agents,
-            log_reader=LogReader(self.agents),
-            members=self.members,
+            agents=agents,
+            log_reader=LogReader(agents),
+            members=membership,
             snapshot=self.driver.snapshot,
             event_broker=self.event_broker,
             trace=self.tracer,
             wall_ms=self._wall_ms,
             commit_wait=self.commit_clock.wait_past,
             check_usable=self.consistency_guard.check,
-            clients=self.clients,
+            clients=clients,
             keyring=self._keyring,
             audit=AuditReader(self.audit_log, self.replicas),
             ca_pem=self._credentials.ca_pem if self._credentials else "",
@@ -793,9 +793,9 @@ class Replica:
             case health.STATUS_RPC:
                 return await self.health.serve(sender, body)
             case relay.SESSION_REQUEST:
-                return await self.agents.serve(body)
+                return await self.services.agents.serve(body)
             case members.MEMBERS:
-                return await self.members.serve(body)
+                return await self.services.members.serve(body)
         return await self.replicas.serve(sender, method, body)
 
     def _role_changed(self, change: RoleChanged) -> None:

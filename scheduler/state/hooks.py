@@ -35,6 +35,12 @@ class FeatureState:
         """React to a submitted version or a periodic run whose allocations are queued. Return trace events."""
         return ()
 
+    def job_saved(self, job: JobRecord) -> None:
+        """Update derived indexes for a job that was saved, quarantined or loaded. Change no replicated data."""
+
+    def job_removed(self, job: JobRecord) -> None:
+        """Forget a finished job that is about to be removed."""
+
     def node_removed(self, node: str) -> None:
         """Forget a node that has been removed from the cluster."""
 
@@ -47,6 +53,10 @@ class FeatureState:
 
     def describe_node(self, node: Registration) -> Mapping[str, Any]:
         """Return the feature's fields of a node's summary in the API."""
+        return {}
+
+    def describe_history(self, job: JobRecord) -> Mapping[str, object]:
+        """Return the feature's fields of a job's history in the API."""
         return {}
 
     def describe_scheduler(self) -> Mapping[str, object]:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from ipaddress import IPv4Address
 from typing import Any, Final, Protocol, TypeVar, cast
 
@@ -90,9 +91,10 @@ class StateStore:
     """
 
     def __init__(self, features: Sequence[Callable[[StateStore], FeatureState]]) -> None:
+        store = weakref.proxy(self)  # a cycle would keep a replaced store in memory; see `cluster.runtime.collector`
         self.namespaces = NamespaceTable()
         self.usage = LimitUsage(self.namespaces)
-        self.jobs = JobTable(self.usage)
+        self.jobs = JobTable(self.usage, partial(StateStore._job_saved, store))
         self.pools = PoolTable()
         self.nodes = NodeTable(self.pools)
         self.attempts = AttemptTable()
@@ -119,15 +121,18 @@ class StateStore:
         self.bookings = Bookings(self.jobs, self.attempts, self.holds)
         self.reservations = Reservations(self.jobs, self.nodes, self.holds)
         self.failures = Failures(self.jobs, self.attempts)
-        store = weakref.proxy(self)  # a cycle would keep a replaced store in memory; see `cluster.runtime.collector`
         self.volumes = VolumeTable(self.usage, lambda allocation, epoch: store.is_live(store.find(allocation, epoch)))
         self.budgets = Budgets(self.jobs, self.attempts)
         self.features = tuple(create(store) for create in features)
         self._features_by_type = {kind: feature for feature in self.features for kind in type(feature).__mro__}
 
     def feature(self, kind: type[_Feature]) -> _Feature:
-        """Return a feature's state by its class or a base class, as in ``store.feature(GatewayTable)``."""
+        """Return a feature's state by its class or a base class, as in ``store.feature(ScalingTable)``."""
         return cast(_Feature, self._features_by_type[kind])
+
+    def _job_saved(self, job: JobRecord) -> None:
+        for feature in self.features:
+            feature.job_saved(job)
 
     def find(self, allocation: str, epoch: int) -> int:
         """Return the row of an attempt, or `NONE`."""
@@ -517,6 +522,8 @@ class StateStore:
         for job in jobs:
             self.nominations.drop_all(job.number)
             self.bookings.put(job.number, None)
+            for feature in self.features:
+                feature.job_removed(job)
             self.failures.forget(job)
             self.jobs.remove(job)
 

@@ -5,30 +5,27 @@
     gateway --report--> any replica --forward--> leader: Measurements -> Recommender -> AutoscaleJob -> Raft log
     agent --heartbeat--> its replica <--UsageFeed-- leader
 
-Measurements stay in the leader's memory. The leader also reconciles the replicas' copies of each load history,
-so that a new leader can forecast at once.
+Measurements stay in the leader's memory. Only the load `histories` for forecasts are copied to the other replicas.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Awaitable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Iterator, Sequence
 from contextlib import suppress
-from functools import lru_cache
-from itertools import accumulate, islice
+from itertools import accumulate
 from typing import Final
 
-import msgspec
-from msgspec import Struct
 from msgspec.structs import replace
 
 from raft.errors import NoQuorum
 from scheduler.controllers.leader import Controller
 from scheduler.errors import REASON_MAX, JobNotFound
+from scheduler.features.autoscaling.histories import LoadHistories
 from scheduler.features.autoscaling.measurements import FRESH_S, Attempt, Measurements, Traffic
 from scheduler.features.autoscaling.recommender import Recommendation, Recommender
-from scheduler.features.autoscaling.table import GatewayTable
+from scheduler.features.autoscaling.table import ScalingTable, autoscaled_jobs
 from scheduler.features.feature import ReplicaParts
 from scheduler.model.commands import AutoscaleJob
 from scheduler.model.features.autoscaling import (
@@ -41,13 +38,10 @@ from scheduler.model.features.autoscaling import (
     Point,
 )
 from scheduler.model.features.traffic import TrafficReport
-from scheduler.model.secrets import CONFIG_MAP, Values
 from scheduler.state.catalog import STEP_ENTRIES
 from scheduler.state.tables.jobs import JobRecord
 from scheduler.usage.feed import OfJobs, Page
-from scheduler.usage.fitting import fit_in_thread
-from scheduler.usage.forecast import Forecast, History
-from scheduler.usage.predictor import Predictor
+from scheduler.usage.forecast import Forecast
 from skerry.base.errors import SkerryError
 
 INTERVAL_S: Final = 1.0
@@ -57,16 +51,8 @@ REJECTED_S: Final = 10.0
 """How long to wait before proposing a count again that was rejected."""
 POINT_INTERVAL_S: Final = 1.9
 POINTS_KEPT: Final = 600
-HISTORIES_PER_POLL: Final = 4
 JOBS_PER_BATCH: Final = 16
 """Jobs evaluated before their decisions are committed."""
-
-
-class _Merged(Struct, frozen=True):
-    """A replica's response to the leader's histories: the results of merging them, and checksums of all its copies."""
-
-    histories: dict[str, History]
-    digests: dict[str, int]
 
 
 class _Tracked:
@@ -92,22 +78,22 @@ class Autoscaler(Controller):
         add_rpc = replica.replicas.add_rpc
         self._report_rpc = add_rpc("traffic-report", TrafficReport, None, self._serve_report, is_frequent=True)
         self._status_rpc = add_rpc("autoscaling-status", str, AutoscalingStatus, self._serve_status, is_frequent=True)
-        self._history_rpc = add_rpc("load-history", dict[str, History], _Merged, self._serve_merge, is_frequent=True)
+        self._histories = LoadHistories(replica)
         self._leading = False
         self._measurements = Measurements()
         self._tracked: dict[int, _Tracked] = {}
-        self._predictors: dict[str, Predictor] = {}
-        """On every replica, by `_history_key`."""
-        self._differing: dict[str, list[str]] = {}
-        """The histories that each replica had another copy of at its last poll."""
         self._services: tuple[int, dict[str, list[str]]] = -1, {}
         """A version of the catalog, and its services by job."""
         self.decisions = {"up": 0, "down": 0}
         """How many changes this replica has committed."""
 
+    @property
+    def _table(self) -> ScalingTable:
+        return self._state.store.feature(ScalingTable)  # a snapshot replaces the store
+
     def applied(self, index: int) -> None:
         """Wake the loop when the first job becomes autoscaled."""
-        if self._leading and not self._tracked and self._state.store.jobs.autoscaled:
+        if self._leading and not self._tracked and self._table.autoscaled:
             self._woken.set()
 
     # --- requests, on any replica -------------------------------------------------------------
@@ -118,7 +104,7 @@ class Autoscaler(Controller):
 
     async def status(self, job: JobRecord) -> AutoscalingStatus:
         """Describe a job's autoscaling. If the leader is not reachable, the measurements are left out."""
-        if not self._leading and job.number in self._state.store.jobs.autoscaled:
+        if not self._leading and job.number in self._table.autoscaled:
             with suppress(SkerryError):
                 return await self._status_rpc.ask_leader(job.id)
         return self._status(job)
@@ -133,14 +119,10 @@ class Autoscaler(Controller):
             raise JobNotFound(f"there is no job {name}", hint="see `skerry job ls`", job=name)
         return self._status(job)
 
-    async def _serve_merge(self, histories: dict[str, History]) -> _Merged:
-        merged = {key: predictor.history for key, predictor in self._merge(histories).items()}
-        return _Merged(merged, {key: predictor.digest for key, predictor in self._predictors.items()})
-
     async def _serve_report(self, report: TrafficReport) -> None:
         self._check_leading()
         jobs = self._state.store.jobs
-        if not jobs.autoscaled:
+        if not self._table.autoscaled:
             return
         self._catalog.advance(STEP_ENTRIES)
         services = self._catalog.catalog.services
@@ -149,16 +131,16 @@ class Autoscaler(Controller):
         self._measurements.add_report(self._now_s(), report.gateway, report.interval_ms / 1000, kept)
         in_use = (services[traffic.service] for traffic in kept if traffic.queued or traffic.requests)
         called = (jobs.get(name) for service in in_use for name in service.jobs)
-        if any(job is not None and not job.replicas and job.number in jobs.autoscaled for job in called):
+        if any(job is not None and not job.replicas and job.number in self._table.autoscaled for job in called):
             self._woken.set()
 
     def _status(self, job: JobRecord) -> AutoscalingStatus:
-        jobs, policy = self._state.store.jobs, job.spec.autoscaling
-        decisions = tuple(reversed(jobs.decisions.get(job.number, ())))
+        policy = job.spec.autoscaling
+        decisions = tuple(reversed(self._table.decisions.get(job.number, ())))
         status = AutoscalingStatus(job=job.id, enabled=False, replicas=job.desired, decisions=decisions)
-        if policy is None or job.number not in jobs.autoscaled:
+        if policy is None or job.number not in self._table.autoscaled:
             return status
-        predictor, tracked = self._predictor(job), self._tracked.get(job.number) or _Tracked(policy)
+        predictor, tracked = self._histories.predictor(job), self._tracked.get(job.number) or _Tracked(policy)
         return replace(
             status,
             enabled=True,
@@ -172,76 +154,10 @@ class Autoscaler(Controller):
 
     def evaluated(self) -> Iterator[tuple[JobRecord, tuple[MetricStatus, ...], Forecast | None]]:
         """Yield each job that this replica autoscales now, with its latest readings and forecast."""
-        for job in self._jobs():
+        for job in autoscaled_jobs(self._state.store):
             if (tracked := self._tracked.get(job.number)) is not None:
-                predictor = self._predictor(job)
+                predictor = self._histories.predictor(job)
                 yield job, tracked.metrics, predictor.forecast if predictor else None
-
-    def _jobs(self) -> list[JobRecord]:
-        jobs = self._state.store.jobs
-        return [jobs.by_number[number] for number in sorted(jobs.autoscaled)]
-
-    # --- usage and histories ------------------------------------------------------------------
-
-    async def _poll(self, replica: str) -> None:
-        """Sample a replica's nodes, and reconcile its histories. If it fails, its allocations count as missing."""
-        began_s = self._now_s()
-
-        def record(page: Page) -> None:
-            for sample in page.samples:
-                self._measurements.add_sample(began_s, (sample.allocation, sample.epoch), *sample.usage[:2])
-
-        measured = tuple(job.number for job in self._jobs() if _needs_usage(job))
-        requests: list[Awaitable[object]] = [self._usage.read(replica, OfJobs(measured), record)] if measured else []
-        if replica != self._replicas.node:
-            requests.append(self._reconcile_histories(replica))
-        await asyncio.gather(*requests)
-
-    def _predictor(self, job: JobRecord) -> Predictor | None:
-        policy = job.spec.autoscaling
-        if policy is None or policy.predictive is None:
-            return None
-        if (key := _history_key(job)) not in self._predictors:
-            self._predictors[key] = Predictor(policy.predictive)
-        self._predictors[key].policy = policy.predictive
-        return self._predictors[key]
-
-    def _predictive_jobs(self) -> list[tuple[JobRecord, Predictor]]:
-        return [(job, predictor) for job in self._jobs() if (predictor := self._predictor(job))]
-
-    def _merge(self, histories: Mapping[str, History]) -> dict[str, Predictor]:
-        """Merge another replica's histories, and return their predictors. Drop those of jobs that have none now."""
-        self._predictors = {_history_key(job): predictor for job, predictor in self._predictive_jobs()}
-        merged = {key: self._predictors[key] for key in histories if key in self._predictors}
-        for key, predictor in merged.items():
-            if predictor.history != histories[key]:
-                predictor.merge(histories[key], self._wall_ms())
-        return merged
-
-    async def _reconcile_histories(self, peer: str) -> None:
-        keys = [key for key in self._differing.pop(peer, ()) if key in self._predictors]
-        sent = {key: self._predictors[key].history for key in islice(keys, HISTORIES_PER_POLL)}
-        try:
-            merged = await self._history_rpc.ask(peer, sent)
-        except SkerryError:
-            return
-        self._merge(merged.histories)
-        # The histories that were just sent go last, so that a copy that never converges cannot starve the others.
-        order = dict.fromkeys(
-            [*keys[HISTORIES_PER_POLL:], *(key for key in self._predictors if key not in sent), *sent]
-        )
-        self._differing[peer] = [
-            key for key in order if key in self._predictors and merged.digests.get(key) != self._predictors[key].digest
-        ]
-
-    async def _fit(self) -> None:
-        self._merge({})
-        for job, predictor in self._predictive_jobs():
-            if (source := predictor.policy.model) is not None:
-                row = self._state.store.objects.get(CONFIG_MAP, job.namespace, source.name)
-                predictor.model = None if row is None else _config_map_values(row.payload).get(source.key)
-            if (fit := predictor.due(self._wall_ms())) is not None:
-                await fit_in_thread(predictor, fit, self._log)
 
     # --- the leader's loop --------------------------------------------------------------------
 
@@ -251,7 +167,7 @@ class Autoscaler(Controller):
         try:
             await self._loop()
         finally:
-            self._leading, self._measurements, self._tracked, self._differing = False, Measurements(), {}, {}
+            self._leading, self._measurements, self._tracked = False, Measurements(), {}
 
     async def _loop(self) -> None:
         polls: dict[str, asyncio.Task[None]] = {}
@@ -259,8 +175,9 @@ class Autoscaler(Controller):
         sampled_s = -float("inf")
         try:
             while True:
-                if not self._state.store.jobs.autoscaled:
-                    self._measurements, self._tracked, self._predictors = Measurements(), {}, {}
+                if not self._table.autoscaled:
+                    self._measurements, self._tracked = Measurements(), {}
+                    self._histories.prune()
                     await self._woken.wait()
                     continue
                 if (now_s := self._now_s()) >= sampled_s + INTERVAL_S:
@@ -271,7 +188,7 @@ class Autoscaler(Controller):
                         if replica not in polls:
                             polls[replica] = asyncio.create_task(self._poll(replica))
                     if fitting is None or not _is_running(fitting):
-                        fitting = asyncio.create_task(self._fit())
+                        fitting = asyncio.create_task(self._histories.fit())
                 await asyncio.sleep(PAUSE_S)  # the polls usually return meanwhile
                 await self._evaluate_all()
                 await self._woken.wait(max(0.0, sampled_s + INTERVAL_S - self._now_s()))
@@ -281,8 +198,22 @@ class Autoscaler(Controller):
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
 
+    async def _poll(self, replica: str) -> None:
+        """Sample a replica's nodes, and reconcile its histories. If it fails, its allocations count as missing."""
+        began_s = self._now_s()
+
+        def record(page: Page) -> None:
+            for sample in page.samples:
+                self._measurements.add_sample(began_s, (sample.allocation, sample.epoch), *sample.usage[:2])
+
+        measured = tuple(job.number for job in autoscaled_jobs(self._state.store) if _needs_usage(job))
+        requests: list[Awaitable[object]] = [self._usage.read(replica, OfJobs(measured), record)] if measured else []
+        if replica != self._replicas.node:
+            requests.append(self._histories.reconcile(replica))
+        await asyncio.gather(*requests)
+
     async def _evaluate_all(self) -> None:
-        numbers = sorted(self._state.store.jobs.autoscaled)
+        numbers = sorted(self._table.autoscaled)
         self._tracked = {number: self._tracked[number] for number in numbers if number in self._tracked}
         expired_s = -float("inf")
         for first in range(0, len(numbers), JOBS_PER_BATCH):
@@ -291,7 +222,7 @@ class Autoscaler(Controller):
                 self._measurements.expire(expired_s := self._now_s())
             services = self._services_by_job()
             for number in numbers[first : first + JOBS_PER_BATCH]:
-                if number in jobs.autoscaled:
+                if number in self._table.autoscaled:
                     with jobs.guard(job := jobs.by_number[number], "autoscaling"):
                         if (command := self._evaluate(job, services.get(job.id, ()))) is not None:
                             commits.append((self._tracked[number], job.replicas, command))
@@ -331,7 +262,7 @@ class Autoscaler(Controller):
         traffic = self._measurements.traffic({service: self._share(job, service) for service in services})
         tracked.metrics = tuple(self._read(job, metric, traffic, ready, unready) for metric in policy.metrics)
         load = None if tracked.metrics[0].missing else tracked.metrics[0].total
-        if (predictor := self._predictor(job)) is not None:
+        if (predictor := self._histories.predictor(job)) is not None:
             predictor.observe(now_ms, load)
 
         is_ready = [store.is_live(row) and store.attempts.is_ready(row) for row in rows]
@@ -372,7 +303,7 @@ class Autoscaler(Controller):
         )
 
     def _missing_gateways(self) -> str:
-        return self._measurements.missing_gateways(sorted(self._state.store.feature(GatewayTable).named.number_of))
+        return self._measurements.missing_gateways(sorted(self._table.gateways.number_of))
 
     def _shown(self, traffic: Traffic) -> tuple[float | None, float | None, float | None, int | None]:
         if self._missing_gateways():
@@ -424,25 +355,9 @@ class Autoscaler(Controller):
             self._log.info("autoscaled", job=command.job, before=before, after=command.replicas, why=command.reason)
 
 
-@lru_cache(maxsize=32)
-def _config_map_values(payload: bytes) -> Values:
-    try:
-        return msgspec.msgpack.decode(payload, type=Values)
-    except msgspec.DecodeError:
-        return {}
-
-
 def _needs_usage(job: JobRecord) -> bool:
     policy = job.spec.autoscaling
     return policy is not None and any(metric.name not in TRAFFIC_METRICS for metric in policy.metrics)
-
-
-def _history_key(job: JobRecord) -> str:
-    """Identify a job's history. A new job of the same name, another metric or another step starts a new one."""
-    policy = job.spec.autoscaling
-    assert policy is not None, "only autoscaled jobs have a history"
-    assert policy.predictive is not None, "only predictive jobs have a history"
-    return f"{job.number}/{policy.metrics[0].name}/{policy.predictive.step_seconds}"
 
 
 def _is_running(task: asyncio.Task[None]) -> bool:

@@ -13,7 +13,7 @@ from scheduler.api.services import Services
 from scheduler.features.autoscaling.controller import Autoscaler
 from scheduler.features.autoscaling.metrics import autoscaler_metrics
 from scheduler.features.autoscaling.routes import AutoscalingHandlers
-from scheduler.features.autoscaling.table import GatewayTable
+from scheduler.features.autoscaling.table import ScalingTable
 from scheduler.features.feature import Feature, ReplicaParts
 from scheduler.state.store import StateStore
 from scheduler.state.tables.jobs import JobRecord
@@ -26,11 +26,11 @@ class Autoscaling(Feature):
         self.controller = self._autoscaler = Autoscaler(replica)
 
     @staticmethod
-    def create_state(store: StateStore) -> GatewayTable:
-        """Create the table of gateways."""
-        return GatewayTable()
+    def create_state(store: StateStore) -> ScalingTable:
+        """Create the table of autoscaled jobs, decisions and gateways."""
+        return ScalingTable()
 
-    async def explain_job(self, job: JobRecord) -> Mapping[str, object]:
+    async def explanation_fields(self, job: JobRecord) -> Mapping[str, object]:
         """Return the job's autoscaling status, without the time series."""
         if job.spec.autoscaling is None:
             return {}

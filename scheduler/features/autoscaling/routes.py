@@ -11,7 +11,7 @@ from scheduler.api.jobs import job_path
 from scheduler.api.route_templates import WRITE_ERRORS, get, read_job, write
 from scheduler.api.services import READ_S, WRITE_S, Services
 from scheduler.features.autoscaling.controller import Autoscaler
-from scheduler.features.autoscaling.table import GatewayTable
+from scheduler.features.autoscaling.table import ScalingTable
 from scheduler.model.commands import AddGateway, RemoveGateway
 from scheduler.model.features.autoscaling import AutoscalingStatus
 from scheduler.model.features.traffic import TrafficReport
@@ -55,7 +55,7 @@ class AutoscalingHandlers:
         """Accept a gateway's report. Its first report registers the gateway, and its final one removes it."""
         services, report = self._services, call.body
         assert isinstance(report, TrafficReport), "the route declares its body"
-        if not report.final and report.gateway not in services.state.store.feature(GatewayTable).named:
+        if not report.final and report.gateway not in services.state.store.feature(ScalingTable).gateways:
             (await services.proposer.propose(AddGateway(report.gateway), timeout_s=WRITE_S)).checked_result()
         await self._autoscaler.report(report)
         if report.final:
@@ -66,14 +66,14 @@ class AutoscalingHandlers:
         """Stop waiting for the reports of a gateway that is gone."""
         name = call.path["gateway"]
         if not await self._remove(name):
-            known = ", ".join(row.name for row in self._services.state.store.feature(GatewayTable).named)
+            known = ", ".join(row.name for row in self._services.state.store.feature(ScalingTable).gateways)
             raise NotFound(f"there is no gateway {name[:128]}", hint=f"known gateways: {known or 'none'}")
         return {"v": 1, "gateway": name}
 
     async def _remove(self, name: str) -> bool:
         proposer = self._services.proposer
         await proposer.barrier(timeout_s=READ_S)
-        if (row := self._services.state.store.feature(GatewayTable).named.get(name)) is not None:
+        if (row := self._services.state.store.feature(ScalingTable).gateways.get(name)) is not None:
             (await proposer.propose(RemoveGateway(name, row.index), timeout_s=WRITE_S)).checked_result()
         return row is not None
 

@@ -1,17 +1,17 @@
-"""The gateways whose traffic reports the autoscaler waits for.
-
-Only their names are replicated. Without them, a new leader would mistake a partitioned gateway for an absent one.
-"""
+"""The autoscaler's replicated state. Measurements are not part of it."""
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+
+import msgspec
 from msgspec import Struct
 
-from scheduler.model.commands import AddGateway, RemoveGateway
-from scheduler.model.limits import GATEWAYS_MAX
+from scheduler.model.features.autoscaling import Decision
 from scheduler.state.hooks import FeatureState
-from scheduler.state.pages import NamedRows, Section
-from scheduler.state.results import Result
+from scheduler.state.pages import NamedRows, Objects, Section
+from scheduler.state.store import StateStore
+from scheduler.state.tables.jobs import JobRecord
 
 
 class GatewayRow(Struct, frozen=True, gc=False, array_like=True):
@@ -21,37 +21,47 @@ class GatewayRow(Struct, frozen=True, gc=False, array_like=True):
     index: int
 
 
-class GatewayTable(FeatureState):
-    """The gateways that have reported and have not shut down."""
+class ScalingTable(FeatureState):
+    """The autoscaled jobs, their scaling decisions, and the gateways whose traffic reports the autoscaler waits for.
+
+    Attributes:
+        autoscaled: Numbers of the jobs with `autoscaling` that are neither stopped nor quarantined.
+        decisions: The latest decisions by job number, oldest first.
+        gateways: The gateways that have reported and have not shut down. Without their names, a new leader would
+            mistake a partitioned gateway for an absent one.
+    """
 
     def __init__(self) -> None:
-        self.named: NamedRows[GatewayRow] = NamedRows(GatewayRow, lambda row: row.name)
+        self.autoscaled: dict[int, None] = {}
+        self.decisions: Objects[tuple[Decision, ...]] = Objects(tuple[Decision, ...])
+        self.gateways: NamedRows[GatewayRow] = NamedRows(GatewayRow, lambda row: row.name)
 
     def sections(self) -> dict[str, Section]:
         """Return the replicated sections by name."""
-        return {"gateways": self.named.rows}
+        return {"autoscaling/decisions": self.decisions, "autoscaling/gateways": self.gateways.rows}
 
     def rebuild(self) -> None:
-        """Rebuild the index by name."""
-        self.named.rebuild()
+        """Rebuild the gateways' index by name."""
+        self.gateways.rebuild()
 
-    def add(self, index: int, command: AddGateway) -> Result:
-        """Apply AddGateway."""
-        if command.name in self.named:
-            return Result(index=index)
-        if len(self.named) >= GATEWAYS_MAX:
-            return Result(
-                index=index,
-                code="too-many-gateways",
-                message=f"the cluster knows {GATEWAYS_MAX} gateways already",
-                hint="remove those that are gone with `skerry service forget-gateway`",
-            )
-        self.named.put(GatewayRow(command.name, index))
-        return Result(index=index, changes=(("gateway", {"do": "add", "index": index, "gateway": command.name}),))
+    def job_saved(self, job: JobRecord) -> None:
+        """Keep `autoscaled` up to date."""
+        if job.spec.autoscaling is not None and not job.stopped and not job.quarantine:
+            self.autoscaled[job.number] = None
+        else:
+            self.autoscaled.pop(job.number, None)
 
-    def remove(self, index: int, command: RemoveGateway) -> Result:
-        """Apply RemoveGateway."""
-        if self.named.get(command.name) != GatewayRow(command.name, command.added_index):
-            return Result(index=index)
-        self.named.remove(command.name)
-        return Result(index=index, changes=(("gateway", {"do": "remove", "index": index, "gateway": command.name}),))
+    def job_removed(self, job: JobRecord) -> None:
+        """Forget the job and its decisions."""
+        self.autoscaled.pop(job.number, None)
+        self.decisions.discard(job.number)
+
+    def describe_history(self, job: JobRecord) -> Mapping[str, object]:
+        """List the job's decisions, newest first."""
+        decisions = self.decisions.get(job.number, ())
+        return {"scaling": msgspec.to_builtins(decisions[::-1])} if decisions else {}
+
+
+def autoscaled_jobs(store: StateStore) -> list[JobRecord]:
+    """Return the jobs in `ScalingTable.autoscaled`, oldest first."""
+    return [store.jobs.by_number[number] for number in sorted(store.feature(ScalingTable).autoscaled)]

@@ -1,4 +1,4 @@
-"""Apply job commands: submit, scale, autoscale, restart, stop, quarantine and start periodic runs.
+"""Apply job commands: submit, scale, restart, stop, quarantine and start periodic runs.
 
 Changes to `replicas`, `priority`, the disruption budget or the update strategy take effect in place. A new schedule
 creates a revision but stops nothing. Most other changes create a revision whose rollout replaces the live attempts
@@ -18,7 +18,6 @@ from msgspec.structs import replace
 from scheduler.engine.usage import allocation_usage
 from scheduler.features.deadlines import rules as deadlines
 from scheduler.model.commands import (
-    AutoscaleJob,
     QuarantineJob,
     RestartJob,
     Run,
@@ -27,7 +26,6 @@ from scheduler.model.commands import (
     StopJob,
     SubmitJob,
 )
-from scheduler.model.features.autoscaling import DECISIONS_KEPT, Decision
 from scheduler.model.lifecycle import BACKOFF_MAX_MS
 from scheduler.model.proportions import scaled
 from scheduler.model.resources import requests_of
@@ -83,39 +81,6 @@ def scale(store: StateStore, index: int, command: ScaleJob) -> JobResult:
         return _unsupported(job, index, why, "change minReplicas or maxReplicas in the job file")
     submission = SubmitJob(scaled(job.spec, command.replicas), command.request_id, -1, command.time_ms)
     return done or put(store, job, index, submission, digest, outcome="scaled")
-
-
-def autoscale(store: StateStore, index: int, command: AutoscaleJob) -> JobResult:
-    """Apply a scaling decision and record it. One that is based on an earlier state of the job changes nothing."""
-    job = store.jobs.get(command.job)
-    policy = job.spec.autoscaling if job is not None and job.number in store.jobs.autoscaled else None
-    if job is None or policy is None or is_outdated(job, command) or policy.bounded(command.replicas) == job.replicas:
-        return JobResult(index=index, job=command.job, outcome="unchanged")
-    before, spec = job.replicas, scaled(job.spec, policy.bounded(command.replicas))
-    submission = SubmitJob(spec, f"autoscale@{index}", -1, command.time_ms)
-    result = put(store, job, index, submission, b"", outcome="scaled")
-    if result.code:
-        return result
-    decision = Decision(command.time_ms, job.version, before, job.replicas, command.reason)
-    store.jobs.decisions[job.number] = (*store.jobs.decisions.get(job.number, ()), decision)[-DECISIONS_KEPT:]
-    change: Change = (
-        "autoscale",
-        {
-            "index": index,
-            "job": job.id,
-            "version": job.version,
-            "before": before,
-            "after": job.replicas,
-            "based_on": command.submitted_index,
-            "why": command.reason,
-        },
-    )
-    return replace(result, changes=(change, *result.changes))
-
-
-def is_outdated(job: JobRecord, command: AutoscaleJob) -> bool:
-    """Return whether the job has changed since the autoscaler read it."""
-    return (job.version, job.submitted_index) != (command.version, command.submitted_index)
 
 
 def restart(store: StateStore, index: int, command: RestartJob) -> JobResult:

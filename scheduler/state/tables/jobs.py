@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Hashable, Iterable, Iterator
+from collections.abc import Callable, Hashable, Iterable, Iterator
 from typing import Any, Final
 
 import numpy as np
@@ -16,7 +16,6 @@ from scheduler.engine.rules.pod_affinity import IncomingWorkload
 from scheduler.engine.rules.resources import Amounts, format_port, port_key
 from scheduler.engine.usage import allocation_usage
 from scheduler.errors import JobError
-from scheduler.model.features.autoscaling import Decision
 from scheduler.model.pins import Pins
 from scheduler.model.resources import capacity_fields, requests_of
 from scheduler.model.task import has_local_volumes
@@ -368,10 +367,11 @@ class _Guard(Struct, gc=False):
 
 
 class JobTable:
-    """All jobs, in order of creation."""
+    """All jobs, in order of creation. `on_saved` is told of each job that was saved, quarantined or loaded."""
 
-    def __init__(self, usage: LimitUsage) -> None:
+    def __init__(self, usage: LimitUsage, on_saved: Callable[[JobRecord], None]) -> None:
         self._usage = usage
+        self._on_saved = on_saved
         self.rows: Objects[JobRow] = Objects(JobRow, _share_requests)
         """The replicated rows, by job number."""
         self.history = JobHistory(usage)
@@ -387,10 +387,6 @@ class JobTable:
         """Earlier revisions by job number, oldest first."""
         self.quarantined: Objects[str] = Objects(str)
         """Reasons for quarantine, by job number."""
-        self.decisions: Objects[tuple[Decision, ...]] = Objects(tuple[Decision, ...])
-        """The autoscaler's latest decisions by job number, oldest first."""
-        self.autoscaled: dict[int, None] = {}
-        """Numbers of the jobs with `autoscaling` that are neither stopped nor quarantined."""
         self.gangs: dict[int, None] = {}
         """Numbers of the jobs that are gangs."""
         self.available: dict[int, None] = {}
@@ -515,6 +511,7 @@ class JobTable:
             record.charge = charge
 
     def _update_indexes(self, record: JobRecord) -> None:
+        self._on_saved(record)
         self.recharge(record)
         if self.workloads.put(record.id, record.group):
             self.selections.put_job(record.id, record.namespace, record.group.labels)
@@ -523,8 +520,6 @@ class JobTable:
         self.gpu_demand.put(record.number, record.spec)
         set_member(self.gangs, record.number, record.spec.gang)
         set_member(self.available, record.number, record.spec.is_available)
-        is_active = not record.stopped and not record.quarantine
-        set_member(self.autoscaled, record.number, is_active and record.spec.autoscaling is not None)
         set_member(self.system, record.number, record.is_system and not record.stopped)
         for name in record.status.awaited:
             self.awaited_by.setdefault(name, {})[record.id] = None
@@ -622,8 +617,6 @@ class JobTable:
         self.budgeted.pop(record.number, None)
         self.with_timed_tolerations.pop(record.number, None)
         self.revisions.discard(record.number)
-        self.decisions.discard(record.number)
-        self.autoscaled.pop(record.number, None)
 
     def spec_of(self, record: JobRecord, version: int) -> ResolvedJob:
         """Return the job's specification at a version, or at the next one that is retained.
@@ -659,7 +652,6 @@ class JobTable:
         return {
             "jobs/rows": self.rows,
             "jobs/revisions": self.revisions,
-            "jobs/decisions": self.decisions,
             "jobs/counters": counters,
             "jobs/quarantined": self.quarantined,
             **self.history.sections(),

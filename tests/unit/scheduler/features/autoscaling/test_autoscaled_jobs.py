@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from scheduler.errors import JobFileError
-from scheduler.features.autoscaling.table import GatewayTable
+from scheduler.features.autoscaling.table import ScalingTable
 from scheduler.fsm import FSM
 from scheduler.jobspec.kubernetes import convert
 from scheduler.jobspec.resolve import resolve_object
@@ -98,7 +98,7 @@ def test_resubmission_and_rollback_keep_the_count_within_the_new_bounds() -> Non
     assert earlier is not None
     assert (earlier.replicas, earlier.autoscaling) == (4, web(world).spec.autoscaling)
     world.submit(spec(autoscaling=None, replicas=2))
-    assert (web(world).replicas, world.state.store.jobs.autoscaled) == (2, {})
+    assert (web(world).replicas, world.state.store.feature(ScalingTable).autoscaled) == (2, {})
 
 
 def test_manual_scale_must_stay_within_the_bounds() -> None:
@@ -138,9 +138,9 @@ def test_decisions_are_bounded_survive_a_snapshot_and_displace_no_request_id() -
     assert world.submit(spec(), request="first").repeated
     frozen, copy = world.state.freeze(), FSM()
     copy.restore(frozen.index, frozen.term, frozen.chunks())
-    assert len(copy.store.jobs.decisions[web(world).number]) == DECISIONS_KEPT
-    assert copy.store.jobs.autoscaled
-    assert "edge" in copy.store.feature(GatewayTable).named
+    assert len(copy.store.feature(ScalingTable).decisions[web(world).number]) == DECISIONS_KEPT
+    assert copy.store.feature(ScalingTable).autoscaled
+    assert "edge" in copy.store.feature(ScalingTable).gateways
 
 
 def test_delayed_removal_keeps_a_gateway_that_has_returned() -> None:
@@ -148,4 +148,20 @@ def test_delayed_removal_keeps_a_gateway_that_has_returned() -> None:
     removal = commands.RemoveGateway("edge", world.apply(commands.AddGateway("edge")).index)
     for command in (removal, commands.AddGateway("edge"), removal):
         world.apply(command)
-    assert "edge" in world.state.store.feature(GatewayTable).named
+    assert "edge" in world.state.store.feature(ScalingTable).gateways
+
+
+def test_only_active_jobs_are_autoscaled_and_a_removed_job_leaves_no_decisions() -> None:
+    world = World("a1")
+    table = world.state.store.feature(ScalingTable)
+    world.submit(spec())
+    world.apply(decide(world, 3))
+    job = web(world)
+    world.apply(commands.QuarantineJob(job.id, job.version, "a bug", world.now_ms))
+    assert not table.autoscaled
+    world.submit(spec())
+    assert list(table.autoscaled) == [job.number]
+    world.apply(commands.StopJob("default", "web", "stop", world.now_ms))
+    assert (table.autoscaled, len(table.decisions[job.number])) == ({}, 1)
+    world.state.store.remove_jobs([job])
+    assert table.decisions.get(job.number) is None
