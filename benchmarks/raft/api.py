@@ -1,4 +1,4 @@
-"""A key-value API for the Raft benchmark, served over HTTP and streams.
+"""A key-value API for the Raft benchmark, served over HTTP.
 
 Requests take the same path as those of the scheduler's API (routing, authorization, JSON, metrics), with the
 default limits.
@@ -14,7 +14,6 @@ from benchmarks.raft.kv import Values, write
 from cluster.auth import Access, Authorizer, Scope
 from cluster.errors import NotFound
 from cluster.http.server import Api, Call, Route
-from cluster.http.streams import StreamServer, stream_handler
 from cluster.telemetry.metrics import Metrics
 from raft.node.driver import Driver
 
@@ -61,9 +60,6 @@ class BenchApi:
             authorizer=Authorizer({token: Scope.OPERATE}),
             leader=self._leader,
             observe=lambda method, route, status, took_s: seconds(method, route, status).observe(took_s),
-        )
-        self.streams = StreamServer(
-            node=node, serve=stream_handler(self.http), authorizer=self.http.authorizer, leader=self._leader
         )
 
     def _leader(self) -> str | None:

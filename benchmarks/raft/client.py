@@ -1,4 +1,4 @@
-"""Generate closed-loop load over one stream, or over one HTTP connection per caller.
+"""Generate closed-loop load over one HTTP connection per caller.
 
 ``python -m benchmarks.raft.client WHAT ADDRESS TOKEN OUTSTANDING SECONDS WARM_SECONDS`` prints one JSON object. The
 HTTP client also loads etcd's JSON gateway. It sends prepared requests and barely parses responses, so that the server
@@ -22,10 +22,9 @@ import uvloop
 
 from benchmarks.raft.api import PREFIX
 from benchmarks.raft.replica import KEYS, VALUE_BYTES
-from cluster.net.tcp import AiohttpNetwork
-from skerry.client.stream import open_stream
 
 VALUE = b"x" * VALUE_BYTES
+_OK, _NOT_FOUND = b"HTTP/1.1 200", b"HTTP/1.1 404"
 _LENGTH = re.compile(rb"\r\ncontent-length: *(\d+)\r\n", re.IGNORECASE)
 
 
@@ -51,10 +50,11 @@ class Window:
 class Caller(asyncio.Protocol):
     """One HTTP connection that sends the next request as soon as a response arrives."""
 
-    def __init__(self, clock: Window, request: Callable[[], bytes]) -> None:
+    def __init__(self, clock: Window, request: Callable[[], bytes], accepted: tuple[bytes, ...]) -> None:
         self.finished: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._clock = clock
         self._request = request
+        self._accepted = accepted
         self._response = b""
         self._begun = 0.0
         self._transport: asyncio.WriteTransport
@@ -73,7 +73,7 @@ class Caller(asyncio.Protocol):
         length = _LENGTH.search(head + b"\r\n")
         if length is not None and len(body) < int(length[1]):
             return
-        if length is None or not head.startswith(b"HTTP/1.1 200"):
+        if length is None or not head.startswith(self._accepted):
             self._finish(ConnectionError(self._response.decode(errors="replace")))
             return
         if self._begun >= self._clock.start:
@@ -99,7 +99,7 @@ class Caller(asyncio.Protocol):
 
 
 def requests(what: str, address: str, token: str) -> Callable[[], bytes]:
-    """Return a factory of 100-byte write requests: ``http`` for Skerry, ``gateway`` for etcd."""
+    """Return a factory of requests: 100-byte writes (``http`` for Skerry, ``gateway`` for etcd), or reads (``get``)."""
     choice, value = Random(0), VALUE.decode()  # noqa: S311  keys, no secrets
 
     def ours() -> bytes:
@@ -109,6 +109,12 @@ def requests(what: str, address: str, token: str) -> Callable[[], bytes]:
         key = base64.b64encode(b"k%08d" % choice.randrange(KEYS))
         return start + b'{"key":"' + key + b'","value":"' + encoded + b'"}'
 
+    def read() -> bytes:
+        path = f"{PREFIX}k{choice.randrange(KEYS):08d}"
+        return f"GET {path} HTTP/1.1\r\nHost: {address}\r\nAuthorization: Bearer {token}\r\n\r\n".encode()
+
+    if what == "get":
+        return read
     head = f"Host: {address}\r\nContent-Type: application/json\r\nContent-Length: "
     if what == "http":
         head = f"Authorization: Bearer {token}\r\n{head}"
@@ -125,38 +131,19 @@ async def load_http(what: str, address: str, token: str, outstanding: int, clock
     """Run one connection per caller, with one request in flight on each."""
     loop, request = asyncio.get_running_loop(), requests(what, address, token)
     host, _, port = address.rpartition(":")
+    accepted = (_OK, _NOT_FOUND) if what == "get" else (_OK,)  # a key may not have been written yet
     callers = [
-        (await loop.create_connection(lambda: Caller(clock, request), host, int(port)))[1] for _ in range(outstanding)
+        (await loop.create_connection(lambda: Caller(clock, request, accepted), host, int(port)))[1]
+        for _ in range(outstanding)
     ]
     await asyncio.gather(*(caller.finished for caller in callers))
-
-
-async def load_stream(what: str, address: str, token: str, outstanding: int, clock: Window) -> None:
-    """Run all callers on one stream. `what` is ``put`` or ``get``."""
-    choice = Random(0)  # noqa: S311  keys, no secrets
-    method, body = ("PUT", json.dumps({"value": VALUE.decode()}).encode()) if what == "put" else ("GET", b"")
-    accepted = (200,) if what == "put" else (200, 404)  # a key may not have been written yet
-    async with AiohttpNetwork().client() as client:
-        stream = await open_stream(client, address, token)
-
-        async def caller() -> None:
-            while (begun := perf_counter()) < clock.end:
-                answered = await stream.call(method, f"{PREFIX}k{choice.randrange(KEYS):08d}", body)
-                if answered.status not in accepted:
-                    raise ConnectionError(answered.body.decode())
-                if begun >= clock.start:
-                    clock.latencies_s.append(perf_counter() - begun)
-
-        await asyncio.gather(*(caller() for _ in range(outstanding)))
-        await stream.close()
 
 
 async def main(what: str, address: str, token: str, outstanding: str, seconds: str, warm_s: str) -> dict[str, Any]:
     """Run one load and return its results."""
     gc.freeze()
     clock = Window(float(seconds), float(warm_s))
-    load = load_http if what in ("http", "gateway") else load_stream
-    await load(what, address, token, int(outstanding), clock)
+    await load_http(what, address, token, int(outstanding), clock)
     return clock.figures()
 
 

@@ -81,7 +81,6 @@ class BenchReplica:
             observer=_NullObserver(),
         )
         self._api = BenchApi(config["id"], self.driver, self._values, config["token"])
-        self.driver.on_role.append(lambda _: self._api.streams.leader_changed())
         self._commands: dict[str, Callable[[dict[str, Any]], Awaitable[dict[str, Any]]]] = {
             "status": self._status,
             "load": self._load,
@@ -91,10 +90,10 @@ class BenchReplica:
     async def run(self) -> None:
         """Serve until standard input closes or SIGTERM arrives. On SIGTERM a leader first transfers leadership."""
         asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, self._stopping.set)
-        listen, streams = self._network.listen, self._api.streams
+        listen = self._network.listen
         listeners = [
             await listen(self._listen["links"], sockets=self.links.sockets(), key="bench"),
-            await listen(self._listen["api"], api=self._api.http, sockets=streams.sockets(), key="bench"),
+            await listen(self._listen["api"], api=self._api.http, sockets={}, key="bench"),
         ]
         tune_gc()
         parts = [asyncio.ensure_future(self.links.run()), asyncio.ensure_future(self.driver.run())]
@@ -105,7 +104,6 @@ class BenchReplica:
                 part.result()
         if self._stopping.is_set() and self.driver.core.role is Role.LEADER:
             await self._transfer_leadership()
-        streams.close()
         await self.driver.stop()
         await self.links.close()
         for listener in listeners:

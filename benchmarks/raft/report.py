@@ -21,19 +21,11 @@ def markdown_table(result: dict[str, Any]) -> str:
 def _rows(depths: list[int]) -> list[Row]:
     many = depths[-1]
     rows: list[Row] = []
-    for way, words, prefix in (
-        ("inside", "inside the leader", ""),
-        ("stream", "by the streaming client", "stream_"),
-    ):
-        for figure, unit, digits in (("per_s", "writes/s", 0), ("p50_ms", "p50 ms", 2), ("p99_ms", "p99 ms", 2)):
-            ours = "commits_per_s" if (way, figure) == ("inside", "per_s") else f"{prefix}{figure}"
-            rows += [
-                (
-                    f"{unit} {words}, {depth} outstanding",
-                    f"{ours}_{depth}", f"etcd_{figure}_{depth}", f"{way}_{figure}_{depth}_over_etcd", digits,
-                )
-                for depth in depths
-            ]  # fmt: skip
+    for figure, unit, digits in (("per_s", "writes/s", 0), ("p50_ms", "p50 ms", 2), ("p99_ms", "p99 ms", 2)):
+        ours = "commits_per_s" if figure == "per_s" else figure
+        for depth in depths:
+            label, ratio = f"{unit} inside the leader, {depth} outstanding", f"inside_{figure}_{depth}_over_etcd"
+            rows.append((label, f"{ours}_{depth}", f"etcd_{figure}_{depth}", ratio, digits))
     return [
         *rows,
         (
@@ -45,15 +37,14 @@ def _rows(depths: list[int]) -> list[Row]:
             "http_per_s_64", "etcd_http_per_s_64", "http_per_s_64_over_etcd_gateway", 0,
         ),
         (
-            "linearizable reads/s by the streaming client, 64 outstanding",
+            "linearizable reads/s, an HTTP request each, 64 outstanding",
             "reads_per_s_64", "etcd_reads_per_s_64", "reads_per_s_64_over_etcd", 0,
         ),
         *(
             (
-                f"CPU s of all replicas for 1,000 writes {words}, {depth} outstanding",
-                f"{way}cpu_s_per_1000_{depth}", f"etcd_cpu_s_per_1000_{depth}", f"{way}cpu_{depth}_over_etcd", 3,
+                f"CPU s of all replicas for 1,000 writes inside the leader, {depth} outstanding",
+                f"cpu_s_per_1000_{depth}", f"etcd_cpu_s_per_1000_{depth}", f"cpu_{depth}_over_etcd", 3,
             )
-            for way, words in (("", "inside the leader"), ("stream_", "by the streaming client"))
             for depth in depths
         ),
         (

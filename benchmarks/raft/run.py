@@ -110,16 +110,15 @@ async def _floors(directory: Path) -> Figures:
 
 
 async def _skerry(directory: Path, seconds: float, depths: list[int], _: Peers) -> Figures:
-    """Measure Skerry at each depth: inside the leader, over a stream and over HTTP."""
+    """Measure Skerry inside the leader at each depth, and over HTTP."""
     figures: Figures = {}
     async with Cluster(directory / "skerry") as cluster:
         foreign = OtherLoad(cluster.pids)
         for depth in depths:
             figures |= await _at_leader(cluster, partial(_inside, cluster, depth, seconds))
-        loads = [("put", "stream", depth) for depth in depths]
-        loads += [("http", "http", HTTP_OUTSTANDING), ("get", "reads", HTTP_OUTSTANDING)]
-        for what, way, depth in loads:
-            figures |= _named(way, depth, await _at_leader(cluster, partial(_client, cluster, what, depth, seconds)))
+        for what, way in (("http", "http"), ("get", "reads")):
+            load = partial(_client, cluster, what, HTTP_OUTSTANDING, seconds)
+            figures |= _named(way, HTTP_OUTSTANDING, await _at_leader(cluster, load))
         return figures | {"memory_mib": memory_mib(cluster.pids), "foreign": foreign.share()}
 
 
@@ -248,9 +247,7 @@ def _pairs(series: dict[str, list[float]], depths: list[int]) -> list[tuple[str,
     for depth in depths:
         for figure, inside in (("per_s", "commits_per_s"), ("p50_ms", "p50_ms"), ("p99_ms", "p99_ms")):
             pairs.append((f"inside_{figure}_{depth}_over_etcd", f"{inside}_{depth}", f"etcd_{figure}_{depth}"))
-            pairs.append((f"stream_{figure}_{depth}_over_etcd", f"stream_{figure}_{depth}", f"etcd_{figure}_{depth}"))
         pairs.append((f"cpu_{depth}_over_etcd", f"{CPU}_{depth}", f"etcd_{CPU}_{depth}"))
-        pairs.append((f"stream_cpu_{depth}_over_etcd", f"stream_{CPU}_{depth}", f"etcd_{CPU}_{depth}"))
     at, cpu = f"per_s_{HTTP_OUTSTANDING}", f"{CPU}_{HTTP_OUTSTANDING}"
     pairs += [
         (f"http_cpu_{HTTP_OUTSTANDING}_over_etcd_gateway", f"http_{cpu}", f"etcd_http_{cpu}"),

@@ -1,1 +1,1 @@
-"""The HTTP API framework: routing, OpenAPI, problem documents and multiplexed client streams."""
+"""The HTTP API framework: routing, OpenAPI, problem documents and the shares of tenants."""

@@ -73,7 +73,7 @@ class Tenants:
 
     @contextmanager
     def slot(self, caller: Caller, kind: str, total: int) -> Iterator[None]:
-        """Hold one of the server's `total` slots of a kind, such as ``open streams``.
+        """Hold one of the server's `total` slots of a kind, such as ``streamed responses``.
 
         Raises:
             TooManyRequests: The caller is a tenant and has used up its share.

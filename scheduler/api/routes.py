@@ -14,7 +14,6 @@ from cluster.config.settings import Config
 from cluster.errors import NotFound
 from cluster.http.problems import STATUSES, problem_of, problem_response
 from cluster.http.server import Api, Call, HttpLimits, Route
-from cluster.http.streams import StreamLimits, StreamServer, stream_handler
 from cluster.http.tenants import Tenants
 from cluster.net.interfaces import ListenLimits, Response
 from cluster.telemetry.audit import AuditQuery
@@ -826,19 +825,6 @@ def make_api(
         ),
         observe=observe,
         tenants=tenants,
-    )
-
-
-def make_streams(config: Config, api: Api, leader: Callable[[], str | None]) -> StreamServer:
-    """Build the server that offers the same routes over client streams on the API port."""
-    return StreamServer(
-        node=config.replica.id,
-        serve=stream_handler(api),
-        authorizer=api.authorizer,
-        leader=leader,
-        limits=StreamLimits(body_bytes_max=config.http.body_bytes_max),
-        statuses=api.statuses,
-        tenants=api.tenants,
     )
 
 

@@ -38,7 +38,7 @@ from raft.node.driver import Driver
 from raft.node.telemetry import DriverStatus, describe_slow_disks
 from raft.storage.log_store import LogStore
 from scheduler.api.events import EventStreamHandler
-from scheduler.api.routes import api_limits, make_api, make_streams, problem
+from scheduler.api.routes import api_limits, make_api, problem
 from scheduler.api.security.audit import AuditReader
 from scheduler.api.services import Services
 from scheduler.api.usage import UsageHandlers
@@ -628,7 +628,6 @@ class Replica:
             feature.add_metrics(self.metrics)
         routes = [route for feature in features for route in feature.routes(self.services)]
         self.api = make_api(config, self.services, self.events, self.metrics, self._leader, self.tenants, routes)
-        self.streams = make_streams(config, self.api, self._leader)
 
     # --- running ------------------------------------------------------------------------------
 
@@ -698,7 +697,7 @@ class Replica:
             await network.listen(
                 settings.listen_api,
                 api=self.api,
-                sockets=self.streams.sockets() | (issuer.public_sockets() if issuer else {}),
+                sockets=issuer.public_sockets() if issuer else {},
                 key="replica.listen_api",
                 limits=api_limits(self.config),
                 tls=credentials.api if credentials else None,
@@ -713,7 +712,6 @@ class Replica:
         try:
             async with asyncio.timeout(STOP_S):
                 self.events.close()
-                self.streams.close()
                 await self.sessions.close()
                 await self.provisional_sessions.close()
                 await self.driver.stop()
@@ -801,7 +799,6 @@ class Replica:
     def _role_changed(self, change: RoleChanged) -> None:
         self._log.info("role", role=change.role.value, term=change.term, leader=change.leader, why=change.why)
         self.proposals.leader_changed()
-        self.streams.leader_changed()
         self.scheduling.leader_changed()
         self.leader_loop.role_changed(change)
 

@@ -6,14 +6,16 @@ import asyncio
 import contextlib
 import os
 import ssl
-from typing import TYPE_CHECKING
+from typing import Any
 from urllib.parse import urlsplit
 
-from cluster.errors import ClearText
-from cluster.identity.tls import api_client_context, is_loopback, unverified_context
+import aiohttp
+from cryptography import x509
 
-if TYPE_CHECKING:
-    import aiohttp
+from cluster.errors import ClearText
+from cluster.identity.certificates import validity_problem
+from cluster.identity.tls import api_client_context, is_loopback, unverified_context
+from cluster.net.tcp import tcp_connector
 
 CA_VARIABLE, CLEAR_TEXT_VARIABLE = "SKERRY_CA_FILE", "SKERRY_ALLOW_CLEAR_TEXT"
 INSPECT_TIMEOUT_S = 1.0
@@ -66,11 +68,8 @@ class Connection:
 
         OpenSSL's error has no dates, so the certificate is read over an unverified connection that sends nothing.
         """
-        from cryptography import x509  # slow to import, like the next
-
-        from cluster.identity.certificates import validity_problem
-
-        certificates = [("the CA", each) for each in (self.tls.get_ca_certs(binary_form=True) if self.tls else ())]
+        authorities = self.tls.get_ca_certs(binary_form=True) if self.tls else ()
+        certificates = [("the CA", encoded) for encoded in authorities]
         parts = urlsplit(url)
         with contextlib.suppress(OSError):
             async with asyncio.timeout(INSPECT_TIMEOUT_S):
@@ -85,8 +84,6 @@ class Connection:
                     return f"{name} {problem}; {advice}"
         return advice
 
-    def connector(self) -> aiohttp.TCPConnector:
+    def connector(self, **options: Any) -> aiohttp.TCPConnector:
         """Create an aiohttp connector that trusts the CA."""
-        from cluster.net.tcp import tcp_connector  # slow to import; see skerry.client.http
-
-        return tcp_connector(ssl=self.tls or True)
+        return tcp_connector(ssl=self.tls or True, **options)

@@ -9,14 +9,14 @@ import asyncio
 import re
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any
 
 import aiohttp
 import msgspec
 from msgspec import Struct
 
 from skerry.client.connection import Connection
-from skerry.errors import ApiError, Unreachable
+from skerry.client.exchange import to_api_error
+from skerry.errors import Unreachable
 
 FILE_NAME = re.compile(r"[a-z][a-z0-9-]{0,63}-[0-9a-z]{1,32}(\.[0-9]{1,6})?\.jsonl")
 """Allowed file names. Names come from the server and become local paths, so they must be validated."""
@@ -83,7 +83,7 @@ async def _list_files(session: aiohttp.ClientSession, url: str) -> _Listing | No
         async with session.get(f"{url}/v1/trace") as response:
             body = await response.read()
             if response.status != 200:
-                raise _to_api_error(body, response.status, url)
+                raise to_api_error(response.status, body, url)
             return msgspec.json.decode(body, type=_Listing)
     except (aiohttp.ClientError, OSError, TimeoutError):
         return None
@@ -99,7 +99,7 @@ async def _download(session: aiohttp.ClientSession, slots: asyncio.Semaphore, ur
         try:
             async with session.get(f"{url}/v1/trace/{file.name}", params={"offset": str(offset)}) as response:
                 if response.status != 200:
-                    raise _to_api_error(await response.read(), response.status, url)
+                    raise to_api_error(response.status, await response.read(), url)
                 with file.open("ab") as stream:
                     async for chunk in response.content.iter_chunked(CHUNK_BYTES):
                         await asyncio.to_thread(stream.write, chunk)
@@ -114,11 +114,3 @@ async def _download(session: aiohttp.ClientSession, slots: asyncio.Semaphore, ur
 
 def _size(file: Path) -> int:
     return file.stat().st_size if file.exists() else 0
-
-
-def _to_api_error(body: bytes, status: int, url: str) -> ApiError:
-    try:
-        problem = msgspec.json.decode(body, type=dict[str, Any])
-    except msgspec.DecodeError:
-        problem = {"detail": f"HTTP {status} from {url}"}
-    return ApiError(problem, status)

@@ -16,7 +16,7 @@ import pytest
 from scheduler.model.provisional import is_provisional
 from skerry.base.errors import SkerryError
 from skerry.client.client import Client
-from skerry.client.transport import PREFER_QUORUM
+from skerry.client.failover import PREFER_QUORUM
 from skerry.lab.dev.control import DevCluster
 from tests.integration.sandbox_rig import alive
 from tests.support.dev_cluster import COMMAND_S, Cluster

@@ -17,7 +17,6 @@ import pytest
 
 from cluster.errors import BadCertificate
 from cluster.http.problems import refusal_of
-from cluster.http.stream_protocol import STREAM_PATH
 from cluster.identity.certificates import Authority, Credentials
 from cluster.identity.enrolment import ENROL_PATH, EXCHANGE_S, CertificateRequest, EnrolmentRefused, enrol, join_token
 from cluster.identity.principal import Role
@@ -171,7 +170,7 @@ async def test_an_api_token_opens_no_link_and_a_certificate_no_route(cluster: Ca
                 with pytest.raises(DialRefused, match="401"):
                     await client.dial(cluster.link, path, headers=headers, frame_bytes_max=4096, close_s=1)
     replica = presenting(cluster, next(cluster.directory.rglob("n1/cert.pem")).parent)
-    assert await try_link(cluster.api, STREAM_PATH, replica) == "http-401"
+    assert await try_link(cluster.api, "/v1/status", replica) == "http-401"
     assert "secrets" in cluster.run("token", "whoami", "--token", made["token"]).stdout
     cluster.json("token", "revoke", made["id"])
     assert cluster.run("job", "ls", "--token", made["token"]).returncode == 5

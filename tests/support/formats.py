@@ -16,7 +16,6 @@ from typing import Any
 from msgspec import Struct, inspect
 
 from agents import sandboxer_client
-from cluster.http import stream_protocol
 from cluster.transport import framing
 from raft import messages
 from raft.storage import identity, segments
@@ -48,7 +47,6 @@ ROOTS: dict[str, tuple[Any, ...]] = {
     ),
     "agents": (agent_protocol.Frame,),
     "sandboxers": (sandboxer_client.SandboxerHello, sandboxer_client.WorkloadRecord, sandboxer_client.Usage),
-    "clients": (stream_protocol.Welcome, stream_protocol.StreamRequest, stream_protocol.ResponseFrame),
 }  # fmt: skip
 
 

@@ -9,8 +9,8 @@ from unittest.mock import MagicMock
 
 import msgspec
 
+from chaos.sim.net.request import BufferedRequest
 from cluster.config.loader import load
-from cluster.http.streams import BufferedRequest
 from cluster.net.interfaces import Response
 from scheduler.api.services import PAGE_ITEMS_MAX
 from scheduler.jobspec.resolve import resolve_object

@@ -26,7 +26,6 @@ from agents.sandboxer import protocol
 from agents.sandboxer.protocol import ProtocolError
 from chaos.sim.os.disk import FaultyDisk
 from cluster.errors import BadRequest
-from cluster.http import stream_protocol
 from cluster.http.server import _decode
 from cluster.transport import framing
 from raft.errors import StoreTooNew
@@ -167,8 +166,6 @@ FRONTS: dict[str, tuple[Make, Take, tuple[type[BaseException], ...]]] = {
     "frame of a link": (frame_of_a_link, take_frame, VIOLATION),
     "hello": (hello, lambda data: framing.decode_hello(data.decode("latin-1")), VIOLATION),
     "welcome": (of(framing.Welcome), framing.decode_welcome, VIOLATION),
-    "calls of a stream": (of(list[stream_protocol.StreamRequest]), stream_protocol.decode_requests, VIOLATION),
-    "answers of a stream": (of(stream_protocol.ResponseFrame), stream_protocol.decode_responses, VIOLATION),
     "configuration": (of(Configuration), decode_configuration, DECODE_ERRORS),
     "frame of the log": (frame_of_the_log, take_log, ()),
     "snapshot file": (snapshot_file, take_snapshot_file, (SnapshotDamaged, StoreTooNew)),

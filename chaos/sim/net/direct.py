@@ -18,8 +18,8 @@ from msgspec import Struct
 
 from chaos.sim.loop.incarnation import Incarnation
 from chaos.sim.net.network import DATA, FIN, RESET, Endpoint, Listener, SimNetwork
+from chaos.sim.net.request import BufferedRequest
 from cluster.errors import PortInUse
-from cluster.http.streams import BufferedRequest
 from cluster.net.interfaces import (
     BROKEN,
     NORMAL,

@@ -8,9 +8,10 @@ from typing import Any
 from urllib.parse import quote
 
 from skerry.client.exec import ExecSession
+from skerry.client.failover import PREFER_QUORUM
 from skerry.client.resources.jobs import Jobs
 from skerry.client.resources.resource import Resource, job_path
-from skerry.client.transport import PAGE_ITEMS_MAX, PREFER_QUORUM
+from skerry.client.transport import PAGE_ITEMS_MAX
 from skerry.errors import NotRunning
 
 

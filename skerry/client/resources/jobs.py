@@ -6,8 +6,9 @@ import os
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from skerry.client.failover import PREFER_QUORUM
 from skerry.client.resources.resource import Resource, job_path, split_job
-from skerry.client.transport import PREFER_QUORUM, new_request_id
+from skerry.client.transport import new_request_id
 from skerry.errors import ClientMisused
 
 

@@ -11,10 +11,8 @@ from benchmarks.raft.cluster import Cluster, LeaderFault
 from benchmarks.raft.kv import Values, write
 from benchmarks.raft.report import markdown_table
 from benchmarks.raft.run import ratio, run_bench
-from cluster.http.streams import StreamLimits
 from cluster.net.tcp import AiohttpNetwork
 from raft.messages import COMMAND, NOOP, Entry
-from skerry.client.stream import open_stream
 
 
 @pytest.mark.soak
@@ -22,7 +20,7 @@ async def test_short_run_reports_every_figure(monkeypatch: pytest.MonkeyPatch) -
     monkeypatch.setattr(run, "QUIET_TIMEOUT_S", 0.0)
     result = await run_bench(runs=1, seconds=0.3, outstanding=[16, 1], strikes=0)
     assert set(result) == {"environment", "runs", "peers", "results", "ratios"}
-    for name in ("disk_p50_ms", "commits_per_s_1", "p99_ms_16", "loop_p99_ms_16", "stream_per_s_16", "reads_per_s_64"):
+    for name in ("disk_p50_ms", "commits_per_s_1", "p99_ms_16", "loop_p99_ms_16", "http_per_s_64", "reads_per_s_64"):
         spread = result["results"][name]
         assert 0 < spread["min"] <= spread["median"] <= spread["max"]
     assert len(result["environment"]["conditions"]) == 1
@@ -41,15 +39,12 @@ async def test_cluster_recovers_from_each_leader_fault(tmp_path: Path) -> None:
         await cluster.leader()
 
 
-async def test_stream_has_production_limits_routing_and_validation(tmp_path: Path) -> None:
+async def test_api_has_production_routing_and_validation(tmp_path: Path) -> None:
     async with Cluster(tmp_path) as cluster, AiohttpNetwork().client() as client:
-        stream = await open_stream(client, cluster.apis[await cluster.leader()], cluster.token)
-        try:
-            assert stream._credits == StreamLimits().calls_max
-            assert (await stream.call("PUT", "/v1/values/key", b"not JSON")).status == 400
-            assert (await stream.call("PUT", "/v1/unknown", b'{"value": "x"}')).status == 404
-        finally:
-            await stream.close()
+        address = cluster.apis[await cluster.leader()]
+        headers = {"Authorization": f"Bearer {cluster.token}", "Content-Type": "application/json"}
+        for path, body, status in (("/v1/values/key", b"not JSON", 400), ("/v1/unknown", b'{"value": "x"}', 404)):
+            assert (await client.call(address, "PUT", path, headers=headers, body=body)).status == status
 
 
 def test_ratio_uses_medians_and_reports_the_range_of_rounds() -> None:

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 import base64
-import json
 import re
 import secrets
 import signal
@@ -20,10 +19,7 @@ import pytest
 import pytest_asyncio
 
 from cluster.http.server import Route
-from cluster.http.stream_protocol import STREAM_PATH
-from cluster.net.tcp import SocketClient
 from skerry.client.client import Client
-from skerry.client.stream import open_stream
 from skerry.errors import ApiError
 from tests.support.fake_agent import FakeAgent
 from tests.support.replicas import ProblemResponse, ReplicaCluster
@@ -43,7 +39,6 @@ GET    /readyz                                       read                   any
 GET    /metrics                                      read                   none
 GET    /metrics/nodes                                read                   none
 GET    /v1/usage                                     read                   any
-GET    /v1/stream                                    read                   any
 GET    /v1/whoami                                    read                   any
 GET    /v1/status                                    read                   none
 GET    /v1/events                                    read                   any
@@ -209,7 +204,7 @@ async def refusal(request: Any) -> str:
 
 async def test_the_table_lists_every_route_and_every_change_is_audited() -> None:
     declared = {(route.method, route.path) for route in route_table()}
-    assert declared | {("GET", "/openapi.json"), ("GET", STREAM_PATH)} == ROWS.keys()
+    assert declared | {("GET", "/openapi.json")} == ROWS.keys()
     for route in route_table():
         expected = route.path in AUDITED_GETS if route.method == "GET" else route.path not in UNAUDITED_POSTS
         assert route.access.audited == expected, route.path
@@ -254,19 +249,13 @@ async def test_every_route_treats_every_credential_as_the_table_says(cluster: Re
     assert http is not None
     for token, grant in tokens.items():
         headers = {"Authorization": f"Bearer {token}"} if token else {}
-        stream = grant and await open_stream(SocketClient(http), cluster.url("n1"), token)
         for (method, template), row in ROWS.items():
             path = re.sub(r"{\w+}", "absent", template.replace("{namespace}", "shop"))
             body = None if method == "GET" else BODIES.get(template, {"unknown": 1})
             async with http.request(method, cluster.url("n1") + path, json=body, headers=headers) as response:
-                statuses = [response.status]
-            if stream and template != STREAM_PATH:
-                statuses.append((await stream.call(method, path, json.dumps(body).encode())).status)
-            for status in statuses:
-                if status == 500 or (status if status in (401, 403) else None) != expected(grant, *row):
-                    wrong.append((grant, method, template, status))
-        if stream:
-            await stream.close()
+                status = response.status
+            if status == 500 or (status if status in (401, 403) else None) != expected(grant, *row):
+                wrong.append((grant, method, template, status))
     assert not wrong
 
 
@@ -457,18 +446,15 @@ async def test_open_requests_end_with_their_token(cluster: ReplicaCluster, end: 
     assert http is not None
     headers = {"Authorization": f"Bearer {token['token']}"}
     async with (
-        http.ws_connect(cluster.url("n2") + STREAM_PATH, headers=headers) as stream,
         http.get(cluster.url("n3") + "/v1/events", headers=headers) as events,
         client(cluster, token["token"]) as user,
         asyncio.timeout(15),
     ):
         poll = asyncio.create_task(refusal(user.services.catalog(index=1 << 40, wait_s=30)))
-        await stream.receive_bytes()
         if end == "revocation":
             await revoke(cluster, token)
         with pytest.raises(aiohttp.ClientPayloadError):
             await events.read()
-        assert (await stream.receive()).type is not aiohttp.WSMsgType.BINARY
         await poll
 
 

@@ -16,7 +16,7 @@ from msgspec import Meta, Struct
 from cluster.auth import Access, Authorizer, Scope
 from cluster.errors import NotFound, PeerError, PortInUse
 from cluster.http.server import Api, Call, HttpLimits, Route
-from cluster.net.interfaces import DialFailed
+from cluster.net.interfaces import DialFailed, DialRefused
 from cluster.net.tcp import AiohttpNetwork
 from raft.errors import NotLeader
 from skerry.base.errors import OutcomeUnknown
@@ -399,3 +399,20 @@ async def test_network_client_distinguishes_unsent_requests():
     async with AiohttpNetwork().client() as client:
         with pytest.raises(DialFailed):
             await client.call(address, "GET", "/healthz", headers={})
+
+
+async def test_unknown_http_methods_share_one_metric_label():
+    async with served() as (api, http):
+        for method in ("PURGE", "LINK"):
+            async with http.request(method, "/healthz") as response:
+                assert response.status == 405
+    assert {method for method, _, _ in api.observe} == {""}, "a replica would keep a row of metrics for each"
+
+
+async def test_routed_address_is_dialed_at_its_route():
+    async with served() as (_, http):
+        async with http.get("/healthz") as response:
+            address = response.url.authority
+        async with AiohttpNetwork({"n1.example:7100": address}).client() as client:
+            with pytest.raises(DialRefused, match="404"):
+                await client.dial("n1.example:7100", "/nothing", headers={}, frame_bytes_max=4096, close_s=1)

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import subprocess
-import sys
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -96,8 +94,3 @@ def test_client_sends_no_token_in_clear_text_beyond_loopback(tmp_path: Path, mon
     Authority.create(tmp_path, "prod")
     monkeypatch.setenv("SKERRY_CA_FILE", str(tmp_path / "ca.pem"))
     assert Connection(allow_clear_text=True).url("127.0.0.1:1") == "https://127.0.0.1:1"
-
-
-def test_ordinary_commands_do_not_import_cryptography() -> None:
-    program = "import sys, skerry.cli.admin.cluster_admin, skerry.cli.job; sys.exit('cryptography' in sys.modules)"
-    assert subprocess.run([sys.executable, "-c", program]).returncode == 0

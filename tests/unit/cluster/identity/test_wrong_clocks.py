@@ -107,6 +107,6 @@ async def test_hint_of_a_client_names_the_date_and_the_clock(tmp_path: Path, sub
         address = f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
         async with Client([address], token="t" * 20, ca_file=tmp_path / "ca.pem") as client:
             with pytest.raises(SkerryError, match="not valid yet") as caught:
-                await client._transport._request("GET", f"https://{address}", "/v1/status", b"")
+                await client._transport._exchange.send("GET", f"https://{address}", "/v1/status")
     assert caught.value.hint.startswith(f"{subject} is not valid before 20")
     assert "this machine's clock says" in caught.value.hint

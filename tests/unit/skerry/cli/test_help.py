@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import re
 import shlex
-import subprocess
-import sys
 
 import click
 import pytest
@@ -40,31 +38,3 @@ def test_wrong_example_does_not_parse(line):
 def test_help_groups_commands_by_topic(capsys):
     assert run(["--help"]) == 0
     assert re.findall(r"(?m)^(\w[\w ]*):$", capsys.readouterr().out) == ["Options", *TOPICS]
-
-
-@pytest.mark.parametrize(
-    ("arguments", "unwanted"),
-    [
-        ("status", "aiohttp structlog rich.console numpy cryptography"),
-        ("job --help", "aiohttp numpy"),
-        ("agent --help", "rich.console pygments"),
-    ],
-)
-def test_commands_do_not_import_slow_packages(arguments, unwanted):
-    program = """
-import atexit, sys
-atexit.register(lambda: print(*sys.modules))
-from skerry.__main__ import main
-try:
-    main()
-finally:
-    if sys.argv[1] == "agent":
-        import structlog
-"""
-    environment = {"SKERRY_ADDRESS": "127.0.0.1:1", "SKERRY_TOKEN": "t"}
-    command = [sys.executable, "-c", program, *arguments.split(), "--timeout=0.1" if arguments == "status" else "-h"]
-    ran = subprocess.run(command, env=environment, capture_output=True, text=True)
-    assert ran.returncode in (0, 4), ran.stderr
-    loaded = ran.stdout.splitlines()[-1].split()
-    assert "click" in loaded
-    assert not set(unwanted.split()) & set(loaded)

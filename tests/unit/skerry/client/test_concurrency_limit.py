@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
-from typing import Any
+from typing import Self
 
 from skerry.client.client import Client
 from skerry.client.transport import CONCURRENT_CALLS_MAX
@@ -21,10 +21,14 @@ class SlowCluster(Client):
         super().__init__("n1:1, n2:1, n3:1", token="t", timeout_s=10.0)
         self.asked: list[str] = []
         self._free_s = 0.0
-        self._transport._attempt = self._attempt
 
-    async def _attempt(self, method: str, address: str, path: str, *_: Any, **__: Any) -> bytes:
-        self.asked.append(path)
+    async def __aenter__(self) -> Self:
+        await super().__aenter__()
+        self._transport._exchange.send = self._send
+        return self
+
+    async def _send(self, method: str, address: str, target: str, body: bytes) -> bytes:
+        self.asked.append(target)
         now_s = asyncio.get_running_loop().time()
         self._free_s = max(self._free_s, now_s) + SERVED_S
         await asyncio.sleep(self._free_s - now_s)

@@ -12,60 +12,83 @@ from unittest.mock import AsyncMock
 import msgspec
 import pytest
 
+from skerry.base.errors import OutcomeUnknown
 from skerry.client import Client, SyncClient
-from skerry.client.http import HttpPool
-from skerry.errors import ApiError, ClientMisused, UnexpectedResponse
+from skerry.client.connection import Connection
+from skerry.client.exchange import Exchange
+from skerry.errors import ApiError, ClientMisused, UnexpectedResponse, Unreachable
 
-SIZED = b"HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\nbody"
-CHUNKED = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n2\r\nbo\r\n2\r\ndy\r\n0\r\n\r\n"
+SIZED = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\n{}"
+CHUNKED = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n1\r\n{\r\n1\r\n}\r\n0\r\n\r\n"
+REDIRECT = b"HTTP/1.1 307 Moved\r\nLocation: http://127.0.0.1:1/\r\nContent-Length: 0\r\n\r\n"
 
 
 @asynccontextmanager
-async def serving(response: bytes, requests: int = 1):
-    """Yield a function that fetches a body, and the connections. The server closes each after `requests`."""
+async def serving(*responses: bytes):
+    """Yield a function that sends a request, and the connections. Each gets `responses`, and is then closed."""
     connections = []
 
     async def serve(reader, writer):
         connections.append(writer)
-        for _ in range(requests):
+        for response in responses:
             await reader.readuntil(b"\r\n\r\n")
-            for byte in response:
-                writer.write(bytes([byte]))
-                await asyncio.sleep(0)
+            writer.write(response)
         writer.close()
 
-    async def fetch():
-        async with pool.request("GET", f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}", "/") as received:
-            return await received.read()
+    async def send(method="GET"):
+        return await exchange.send(method, f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}", "/")
 
-    pool = HttpPool(None, {})
+    exchange = Exchange(Connection(), "t")
     async with await asyncio.start_server(serve, "127.0.0.1") as server:
         try:
-            yield fetch, connections
+            yield send, connections
         finally:
-            await pool.close()
+            await exchange.close()
             for writer in connections:
                 writer.close()
 
 
+@pytest.mark.parametrize("response", [SIZED[:-1], CHUNKED[:-5], SIZED[:20], b"", b"not HTTP\r\n\r\n"])
+async def test_write_with_a_broken_response_has_an_unknown_outcome(response):
+    async with serving(response) as (send, _):
+        with pytest.raises(OutcomeUnknown):
+            await send("POST")
+
+
+@pytest.mark.parametrize("method", ["POST", "PUT", "DELETE"])
+async def test_write_is_not_repeated_when_a_reused_connection_breaks(method):
+    async with serving(SIZED, b"") as (send, connections):
+        await send()
+        with pytest.raises(OutcomeUnknown):
+            await send(method)
+    assert len(connections) == 1
+
+
+async def test_redirect_is_not_followed():
+    async with serving(REDIRECT) as (send, _):
+        with pytest.raises(Unreachable, match="not a Skerry replica"):
+            await send()
+
+
 @pytest.mark.parametrize(
-    "response", [SIZED, CHUNKED, b"HTTP/1.0 200 OK\r\n\r\nbody", b"HTTP/1.1 100 Continue\r\n\r\n" + SIZED]
+    "address", ["https://a..b:1", "https://u:p@localhost:1", "https://:1", "https://a:b", "ftp://a"]
 )
-async def test_every_framing_is_read(response):
-    async with serving(response) as (fetch, _):
-        assert await fetch() == b"body"
+async def test_write_to_an_invalid_address_is_not_done(address):
+    async with Client([address], token="t", allow_clear_text=True) as client:
+        with pytest.raises(Unreachable, match="not a valid address"):
+            await client._transport._exchange.send("POST", address, "/")
 
 
-@pytest.mark.parametrize("response", [SIZED[:-1], CHUNKED[:-5], SIZED[:20], b"", b"S"])
-async def test_truncated_response_is_an_error(response):
-    async with serving(response) as (fetch, _):
-        with pytest.raises(ConnectionError):
-            await fetch()
+async def test_oversized_response_is_refused(monkeypatch):
+    monkeypatch.setattr("skerry.client.exchange.BODY_BYTES_MAX", 1)
+    async with serving(SIZED) as (send, _):
+        with pytest.raises(Unreachable, match="larger than"):
+            await send()
 
 
 async def test_connection_is_reused():
-    async with serving(CHUNKED, requests=3) as (fetch, connections):
-        assert [await fetch() for _ in range(3)] == [b"body"] * 3
+    async with serving(CHUNKED, SIZED, CHUNKED) as (send, connections):
+        assert [await send() for _ in range(3)] == [b"{}"] * 3
     assert len(connections) == 1
 
 
@@ -101,14 +124,14 @@ class Other(msgspec.Struct):
 async def test_response_is_decoded_as_the_given_type(method, outcome):
     async with Client("localhost:1", token="t") as client:
         transport = client._transport
-        transport._request = AsyncMock(return_value=(200, b'{"index": 1, "added_later": true}'))
+        send = transport._exchange.send = AsyncMock(return_value=b'{"index": 1, "added_later": true}')
         assert await transport.call(method, "/v1/x", returns=Heartbeat) == Heartbeat(1)
         assert await transport.get_pages("/v1/x", "items", returns=Heartbeat) == Heartbeat(1)
         with pytest.raises(UnexpectedResponse, match=r"/v1/x succeeded, but .* `\$.index`") as caught:
             await transport.call(method, "/v1/x", returns=Other)
         with pytest.raises(UnexpectedResponse):
             await transport.get_pages("/v1/x", "items", returns=Other)
-    assert (caught.value.outcome, transport._request.await_count) == (outcome, 4)
+    assert (caught.value.outcome, send.await_count) == (outcome, 4)
 
 
 async def test_sync_client_finds_the_cluster_and_works_inside_an_event_loop(monkeypatch, tmp_path):

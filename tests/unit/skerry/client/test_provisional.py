@@ -43,7 +43,7 @@ async def test_only_replica_is_asked_once():
 
 
 async def test_silent_replicas_get_only_a_short_time(monkeypatch):
-    monkeypatch.setattr("skerry.client.transport.PROVISIONAL_AFTER_S", 0)
+    monkeypatch.setattr("skerry.client.failover.PROVISIONAL_AFTER_S", 0)
     async with (
         replica(Replica("n1", has_quorum=False).answer) as first,
         replica(hangs) as second,
