@@ -32,7 +32,6 @@ from scheduler.explain.reasons import (
     reason,
     replacements,
 )
-from scheduler.features.rebalancing.planner import describe_load_score
 from scheduler.jobspec.affinity import RESERVED_PREFIX
 from scheduler.model import drivers
 from scheduler.model.resources import RESOURCES, STORAGE, requests_of
@@ -415,9 +414,10 @@ def _scores(
         for slot, values in scorer.describe(view, request, order[:NODES_SHOWN]).items():
             measured.setdefault(slot, {}).update(values)
     if by_node := view.load_scores.get(request.pool):
-        policy = state.store.pools.row(request.pool).rebalance
         for slot in order[:NODES_SHOWN]:
-            measured.setdefault(slot, {})["measured-load"] = describe_load_score(policy, by_node.get(view.names[slot]))
+            score = by_node.get(view.names[slot])
+            descriptions = (feature.explain_load_score(request.pool, score) for feature in state.store.features)
+            measured.setdefault(slot, {})["measured-load"] = "".join(descriptions)
     return [
         {
             "node": view.names[slot],

@@ -11,7 +11,6 @@ from scheduler.engine import filters
 from scheduler.engine.constraints import has_workload_rules
 from scheduler.engine.filters import FITS, Verdicts
 from scheduler.engine.inputs import ClusterView, PlacementRequest
-from scheduler.features.rebalancing.rules import check_pool, may_benefit
 from scheduler.model.resources import RESOURCES
 from scheduler.model.rollout import Phase
 from scheduler.model.types import DISK_PRESSURE, LEAVING, NO_CRON, Exit, ExitReason, RestartPolicy
@@ -146,7 +145,7 @@ def reason(
     near = f"; nearest is {nearest['node']}: {nearest['change']}" if nearest else ""
     return (
         f"{waiting}; 0 of {nodes['nodes']} nodes fit: "
-        f"{describe_failures(nodes)}{near}{held}{_defragmentation_note(state, job, now_ms)}"
+        f"{describe_failures(nodes)}{near}{held}{_no_fit_notes(state, job, now_ms)}"
     )
 
 
@@ -244,10 +243,10 @@ def _preemption_note(state: ClusterState, job: JobRecord) -> str:
     return f"lower-priority allocations are being preempted for {len(nodes)} ({shown})"
 
 
-def _defragmentation_note(state: ClusterState, job: JobRecord, now_ms: int) -> str:
-    """Describe the limit that delays a defragmentation for this job."""
-    limit = check_pool(state.store, job.spec.pool, "defragment", now_ms) if may_benefit(job, job.spec.pool) else None
-    return f"; defragmentation must wait: {limit[1]}" if limit and limit[0] == "round-too-soon" else ""
+def _no_fit_notes(state: ClusterState, job: JobRecord, now_ms: int) -> str:
+    """Return the clauses that features append if no node fits."""
+    notes = (feature.explain_no_fit(job, now_ms) for feature in state.store.features)
+    return "".join(f"; {note}" for note in notes if note)
 
 
 def _priority_note(state: ClusterState, job: JobRecord) -> str:

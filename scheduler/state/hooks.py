@@ -62,3 +62,15 @@ class FeatureState:
     def describe_scheduler(self) -> Mapping[str, object]:
         """Return the feature's fields of the scheduler's settings in the API."""
         return {}
+
+    def describe_pool(self, pool: str) -> Mapping[str, Any]:
+        """Return the feature's fields of a pool's summary in the API."""
+        return {}
+
+    def explain_no_fit(self, job: JobRecord, now_ms: int) -> str:
+        """Return a clause to append to the explanation of a job that fits on no node, or ""."""
+        return ""
+
+    def explain_load_score(self, pool: str, score: int | None) -> str:
+        """Describe a node's entry in `ClusterView.load_scores`, if this feature computes those. Else return ""."""
+        return ""

@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from ipaddress import IPv4Address
 from itertools import chain, islice, takewhile
-from typing import Any, Final, cast
+from typing import Any, Final
 
 import msgspec
 import numpy as np
@@ -19,7 +19,6 @@ from scheduler.engine.usage import UNIT, dominant_share, total_capacity
 from scheduler.jobspec.schema import default_min_ready_s, min_ready_ms
 from scheduler.model.agent_protocol import Assignment, StopOrder
 from scheduler.model.drivers import AUTO, PROCESS
-from scheduler.model.features.rebalancing import REBALANCER, Round, Strategy
 from scheduler.model.images import full_name
 from scheduler.model.lifecycle import JobState, job_state
 from scheduler.model.limits import LIMITS
@@ -624,13 +623,6 @@ def pool_names(store: StateStore) -> list[str]:
     return sorted(dict.fromkeys((DEFAULT_POOL, *with_nodes, *(row.pool for row in store.pools.named))))
 
 
-def _last_round(store: StateStore, pool: str) -> Round | None:
-    batch = store.moves.get(REBALANCER, pool)
-    if batch is None:
-        return None
-    return Round(batch.id, batch.time_ms, cast(Strategy, batch.purpose), batch.moves, batch.waiting, batch.beneficiary)
-
-
 def pool(store: StateStore, name: str) -> PoolSummary:
     """Describe a pool's overcommit factors, capacity and usage."""
     nodes = store.nodes
@@ -641,8 +633,7 @@ def pool(store: StateStore, name: str) -> PoolSummary:
     return PoolSummary(
         pool=name,
         overcommit=PoolOvercommit(**store.pools.overcommit(name).formatted()),
-        rebalance=store.pools.row(name).rebalance,
-        last_round=_last_round(store, name),
+        **{key: value for feature in store.features for key, value in feature.describe_pool(name).items()},
         nodes=len(slots),
         offered=capacity_fields(amounts_of(offered.sum(axis=1).tolist(), nodes.capacities.resources)),
         allocated=capacity_fields(amounts_of(taken.sum(axis=1).tolist(), nodes.capacities.resources)),

@@ -3,7 +3,7 @@
 ::
 
     LoadMeter -> Observer -> choose -> RecordDecision, which selects a profile in apply
-                                    -> plan_round -> Rebalance, whose moves the rebalancer starts
+                                    -> plan_round -> Rebalance, whose moves are queued
 """
 
 from __future__ import annotations

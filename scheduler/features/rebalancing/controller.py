@@ -22,8 +22,9 @@ from raft.errors import NoQuorum
 from scheduler.controllers.leader import RETRY_S, Controller
 from scheduler.engine.inputs import NO_LOAD_SCORES, LoadScores
 from scheduler.features.feature import ReplicaParts
+from scheduler.features.rebalancing.hooks import RebalancingState
 from scheduler.features.rebalancing.planner import LEADER_WORK_MAX, command_for, load_scores, plan_round, sum_loads
-from scheduler.features.rebalancing.rules import RebalancingState, check_pool
+from scheduler.features.rebalancing.rules import check_pool
 from scheduler.model.features.rebalancing import RebalancePolicy, RoundPlan, Strategy
 from scheduler.state import ClusterState
 from scheduler.usage.load import STALE_MS, STEP_ALLOCATIONS, Loads, LoadTracker, NodeLoad

@@ -7,8 +7,8 @@ from cluster.telemetry.metrics import Metrics
 from scheduler.api.services import Services
 from scheduler.features.feature import Feature, ReplicaParts
 from scheduler.features.rebalancing.controller import Rebalancer
+from scheduler.features.rebalancing.hooks import RebalancingState
 from scheduler.features.rebalancing.routes import RebalancingHandlers
-from scheduler.features.rebalancing.rules import RebalancingState
 from scheduler.state.store import StateStore
 
 
@@ -20,7 +20,7 @@ class Rebalancing(Feature):
 
     @staticmethod
     def create_state(store: StateStore) -> RebalancingState:
-        """Create the hooks into the queue of moves."""
+        """Create the hooks."""
         return RebalancingState(store)
 
     def routes(self, services: Services) -> list[Route]:

@@ -10,20 +10,21 @@ from collections.abc import Sequence
 from typing import Final
 
 from scheduler.model.commands import Migrate, Placement, Rebalance
-from scheduler.model.features.rebalancing import REBALANCER, Strategy
+from scheduler.model.features.rebalancing import Strategy
 from scheduler.model.migration import Move, Phase
 from scheduler.model.types import ALL_POOLS, RestartPolicy
 from scheduler.state.apply import migrations
 from scheduler.state.apply.plan_apply import check_constraints, check_job, check_node, check_quota
 from scheduler.state.apply.preemption import Rejection, check_capacity, check_gpus, valid_nominations
 from scheduler.state.evaluations import next_attempt
-from scheduler.state.hooks import FeatureState
 from scheduler.state.moves import Batch, BatchStep, MovePolicy, Obstacle, Reaction
 from scheduler.state.results import Change, Result
 from scheduler.state.store import StateStore
 from scheduler.state.tables.jobs import JobRecord
 from scheduler.state.tables.reservations import Nomination
 
+REBALANCER: Final = "rebalancer"
+"""The name under which rounds are queued. Their scopes are pools."""
 RETRY_MS: Final = 600_000
 """An attempt whose migration failed is left alone for this long."""
 HINTS: Final = {
@@ -32,18 +33,6 @@ HINTS: Final = {
     "round-outdated": "the cluster changed while the round was planned; retry",
 }
 _BUSY: Final = "migration-busy"
-
-
-class RebalancingState(FeatureState):
-    """The hooks of rebalancing. It needs no table: a policy is a pool's setting, and a round is a batch of moves."""
-
-    def __init__(self, store: StateStore) -> None:
-        self._store = store
-        self.rounds = RoundPolicy(store)
-
-    def move_policy(self, requester: str) -> MovePolicy | None:
-        """Return the rules for the moves of rounds."""
-        return self.rounds if requester == REBALANCER else None
 
 
 def start_round(store: StateStore, index: int, command: Rebalance) -> Result:

@@ -10,8 +10,6 @@ from scheduler.model.features.autoscaling import LEAD_STEPS_MAX, Predictive
 from scheduler.model.migration import Move
 
 MOVES_MAX: Final = 64
-REBALANCER: Final = "rebalancer"
-"""The name under which rounds are queued. Their scopes are pools."""
 Strategy = Literal["defragment", "balance", "consolidate"]
 STRATEGIES: Final[tuple[Strategy, ...]] = ("defragment", "balance", "consolidate")
 """In the order in which they are tried."""
