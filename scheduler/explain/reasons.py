@@ -234,7 +234,7 @@ def _preemption_note(state: ClusterState, job: JobRecord) -> str:
     nominations = [each for holder, each in valid_nominations(store) if holder is job and each.ordinal in job.pending]
     if all(each.held for each in nominations):
         return ""
-    batch = store.moves.making_room_on(names[nominations[0].slot])
+    batch = store.moves.vacating(names[nominations[0].slot])
     if batch is not None and batch.beneficiary == job.allocation(nominations[0].ordinal):
         moved = _format_nodes([move.allocation for move in batch.moves])
         return f"the {batch.requester} is freeing capacity on {batch.moves[0].source} by moving {moved}"

@@ -140,7 +140,7 @@ class MoveQueue:
         """Return whether a move of the batch is waiting, or its allocation is being migrated."""
         return bool(batch.waiting) or any(self._migrations.of(move.allocation, move.epoch) for move in batch.moves)
 
-    def making_room_on(self, node: str) -> Batch | None:
+    def vacating(self, node: str) -> Batch | None:
         """Return the newest batch that moves allocations off a node for a beneficiary, if any."""
         batches = [batch for _, batch in self.named.rows.items() if batch.beneficiary and batch.moves[0].source == node]
         return max(batches, key=lambda batch: batch.id, default=None)

@@ -76,7 +76,7 @@ def _precedence(nominated: tuple[JobRecord, Nomination]) -> tuple[int, int]:
 
 def _is_vacated(store: StateStore, slot: int) -> bool:
     """Return whether allocations are still being moved off a node to make room for a pending one."""
-    batch = store.moves.making_room_on(store.nodes.names[slot])
+    batch = store.moves.vacating(store.nodes.names[slot])
     return batch is not None and store.moves.is_moving(batch)
 
 
