@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import re
 from functools import partial
-from typing import Annotated, Any, Final, Literal, TypeVar
+from typing import Annotated, Final, Literal, TypeVar
 
 from msgspec import Meta, Struct
 from msgspec.structs import asdict, replace
@@ -29,6 +29,7 @@ from scheduler.leases.clients import serial_reused
 from scheduler.model.agent_protocol import ProbePeers, ProbeReply, ProbeRequest
 from scheduler.model.commands import Labels, Migrate, NodeChange, RemoveNode, SetNodeLabels, SetNodeState, SetNodeTaints
 from scheduler.model.migration import TIMEOUT_MS, TIMEOUT_MS_MAX, Migration, Phase, Why
+from scheduler.model.responses.migrations import MigrationBegunResponse, MigrationList, MigrationSummary
 from scheduler.model.responses.nodes import (
     NodeConsumption,
     NodeFields,
@@ -229,7 +230,7 @@ class MigrationHandlers:
     def __init__(self, services: Services) -> None:
         self._services = services
 
-    async def begin(self, call: Call) -> dict[str, Any]:
+    async def begin(self, call: Call) -> MigrationBegunResponse:
         """Begin to migrate an allocation. If it is already on its way to that node, return that migration."""
         services, allocation, body = self._services, job_id(call.path["namespace"], call.path["name"]), call.body
         await services.read_barrier(ReadQuery())
@@ -240,12 +241,12 @@ class MigrationHandlers:
             raise AllocationNotFound(f"there is no allocation {allocation[:200]}", hint=hint)
         epoch = 0 if (row := job.newest_row(ordinal)) == NONE else store.attempts.epoch[row]
         if (same := store.migrations.of(allocation, epoch)) is not None and body.node in ("", same.destination):
-            return {"v": 1, "index": same.id, "id": same.id}
+            return MigrationBegunResponse(index=same.id, id=same.id)
         node = body.node or await self._best_node(allocation, epoch)
         command = Migrate(allocation, epoch, node, body.reason, services.wall_ms(), body.live_only, body.timeout_ms)
         result = (await services.proposer.propose(command, timeout_s=WRITE_S)).checked_result()
         assert isinstance(result, MigrationResult), "the result of Migrate"
-        return {"v": 1, "index": result.index, "id": result.migration}
+        return MigrationBegunResponse(index=result.index, id=result.migration)
 
     async def _best_node(self, allocation: str, epoch: int) -> str:
         absent, state = await self._services.disconnected_nodes(), self._services.state
@@ -257,7 +258,7 @@ class MigrationHandlers:
             raise CommandRejected("destination-refused", f"{allocation} fits on no other node", hint)
         return node
 
-    async def ls(self, call: Call) -> dict[str, Any]:
+    async def ls(self, call: Call) -> MigrationList:
         """List the retained migrations of an allocation, or of all allocations of a job, newest first."""
         await self._services.read_barrier(call.query)
         state, allocation = self._services.state, job_id(call.path["namespace"], call.path["name"])
@@ -268,14 +269,13 @@ class MigrationHandlers:
             statuses = await self._services.replica_statuses()
             moving = found[-1].allocation
             progress = next((row.progress[moving] for row in statuses if moving in row.progress), "")
-        return {"v": 1, "index": index, "migrations": [_migration(each) for each in found[::-1]], "progress": progress}
+        return MigrationList(index=index, migrations=[_migration(each) for each in found[::-1]], progress=progress)
 
 
-def _migration(migration: Migration) -> dict[str, Any]:
-    hidden = ("source_certificate", "destination_certificate", "address", "port", "stopped_ms")
-    return {name: value for name, value in asdict(migration).items() if name not in hidden} | {
-        "live": migration.is_live
-    }
+def _migration(migration: Migration) -> MigrationSummary:
+    """Describe a migration without the certificates and the address, which are only for its agents."""
+    shown = {name: value for name, value in asdict(migration).items() if name in MigrationSummary.__struct_fields__}
+    return MigrationSummary(**shown, live=migration.is_live)
 
 
 def node_cost(state: ClusterState, name: str) -> int:

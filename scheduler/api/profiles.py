@@ -13,6 +13,7 @@ from scheduler.api.services import Services
 from scheduler.engine.profiles import SPREAD
 from scheduler.errors import JobFileError
 from scheduler.model.commands import SetProfile
+from scheduler.model.responses.profiles import ProfileWriteResponse, SchedulerResponse
 from scheduler.model.types import Name, ResolvedJob
 
 
@@ -31,32 +32,25 @@ class ProfileHandlers:
     def __init__(self, services: Services) -> None:
         self._services = services
 
-    async def show(self, call: Call) -> dict[str, Any]:
+    async def show(self, call: Call) -> SchedulerResponse:
         """Show the cluster's profile, the namespace overrides and the available profiles."""
         await self._services.read_barrier(call.query)
         state = self._services.state
         chosen = dict(sorted(state.store.profiles.selected.items()))
         profile = chosen.pop("", SPREAD.name)
         known = sorted(state.profiles)
-        of_features: dict[str, object] = {}
+        of_features: dict[str, Any] = {}
         for feature in state.store.features:
             of_features |= feature.describe_scheduler()
-        return {
-            "v": 1,
-            "index": state.index,
-            "profile": profile,
-            "namespaces": chosen,
-            "profiles": known,
-            **of_features,
-        }
+        return SchedulerResponse(index=state.index, profile=profile, namespaces=chosen, profiles=known, **of_features)
 
-    async def choose(self, call: Call) -> dict[str, Any]:
+    async def choose(self, call: Call) -> ProfileWriteResponse:
         """Set or clear a profile. Running allocations are not moved."""
         body: SetProfileRequest = call.body
         if body.profile is not None and (hint := unknown_profile_hint(body.profile, self._services.state.profiles)):
             raise BadRequest(f"there is no profile {body.profile}", hint=hint)
         command = SetProfile(body.namespace or "", body.profile or "", self._services.wall_ms())
-        return {"v": 1, "namespace": body.namespace, **await self._services.write(command)}
+        return ProfileWriteResponse(namespace=body.namespace, **await self._services.write(command))
 
 
 def unknown_profile_hint(profile: str, known: Mapping[str, object]) -> str:

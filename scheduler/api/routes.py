@@ -123,9 +123,11 @@ from scheduler.model.responses.locks import (
     SessionRenewedResponse,
 )
 from scheduler.model.responses.members import MemberChangeResponse, MemberList, TransferResponse
+from scheduler.model.responses.migrations import MigrationBegunResponse, MigrationList
 from scheduler.model.responses.namespaces import NamespaceList, NamespaceResponse, NamespaceWriteResponse
 from scheduler.model.responses.nodes import NodeList, NodeProbeResponse, NodeResponse
 from scheduler.model.responses.pools import PoolList, PoolResponse, PoolWriteResponse
+from scheduler.model.responses.profiles import ProfileWriteResponse, SchedulerResponse
 from scheduler.model.responses.secrets import (
     ObjectList,
     ObjectPutResponse,
@@ -155,6 +157,7 @@ from scheduler.model.responses.tokens import (
     TokenRevokedResponse,
     WhoamiResponse,
 )
+from scheduler.model.responses.usage import UsageResponse
 from scheduler.model.responses.volumes import VolumeList, VolumeWriteResponse
 from scheduler.model.secrets import CONFIG_MAP, SECRET, Kind
 from skerry.base.errors import SkerryError
@@ -558,6 +561,7 @@ def _table(services: Services, events: EventStreamHandler, metrics: Metrics, tra
             "Show the CPU and memory that nodes and allocations use now.",
             reach=Reach.HANDLER,
             query=UsageQuery,
+            returns=UsageResponse,
         ),
         read("/v1/nodes", nodes.ls, "List nodes.", query=ListQuery, returns=NodeList),
         read(node, nodes.show, "Show a node.", errors=(NodeNotFound,), returns=NodeResponse),
@@ -608,12 +612,13 @@ def _table(services: Services, events: EventStreamHandler, metrics: Metrics, tra
         ),
         *object_routes(SECRET),
         *object_routes(CONFIG_MAP),
-        read(migration, migrations.ls, "List the recent migrations of an allocation or a job."),
+        read(migration, migrations.ls, "List the recent migrations of an allocation or a job.", returns=MigrationList),
         write(
             migration,
             acting_on_job(migrations.begin, services.state),
             "Begin to migrate an allocation to another node.",
             body=MigrateRequest,
+            returns=MigrationBegunResponse,
             errors=(*WRITE_ERRORS, AllocationNotFound),
         ),
         listing("/v1/volumes", volumes.ls, "List local volumes.", query=NamespaceListQuery, returns=VolumeList),
@@ -641,12 +646,13 @@ def _table(services: Services, events: EventStreamHandler, metrics: Metrics, tra
         read(pool, pools.show, "Show a pool.", errors=(PoolNotFound,), returns=PoolResponse),
         write(pool, pools.set, "Create or configure a pool.", body=SetPoolRequest, returns=PoolWriteResponse),
         write(f"{pool}/remove", pools.remove, "Remove a pool's settings.", returns=PoolWriteResponse),
-        read("/v1/scheduler", profiles.show, "Show the scheduler profiles."),
+        read("/v1/scheduler", profiles.show, "Show the scheduler profiles.", returns=SchedulerResponse),
         write(
             "/v1/scheduler",
             profiles.choose,
             "Set the scheduler profile of the cluster or a namespace.",
             body=SetProfileRequest,
+            returns=ProfileWriteResponse,
         ),
         write_session(
             "/v1/sessions", locks.open, "Open a client session.", body=OpenSessionRequest, returns=SessionOpenedResponse

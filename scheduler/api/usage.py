@@ -10,7 +10,7 @@ import asyncio
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import accumulate, islice
 from operator import attrgetter
-from typing import Annotated, Any, Final, Literal
+from typing import Annotated, Final, Literal
 from zlib import crc32
 
 from msgspec import Meta, Struct
@@ -24,6 +24,15 @@ from scheduler.model.node_metrics import (
     NodeMetrics,
     Pressure,
     Timings,
+)
+from scheduler.model.responses.usage import (
+    AllocationUsageRow,
+    CpuAndMemory,
+    MeasuredUsage,
+    NodeUsageRow,
+    PressurePercent,
+    UsageLimits,
+    UsageResponse,
 )
 from scheduler.state import ClusterState
 from scheduler.state.store import StateStore
@@ -72,7 +81,7 @@ class UsageHandlers:
         self._feed = feed
         self._node_metrics = node_metrics
 
-    async def show(self, call: Call) -> dict[str, Any]:
+    async def show(self, call: Call) -> UsageResponse:
         """Return the usage of nodes and allocations. The usage of a node without a recent heartbeat is null.
 
         Only the busiest nodes and allocations are listed. A token that is limited to namespaces gets their allocations,
@@ -91,7 +100,7 @@ class UsageHandlers:
         pages: list[Page] = []
         unreachable = await self._feed.read_all(selection, pages.append)
         newest, listed = await _newest_reports(pages)
-        top, allocations = keep_busiest(listed, selection), list[dict[str, Any]]()
+        top, allocations = keep_busiest(listed, selection), list[AllocationUsageRow]()
         for first in range(0, len(top), CHUNK_ITEMS):
             allocations += map(_allocation_row, top[first : first + CHUNK_ITEMS])
             await asyncio.sleep(0)
@@ -99,20 +108,19 @@ class UsageHandlers:
         used = attrgetter("cpu_millicores" if query.sort == "cpu" else "memory_bytes")
         names = [] if namespaces else [node for node in store.nodes.slot_of if query.node in ("", node)]
         names.sort(key=lambda node: -used(newest[node]) if node in newest else 1)
-        nodes: list[dict[str, Any]] = []
+        nodes: list[NodeUsageRow] = []
         for node in sorted(names[: min(max(query.limit, NODES_LISTED[0]), NODES_LISTED[1])]):
             if node in store.nodes.slot_of:
                 nodes.append(_node_row(store, node, newest.get(node)))
                 if len(nodes) % (CHUNK_ITEMS // 10) == 0:
                     await asyncio.sleep(0)
-        return {
-            "v": 1,
-            "nodes": nodes,
-            "node_count": len(names),
-            "allocations": allocations,
-            "truncated": len(listed) > query.limit or any(page.is_truncated for page in pages),
-            "unreachable": unreachable,
-        }
+        return UsageResponse(
+            nodes=nodes,
+            node_count=len(names),
+            allocations=allocations,
+            truncated=len(listed) > query.limit or any(page.is_truncated for page in pages),
+            unreachable=unreachable,
+        )
 
     async def metrics(self, call: Call) -> bytes:
         """Return the metrics of this replica's nodes in the Prometheus text format."""
@@ -139,38 +147,40 @@ async def _newest_reports(pages: Sequence[Page]) -> tuple[dict[str, NodeSample],
     return newest, samples
 
 
-def _amounts(cpu_millicores: int | None, memory_bytes: int | None) -> dict[str, int | None]:
-    return {"cpu_millicores": cpu_millicores, "memory_bytes": memory_bytes}
+def _amounts(cpu_millicores: int, memory_bytes: int) -> CpuAndMemory:
+    return CpuAndMemory(cpu_millicores=cpu_millicores, memory_bytes=memory_bytes)
 
 
-def _pressure(pressure: Pressure | None) -> dict[str, Any]:
-    return {"pressure_percent": pressure and {name: each / 10 for name, each in zip(PRESSURES, pressure, strict=True)}}
+def _percent(pressure: Pressure) -> PressurePercent:
+    cpu, memory, io = (thousandths / 10 for thousandths in pressure)
+    return PressurePercent(cpu=cpu, memory=memory, io=io)
 
 
-def _node_row(store: StateStore, node: str, reported: NodeSample | None) -> dict[str, Any]:
+def _node_row(store: StateStore, node: str, reported: NodeSample | None) -> NodeUsageRow:
     slot = store.nodes.slot_of[node]
     entry, requests = store.nodes.entries[slot], store.nodes.used(slot)
-    return {
-        "id": node,
-        "state": entry.display_state,
-        "allocations": len(store.nodes.rows[slot]),
-        "usage": None if reported is None else _amounts(reported.cpu_millicores, reported.memory_bytes),
-        "requests": _amounts(requests.cpu_millicores, requests.memory_bytes),
-        "capacity": _amounts(entry.capacity.cpu_millicores, entry.capacity.memory_bytes),
-        **_pressure(None if reported is None else reported.pressure),
-    }
+    return NodeUsageRow(
+        id=node,
+        state=entry.display_state,
+        allocations=len(store.nodes.rows[slot]),
+        usage=None if reported is None else _amounts(reported.cpu_millicores, reported.memory_bytes),
+        requests=_amounts(requests.cpu_millicores, requests.memory_bytes),
+        capacity=_amounts(entry.capacity.cpu_millicores, entry.capacity.memory_bytes),
+        pressure_percent=None if reported is None else _percent(reported.pressure),
+    )
 
 
-def _allocation_row(sample: Sample) -> dict[str, Any]:
-    return {
-        "id": sample.allocation,
-        "job": sample.allocation.rpartition(".")[0],
-        "node": sample.node,
-        "usage": _amounts(*sample.usage[:2]) | {"pids": sample.usage[2]},
-        "requests": _amounts(*sample.requests),
-        "limits": _amounts(sample.limits[0] or None, sample.limits[1] or None),
-        **_pressure(sample.pressure),
-    }
+def _allocation_row(sample: Sample) -> AllocationUsageRow:
+    cpu_millicores, memory_bytes, pids = sample.usage
+    return AllocationUsageRow(
+        id=sample.allocation,
+        job=sample.allocation.rpartition(".")[0],
+        node=sample.node,
+        usage=MeasuredUsage(cpu_millicores=cpu_millicores, memory_bytes=memory_bytes, pids=pids),
+        requests=_amounts(*sample.requests),
+        limits=UsageLimits(cpu_millicores=sample.limits[0] or None, memory_bytes=sample.limits[1] or None),
+        pressure_percent=_percent(sample.pressure),
+    )
 
 
 _NODE_VALUES: Final[tuple[tuple[str, str, Callable[[NodeMetrics], float]], ...]] = (

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 from cluster.auth import Permission
 from cluster.errors import NotFound
 from cluster.http.server import Call, Route
@@ -15,6 +13,8 @@ from scheduler.features.autoscaling.table import ScalingTable
 from scheduler.model.commands import AddGateway, RemoveGateway
 from scheduler.model.features.autoscaling import AutoscalingStatus
 from scheduler.model.features.traffic import TrafficReport
+from scheduler.model.responses.base import Response
+from scheduler.model.responses.services import GatewayRemovedResponse
 from scheduler.model.types import job_id
 
 
@@ -42,16 +42,18 @@ class AutoscalingHandlers:
                 permissions=(Permission.TRAFFIC,),
                 body=TrafficReport,
                 errors=WRITE_ERRORS,
+                returns=Response,
             ),
             write(
                 "/v1/gateways/{gateway}/remove",
                 self.forget,
                 "Stop waiting for a gateway's traffic reports.",
                 errors=(*WRITE_ERRORS, NotFound),
+                returns=GatewayRemovedResponse,
             ),
         ]
 
-    async def report(self, call: Call) -> dict[str, Any]:
+    async def report(self, call: Call) -> Response:
         """Accept a gateway's report. Its first report registers the gateway, and its final one removes it."""
         services, report = self._services, call.body
         assert isinstance(report, TrafficReport), "the route declares its body"
@@ -60,15 +62,15 @@ class AutoscalingHandlers:
         await self._autoscaler.report(report)
         if report.final:
             await self._remove(report.gateway)
-        return {"v": 1}
+        return Response()
 
-    async def forget(self, call: Call) -> dict[str, Any]:
+    async def forget(self, call: Call) -> GatewayRemovedResponse:
         """Stop waiting for the reports of a gateway that is gone."""
         name = call.path["gateway"]
         if not await self._remove(name):
             known = ", ".join(row.name for row in self._services.state.store.feature(ScalingTable).gateways)
             raise NotFound(f"there is no gateway {name[:128]}", hint=f"known gateways: {known or 'none'}")
-        return {"v": 1, "gateway": name}
+        return GatewayRemovedResponse(gateway=name)
 
     async def _remove(self, name: str) -> bool:
         proposer = self._services.proposer

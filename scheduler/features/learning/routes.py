@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 from msgspec import Struct
 
 from cluster.http.server import Call, Route
@@ -11,6 +9,7 @@ from scheduler.api.route_templates import write
 from scheduler.api.services import Services
 from scheduler.model.commands import SetLearnedPolicy
 from scheduler.model.features.learning import LearnedPolicy, Mode
+from scheduler.model.responses.base import WriteResponse
 
 _REJECTIONS = ("no-learned-policy", "no-such-pool", "shadow-first")
 
@@ -37,6 +36,7 @@ class PolicyHandlers:
                 "Run a learned policy in shadow mode.",
                 body=LearnedPolicy,
                 codes=_REJECTIONS,
+                returns=WriteResponse,
             ),
             write(
                 "/v1/scheduler/policy/mode",
@@ -44,13 +44,14 @@ class PolicyHandlers:
                 "Set the learned policy's mode.",
                 body=PolicyModeRequest,
                 codes=_REJECTIONS,
+                returns=WriteResponse,
             ),
         ]
 
-    async def deploy(self, call: Call) -> dict[str, Any]:
+    async def deploy(self, call: Call) -> WriteResponse:
         """Replace the learned policy. It starts in shadow mode."""
-        return {"v": 1, **await self._services.write(SetLearnedPolicy("shadow", call.body))}
+        return WriteResponse(**await self._services.write(SetLearnedPolicy("shadow", call.body)))
 
-    async def set_mode(self, call: Call) -> dict[str, Any]:
+    async def set_mode(self, call: Call) -> WriteResponse:
         """Activate, deactivate or remove the learned policy."""
-        return {"v": 1, **await self._services.write(SetLearnedPolicy(call.body.mode, None))}
+        return WriteResponse(**await self._services.write(SetLearnedPolicy(call.body.mode, None)))

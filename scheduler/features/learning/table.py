@@ -4,9 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-import msgspec
-
 from scheduler.model.features.learning import Deployment, QTable
+from scheduler.model.responses.profiles import LearnedPolicySummary
 from scheduler.state.hooks import FeatureState
 from scheduler.state.pages import Section, Value
 
@@ -30,11 +29,11 @@ class PolicyTable(FeatureState):
         if self.deployed is None:
             return {"learned": None}
         policy = self.deployed.policy
-        summary = {
-            "kind": "q-table" if isinstance(policy.model.function, QTable) else "network",
-            "mode": self.deployed.mode,
-            "pool": policy.pool,
-            "interval_seconds": policy.period_s,
-            "decisions": msgspec.to_builtins(self.deployed.decisions),
-        }
+        summary = LearnedPolicySummary(
+            kind="q-table" if isinstance(policy.model.function, QTable) else "network",
+            mode=self.deployed.mode,
+            pool=policy.pool,
+            interval_seconds=policy.period_s,
+            decisions=self.deployed.decisions,
+        )
         return {"learned": summary}
