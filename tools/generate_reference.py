@@ -414,7 +414,9 @@ def metrics_page() -> Iterator[str]:
     config = MagicMock(http=Config().http, trace=Config().trace)
     config.security.api_token = "unused"  # noqa: S105
     for feature in registry.FEATURES:
-        feature(MagicMock(state=state)).add_metrics(metrics)
+        feature(MagicMock(state=state, consensus=MagicMock(leader="n1"), replicas=MagicMock(node="n1"))).add_metrics(
+            metrics
+        )
     make_api(config, stub, stub, metrics, lambda: None, stub, ())._observe("GET", "/", 200, 0.0)
     rows = []
     tracker = MetricsTracker(lambda: 0)

@@ -23,6 +23,7 @@ from scheduler.state.apply.deployment import candidates, rollout_due
 from scheduler.state.apply.job_lifecycle import submitted_spec
 from scheduler.state.results import JobResult, Result, StatusResult
 from scheduler.state.snapshot import FrozenState
+from scheduler.state.views import feature_fields
 
 ROUNDS_MAX: Final = 1_000
 """Enough to replace this many allocations one at a time."""
@@ -59,7 +60,7 @@ def dry_run(
         stops, places: [{allocation, node}]. A replaced allocation is in both, and stops include preemption victims.
         waiting, reason: How many allocations stay pending, and why.
         truncated: Whether a limit ended the simulation early. The four fields above then describe how far it got.
-        deadline: Only for a job with a deadline: its forecast, as in `Bookings.describe`.
+        The fields that features add to a job's summary.
         next_run_ms: Only for a periodic job, whose places describe a run starting now.
         code, reason, hint: Set instead of the simulation's results if the submission would be rejected.
 
@@ -118,7 +119,7 @@ class _DryRun:
             "truncated": truncated or len(stops) > REPORTS_MAX,
             "stops": [_pair(name, node) for name, node in stops[:REPORTS_MAX]],
             "places": [_pair(name, node) for name, (node, epoch) in after.items() if before.get(name) != (node, epoch)],
-            **({"deadline": store.bookings.describe(record)} if record.status.deadline_ms else {}),
+            **feature_fields(store, record),
             "waiting": len(record.pending),
             "reason": why_not_placed(self.state, job, now_ms, self._absent),
         }

@@ -25,10 +25,10 @@ from scheduler.engine.selection import preference_scores
 from scheduler.explain.reasons import (
     TAINT_REMEDIES,
     blocking_quota,
-    deadline_note,
     describe_blocking_budgets,
     describe_failures,
     describe_unknown,
+    feature_notes,
     reason,
     replacements,
 )
@@ -97,7 +97,7 @@ def explain(state: ClusterState, job: str, now_ms: int, absent: Sequence[str] = 
     with state.store.jobs.guard(record, "explaining"):
         if record.status.awaited:
             return reason_only(
-                state, record, describe_awaited(state.store, record) + deadline_note(state.store, record)
+                state, record, describe_awaited(state.store, record) + feature_notes(state.store, record)
             )
         return _explain(state, record, now_ms, absent)
 
@@ -190,7 +190,7 @@ def _build_explanation(
         "priority": record.spec.priority,
         "placed": not len(record.pending) and not record.stopped,
         "reason": reason(state, record, row, node_counts, nearest, now_ms, blocking_budgets, gang_capacity)
-        + deadline_note(state.store, record),
+        + feature_notes(state.store, record),
         "counts": {**allocation_counts, **node_counts},
         "nodes": _nodes(state, view, request, verdicts),
         "nearest": nearest,

@@ -89,8 +89,8 @@ def reason(
         live += "".join(f"; {why}" for why in missing)
         return f"{_schedule_note(state, job)}{live}{past}{stopping}{_last_exit(state, row)}"
     wanted = job.desired + job.status.surge
-    if job.status.not_before_ms > now_ms:
-        until = f"{format_time(job.status.not_before_ms)}: {job.status.not_before_reason}"
+    if job.delay.until_ms > now_ms:
+        until = f"{format_time(job.delay.until_ms)}: {job.delay.reason}"
         return f"{len(job.pending)} of {wanted} allocations are delayed until {until}"
     # A backoff that has ended stays in the queue until this replica plans, which it does not while it has no nodes.
     if not job.pending.ready_count() and (due_ms := job.pending.next_due_ms() or 0) > now_ms:
@@ -215,9 +215,10 @@ def _overlap(job: JobRecord) -> str:
     )
 
 
-def deadline_note(store: StateStore, job: JobRecord) -> str:
-    """Describe the state of the job's deadline, or return "" if it has none."""
-    return f"; deadline {store.bookings.describe(job)['summary']}" if job.status.deadline_ms else ""
+def feature_notes(store: StateStore, job: JobRecord) -> str:
+    """Return the clauses that features append to the explanation of a job."""
+    notes = (feature.explain_placement(job) for feature in store.features)
+    return "".join(f"; {note}" for note in notes if note)
 
 
 def _held_for_gang(state: ClusterState, job: JobRecord) -> str:

@@ -5,12 +5,14 @@ from __future__ import annotations
 from typing import Final
 
 from scheduler.features.autoscaling.feature import Autoscaling
+from scheduler.features.deadlines.feature import Deadlines
 from scheduler.features.feature import Feature
 from scheduler.features.learning.feature import Learning
 from scheduler.features.rebalancing.feature import Rebalancing
 from scheduler.features.sites.feature import Sites
 
 FEATURES: Final[tuple[type[Feature], ...]] = (
+    Deadlines,
     Sites,
     Autoscaling,
     Rebalancing,

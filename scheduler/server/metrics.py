@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Callable, Iterator
 from math import inf
 from typing import Final
@@ -91,7 +90,6 @@ def add_metrics(
     read("elections_won", "Elections won", lambda: driver.counters.elections, counts=True)
     read("lease_reads", "Reads answered by lease", lambda: driver.counters.lease_reads, counts=True)
     read("entries_applied", "Entries applied", lambda: driver.counters.applied, counts=True)
-    read("deadlines_missed", "Deadlines that were missed", lambda: state.store.bookings.missed_count, counts=True)
     metrics.read_many(lambda: plan_metrics(scheduling.stats, wall_ms() / 1000))
     metrics.read_many(lambda: gc_pauses.families("gc_pause", "Pauses of Python's garbage collector", wall_ms() / 1000))
     metrics.read_many(lambda: link_metrics(links))
@@ -158,9 +156,6 @@ def cluster_metrics(store: StateStore) -> Iterator[Metric]:
     nodes, count = store.nodes, len(store.nodes)
     ready = nodes.table.columns["ready"].dense(count).astype(bool)
     yield family("jobs_waiting", "Jobs with pending allocations", [((), len(store.jobs.pending))])
-    states = Counter(booking.state for _, booking in store.bookings.rows.items())
-    deadlines = [((state,), states[state]) for state in ("on-track", "at-risk", "missed")]
-    yield family("deadline_jobs", "Unfinished jobs with a deadline", deadlines, labels=("state",))
     yield family("nodes", "Nodes registered", [((), len(nodes.slot_of))])
     yield family("nodes_ready", "Schedulable nodes", [((), int(ready.sum()))])
     lost = sum(nodes.entries[slot].lost_index > 0 for slot in nodes.slot_of.values())

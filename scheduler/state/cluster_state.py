@@ -112,7 +112,8 @@ class ClusterState(ABC):
                 envelope = replace(envelope, command=command)
             self.command_time_ms = self.store.command_time_ms = getattr(envelope.command, "time_ms", 0)
             self.command_namespace = commands.namespace_of(envelope.command)
-            self.store.bookings.work = 0
+            for feature in self.store.features:
+                feature.before_command()
             result = self._apply(index, envelope.command)
             if self.store.migrations.active:
                 timed = getattr(envelope.command, "command", envelope.command)

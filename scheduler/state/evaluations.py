@@ -30,10 +30,10 @@ def due_ms(job: JobRecord, attempts: AttemptTable, ordinal: int) -> int | None:
     6. Otherwise the restart policy decides, with a backoff from the committed exit time. An attempt that a
        node fault kept from running is always repeated.
 
-    A delay (`JobStatus.not_before_ms`) puts off any of these times.
+    A delay (`JobRecord.delay`) puts off any of these times.
     """
     due = _undelayed_ms(job, attempts, ordinal)
-    return due if due is None or due >= job.status.not_before_ms else job.status.not_before_ms
+    return due if due is None or due >= job.delay.until_ms else job.delay.until_ms
 
 
 def split_due(job: JobRecord, attempts: AttemptTable, ordinals: Int64s) -> tuple[Int64s, Int64s]:
@@ -58,7 +58,7 @@ def split_due(job: JobRecord, attempts: AttemptTable, ordinals: Int64s) -> tuple
     now[ended] = superseded
     if not should_restart(job.policy, AllocationState.COMPLETE, 0, 0):
         never[ended] = ~superseded & (states == STATE_CODE[AllocationState.COMPLETE])
-    if job.status.not_before_ms:
+    if job.delay.until_ms:
         return ordinals[:0], ordinals[~never]
     return ordinals[now], ordinals[~now & ~never]
 

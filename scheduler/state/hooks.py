@@ -6,15 +6,21 @@ run inside apply, so they must be deterministic, and should return at once for j
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
 from scheduler.engine.inputs import Scorer
+from scheduler.engine.rules.resources import Amounts
+from scheduler.model.types import ResolvedJob
 from scheduler.state.moves import MovePolicy
 from scheduler.state.pages import Section
-from scheduler.state.results import Change
+from scheduler.state.results import Change, JobResult
 from scheduler.state.tables.jobs import JobRecord
 from scheduler.state.tables.nodes import Registration
+from scheduler.state.tables.usage import NO_CHARGE
+
+FollowUp = Callable[[], Sequence[Change]]
+"""Stores what `admit_job` has computed, once the job is stored. Returns trace events."""
 
 
 class FeatureState:
@@ -31,6 +37,35 @@ class FeatureState:
     def rebuild(self) -> None:
         """Rebuild derived data after loading. The core's tables are complete by then."""
 
+    def before_command(self) -> None:
+        """Reset what is counted per command."""
+
+    def job_charge(self, job: JobRecord | None, spec: ResolvedJob) -> Amounts:
+        """Return what a job with this specification counts against the feature's limits. `job` is None if it is new.
+
+        Call `StateStore.recharge` when the result changes for a stored job.
+        """
+        return NO_CHARGE
+
+    def admit_job(
+        self, job: JobRecord | None, spec: ResolvedJob, index: int, now_ms: int, *, restarts: bool
+    ) -> JobResult | FollowUp | None:
+        """Return a rejection if `spec` must not become the job's next version. This hook must change nothing.
+
+        An atomic submission drops the follow-up, which was computed without the other jobs of that submission.
+        """
+        return None
+
+    def job_changed(self, job: JobRecord, now_ms: int, *, continues: ResolvedJob | None, starts_run: bool) -> None:
+        """React to a submitted version or a periodic run, before the job is saved and its allocations are queued.
+
+        Args:
+            job: The job, with its new specification.
+            now_ms: Unix milliseconds.
+            continues: The previous specification if the change is in place, or None for a new job or revision.
+            starts_run: Whether the run that was due at `job.status.run_ms` starts, or starts again.
+        """
+
     def job_accepted(self, job: JobRecord, index: int, now_ms: int) -> Sequence[Change]:
         """React to a submitted version or a periodic run whose allocations are queued. Return trace events."""
         return ()
@@ -44,12 +79,31 @@ class FeatureState:
     def node_removed(self, node: str) -> None:
         """Forget a node that has been removed from the cluster."""
 
+    def clock_set_back(self, move: Callable[[int], int]) -> None:
+        """Pass the start of each timer through `move`, after the log's time stepped back. See `apply.clock_steps`."""
+
+    def needs_refresh(self, now_ms: int) -> bool:
+        """Return whether the leader should propose `Reserve`. It asks every few seconds, outside apply."""
+        return False
+
+    def refresh(self, index: int, now_ms: int) -> Iterable[Change]:
+        """Update the holds that depend on the time, when `Reserve` is applied. Return trace events."""
+        return ()
+
     def scorer(self, now_ms: int) -> Scorer | None:
         """Return the scores to add to placement at a Unix time, or at 0 if the caller has no clock.
 
         Return the same object for as long as the data is the same, because a new one makes planners start afresh.
         """
         return None
+
+    def describe_job(self, job: JobRecord) -> Mapping[str, Any]:
+        """Return the feature's fields of a job's summary in the API, and of a dry run."""
+        return {}
+
+    def explain_placement(self, job: JobRecord) -> str:
+        """Return a clause to append to the explanation of a job's placement, or ""."""
+        return ""
 
     def describe_node(self, node: Registration) -> Mapping[str, Any]:
         """Return the feature's fields of a node's summary in the API."""

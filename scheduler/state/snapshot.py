@@ -75,7 +75,6 @@ def rebuild(store: StateStore, index: int, checkpoint: Callable[[], None] = lamb
     _rebuild_usage(store, rows)
     store.nominations.rebuild()
     store.holds.rebuild()
-    store.bookings.rebuild()
     for feature in store.features:
         feature.rebuild()
     held = _count_holding(store)

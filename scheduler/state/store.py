@@ -32,7 +32,7 @@ from scheduler.model.lifecycle import (
 )
 from scheduler.model.network import allocation_addresses
 from scheduler.model.provisional import ProvisionalAttempt
-from scheduler.model.types import NO_CRON, AllocationState, Exit, ExitReason, PortMapping
+from scheduler.model.types import NO_CRON, AllocationState, Exit, ExitReason, PortMapping, ResolvedJob
 from scheduler.state.estimates import Estimates
 from scheduler.state.evaluations import due_ms, next_attempt, split_due
 from scheduler.state.holds import Holds
@@ -49,7 +49,6 @@ from scheduler.state.tables.allocations import (
     AttemptTable,
     Failures,
 )
-from scheduler.state.tables.bookings import Bookings
 from scheduler.state.tables.budgets import Budgets
 from scheduler.state.tables.identities import IdentityTable
 from scheduler.state.tables.jobs import JobRecord, JobTable, is_ordinal, resource_fields_of
@@ -64,7 +63,7 @@ from scheduler.state.tables.secrets import ObjectTable
 from scheduler.state.tables.services import DynamicPorts, ServiceTable
 from scheduler.state.tables.sessions_locks import LockTable, SessionTable
 from scheduler.state.tables.shards import ShardTable
-from scheduler.state.tables.usage import LimitUsage
+from scheduler.state.tables.usage import NO_CHARGE, LimitUsage
 from scheduler.state.tables.volumes import VolumeTable, claims_of
 
 _Feature = TypeVar("_Feature", bound=FeatureState)
@@ -118,7 +117,6 @@ class StateStore:
         self.profiles = ProfileTable()
         self.estimates = Estimates(self.jobs, self.nodes, self.attempts)
         self.holds = Holds(self.jobs, self.nodes, self.namespaces, self.estimates)
-        self.bookings = Bookings(self.jobs, self.attempts, self.holds)
         self.reservations = Reservations(self.jobs, self.nodes, self.holds)
         self.failures = Failures(self.jobs, self.attempts)
         self.volumes = VolumeTable(self.usage, lambda allocation, epoch: store.is_live(store.find(allocation, epoch)))
@@ -133,6 +131,19 @@ class StateStore:
     def _job_saved(self, job: JobRecord) -> None:
         for feature in self.features:
             feature.job_saved(job)
+
+    def feature_charge(self, job: JobRecord | None, spec: ResolvedJob) -> Amounts:
+        """Return what a job with this specification counts against the limits of all features."""
+        charge = NO_CHARGE
+        for feature in self.features:
+            if more := feature.job_charge(job, spec):
+                charge = {**charge, **more}
+        return charge
+
+    def recharge(self, job: JobRecord) -> None:
+        """Update the usage of the job's namespace after a feature's charge for the job changed."""
+        job.feature_charge = self.feature_charge(job, job.spec)
+        self.jobs.recharge(job)
 
     def find(self, allocation: str, epoch: int) -> int:
         """Return the row of an attempt, or `NONE`."""
@@ -521,7 +532,6 @@ class StateStore:
             assert ended.all(), "a live attempt is never forgotten"
         for job in jobs:
             self.nominations.drop_all(job.number)
-            self.bookings.put(job.number, None)
             for feature in self.features:
                 feature.job_removed(job)
             self.failures.forget(job)
@@ -534,7 +544,6 @@ class StateStore:
             self.dynamic_ports,
             self.migrations,
             self.moves,
-            self.bookings,
             self.holds,
             self.network_policies,
             self.jobs,

@@ -454,8 +454,13 @@ def job_summary(store: StateStore, job: JobRecord) -> dict[str, Any]:
         "index": job.submitted_index,
         **({"consistency": "available"} if job.spec.is_available else {}),
         **({"quarantine": job.quarantine} if job.quarantine else {}),
-        **({"deadline": store.bookings.describe(job)} if job.status.deadline_ms else {}),
+        **feature_fields(store, job),
     }
+
+
+def feature_fields(store: StateStore, job: JobRecord) -> Mapping[str, object]:
+    """Return the fields that features add to the description of a job."""
+    return {name: value for feature in store.features for name, value in feature.describe_job(job).items()}
 
 
 def job_detail(store: StateStore, job: JobRecord) -> dict[str, Any]:

@@ -42,7 +42,7 @@ class Observer:
         self._usual_load = usual + _TREND_WEIGHT * (load - usual)
         # A job that waits for a cleaner hour, or for another pool, does not show a lack of capacity in this one.
         jobs = (state.store.jobs.by_id[name] for name in state.store.jobs.pending)
-        pending = sum(job.spec.pool in (self._pool, ALL_POOLS) and job.status.not_before_ms <= now_ms for job in jobs)
+        pending = sum(job.spec.pool in (self._pool, ALL_POOLS) and job.delay.until_ms <= now_ms for job in jobs)
         features = {
             "load": load,
             "load_in_use": shares[in_use].mean() if in_use.any() else 0,

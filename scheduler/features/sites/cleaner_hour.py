@@ -12,6 +12,8 @@ from typing import Final
 
 from scheduler.engine import filters
 from scheduler.features.deadlines import rules as deadlines
+from scheduler.features.deadlines.table import DeadlineTable
+from scheduler.features.deadlines.timeline import Cost
 from scheduler.features.sites.table import SiteTable
 from scheduler.model.commands import DelayJob
 from scheduler.model.features.sites import HOUR_MS, CarbonSeries, Site
@@ -28,14 +30,16 @@ TRIES_MAX: Final = 8
 """How many of the cleanest hours are checked for free capacity."""
 RECONSIDERED_MAX: Final = 32
 """A new forecast makes this many delayed jobs choose again, those that are due first."""
+_FIND_SITES: Final = Cost(fixed=200)
+"""Finding the sites that a job may use. An item is a node."""
+_AVERAGE_RUN: Final = Cost(fixed=10)
+"""Averaging one site's forecast over a run from one start. An item is an hour of the run."""
 
 
 def reconsider(store: StateStore, index: int, now_ms: int) -> list[Change]:
     """Let delayed jobs choose their hour again after a forecast changed. Return the trace events."""
-    jobs = (store.jobs.by_number[number] for number, _ in store.bookings.rows.items())
-    delayed = sorted(
-        (job for job in jobs if job.status.not_before_ms > now_ms), key=lambda j: (j.status.not_before_ms, j.number)
-    )
+    delayed = [job for job in store.feature(DeadlineTable).booked_jobs() if job.delay.until_ms > now_ms]
+    delayed.sort(key=lambda job: (job.delay.until_ms, job.number))
     return [change for job in delayed[:RECONSIDERED_MAX] for change in wait_for_cleaner_hour(store, index, job, now_ms)]
 
 
@@ -46,24 +50,25 @@ def wait_for_cleaner_hour(store: StateStore, index: int, job: JobRecord, now_ms:
     has reached its limit for forecasts. Returns the trace events.
     """
     wanted = job.spec.rules.placement
-    if wanted is None or not wanted.wait_for_cleaner_hour or job.live or job.number not in store.bookings.rows:
+    if wanted is None or not wanted.wait_for_cleaner_hour or job.live:
         return ()
-    if deadlines.is_exhausted(store):
+    if job.number not in store.feature(DeadlineTable).bookings or deadlines.is_exhausted(store):
         return ()
     start_ms, reason = _cleanest_start(store, job, now_ms, anywhere=bool(wanted.weights.carbon))
-    if start_ms == job.status.not_before_ms:
+    if start_ms == job.delay.until_ms:
         return ()
     return deadlines.delay(store, index, DelayJob(job.id, job.version, start_ms, reason, now_ms)).changes
 
 
 def _cleanest_start(store: StateStore, job: JobRecord, now_ms: int, *, anywhere: bool) -> tuple[int, str]:
     """Return the time to wait for, or 0, and the reason."""
+    table = store.feature(DeadlineTable)
     run_ms = min(job.spec.estimate_ms, RUN_HOURS_MAX * HOUR_MS)
-    last_ms = min(job.status.deadline_ms - job.spec.estimate_ms, now_ms + WAIT_HOURS_MAX * HOUR_MS)
+    last_ms = min(table.deadline_ms(job) - job.spec.estimate_ms, now_ms + WAIT_HOURS_MAX * HOUR_MS)
     outlooks = [site.expected(now_ms, last_ms + run_ms) for site in _eligible_sites(store, job, now_ms)]
-    hours_read = (1 + max(0, last_ms - now_ms) // HOUR_MS) * (10 + run_ms // HOUR_MS)
-    store.bookings.work += 200 + len(store.nodes) + len(outlooks) * hours_read
-    outlooks = [each for each in outlooks if each.mean(now_ms, run_ms) is not None]
+    start_count = 1 + max(0, last_ms - now_ms) // HOUR_MS
+    table.work += _FIND_SITES.of(len(store.nodes)) + len(outlooks) * start_count * _AVERAGE_RUN.of(run_ms // HOUR_MS)
+    outlooks = [outlook for outlook in outlooks if outlook.mean(now_ms, run_ms) is not None]
     if not outlooks:
         return 0, "there is no carbon forecast"
 
@@ -91,7 +96,8 @@ def _cleanest_start(store: StateStore, job: JobRecord, now_ms: int, *, anywhere:
 
 def _combined(outlooks: list[CarbonSeries], start_ms: int, run_ms: int, *, anywhere: bool) -> int | None:
     """Return the intensity of the cleanest site if the job goes there, and otherwise the mean of all sites."""
-    means = [mean for each in outlooks if (mean := each.mean(start_ms, run_ms)) is not None]
+    by_site = (outlook.mean(start_ms, run_ms) for outlook in outlooks)
+    means = [mean for mean in by_site if mean is not None]
     if anywhere:
         return min(means, default=None)
     return sum(means) // len(means) if len(means) == len(outlooks) else None

@@ -11,7 +11,6 @@ from collections.abc import Iterator, Mapping
 from msgspec.structs import replace
 
 from scheduler.engine.usage import allocation_usage
-from scheduler.features.deadlines import rules as deadlines
 from scheduler.model.commands import SubmitJob, SubmitJobs
 from scheduler.model.resources import requests_of
 from scheduler.model.types import ResolvedJob, job_id
@@ -72,14 +71,15 @@ def first_rejection(store: StateStore, index: int, submissions: Mapping[str, Sub
 
 
 def _checks(store: StateStore, index: int, submissions: Mapping[str, SubmitJob]) -> Iterator[JobResult | None]:
-    specs = {name: each.job for name, each in submissions.items()}
-    for name, each in submissions.items():
+    specs = {name: submission.job for name, submission in submissions.items()}
+    for name, submission in submissions.items():
         job = store.jobs.get(name)
-        yield job_lifecycle.check_replaces(job, name, each, index)
-        yield check_cycle(store, each.job, index, specs)
-        yield job_lifecycle.check_limits(store, job, index, each.job)
-        if isinstance(late := deadlines.admit(store, job, each.job, index, each.time_ms), JobResult):
-            yield late
+        yield job_lifecycle.check_replaces(job, name, submission, index)
+        yield check_cycle(store, submission.job, index, specs)
+        yield job_lifecycle.check_limits(store, job, index, submission.job)
+        verdict = job_lifecycle.admit_by_features(store, job, index, submission)
+        if isinstance(verdict, JobResult):
+            yield verdict
     yield _over_quota(store, index, specs)
 
 

@@ -10,7 +10,8 @@ before the entry's command, so no command ever sees a timer from before it.
 
 Times that only describe the past, such as when a job was created, stay as they were recorded: the clock may be wrong
 now rather than before. A time that never goes back would need none of this, but would stay wrong for as long as the
-clock was ahead. A new field that holds the start or end of a timer must be added here.
+clock was ahead. A new field that holds the start or end of a timer must be added here, or to a feature's
+`clock_set_back`.
 """
 
 from __future__ import annotations
@@ -25,7 +26,6 @@ from scheduler.model import commands
 from scheduler.model.commands import ApiToken, Command, JoinToken
 from scheduler.state.pages import NamedRows
 from scheduler.state.store import StateStore
-from scheduler.state.tables.bookings import Booking
 from scheduler.state.tables.jobs import JobRecord
 
 STEP_MS: Final = 300_000
@@ -103,6 +103,8 @@ def _set_back(store: StateStore, by_ms: int, now_ms: int) -> None:
     for column in (attempts.placed_ms, attempts.ready_ms, attempts.ended_ms):
         for row in rows[column.gather(rows) > now_ms].tolist():
             column[row] = move(column[row])
+    for feature in store.features:  # before the jobs are requeued, because a feature may end their delays
+        feature.clock_set_back(move)
     for job in store.jobs:
         _set_job_back(store, job, move, forget_after_ms=now_ms if -by_ms > RERUN_AFTER_MS else None)
     for migration in store.migrations.active:
@@ -117,22 +119,16 @@ def _set_back(store: StateStore, by_ms: int, now_ms: int) -> None:
 
 def _set_job_back(store: StateStore, job: JobRecord, move: Callable[[int], int], forget_after_ms: int | None) -> None:
     """Move a job's timers. The periodic controller rewinds `cursor_ms` itself, and a gang restarts its own timer."""
-    before, after_ms = job.status, job.spec.deadline_after_ms
-    is_relative = before.deadline_ms and after_ms
+    before = job.status
     job.status = replace(
         before,
         time_ms=move(before.time_ms),
         resumed_ms=move(before.resumed_ms),
         run_ms=move(before.run_ms),
         recent_runs_ms=tuple(at for at in before.recent_runs_ms if forget_after_ms is None or at <= forget_after_ms),
-        deadline_ms=move(before.deadline_ms - after_ms) + after_ms if is_relative else before.deadline_ms,
-        not_before_ms=0,
-        not_before_reason="",
     )
     if job.status != before:
         store.jobs.save(job)
-    if job.number in store.bookings.rows and store.bookings.outcome(job) is None:
-        store.bookings.put(job.number, Booking())  # the next forecast books it again
     if len(job.pending):
         store.update_pending_many(job)
 

@@ -159,8 +159,8 @@ def growth(store: StateStore, spec: ResolvedJob, *, restarts: bool = False) -> d
         now = all_revisions(store, job)
         outcomes = _archived(now)[0], _archived((*now[:-1], replace(now[-1], stable=True)))[0]
         revisions = max(outcomes, key=lambda kept: sum(revision.size_bytes for revision in kept))
-    is_booked = spec.has_deadline and (spec.cron == NO_CRON if job is None else job.is_booked)
-    charge = job_charge(spec, encoded_bytes(spec), revisions, is_active=True, is_booked=is_booked)
+    charge = job_charge(spec, encoded_bytes(spec), revisions, is_active=True)
+    charge.update(store.feature_charge(job, spec))
     return difference(charge, NO_CHARGE if job is None else job.charge)
 
 

@@ -16,7 +16,6 @@ import msgspec
 from msgspec.structs import replace
 
 from scheduler.engine.usage import allocation_usage
-from scheduler.features.deadlines import rules as deadlines
 from scheduler.model.commands import (
     QuarantineJob,
     RestartJob,
@@ -33,6 +32,7 @@ from scheduler.model.types import NO_CRON, ResolvedJob, job_id
 from scheduler.state.apply import admission, deployment, gc, isolation, pinning, services
 from scheduler.state.apply.dependencies import check_cycle
 from scheduler.state.evaluations import due_ms
+from scheduler.state.hooks import FollowUp
 from scheduler.state.results import Change, JobResult, Result
 from scheduler.state.store import StateStore
 from scheduler.state.tables.jobs import AcceptedRequest, JobRecord
@@ -146,15 +146,29 @@ def put(
     garbage = rejected or admission.find_room(store, index, [spec], restarts=restarts)
     if isinstance(garbage, JobResult):
         return garbage
-    admitted = deadlines.admit(store, job, spec, index, command.time_ms, restarts=restarts)
-    if isinstance(admitted, JobResult):
-        return admitted
+    follow_ups = admit_by_features(store, job, index, command, restarts=restarts)
+    if isinstance(follow_ups, JobResult):
+        return follow_ups
     result = put_checked(store, job, index, command, digest, outcome)
-    if admitted:
-        result = replace(result, changes=(*result.changes, *deadlines.commit(store, index, admitted)))
+    for follow_up in follow_ups:
+        result = replace(result, changes=(*result.changes, *follow_up()))
     if garbage:
         result = replace(result, changes=(*gc.remove_jobs(store, index, garbage), *result.changes))
     return notify_accepted(store, index, result, command.time_ms)
+
+
+def admit_by_features(
+    store: StateStore, job: JobRecord | None, index: int, command: SubmitJob, *, restarts: bool = False
+) -> JobResult | list[FollowUp]:
+    """Return the first rejection by a feature, or else the steps to take once the job is stored."""
+    follow_ups = []
+    for feature in store.features:
+        verdict = feature.admit_job(job, command.job, index, command.time_ms, restarts=restarts)
+        if isinstance(verdict, JobResult):
+            return verdict
+        if verdict is not None:
+            follow_ups.append(verdict)
+    return follow_ups
 
 
 def notify_accepted(store: StateStore, index: int, result: JobResult, now_ms: int) -> JobResult:
@@ -260,7 +274,6 @@ def _put_version(
     in_place = in_place and not restarts and not job.gang_failed  # any change restarts a failed gang as a whole
     run_is_pending = before is not None and before.cron != NO_CRON and len(job.pending) == job.replicas > 0
     was_waiting = bool(job.status.awaited)  # then all allocations need queueing, as for a new revision
-    deadline_ms = deadlines.deadline_of(job, spec, command.time_ms, in_place=in_place)
     job.submitted_index, job.submitted_ms, job.traceparent = index, command.time_ms, command.traceparent
     if in_place:
         if job.spec.cron != spec.cron:
@@ -274,10 +287,11 @@ def _put_version(
     else:
         deployment.revise(store, job, spec, index, command.time_ms, restarts=restarts)
     # the pending run may need this very change, so restart it with the new specification
-    if run_is_pending and spec.cron != NO_CRON:
+    starts_run = run_is_pending and spec.cron != NO_CRON
+    if starts_run:
         job.status = replace(job.status, run_index=index)
-        deadline_ms = job.status.run_ms + spec.deadline_after_ms if spec.has_deadline else 0
-    deadlines.track(store, job, deadline_ms)
+    for feature in store.features:
+        feature.job_changed(job, command.time_ms, continues=before if in_place else None, starts_run=starts_run)
     return deployment.reconcile(
         store, job, index, command.time_ms, before=before, in_place=in_place and not was_waiting
     )
@@ -453,8 +467,9 @@ def _start_run(store: StateStore, job: JobRecord, run: Run, index: int, now_ms: 
         recent_runs_ms=(*job.status.recent_runs_ms, run.due_ms)[-RECENT_RUNS_KEPT:],
         run_index=job.status.run_index if skips else index,
     )
-    if not skips and job.spec.has_deadline:
-        deadlines.track(store, job, run.due_ms + job.spec.deadline_after_ms)
+    if not skips:
+        for feature in store.features:
+            feature.job_changed(job, now_ms, continues=job.spec, starts_run=True)
     store.jobs.save(job)
     if not skips:
         store.order_stops(job, 0, index)

@@ -4,7 +4,7 @@ Small allocations take capacity as soon as it is freed, so a gang or a large all
 has had no placement for `WAITED_MS` gets the nodes that are closest to fitting it once their batch jobs end. Services
 do not end, so their capacity counts as used.
 
-The same periodic command expires failure records, releases incomplete gangs and updates the bookings for deadlines.
+The same periodic command expires failure records, releases incomplete gangs and lets features update their holds.
 """
 
 from __future__ import annotations
@@ -22,8 +22,7 @@ from scheduler.engine import filters
 from scheduler.engine.profiles import BUILT_IN, profile_name
 from scheduler.engine.rules import gpus
 from scheduler.errors import JobError
-from scheduler.features.deadlines import rules as deadlines
-from scheduler.model.commands import DelayJob, Reserve
+from scheduler.model.commands import Reserve
 from scheduler.model.types import RestartPolicy
 from scheduler.state.apply import gang_lifecycle
 from scheduler.state.apply.preemption import valid_nominations, valid_nominations_on
@@ -45,8 +44,6 @@ CLASSES_MAX: Final = 4
 TURN_MS: Final = 5_000
 NODES_MAX: Final = 64
 """Nodes examined for one reservation, plus one per allocation."""
-DELAYS_ENDED_MAX: Final = 4
-"""Per pass."""
 
 
 def reserve(store: StateStore, index: int, command: Reserve) -> Result:
@@ -56,12 +53,8 @@ def reserve(store: StateStore, index: int, command: Reserve) -> Result:
     try:
         for gang, action in _gang_actions(store, command.time_ms):
             changes += gang_lifecycle.apply_gang_action(store, gang, action, index, command.time_ms)
-        for delayed in _delays_in_the_way(store, command.time_ms):
-            why = "another job needs the capacity that it had booked"
-            changes += deadlines.delay(
-                store, index, DelayJob(delayed.id, delayed.version, 0, why, command.time_ms)
-            ).changes
-        changes += deadlines.commit(store, index, deadlines.forecast(store, command.time_ms))
+        for feature in store.features:
+            changes.extend(feature.refresh(index, command.time_ms))
         found = choose_reservation(store, command.time_ms)
     except JobError:  # raised only while deciding; the leader's controller hits the same error and quarantines the job
         found = None
@@ -79,13 +72,8 @@ def reservation_due(store: StateStore, now_ms: int) -> Reserve | None:
     # Evaluate both, so that a JobError in either reaches the controller.
     actions, reservation = list(_gang_actions(store, now_ms)), choose_reservation(store, now_ms)
     is_due = bool(actions) or reservation is not None or store.failures.is_outdated(now_ms)
-    is_due = is_due or bool(_delays_in_the_way(store, now_ms)) or deadlines.is_outdated(store, now_ms)
+    is_due = is_due or any(feature.needs_refresh(now_ms) for feature in store.features)
     return Reserve(now_ms) if is_due else None
-
-
-def _delays_in_the_way(store: StateStore, now_ms: int) -> list[JobRecord]:
-    """Return delayed jobs whose bookings keep the starving job off free capacity. A delay must not idle a node."""
-    return bookings_in_the_way(store, now_ms, lambda job: job.status.not_before_ms > now_ms)[:DELAYS_ENDED_MAX]
 
 
 def bookings_in_the_way(store: StateStore, now_ms: int, select: Callable[[JobRecord], bool]) -> list[JobRecord]:

@@ -146,11 +146,16 @@ class JobStatus(Struct, frozen=True, gc=False, array_like=True):
     """The revision was created by `RestartJob`. It differs from the previous one at most in its pins."""
     resumed_ms: int = 0
     """When the rollout was last promoted, or went on with nothing to wait for. Its deadline counts from then."""
-    deadline_ms: int = 0
-    """When the batch job, or its current run, must have finished. 0 if no deadline is in force."""
-    not_before_ms: int = 0
-    """No allocation is placed before this time. See `DelayJob`."""
-    not_before_reason: str = ""
+
+
+class Delay(Struct, frozen=True, gc=False, array_like=True):
+    """The Unix time before which none of a job's allocations is placed, and the reason to show to the user."""
+
+    until_ms: int = 0
+    reason: str = ""
+
+
+NO_DELAY: Final = Delay()
 
 
 class JobRow(Struct, frozen=True, gc=False, array_like=True):
@@ -223,8 +228,10 @@ class JobRecord(Struct, eq=False, gc=False):
     spec_bytes: int = 0
     charge: Amounts = {}
     """What the job counts against the limits; see `JobTable.recharge`."""
-    is_booked: bool = False
-    """Whether it has a row in `Bookings`."""
+    feature_charge: Amounts = field(default_factory=lambda: NO_CHARGE)
+    """The part of `charge` that features add; see `StateStore.recharge`."""
+    delay: Delay = NO_DELAY
+    """The feature that sets a delay also replicates it, and sets it again after loading."""
     exclusive_cpus: int = 0
     ports: tuple[int, ...] = ()
     """Static host ports, encoded by `port_key`."""
@@ -500,7 +507,8 @@ class JobTable:
         """Bring the job's part of its namespace's usage up to date."""
         is_active = not record.stopped and not record.quarantine
         revisions = self.revisions.get(record.number) or ()
-        charge = job_charge(record.spec, record.spec_bytes, revisions, is_active=is_active, is_booked=record.is_booked)
+        charge = job_charge(record.spec, record.spec_bytes, revisions, is_active=is_active)
+        charge.update(record.feature_charge)
         charge["request-ids"] = len(record.requests)
         self._set_charge(record, charge)
 
@@ -667,10 +675,8 @@ def _with_pins(revision: Revision, pins: Pins) -> Revision:
     return replace(revision, spec=spec, size_bytes=encoded_bytes(spec))
 
 
-def job_charge(
-    spec: ResolvedJob, spec_bytes: int, revisions: Iterable[Revision], *, is_active: bool, is_booked: bool
-) -> dict[str, int]:
-    """Return what a job with these earlier revisions counts against the limits, without request IDs."""
+def job_charge(spec: ResolvedJob, spec_bytes: int, revisions: Iterable[Revision], *, is_active: bool) -> dict[str, int]:
+    """Return what a job with these earlier revisions counts against the limits, without request IDs and features."""
     size_bytes = spec_bytes + sum(revision.size_bytes for revision in revisions)
     charge = {"jobs": 1, "job-bytes": size_bytes, "replicas": spec.replicas}
     if ports := len(spec.workload.ports):
@@ -683,14 +689,7 @@ def job_charge(
         charge["dependencies"] = len(spec.depends_on)
     if is_active and spec.autoscaling is not None:
         charge["autoscaled-jobs"] = 1
-    if is_booked:
-        charge |= deadline_charge(spec)
     return charge
-
-
-def deadline_charge(spec: ResolvedJob) -> dict[str, int]:
-    """Return what a job counts in addition while its deadline is tracked."""
-    return {"deadline-jobs": 1, "deadline-replicas": spec.replicas}
 
 
 def resource_fields_of(need: Capacity, ports: tuple[int, ...]) -> dict[str, Any]:

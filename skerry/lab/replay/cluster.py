@@ -9,6 +9,7 @@ import numpy as np
 from msgspec import Struct
 
 from scheduler.engine.inputs import Profile
+from scheduler.features.deadlines.table import DeadlineTable
 from scheduler.fsm import FSM
 from scheduler.model import commands
 from scheduler.model.limits import largest_shares
@@ -119,7 +120,7 @@ class VirtualCluster:
 
     def help_pending_jobs(self) -> None:
         """Do one round of the leader's reservation controller."""
-        if not self.state.store.jobs.pending and not len(self.state.store.bookings.rows):
+        if not self.state.store.jobs.pending and not len(self.state.store.feature(DeadlineTable).bookings):
             return
         if reserve := reservation_due(self.state.store, self.now_ms):
             self.apply(reserve)

@@ -10,14 +10,16 @@ import pytest
 from scheduler.errors import JobError, JobFileError
 from scheduler.explain.dry_run import dry_run
 from scheduler.explain.placement import explain
+from scheduler.features.deadlines import forecast
 from scheduler.features.deadlines import rules as deadlines
+from scheduler.features.deadlines.feature import deadline_metrics
+from scheduler.features.deadlines.table import DeadlineTable
 from scheduler.fsm import FSM
 from scheduler.jobspec.resolve import load_job
 from scheduler.model import commands
 from scheduler.model.types import CronSchedule, Gpus
 from scheduler.model.units import format_time
 from scheduler.planner.planner import Planner
-from scheduler.server.metrics import cluster_metrics
 from scheduler.state.apply.reservation import WAITED_MS, reservation_due
 from tests.support.budget import seeds
 from tests.support.dev_cluster import EXAMPLES
@@ -104,7 +106,7 @@ def test_earliest_deadline_goes_first_but_never_at_the_cost_of_an_admitted_job(b
         assert placed(busy) == [name]
         busy.ends(f"default/{name}")
     assert tick(busy) == [("late", "met"), ("soon", "met")]
-    assert not len(busy.state.store.bookings.rows)
+    assert not len(busy.state.store.feature(DeadlineTable).bookings)
 
 
 def test_only_work_that_ends_in_time_backfills_a_booking(busy: World):
@@ -187,19 +189,19 @@ def test_one_namespace_cannot_take_all_places_for_deadlines(busy: World, monkeyp
 
 
 def test_jobs_that_missed_their_deadline_do_not_keep_others_from_being_booked(busy: World, monkeypatch):
-    monkeypatch.setattr(deadlines, "REBOOKED_MAX", 1)
+    monkeypatch.setattr(forecast, "REBOOKED_MAX", 1)
     busy.submit(batch("missed", 1, 31, cpu=2000))
     busy.submit(batch("report", 20, 55, cpu=2000))
     assert tick(busy, 33) == [("missed", "missed"), ("report", "at-risk")]
 
 
 def test_forecasts_of_one_command_are_bounded_alike_on_every_replica(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(deadlines, "REBOOKING_WORK_MAX", 10_000)
+    monkeypatch.setattr(forecast, "REBOOKING_WORK_MAX", 10_000)
     monkeypatch.setattr(deadlines, "COMMAND_WORK_MAX", 10_000)
     world = World("a1", cpu=1000)
     for number in range(8):
         assert not world.submit(batch(f"j{number}", 1, 9000 - number, replicas=32)).code
-        assert world.state.store.bookings.work < 25_000
+        assert world.state.store.feature(DeadlineTable).work < 25_000
     together = tuple((batch(f"k{number}", 1, 9000, replicas=32), -1) for number in range(8))
     assert "too many to check" in world.apply(commands.SubmitJobs(together, "all", world.now_ms)).message
     copy = World()
@@ -207,7 +209,7 @@ def test_forecasts_of_one_command_are_bounded_alike_on_every_replica(monkeypatch
     reservation_due(world.state.store, world.now_ms)  # only the leader does this
     for each in (world, copy):
         each.apply(commands.Reserve(world.now_ms + 1))
-        assert each.state.store.bookings.work < 25_000
+        assert each.state.store.feature(DeadlineTable).work < 25_000
     assert copy.state.digest() == world.state.digest()
 
 
@@ -239,13 +241,19 @@ def test_overrun_warns_before_the_deadline_is_missed(busy: World):
     assert tick(busy, 31) == []
     assert tick(busy, 1) == [("report", "at-risk")]
     assert "at risk, because" in why(busy, "report")
-    (metric,) = [each for each in cluster_metrics(busy.state.store) if each.name.endswith("deadline_jobs")]
+    (metric,) = [
+        each for each in deadline_metrics(busy.state.store, is_leader=True) if each.name.endswith("deadline_jobs")
+    ]
     assert {each.labels["state"]: each.value for each in metric.samples} == {"on-track": 0, "at-risk": 1, "missed": 0}
     assert tick(busy, 21) == [("report", "missed")]
     busy.ends("default/first.0")
     assert placed(busy) == ["report.0"], "a late job still runs"
     busy.ends("default/report.0")
-    assert (tick(busy), status(busy, "report")["state"], busy.state.store.bookings.missed_count) == ([], "missed", 1)
+    assert (tick(busy), status(busy, "report")["state"], busy.state.store.feature(DeadlineTable).missed_count) == (
+        [],
+        "missed",
+        1,
+    )
     assert reservation_due(busy.state.store, busy.now_ms) is None
 
 

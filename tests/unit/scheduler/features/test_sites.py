@@ -56,7 +56,7 @@ def scores(world: World, name: str = "web") -> dict[str, dict]:
 
 
 def waits_h(world: World, name: str = "flexible") -> float:
-    return max(0, world.state.store.jobs.by_id[f"default/{name}"].status.not_before_ms - world.now_ms) / HOUR_MS
+    return max(0, world.state.store.jobs.by_id[f"default/{name}"].delay.until_ms - world.now_ms) / HOUR_MS
 
 
 def restored(world: World) -> FSM:

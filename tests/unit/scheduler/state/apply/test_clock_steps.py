@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from scheduler.features.deadlines.table import DeadlineTable
 from scheduler.fsm import FSM
 from scheduler.model import commands
 from scheduler.model.commands import ApiToken, JoinToken
@@ -130,8 +131,9 @@ def test_deadline_is_booked_again_at_the_right_time(error_ms: int) -> None:
     world.set_clock(-error_ms)
     world.apply(reservation_due(world.store, NOW))
     record = world.store.jobs.by_id["default/report"]
-    booking = world.store.bookings.rows[record.number]
-    assert (record.status.deadline_ms, booking.state) == (NOW + HOUR, "on-track")
+    table = world.store.feature(DeadlineTable)
+    booking = table.bookings[record.number]
+    assert (table.deadline_ms(record), booking.state) == (NOW + HOUR, "on-track")
     assert booking.finish_ms < NOW + HOUR
 
 
