@@ -7,6 +7,7 @@ from types import SimpleNamespace
 from typing import Any
 from unittest.mock import MagicMock
 
+import msgspec
 import pytest
 
 from cluster.auth import Caller
@@ -32,7 +33,7 @@ async def usage(beats: dict[str, dict[str, Heartbeat]], *namespaces: str, **quer
     replicas.down = replicas.by_id.keys() - beats.keys()
     feeds = {name: UsageFeed(replicas.by_id[name], world.state, beats[name].copy) for name in beats}
     call = SimpleNamespace(query=UsageQuery(**query), caller=Caller(namespaces=namespaces))
-    return await UsageHandlers(world.state, feeds["n1"], dict).show(call)
+    return msgspec.to_builtins(await UsageHandlers(world.state, feeds["n1"], dict).show(call))
 
 
 BEATS = {
@@ -66,7 +67,7 @@ async def test_large_cluster_lists_the_busiest(monkeypatch: pytest.MonkeyPatch) 
     world.plan(*(world.at(f"default/web.{number}", f"a{number}") for number in range(150)))
     beats = {f"a{n}": Heartbeat(1, {f"default/web.{n}": (load, 0, 1)}, (0, 0)) for n, load in enumerate(loads)}
     handlers = UsageHandlers(world.state, UsageFeed(LinkedReplicas("n1").by_id["n1"], world.state, beats.copy), dict)
-    found = await handlers.show(SimpleNamespace(query=UsageQuery(limit=3), caller=Caller()))
+    found = msgspec.to_builtins(await handlers.show(SimpleNamespace(query=UsageQuery(limit=3), caller=Caller())))
     assert [each["usage"]["cpu_millicores"] for each in found["allocations"]] == [149, 148, 147]
     assert sorted(each["usage"]["cpu_millicores"] for each in found["nodes"]) == [*range(50, 150)]
     assert (found["node_count"], found["truncated"]) == (150, True)
