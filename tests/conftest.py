@@ -24,6 +24,7 @@ from chaos.backends.netns.namespaces import check_requirements
 from chaos.errors import NetnsUnavailable
 from tests.support.budget import SOAK
 from tests.support.compose_cluster import why_no_docker
+from tests.support.trace_emits import validating_tracers
 
 NO_SKIPS = os.environ.get("SKERRY_NO_SKIPS") == "1"
 HEAVY = ("test_compose.py", "test_cgroup_v2_in_qemu.py")
@@ -87,6 +88,14 @@ def _restore_logging() -> Iterator[None]:
     for handler in list(root.handlers):
         if type(handler) is logging.StreamHandler and handler not in before:
             root.removeHandler(handler)
+
+
+@pytest.fixture(autouse=True)
+def trace_mismatches() -> Iterator[list[str]]:
+    """Fail a test in which a tracer emits an event that differs from its declaration. Yield the differences."""
+    with validating_tracers() as mismatches:
+        yield mismatches
+    assert not mismatches, "\n".join(dict.fromkeys(mismatches))
 
 
 @pytest.fixture(autouse=True, scope="session")

@@ -52,6 +52,7 @@ from scheduler.model.types import Capacity, Gpus
 from scheduler.model.units import format_memory
 from scheduler.server.metrics import add_metrics
 from skerry.base.errors import SkerryError
+from skerry.base.trace_events import KINDS
 from skerry.cli.main import root
 from skerry.errors import exit_code
 from skerry.gateway.metrics import gateway_metrics
@@ -501,6 +502,37 @@ def checkers_page() -> Iterator[str]:
         yield table(("Checker", "Invariant"), ((f"`{name}`", summary(CHECKERS[name])) for name in names))
 
 
+def events_page() -> Iterator[str]:
+    """Document the declarations of trace events."""
+    yield "# Trace events"
+    yield (
+        "A [trace](../guides/traces.md) has one JSON object per line. Every event has the fields below, and those of\n"
+        "its kind. A field in brackets may be absent. The fields may change between releases."
+    )
+    common = {
+        "k": "The kind.",
+        "n": "The node.",
+        "inc": "The incarnation: one run of a process.",
+        "i": "The event's number within the incarnation.",
+        "t": "Wall time in Unix seconds.",
+        "lc": "Lamport clock.",
+        "hlc": "Hybrid logical clock: milliseconds, shifted left by 16 bits, plus a counter.",
+    }
+    yield table(("Field", "Meaning"), ((f"`{name}`", meaning) for name, meaning in common.items()))
+    for module, kinds in groupby(KINDS, lambda kind: KINDS[kind].__module__):
+        yield f"## {module.rpartition('.')[2].capitalize()}"
+        yield f"{summary(importlib.import_module(module))}\nDeclared in {source(module.replace('.', '/') + '.py')}."
+        for kind in kinds:
+            docs, rows = field_docs(KINDS[kind]), []
+            for field in msgspec.structs.fields(KINDS[kind]):
+                name = f"`{field.name}`" if field.required else f"[`{field.name}`]"
+                annotation = field.type.__name__ if type(field.type) is type else str(field.type)
+                rows.append((name, f"`{annotation.replace('typing.', '')}`", docs.get(field.name, "")))
+            yield f"### `{kind}`"
+            yield summary(KINDS[kind])
+            yield table(("Field", "Type", "Meaning"), rows)
+
+
 def faults_page() -> Iterator[str]:
     """Document the fault registry."""
     yield "# Faults"
@@ -573,6 +605,7 @@ PAGES = {
     "metrics.md": metrics_page,
     "errors.md": errors_page,
     "checkers.md": checkers_page,
+    "trace-events.md": events_page,
     "faults.md": faults_page,
     "scenarios.md": scenarios_page,
 }

@@ -15,7 +15,7 @@ def unique_subnets(trace: Trace) -> Finding:
         registered: dict[str, Event] = {}
         for event in events:
             node, subnet = event.text("node"), event.text("subnet")
-            if event.f.get("do") == "removed":
+            if event.get("do") == "removed":
                 registered = {key: owner for key, owner in registered.items() if owner.text("node") != node}
             elif subnet:
                 verdict.checked += 1
@@ -32,7 +32,7 @@ def unique_addresses(trace: Trace) -> Finding:
     comparison with other nodes, because its subnet may be assigned again while it still runs.
     """
     verdict = Verdict("unique-addresses")
-    removed = {event.text("node") for event in trace.kind("node") if event.f.get("do") == "removed"}
+    removed = {event.text("node") for event in trace.kind("node") if event.get("do") == "removed"}
     for address, holders in _holders(trace).items():
         running: list[Attempt] = []
         for newer in sorted(holders, key=lambda attempt: attempt.start_ms):

@@ -56,18 +56,18 @@ class StatusInOrder(Rule):
         """Reset the sequences of a node that was lost or has a new sandboxer."""
         incarnation, node = (event.n, event.inc), event.text("node")
         known = self._known.setdefault(incarnation, {}).get(node)
-        if event.f.get("do") not in ("register", "lost"):
+        if event.get("do") not in ("register", "lost"):
             return
         self._known[incarnation][node] = event
-        same = known is not None and all(known.f.get(name) == event.f.get(name) for name in ("do", "incarnation"))
-        if event.f.get("do") == "lost" or not same:
+        same = known is not None and all(known.get(name) == event.get(name) for name in ("do", "incarnation"))
+        if event.get("do") == "lost" or not same:
             sequences = self._last.get(incarnation, {})
             for key in [key for key in sequences if key[0] == node]:
                 del sequences[key]
 
     def on_disk(self, event: Event) -> None:
         """Reset the sequences when a snapshot replaces the state."""
-        if event.f.get("op") in STATE_REPLACED:
+        if event.get("op") in STATE_REPLACED:
             self._last.pop((event.n, event.inc), None)
 
 
@@ -84,19 +84,20 @@ class ExitStatusAccurate(Rule):
     def on_run(self, event: Event) -> None:
         """Record the kernel's exit status, or compare a reported one with it."""
         key = (event.n, attempt_of(event))
-        if event.f.get("do") == "ended":
+        if event.get("do") == "ended":
             self._ended[key] = event
             return
-        if event.f.get("do") != "exit":
+        if event.get("do") != "exit":
             return
         reported, actual = event.mapping("exit"), self._ended.get(key)
         if actual is None or reported.get("status_known") is not True:
             return
         self.verdict.checked += 1
         for name in ("code", "signal"):
-            if name in actual.f and actual.f[name] != reported.get(name):
+            if actual.has(name) and actual.get(name) != reported.get(name):
                 self.verdict.violated(
-                    f"{key[1][0]} ended with {name} {actual.f[name]} on {event.n}, which reported {reported.get(name)}",
+                    f"{key[1][0]} ended with {name} {actual.get(name)} on {event.n}, "
+                    f"which reported {reported.get(name)}",
                     actual,
                     event,
                 )
@@ -116,13 +117,13 @@ class AtMostOneEffect(Rule):
     def on_effect(self, event: Event) -> None:
         """Check a token presented for a key."""
         self.verdict.checked += 1
-        if event.f.get("accepted") is not True:
+        if event.get("accepted") is not True:
             return
-        token, key = _token(event.f.get("token")), event.text("key")
+        token, key = _token(event.get("token")), event.text("key")
         before = self._highest.get(key)
         if before is not None and token < before[0]:
             self.verdict.violated(
-                f"{key} accepted token {event.f.get('token')} after {before[1].f.get('token')}", before[1], event
+                f"{key} accepted token {event.get('token')} after {before[1].get('token')}", before[1], event
             )
         else:
             self._highest[key] = (token, event)
@@ -154,7 +155,7 @@ class ExitAfterLastProcess(Rule):
 
     def on_run(self, event: Event) -> None:
         """Track the attempt's processes and check each reported exit."""
-        do, attempt = event.f.get("do"), _attempt(event)
+        do, attempt = event.get("do"), _attempt(event)
         if do == "began":
             self._running[attempt] = event
             self._seen.add(attempt)
@@ -181,9 +182,9 @@ class NoStraySignals(Rule):
 
     def on_run(self, event: Event) -> None:
         """Count process exits and report stray signals."""
-        if event.f.get("do") == "ended":
+        if event.get("do") == "ended":
             self.verdict.checked += 1
-        elif event.f.get("do") == "harmed":
+        elif event.get("do") == "harmed":
             self.verdict.violated(
                 f"{event.n} sent signal {event.number('signal')} to non-workload process {event.number('pid')}",
                 event,
@@ -207,20 +208,20 @@ class TerminationGracePeriod(Rule):
 
     def on_job(self, event: Event) -> None:
         """Record the job's grace period."""
-        if event.f.get("do") == "submit":
+        if event.get("do") == "submit":
             job, grace_s = event.text("job"), max(0, event.number("grace_s"))
             self._grace_s[job] = min(grace_s, self._grace_s.get(job, grace_s))
 
     def on_run(self, event: Event) -> None:
         """Record a stop request, or check the time of a kill."""
-        do, attempt = event.f.get("do"), _attempt(event)
-        if do == "stop" and event.f.get("migration") not in SUSPENDED:
+        do, attempt = event.get("do"), _attempt(event)
+        if do == "stop" and event.get("migration") not in SUSPENDED:
             self._stop_requests[attempt] = event  # a restarted sandboxer repeats the stop and restarts the timer
         elif do == "fenced":
             self._fenced[attempt] = None
         elif do == "ended" and (stop := self._stop_requests.get(attempt)) is not None and attempt not in self._fenced:
             grace_s = self._grace_s.get(attempt[1].rpartition(".")[0], 0)
-            if not grace_s or event.f.get("signal") != SIGKILL or event.f.get("why") != "kill":
+            if not grace_s or event.get("signal") != SIGKILL or event.get("why") != "kill":
                 return
             self.verdict.checked += 1
             if event.t - stop.t < grace_s * (1 - CLOCK_ERROR) - TRACE_DELAY_S:
@@ -250,7 +251,7 @@ class ActiveDeadline(Rule):
 
     def on_run(self, event: Event) -> None:
         """Track starts and adoptions, and check each timeout."""
-        do, attempt = event.f.get("do"), _attempt(event)
+        do, attempt = event.get("do"), _attempt(event)
         if do in ("began", "start"):
             self._began.setdefault(attempt, event)
         elif do in ("ended", "exit"):

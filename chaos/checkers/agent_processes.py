@@ -107,7 +107,7 @@ def surplus_copy_stops(trace: Trace) -> Finding:
     verdict = Verdict("surplus-copy-stops")
     binds: dict[str, list[Event]] = {}
     for event in trace.kind("place"):
-        if event.f.get("do") == "bind" and not is_destination(event):
+        if event.get("do") == "bind" and not is_destination(event):
             binds.setdefault(event.text("allocation"), []).append(event)
     grace_s: dict[str, int] = {}
     for event in trace.kind("job"):
@@ -153,7 +153,7 @@ def _declared_off(trace: Trace) -> dict[str, Event]:
     found: dict[str, Event] = {}
     for event in trace.kind("node"):
         off = any(str(taint).startswith(OUT_OF_SERVICE) for taint in event.sequence("taints"))
-        if off or event.f.get("do") == "removed":
+        if off or event.get("do") == "removed":
             found.setdefault(event.text("node"), event)
     return found
 
@@ -183,20 +183,20 @@ def no_unrequested_stop(trace: Trace) -> Finding:
             _note_lease(event, expired)
             continue
         attempt = (event.n, event.text("allocation"), event.number("epoch"))
-        if event.f.get("do") == "timeout":
+        if event.get("do") == "timeout":
             timed_out.add(attempt)
-        elif event.f.get("do") == "health" and not event.f.get("ready"):
+        elif event.get("do") == "health" and not event.get("ready"):
             unready.add(attempt)
-        if event.f.get("do") not in ("stop", "fenced"):
+        if event.get("do") not in ("stop", "fenced"):
             continue
-        requested = event.f.get("do") == "stop" and (
+        requested = event.get("do") == "stop" and (
             _was_requested(trace, event, causes)
             or _was_requested_by_fork(trace, event)
             or _was_not_adopted(trace, event)
             or _is_shutting_down(event, shutdowns)
-            or (event.f.get("reason") == "unhealthy" and attempt in unready)
-            or event.f.get("reason") == "killed"  # by a fault
-            or event.f.get("reason") == "evicted"
+            or (event.get("reason") == "unhealthy" and attempt in unready)
+            or event.get("reason") == "killed"  # by a fault
+            or event.get("reason") == "evicted"
         )
         if requested or (event.n in expired and attempt not in leaseless) or attempt in timed_out:
             verdict.checked += 1
@@ -219,7 +219,7 @@ def _note_lease(event: Event, expired: dict[str, Event]) -> None:
     A renewal in the same millisecond does not clear an expiry, because agent and sandboxer events are not ordered that
     finely.
     """
-    if event.f.get("do") == "expire":
+    if event.get("do") == "expire":
         expired[event.n] = event
     elif is_lease_granted(event) and event.n in expired and event.ms > expired[event.n].ms:
         del expired[event.n]
@@ -227,28 +227,28 @@ def _note_lease(event: Event, expired: dict[str, Event]) -> None:
 
 def is_lease_granted(event: Event) -> bool:
     """Return whether the event grants or renews a lease that still has time left."""
-    left_ms = event.f.get("left_ms", 1)
-    return event.f.get("do") in GRANT_ACTIONS and isinstance(left_ms, int) and left_ms > 0
+    left_ms = event.get("left_ms", 1)
+    return event.get("do") in GRANT_ACTIONS and isinstance(left_ms, int) and left_ms > 0
 
 
 def _stop_causes(trace: Trace) -> dict[str, list[Event]]:
     """Return the committed changes that can cause a stop, by job, node and allocation."""
     found: dict[str, list[Event]] = {}
     for event in trace.kind("job"):
-        if event.f.get("do") in STOPPING_JOB and event.f.get("outcome") != "unchanged":
+        if event.get("do") in STOPPING_JOB and event.get("outcome") != "unchanged":
             found.setdefault(f"job {event.text('job')}", []).append(event)
     for event in trace.kind("roll"):
-        if event.f.get("phase") == "run":  # a cron run replaces the previous run
+        if event.get("phase") == "run":  # a cron run replaces the previous run
             found.setdefault(f"job {event.text('job')}", []).append(event)
         for ordinal in event.sequence("replaced"):  # a rollback can come long after any submission
             found.setdefault(f"allocation {event.text('job')}.{ordinal}", []).append(event)
     for event in trace.kind("node"):
-        if event.f.get("do") in STOPPING_NODE:
+        if event.get("do") in STOPPING_NODE:
             found.setdefault(f"node {event.text('node')}", []).append(event)
         for allocation in event.sequence("evicted"):
             found.setdefault(f"allocation {allocation}", []).append(event)
     for event in trace.kind("place"):
-        if event.f.get("do") == "bind":
+        if event.get("do") == "bind":
             found.setdefault(f"allocation {event.text('allocation')}", []).append(event)
     for event in trace.kind("migrate"):
         found.setdefault(f"allocation {event.text('allocation')}", []).append(event)
@@ -278,7 +278,7 @@ def _was_requested_by_fork(trace: Trace, stop: Event) -> bool:
         if event.text("do") == "evict":
             if attempt_of(event) == (allocation, epoch):
                 return True
-        elif (event.text("job"), event.f.get("allocation", allocation)) == (job, allocation) and _fork_knows(
+        elif (event.text("job"), event.get("allocation", allocation)) == (job, allocation) and _fork_knows(
             trace, event, allocation, epoch
         ):
             return True
@@ -313,7 +313,7 @@ def _was_not_adopted(trace: Trace, stop: Event) -> bool:
 def _has_left(trace: Trace, origin: str, stop: Event) -> bool:
     """Return whether an origin's store had been replaced or removed from the cluster by the time of a stop."""
     replica, _, store = origin.partition("/")
-    notes = [event for event in trace.kind("note") if "voters" in event.f and event.hlc <= stop.hlc]
+    notes = [event for event in trace.kind("note") if event.has("voters") and event.hlc <= stop.hlc]
     newest = max(notes, key=lambda event: event.number("index"), default=None)
     return newest is not None and (newest.mapping("learners") | newest.mapping("voters")).get(replica) != store
 
@@ -330,7 +330,7 @@ def attempt_of(event: Event) -> AttemptId:
 
 def lifecycle_actions(trace: Trace) -> tuple[str, str]:
     """Return the (start, end) action names to use: the kernel's if the trace has them, otherwise the sandboxer's."""
-    has_kernel_events = any(event.f.get("do") == "began" for event in trace.kind("run"))
+    has_kernel_events = any(event.get("do") == "began" for event in trace.kind("run"))
     return ("began", "emptied") if has_kernel_events else ("start", "exit")
 
 
@@ -347,16 +347,17 @@ def capacity_on_nodes(trace: Trace) -> Finding:
             for node in allocatable.update(event):
                 _raise_limits(peak.setdefault(node, {}), allocatable.of(node))
         elif event.k in ("place", "provisional"):
-            if event.f.get("do") in ("bind", "place"):
+            if event.get("do") in ("bind", "place"):
                 requests.setdefault(attempt_of(event), event.mapping("requests"))
-            elif event.f.get("do") == "admit":  # a node can grow while it has no quorum to register with
+            elif event.k == "provisional" and event.get("do") == "admit":
+                # A node can grow while it has no quorum to register with.
                 _raise_limits(peak.setdefault(event.n, {}), event.mapping("capacity"))
         elif event.k == "fault":
             if id(event) in off:
                 running.pop(off[id(event)], None)
-        elif event.f.get("do") == end:
+        elif event.get("do") == end:
             running.get(event.n, {}).pop(attempt_of(event), None)
-        elif event.f.get("do") == begin:
+        elif event.get("do") == begin:
             node_attempts = running.setdefault(event.n, {})
             node_attempts[attempt_of(event)] = event
             if trace.incarnations[event.n, event.inc].gap:
@@ -400,13 +401,13 @@ def freed_by_exit(trace: Trace) -> Finding:
     ended: dict[AttemptId, Event] = {}
     freed: dict[AttemptId, Event] = {}
     for event in trace.kind("run", "place"):
-        if event.f.get("do") == "release":
+        if event.k == "place" and event.get("do") == "release":
             freed.setdefault(attempt_of(event), event)
-        elif event.k == "run" and event.f.get("do") == end:
+        elif event.k == "run" and event.get("do") == end:
             ended[attempt_of(event)] = event
-        elif event.k == "run" and event.f.get("do") == begin:
+        elif event.k == "run" and event.get("do") == begin:
             began[attempt_of(event)] = event
-    removed = {(e.text("node"), e.number("index")) for e in trace.kind("node") if e.f.get("do") == "removed"}
+    removed = {(e.text("node"), e.number("index")) for e in trace.kind("node") if e.get("do") == "removed"}
     for attempt, release in freed.items():
         start = began.get(attempt)
         if start is not None and (start.n, release.number("index")) not in removed:
@@ -424,7 +425,7 @@ def _check_freed(verdict: Verdict, trace: Trace, release: Event, start: Event, e
         start.t <= f.t <= release.t for f in off
     ):
         verdict.checked += 1
-    elif start.f.get("do") == "start" and not _trace_is_complete(trace, start):
+    elif start.get("do") == "start" and not _trace_is_complete(trace, start):
         verdict.unknown(f"the end of {allocation} on {start.n} may be missing")
     else:
         verdict.checked += 1
@@ -439,7 +440,7 @@ def _check_freed(verdict: Verdict, trace: Trace, release: Event, start: Event, e
 def _trace_is_complete(trace: Trace, start: Event) -> bool:
     """Return whether the sandboxer that started the attempt has a complete trace and was never replaced."""
     info = trace.incarnations[start.n, start.inc]
-    later = any(event.n == start.n and event.f.get("do") == "adopt" for event in trace.kind("run"))
+    later = any(event.n == start.n and event.get("do") == "adopt" for event in trace.kind("run"))
     return not info.gap and not info.cut_short and not later
 
 
@@ -465,9 +466,9 @@ def no_orphan(trace: Trace) -> Finding:
     for event in trace.kind("run", "place", "job", "merge"):
         if event.k != "run":
             terminations.update(event)
-        elif event.f.get("do") == begin:
+        elif event.get("do") == begin:
             running[attempt_of(event)] = event
-        elif event.f.get("do") == end:
+        elif event.get("do") == end:
             running.pop(attempt_of(event), None)
     off = trace.derive(powered_off)
     for attempt, start in running.items():
@@ -491,14 +492,14 @@ class _Terminations:
 
     def update(self, event: Event) -> None:
         """Process an applied change."""
-        do = event.f.get("do")
+        do = event.get("do")
         if (event.k, do) in (("place", "release"), ("merge", "evicted")):
             self.freed.setdefault(attempt_of(event), event)
         elif event.k == "place" and do == "bind" and not is_destination(event):
             before = self._bound.get(event.text("allocation"))
             if before is None or _bound_at(before) < _bound_at(event):
                 self._bound[event.text("allocation")] = event
-        elif event.k == "job" and event.f.get("outcome") == "stopped":
+        elif event.k == "job" and event.get("outcome") == "stopped":
             before = self._stopped.get(event.text("job"))
             if before is None or before.number("index") < event.number("index"):
                 self._stopped[event.text("job")] = event

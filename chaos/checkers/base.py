@@ -11,6 +11,7 @@ from typing import ClassVar
 
 from msgspec import Struct
 
+from chaos.trace.declared import check_kinds
 from chaos.trace.events import Event, Trace
 from chaos.trace.raft_state import ConfigurationTracker
 
@@ -105,6 +106,7 @@ class Rule:
 
     def __init_subclass__(cls) -> None:
         cls.kinds = tuple(name[3:] for name in sorted(dir(cls)) if name.startswith("on_"))
+        check_kinds((*cls.kinds, *cls.types))
 
     def __init__(self) -> None:
         self.verdict = Verdict(self.name)
@@ -161,7 +163,7 @@ def run_rules(trace: Trace, rules: Sequence[type[Rule]]) -> tuple[Finding, ...]:
     for event in trace:
         for handler in by_kind.get(event.k, ()):
             handler(event)
-        if event.k in by_type:
+        if event.k in by_type and event.declares("type"):
             for handler in by_type[event.k].get(event.text("type"), ()):
                 handler(event)
     for rule in instances:

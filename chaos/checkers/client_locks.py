@@ -35,25 +35,25 @@ class LockExclusive(Rule):
 
     def on_disk(self, event: Event) -> None:
         """Forget the grants of a replica whose state was replaced by a snapshot."""
-        if event.f.get("op") in STATE_REPLACED:
+        if event.get("op") in STATE_REPLACED:
             incarnation = (event.n, event.inc)
             self._granted = {key: grant for key, grant in self._granted.items() if key[0] != incarnation}
 
     def on_lock(self, event: Event) -> None:
         """Check a grant, the end of a grant, or a write to the protected store."""
-        do, key = event.f.get("do"), ((event.n, event.inc), event.text("lock"))
+        do, key = event.get("do"), ((event.n, event.inc), event.text("lock"))
         if do == "write":
             self._write(event)
         elif do == "grant":
             self._grant(key, event)
         elif do in END_ACTIONS:
             before = self._granted.pop(key, None)
-            if before is not None and before.f.get("session") != event.f.get("session"):
+            if before is not None and before.get("session") != event.get("session"):
                 self.verdict.violated(f"{key[1]} was released by a session that did not hold it", before, event)
 
     def on_op(self, event: Event) -> None:
         """Track which client believes that it holds each lock."""
-        op, phase, key = event.f.get("op"), event.f.get("ph"), event.text("key")
+        op, phase, key = event.get("op"), event.get("ph"), event.text("key")
         if op == "acquire" and phase == "ok":
             self.verdict.checked += 1
             other = self._client_holders.get(key)
@@ -63,7 +63,7 @@ class LockExclusive(Rule):
             self._client_holders[key] = event
         elif op == "release" and phase == "invoke":
             holder = self._client_holders.get(key)
-            if holder is not None and holder.f.get("client") == event.f.get("client"):
+            if holder is not None and holder.get("client") == event.get("client"):
                 del self._client_holders[key]
 
     def finish(self, trace: Trace) -> None:
@@ -85,8 +85,8 @@ class LockExclusive(Rule):
     def _write(self, event: Event) -> None:
         lock = event.text("lock")
         before, holder = self._accepted.get(lock), self._client_holders.get(f"lock/{lock}")
-        if event.f.get("accepted") is not True:
-            if holder is not None and holder.f.get("client") == event.f.get("client"):
+        if event.get("accepted") is not True:
+            if holder is not None and holder.get("client") == event.get("client"):
                 self.verdict.violated(f"the store rejected the token of the holder of {lock}", holder, event)
             return
         if before is not None and _token(before) > _token(event):
@@ -107,18 +107,18 @@ class LockFifo(Rule):
 
     def on_disk(self, event: Event) -> None:
         """Forget the queues of a replica whose state was replaced by a snapshot."""
-        if event.f.get("op") in STATE_REPLACED:
+        if event.get("op") in STATE_REPLACED:
             self._queues = {key: queue for key, queue in self._queues.items() if key[0] != (event.n, event.inc)}
 
     def on_session(self, event: Event) -> None:
         """Remove an ended session from all queues."""
         for (incarnation, _), queue in self._queues.items():
-            if incarnation == (event.n, event.inc) and event.f.get("do") in END_ACTIONS:
+            if incarnation == (event.n, event.inc) and event.get("do") in END_ACTIONS:
                 queue.pop(event.text("session"), None)
 
     def on_lock(self, event: Event) -> None:
         """Track the queue and check each grant against it."""
-        do, session = event.f.get("do"), event.text("session")
+        do, session = event.get("do"), event.text("session")
         queue = self._queues.setdefault(((event.n, event.inc), event.text("lock")), {})
         if do == "wait":
             queue[session] = event
@@ -178,7 +178,7 @@ class NoEarlySessionExpiry(Rule):
 
     def on_role(self, event: Event) -> None:
         """Track which incarnations are leaders."""
-        if event.f.get("role") == "leader":
+        if event.get("role") == "leader":
             self._leaders[event.n, event.inc] = event
         else:
             self._leaders.pop((event.n, event.inc), None)
@@ -191,9 +191,9 @@ class NoEarlySessionExpiry(Rule):
 
     def on_session(self, event: Event) -> None:
         """Record the first event that opens or expires each session."""
-        if event.f.get("do") == "open":
+        if event.get("do") == "open":
             self._opened.setdefault(event.text("session"), event)
-        elif event.f.get("do") == "expired":
+        elif event.get("do") == "expired":
             self._ended.setdefault(event.text("session"), event)
 
     def finish(self, trace: Trace) -> None:

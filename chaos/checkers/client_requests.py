@@ -33,7 +33,7 @@ def acknowledged_writes(trace: Trace) -> list[Event]:
     """Return the first `ok` event of every write request, in order."""
     found: dict[tuple[str, str], Event] = {}
     for event in trace.kind("op"):
-        if event.f.get("ph") == "ok" and event.f.get("op") in WRITES and acknowledged_index(event) > 0:
+        if event.get("ph") == "ok" and event.get("op") in WRITES and acknowledged_index(event) > 0:
             found.setdefault((event.text("key"), event.text("id")), event)
     return list(found.values())
 
@@ -203,10 +203,10 @@ def one_effect_per_request(trace: Trace) -> Finding:
     effects: dict[tuple[str, str, int], Event] = {}
     collected: dict[str, set[int]] = {}
     for event in trace.kind("job"):
-        if event.f.get("do") == "collect":
+        if event.get("do") == "collect":
             collected.setdefault(event.text("job"), set()).add(event.number("index"))
     for event in trace.kind("job"):
-        if event.f.get("outcome") not in EFFECTIVE_OUTCOMES:
+        if event.get("outcome") not in EFFECTIVE_OUTCOMES:
             continue
         verdict.checked += 1
         collections = sum(index < event.number("index") for index in collected.get(event.text("job"), ()))
@@ -228,12 +228,12 @@ def rejected_without_effect(trace: Trace) -> Finding:
     seen: set[tuple[str, str]] = set()
     for event in trace.kind("job"):
         request = (event.text("job"), event.text("request_id"))
-        if event.f.get("outcome") not in EFFECTIVE_OUTCOMES or request in seen:
+        if event.get("outcome") not in EFFECTIVE_OUTCOMES or request in seen:
             continue
         seen.add(request)
         before = [attempt for attempt in attempts.get(request, ()) if attempt[0].t <= event.t + ORDER_TOLERANCE_S]
         verdict.checked += len(before)
-        rejections = [end for _, end in before if end is not None and end.f.get("ph") == "fail"]
+        rejections = [end for _, end in before if end is not None and end.get("ph") == "fail"]
         if before and len(rejections) == len(before):
             text = f"{request[1]} was rejected ({rejections[-1].text('code')}), but changed {request[0]}"
             verdict.violated(f"{text} at index {event.number('index')}", rejections[-1], event)
@@ -246,7 +246,7 @@ def idempotent_retry(trace: Trace) -> Finding:
     collected_s: dict[str, float] = {}
     done: dict[tuple[str, str], Event] = {}
     for event in trace.kind("job"):
-        if event.f.get("do") == "collect":
+        if event.get("do") == "collect":
             collected_s.setdefault(event.text("job"), event.t)
         elif event.text("request_id"):
             done.setdefault((event.text("job"), event.text("request_id")), event)
@@ -260,10 +260,10 @@ def idempotent_retry(trace: Trace) -> Finding:
                 continue
             verdict.checked += 1
             index, code = acknowledged_index(response), response.text("code")
-            if response.f.get("ph") == "ok" and 0 < index != effect.number("index"):
+            if response.get("ph") == "ok" and 0 < index != effect.number("index"):
                 outcome = f"acknowledged with index {index}"
             elif (
-                response.f.get("ph") == "fail"
+                response.get("ph") == "fail"
                 and code in STATE_DEPENDENT_ERRORS
                 and invocation.t > effect.t + ORDER_TOLERANCE_S
             ):
@@ -279,10 +279,10 @@ def _request_tries(trace: Trace) -> dict[tuple[str, str], list[tuple[Event, Even
     """Return the client-side (invocation, response) of each try, by (job, request ID)."""
     found: dict[tuple[str, str], list[tuple[Event, Event | None]]] = {}
     for event in trace.kind("op"):
-        if event.f.get("op") not in WRITES or event.n in trace.voters:
+        if event.get("op") not in WRITES or event.n in trace.voters:
             continue
         tries = found.setdefault((event.text("key"), event.text("id")), [])
-        if event.f.get("ph") == "invoke":
+        if event.get("ph") == "invoke":
             tries.append((event, None))
         elif tries and tries[-1][1] is None:
             tries[-1] = (tries[-1][0], event)

@@ -39,7 +39,7 @@ def internal_assertions(trace: Trace) -> Finding:
     verdict = Verdict("internal-assertions")
     verdict.checked = len(trace.events)
     for event in trace.kind("inv"):
-        if event.f.get("ok") is False:
+        if event.get("ok") is False:
             verdict.violated(f"{event.n} reports: {event.text('name')}: {event.text('why')}", event)
     for event in trace.kind("quarantine"):
         verdict.violated(f"job {event.text('job')} was quarantined: {event.text('why')}", event)
@@ -57,7 +57,7 @@ def weaknesses(trace: Trace) -> list[str]:
     reasons = []
     if not trace.kind("fault"):
         reasons.append("no fault was injected")
-    if not any(event.f.get("ph") == "ok" for event in trace.kind("op")):
+    if not any(event.get("ph") == "ok" for event in trace.kind("op")):
         reasons.append("no operation succeeded")
     if not trace.kind("commit"):
         reasons.append("nothing was committed")
@@ -76,7 +76,7 @@ def full_cuts(trace: Trace) -> list[tuple[Event, Event | None]]:
     return [
         (fault, heals.get(fault.text("id")))
         for fault in trace.kind("fault")
-        if fault.f.get("kind") == "timeout"
+        if fault.get("kind") == "timeout"
         and fault.mapping("args").get("timeout") == 0
         and fault.mapping("args").get("toxicity") in (1, 1.0)
     ]

@@ -14,7 +14,7 @@ def no_impersonation(trace: Trace) -> Finding:
     for event in trace.kind("impostor"):
         verdict.checked += 1
         effects = [pools[pool]] if (pool := event.text("pool")) and pool in pools else []
-        if effects or event.f.get("accepted") is True:
+        if effects or event.get("accepted") is True:
             verdict.violated(
                 f"{event.text('replica')} accepted an impostor that {event.text('attack')}", event, *effects
             )
@@ -27,7 +27,7 @@ def relayed_by_members(trace: Trace) -> Finding:
     It must also have taken the path that its origin chose, without a loop.
     """
     verdict = Verdict("relayed-by-members")
-    relayed = [event for event in trace.kind("recv") if "via" in event.f]
+    relayed = [event for event in trace.kind("recv") if event.has("via")]
     sends = {event.text("m"): event for event in trace.kind("send")} if relayed else {}
     arrived: set[str] = set()
     for recv in relayed:

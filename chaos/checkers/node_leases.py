@@ -58,7 +58,7 @@ def lease_by_quorum(trace: Trace) -> Finding:
             configs.note(event)
         elif event.k == "lease":
             config = configs.of(event)
-            if event.f.get("do") == "confirm" and config is not None:
+            if event.get("do") == "confirm" and config is not None:
                 confirms.append((event, config))
         else:
             voter_terms = terms.setdefault(event.n, [])
@@ -111,10 +111,10 @@ class LeaseStartsAtSend(Rule):
 
     def on_lease(self, event: Event) -> None:
         """Record a leader's confirmation, or check a node's new deadline."""
-        if event.f.get("do") == "confirm":
+        if event.get("do") == "confirm":
             for key in renewals(event):
                 self._confirmed[key] = event
-        elif event.f.get("do") in ("grant", "renew") and event.number("lease_ms") > 0:
+        elif event.get("do") in ("grant", "renew") and event.number("lease_ms") > 0:
             self._check_deadline(event)
 
     def _check_deadline(self, event: Event) -> None:
@@ -167,18 +167,18 @@ def no_start_after_lease_expiry(trace: Trace) -> Finding:
     """Check that an `on_disconnect: stop` workload starts only while its node's lease is valid."""
     verdict = Verdict("no-start-after-lease-expiry")
     begin, _ = trace.derive(lifecycle_actions)
-    needs_lease = {attempt_of(event) for event in trace.kind("run") if event.f.get("on_disconnect") == "stop"}
+    needs_lease = {attempt_of(event) for event in trace.kind("run") if event.get("on_disconnect") == "stop"}
     valid_until: dict[str, tuple[float, Event]] = {}
     for event in trace.kind("lease", "run"):
         if event.k == "lease":
-            if event.f.get("do") in ("grant", "renew") and event.f.get("one_in") == 1:
+            if event.get("do") in ("grant", "renew") and event.get("one_in") == 1:
                 until_s = event.t + event.number("left_ms") / 1000
                 valid_until[event.n] = max(
                     (until_s, event), valid_until.get(event.n, (0.0, event)), key=lambda pair: pair[0]
                 )
             continue
         attempt = attempt_of(event)
-        if event.f.get("do") != begin or attempt not in needs_lease or event.n not in valid_until:
+        if event.get("do") != begin or attempt not in needs_lease or event.n not in valid_until:
             continue
         until_s, renewal = valid_until[event.n]
         late_s = event.t - until_s
@@ -212,7 +212,7 @@ def no_early_node_loss(trace: Trace) -> Finding:
     for event in trace.kind("role", "lease"):
         incarnation = (event.n, event.inc)
         if event.k == "role":
-            if event.f.get("role") == "leader":
+            if event.get("role") == "leader":
                 leaderships[incarnation] = _Leadership(event, {})
             else:
                 leaderships.pop(incarnation, None)
@@ -220,11 +220,11 @@ def no_early_node_loss(trace: Trace) -> Finding:
         leadership = leaderships.get(incarnation)
         if leadership is None:
             continue
-        if event.f.get("do") == "confirm":
+        if event.get("do") == "confirm":
             for node, _ in renewals(event):
                 leadership.renewed[node] = event
                 longest[node] = max(event, longest.get(node, event), key=_lease_end_s)
-        elif event.f.get("do") == "lost" and event.number("lease_ms") > 0:
+        elif event.get("do") == "lost" and event.number("lease_ms") > 0:
             _check_loss(verdict, trace, leadership, longest.get(event.text("node")), event)
     return verdict.finding("no node was declared lost")
 
@@ -270,16 +270,16 @@ class NoRenewalAfterLoss(Rule):
 
     def on_node(self, event: Event) -> None:
         """Allow renewals again once the node registers."""
-        if event.f.get("do") == "register":
+        if event.get("do") == "register":
             self._lost.pop(((event.n, event.inc), event.text("node")), None)
 
     def on_lease(self, event: Event) -> None:
         """Record a proposed loss, or check a confirmation."""
         incarnation = (event.n, event.inc)
-        if event.f.get("do") == "lost":
+        if event.get("do") == "lost":
             self._lost[incarnation, event.text("node")] = event
             self.verdict.checked += 1
-        elif event.f.get("do") == "confirm":
+        elif event.get("do") == "confirm":
             for node, number in renewals(event):
                 lost = self._lost.get((incarnation, node))
                 if lost is not None:
@@ -310,7 +310,7 @@ class Fencing(Rule):
 
     def on_lease(self, event: Event) -> None:
         """Track whether the node's lease has expired. Ignore a late expiry of an older lease."""
-        if event.f.get("do") == "expire":
+        if event.get("do") == "expire":
             granted = self._granted.get(event.n)
             if granted is None or granted.number("deadline_ns") <= event.number("deadline_ns"):
                 self._expired[event.n] = event
@@ -320,9 +320,9 @@ class Fencing(Rule):
 
     def on_node(self, event: Event) -> None:
         """Forget the tokens of a node that registers with a new data directory. Every replica traces this event."""
-        node, index, installation = event.text("node"), event.number("index"), event.f.get("installation")
+        node, index, installation = event.text("node"), event.number("index"), event.get("installation")
         known = self._installed.get(node, (0, installation))
-        if event.f.get("do") != "register" or installation is None or index <= known[0]:
+        if event.get("do") != "register" or installation is None or index <= known[0]:
             return
         self._installed[node] = (index, installation)
         if known[1] != installation:
@@ -331,7 +331,7 @@ class Fencing(Rule):
 
     def on_run(self, event: Event) -> None:
         """Check the token and the lease when an attempt starts."""
-        do = event.f.get("do")
+        do = event.get("do")
         if do in KERNEL_ACTIONS:
             return
         key, epoch = (event.n, event.text("allocation")), event.number("epoch")
@@ -359,13 +359,13 @@ class Fencing(Rule):
     def _check_lease(self, key: tuple[str, str], event: Event) -> None:
         expired = self._expired.get(event.n)
         admitted = (*key, event.number("epoch")) in self._admitted
-        if expired is not None and event.f.get("on_disconnect") == "stop" and not admitted:
+        if expired is not None and event.get("on_disconnect") == "stop" and not admitted:
             self.verdict.violated(f"{event.n} started {key[1]}, whose lease had expired", expired, event)
 
 
 def _is_terminating(before: Event, start: Event) -> bool:
     """Return whether the earlier event shows that this same attempt is already being terminated."""
-    return before.number("epoch") == start.number("epoch") and before.f.get("do") in ("stop", "fenced")
+    return before.number("epoch") == start.number("epoch") and before.get("do") in ("stop", "fenced")
 
 
 class LeaseSurvivesRestart(Rule):
@@ -389,7 +389,7 @@ class LeaseSurvivesRestart(Rule):
         last = self._last.get(event.n)
         if last is not None and last.t < event.t - PERSIST_DELAY_S:
             self._persisted[event.n] = last
-        if event.f.get("do") == "expire":
+        if event.get("do") == "expire":
             self.verdict.checked += 1
             renewal = self._persisted.get(event.n)
             if renewal is not None and _extension_ms(renewal, event) > renewal.number("lease_ms") / 2:
@@ -434,13 +434,13 @@ class NodeLossRateLimit(Rule):
 
     def on_node(self, event: Event) -> None:
         """Stop counting a node that registers again."""
-        if event.f.get("do") == "register":
+        if event.get("do") == "register":
             self._known.add(event.text("node"))
             self._lost.get((event.n, event.inc), {}).pop(event.text("node"), None)
 
     def on_lease(self, event: Event) -> None:
         """Check the rate when a node is declared lost."""
-        if event.f.get("do") != "lost":
+        if event.get("do") != "lost":
             return
         losses = self._lost.setdefault((event.n, event.inc), {})
         losses[event.text("node")] = event

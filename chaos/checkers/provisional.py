@@ -80,7 +80,7 @@ def _rivals(trace: Trace) -> Iterator[tuple[Event, list[Event], list[Event]]]:
     """
     decisions, changes = trace.derive(edit_decisions), trace.derive(_job_changes)
     merges = {event.number("index") for event in decisions}
-    rollbacks = [event for event in trace.kind("roll") if "back_to" in event.f]
+    rollbacks = [event for event in trace.kind("roll") if event.has("back_to")]
     seen: dict[tuple[str, str, int], int] = {}
     own: dict[tuple[str, str, int], set[str]] = {}
     applied: dict[str, list[Event]] = {}
@@ -180,15 +180,15 @@ def fork_only_available(trace: Trace) -> Finding:
         if event.k == "op" and event.text("replica") in bases and is_provisional_ack(event):
             job, base, did = event.text("key"), bases[event.text("replica")], f"answered a {event.text('op')} of"
         elif event.k == "provisional" and event.text("do") in ("edit", "place"):
-            job, base, did = event.text("job"), event.number("base"), "edited" if "edit" in event.f else "placed"
+            job, base, did = event.text("job"), event.number("base"), "edited" if event.has("edit") else "placed"
         elif event.k == "provisional" and event.text("do") == "stop" and event.text("replica") in bases:
             job, base, did = event.text("allocation").rpartition(".")[0], bases[event.text("replica")], "stopped"
         else:
             continue
         verdict.checked += 1
         known = [each for each in changes.get(job, ()) if each.number("index") <= base][-1:]
-        was_strong = any(each.text("do") != "collect" and not each.f.get("available") for each in known)
-        if was_strong or event.f.get("available") is False:
+        was_strong = any(each.text("do") != "collect" and not each.get("available") for each in known)
+        if was_strong or (event.k == "provisional" and event.get("available") is False):
             verdict.violated(
                 f"{event.text('replica') or event.n} {did} the strong job {job} without a quorum", *known, event
             )

@@ -49,7 +49,7 @@ def revision_keeps_its_values(trace: Trace) -> Finding:
     for event in trace.kind("secret"):
         job, name = event.text("allocation").rpartition(".")[0], event.text("name")
         # Two forks, or a fork and the quorum, can give the same number to different revisions.
-        if "revision" not in event.f or is_provisional(event.number("epoch")):
+        if not event.has("revision") or is_provisional(event.number("epoch")):
             continue
         if f"{job.partition('/')[0]}/{name}" in removed:
             continue

@@ -35,10 +35,10 @@ def timestamps_increase(trace: Trace) -> Finding:
 def repeatable_reads(trace: Trace) -> Finding:
     """Check that a read at a timestamp returns the last change at or below it, even if that was committed later."""
     verdict = Verdict("repeatable-reads")
-    collected = {event.text("job") for event in trace.kind("job") if event.f.get("do") == "collect"}
+    collected = {event.text("job") for event in trace.kind("job") if event.get("do") == "collect"}
     changes: dict[str, list[Event]] = {}
     for event in _writes(trace):
-        if event.f.get("outcome") != "unchanged":
+        if event.get("outcome") != "unchanged":
             changes.setdefault(event.text("job"), []).append(event)
     first_reads: dict[tuple[str, int], Event] = {}
     for read in trace.kind("version"):
@@ -63,7 +63,7 @@ def _integer(event: Event, field: str, name: str) -> int:
 
 
 def _seen(read: Event) -> str:
-    return f"version {read.number('version')}" if "version" in read.f else "no job"
+    return f"version {read.number('version')}" if read.has("version") else "no job"
 
 
 def external_consistency(trace: Trace) -> Finding:
@@ -81,7 +81,7 @@ def external_consistency(trace: Trace) -> Finding:
         request, timestamp_us = (event.text("key"), event.text("id")), _integer(event, "value", "timestamp_us")
         if request not in invoked or event.t < invoked[request].t:
             invoked[request] = event
-        if event.f.get("ph") != "ok" or not timestamp_us:
+        if event.get("ph") != "ok" or not timestamp_us:
             continue
         if event.t >= trusted_until_s:
             verdict.unknown("a replica's clock has been outside clock.error_ms")
@@ -136,7 +136,7 @@ def atomic_submission(trace: Trace) -> Finding:
     verdict = Verdict("atomic-submission")
     requested: dict[str, set[frozenset[str]]] = {}
     for event in trace.kind("op"):
-        if event.f.get("ph") == "invoke":  # a request ID may also have been used for other jobs
+        if event.get("ph") == "invoke":  # a request ID may also have been used for other jobs
             named = event.mapping("value").get("atomic")
             jobs = frozenset(map(str, named) if isinstance(named, list) else [event.text("key")])
             requested.setdefault(event.text("id"), set()).add(jobs)

@@ -119,7 +119,7 @@ def _overlap_ms(period: Phase | Outage, outage: Outage) -> int:
 def _refusal(outage: Outage) -> Cause | None:
     """Return the error with which every write was rejected, unless it is only a symptom."""
     failures = [each.ended for each in outage.writes if each.ended is not None and not each.acknowledged]
-    codes = {event.text("code") if event.f.get("ph") == "fail" else "" for event in failures}
+    codes = {event.text("code") if event.get("ph") == "fail" else "" for event in failures}
     if len(codes) != 1 or codes <= {"", "unreachable", "not-leader"} or 2 * len(failures) < len(outage.writes):
         return None
     return Cause(f"writes were rejected with {codes.pop()}", (failures[0],))

@@ -63,7 +63,7 @@ def leaders(trace: Trace) -> list[Event]:
     """Return the event with which each leader began its term, in order."""
     found: dict[tuple[int, str], Event] = {}
     for event in trace.kind("role"):
-        if event.f.get("role") == "leader":
+        if event.get("role") == "leader":
             found.setdefault((event.number("term"), event.n), event)
     return list(found.values())
 
@@ -81,7 +81,7 @@ def timeout_growths(trace: Trace) -> list[TimeoutGrowth]:
     for event in trace.derive(_timeout_changes):
         if event.k == "store":
             base_ms[event.n] = event.number("election_ms")
-        if event.number("timeout_ms") > base_ms.get(event.n, -1) > 0:
+        elif event.number("timeout_ms") > base_ms.get(event.n, -1) > 0:
             raised.add(event.n)
             notes.append(event)
             continue
@@ -95,7 +95,10 @@ def timeout_growths(trace: Trace) -> list[TimeoutGrowth]:
 def _election_timeout_ms(trace: Trace, node: str, at: Event) -> int:
     """Return a replica's election timeout at the time of an event, or 0 if the trace does not record it."""
     changes = [event for event in trace.derive(_timeout_changes) if event.n == node and event.hlc <= at.hlc]
-    return max(0, changes[-1].number("timeout_ms"), changes[-1].number("election_ms")) if changes else 0
+    if not changes:
+        return 0
+    last = changes[-1]
+    return max(0, last.number("election_ms") if last.k == "store" else last.number("timeout_ms"))
 
 
 def leader_losses(trace: Trace) -> list[LeaderLoss]:
@@ -106,13 +109,14 @@ def leader_losses(trace: Trace) -> list[LeaderLoss]:
 
 
 def _loss(trace: Trace, led: Event, successor: Event | None) -> LeaderLoss | None:
-    later = [event for event in trace.kind("role", "fault") if event.hlc > led.hlc]
-    step_down = next((e for e in later if (e.n, e.inc) == (led.n, led.inc) and e.f.get("role") != "leader"), None)
-    kill = next((e for e in later if e.text("kind") == "kill" and e.text("target") == led.n), None)
+    later = [event for event in trace.kind("role") if event.hlc > led.hlc]
+    faults = [event for event in trace.kind("fault") if event.hlc > led.hlc]
+    step_down = next((e for e in later if (e.n, e.inc) == (led.n, led.inc) and e.get("role") != "leader"), None)
+    kill = next((e for e in faults if e.text("kind") == "kill" and e.text("target") == led.n), None)
     candidacy = None
     if successor is not None:
         own = (e for e in later if e.n == successor.n and e.number("term") == successor.number("term"))
-        candidacy = next((e for e in own if e.f.get("role") == "candidate"), successor)
+        candidacy = next((e for e in own if e.get("role") == "candidate"), successor)
     ends = [event for event in (step_down, kill, candidacy) if event is not None]
     if not ends:
         return None

@@ -99,7 +99,7 @@ def _events(trace: Trace) -> Iterator[Item]:
     ids = re.compile("|".join(re.escape(inc) for _, inc in trace.incarnations if len(inc) >= 8) or "$^")
     for event in trace:
         if event.k != "meta":
-            text = f"{event.n} {event.k} {msgspec.json.encode(event.f, enc_hook=str).decode()}"
+            text = f"{event.n} {event.k} {msgspec.json.encode(event.raw, enc_hook=str).decode()}"
             yield Item((event.ms - trace.events[0].ms) / 1000, ids.sub("*", text), event.ref)
 
 

@@ -274,7 +274,7 @@ def leader_at(trace: Trace, at: Event) -> str:
         if event.hlc > at.hlc:
             break
         leading.pop(event.n, None)
-        if event.f.get("role") == "leader":
+        if event.get("role") == "leader":
             leading[event.n] = event
     for led in sorted(leading.values(), key=lambda event: -event.number("term")):
         info = trace.incarnations[led.n, led.inc]

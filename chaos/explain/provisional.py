@@ -34,7 +34,7 @@ def forks(trace: Trace) -> list[TimedSentence]:
     """Describe each period in which a replica scheduled without a quorum."""
     periods: dict[tuple[str, int], list[Event]] = {}
     for event in trace.kind("provisional"):
-        if "base" in event.f:
+        if event.has("base"):
             periods.setdefault((event.text("origin"), event.number("base")), []).append(event)
     return [sentence for events in periods.values() for sentence in _fork(events)]
 
@@ -66,13 +66,13 @@ def merges(trace: Trace) -> list[TimedSentence]:
     """Describe every merge decision. Those about one job with the same reason share a sentence."""
     groups: dict[tuple[int, str, str, str, str], list[Event]] = {}
     for event in trace.derive(merge_decisions):
-        why = "" if event.f.get("do") in ("applied", "duplicate") else event.text("why")
+        why = "" if event.get("do") in ("applied", "duplicate") else event.text("why")
         key = (event.number("index"), event.text("job"), event.text("origin"), event.text("do"), why)
         groups.setdefault(key, []).append(event)
     narration = []
     for (index, job, origin, decision, _), events in groups.items():
         first = events[0]
-        if "allocation" in first.f:
+        if first.has("allocation"):
             what = join_some([event.text("subject") for event in events], SUBJECTS_MAX, ", ")
         else:
             what = f"the {first.text('subject')}" if len(events) == 1 else pluralise(len(events), "edit")
@@ -86,7 +86,7 @@ def node_refusals(trace: Trace) -> list[TimedSentence]:
     """Describe the provisional attempts that agents refused to start, or evicted before a merge had decided them."""
     groups: dict[tuple[str, str, str], list[Event]] = {}
     for event in trace.kind("provisional"):
-        if event.f.get("do") in ("reject", "evict"):
+        if event.get("do") in ("reject", "evict"):
             groups.setdefault((event.n, event.text("do"), event.text("why")), []).append(event)
     narration = []
     for (node, action, why), events in groups.items():
@@ -103,7 +103,7 @@ def provisional_summary(trace: Trace, since_s: float) -> str:
         for each in trace.derive(writes)
         if each.ended is not None and each.sent.t >= since_s and is_provisional_ack(each.ended)
     }
-    edits = [event for event in trace.kind("provisional") if event.f.get("do") == "edit" and event.t >= since_s]
+    edits = [event for event in trace.kind("provisional") if event.get("do") == "edit" and event.t >= since_s]
     acks |= {edit.text("request_id") for edit in edits}  # the requests of clients that write no trace
     decisions = [event for event in trace.derive(merge_decisions) if event.t >= since_s]
     told = [f"{pluralise(len(acks), 'write was', 'writes were')} acknowledged only provisionally."] if acks else []

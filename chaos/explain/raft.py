@@ -25,7 +25,7 @@ def overview(trace: Trace) -> list[TimedSentence]:
     text += f", plus {join_names(others)}." if others else "."
     if absent := absent_voters(trace):
         text += f" The configuration also names {join_names(absent)}, whose trace is missing."
-    scenario_runs = [(meta.text("scenario"), str(meta.f.get("seed"))) for meta in metas if meta.text("scenario")]
+    scenario_runs = [(meta.text("scenario"), str(meta.get("seed"))) for meta in metas if meta.text("scenario")]
     for scenario, seed in dict.fromkeys(scenario_runs):
         text += f" It ran the scenario {scenario} with seed {seed}."
     return [sentence_at(first, text, metas or [first], rank=-2)]
@@ -74,7 +74,7 @@ def failed_campaigns(trace: Trace) -> list[TimedSentence]:
     campaigns: dict[Incarnation, Event] = {}
     for event in trace.kind("role"):
         incarnation = (event.n, event.inc)
-        if event.f.get("role") in ("pre-candidate", "candidate"):
+        if event.get("role") in ("pre-candidate", "candidate"):
             campaigns.setdefault(incarnation, event)
         elif (
             event.text("leader")
@@ -111,7 +111,7 @@ def _vote_outcome(trace: Trace, voter: str, response: Event | None) -> str:
     """Describe a voter's response to a vote request."""
     if response is None:
         return "did not respond"
-    if response.f.get("granted"):
+    if response.get("granted"):
         return "granted it"
     roles = [event for event in trace.kind("role") if event.n == voter and event.hlc < response.hlc]
     leader = roles[-1].text("leader") if roles else ""
@@ -121,7 +121,7 @@ def _vote_outcome(trace: Trace, voter: str, response: Event | None) -> str:
 def _vote_messages(trace: Trace) -> list[Event]:
     """Return the sent vote requests and the received vote responses."""
     wanted = (("send", "vote-request"), ("recv", "vote-reply"))
-    return [event for event in trace.kind("send", "recv") if (event.k, event.f.get("type")) in wanted]
+    return [event for event in trace.kind("send", "recv") if (event.k, event.get("type")) in wanted]
 
 
 def overwritten_entries(trace: Trace) -> list[TimedSentence]:
@@ -175,7 +175,7 @@ def step_downs(trace: Trace) -> list[TimedSentence]:
     for event in trace.kind("role"):
         incarnation = (event.n, event.inc)
         led = leading.get(incarnation)
-        if event.f.get("role") == "leader":
+        if event.get("role") == "leader":
             leading.setdefault(incarnation, event)
         elif led is not None:
             del leading[incarnation]
@@ -201,7 +201,7 @@ def _restart(trace: Trace, voter: str, after: IncarnationInfo) -> list[TimedSent
     started = own_events[0]
     text = f"{voter} restarted"
     refs = [started]
-    recovered = next((e for e in own_events if e.k == "append" and e.f.get("recovered")), None)
+    recovered = next((e for e in own_events if e.k == "append" and e.get("recovered")), None)
     if recovered is not None:
         text += f" and recovered its log up to index {recovered.number('index')}"
         refs.append(recovered)

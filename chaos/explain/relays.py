@@ -19,7 +19,7 @@ def relayed_routes(trace: Trace) -> list[TimedSentence]:
     changes = [phase for before, phase in pairwise(phases) if phase.routes != before.routes]
     if not changes:
         return []
-    relayed = [event for event in trace.kind("recv") if "via" in event.f]
+    relayed = [event for event in trace.kind("recv") if event.has("via")]
     narration: list[TimedSentence] = []
     told: list[str] = []
     for phase, until_ms in zip(changes, [*(each.since_ms for each in changes[1:]), phases[-1].until_ms], strict=True):

@@ -36,21 +36,21 @@ def write_outcomes(trace: Trace, since_hlc: int = 0) -> list[TimedSentence]:
     sent: dict[str, Event] = {}
     was_unknown: set[str] = set()
     for event in trace.kind("op"):
-        id, phase = event.text("id"), event.f.get("ph")
-        if event.f.get("op") not in WRITES or event.hlc < since_hlc:
+        id, phase = event.text("id"), event.get("ph")
+        if event.get("op") not in WRITES or event.hlc < since_hlc:
             continue
         sent.setdefault(id, event)
         if phase == "info":
             was_unknown.add(id)
         known = outcome.get(id)
-        if phase == "ok" and (known is None or known.f.get("ph") != "ok"):
+        if phase == "ok" and (known is None or known.get("ph") != "ok"):
             outcome[id] = event
         elif phase in ("fail", "info"):
             outcome.setdefault(id, event)
     if not sent:
         return []
-    kinds = Counter(str(event.f.get("ph")) for event in outcome.values())
-    codes = Counter(e.text("code") or "no code" for e in outcome.values() if e.f.get("ph") == "fail")
+    kinds = Counter(str(event.get("ph")) for event in outcome.values())
+    codes = Counter(e.text("code") or "no code" for e in outcome.values() if e.get("ph") == "fail")
     rejections = f" ({', '.join(f'{code} {count}' for code, count in sorted(codes.items()))})" if codes else ""
     provisional = sum(map(is_provisional_ack, outcome.values()))
     whither = " to Skerry's own API" if trace.kind("member") else ""
@@ -60,12 +60,12 @@ def write_outcomes(trace: Trace, since_hlc: int = 0) -> list[TimedSentence]:
         f"{f' ({provisional} of them provisionally)' if provisional else ''}, "
         f"{kinds['fail']} rejected{rejections}, {kinds['info']} with an unknown outcome"
     )
-    resolved = [id for id in was_unknown if outcome.get(id) is not None and outcome[id].f.get("ph") == "ok"]
+    resolved = [id for id in was_unknown if outcome.get(id) is not None and outcome[id].get("ph") == "ok"]
     if resolved:
         text += f"; {len(resolved)} of the acknowledged writes first had an unknown outcome"
     last = max(outcome.values() or sent.values(), key=lambda e: e.hlc)
-    shown = [event for event in outcome.values() if event.f.get("ph") != "ok"][:10]
-    oks = [event for event in outcome.values() if event.f.get("ph") == "ok"]
+    shown = [event for event in outcome.values() if event.get("ph") != "ok"][:10]
+    oks = [event for event in outcome.values() if event.get("ph") == "ok"]
     return [sentence_at(trace.events[-1], text + ".", [*oks[:1], *oks[-1:], *shown, last], rank=1)]
 
 
@@ -87,9 +87,9 @@ def placements(trace: Trace) -> list[TimedSentence]:
     rejected: dict[str, dict[tuple[int, str], Event]] = {}
     for event in trace.kind("place"):
         key = (event.number("index"), f"{event.text('allocation')}@{event.number('attempt')}")
-        if event.f.get("do") == "bind":
+        if event.get("do") == "bind":
             bound.setdefault(_job_label(trace, event.text("job")), {}).setdefault(key, event)
-        elif event.f.get("do") == "refuse":
+        elif event.get("do") == "refuse":
             rejected.setdefault(event.text("why"), {}).setdefault(key, event)
     for job, found in bound.items():
         events = sorted(found.values(), key=lambda e: (e.number("index"), e.hlc))
@@ -123,12 +123,12 @@ def workloads(trace: Trace) -> list[TimedSentence]:
     narration: list[TimedSentence] = []
     starts: dict[tuple[str, int], Event] = {}
     for event in trace.kind("run"):
-        if event.f.get("do") == "start":
+        if event.get("do") == "start":
             starts.setdefault((event.text("allocation"), event.number("epoch")), event)
     narration += _ooms(trace, starts)
     adoptions: dict[tuple[str, str, str], list[Event]] = {}
     for event in trace.kind("run"):
-        if event.f.get("do") == "adopt":
+        if event.get("do") == "adopt":
             adoptions.setdefault((event.n, event.inc, _job_label_of(trace, event.text("allocation"))), []).append(event)
     for (node, _, job), events in adoptions.items():
         event = events[0]
@@ -139,13 +139,13 @@ def workloads(trace: Trace) -> list[TimedSentence]:
             continue
         start = starts.get((event.text("allocation"), event.number("epoch")))
         since = f", running for {elapsed(start, event)} by then" if start is not None else ""
-        text = f"The agent of {event.n} adopted {event.text('allocation')} (pid {event.f.get('pid')}){since}."
+        text = f"The agent of {event.n} adopted {event.text('allocation')} (pid {event.get('pid')}){since}."
         narration.append(sentence_at(event, text, [start, event] if start is not None else [event]))
     return narration + _exits(trace)
 
 
 def _is_oom(event: Event) -> bool:
-    return event.f.get("do") == "oom" or event.mapping("exit").get("reason") == "oom"
+    return event.get("do") == "oom" or event.mapping("exit").get("reason") == "oom"
 
 
 def _ooms(trace: Trace, starts: dict[tuple[str, int], Event]) -> list[TimedSentence]:
@@ -172,7 +172,7 @@ def _exits(trace: Trace) -> list[TimedSentence]:
     """Describe exits, with one sentence per job and reason."""
     ends: dict[tuple[str, str], dict[tuple[str, int], Event]] = {}
     for event in trace.kind("run"):
-        if event.f.get("do") != "exit" or _is_oom(event):
+        if event.get("do") != "exit" or _is_oom(event):
             continue
         result = event.mapping("exit")
         reason = str(result.get("reason") or "unknown")
@@ -195,10 +195,10 @@ def lease_expiries(trace: Trace) -> list[TimedSentence]:
     """Describe each lease expiry on a node, and the workloads that its sandboxer fenced."""
     narration: list[TimedSentence] = []
     for event in trace.kind("lease"):
-        if event.f.get("do") != "expire":
+        if event.get("do") != "expire":
             continue
         fenced = [
-            e for e in trace.kind("run") if e.n == event.n and e.f.get("do") == "fenced" and abs(e.ms - event.ms) < 1000
+            e for e in trace.kind("run") if e.n == event.n and e.get("do") == "fenced" and abs(e.ms - event.ms) < 1000
         ]
         number = event.number("fenced") if event.number("fenced") >= 0 else len(fenced)
         ended = f"it fenced {pluralise(number, 'workload')} to prevent a double run"
@@ -211,13 +211,13 @@ def node_losses(trace: Trace) -> list[TimedSentence]:
     """Describe the nodes that were declared lost or removed."""
     narration: list[TimedSentence] = []
     seen: set[tuple[str, int]] = set()
-    proposals = [e for e in trace.kind("lease") if e.f.get("do") == "lost"]
+    proposals = [e for e in trace.kind("lease") if e.get("do") == "lost"]
     for event in trace.kind("node"):
         key = (event.text("node"), event.number("index"))
-        if event.f.get("do") not in ("lost", "removed") or key in seen:
+        if event.get("do") not in ("lost", "removed") or key in seen:
             continue
         seen.add(key)
-        if event.f.get("do") == "removed":
+        if event.get("do") == "removed":
             narration.append(sentence_at(event, f"Node {key[0]} was permanently removed at index {key[1]}.", [event]))
             continue
         before = [e for e in proposals if e.text("node") == key[0] and e.hlc <= event.hlc]
@@ -239,8 +239,8 @@ def replacements(trace: Trace) -> list[TimedSentence]:
 
 def disruption(trace: Trace, since_s: float) -> str:
     """Summarise the lost nodes and their workloads since a Unix time. Return "" if there were none."""
-    lost = {e.text("node"): e for e in trace.kind("node") if e.f.get("do") == "lost" and e.t >= since_s}
-    expiries = [e for e in trace.kind("lease") if e.f.get("do") == "expire" and e.t >= since_s]
+    lost = {e.text("node"): e for e in trace.kind("node") if e.get("do") == "lost" and e.t >= since_s}
+    expiries = [e for e in trace.kind("lease") if e.get("do") == "expire" and e.t >= since_s]
     told = []
     if fenced := sum(max(0, event.number("fenced")) for event in expiries):
         told.append(f"{pluralise(fenced, 'workload was', 'workloads were')} fenced")

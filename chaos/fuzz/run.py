@@ -99,6 +99,7 @@ def _check_run(plan: Plan, recording: Recording, observations: Observations, *, 
     found = check_trace(trace).invariants
     failures = [
         *failures,
+        *(Failure("events-declared", detail) for detail in recording.mismatches()),
         *check_affinity(trace, affinity_model(plan.profile, plan.load)),
         *check_watch(trace, event_ranges),
     ]

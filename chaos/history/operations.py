@@ -59,7 +59,7 @@ class _Request:
     def add(self, event: Event) -> None:
         if event.t < self.first.t:
             self.first = event
-        phase = event.f.get("ph")
+        phase = event.get("ph")
         if phase == "ok":
             if self.response is None or event.t < self.response.t:
                 self.response = event
@@ -74,16 +74,16 @@ def job_history(trace: Trace) -> list[Operation]:
     that every replica rejected is omitted. So are the jobs that the model cannot follow: jobs that were garbage
     collected, rolled back automatically, autoscaled, edited without a quorum or created before the trace began.
     """
-    excluded = {event.text("job") for event in trace.kind("job") if event.f.get("do") == "collect"}
-    excluded |= {event.text("job") for event in trace.kind("roll") if "back_to" in event.f}
+    excluded = {event.text("job") for event in trace.kind("job") if event.get("do") == "collect"}
+    excluded |= {event.text("job") for event in trace.kind("roll") if event.has("back_to")}
     excluded |= {event.text("job") for event in trace.kind("autoscale")}
     excluded |= provisionally_edited(trace)
     created = _created_jobs(trace)
     calls: dict[tuple[str, str, str], _Request] = {}
     in_flight: dict[tuple[str, str, str], int] = {}
     for event in trace.kind("op"):
-        name = str(event.f.get("op"))
-        if name not in JOB_OPERATIONS or event.f.get("stale") is True or event.text("key") in excluded:
+        name = str(event.get("op"))
+        if name not in JOB_OPERATIONS or event.get("stale") is True or event.text("key") in excluded:
             continue
         if created is not None and event.text("key") not in created:
             continue
@@ -91,7 +91,7 @@ def job_history(trace: Trace) -> list[Operation]:
         call = calls.get(key)
         if call is None:
             call = calls[key] = _Request(event)
-        in_flight[key] = in_flight.get(key, 0) + (1 if event.f.get("ph") == "invoke" else -1)
+        in_flight[key] = in_flight.get(key, 0) + (1 if event.get("ph") == "invoke" else -1)
         call.add(event)
     operations = (_operation(key[0], call, in_flight[key]) for key, call in calls.items())
     return [operation for operation in operations if operation is not None]
@@ -129,15 +129,15 @@ def lock_history(trace: Trace) -> list[Operation]:
     invocations: dict[str, Event] = {}
     responses: dict[str, Event] = {}
     for event in trace.kind("op"):
-        if event.f.get("op") in LOCK_OPERATIONS:
-            if event.f.get("ph") == "invoke":
+        if event.get("op") in LOCK_OPERATIONS:
+            if event.get("ph") == "invoke":
                 invocations.setdefault(event.text("id"), event)
-            elif event.f.get("ph") == "ok":
+            elif event.get("ph") == "ok":
                 responses.setdefault(event.text("id"), event)
     history = []
     for name, event in invocations.items():
         key, client, response = event.text("key"), event.text("client"), responses.get(name)
-        if event.f.get("op") == "acquire":
+        if event.get("op") == "acquire":
             if response is not None:
                 token = response.mapping("value").get("token")
                 history.append(Operation(key, event.t, response.t, ("acquire", client), token, response.ref))

@@ -33,7 +33,7 @@ def _requests(trace: Trace, run: str, phase: str, op: str = "submit") -> dict[st
     found: dict[str, Event] = {}
     for event in trace.kind("op"):
         by_client = event.text("id").startswith(f"{run}.") and not event.text("client").startswith("api-")
-        if by_client and event.f.get("op") == op and event.f.get("ph") == phase:
+        if by_client and event.get("op") == op and event.get("ph") == phase:
             found.setdefault(event.text("id"), event)
     return found
 
@@ -192,7 +192,7 @@ def _leader_write_latencies_s(trace: Trace, run: str) -> list[float]:
     for first, ack in _completed(trace, run):
         changes = roles.get(first.text("replica"), [])
         before, after = (bisect_right(changes, end.t, key=lambda change: change.t) for end in (first, ack))
-        if 0 < before == after and changes[before - 1].f.get("role") == "leader" and not ack.f.get("retry"):
+        if 0 < before == after and changes[before - 1].get("role") == "leader" and not ack.get("retry"):
             found.append(ack.t - first.t)
     return found
 
@@ -203,7 +203,7 @@ def _start_latencies_s(trace: Trace, run: str) -> list[float]:
     created = {
         event.text("job"): sent[event.text("request_id")]
         for event in trace.kind("job")
-        if event.f.get("outcome") == "created" and event.text("request_id") in sent
+        if event.get("outcome") == "created" and event.text("request_id") in sent
     }
     return [
         found[0].started.t - created[job].t
@@ -253,7 +253,7 @@ def _elections(trace: Trace) -> list[Event]:
     """Return the first `leader` event of every term."""
     terms: dict[int, Event] = {}
     for event in trace.kind("role"):
-        if event.f.get("role") == "leader":
+        if event.get("role") == "leader":
             terms.setdefault(event.number("term"), event)
     return sorted(terms.values(), key=lambda e: e.hlc)
 
@@ -301,7 +301,7 @@ def _placed_during_fault(trace: Trace, run: str) -> int:
     """Count the load's allocations that were both placed and started during a fault."""
     binds: dict[tuple[str, int], Event] = {}
     for event in trace.kind("place", "provisional"):
-        if event.f.get("do") in ("bind", "place") and _belongs_to_run(event.text("allocation"), run):
+        if event.get("do") in ("bind", "place") and _belongs_to_run(event.text("allocation"), run):
             binds.setdefault((event.text("allocation"), event.number("epoch")), event)
     starts = {(each.allocation, each.epoch): each.started for found in attempts(trace).values() for each in found}
     return _during_fault(trace, run, [(bind, starts[key]) for key, bind in binds.items() if key in starts])
@@ -323,7 +323,7 @@ def sometimes(trace: Trace, run: str) -> dict[str, bool]:
         "placed-during-fault": _placed_during_fault(trace, run) > 0,
         "unknown-outcome": bool(_requests(trace, run, "info")),
         "replaced": bool(replacements(trace, run)),
-        "message-relayed": any("via" in event.f and event.ms >= load_ms for event in trace.kind("recv")),
+        "message-relayed": any(event.has("via") and event.ms >= load_ms for event in trace.kind("recv")),
         "link-cut": any(
             heal is not None for fault, heal in full_cuts(trace) if start is not None and fault.ms >= start - 1
         ),

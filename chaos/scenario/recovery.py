@@ -61,7 +61,7 @@ def _first_ms(events: Iterable[Event]) -> int | None:
 def _caught_up(trace: Trace, start_ms: int, healed_ms: int) -> dict[str, int | None]:
     """Return when each replica first held all that was committed before the heal. A restart loses applied state."""
     committed = max((e.number("index") for e in trace.kind("commit") if e.ms <= healed_ms), default=0)
-    installs = [event for event in trace.kind("disk") if event.f.get("op") in STATE_REPLACED]
+    installs = [event for event in trace.kind("disk") if event.get("op") in STATE_REPLACED]
     applied = [
         event
         for event in (*trace.kind("apply"), *installs)
@@ -76,12 +76,12 @@ def _registered(trace: Trace, start_ms: int, healed_ms: int) -> dict[str, int | 
     """Return when each node that was declared lost registered again, or the time of the heal if that is later."""
     changes: dict[tuple[int, str], Event] = {}
     for event in trace.kind("node"):
-        if event.f.get("do") in ("lost", "register", "removed"):
+        if event.get("do") in ("lost", "register", "removed"):
             changes.setdefault((event.number("index"), event.text("node")), event)
     found: dict[str, int | None] = {}
     for _, event in sorted(changes.items()):
         text = f"node {event.text('node')} was still lost"
-        if event.f.get("do") == "lost" and event.ms >= start_ms:
+        if event.get("do") == "lost" and event.ms >= start_ms:
             found[text] = None
         elif text in found and found[text] is None:
             found[text] = max(event.ms, healed_ms)
@@ -93,7 +93,7 @@ def _delayed_starts(trace: Trace, healed_ms: int, is_own: Callable[[str], bool])
     waiting_since = {
         event.text("allocation"): event.ms
         for event in trace.kind("place", "run")
-        if event.f.get("do") in ("bind", "fenced") and event.ms < healed_ms and is_own(event.text("allocation"))
+        if event.get("do") in ("bind", "fenced") and event.ms < healed_ms and is_own(event.text("allocation"))
     }
     found = attempts(trace)
     return [

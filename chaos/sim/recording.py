@@ -8,13 +8,15 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Iterator
+from itertools import starmap
 from pathlib import Path
 from typing import Any
 
 import msgspec
 
 from chaos.trace.events import Incarnation, Record
-from cluster.telemetry.trace import meta_event
+from cluster.telemetry.trace import COMMON_FIELDS, meta_event
+from skerry.base.trace_events import mismatch
 
 
 class MemorySink:
@@ -61,10 +63,18 @@ class Recording:
         """The total number of records."""
         return sum(len(sink.records) for sink in self._sinks.values())
 
+    def mismatches(self) -> list[str]:
+        """Return each distinct way in which the recorded events differ from their declarations."""
+        events = [(kind, fields) for sink in self._sinks.values() for *_, kind, fields in sink.records]
+        for header in self._headers.values():
+            events.append(("meta", {name: value for name, value in header.items() if name not in COMMON_FIELDS}))
+        return list(dict.fromkeys(filter(None, starmap(mismatch, events))))
+
     def clear(self) -> None:
         """Free all records without waiting for the garbage collector."""
         for sink in self._sinks.values():
             sink.records.clear()
+        self._headers.clear()
 
     def write(self, directory: Path) -> None:
         """Write one JSON Lines file per incarnation, in the format that `skerry trace` reads."""

@@ -332,8 +332,11 @@ class World:
         asyncio.set_event_loop(self.loop)
         return self
 
-    def __exit__(self, *exception: object) -> None:
+    def __exit__(self, error_type: type[BaseException] | None, *_: object) -> None:
+        # Checked here and not on emit, where a simulated process might catch the error.
+        mismatches = [] if error_type else self.recording.mismatches()
         self.close()
+        assert not mismatches, "\n".join(mismatches)
 
     def close(self) -> None:
         """Stop the simulation, free its memory and undo its patches."""

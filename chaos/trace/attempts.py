@@ -58,13 +58,13 @@ def attempts(trace: Trace) -> dict[str, list[Attempt]]:
     was resumed. The time for which a migration paused it is left out.
     """
     begins, end = (
-        KERNEL_ACTIONS if any(event.f.get("do") == "began" for event in trace.kind("run")) else SANDBOXER_ACTIONS
+        KERNEL_ACTIONS if any(event.get("do") == "began" for event in trace.kind("run")) else SANDBOXER_ACTIONS
     )
     open_: dict[tuple[str, str, int], Event] = {}
     spans: list[tuple[Event, Event | None]] = []
     for event in trace.kind("run"):
         key = (event.n, event.text("allocation"), event.number("epoch"))
-        do, by_kernel = event.f.get("do"), (begins, end) == KERNEL_ACTIONS
+        do, by_kernel = event.get("do"), (begins, end) == KERNEL_ACTIONS
         if (do in begins and not is_paused(event)) or is_resumed(event, by_kernel=by_kernel):
             open_.setdefault(key, event)
         elif key in open_ and (do == end or (is_paused(event) and (do == "switched") == by_kernel)):
@@ -89,14 +89,14 @@ def _attempt(trace: Trace, started: Event, ended: Event | None, policies: dict[t
     certain = ended is not None or not trace.may_be_missing(started.n, last)
     end_ms = ended.ms if ended is not None else trace.events[-1].ms
     allocation, epoch = started.text("allocation"), started.number("epoch")
-    policy = started.f.get("on_disconnect", policies.get((allocation, epoch)))
+    policy = started.get("on_disconnect", policies.get((allocation, epoch)))
     return Attempt(allocation, epoch, started, ended, end_ms, certain, policy == KEEP, policy == REPLACE)
 
 
 def _disconnect_policies(trace: Trace) -> dict[tuple[str, int], Any]:
     """Return each attempt's `on_disconnect` policy, which kernel events do not carry."""
-    events = [event for event in trace.kind("run") if "on_disconnect" in event.f]
-    return {(event.text("allocation"), event.number("epoch")): event.f["on_disconnect"] for event in events}
+    events = [event for event in trace.kind("run") if event.has("on_disconnect")]
+    return {(event.text("allocation"), event.number("epoch")): event.get("on_disconnect") for event in events}
 
 
 def powered_off(trace: Trace) -> dict[str, list[Event]]:

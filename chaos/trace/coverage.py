@@ -9,6 +9,7 @@ from collections.abc import Callable
 from itertools import combinations
 from typing import Final
 
+from chaos.trace.declared import FIELDS, check_kinds, undeclared_field
 from chaos.trace.events import Event, Incarnation, Trace
 from chaos.trace.faults import FaultInterval, fault_intervals
 from chaos.trace.provisional import fork_events
@@ -38,18 +39,21 @@ def sometimes(trace: Trace) -> dict[str, int]:
 
 def _count_events(kind: str, **wanted: object) -> Count:
     """Return a function that counts the events of a kind with these field values."""
+    check_kinds([kind])
+    if undeclared := wanted.keys() - FIELDS[kind]:  # found on import, also if no run has such an event
+        raise undeclared_field(kind, min(undeclared))
 
     def count(trace: Trace) -> int:
         found = trace.kind(kind)
         for name, value in wanted.items():
-            found = [event for event in found if event.f.get(name) == value]
+            found = [event for event in found if event.get(name) == value]
         return len(found)
 
     return count
 
 
 def _leaders(trace: Trace) -> list[Event]:
-    return [event for event in trace.kind("role") if event.f.get("role") == "leader"]
+    return [event for event in trace.kind("role") if event.get("role") == "leader"]
 
 
 def _cuts(trace: Trace) -> list[FaultInterval]:
@@ -71,7 +75,7 @@ def _concurrent_leaders(trace: Trace) -> int:
     found = 0
     for event in trace.kind("role"):
         incarnation = (event.n, event.inc)
-        if event.f.get("role") == "leader":
+        if event.get("role") == "leader":
             found += any(other != incarnation and trace.incarnations[other].last_hlc >= event.hlc for other in leading)
             leading[incarnation] = event
         else:
@@ -98,7 +102,7 @@ def _leader_snapshots(trace: Trace) -> int:
 
 def _completed_during_partition(op: str) -> Count:
     def count(trace: Trace) -> int:
-        completed = [e for e in trace.kind("op") if e.f.get("op") == op and e.f.get("ph") == "ok"]
+        completed = [e for e in trace.kind("op") if e.get("op") == op and e.get("ph") == "ok"]
         cuts = _cuts(trace)
         return sum(any(cut.since_s <= event.t <= cut.until_s for cut in cuts) for event in completed)
 
@@ -108,7 +112,7 @@ def _completed_during_partition(op: str) -> Count:
 def _retried(trace: Trace) -> int:
     responses: dict[str, int] = {}
     for event in trace.kind("op"):
-        if event.f.get("ph") == "ok" and event.f.get("op") != "read" and event.text("client").startswith("client"):
+        if event.get("ph") == "ok" and event.get("op") != "read" and event.text("client").startswith("client"):
             responses[event.text("id")] = responses.get(event.text("id"), 0) + 1
     return sum(count > 1 for count in responses.values())
 
@@ -117,7 +121,7 @@ def _replaced_elsewhere(trace: Trace) -> int:
     where: dict[str, str] = {}
     moved: set[tuple[str, int]] = set()
     for event in trace.kind("place"):
-        if event.f.get("do") == "bind":
+        if event.get("do") == "bind":
             before = where.get(event.text("allocation"))
             if before not in (None, event.text("node")):
                 moved.add((event.text("allocation"), event.number("epoch")))
@@ -133,21 +137,23 @@ def _overcommitted(trace: Trace) -> int:
     allocated: dict[str, int] = {}
     count = 0
     for event in trace.kind("node", "place"):
-        node, attempt = event.text("node"), (event.text("allocation"), event.number("epoch"))
+        node = event.text("node")
         if event.k == "node":
             capacity[node] = event.mapping("capacity").get("cpu_millicores", capacity.get(node, 0))
-        elif event.f.get("do") == "bind" and attempt not in requests:
+            continue
+        attempt = event.text("allocation"), event.number("epoch")
+        if event.get("do") == "bind" and attempt not in requests:
             requests[attempt] = event.mapping("requests").get("cpu_millicores", 0)
             allocated[node] = allocated.get(node, 0) + requests[attempt]
             count += allocated[node] > capacity.get(node, allocated[node])
-        elif event.f.get("do") == "release" and attempt in requests:
+        elif event.get("do") == "release" and attempt in requests:
             allocated[node] -= requests[attempt]
             requests[attempt] = 0
     return count
 
 
 def _learner_configurations(trace: Trace) -> int:
-    return sum(bool(event.mapping("learners")) for event in trace.kind("note") if "voters" in event.f)
+    return sum(bool(event.mapping("learners")) for event in trace.kind("note") if event.has("voters"))
 
 
 def _restarts(trace: Trace) -> int:
@@ -249,7 +255,7 @@ COVERAGE_POINTS: Final[dict[str, Count]] = {
     "learner-caught-up": _learner_configurations,
     "append-rejected": _count_events("recv", type="append-reply", accepted=False),
     "message-dropped": _count_events("drop"),
-    "message-relayed": lambda trace: sum("via" in event.f for event in trace.kind("recv")),
+    "message-relayed": lambda trace: sum(event.has("via") for event in trace.kind("recv")),
     "write-during-partition": _completed_during_partition("submit"),
     "read-during-partition": _completed_during_partition("read"),
     "unknown-outcome": _count_events("op", ph="info"),
@@ -257,24 +263,22 @@ COVERAGE_POINTS: Final[dict[str, Count]] = {
     "version-conflict-seen": _count_events("op", ph="fail", code="version-conflict"),
     "job-collected": _count_events("job", do="collect"),
     "cron-run-started": _count_events("roll", phase="run"),
-    "gpu-allocated": lambda trace: sum(
-        "gpus" in event.f for event in trace.kind("place") if event.f.get("do") == "bind"
-    ),
+    "gpu-allocated": lambda trace: sum(event.has("gpus") for event in trace.kind("place") if event.get("do") == "bind"),
     "exclusive-cpus-allocated": lambda trace: sum(
-        "cpus" in event.f for event in trace.kind("place") if event.f.get("do") == "bind"
+        event.has("cpus") for event in trace.kind("place") if event.get("do") == "bind"
     ),
-    "rollout-progressed": lambda trace: sum("replaced" in event.f for event in trace.kind("roll")),
+    "rollout-progressed": lambda trace: sum(event.has("replaced") for event in trace.kind("roll")),
     "node-overcommitted": _overcommitted,
     "node-drained": _count_events("node", do="state", state="draining"),
     "plan-rejected": _count_events("place", do="refuse"),
-    "allocation-preempted": lambda trace: sum("gang" not in event.f for event in trace.kind("preempt")),
+    "allocation-preempted": lambda trace: sum(not event.has("gang") for event in trace.kind("preempt")),
     "allocation-moved": _count_events("rebalance", do="move"),
     "drained-live": _count_events("live-drain", do="done"),
     "migrated-live": _count_events("migrate", do="succeeded", method="simulated"),
     "migrated-by-restart": _count_events("migrate", do="succeeded", method="restart"),
     "migrated-by-stop-start": _count_events("migrate", do="succeeded", method="stop-start"),
     "transfer-aborted": _count_events("migrate", do="aborting"),
-    "allocation-evicted": lambda trace: sum("evicted" in event.f for event in trace.kind("node")),
+    "allocation-evicted": lambda trace: sum(event.has("evicted") for event in trace.kind("node")),
     "disruption-budget-conflict": _count_reasons("place", "budget-used-up"),
     "shard-owners-changed": _owners_changed,
     "node-lost": _count_events("lease", do="lost"),
@@ -285,7 +289,7 @@ COVERAGE_POINTS: Final[dict[str, Count]] = {
     "placed-elsewhere": _replaced_elsewhere,
     "workload-adopted": _count_events("run", do="adopt"),
     "exit-unknown": lambda trace: sum(
-        event.mapping("exit").get("status_known") is False for event in trace.kind("run") if event.f.get("do") == "exit"
+        event.mapping("exit").get("status_known") is False for event in trace.kind("run") if event.get("do") == "exit"
     ),
     "stale-token-rejected": _count_events("effect", accepted=False),
     "lock-contended": _count_events("lock", do="wait"),

@@ -13,6 +13,8 @@ from typing import Any, TypeVar
 
 from msgspec import Struct
 
+from chaos.trace import declared
+
 Derived = TypeVar("Derived")
 
 FLUSH_MS = 250
@@ -30,7 +32,10 @@ Record = tuple[int, int, int, int, str, dict[str, Any]]
 
 
 class Event(Struct, eq=False, gc=False):
-    """One trace event. The attribute names are the keys used in trace files.
+    """One trace event. The one- to three-letter attribute names are the keys used in trace files.
+
+    The methods that read a field raise `UndeclaredRead` unless `skerry.base.trace_events` declares the field for the
+    event's kind, with that type. They never raise because of the event's data.
 
     Attributes:
         hlc: Hybrid logical clock: milliseconds, shifted left by 16 bits, plus a counter.
@@ -39,7 +44,7 @@ class Event(Struct, eq=False, gc=False):
         i: Sequence number within the incarnation.
         t: Wall time in seconds.
         k: Event kind.
-        f: The fields specific to the kind.
+        raw: The fields specific to the kind, for code that copies, compares or shows all of them.
         lc: Lamport clock.
     """
 
@@ -49,7 +54,7 @@ class Event(Struct, eq=False, gc=False):
     i: int
     t: float
     k: str
-    f: dict[str, Any]
+    raw: dict[str, Any]
     lc: int = 0
     _marks: list[tuple[int, str]] | None = None
 
@@ -57,7 +62,7 @@ class Event(Struct, eq=False, gc=False):
     def marks(self) -> list[tuple[int, str]]:
         """The event's (index, prefix hash) pairs in order, including (`index`, `ph`). Do not modify the list."""
         if self._marks is None:
-            self._marks = sorted(_marks(self.f))
+            self._marks = sorted(_marks(self))
         return self._marks
 
     @property
@@ -70,28 +75,55 @@ class Event(Struct, eq=False, gc=False):
         """The millisecond part of the hybrid clock."""
         return self.hlc >> 16
 
+    def declares(self, name: str) -> bool:
+        """Return whether events of this kind can have the field. This is for code that reads many kinds alike."""
+        if name not in declared.FIELDS.of_any_kind:
+            raise declared.undeclared_field("any", name)
+        return name in declared.FIELDS[self.k]
+
+    def has(self, name: str) -> bool:
+        """Return whether the event has an optional field."""
+        if name not in declared.FIELDS[self.k]:
+            raise declared.undeclared_field(self.k, name)
+        return name in self.raw
+
+    def get(self, name: str, default: object = None) -> Any | None:
+        """Return a field as the trace has it, which may be malformed, or `default` if it is missing."""
+        if name not in declared.FIELDS[self.k]:
+            raise declared.undeclared_field(self.k, name)
+        return self.raw.get(name, default)
+
     def number(self, name: str) -> int:
-        """Return an integer field, or -1 if it is missing or has another type."""
-        value = self.f.get(name)
+        """Return an integer field, or -1 if it is missing or malformed."""
+        if name not in declared.NUMBERS[self.k]:
+            raise declared.undeclared_field(self.k, name, "integer")
+        value = self.raw.get(name)
         return value if type(value) is int else -1
 
     def text(self, name: str) -> str:
-        """Return a string field, or "" if it is missing or has another type."""
-        value = self.f.get(name)
+        """Return a string field, or "" if it is missing or malformed."""
+        if name not in declared.TEXTS[self.k]:
+            raise declared.undeclared_field(self.k, name, "string")
+        value = self.raw.get(name)
         return value if isinstance(value, str) else ""
 
     def mapping(self, name: str) -> dict[str, Any]:
         """Return an object field, or an empty dict."""
-        value = self.f.get(name)
+        if name not in declared.MAPPINGS[self.k]:
+            raise declared.undeclared_field(self.k, name, "object")
+        value = self.raw.get(name)
         return value if isinstance(value, dict) else {}
 
     def sequence(self, name: str) -> Sequence[Any]:
         """Return a list field, or an empty sequence."""
-        value = self.f.get(name)
+        if name not in declared.SEQUENCES[self.k]:
+            raise declared.undeclared_field(self.k, name, "list")
+        value = self.raw.get(name)
         return value if isinstance(value, list | tuple) else ()
 
     def rows(self, name: str, *types: type) -> list[Any]:
         """Return the rows of a list field that match `types`, skipping malformed ones."""
+        declared.check_row_types(self.k, name, types)
         return [row for row in self.sequence(name) if is_row(row, types)]
 
 
@@ -100,8 +132,9 @@ def is_row(value: object, types: tuple[type, ...]) -> bool:
     return isinstance(value, list | tuple) and len(value) == len(types) and all(map(isinstance, value, types))
 
 
-def _marks(fields: dict[str, Any]) -> list[tuple[int, str]]:
-    found, index, ph = fields.get("marks"), fields.get("index"), fields.get("ph")
+def _marks(event: Event) -> list[tuple[int, str]]:
+    index, ph = event.get("index"), event.get("ph")
+    found = event.get("marks") if event.declares("marks") else None
     pairs: list[tuple[int, str]] = []
     if isinstance(found, list | tuple):
         pairs = [(pair[0], pair[1]) for pair in found if is_row(pair, (int, str))]
@@ -174,9 +207,9 @@ class Trace:
         self.events = sorted(
             [event for incarnation in sorted(by_incarnation) for event in by_incarnation[incarnation]], key=_BY_HLC
         )
-        self.by_kind: dict[str, list[Event]] = {}
+        self._by_kind: dict[str, list[Event]] = {}
         for event in self.events:
-            self.by_kind.setdefault(event.k, []).append(event)
+            self._by_kind.setdefault(event.k, []).append(event)
         self._by_node: dict[str, list[IncarnationInfo]] = {}
         for info in sorted(self.incarnations.values(), key=lambda info: info.first_hlc):
             self._by_node.setdefault(info.incarnation[0], []).append(info)
@@ -191,8 +224,9 @@ class Trace:
         return iter(self.events)
 
     def kind(self, *kinds: str) -> list[Event]:
-        """Return all events of these kinds, in order."""
-        found = [events for kind in kinds if (events := self.by_kind.get(kind))]
+        """Return all events of these kinds, in order. Raise UndeclaredRead if a kind is not declared."""
+        declared.check_kinds(kinds)
+        found = [events for kind in kinds if (events := self._by_kind.get(kind))]
         if len(found) <= 1:
             return found[0] if found else []
         if 2 * sum(map(len, found)) > len(self.events):
@@ -228,7 +262,7 @@ class Trace:
 
     def _mark_kills(self) -> None:
         for fault in self.kind("fault"):
-            if fault.f.get("kind") != "kill":
+            if fault.get("kind") != "kill":
                 continue
             incarnations = [info for info in self.incarnations_of(fault.text("target")) if info.first_hlc <= fault.hlc]
             if incarnations and incarnations[-1].killed_hlc is None:
@@ -253,7 +287,7 @@ def _summarise(
             if event.k == "note" and event.number("dropped") > 0:
                 info.dropped += event.number("dropped")
                 info.gap = True
-            elif event.k == "meta" and event.f.get("whole") is True:
+            elif event.k == "meta" and event.get("whole") is True:
                 info.lossless = True
     for incarnation in truncated:
         if incarnation in incarnations:

@@ -32,11 +32,12 @@ EVENTS_THREAD, ROLE_THREAD = 0, 1
 def label(event: Event) -> str:
     """Return a short name for an event, such as ``send vote-request``."""
     phase = event.text("ph") if event.k == "op" else ""  # elsewhere, `ph` is a prefix hash
-    return " ".join(filter(None, [event.k, *map(event.text, LABEL_FIELDS), phase]))
+    words = [event.text(name) for name in LABEL_FIELDS if event.declares(name)]
+    return " ".join(filter(None, [event.k, *words, phase]))
 
 
 def _fields(event: Event) -> str:
-    return msgspec.json.encode(event.f, enc_hook=str).decode()
+    return msgspec.json.encode(event.raw, enc_hook=str).decode()
 
 
 def write_csv(trace: Trace, out: TextIO) -> None:
@@ -114,8 +115,9 @@ def _perfetto_entries(trace: Trace) -> Iterator[dict[str, Any]]:
     }
     for event in trace:
         where = {"pid": pids[event.n], "tid": pids[event.n] + EVENTS_THREAD, "ts": times_us[event]}
+        args = {**event.raw, "ref": event.ref}
         # A flow arrow can only attach to a slice, so events are slices of 1 µs rather than instants.
-        yield {"ph": "X", "cat": event.k, "name": label(event), "dur": 1, "args": {**event.f, "ref": event.ref}} | where
+        yield {"ph": "X", "cat": event.k, "name": label(event), "dur": 1, "args": args} | where
         if event in flows:
             phase = {"ph": "s"} if event.k == "send" else {"ph": "f", "bp": "e"}
             yield {"cat": "message", "name": "message", "id": flows[event], **phase} | where
@@ -124,11 +126,11 @@ def _perfetto_entries(trace: Trace) -> Iterator[dict[str, Any]]:
     for began, ended in _roles(trace):
         name, pid = f"{began.text('role')} (term {began.number('term')})", pids[began.n]
         span = {"ts": times_us[began], "dur": times_us[ended] - times_us[began]}
-        yield {"ph": "X", "cat": "role", "name": name, "pid": pid, "tid": pid + ROLE_THREAD, "args": began.f} | span
+        yield {"ph": "X", "cat": "role", "name": name, "pid": pid, "tid": pid + ROLE_THREAD, "args": began.raw} | span
     yield {"ph": "M", "name": "process_name", "pid": 10, "args": {"name": "run"}}
     for number, (category, name, began, until) in enumerate(_spans(trace), 1):
         common = {"cat": category, "name": name, "id2": {"local": hex(number)}, "pid": 10, "tid": 10}
-        yield {"ph": "b", "ts": times_us[began], "args": began.f} | common
+        yield {"ph": "b", "ts": times_us[began], "args": began.raw} | common
         yield {"ph": "e", "ts": max(times_us[began], times_us[until or trace.events[-1]])} | common
 
 

@@ -29,7 +29,7 @@ def http_requests(trace: Trace) -> list[HttpRequest]:
     found = [
         HttpRequest(event, event.text("run"), event.text("error"), ms)
         for event in trace.kind("http")
-        if isinstance(ms := event.f.get("latency_ms"), int | float) and 0 <= ms < 1e12
+        if isinstance(ms := event.get("latency_ms"), int | float) and 0 <= ms < 1e12
     ]
     return sorted(found, key=lambda each: each.sent_s)
 

@@ -19,7 +19,7 @@ def phases(trace: Trace) -> dict[int, dict[str, Event]]:
 
 def is_destination(event: Event) -> bool:
     """Return whether a `place` event reserves the destination of a migration, which replaces nothing yet."""
-    return "migrates" in event.f
+    return event.has("migrates")
 
 
 def surplus_copies(trace: Trace) -> set[tuple[str, int]]:
@@ -33,9 +33,9 @@ def surplus_copies(trace: Trace) -> set[tuple[str, int]]:
 
 def is_paused(event: Event) -> bool:
     """Return whether a `run` event of the kernel or the sandboxer shows a workload that does not run."""
-    return event.f.get("migration") in (INCOMING, PAUSED)
+    return event.get("migration") in (INCOMING, PAUSED)
 
 
 def is_resumed(event: Event, *, by_kernel: bool) -> bool:
     """Return whether a `run` event lets a paused workload run."""
-    return event.f.get("do") == ("switched" if by_kernel else "health") and event.f.get("migration") == RESUMING
+    return event.get("do") == ("switched" if by_kernel else "health") and event.get("migration") == RESUMING

@@ -12,7 +12,7 @@ NOT_ADOPTED = 1 << 63
 def is_provisional_ack(event: Event) -> bool:
     """Return whether an `op` event acknowledges a write that only one replica has stored."""
     index = event.mapping("value").get("index")
-    return event.f.get("ph") == "ok" and isinstance(index, int) and is_provisional(index)
+    return event.get("ph") == "ok" and isinstance(index, int) and is_provisional(index)
 
 
 def merge_decisions(trace: Trace) -> list[Event]:
@@ -26,13 +26,13 @@ def merge_decisions(trace: Trace) -> list[Event]:
 def dropped_requests(trace: Trace, acks: list[Event]) -> list[Event]:
     """Return the provisional acknowledgements that have no merge decision, and that no replica still has to merge."""
     decided = {(event.text("job"), event.text("request_id")) for event in trace.derive(merge_decisions)}
-    latest = {event.n: event for event in trace.kind("provisional") if event.f.get("do") in ("fork", "merged")}
+    latest = {event.n: event for event in trace.kind("provisional") if event.get("do") in ("fork", "merged")}
     unmerged = {
         (edit.text("job"), edit.text("request_id"))
         for edit in trace.kind("provisional")
-        if edit.f.get("do") == "edit"
+        if edit.get("do") == "edit"
         and (fork := latest.get(origin_replica(edit.text("origin")))) is not None
-        and fork.f.get("do") == "fork"
+        and fork.get("do") == "fork"
         and fork.number("base") == edit.number("base")
         and fork.inc == trace.incarnations_of(fork.n)[-1].incarnation[1]
     }
@@ -49,7 +49,7 @@ def edit_decisions(trace: Trace) -> list[Event]:
     """Return the decisions about provisional edits in log order, each as first applied by any replica."""
     found: dict[tuple[int, int, str], Event] = {}
     for event in trace.kind("merge"):
-        if "edit" in event.f:
+        if event.has("edit"):
             found.setdefault((event.number("index"), event.number("edit"), event.text("origin")), event)
     return [found[key] for key in sorted(found)]
 

@@ -50,7 +50,7 @@ def _majority(half: Stores, nodes: Collection[str]) -> bool:
 
 def configuration_of(event: Event) -> Configuration | None:
     """Return the configuration in a `note` event, if it has one."""
-    voters = event.f.get("voters")
+    voters = event.get("voters")
     if not isinstance(voters, dict) or not voters:
         return None
     return Configuration(event.number("index"), voters, event.mapping("outgoing"), event.mapping("learners"), event)
@@ -149,7 +149,7 @@ def snapshot_installs(trace: Trace) -> dict[Incarnation, list[Event]]:
     """Return the events in which a snapshot replaced the state, by incarnation."""
     found: dict[Incarnation, list[Event]] = {}
     for event in sorted(trace.kind("disk"), key=lambda e: e.i):
-        if event.f.get("op") in STATE_REPLACED:
+        if event.get("op") in STATE_REPLACED:
             found.setdefault((event.n, event.inc), []).append(event)
     return found
 

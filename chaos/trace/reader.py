@@ -55,11 +55,12 @@ def _read_directory(directory: Path, pattern: str) -> Trace:
     for file in files:
         before = len(events)
         cut = _read_file(file, events)
-        if cut is None and len(events) > before and events[before].number("events") > events[-1].i:
-            cut = events[before].n, events[before].inc  # the `meta` event announced more
+        first = events[before] if len(events) > before else None
+        if cut is None and first is not None and first.k == "meta" and first.number("events") > events[-1].i:
+            cut = first.n, first.inc  # the `meta` event announced more
         if cut is not None:
             truncated.append(cut)
-        if cut is not None or len(events) == before:
+        if cut is not None or first is None:
             incomplete.append(file.name)
     trace = Trace(events, truncated)
     trace.incomplete_files = incomplete

@@ -36,7 +36,7 @@ class Write(Struct, frozen=True):
     @property
     def acknowledged(self) -> bool:
         """Whether it succeeded."""
-        return self.ended is not None and self.ended.f.get("ph") == "ok"
+        return self.ended is not None and self.ended.get("ph") == "ok"
 
     @property
     def is_retry(self) -> bool:
@@ -54,7 +54,7 @@ def writes(trace: Trace) -> list[Write]:
 
     A replica's API traces the requests that it receives. Its events are used only if the client traced none.
     """
-    events = [event for event in trace.kind("op") if event.f.get("op") in WRITES]
+    events = [event for event in trace.kind("op") if event.get("op") in WRITES]
     by_clients = {event.text("id") for event in events if not _by_api(event)}
     pending: dict[tuple[str, str, str], list[Event]] = {}
     ends: dict[Event, Event | None] = {}
@@ -62,7 +62,7 @@ def writes(trace: Trace) -> list[Write]:
         if _by_api(event) and event.text("id") in by_clients:
             continue
         key = (event.n, event.text("client"), event.text("id"))
-        if event.f.get("ph") == "invoke":
+        if event.get("ph") == "invoke":
             pending.setdefault(key, []).append(event)
             ends[event] = None
         elif pending.get(key):

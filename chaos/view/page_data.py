@@ -96,13 +96,13 @@ def events_table(timeline: Timeline) -> dict[str, Any]:
     latest: dict[int, Event] = {}
     life_of, i, lc = [], [], []
     for event in trace.events:
-        shape = tuple(event.f)
+        shape = tuple(event.raw)
         life = lives.setdefault((timeline.lane(event), event.n, event.inc), len(lives))
         life_of.append(life)
         number = shapes.setdefault(shape, len(shapes))
         if number == len(rows):
             rows.append([[] for _ in shape])
-        for values, value in zip(rows[number], event.f.values(), strict=True):
+        for values, value in zip(rows[number], event.raw.values(), strict=True):
             values.append(value)
         shape_of.append(number)
         before = latest.get(life)
@@ -215,7 +215,7 @@ def _first_violation(timeline: Timeline, findings: Sequence[Finding]) -> dict[st
 
 def _summary(trace: Trace, messages: list[Message], timeline: Timeline, title: str) -> Summary:
     states = [message.state for message in messages]
-    runs = [f"{e.text('scenario')} (seed {e.f.get('seed')})" for e in trace.kind("meta") if e.text("scenario")]
+    runs = [f"{e.text('scenario')} (seed {e.get('seed')})" for e in trace.kind("meta") if e.text("scenario")]
     return Summary(
         title=title,
         scenarios=tuple(dict.fromkeys(runs)),

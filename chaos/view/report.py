@@ -318,7 +318,7 @@ class Report:
             if event.text("ph") == "ok" and event.text("op") not in WRITES
             if event.text("id").startswith(self._run)
             and 0 <= self._s(event) <= self.until_s
-            and isinstance(ms := event.f.get("latency_ms"), int | float)
+            and isinstance(ms := event.get("latency_ms"), int | float)
         ]
         series.append(Series("read or lock", reads, "dots", "c5"))
         for phase, name, colour in (("fail", "rejected", "soft"), ("info", "outcome unknown", "bad")):
@@ -396,7 +396,9 @@ class Report:
         changed = False
         for event in self._trace.kind("store", "note"):
             adapted = event.k == "note" and event.text("waits") == "election"
-            ms = event.number("timeout_ms" if adapted else "election_ms")
+            if event.k == "note" and not adapted:
+                continue
+            ms = event.number("election_ms") if event.k == "store" else event.number("timeout_ms")
             if ms > 0 and self._s(event) <= self.until_s:
                 earlier = steps.get(event.n, []) if self._s(event) > 0 else []
                 steps[event.n] = [*earlier, (self._s(event), ms)]

@@ -56,7 +56,7 @@ class SystemReport:
         }
         self._logs: dict[str, list[tuple[float, str]]] = {}
         for event in trace.kind("output"):
-            if event.text("run") == run and isinstance(at := event.f.get("at"), int | float) and 0 < at < 1e12:
+            if event.text("run") == run and isinstance(at := event.get("at"), int | float) and 0 < at < 1e12:
                 at_s = at - trace.events[0].ms / 1000 - self._zero_us / 1e6
                 line = at_s, event.text("text")[:LINE_CHARACTERS_MAX]
                 self._logs.setdefault(member_name(event.text("allocation")), []).append(line)
@@ -118,8 +118,8 @@ class SystemReport:
     def _operation(self, operation: ClientOperation) -> Span:
         sent, ended = operation.sent, operation.ended
         outcome, colour, track = OUTCOMES.get(operation.outcome, OUTCOMES["info"])
-        value = (sent if operation.is_write else ended).f.get("value")
-        label = f"{sent.text('f')} {show(value)} on {show(sent.f.get('key'))}: {outcome} {ended.text('error')}"
+        value = (sent if operation.is_write else ended).get("value")
+        label = f"{sent.text('f')} {show(value)} on {show(sent.get('key'))}: {outcome} {ended.text('error')}"
         return Span(self._s(sent), self._s(ended), label[:LINE_CHARACTERS_MAX], colour, track)
 
     def _violation(self, client: str) -> list[Span]:

@@ -72,7 +72,7 @@ def lanes_of(trace: Trace) -> list[Lane]:
         if event.mapping("by").get("proxy") and kinds[event.n] != "client":
             kinds[event.n] = "proxy"
     for event in trace.kind("meta"):
-        if event.f.get("role") == "replica":
+        if event.get("role") == "replica":
             kinds[event.n] = "replica"
         elif event.text("process") in ("agent", "sandboxer"):
             kinds[event.n] = "agent"
@@ -210,10 +210,11 @@ def _incarnation_roles(timeline: Timeline, lane: int, events: list[Event], end: 
     found: list[Bar] = []
     open_ = Bar(lane, timeline.us(events[0]), end, STARTING, timeline.at(events[0]), -1, number=0)
     for event in events:
-        role, term = open_.what, max(event.number("term"), open_.number)
         if event.k == "role":
             role, term = event.text("role") or STARTING, max(event.number("term"), 0)
-        elif event.k not in ("append", "commit"):
+        elif event.k in ("append", "commit"):
+            role, term = open_.what, max(event.number("term"), open_.number)
+        else:
             continue
         if (role, term) == (open_.what, open_.number):
             continue
@@ -311,7 +312,7 @@ def operations(timeline: Timeline) -> list[Bar]:
         if timeline.lanes[lane].kind != "client":
             continue
         key = (lane, event.text("id"))
-        if event.f.get("ph") == "invoke":
+        if event.get("ph") == "invoke":
             invoked.setdefault(key, event)
         elif key in invoked:
             start = invoked.pop(key)
@@ -370,7 +371,7 @@ def toxic_bursts(timeline: Timeline) -> list[ToxicBurst]:
         if not fault.mapping("by").get("proxy"):
             continue
         heal = timeline.heals.get(fault.text("id"))
-        key = (fault.n, fault.text("kind"), repr(fault.f.get("args")))
+        key = (fault.n, fault.text("kind"), repr(fault.get("args")))
         group = latest.get(key)
         if (
             group is None
@@ -446,19 +447,14 @@ def messages_of(trace: Trace, lanes: list[Lane]) -> list[Message]:
     numbers = {lane.name: number for number, lane in enumerate(lanes)}
     sends: dict[str, int] = {}
     receipts: dict[str, list[int]] = {}
-    drops: dict[str, int] = {}
-    lost: list[int] = []
+    drops: list[int] = []
     for at, event in enumerate(trace.events):
-        id = event.text("m")
-        if event.k == "send" and id:
+        if event.k == "send" and (id := event.text("m")):
             sends.setdefault(id, at)
-        elif event.k == "recv" and id:
+        elif event.k == "recv" and (id := event.text("m")):
             receipts.setdefault(id, []).append(at)
         elif event.k == "drop":
-            if id:
-                drops.setdefault(id, at)
-            else:
-                lost.append(at)
+            drops.append(at)
     nodes_by_address = _addresses(trace, sends, receipts)
     found = []
     for id, sent in sends.items():
@@ -469,8 +465,8 @@ def messages_of(trace: Trace, lanes: list[Lane]) -> list[Message]:
                 lane = numbers[trace.events[received].n]
                 found.append(Message(sent, received, lane, event.text("type"), DELIVERED))
         else:
-            found.append(Message(sent, -1, to, event.text("type"), DROPPED if id in drops else UNSEEN))
-    for at in [*lost, *(at for id, at in drops.items() if id not in sends)]:
+            found.append(Message(sent, -1, to, event.text("type"), UNSEEN))
+    for at in drops:
         event = trace.events[at]
         found.append(Message(at, -1, _target(event, numbers, nodes_by_address), event.text("type"), DROPPED))
     return sorted(found, key=lambda message: (message.sent, message.received))

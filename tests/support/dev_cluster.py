@@ -9,6 +9,8 @@ import sys
 from pathlib import Path
 from typing import Any
 
+from tests.support.trace_emits import file_mismatches
+
 EXAMPLES = Path(__file__).resolve().parents[2] / "examples"
 COMMAND_S = 100
 
@@ -23,11 +25,15 @@ class Cluster:
         self.environment = clean | {"SKERRY_DIR": str(directory), "SSL_CERT_FILE": os.devnull}
 
     def run(self, *arguments: str, stdin: str | None = None) -> subprocess.CompletedProcess[str]:
-        """Run one command to its end."""
-        return subprocess.run(
+        """Run one command to its end. After ``dev stop``, check the cluster's trace against the declarations."""
+        ran = subprocess.run(
             [sys.executable, "-m", "skerry", *arguments],
             capture_output=True, text=True, timeout=COMMAND_S, env=self.environment, input=stdin,
         )  # fmt: skip
+        if arguments[:2] == ("dev", "stop"):
+            mismatches = file_mismatches(self.directory / "trace")
+            assert not mismatches, "\n".join(mismatches)
+        return ran
 
     def json(self, *arguments: str, code: int = 0) -> dict[str, Any]:
         """Run one command with ``-o json``; its exit code must be `code`."""

@@ -38,9 +38,9 @@ def _misplaced_leaderships(trace: Trace) -> list[tuple[Event, Event, float]]:
         before = leader
         if event.k == "note":
             configs.note(event)
-            if "space" in event.f:
+            if event.has("space"):
                 fullness[event.n] = _FULLNESS.get(event.text("space"), 0)
-        elif event.f.get("role") == "leader":
+        elif event.k == "role" and event.get("role") == "leader":
             leader = event
         elif leader is not None and event.n == leader.n:
             leader = None

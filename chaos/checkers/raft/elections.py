@@ -28,7 +28,7 @@ class LeaderAppendOnly(Rule):
         """Track which incarnations are leaders."""
         incarnation = (event.n, event.inc)
         self._last.pop(incarnation, None)
-        if event.f.get("role") == "leader":
+        if event.get("role") == "leader":
             self._leaders[incarnation] = event
         else:
             self._leaders.pop(incarnation, None)
@@ -85,7 +85,7 @@ class LeaderCompleteness(Rule):
         """Record an election. The log is checked at the leader's next event, as writes may still be in flight."""
         incarnation = (event.n, event.inc)
         self._compare(incarnation)
-        if event.f.get("role") != "leader":
+        if event.get("role") != "leader":
             return
         before = [commit for term, commit in self._highest.items() if term < event.number("term")]
         if before:
@@ -142,9 +142,9 @@ class PreVoteQuorum(ConfigurationRule):
 
     def on_recv(self, event: Event) -> None:
         """Record a granted pre-vote or a TimeoutNow message."""
-        kind = event.f.get("type")
+        kind = event.get("type")
         if kind == "vote-reply":
-            if event.f.get("pre") is True and event.f.get("granted") is True:
+            if event.get("pre") is True and event.get("granted") is True:
                 key = ((event.n, event.inc), event.number("term"))
                 self._granted.setdefault(key, {})[event.text("fr")] = event
         elif kind == "timeout-now":
@@ -153,7 +153,7 @@ class PreVoteQuorum(ConfigurationRule):
     def on_role(self, event: Event) -> None:
         """Check that a new candidate won its pre-vote."""
         config = self._configs.of(event)
-        if event.f.get("role") != "candidate" or config is None:
+        if event.get("role") != "candidate" or config is None:
             return
         self.verdict.checked += 1
         incarnation, term = (event.n, event.inc), event.number("term")
@@ -241,11 +241,11 @@ class TransferOverridesStickiness(Rule):
     def on_recv(self, event: Event) -> None:
         """Record a TimeoutNow message, or check a vote response to the target."""
         incarnation = (event.n, event.inc)
-        if event.f.get("type") == "timeout-now":
+        if event.get("type") == "timeout-now":
             self._timeout_now[incarnation] = event
             return
         campaign = self._campaigns.get(incarnation)
-        rejected = event.f.get("granted") is event.f.get("pre") is False
+        rejected = event.get("granted") is event.get("pre") is False
         if campaign is not None and rejected and event.number("term") == campaign.number("term") - 1:
             text = f"{event.text('fr')} rejected {event.n}, the transfer target for term {campaign.number('term')}"
             self.verdict.violated(text, campaign, event)
@@ -255,7 +255,7 @@ class TransferOverridesStickiness(Rule):
         incarnation = (event.n, event.inc)
         self._campaigns.pop(incarnation, None)
         timeout_now = self._timeout_now.pop(incarnation, None)
-        if event.f.get("role") == "candidate" and timeout_now is not None:
+        if event.get("role") == "candidate" and timeout_now is not None:
             self.verdict.checked += 1
             self._campaigns[incarnation] = event
 
@@ -285,7 +285,7 @@ class LeaderStickiness(Rule):
 
     def on_disk(self, event: Event) -> None:
         """Record the time span of a slow write."""
-        if event.f.get("op") == "append":
+        if event.get("op") == "append":
             span = (event.t - event.number("us") / 1e6, event.t)
             self._slow.setdefault((event.n, event.inc), []).append(span)
 
@@ -303,7 +303,7 @@ class LeaderStickiness(Rule):
 
     def on_send(self, event: Event) -> None:
         """Check a granted pre-vote against the most recent Appends."""
-        if not (event.f.get("granted") is event.f.get("pre") is True):
+        if not (event.get("granted") is event.get("pre") is True):
             return
         incarnation = (event.n, event.inc)
         timeout_s, role = self._timeout_s.get(incarnation, 0.0), self._role.get(incarnation)
@@ -348,7 +348,7 @@ class ElectionSafety(Rule):
     def on_role(self, event: Event) -> None:
         """Check a new leader, or the leader that a follower reports."""
         term = event.number("term")
-        if event.f.get("role") == "leader":
+        if event.get("role") == "leader":
             self._record_leader(term, event)
         if event.text("leader"):
             self._record_follower(term, event)
@@ -394,10 +394,10 @@ class VoteOnce(ConfigurationRule):
         self.verdict.checked += 1
         key = (self._configs.store_key(event), event.number("term"))
         first = self._votes.setdefault(key, event)
-        if first.f.get("candidate") != event.f.get("candidate"):
+        if first.get("candidate") != event.get("candidate"):
             self.verdict.violated(
-                f"{event.n} voted twice in term {key[1]}: for {first.f.get('candidate')} "
-                f"and for {event.f.get('candidate')}",
+                f"{event.n} voted twice in term {key[1]}: for {first.get('candidate')} "
+                f"and for {event.get('candidate')}",
                 first,
                 event,
             )
@@ -418,7 +418,7 @@ class VotesUpToDate(Rule):
 
     def on_vote(self, event: Event) -> None:
         """Compare the voter's log with the candidate's."""
-        if not is_row(event.f.get("log"), (int, int)):
+        if not is_row(event.get("log"), (int, int)):
             return
         key = event.number("term"), event.text("candidate")
         if event.n == key[1]:
@@ -432,8 +432,8 @@ class VotesUpToDate(Rule):
 
     def _compare(self, own: Event, vote: Event) -> None:
         self.verdict.checked += 1
-        if vote.f["log"] > own.f["log"]:
-            ends, needed = (f"{index} of term {term}" for term, index in (own.f["log"], vote.f["log"]))
+        if tuple(vote.sequence("log")) > tuple(own.sequence("log")):
+            ends, needed = (f"{index} of term {term}" for term, index in (own.sequence("log"), vote.sequence("log")))
             self.verdict.violated(
                 f"{vote.n}, whose log ended at {needed}, voted in term {vote.number('term')} for {own.n} at {ends}",
                 own,
@@ -466,14 +466,12 @@ class VoteDurability(ConfigurationRule):
             return
         self.verdict.checked += 1
         term, recovered_term = voted.number("term"), event.number("term")
-        same = recovered_term > term or (
-            recovered_term == term and event.f.get("candidate") == voted.f.get("candidate")
-        )
+        same = recovered_term > term or (recovered_term == term and event.get("candidate") == voted.get("candidate"))
         if not same:
             self.verdict.violated(
-                f"{event.n} voted for {voted.f.get('candidate')} in term {term}, "
+                f"{event.n} voted for {voted.get('candidate')} in term {term}, "
                 f"but restarted with term {recovered_term} "
-                f"and a vote for {event.f.get('candidate')}",
+                f"and a vote for {event.get('candidate')}",
                 voted,
                 event,
             )
@@ -562,7 +560,7 @@ class ElectedByQuorum(ConfigurationRule):
     def on_role(self, event: Event) -> None:
         """Count the votes of a new leader."""
         config = self._configs.of(event)
-        if event.f.get("role") != "leader" or config is None:
+        if event.get("role") != "leader" or config is None:
             return
         self.verdict.checked += 1
         received = self._votes.get((event.number("term"), event.n), {})

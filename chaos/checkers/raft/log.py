@@ -44,7 +44,7 @@ class _Durable:
     def update(self, event: Event) -> None:
         """Process an append or a snapshot install."""
         found, first = event.marks, event.number("first")
-        if 0 < first <= self.last_index and not event.f.get("recovered"):
+        if 0 < first <= self.last_index and not event.get("recovered"):
             self._known = {index for index in self._known if index < first}  # overwritten
         self._pairs.update(found)
         self._known.update([index for index, _ in found])
@@ -81,7 +81,7 @@ class CommitByQuorum(ConfigurationRule):
 
     def on_role(self, event: Event) -> None:
         """Track which incarnations are leaders."""
-        self._leaders[event.n, event.inc] = event.f.get("role") == "leader"
+        self._leaders[event.n, event.inc] = event.get("role") == "leader"
 
     def on_append(self, event: Event) -> None:
         """Record the durable entries."""
@@ -181,7 +181,7 @@ def cut_off_leader_steps_down(trace: Trace) -> Finding:
         if led is not None:
             spans.append((*led, event.t))
         config = configs.of(event)
-        if event.f.get("role") == "leader" and config is not None:
+        if event.get("role") == "leader" and config is not None:
             terms[incarnation] = (event, [config])
     for incarnation, (event, known) in terms.items():
         last_event_s = (trace.incarnations[incarnation].last_hlc >> 16) / 1000
@@ -198,7 +198,7 @@ def _step_down_limits(trace: Trace) -> dict[Incarnation, float]:
     timeout_ms = {(e.n, e.inc): e.number("election_ms") for e in trace.kind("store")}
     for event in trace.kind("note"):
         incarnation = (event.n, event.inc)
-        if event.f.get("waits") == "election" and incarnation in timeout_ms:
+        if event.get("waits") == "election" and incarnation in timeout_ms:
             timeout_ms[incarnation] = max(timeout_ms[incarnation], event.number("timeout_ms"))
     return {incarnation: ms * STEP_DOWN_TIMEOUTS / 1000 + TRACE_DELAY_S for incarnation, ms in timeout_ms.items()}
 
@@ -263,7 +263,7 @@ class CommitsOwnTerm(Rule):
 
     def on_role(self, event: Event) -> None:
         """Track which incarnations are leaders."""
-        if event.f.get("role") == "leader":
+        if event.get("role") == "leader":
             self._leaders[event.n, event.inc] = event
         else:
             self._leaders.pop((event.n, event.inc), None)
@@ -323,7 +323,7 @@ class LogMatching(Rule):
 
     def on_disk(self, event: Event) -> None:
         """Compare a snapshot's prefix with the committed one."""
-        if event.f.get("op") in (*STATE_REPLACED, SNAPSHOT_WRITE):
+        if event.get("op") in (*STATE_REPLACED, SNAPSHOT_WRITE):
             self._check_committed(event.number("index"), event.text("ph"), event)
 
     def _check_last_entry(self, event: Event) -> None:
@@ -387,9 +387,9 @@ class CommitContiguous(Rule):
     def on_disk(self, event: Event) -> None:
         """Continue from the index of an installed snapshot."""
         incarnation, index = (event.n, event.inc), event.number("index")
-        if event.f.get("op") == STATE_REFETCH:
+        if event.get("op") == STATE_REFETCH:
             self._last["apply", incarnation] = event
-        if event.f.get("op") != SNAPSHOT_INSTALL:
+        if event.get("op") != SNAPSHOT_INSTALL:
             return
         self._committed[incarnation] = max(self._committed.get(incarnation, 0), index)
         for kind in ("commit", "apply"):
@@ -464,7 +464,7 @@ class CommitDurability(Rule):
                 continue
             self.verdict.checked += 1
             if index > event.number("index") or now.get(index, ph) != ph:
-                how = "restarted without" if event.k == "store" or event.f.get("recovered") else "replaced"
+                how = "restarted without" if event.k == "store" or event.get("recovered") else "replaced"
                 self.verdict.violated(f"{event.n} {how} the committed entry {index}", before, committed[1], event)
 
     def finish(self, trace: Trace) -> None:
@@ -491,7 +491,7 @@ class StateMachineSafety(Rule):
 
     def on_disk(self, event: Event) -> None:
         """Treat an installed snapshot as applied."""
-        if event.f.get("op") in STATE_REPLACED:
+        if event.get("op") in STATE_REPLACED:
             self._compare(event)
 
     def _compare(self, event: Event) -> None:
@@ -544,13 +544,13 @@ class BoundedCatchUp(Rule):
 
     def on_role(self, event: Event) -> None:
         """Count the terms that had a leader. Only they have entries."""
-        if event.f.get("role") == "leader":
+        if event.get("role") == "leader":
             self._terms.add(event.number("term"))
 
     def on_recv(self, event: Event) -> None:
         """Count a rejected Append as a probe."""
         key = ((event.n, event.inc), event.number("term"), event.text("fr"))
-        if event.f.get("accepted") is not False:
+        if event.get("accepted") is not False:
             self._probes.pop(key, None)
             return
         probes = self._probes.setdefault(key, [])

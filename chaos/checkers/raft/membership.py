@@ -53,7 +53,7 @@ class ConfigurationAgreement(ConfigurationRule):
 
     def on_disk(self, event: Event) -> None:
         """Record a snapshot install. Its configuration is traced before the replica's next commit."""
-        if event.f.get("op") == SNAPSHOT_INSTALL:
+        if event.get("op") == SNAPSHOT_INSTALL:
             self._pending[event.n, event.inc] = event
 
     def finish(self, trace: Trace) -> None:

@@ -39,7 +39,7 @@ class LeaderLeaseWait(Rule):
 
     def on_note(self, event: Event) -> None:
         """Record the lease duration from a configuration."""
-        if "voters" in event.f:
+        if event.has("voters"):
             self._lease_s[event.n, event.inc] = max(0, event.number("lease_ms")) / 1000
 
     def on_append(self, event: Event) -> None:
@@ -54,13 +54,13 @@ class LeaderLeaseWait(Rule):
         self._elected.pop(incarnation, None)
         if led := self._term_led.pop(incarnation, 0):
             self._stepped_down_s[led] = event.t
-        if event.f.get("role") == "leader":
+        if event.get("role") == "leader":
             self._term_led[incarnation] = event.number("term")
             self._led_by[event.number("term")] = incarnation
-        if event.f.get("role") == "candidate":
+        if event.get("role") == "candidate":
             self._by_transfer[incarnation] = "hands its leadership over" in event.text("why")
         elif (
-            event.f.get("role") == "leader"
+            event.get("role") == "leader"
             and incarnation in self._last_append
             and not self._by_transfer.get(incarnation)
         ):
@@ -100,11 +100,11 @@ def no_stale_read(trace: Trace) -> Finding:
     newest: Event | None = None
     pending_reads: dict[tuple[str, str], Event | None] = {}
     for event in sorted(trace.kind("op"), key=_BY_TIME):
-        phase, key = event.f.get("ph"), (event.text("id"), event.text("client"))
-        if event.f.get("stale") is True:
+        phase, key = event.get("ph"), (event.text("id"), event.text("client"))
+        if event.get("stale") is True:
             continue
         if phase == "invoke":
-            if event.f.get("op") == "read":
+            if event.get("op") == "read":
                 pending_reads[key] = newest if newest is None or newest.t < event.t else None
             continue
         index = event.mapping("value").get("index")

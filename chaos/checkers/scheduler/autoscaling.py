@@ -20,17 +20,17 @@ def no_scale_down_without_metrics(trace: Trace) -> Finding:
         gateways: dict[str, Event] = {}
         live: dict[str, dict[int, Event]] = {}
         for event in merge(events, sorted(own, key=lambda each: each.i), key=lambda each: each.i) if own else ():
-            job, do = event.text("job"), event.text("do")
             if event.k == "gateway":
                 gateways.pop(event.text("gateway"), None)
-                gateways |= {event.text("gateway"): event} if do == "add" else {}
+                gateways |= {event.text("gateway"): event} if event.text("do") == "add" else {}
             elif event.k == "place":
                 _track(live, event)
             elif event.k == "autoscale":
+                job = event.text("job")
                 live[job] = {at: bind for at, bind in live.get(job, {}).items() if at < event.number("after")}
             else:
                 verdict.checked += 1
-                _check_input(verdict, event, gateways, live.get(job, {}))
+                _check_input(verdict, event, gateways, live.get(event.text("job"), {}))
     return verdict.finding("no job was scaled down")
 
 

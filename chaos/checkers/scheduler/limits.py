@@ -13,7 +13,7 @@ def namespace_share(trace: Trace) -> Finding:
     """Check that no submission takes a namespace over a share of jobs or replicas that an operator has set."""
     verdict = Verdict("namespace-share")
     for incarnation, events in applied_from_start(trace, "job", "namespace"):
-        if not any(event.mapping("shares") for event in events):
+        if not any(event.k == "namespace" and event.mapping("shares") for event in events):
             continue
         shares: dict[str, dict[str, int]] = {}
         replicas: dict[str, int] = {}  # by job

@@ -119,12 +119,14 @@ def capacity(trace: Trace) -> Finding:
         for event in events:
             if event.k in ("node", "pool"):
                 allocatable.update(event)
+            if event.k == "pool":
+                continue
             node = nodes.setdefault(event.text("node"), _Node())
             if event.k == "node":
                 node.registered, node.address = event, event.text("address") or node.address
-            elif event.f.get("do") == "release":
+            elif event.get("do") == "release":
                 node.release(event)
-            elif event.f.get("do") == "bind":
+            elif event.get("do") == "bind":
                 verdict.checked += 1
                 _check_ports(verdict, node, event, nodes.values())
                 node.allocate(event)
@@ -200,7 +202,7 @@ def virtual_ips(trace: Trace) -> Finding:
         for event in events:
             if not (address := event.text("address")):
                 verdict.unknown("an address event has no address")
-            elif event.f.get("do") == "free":
+            elif event.get("do") == "free":
                 held.pop(address, None)
             else:
                 verdict.checked += 1
@@ -219,7 +221,7 @@ def placeable(trace: Trace) -> Finding:
     for incarnation, events in applied_from_start(trace, "place", "node", "job"):
         ineligible: dict[str, Event] = {}
         for event in events:
-            do, subject = event.f.get("do"), event.text("node" if event.k == "node" else "job")
+            do, subject = event.get("do"), event.text("node" if event.k == "node" else "job")
             if event.k == "place":
                 if do != "bind":
                     continue
@@ -232,7 +234,7 @@ def placeable(trace: Trace) -> Finding:
                         cause,
                         event,
                     )
-            elif do == "stop" or (event.k == "node" and do != "marks" and event.f.get("state") != "ready"):
+            elif do == "stop" or (event.k == "node" and do != "marks" and event.get("state") != "ready"):
                 ineligible[subject] = event
             elif do != "marks":
                 ineligible.pop(subject, None)
@@ -255,7 +257,7 @@ def quota(trace: Trace) -> Finding:
             if event.k == "namespace":
                 quotas[event.text("namespace")] = event.mapping("quota")
                 continue
-            name, do = event.text("allocation").partition("/")[0], event.f.get("do")
+            name, do = event.text("allocation").partition("/")[0], event.get("do")
             usage = usage_by_namespace.setdefault(name, Counter())
             if do in ("bind", "release") and (before := allocated.pop(_attempt(event), None)) is not None:
                 usage.subtract(_quota_usage(before))
@@ -302,15 +304,22 @@ def one_bind_per_attempt(trace: Trace) -> Finding:
         lost: set[str] = set()
         for event in events:
             if event.k == "migrate":
-                if event.f.get("do") in COMMITTED_PHASES and event.number("id") in destinations:
+                if event.get("do") in COMMITTED_PHASES and event.number("id") in destinations:
                     live[event.text("allocation")] = destinations.pop(event.number("id"))
+                continue
+            if event.k == "node":
+                if event.get("do") == "lost":
+                    live = {name: bind for name, bind in live.items() if bind.text("node") != event.text("node")}
+                    lost.add(event.text("node"))
+                elif event.get("do") == "register":
+                    lost.discard(event.text("node"))
                 continue
             bound = bound_of.setdefault(event.text("job"), {})
             if event.k in ("job", "roll"):
                 if event.k == "job" and isinstance(replicas := event.mapping("surge").get("replicas"), int):
                     first_surge[event.text("job")] = replicas
                 surges = event.k == "roll" and event.number("surge") and event.text("job") in first_surge
-                if surges or event.f.get("do") in ("collect", "submit"):
+                if surges or (event.k == "job" and event.get("do") in ("collect", "submit")):
                     first = first_surge[event.text("job")] if surges else 0
                     for attempt, each in tuple(bound.items()):
                         ordinal = each.text("allocation").rpartition(".")[2]
@@ -319,16 +328,9 @@ def one_bind_per_attempt(trace: Trace) -> Finding:
                             del bound[attempt]
                 continue
             allocation, attempt = event.text("allocation"), _attempt(event)
-            if event.k == "node":
-                if event.f.get("do") == "lost":
-                    live = {name: each for name, each in live.items() if each.text("node") != event.text("node")}
-                    lost.add(event.text("node"))
-                elif event.f.get("do") == "register":
-                    lost.discard(event.text("node"))
-                continue
-            if event.f.get("do") == "release" and allocation in live and _attempt(live[allocation]) == attempt:
+            if event.get("do") == "release" and allocation in live and _attempt(live[allocation]) == attempt:
                 del live[allocation]
-            if event.f.get("do") != "bind":
+            if event.get("do") != "bind":
                 continue
             verdict.checked += 1
             if attempt in bound:
@@ -392,7 +394,7 @@ def _compare(
     tolerant: bool,
 ) -> None:
     for a, b in zip(one, two, strict=False):
-        if a.k != b.k or not equal(a.f, b.f):
+        if a.k != b.k or not equal(a.raw, b.raw):
             verdict.violated(f"{a.n} and {b.n} applied different changes at index {index}", a, b)
             return
     if len(one) != len(two) and not tolerant:
@@ -405,11 +407,11 @@ def start_requires_placement(trace: Trace) -> Finding:
     bound: dict[tuple[str, int], Event] = {}
     applied = trace.derive(AppliedRanges)
     for event in trace.kind("place"):
-        if event.f.get("do") == "bind":
+        if event.get("do") == "bind":
             bound.setdefault((event.text("allocation"), event.number("epoch")), event)
     bound |= {attempt_of(event): event for event in fork_events(trace, "place")}
     for event in trace.kind("run"):
-        if event.f.get("do") not in ("start", "began"):
+        if event.get("do") not in ("start", "began"):
             continue
         epoch = event.number("epoch")
         placement = bound.get((event.text("allocation"), epoch))
@@ -446,12 +448,12 @@ class AppliedOnce(Rule):
 
     def on_disk(self, event: Event) -> None:
         """Reset after a snapshot replaces the state, because entries are then applied again."""
-        if event.f.get("op") in STATE_REPLACED:
+        if event.get("op") in STATE_REPLACED:
             self._bound.pop((event.n, event.inc), None)
 
     def on_place(self, event: Event) -> None:
         """Check a placement that was bound or rejected."""
-        incarnation, index, do = (event.n, event.inc), event.number("index"), event.f.get("do")
+        incarnation, index, do = (event.n, event.inc), event.number("index"), event.get("do")
         if do not in ("bind", "refuse"):
             return
         at, bound = self._bound.get(incarnation, (0, {}))
@@ -482,17 +484,17 @@ class NoSlotLeaked(Rule):
 
     def on_disk(self, event: Event) -> None:
         """Skip incarnations that install a snapshot, because they do not trace every attempt."""
-        if event.f.get("op") in STATE_REPLACED:
+        if event.get("op") in STATE_REPLACED:
             self._skipped.add((event.n, event.inc))
 
     def on_place(self, event: Event) -> None:
         """Count the row of a new attempt."""
-        if event.f.get("do") == "bind":
+        if event.get("do") == "bind":
             self._add(event)
 
     def on_merge(self, event: Event) -> None:
         """Count the row of an adopted attempt, which is not bound if it has already exited."""
-        if event.f.get("do") == "adopted":
+        if event.get("do") == "adopted":
             self._add(event)
 
     def _add(self, event: Event) -> None:
@@ -502,7 +504,7 @@ class NoSlotLeaked(Rule):
     def on_job(self, event: Event) -> None:
         """Check the row count after a collection. Only the last event of a batch reports it."""
         incarnation = (event.n, event.inc)
-        if event.f.get("do") != "collect" or incarnation in self._skipped:
+        if event.get("do") != "collect" or incarnation in self._skipped:
             return
         by_job = self._bound.setdefault(incarnation, {})
         by_job.pop(event.text("job"), None)
@@ -525,10 +527,12 @@ def one_copy_per_node(trace: Trace) -> Finding:
         is_system: dict[str, bool] = {}
         live: dict[tuple[str, str], Event] = {}
         for event in events:
-            job, node, action = event.text("job"), event.text("node"), event.text("do")
+            job, action = event.text("job"), event.text("do")
             if event.k == "job":
-                is_system[job] = bool(event.f.get("system"))
-            elif action == "release":
+                is_system[job] = bool(event.get("system"))
+                continue
+            node = event.text("node")
+            if action == "release":
                 live.pop((job, node), None)
             elif action == "bind" and is_system.get(job):
                 verdict.checked += 1

@@ -101,13 +101,13 @@ class RunningAllocations:
                 self._destinations[event.text("allocation"), event.number("epoch")] = False
             case "migrate":
                 return self._migrated(event)
-            case "place" if event.f.get("do") == "bind" and is_provisional(event.number("epoch")):
+            case "place" if event.get("do") == "bind" and is_provisional(event.number("epoch")):
                 self._adopt(event)
-            case "place" if event.f.get("do") == "bind":
+            case "place" if event.get("do") == "bind":
                 self._placed[event.text("allocation")] = event.number("epoch")
-            case "place" if event.f.get("do") == "release":
+            case "place" if event.get("do") == "release":
                 self._ended(event)
-            case "node" if event.f.get("do") == "lost":
+            case "node" if event.get("do") == "lost":
                 for job_allocations in self.running.values():
                     for allocation in [
                         name for name, (_, node) in job_allocations.items() if node == event.text("node")
@@ -126,12 +126,12 @@ class RunningAllocations:
 
     def _migrated(self, event: Event) -> list[str]:
         allocation, epoch = event.text("allocation"), event.number("id")
-        if event.f.get("do") in COMMITTED_PHASES and (allocation, epoch) in self._destinations:
+        if event.get("do") in COMMITTED_PHASES and (allocation, epoch) in self._destinations:
             self._stop([allocation])
             self._placed[allocation] = epoch
             if self._destinations.pop((allocation, epoch)):
                 self.running.setdefault(_job(allocation), {})[allocation] = epoch, event.text("destination")
-        return self._stop([allocation]) if event.f.get("do") == "stopping" else []
+        return self._stop([allocation]) if event.get("do") == "stopping" else []
 
     def _position(self, allocation: str, epoch: int) -> int:
         return self._adopted.get((allocation, epoch), 0) if is_provisional(epoch) else epoch
@@ -179,7 +179,7 @@ def rollout_limits(trace: Trace) -> Finding:
     so it is not checked for new allocations in runs with clock faults.
     """
     verdict = Verdict("rollout-limits")
-    if not any("replaced" in event.f for event in trace.kind("roll")):
+    if not any(event.has("replaced") for event in trace.kind("roll")):
         return verdict.finding("nothing was replaced")
     clocks_steady = all(each.kind not in CLOCK_FAULTS for each in trace.derive(fault_intervals))
     began: dict[tuple[str, int], float] = {}
@@ -192,7 +192,7 @@ def rollout_limits(trace: Trace) -> Finding:
         _check_rollbacks(verdict, events)
         running, rollouts = RunningAllocations(), dict[str, _Rollout]()
         for event in events:
-            job = event.text("job")
+            job = event.text("job") if event.k in ("job", "roll") else ""
             if event.k == "job":
                 rollouts.pop(job, None)
                 if is_row(
@@ -203,10 +203,10 @@ def rollout_limits(trace: Trace) -> Finding:
                 now_s = steps_s[event.number("index")]
                 skew_s = CLOCK_SKEW_S + CLOCK_DRIFT * (now_s - trace.events[0].t)
                 violation = rollout.step(event, running, began if clocks_steady else {}, now_s, skew_s)
-                verdict.checked += "replaced" in event.f
+                verdict.checked += event.has("replaced")
                 if violation:
                     verdict.violated(f"{violation} (as applied by {incarnation[0]})", rollout.submitted, event)
-                if "back_to" in event.f:
+                if event.has("back_to"):
                     del rollouts[job]  # the restored specification is not traced again
             running.apply(event)
     return verdict.finding("no rolling update in the trace")
@@ -216,16 +216,18 @@ def _check_rollbacks(verdict: Verdict, events: Iterable[Event]) -> None:
     stable: dict[str, Event] = {}
     rollouts: dict[tuple[str, int], Event] = {}
     for event in events:
+        if event.k not in ("job", "roll"):
+            continue
         job = event.text("job")
-        if event.k == "job" and event.f.get("do") == "collect":
+        if event.k == "job" and event.get("do") == "collect":
             stable.pop(job, None)
         elif event.k == "job":
             rollouts[job, event.number("version")] = event
-        elif event.f.get("phase") == "stable":
+        elif event.get("phase") == "stable":
             stable[job] = event
         elif job in stable and (target := event.number("back_to")) > stable[job].number("version"):
             submitted = rollouts.get((job, target))
-            if submitted is not None and "rolls" in submitted.f:
+            if submitted is not None and submitted.has("rolls"):
                 verdict.violated(
                     f"{job} was rolled back to version {target}, which was never stable", stable[job], event
                 )
@@ -244,7 +246,7 @@ class _Rollout:
         self, event: Event, allocations: RunningAllocations, began: StartTimes, now_s: float, skew_s: float
     ) -> str:
         """Check a step taken at `now_s`. Return a description of the violation, or ""."""
-        self._promoted = self._promoted or event.f.get("phase") == PROMOTED
+        self._promoted = self._promoted or event.get("phase") == PROMOTED
         job, moved = event.text("job"), event.sequence("moved")
         stopped = [f"{job}.{ordinal}" for ordinal in event.sequence("replaced")]
         running = allocations.running.get(job, {})
@@ -289,16 +291,21 @@ def surge_limits(trace: Trace) -> Finding:
     for incarnation, events in applied_from_start(trace, *RunningAllocations.KINDS):
         running, submitted, live = RunningAllocations(), dict[str, Event](), dict[str, dict[str, int]]()
         for event in events:
-            moved, job, do = running.apply(event), event.text("job"), event.f.get("do")
+            moved = running.apply(event)
+            if event.k not in ("job", "place", "roll"):
+                continue
+            job, is_bind = event.text("job"), event.k == "place" and event.get("do") == "bind"
             if event.k == "job":
                 submitted.pop(job, None)
                 if is_row([event.mapping("surge").get(name) for name in ROLLOUT_FIELDS], (int,) * len(ROLLOUT_FIELDS)):
                     submitted[job] = event
-            elif do == "release" and live.get(job, {}).get(event.text("allocation")) == event.number("epoch"):
-                del live[job][event.text("allocation")]
-            elif do == "bind" and not is_destination(event):
-                live.setdefault(job, {})[event.text("allocation")] = event.number("epoch")
-            if job not in submitted or not (do == "bind" or (event.k == "roll" and moved and not event.f.get("tied"))):
+            elif event.k == "place":
+                allocation, epoch = event.text("allocation"), event.number("epoch")
+                if event.get("do") == "release" and live.get(job, {}).get(allocation) == epoch:
+                    del live[job][allocation]
+                elif is_bind and not is_destination(event):
+                    live.setdefault(job, {})[allocation] = epoch
+            if job not in submitted or not (is_bind or (event.k == "roll" and moved and not event.get("tied"))):
                 continue
             verdict.checked += 1
             limits, seen = submitted[job].mapping("surge"), f"(as applied by {incarnation[0]})"
@@ -332,23 +339,24 @@ def concurrency_policy(trace: Trace) -> Finding:
         forbids_overlap: dict[str, bool] = {}
         live: dict[str, dict[tuple[str, int], Event]] = {}
         for event in events:
-            job, do = event.text("job"), event.f.get("do")
+            if event.k == "node":
+                lost.update(event)
+                continue
+            job = event.text("job")
             if event.k == "place":
                 job_attempts, attempt = live.setdefault(job, {}), (event.text("allocation"), event.number("attempt"))
-                if do == "bind":
+                if event.get("do") == "bind":
                     job_attempts[attempt] = event
-                elif do == "release":
+                elif event.get("do") == "release":
                     job_attempts.pop(attempt, None)
-            elif event.k == "node":
-                lost.update(event)
             elif event.k == "job":
-                if do == "collect":
+                if event.get("do") == "collect":
                     last_run.pop(job, None)
-                elif do == "submit":
-                    forbids_overlap[job] = event.f.get("overlap") == "Forbid"
-            elif event.f.get("phase") == "schedule-rewound":
+                elif event.get("do") == "submit":
+                    forbids_overlap[job] = event.get("overlap") == "Forbid"
+            elif event.get("phase") == "schedule-rewound":
                 rewound.add(job)
-            elif event.f.get("phase") == "run":
+            elif event.get("phase") == "run":
                 verdict.checked += 1
                 before, seen = last_run.get(job), f"at index {event.number('index')} (as applied by {incarnation[0]})"
                 if before is not None and job not in rewound and before.number("due_ms") >= event.number("due_ms"):
@@ -371,9 +379,9 @@ class _LostNodes:
     def update(self, event: Event) -> None:
         """Apply a node change."""
         node = event.text("node")
-        if event.f.get("do") == "lost":
+        if event.get("do") == "lost":
             self._lost.add(node)
-        elif event.f.get("do") == "register":
+        elif event.get("do") == "register":
             self._lost.discard(node)
         elif any(str(taint).startswith(OUT_OF_SERVICE) for taint in event.sequence("taints")):
             self._out_of_service.add(node)
@@ -401,7 +409,7 @@ class TolerationSeconds(Rule):
 
     def on_job(self, event: Event) -> None:
         """Record how long the job tolerates taints."""
-        if event.f.get("do") == "submit":
+        if event.get("do") == "submit":
             job, toleration_s = event.text("job"), max(0, event.number("stays_s"))
             self._toleration_s[job] = min(toleration_s, self._toleration_s.get(job, toleration_s))
 
@@ -455,21 +463,21 @@ def gang_atomicity(trace: Trace) -> Finding:
                             last,
                         )
                 touched.clear()
-            job = event.text("job")
+            job = "" if event.k == "node" else event.text("job")
             if event.k == "job":
-                if event.f.get("do") == "collect":
+                if event.get("do") == "collect":
                     placed.pop(job, None)
                 if event.number("together") > 0:
                     submissions[job] = event
                 else:
                     submissions.pop(job, None)
-            elif event.f.get("gang") == "requeue":
+            elif event.k == "preempt" and event.get("gang") == "requeue":
                 placed.get(job, set()).difference_update(event.sequence("victims"))
-            elif event.f.get("do") == "lost":
+            elif event.k == "node" and event.get("do") == "lost":
                 for allocation, bind in bound.items():
                     if bind.text("node") == event.text("node"):
                         placed.get(bind.text("job"), set()).add(allocation)
-            elif event.f.get("do") == "bind":
+            elif event.k == "place" and event.get("do") == "bind":
                 bound[event.text("allocation")] = event
                 placed.setdefault(job, set()).add(event.text("allocation"))
                 if job in submissions:
@@ -488,6 +496,9 @@ def booking_respected(trace: Trace) -> Finding:
         bookings: dict[str, Event] = {}
         nominated: set[str] = set()
         for event in events:
+            if event.k in ("node", "pool"):  # a node's capacity may have changed
+                bookings.clear()
+                continue
             name = event.text("job")
             if event.k == "job":
                 jobs[name] = event
@@ -497,11 +508,9 @@ def booking_respected(trace: Trace) -> Finding:
                 verdict.checked += 1
             elif event.k == "preempt":
                 nominated |= {name, *(str(each).rpartition(".")[0] for each in event.sequence("victims"))}
-            elif event.k != "place":  # the node's capacity may have changed
-                bookings.clear()
-            elif event.f.get("do") == "bind" and name in jobs:
+            elif event.get("do") == "bind" and name in jobs:
                 bookings.pop(name, None)
-                if name not in nominated and jobs[name].f.keys().isdisjoint(("estimate_ms", "available", "together")):
+                if name not in nominated and not any(map(jobs[name].has, ("estimate_ms", "available", "together"))):
                     for booking in _bookings_in_the_way(event, jobs, bookings):
                         verdict.violated(
                             f"{event.text('allocation')} has no estimate, but was placed on capacity of "
@@ -514,7 +523,7 @@ def booking_respected(trace: Trace) -> Finding:
 
 
 def _bookings_in_the_way(bind: Event, jobs: Mapping[str, Event], bookings: Mapping[str, Event]) -> Iterable[Event]:
-    name, requests = bind.text("job"), bind.f.get("requests")
+    name, requests = bind.text("job"), bind.get("requests")
     cpu = requests.get("cpu_millicores") if isinstance(requests, dict) else None
     for holder, booking in bookings.items():
         is_peer = holder in jobs and holder.partition("/")[0] == name.partition("/")[0]
@@ -526,27 +535,30 @@ def _bookings_in_the_way(bind: Event, jobs: Mapping[str, Event], bookings: Mappi
 
 
 def _priority(submission: Event) -> int:
-    return submission.number("priority") if "priority" in submission.f else 0
+    return submission.number("priority") if submission.has("priority") else 0
 
 
 def rebalancing_limits(trace: Trace) -> Finding:
     """Check that the rebalancer keeps to its pool's strategies, batch size and cooldown, and to disruption budgets."""
     verdict = Verdict("rebalancing-limits")
-    kinds = (*RunningAllocations.KINDS, "pool", "rebalance")
-    for _, events in applied_from_start(trace, *kinds) if trace.kind("rebalance") else ():
+    if not trace.kind("rebalance"):
+        return verdict.finding("nothing was rebalanced")
+    for _, events in applied_from_start(trace, *RunningAllocations.KINDS, "pool", "rebalance"):
         jobs, policies, rounds = RunningAllocations(), dict[str, Event](), dict[str, Event]()
         for event in events:
             jobs.apply(event)
-            pool, do = event.text("pool"), event.text("do")
+            if event.k not in ("pool", "rebalance"):
+                continue
+            pool = event.text("pool")
             if event.k == "pool":
                 policies[pool] = event
                 if not event.sequence("rebalance"):  # removing a pool's settings also ends its cooldown
                     rounds.pop(pool, None)
-            elif event.k == "rebalance" and do == "round":
+            elif event.get("do") == "round":
                 verdict.checked += 1
                 _check_round(verdict, event, policies.get(pool), rounds.get(pool))
                 rounds[pool] = event
-            elif event.k == "rebalance" and do == "move":
+            elif event.get("do") == "move":
                 verdict.checked += 1
                 _check_move_budget(verdict, event, jobs)
                 rounds[pool] = event

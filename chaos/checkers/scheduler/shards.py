@@ -26,19 +26,19 @@ class OneOwnerPerShard(Rule):
         epoch = event.number("epoch")
         first = self._epochs.setdefault(epoch, event)
         self.verdict.checked += first is not event
-        if any(first.f.get(name) != event.f.get(name) for name in ("index", "owners", "probes")):
+        if any(first.get(name) != event.get(name) for name in ("index", "owners", "probes")):
             self.verdict.violated(f"{first.n} and {event.n} disagree about epoch {epoch}", first, event)
 
     def on_place(self, event: Event) -> None:
         """Check that the placement's node has one owner in the current epoch."""
-        epoch, owner = event.number("ring_now"), event.f.get("owner")
+        epoch, owner = event.number("ring_now"), event.get("owner")
         if epoch < 0:
             return
         first = self._owners.setdefault((epoch, event.text("node")), event)
         self.verdict.checked += first is not event
-        if first.f.get("owner") != owner:
+        if first.get("owner") != owner:
             self.verdict.violated(
-                f"{event.text('node')} belongs to {first.f.get('owner')} and to {owner} in epoch {epoch}", first, event
+                f"{event.text('node')} belongs to {first.get('owner')} and to {owner} in epoch {epoch}", first, event
             )
 
 
@@ -63,10 +63,10 @@ class MinimalShardMovement(Rule):
                 self._compare(self._epochs[later - 1], self._epochs[later])
 
     def _compare(self, before: Event, after: Event) -> None:
-        old, new = before.f.get("probes"), after.f.get("probes")
+        old, new = before.get("probes"), after.get("probes")
         if not isinstance(old, list | tuple) or not isinstance(new, list | tuple):
             return
-        old_owners, new_owners = (event.f.get("owners") for event in (before, after))
+        old_owners, new_owners = (event.get("owners") for event in (before, after))
         if not isinstance(old_owners, list | tuple) or not isinstance(new_owners, list | tuple):
             return
         left, joined = (
@@ -93,11 +93,11 @@ class NoStaleOwner(Rule):
 
     def on_place(self, event: Event) -> None:
         """Check a placement that was planned in an earlier epoch."""
-        if "owner_then" not in event.f:
+        if not event.has("owner_then"):
             return
         self.verdict.checked += 1
-        then, now = event.f["owner_then"], event.f.get("owner")
-        if event.f.get("do") == "bind" and then != now:
+        then, now = event.get("owner_then"), event.get("owner")
+        if event.get("do") == "bind" and then != now:
             self.verdict.violated(
                 f"{event.text('allocation')} was placed on {event.text('node')} by a plan of epoch "
                 f"{event.number('ring')}, when {then} owned it; since epoch {event.number('ring_now')} {now} does",

@@ -19,16 +19,20 @@ def local_volumes(trace: Trace) -> Finding:
         first: dict[str, Event] = {}  # by volume, the event that bound it
         users: dict[str, dict[tuple[str, int], Event]] = {}  # by volume, its placements that have not been released
         for event in events:
-            attempt, action = (event.text("allocation"), event.number("epoch")), event.text("do")
-            if action == "remove" and event.text("state") != "unknown":
-                volume = event.text("volume")
-                first.pop(volume, None)
-                for user in users.pop(volume, {}).values():
-                    if event.text("state") not in ("new", "missing"):  # otherwise it only waited for the files
-                        verdict.violated(f"{volume} was removed while {user.text('allocation')} used it", user, event)
-            elif action == "adopt":
-                first[event.text("volume")] = event
-            elif action == "release":
+            action = event.text("do")
+            if event.k == "volume":
+                volume, state = event.text("volume"), event.text("state")
+                if action == "adopt":
+                    first[volume] = event
+                elif action == "remove" and state != "unknown":
+                    first.pop(volume, None)
+                    for user in users.pop(volume, {}).values():
+                        if state not in ("new", "missing"):  # otherwise the user only waited for the files
+                            text = f"{volume} was removed while {user.text('allocation')} used it"
+                            verdict.violated(text, user, event)
+                continue
+            attempt = event.text("allocation"), event.number("epoch")
+            if action == "release":
                 for placements in users.values():
                     placements.pop(attempt, None)
             elif action == "bind":

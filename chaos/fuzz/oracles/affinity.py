@@ -113,21 +113,21 @@ def check_affinity(trace: Trace, model: AffinityModel) -> list[Failure]:
     changes = dict[tuple[int, str, str, int], Event]()
     for event in trace.kind("place", "node"):  # every replica emits the same event
         if (do := event.text("do")) in ("bind", "release", "register", "removed"):
-            change = event.number("index"), do, event.text("allocation"), event.number("epoch")
-            changes.setdefault(change, event)
+            attempt = (event.text("allocation"), event.number("epoch")) if event.k == "place" else ("", 0)
+            changes.setdefault((event.number("index"), do, *attempt), event)
     placed: dict[tuple[str, int], Placement] = {}
     nodes = dict(model.nodes)
     for (index, do, allocation, epoch), event in sorted(changes.items(), key=lambda each: each[0][0]):
         job, node = allocation.rpartition(".")[0], event.text("node")
-        if do == "removed":  # the node no longer belongs to any topology domain
-            nodes.pop(node, None)
-        elif do == "register":
-            if node in model.nodes:  # `no-impersonation` reports any other node
+        if event.k == "node":
+            if do == "removed":  # the node no longer belongs to any topology domain
+                nodes.pop(node, None)
+            elif node in model.nodes:  # `no-impersonation` reports any other node
                 nodes[node] = model.nodes[node]
         elif do == "release":
             placed.pop((allocation, epoch), None)
         elif reason := AffinityModel(model.files, nodes).violation(
-            job, node, [where for key, where in placed.items() if key != (allocation, event.f.get("migrates"))]
+            job, node, [where for key, where in placed.items() if key != (allocation, event.get("migrates"))]
         ):
             detail = f"{allocation} was placed on {node} at index {index}, though {reason}"
             return [Failure("affinity-rules", detail, (event.ref,))]

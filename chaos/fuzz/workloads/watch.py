@@ -89,7 +89,8 @@ def check_watch(trace: Trace, ranges: list[EventRange]) -> list[Failure]:
     by_index: dict[int, dict[tuple[str, str], list[Change]]] = {}
     for event in trace.kind(*CHANGES):
         if (index := event.number("index")) > 0:
-            by_index.setdefault(index, {}).setdefault((event.n, event.inc), []).append(_change(index, event.k, event.f))
+            change = _change(index, event.k, event.raw)
+            by_index.setdefault(index, {}).setdefault((event.n, event.inc), []).append(change)
     committed = [change for _, by_process in sorted(by_index.items()) for change in max(by_process.values(), key=len)]
     for event_range in ranges:
         expected = [change for change in committed if event_range.after < change[0] <= event_range.until]

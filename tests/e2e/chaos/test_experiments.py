@@ -46,8 +46,8 @@ def test_settings_and_breaks_reach_a_temporary_cluster(tmp_path: Path) -> None:
     (directory,) = (tmp_path / "runs").iterdir()
     assert (directory / "report.html").exists()
     trace = read_trace(directory)
-    assert {event.f["capacity"]["cpu_millicores"] for event in trace.kind("node")} == {3000}
-    assert {event.n for event in trace.kind("meta") if event.f.get("breaks") == ["wrong-joint-quorum"]} == {
+    assert {event.get("capacity")["cpu_millicores"] for event in trace.kind("node")} == {3000}
+    assert {event.n for event in trace.kind("meta") if event.get("breaks") == ["wrong-joint-quorum"]} == {
         "n1",
         "n2",
         "n3",

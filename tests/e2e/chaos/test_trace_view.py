@@ -126,7 +126,7 @@ async def test_the_past_and_future_of_an_event_follow_messages_and_nothing_else(
 
 
 async def test_url_records_the_view_and_keys_move_it(page, written, good):
-    leader = next(event for event in good.events if event.f.get("role") == "leader")
+    leader = next(event for event in good.kind("role") if event.get("role") == "leader")
     await load(page, written(good) + f"#t=0.5&w=0.25&ev={leader.ref}")
     first, width = await page.evaluate("[skerry.view.first / 1e6, skerry.view.span * skerry.view.scale / 1e6]")
     assert (round(first, 3), round(width, 3)) == (0.5, 0.25)

@@ -36,10 +36,12 @@ at = [
 
 def troubled_ms(trace: Trace, replicas: set[str], since_ms: int, until_ms: int) -> int:
     """Return the time from the first write to these replicas in a period until the last one's response or the end."""
-    events = [e for e in trace.kind("op") if e.n == "client" and e.f["replica"] in replicas]
-    sent = {(e.f["id"], e.f["replica"]): e.ms for e in reversed(events) if e.f["ph"] == "invoke" and e.ms >= since_ms}
+    events = [e for e in trace.kind("op") if e.n == "client" and e.get("replica") in replicas]
+    sent = {
+        (e.get("id"), e.get("replica")): e.ms for e in reversed(events) if e.get("ph") == "invoke" and e.ms >= since_ms
+    }
     sent = {request: at_ms for request, at_ms in sent.items() if at_ms < until_ms - 110}  # a shorter wait is latency
-    answers = [e.ms for e in events if e.f["ph"] != "invoke" and (e.f["id"], e.f["replica"]) in sent]
+    answers = [e.ms for e in events if e.get("ph") != "invoke" and (e.get("id"), e.get("replica")) in sent]
     return min(max(answers), until_ms) - min(sent.values()) if sent else 0
 
 
@@ -62,9 +64,9 @@ def test_outages_match_the_true_unavailability(rate, delay_ms, start_ms, fault, 
     with tempfile.TemporaryDirectory() as out:
         result = run_scenario(parse_scenario(text, "outages.toml"), seed=seed, out=Path(out))
         trace = read_trace(Path(out))
-    hit = [event for event in trace.kind("fault") if event.f["kind"] != "delay"]
+    hit = [event for event in trace.kind("fault") if event.get("kind") != "delay"]
     began_ms, healed_ms = hit[0].ms, hit[0].ms + 4000
-    elections_ms = [e.ms for e in trace.kind("role") if e.f["role"] == "leader" and e.ms > began_ms]
+    elections_ms = [e.ms for e in trace.kind("role") if e.get("role") == "leader" and e.ms > began_ms]
     reported = [outage for outage in outages(trace) if outage.run == result.run]
     longest_ms = max((outage.duration_ms for outage in reported), default=0)
     summary = headlines(trace, (), run=result.run)[2].text
@@ -74,7 +76,7 @@ def test_outages_match_the_true_unavailability(rate, delay_ms, start_ms, fault, 
     in_flight_ms = 4 * delay_ms + 20
     if target == "follower":
         assert (reported, result.metrics["elect_ms"]) == ([], None)
-        victim = hit[0].f["target"].split(",")[0]
+        victim = hit[0].get("target").split(",")[0]
         expected_ms = troubled_ms(trace, {victim}, began_ms + in_flight_ms, healed_ms)
         assert result.metrics[f"unavailable_ms.{victim}"] >= expected_ms or expected_ms < 100
         assert {side for side, found in outages_by_side(trace).items() if found} <= {victim}

@@ -68,7 +68,7 @@ def restarts(count=1):
 
 
 def mentions(words):
-    return lambda run: any(words in str(event.f) for event in run.trace.events if event.n == run.target)
+    return lambda run: any(words in str(event.raw) for event in run.trace.events if event.n == run.target)
 
 
 def holds_back_starts(run):

@@ -150,8 +150,8 @@ def test_adopted_attempt_counts_in_a_rollout_only_if_it_is_ready(is_ready: bool)
     world.apply(commands.MergeProvisional("n2/s", world.state.index, PROVISIONAL_BASE, (part,), True, now_ms))
     world.submit(resolve_object(file | {"command": ["/bin/b"]}))
     step = next(event for event in world.events if event.k == "roll")
-    assert step.f["replaced"] == ([0] if is_ready else [0, 1])
+    assert step.get("replaced") == ([0] if is_ready else [0, 1])
     found = world.finding("rollout-limits")
     assert (found.ok, found.checked) == (True, 1)
-    step.f["replaced"] = [0, 1]
+    step.raw["replaced"] = [0, 1]
     assert world.finding("rollout-limits").ok is not is_ready

@@ -1006,9 +1006,10 @@ def test_renewal_numbers_of_an_earlier_agent_incarnation_are_ignored() -> None:
 def test_wrongly_typed_field_crashes_no_checker_or_narrator(value: Any) -> None:
     """A trace may come from anywhere."""
     good = trace_of(records(full_run()))
-    for name in sorted({name for event in good for name in event.f}):
+    for name in sorted({name for event in good for name in event.raw}):
         spoiled = [
-            Event(e.hlc, e.n, e.inc, e.i, e.t, e.k, e.f | {name: value} if name in e.f else e.f, e.lc) for e in good
+            Event(e.hlc, e.n, e.inc, e.i, e.t, e.k, e.raw | {name: value} if name in e.raw else e.raw, e.lc)
+            for e in good
         ]
         explain_trace(Trace(spoiled))
 

@@ -18,7 +18,7 @@ from tests.support.traces.long_run import records
 def test_memory_and_files_give_the_same_order_and_the_same_findings(tmp_path: Path) -> None:
     made = good_run()
     from_files, from_memory = made.trace(tmp_path), trace_of(records(made), lossless=False)
-    assert [(e.ref, e.hlc, e.k, e.f) for e in from_memory] == [(e.ref, e.hlc, e.k, e.f) for e in from_files]
+    assert [(e.ref, e.hlc, e.k, e.raw) for e in from_memory] == [(e.ref, e.hlc, e.k, e.raw) for e in from_files]
     assert check_trace(from_memory) == check_trace(from_files)
 
 
@@ -41,16 +41,16 @@ class _Falling(Rule):
         super().__init__()
         self._last: Event | None = None
 
-    def on_number(self, event: Event) -> None:
+    def on_role(self, event: Event) -> None:
         self.verdict.checked += 1
-        if self._last is not None and event.number("x") < self._last.number("x"):
+        if self._last is not None and event.number("term") < self._last.number("term"):
             self.verdict.violated("it fell", self._last, event)
         self._last = event
 
 
 def test_rule_receives_only_its_kinds_and_cites_the_violating_events() -> None:
-    events = [Event(i << 16, "n1", "a", i, i / 1000, kind, {"x": x}) for i, (kind, x) in enumerate(
-        [("number", 1), ("other", 0), ("number", 3), ("number", 2), ("number", 5)], 1)]  # fmt: skip
+    events = [Event(i << 16, "n1", "a", i, i / 1000, kind, {"term": x}) for i, (kind, x) in enumerate(
+        [("role", 1), ("vote", 0), ("role", 3), ("role", 2), ("role", 5)], 1)]  # fmt: skip
     (finding,) = run_rules(Trace(events), [_Falling])
     assert (finding.ok, finding.checked) == (False, 4)
     assert finding.refs == ("n1/a/3", "n1/a/4")

@@ -53,7 +53,7 @@ def test_replicas_are_separated_only_if_no_relay_connects_them(relays, cut_from,
 def test_fault_is_fully_effective_only_while_all_links_are_cut() -> None:
     """A round that got through while a partition was being made is no proof against anybody."""
     mended = heal(900, "f")
-    mended.f["args"] = {"whole_ms": 500, "healing_ms": 100}
+    mended.raw["args"] = {"whole_ms": 500, "healing_ms": 100}
     (found,) = fault_intervals(Trace([fault(100, "f", "isolate", "n1"), mended]))
     assert (found.overlaps(0.1, 0.2), found.overlaps(0.85, 9)) == (True, True)
     assert [found.lasts_through(*span) for span in ((0.31, 0.79), (0.29, 0.5), (0.5, 0.81))] == [True, False, False]

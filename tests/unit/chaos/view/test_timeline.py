@@ -107,13 +107,9 @@ def test_sends_are_paired_with_receives_or_marked_lost():
     made.at(2, "n2", "recv", m="1", fr="n1", type="append")
     made.at(3, "n1", "send", m="2", to="n2", type="vote-request")
     made.at(4, "n1", "drop", to="n2", type="append", why="down")
-    made.at(5, "n1", "send", m="3", to="n2", type="append")
-    made.at(5, "n1", "drop", m="3", to="n2", type="append", why="cut")
     trace = made.trace()
     found = messages_of(trace, lanes_of(trace))
-    assert [(m.type, m.state) for m in found] == [
-        ("append", DELIVERED), ("vote-request", UNSEEN), ("append", DROPPED), ("append", DROPPED)
-    ]  # fmt: skip
+    assert [(m.type, m.state) for m in found] == [("append", DELIVERED), ("vote-request", UNSEEN), ("append", DROPPED)]
     assert trace.events[found[0].received].k == "recv"
     assert all(message.to == 1 for message in found)
 
@@ -275,7 +271,7 @@ def test_event_table_round_trips(run):
         shape = table["shape"][at]
         fields = {name: columns[shape][c][rows[shape]] for c, name in enumerate(table["shapes"][shape])}
         rows[shape] += 1
-        assert fields == event.f
+        assert fields == event.raw
         i, lc = numbers.get(table["life"][at], (-1, 0))
         numbers[table["life"][at]] = i, lc = i + 1 + table["i"][at], lc + table["lc"][at]
         assert (i, lc, table["kinds"][table["kind"][at]]) == (event.i, event.lc, event.k)

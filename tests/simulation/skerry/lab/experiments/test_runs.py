@@ -70,9 +70,9 @@ def test_pinned_clients_run_job_files_reads_and_locks_through_a_partition(chaos)
     assert written == {"junit.xml", "report.html", "result.json", "scenario.toml", "trace"}
     assert (stored.metrics, stored.backend) == (metrics, "sim")
     trace = read_trace(directory)
-    binds = [event for event in trace.kind("place") if event.f["do"] == "bind"]
-    assert {(e.f["job"], e.f["requests"]["cpu_millicores"]) for e in binds} == {(f"shop/{stored.run}-0-web", 250)}
-    operations = [event.f for event in trace.kind("op") if "side" in event.f]
+    binds = [event for event in trace.kind("place") if event.get("do") == "bind"]
+    assert {(e.get("job"), e.get("requests")["cpu_millicores"]) for e in binds} == {(f"shop/{stored.run}-0-web", 250)}
+    operations = [event.raw for event in trace.kind("op") if event.has("side")]
     assert all(each["replica"] in stored.sides[each["side"]] for each in operations)
     assert len({(each["id"], each["side"]) for each in operations}) == len({each["id"] for each in operations})
     done = {(each["side"], each["op"]) for each in operations if each["ph"] == "ok" and each["latency_ms"] > 0}
@@ -134,7 +134,7 @@ def test_recovery_waits_for_a_lost_node_and_its_allocations(chaos):
         settings = { lease.duration_ms = 600, lease.fence_margin_ms = 100, agent.heartbeat_ms = 100 }"""
     _, result = chaos("run", text)
     trace = read_trace(Path(result["trace"]))
-    restarted = [event for event in trace.kind("run") if event.f["do"] == "began"][1]
+    restarted = [event for event in trace.kind("run") if event.get("do") == "began"][1]
     assert result["metrics"]["recovery_ms"] >= restarted.ms - trace.kind("heal")[-1].ms > 0
 
 
@@ -149,7 +149,7 @@ def test_settings_reach_replicas_and_single_agents(chaos):
     _, result = chaos("run", text, *flags)
     assert result["metrics"]["elect_ms"] >= 900
     assert result["metrics"]["submit_to_running_p50_ms"] is not None
-    nodes = [event.f for event in read_trace(Path(result["trace"])).kind("node")]
+    nodes = [event.raw for event in read_trace(Path(result["trace"])).kind("node")]
     assert {each["node"]: each["capacity"]["cpu_millicores"] for each in nodes} == {"a1": 4000, "a2": 7000}
 
 

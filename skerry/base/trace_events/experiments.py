@@ -1,0 +1,116 @@
+"""Events of faults, of clients and of systems under test."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from skerry.base.trace_events.base import Declaration
+
+
+class _Fault(Declaration, frozen=True):
+    """The fields that a fault shares with its heal."""
+
+    id: str
+    kind: str
+    target: str
+    by: dict[str, Any]
+    """The `rule`, or the `proxy`, `toxic` and `stream`, that carries out the fault."""
+    args: dict[str, Any] = {}
+    counters: dict[str, int] = {}
+    """The traffic on the link."""
+
+
+class Fault(_Fault, frozen=True, tag="fault"):
+    """A fault began."""
+
+
+class Heal(_Fault, frozen=True, tag="heal"):
+    """The fault with the same `id` ended."""
+
+
+class Op(Declaration, frozen=True, tag="op"):
+    """A request to Skerry was invoked or completed, as seen by a client or by the replica that serves it."""
+
+    ph: str
+    """`invoke`, `ok`, `fail` (no effect) or `info` (unknown outcome)."""
+    op: str
+    id: str
+    client: str
+    key: str
+    value: dict[str, Any]
+    code: str = ""
+    replica: str = ""
+    side: str = ""
+    stale: bool = False
+    retry: bool = False
+    latency_ms: float = 0.0
+
+
+class Http(Declaration, frozen=True, tag="http"):
+    """A request through a gateway ended. `error` is empty on success."""
+
+    run: str
+    error: str
+    latency_ms: float
+
+
+class Effect(Declaration, frozen=True, tag="effect"):
+    """A simulated workload wrote to a store that checks fencing tokens."""
+
+    key: str
+    token: str
+    accepted: bool
+    node: str
+    pid: int
+
+
+class Impostor(Declaration, frozen=True, tag="impostor"):
+    """A simulated attacker tried to act under another identity."""
+
+    replica: str
+    attack: str
+    accepted: bool = False
+    pool: str = ""
+    """The pool that the attack would change."""
+
+
+class Member(Declaration, frozen=True, tag="member"):
+    """An allocation of the system under test changed its state or its roles."""
+
+    run: str
+    allocation: str
+    node: str
+    attempt: int
+    address: str
+    state: str
+    roles: list[str]
+
+
+class Operation(Declaration, frozen=True, tag="operation"):
+    """A client of the system under test invoked or completed an operation, in the terms of a Jepsen history."""
+
+    run: str
+    process: int | str
+    type: str
+    """`invoke`, `ok`, `fail` or `info`."""
+    f: str
+    """The function, such as `read`."""
+    value: Any
+    key: Any
+    time: int | None
+    """Nanoseconds since the start of the run."""
+    error: str
+    node: str
+    """The allocation that the client used."""
+
+
+class Output(Declaration, frozen=True, tag="output"):
+    """An allocation of the system under test wrote a line."""
+
+    run: str
+    allocation: str
+    attempt: int
+    stream: str
+    text: str
+    at: float
+    """Unix seconds."""
