@@ -24,6 +24,7 @@ import aiohttp
 
 from cluster.net.tcp import tcp_connector
 from scheduler.features.autoscaling.measurements import WINDOW_S
+from scheduler.model.responses.jobs import JobDetail
 from skerry.client.client import Client
 
 EXAMPLE = Path(__file__).resolve().parents[1] / "examples" / "autoscaling"
@@ -74,7 +75,7 @@ async def measure_round(directory: Path, url: str, low_s: float = WINDOW_S) -> t
         except (aiohttp.ClientError, TimeoutError) as error:
             responses[f"error {error!r}"] += 1
 
-    async def until(holds: Callable[[dict[str, Any]], bool]) -> None:
+    async def until(holds: Callable[[JobDetail], bool]) -> None:
         while not holds(await client.jobs.get(JOB)):  # noqa: ASYNC110  polls a server
             await asyncio.sleep(POLL_S)
 
@@ -88,8 +89,8 @@ async def measure_round(directory: Path, url: str, low_s: float = WINDOW_S) -> t
         done.result()
         return time.monotonic() - began
 
-    def is_idle(job: dict[str, Any]) -> bool:
-        return not job["replicas"] and not job["allocations"]
+    def is_idle(job: JobDetail) -> bool:
+        return not job.replicas and not job.allocations
 
     async with (
         Client(directory=directory) as client,
@@ -99,10 +100,10 @@ async def measure_round(directory: Path, url: str, low_s: float = WINDOW_S) -> t
         await under_load(0, until(is_idle))
         figures = {"wake_s": await under_load(0, get())}
         await under_load(LOW_PER_S, asyncio.sleep(low_s))
-        figures["scale_out_s"] = await under_load(HIGH_PER_S, until(lambda job: job["replicas"] > 1))
-        rest_s = await under_load(HIGH_PER_S, until(lambda job: job["counts"]["ready"] == REPLICAS_MAX))
+        figures["scale_out_s"] = await under_load(HIGH_PER_S, until(lambda job: job.replicas > 1))
+        rest_s = await under_load(HIGH_PER_S, until(lambda job: job.counts.ready == REPLICAS_MAX))
         figures["ready_s"] = figures["scale_out_s"] + rest_s
-        await under_load(LOW_PER_S, until(lambda job: job["replicas"] == 1))
+        await under_load(LOW_PER_S, until(lambda job: job.replicas == 1))
         await under_load(0, until(is_idle))
     return figures, responses
 

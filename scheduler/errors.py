@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 from skerry.base.errors import SkerryError
 
 REASON_MAX = 300
@@ -94,14 +92,6 @@ class NeverFits(SkerryError):
     """
 
     code = "never-fits"
-
-    @classmethod
-    def because(cls, job: str, infeasible: dict[str, Any]) -> NeverFits:
-        """Build the error from the result of `check_feasible`."""
-        nearest = infeasible.get("nearest")
-        hint = f"nearest is node {nearest['node']}: {nearest['change']}" if nearest else "add a larger node"
-        details = {key: value for key, value in infeasible.items() if key != "reason"}
-        return cls(f"{job} can never run: {infeasible['reason']}", hint=hint, **details)
 
 
 class JobNotFound(SkerryError):

@@ -19,6 +19,7 @@ from typing import Any
 
 from benchmarks.network.report import Comparison
 from chaos.backends.netns.namespaces import Namespace
+from scheduler.model.responses.allocations import Allocation
 from skerry.base.errors import SkerryError
 from skerry.client.sync import SyncClient
 from tests.support.isolated_cluster import isolated_cluster
@@ -52,9 +53,9 @@ def run_bench(runs: int, seconds: int) -> list[Comparison]:
                 for path in _namespaces_of(pids["supervisor"]):  # they include the switch between the nodes
                     namespaces.enter_context(_held(path))
                 first, second = run_job(client, JOB)
-                with _held(f"/proc/{first['pid']}/ns/net") as source, _held(f"/proc/{second['pid']}/ns/net") as sink:
+                with _held(f"/proc/{first.pid}/ns/net") as source, _held(f"/proc/{second.pid}/ns/net") as sink:
                     mtu = json.loads(_run(source, "ip", "-json", "link", "show", "eth0"))[0]["mtu"]
-                    measured = _transfer(source, sink, second["address"], seconds)
+                    measured = _transfer(source, sink, second.address, seconds)
             workloads = [namespaces.enter_context(contextlib.closing(Namespace.create())) for _ in NODES]
             for own, peer in ((0, 1), (1, 0)):
                 _connect_by_hand(nodes[own], workloads[own], own, peer, cluster.address_of(NODES[peer]), mtu)
@@ -65,15 +66,15 @@ def run_bench(runs: int, seconds: int) -> list[Comparison]:
     return [rate, cost]
 
 
-def run_job(client: SyncClient, job: dict[str, Any]) -> list[dict[str, Any]]:
+def run_job(client: SyncClient, job: dict[str, Any]) -> list[Allocation]:
     """Submit a job, and return its allocations once they are all ready."""
     client.jobs.submit(job)
     deadline_s = time.monotonic() + 60
-    while (shown := client.jobs.get(job["name"]))["counts"]["ready"] < shown["replicas"]:
+    while (shown := client.jobs.get(job["name"])).counts.ready < shown.replicas:
         if time.monotonic() > deadline_s:
             raise SkerryError(f"a job did not start: {shown}")
         time.sleep(0.1)
-    return list(shown["allocations"])
+    return list(shown.allocations)
 
 
 def _held(path: str) -> contextlib.closing[Namespace]:

@@ -142,7 +142,7 @@ class Soak:
     async def _run_batch(self, name: str) -> None:
         job = {"kind": "batch", "replicas": 2, "command": ["/bin/sh", "-c", "seq 500 | tee /data/out; sleep 1"]}
         await self._start(name, job)
-        while (await self._client.jobs.get(name))["counts"]["complete"] < 2:  # noqa: ASYNC110
+        while (await self._client.jobs.get(name)).counts.complete < 2:  # noqa: ASYNC110
             await asyncio.sleep(1)
         await self._client.allocations.logs(name)
 
@@ -159,7 +159,7 @@ class Soak:
             "volumeMounts": [{"name": "secret", "mountPath": "/run/secret"}],
         }
         await self._start(name, job)
-        while not (await self._client.jobs.get(name))["counts"]["ready"]:  # noqa: ASYNC110
+        while not (await self._client.jobs.get(name)).counts.ready:  # noqa: ASYNC110
             await asyncio.sleep(1)
         await self._client.allocations.logs(name)
         async with self._client.allocations.exec(name, ["/bin/cat", "/run/secret/password"]) as session:
@@ -178,8 +178,8 @@ class Soak:
         submitted_s = self._elapsed_s()
         await self._client.jobs.submit(job)
         while True:
-            counts = (await self._client.jobs.get(name))["counts"]
-            if counts["running"] or counts["complete"]:
+            counts = (await self._client.jobs.get(name)).counts
+            if counts.running or counts.complete:
                 break
             await asyncio.sleep(max(POLL_S, (self._elapsed_s() - submitted_s) / 10))
         self._samples[LATENCY, "submit to running"].append((submitted_s, 1000 * (self._elapsed_s() - submitted_s)))

@@ -13,6 +13,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from functools import partial
 from http import HTTPMethod
+from types import UnionType
 from typing import Any, Generic, TypeVar
 from urllib.parse import unquote
 
@@ -149,7 +150,7 @@ class Route(Struct, frozen=True, kw_only=True):
         body: The msgspec type of the JSON body; None if no body is read.
         schemas: Returns extra OpenAPI components that `body` refers to.
         query: A struct of scalar query parameters; None allows no parameters.
-        returns: The msgspec type of the response; None if `media` is not JSON.
+        returns: The msgspec type of the response, or a union of structs; None if `media` is not JSON.
         errors: Errors to list in the OpenAPI document.
         codes: Further error codes to list, which have no class of their own.
         status: The HTTP status on success.
@@ -450,8 +451,13 @@ def openapi_document(
 def _types(routes: Sequence[Route]) -> list[Any]:
     types: list[Any] = [Problem]
     for route in routes:
-        types += [kind for kind in (route.body, route.returns, route.query) if kind is not None]
+        types += [kind for kind in (route.body, *_alternatives(route.returns), route.query) if kind is not None]
     return list({id(kind): kind for kind in types}.values())
+
+
+def _alternatives(kind: Any) -> tuple[Any, ...]:
+    """Split a union, because msgspec describes a union of structs only if their tags differ."""
+    return kind.__args__ if isinstance(kind, UnionType) else (kind,)
 
 
 def _operation(route: Route, schemas: Mapping[int, Any], statuses: Mapping[str, int]) -> dict[str, Any]:
@@ -495,8 +501,10 @@ def _query_parameters(route: Route, schemas: Mapping[int, Any]) -> list[dict[str
 
 
 def _responses(route: Route, schemas: Mapping[int, Any], statuses: Mapping[str, int]) -> dict[str, Any]:
-    schema = {} if route.returns is None else {"schema": schemas[id(route.returns)]}
-    content: dict[str, Any] = {route.media: schema}
+    content: dict[str, Any] = {route.media: {}}
+    if route.returns is not None:
+        options = [schemas[id(kind)] for kind in _alternatives(route.returns)]
+        content[route.media]["schema"] = options[0] if len(options) == 1 else {"anyOf": options}
     responses: dict[str, Any] = {str(route.status): {"description": "Success.", "content": content}}
     codes: dict[int, list[str]] = {}
     for error in _errors(route):

@@ -6,13 +6,13 @@ The session lives on the agent. Replicas only relay requests, so each may go to 
 from __future__ import annotations
 
 import re
-from typing import Any
 
 from cluster.errors import BadRequest
 from cluster.http.server import Call
 from scheduler.api.services import ReadQuery, Services
 from scheduler.errors import AllocationNotFound, ExecFailed
 from scheduler.model.agent_protocol import ExecReply, ExecRequest, ExecStart
+from scheduler.model.responses.logs import ExecOutput
 from scheduler.model.types import job_id
 from scheduler.state.tables.allocations import NONE
 
@@ -25,7 +25,7 @@ class ExecHandler:
     def __init__(self, services: Services) -> None:
         self._services = services
 
-    async def relay(self, call: Call) -> dict[str, Any]:
+    async def relay(self, call: Call) -> ExecOutput:
         """Pass an `ExecStart` or `ExecStep` to the agent of the attempt."""
         allocation, session = job_id(call.path["namespace"], call.path["name"]), call.path["session"]
         if (match := _SESSION.fullmatch(session)) is None:
@@ -37,13 +37,7 @@ class ExecHandler:
         assert isinstance(reply, ExecReply), "a session matches the type of each reply"
         if reply.error:
             raise ExecFailed(f"exec in {allocation} failed: {reply.error}")
-        return {
-            "v": 1,
-            "written": reply.written,
-            "stdout": reply.stdout,
-            "stderr": reply.stderr,
-            "status": reply.status,
-        }
+        return ExecOutput(reply.written, reply.stdout, reply.stderr, reply.status)
 
     async def _node_of(self, request: ExecRequest) -> str:
         """Return the node of the attempt. That never changes, so only an unknown attempt needs a read barrier."""

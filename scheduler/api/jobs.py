@@ -11,7 +11,7 @@ import re
 import time
 from collections.abc import Awaitable, Callable
 from functools import cache
-from typing import Annotated, Any
+from typing import Annotated, Any, cast
 
 import msgspec
 from msgspec import UNSET, Meta, Struct, UnsetType
@@ -58,6 +58,10 @@ from scheduler.jobspec.cron import check_fires
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.model.commands import PromoteJob, RestartJob, ScaleJob, StopJob, SubmitJob
 from scheduler.model.lifecycle import JobState
+from scheduler.model.responses.allocations import Allocation, AllocationCounts
+from scheduler.model.responses.explain import Explanation
+from scheduler.model.responses.jobs import AllocationPage, JobDetail, JobHistory, JobList, JobSummary, JobWriteResponse
+from scheduler.model.responses.plan import JobPlan
 from scheduler.model.task import Task
 from scheduler.model.types import NAME_PATTERN, NO_CRON, REPLICAS_MAX, RequestId, ResolvedJob, job_id
 from scheduler.replication.proposals import Applied
@@ -151,25 +155,6 @@ class RecoverRequest(Struct, forbid_unknown_fields=True):
     edit: Annotated[str, Meta(max_length=64)]
 
 
-class JobWriteResponse(Struct, frozen=True, omit_defaults=True):
-    """Response to a job write that was committed and applied."""
-
-    v: int
-    job: str
-    version: int
-    index: int
-    state: str
-    outcome: str
-    warnings: tuple[str, ...] = ()
-    """What keeps a submitted job from starting, such as a missing secret."""
-    trace_id: str = ""
-    """The OpenTelemetry trace of a submission, if it is recorded."""
-    provisional: bool = False
-    """One replica has accepted the change without a quorum. The merge may still reject it, or change its version."""
-    timestamp_us: int = 0
-    """The commit timestamp in Unix microseconds. Promotions and provisional writes have none."""
-
-
 class JobHandlers:
     """Handlers for `/v1/jobs`, `/v1/plan` and `/v1/explain`."""
 
@@ -203,14 +188,14 @@ class JobHandlers:
         span.set({"version": response.version, "index": response.index, "outcome": response.outcome})
         return replace(response, warnings=await object_warnings(self._services, job), trace_id=span.trace_id)
 
-    async def plan(self, call: Call) -> dict[str, Any]:
+    async def plan(self, call: Call) -> JobPlan:
         """Report what submitting a job would do, without changing anything."""
         await self._services.read_barrier(call.query)
         disconnected = await self._services.disconnected_nodes()
         async with self._services.dry_runs.take(call):
             return await self._plan(call, disconnected)
 
-    async def _plan(self, call: Call, disconnected: list[str]) -> dict[str, Any]:
+    async def _plan(self, call: Call, disconnected: list[str]) -> JobPlan:
         services = self._services
         job = self._admit(call)
         check_fires(job.cron, services.wall_ms())
@@ -218,7 +203,7 @@ class JobHandlers:
         command = SubmitJob(job, "plan", ANY_VERSION, services.wall_ms())
         frozen = services.state.freeze()
 
-        def simulate(checkpoint: Callable[[], None]) -> dict[str, Any]:
+        def simulate(checkpoint: Callable[[], None]) -> JobPlan:
             # It counts from the first round, because copying a large state could use it up.
             deadline_s = cache(lambda: time.thread_time() + DRY_RUN_S)
             return dry_run(
@@ -232,16 +217,15 @@ class JobHandlers:
             )
 
         try:
-            response = await run_cancellable(call, simulate)
+            plan = await run_cancellable(call, simulate)
         except JobError as error:
             raise SkerryError(services.report_bug(error), hint="nothing was changed; see the replica's log") from None
-        if "stops" in response:  # victims of preemption may be in any namespace
-            response["stops"] = [
-                stop if call.caller.sees(stop["allocation"].partition("/")[0]) else stop | {"allocation": HIDDEN}
-                for stop in response["stops"]
-            ]
-        response = hide_others(call.caller, services.state.store, response)
-        return {"v": 1, "index": frozen.index, **response, "warnings": await object_warnings(services, job)}
+        stops = [  # victims of preemption may be in any namespace
+            stop if call.caller.sees(stop.allocation.partition("/")[0]) else replace(stop, allocation=HIDDEN)
+            for stop in plan.stops
+        ]
+        plan = hide_others(call.caller, services.state.store, replace(plan, stops=stops))
+        return replace(plan, warnings=await object_warnings(services, job))
 
     def _admit(self, call: Call) -> ResolvedJob:
         """Resolve the job in the body, and check that the caller may run it."""
@@ -293,7 +277,7 @@ class JobHandlers:
             raise self._services.job_not_found(key)
         if (done := job.requests.get(body.request_id)) is not None:
             spec = job.spec
-            response = JobWriteResponse(1, key, done.version, done.index, state.job_state(key) or "", done.outcome)
+            response = JobWriteResponse(key, done.version, done.index, state.job_state(key) or "", done.outcome)
             response = replace(response, timestamp_us=done.timestamp_us)
             await self._services.commit_wait(done.timestamp_us)
         elif (earlier := state.revision(key, body.version)) is not None:
@@ -326,7 +310,7 @@ class JobHandlers:
         proposal = self._services.proposer.propose(command, timeout_s=WRITE_S)
         return await self._traced_write("submit", key, body.request_id, proposal)
 
-    async def history(self, call: Call) -> dict[str, Any]:
+    async def history(self, call: Call) -> JobHistory:
         """List a job's revisions, merge decisions and scaling decisions, newest first."""
         await self._services.read_barrier(call.query)
         key, state = job_id(*job_path(call)), self._services.state
@@ -334,13 +318,13 @@ class JobHandlers:
         merges = hide_others(call.caller, state.store, merge_history(state.store, key))
         if revisions is None and not merges:
             raise self._services.job_not_found(key)
-        history = {"v": 1, "index": state.index, "job": key, "revisions": revisions or [], "merges": merges}
+        history = JobHistory(index=state.index, job=key, revisions=revisions or [], merges=merges)
         if (job := state.store.jobs.get(key)) is not None:
             for feature in state.store.features:
-                history |= feature.describe_history(job)
+                history = feature.complete_history(job, history)
         return history
 
-    async def ls(self, call: Call) -> dict[str, Any]:
+    async def ls(self, call: Call) -> JobList:
         """List one page of jobs, optionally filtered by namespace and state."""
         query: JobsQuery = call.query
         await self._services.read_barrier(query)
@@ -348,13 +332,15 @@ class JobHandlers:
         fork = self._services.provisional.fork if query.stale or is_fork else None
         index, changed = state.index, {} if fork is None else dict.fromkeys(fork.ledger.changed)
 
-        def describe(name: str) -> dict[str, Any] | None:
+        def describe(name: str) -> JobSummary | None:
             store = fork.state.store if fork is not None and name in changed else state.store
             job = store.jobs.get(name)
             if job is None or (is_fork and not job.spec.is_available and name not in changed):
                 return None  # the fork's copies of strong jobs are stale
-            summary = job_summary(store, job) | ({"provisional": True} if name in changed else {})
-            return summary if query.state in (None, summary["state"]) else None
+            summary = job_summary(store, job)
+            if query.state not in (None, summary.state):
+                return None
+            return replace(summary, provisional=True) if name in changed else summary
 
         def cost(name: str) -> int:
             job = state.store.jobs.get(name)
@@ -362,10 +348,9 @@ class JobHandlers:
 
         names = itertools.chain(state.store.jobs.by_id, (each for each in changed if not state.store.jobs.get(each)))
         page = await read_page(query, "jobs", visible(call, names), describe, cost)
-        more = {"next_token": page.next_token} if page.next_token else {}
-        return {"v": 1, "index": index, "jobs": page.items, **more}
+        return JobList(index=index, jobs=page.items, next_token=page.next_token)
 
-    async def show(self, call: Call) -> dict[str, Any]:
+    async def show(self, call: Call) -> JobDetail | AllocationPage:
         """Show one job with the first page of its allocations. Later pages have only the allocations."""
         key, first = job_id(*job_path(call)), page_start(call.query, "allocations", -1) + 1
         if first:
@@ -374,10 +359,12 @@ class JobHandlers:
             if (job := state.store.jobs.get(key)) is None:
                 raise self._services.job_not_found(key)
             listing = AllocationListing(state.store, job, first, call.query.limit)
-            return {"v": 1, "index": state.index, "job": key, **await _allocation_page(listing)}
+            index = state.index
+            allocations, next_token = await _allocation_page(listing)
+            return AllocationPage(index=index, job=key, allocations=allocations, next_token=next_token)
         return await self._show(call, key)
 
-    async def _show(self, call: Call, key: str) -> dict[str, Any]:
+    async def _show(self, call: Call, key: str) -> JobDetail:
         trace, state = self._services.trace, self._services.state
         number = f"{trace.incarnation}-{next(self._reads)}"
         operation: dict[str, Any] = {
@@ -392,70 +379,69 @@ class JobHandlers:
         except SkerryError as error:
             trace.emit("op", ph="fail", op="read", key=key, value={}, code=error.code, **operation)
             raise
-        found = state.job_head(key, reveal=sees_values(call.caller))
-        listing = None if found is None else state.listing(key, call.query.limit)
+        detail = state.job_head(key, reveal=sees_values(call.caller))
+        listing = None if detail is None else state.listing(key, call.query.limit)
         value = {"version": state.job_version(key), "index": state.index, "term": state.term}
         trace.emit("op", ph="ok", op="read", key=key, value=value, **operation)
-        if found is None or listing is None:
+        if detail is None or listing is None:
             raise self._services.job_not_found(key)
         job, now_ms, failure = state.store.jobs.by_id[key], self._services.wall_ms(), None
-        head = {"v": 1, "index": state.index, **found, "rollout": None}
-        if lost := lost_edit(state.store, key):
-            head["lost_edit"] = lost
+        detail = replace(detail, lost_edit=lost_edit(state.store, key))
         try:
             with state.store.jobs.guard(job, "explaining"):
-                head["rollout"] = state.rollout(key, now_ms)
-                if "schedule" in found:
-                    head["next_run_ms"] = None if job.stopped or job.quarantine else next_run_ms(job, now_ms)
+                detail = replace(detail, rollout=state.rollout(key, now_ms))
+                if detail.schedule:
+                    due_ms = None if job.stopped or job.quarantine else next_run_ms(job, now_ms)
+                    detail = replace(detail, next_run_ms=due_ms)
         except JobError as error:
             failure = error
-        page = await _allocation_page(listing)
+        allocations, next_token = await _allocation_page(listing)
         try:
-            head["reason"] = quarantine_reason(job) if job.quarantine else await self._reason(call, job, found)
+            reason = quarantine_reason(job) if job.quarantine else await self._reason(call, job, detail.counts)
         except JobError as error:
             failure = error
         if failure is not None:
-            head["reason"] = self._services.report_bug(failure)
-        if _may_be_preparing(job.spec.workload.task, found["counts"]):
-            head["progress"] = await self._progress(key)
-        return {**hide_others(call.caller, state.store, head), **page}
+            reason = self._services.report_bug(failure)
+        progress = await self._progress(key) if _may_be_preparing(job.spec.workload.task, detail.counts) else None
+        detail = replace(detail, reason=reason, progress=progress, allocations=allocations, next_token=next_token)
+        return hide_others(call.caller, state.store, detail)
 
     async def _progress(self, key: str) -> dict[str, str]:
         """Return what the job's placed allocations are waiting for, from the replicas that hold their sessions."""
         rows = await self._services.replica_statuses()
         return {name: text for row in rows for name, text in row.progress.items() if name.rpartition(".")[0] == key}
 
-    async def explain(self, call: Call) -> dict[str, Any]:
+    async def explain(self, call: Call) -> Explanation:
         """Explain a job's placement, or why it is pending. Nodes without a session count as disconnected."""
         await self._services.read_barrier(call.query)
         disconnected = await self._services.disconnected_nodes()
         state = self._services.state
         key = job_id(*job_path(call))
         async with self._services.explanations.take(call):
-            index, job = state.index, state.store.jobs.get(key)
+            job = state.store.jobs.get(key)
             try:
-                found = explain(state, key, self._services.wall_ms(), disconnected)
+                explanation = explain(state, key, self._services.wall_ms(), disconnected)
             except JobError as error:
-                found = None if job is None else reason_only(state, job, self._services.report_bug(error))
-        if job is None or found is None:
+                explanation = None if job is None else reason_only(state, job, self._services.report_bug(error))
+        if job is None or explanation is None:
             raise self._services.job_not_found(key)
         if _may_be_preparing(job.spec.workload.task, counts(state.store, job)):
             for name, text in sorted((await self._progress(key)).items())[:1]:
-                found["reason"] += f"; {name}: {text}"
+                explanation = replace(explanation, reason=f"{explanation.reason}; {name}: {text}")
         for explain_feature in self._services.explainers:
-            found |= await explain_feature(job)
-        return {"v": 1, "index": index, **hide_others(call.caller, state.store, found)}
+            explanation = await explain_feature(job, explanation)
+        return hide_others(call.caller, state.store, explanation)
 
-    async def _reason(self, call: Call, record: JobRecord, job: dict[str, Any]) -> str:
+    async def _reason(self, call: Call, record: JobRecord, state_counts: AllocationCounts) -> str:
         """Explain in one line why allocations are pending or remain on a draining node. Return "" if none are."""
         state = self._services.state
-        if not job["counts"]["waiting"] and not is_held_back(record):
+        if not state_counts.waiting and not is_held_back(record):
             current = state.store.jobs.get(record.id)  # it may have been collected while its page was encoded
             return "" if current is None else describe_drain(state.store, current)
         disconnected = await self._services.disconnected_nodes()
         try:
             async with self._services.explanations.take(call):
-                return why_not_placed(state, job["job"], self._services.wall_ms(), disconnected)
+                return why_not_placed(state, record.id, self._services.wall_ms(), disconnected)
         except Overloaded as error:  # the job can still be shown
             return f"not explained: {error.message}"
 
@@ -477,9 +463,9 @@ class JobHandlers:
             raise
         infeasible = self._infeasibility(job, name, request_id)
         if infeasible is not None:
-            raise NeverFits.because(name, infeasible)
+            raise infeasible
 
-    def _infeasibility(self, job: ResolvedJob, name: str, request_id: str) -> dict[str, Any] | None:
+    def _infeasibility(self, job: ResolvedJob, name: str, request_id: str) -> NeverFits | None:
         """Return why the job fits no node, or None if it fits or the request is a retry."""
         state = self._services.state
         known = state.store.jobs.get(name)
@@ -516,19 +502,19 @@ class JobHandlers:
         up_to_date = known.index >= result.index or result.outcome == "unchanged"
         state = (known.job_state(key) if up_to_date else None) or expected
         return JobWriteResponse(
-            1, key, result.version, result.index, state, result.outcome, timestamp_us=result.timestamp_us
+            key, result.version, result.index, state, result.outcome, timestamp_us=result.timestamp_us
         )
 
 
-async def _allocation_page(listing: AllocationListing) -> dict[str, Any]:
-    """Return ``{allocations, next_token?}``."""
+async def _allocation_page(listing: AllocationListing) -> tuple[list[Allocation], str]:
+    """Return the allocations and the token of the next page. The list is already encoded, so it can only be sent."""
     if len(listing) <= INLINE_MAX:
         allocations = listing.json()
     else:
         listing.freeze()
         allocations = await encode_in_thread(listing.json)
-    more = {} if listing.cut_after is None else {"next_token": page_token("allocations", listing.cut_after)}
-    return {"allocations": msgspec.Raw(allocations), **more}
+    next_token = "" if listing.cut_after is None else page_token("allocations", listing.cut_after)
+    return cast(list[Allocation], msgspec.Raw(allocations)), next_token
 
 
 def job_path(call: Call) -> tuple[str, str]:
@@ -541,9 +527,9 @@ def job_path(call: Call) -> tuple[str, str]:
     return namespace, name
 
 
-def _may_be_preparing(task: Task, state_counts: dict[str, int]) -> bool:
+def _may_be_preparing(task: Task, state_counts: AllocationCounts) -> bool:
     """Return whether a node may be preparing an attempt. Other jobs are shown without asking other replicas."""
-    if not state_counts["placed"] and not state_counts["unknown"]:  # after a node's return, it is unknown until it runs
+    if not state_counts.placed and not state_counts.unknown:  # after a node's return, it is unknown until it runs
         return False
     references = any(not isinstance(value, str) for value in task.env.values())
     return bool(task.image or task.init_containers or task.volumes or task.env_from or references)

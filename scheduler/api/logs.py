@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import base64
 import binascii
-from typing import Annotated, Any
+from typing import Annotated
 
 import msgspec
 import numpy as np
@@ -19,6 +19,8 @@ from cluster.http.server import Call
 from scheduler.api.services import JobReadQuery, Services
 from scheduler.errors import AllocationNotFound
 from scheduler.model.lifecycle import LIVE
+from scheduler.model.responses.allocations import Allocation, Attempt
+from scheduler.model.responses.logs import LogPage
 from scheduler.model.task import Name
 from scheduler.model.types import NO_CRON, AllocationState, job_id
 from scheduler.sessions.logs import ALLOCATIONS_MAX, LINES_MAX, WAIT_MS_MAX
@@ -53,13 +55,13 @@ class LogsHandler:
     def __init__(self, services: Services) -> None:
         self._services = services
 
-    async def show(self, call: Call) -> dict[str, Any]:
+    async def show(self, call: Call) -> LogPage:
         """Return the lines after the cursor, for allocation ``namespace/name.0`` or job ``namespace/name``."""
         query: LogsQuery = call.query
         cursors = decode_cursor(query.cursor)
         await self._services.read_barrier(query)
         placed, is_single, is_active = self._allocations(call.path["namespace"], call.path["name"])
-        job = self._services.state.store.jobs.by_id[placed[0]["id"].rpartition(".")[0]]
+        job = self._services.state.store.jobs.by_id[placed[0].id.rpartition(".")[0]]
         scheduled = job.spec.cron != NO_CRON and not job.stopped
         names = [container.name for container in job.spec.workload.task.init_containers]
         if query.container is not None and query.container not in names:
@@ -67,15 +69,16 @@ class LogsHandler:
                 f"{job.id} has no init container {query.container}", hint=f"it has {', '.join(names) or 'none'}"
             )
         suffix = f"/{query.container}" if query.container else ""
-        nodes = {entry["id"] + suffix: entry["node"] for entry in placed}
+        nodes = {entry.id + suffix: entry.node for entry in placed if entry.node}
         epochs = None
         if query.previous:
-            earlier = {entry["id"] + suffix: attempt for entry in placed if (attempt := _previous(entry))}
+            earlier = {entry.id + suffix: attempt for entry in placed if (attempt := _previous(entry))}
             if not earlier:
                 raise AllocationNotFound(f"{call.path['name']} has no previous attempt", hint="it was never restarted")
-            nodes, epochs = ({name: each[key] for name, each in earlier.items()} for key in ("node", "epoch"))
+            nodes = {name: attempt.node for name, attempt in earlier.items() if attempt.node}
+            epochs = {name: attempt.epoch for name, attempt in earlier.items()}
         if query.raw and not is_single:
-            raise BadRequest("raw output needs a single allocation", hint=f"name one, such as {placed[0]['id']}")
+            raise BadRequest("raw output needs a single allocation", hint=f"name one, such as {placed[0].id}")
         output = await self._services.log_reader.read(
             nodes, cursors, lines_max=query.lines_max, wait_ms=query.wait_ms, epochs=epochs, raw=query.raw
         )
@@ -83,17 +86,16 @@ class LogsHandler:
         finished = not (scheduled or is_active) or query.previous
         if output.ended and not finished and not output.lines:
             await asyncio.sleep(min(query.wait_ms, RESTART_POLL_MS) / 1000)
-        starting = {entry["id"] + suffix for entry in placed if entry["state"] == AllocationState.PLACED}
-        return {
-            "v": 1,
-            "lines": output.lines,
-            "cursor": encode_cursor(output.cursors),
-            "ended": output.ended and finished,
-            "current": output.current,
-            "errors": {key: code for key, code in output.errors.items() if code != "no-logs" or key not in starting},
-        }
+        starting = {entry.id + suffix for entry in placed if entry.state == AllocationState.PLACED}
+        return LogPage(
+            lines=output.lines,
+            cursor=encode_cursor(output.cursors),
+            ended=output.ended and finished,
+            current=output.current,
+            errors={key: code for key, code in output.errors.items() if code != "no-logs" or key not in starting},
+        )
 
-    def _allocations(self, namespace: str, name: str) -> tuple[list[dict[str, Any]], bool, bool]:
+    def _allocations(self, namespace: str, name: str) -> tuple[list[Allocation], bool, bool]:
         """Look up the named allocation, or those of the named job. Raise unless one has been placed.
 
         Returns:
@@ -107,9 +109,9 @@ class LogsHandler:
                 raise AllocationNotFound(
                     f"there is no allocation {key}", hint=f"see `skerry job show {key.rpartition('.')[0] or key}`"
                 )
-            if allocation["node"] is None:
+            if allocation.node is None:
                 raise AllocationNotFound(f"{key} has not been placed yet", hint="see `skerry explain`")
-            return [allocation], True, allocation["waiting"] or allocation["state"] in LIVE
+            return [allocation], True, allocation.waiting or allocation.state in LIVE
         job = state.store.jobs.get(key)
         if job is None:
             raise self._services.job_not_found(key)
@@ -125,9 +127,9 @@ class LogsHandler:
         return list(filter(None, found)), count == 1, bool(len(job.pending) or is_live.any())
 
 
-def _previous(allocation: dict[str, Any]) -> dict[str, Any] | None:
+def _previous(allocation: Allocation) -> Attempt | None:
     """Return the attempt that `LogsQuery.previous` selects, if any."""
-    return allocation if allocation["waiting"] else next(iter(allocation["previous"]), None)
+    return allocation if allocation.waiting else next(iter(allocation.previous), None)
 
 
 def encode_cursor(cursors: dict[str, str]) -> str:

@@ -10,11 +10,13 @@ from msgspec.structs import replace
 
 from cluster.http.server import Call, Handler
 from raft.errors import NoQuorum
-from scheduler.api.jobs import JobWriteResponse, StopRequest, SubmitRequest
+from scheduler.api.jobs import StopRequest, SubmitRequest
 from scheduler.api.security.access import check_existing_job
 from scheduler.api.services import WRITE_S, Services
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.model.commands import Command
+from scheduler.model.responses.jobs import JobDetail, JobWriteResponse
+from scheduler.model.responses.provisional import ProvisionalRead
 from scheduler.model.types import job_id
 from scheduler.provisional.service import ProvisionalService
 from scheduler.replication.proposals import Applied
@@ -103,13 +105,14 @@ class ForkDispatcher:
 
         return handle
 
-    async def _read_fork(self, in_fork: Handler, call: Call) -> dict[str, Any]:
+    async def _read_fork(self, in_fork: Handler, call: Call) -> ProvisionalRead | JobDetail:
         """Answer from the fork. The attempts that it has placed have at least the epoch `provisional_epoch`."""
         if call.query.prefer_quorum:
             raise self._no_quorum("")
         assert self._service.fork is not None, "the fork is active"
-        marks = {"provisional": True, "provisional_epoch": self._service.fork.ledger.first}
-        return {**await in_fork(call), **marks}
+        first_epoch = self._service.fork.ledger.first
+        response: ProvisionalRead | JobDetail = await in_fork(call)
+        return replace(response, provisional=True, provisional_epoch=first_epoch)
 
     def _is_available(self, call: Call) -> bool:
         job = self._committed.state.store.jobs.get(_job_in_path(call)) if call.path else None

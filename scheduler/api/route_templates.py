@@ -12,9 +12,6 @@ from cluster.auth import Access, Permission, Reach, Scope
 from cluster.errors import BadRequest
 from cluster.http.server import Route
 from raft.errors import MembershipRefused, NoQuorum
-from scheduler.api.jobs import (
-    JobWriteResponse,
-)
 from scheduler.api.provisional import WriteQuery
 from scheduler.api.services import (
     IdempotencyQuery,
@@ -26,6 +23,7 @@ from scheduler.errors import (
     NodeNotFound,
     SessionExpired,
 )
+from scheduler.model.responses.jobs import JobWriteResponse
 from scheduler.model.responses.nodes import NodeWriteResponse
 from skerry.base.errors import OutcomeUnknown
 

@@ -54,7 +54,6 @@ from scheduler.api.pools import PoolHandlers, SetPoolRequest
 from scheduler.api.profiles import ProfileHandlers, SetProfileRequest
 from scheduler.api.provisional import ForkDispatcher
 from scheduler.api.route_templates import (
-    JSON_OBJECT,
     READ_ERRORS,
     WRITE_ERRORS,
     download,
@@ -82,7 +81,7 @@ from scheduler.api.services import (
 )
 from scheduler.api.status import StatusHandler, StatusQuery
 from scheduler.api.trace import TRACE_MEDIA_TYPE, TraceHandlers, TraceQuery
-from scheduler.api.transactions import AtomicRequest, AtomicResponse, AtQuery, TransactionHandlers
+from scheduler.api.transactions import AtomicRequest, AtQuery, TransactionHandlers
 from scheduler.api.usage import NodeMetricsQuery, UsageQuery
 from scheduler.api.volumes import VolumeHandlers, VolumeQuery
 from scheduler.errors import (
@@ -113,6 +112,8 @@ from scheduler.jobspec.schema import job_schemas
 from scheduler.model.agent_protocol import ExecStart, ExecStep
 from scheduler.model.catalog import NetworkPolicySpec, ServiceSpec
 from scheduler.model.responses.catalog import CatalogResponse, PrometheusTargetGroup, TraefikConfig
+from scheduler.model.responses.explain import Explanation
+from scheduler.model.responses.jobs import AllocationPage, AtomicResponse, JobAtTime, JobDetail, JobHistory, JobList
 from scheduler.model.responses.locks import (
     AcquireResponse,
     LockList,
@@ -122,10 +123,12 @@ from scheduler.model.responses.locks import (
     SessionOpenedResponse,
     SessionRenewedResponse,
 )
+from scheduler.model.responses.logs import ExecOutput, LogPage
 from scheduler.model.responses.members import MemberChangeResponse, MemberList, TransferResponse
 from scheduler.model.responses.migrations import MigrationBegunResponse, MigrationList
 from scheduler.model.responses.namespaces import NamespaceList, NamespaceResponse, NamespaceWriteResponse
 from scheduler.model.responses.nodes import NodeList, NodeProbeResponse, NodeResponse
+from scheduler.model.responses.plan import JobPlan
 from scheduler.model.responses.pools import PoolList, PoolResponse, PoolWriteResponse
 from scheduler.model.responses.profiles import ProfileWriteResponse, SchedulerResponse
 from scheduler.model.responses.secrets import (
@@ -312,7 +315,7 @@ def _table(services: Services, events: EventStreamHandler, metrics: Metrics, tra
         write_job,
         handler=ExecHandler(services).relay,
         permissions=(Permission.EXEC,),
-        returns=JSON_OBJECT,
+        returns=ExecOutput,
         errors=(*READ_ERRORS, AllocationNotFound, NodeUnreachable, ExecFailed),
     )
 
@@ -406,11 +409,18 @@ def _table(services: Services, events: EventStreamHandler, metrics: Metrics, tra
             method="POST",
             reach=Reach.HANDLER,
             body=DryRunRequest,
+            returns=JobPlan,
             errors=(*READ_ERRORS, JobFileError),
         ),
-        listing("/v1/jobs", fork.listing(lambda each: JobHandlers(each).ls), "List jobs.", query=JobsQuery),
+        listing(
+            "/v1/jobs", fork.listing(lambda each: JobHandlers(each).ls), "List jobs.", query=JobsQuery, returns=JobList
+        ),
         read_job(
-            job, fork.read(lambda each: JobHandlers(each).show), "Show a job and its allocations.", query=JobQuery
+            job,
+            fork.read(lambda each: JobHandlers(each).show),
+            "Show a job and its allocations.",
+            query=JobQuery,
+            returns=JobDetail | AllocationPage,
         ),
         edit(f"{job}/stop", fork.write(lambda each: JobHandlers(each).stop), "Stop a job.", body=StopRequest),
         edit(
@@ -424,6 +434,7 @@ def _table(services: Services, events: EventStreamHandler, metrics: Metrics, tra
             transactions.show_at,
             "Show the version that a job had at a timestamp.",
             query=AtQuery,
+            returns=JobAtTime,
             errors=(*READ_ERRORS, JobNotFound, TimestampTooOld, TimestampInFuture),
         ),
         write_job(f"{job}/restart", jobs.restart, "Replace a job's allocations by its strategy.", body=RestartRequest),
@@ -434,17 +445,20 @@ def _table(services: Services, events: EventStreamHandler, metrics: Metrics, tra
             f"{job}/history",
             fork.read(lambda each: JobHandlers(each).history),
             "List a job's revisions and merge decisions, newest first.",
+            returns=JobHistory,
         ),
         read_fork(
             "/v1/explain/{namespace}/{name}",
             fork.read(lambda each: JobHandlers(each).explain),
             "Explain a job's placement.",
+            returns=Explanation,
         ),
         read(
             "/v1/logs/{namespace}/{name}",
             fork.read(lambda each: LogsHandler(each).show),
             "Read a job's or allocation's logs.",
             query=LogsQuery,
+            returns=LogPage,
             errors=(*READ_ERRORS, JobNotFound, AllocationNotFound, NodeUnreachable),
         ),
         exec_route(exec_path, summary="Start a command in an allocation.", body=ExecStart),

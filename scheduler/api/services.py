@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import base64
-from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from contextlib import suppress
 from itertools import islice
 from typing import Annotated, Generic, Protocol, TypedDict, TypeVar
@@ -25,6 +25,7 @@ from scheduler.errors import JobError, JobNotFound
 from scheduler.explain.merges import lost_edit
 from scheduler.leases.clients import ClientSessions
 from scheduler.model.commands import Command, NodeChange, Serial
+from scheduler.model.responses.explain import Explanation
 from scheduler.protocols import Trace
 from scheduler.provisional.service import ProvisionalService
 from scheduler.replication.events import EventBroker
@@ -135,7 +136,7 @@ class Services(Struct, frozen=True, kw_only=True):
         state: The replicated state. Handlers only read it.
         proposer: Proposes commands and takes read barriers.
         wall_ms: Returns Unix time in milliseconds.
-        explainers: Each returns a feature's fields of a job's explanation.
+        explainers: Each adds a feature's fields to a job's explanation.
         commit_wait: With commit wait, returns once a timestamp has passed. `proposer` does this for its results.
         check_usable: Raises StateDiverged while the local state must not be used.
         clients: Client sessions and locks.
@@ -157,7 +158,7 @@ class Services(Struct, frozen=True, kw_only=True):
     agents: AgentRelay
     log_reader: LogReader
     usage: UsageHandlers
-    explainers: Sequence[Callable[[JobRecord], Awaitable[Mapping[str, object]]]]
+    explainers: Sequence[Callable[[JobRecord, Explanation], Awaitable[Explanation]]]
     members: Members
     snapshot: Snapshots
     event_broker: EventBroker

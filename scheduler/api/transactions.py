@@ -7,10 +7,10 @@ from collections.abc import Iterable
 from typing import Annotated, Any
 
 from msgspec import Meta, Struct
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
 from cluster.http.server import Call
-from scheduler.api.jobs import ANY_VERSION, JobHandlers, JobObject, JobWriteResponse, job_path
+from scheduler.api.jobs import ANY_VERSION, JobHandlers, JobObject, job_path
 from scheduler.api.profiles import check_profile
 from scheduler.api.security.access import admitted_job, sees_values
 from scheduler.api.security.secrets import object_warnings
@@ -20,7 +20,8 @@ from scheduler.jobspec.cron import check_fires
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.model.commands import ATOMIC_JOBS_MAX, SubmitJobs
 from scheduler.model.resources import capacity_fields, requests_of
-from scheduler.model.task import shown_task_fields
+from scheduler.model.responses.jobs import AtomicResponse, JobAtTime
+from scheduler.model.task import shown_task
 from scheduler.model.types import NO_CRON, RequestId, ResolvedJob, job_id
 from scheduler.replication.timestamps import SafeTime
 from scheduler.state.results import AtomicResult
@@ -40,15 +41,6 @@ class AtomicRequest(Struct, forbid_unknown_fields=True):
 
     jobs: Annotated[list[AtomicJob], Meta(min_length=1, max_length=ATOMIC_JOBS_MAX)]
     request_id: RequestId
-
-
-class AtomicResponse(Struct, frozen=True):
-    """Response to an atomic submission. The jobs are in the order of the request, and share its index and timestamp."""
-
-    v: int
-    index: int
-    timestamp_us: int
-    jobs: tuple[JobWriteResponse, ...]
 
 
 class AtQuery(Struct, frozen=True):
@@ -100,7 +92,7 @@ class TransactionHandlers(JobHandlers):
             expected = "pending" if spec.cron == NO_CRON else "scheduled"
             response = self._response(each.job, replace(applied, result=each), expected)
             responses.append(replace(response, warnings=await object_warnings(services, spec)))
-        return AtomicResponse(1, result.index, result.timestamp_us, tuple(responses))
+        return AtomicResponse(result.index, result.timestamp_us, tuple(responses))
 
     async def _admit_all(self, call: Call) -> dict[str, ResolvedJob]:
         """Resolve the jobs in the body, and check that the caller may run every one. Return them by ID."""
@@ -120,7 +112,7 @@ class TransactionHandlers(JobHandlers):
         call.admission.target = ",".join(specs)
         return {name: admitted_job(call.caller, self._services.state.store, spec) for name, spec in specs.items()}
 
-    async def show_at(self, call: Call) -> dict[str, Any]:
+    async def show_at(self, call: Call) -> JobAtTime:
         """Show the version that a job had at a timestamp. Repeating the read gives the same version."""
         key, at_us = job_id(*job_path(call)), call.query.at_us
         await self._safe_time.reach(at_us, timeout_s=READ_S)
@@ -138,16 +130,16 @@ class TransactionHandlers(JobHandlers):
             hint = f"try a later time; `skerry job history {key}` shows when its revisions began"
             raise JobNotFound(f"there was no job {key} at that time", hint=hint, job=key)
         spec = found.spec
-        return {
-            "v": 1,
-            "job": key,
-            "at_us": at_us,
-            **seen,
-            "stopped": found.stopped,
-            "kind": spec.workload.kind,
-            "replicas": spec.replicas,
-            "priority": spec.priority,
-            "pool": spec.pool,
-            "requests": capacity_fields(requests_of(spec)),
-            **shown_task_fields(spec.workload.task, reveal=sees_values(call.caller)),
-        }
+        return JobAtTime(
+            job=key,
+            at_us=at_us,
+            version=found.version,
+            timestamp_us=found.timestamp_us,
+            stopped=found.stopped,
+            kind=spec.workload.kind,
+            replicas=spec.replicas,
+            priority=spec.priority,
+            pool=spec.pool,
+            requests=capacity_fields(requests_of(spec)),
+            **asdict(shown_task(spec.workload.task, reveal=sees_values(call.caller))),
+        )

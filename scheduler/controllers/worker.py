@@ -425,7 +425,7 @@ class StateEngine:
     def is_placed(self, key: AttemptKey) -> bool:
         """Return whether attempt `key` is committed."""
         allocation = self._state.allocation(key[0])
-        return allocation is None or int(allocation["attempt"]) >= key[1]
+        return allocation is None or allocation.attempt >= key[1]
 
 
 class SchedulingService:

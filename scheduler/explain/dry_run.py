@@ -8,7 +8,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from itertools import islice
-from typing import Any, Final
+from typing import Final
+
+from msgspec.structs import replace
 
 from scheduler.errors import NeverFits
 from scheduler.explain.placement import check_feasible, why_not_placed
@@ -16,6 +18,7 @@ from scheduler.jobspec.cron import next_ms
 from scheduler.jobspec.diff import diff_jobs
 from scheduler.model import commands
 from scheduler.model.commands import AllocationStatus, Command, Plan, ReportStatus, Run, StartRuns, SubmitJob
+from scheduler.model.responses.plan import AllocationOnNode, JobPlan
 from scheduler.model.types import NO_CRON, AllocationState, Exit, ExitReason, job_id
 from scheduler.planner.planner import Planner
 from scheduler.state import ClusterState
@@ -41,28 +44,16 @@ def dry_run(
     reveal: bool = False,
     checkpoint: Callable[[], None] = lambda: None,
     is_late: Callable[[], bool] = lambda: False,
-) -> dict[str, Any]:
+) -> JobPlan:
     """Return what would happen if `command` were committed next.
 
     Args:
         frozen: A snapshot of the state. It may be read from any thread.
         command: The submission. Its time is the start of the dry run.
         absent: The nodes without a session, which get no allocations.
-        profiles: The available scheduling profiles.
         reveal: Show sensitive values in the changes.
         checkpoint: Called between steps. It may raise an exception to abandon the dry run.
         is_late: Called between rounds. If it returns True, the dry run is reported as far as it got.
-
-    Returns:
-        outcome, version: As for a real submission.
-        changes: [{field, before, after}].
-        steps: The number of rounds in which allocations of the job were stopped.
-        stops, places: [{allocation, node}]. A replaced allocation is in both, and stops include preemption victims.
-        waiting, reason: How many allocations stay pending, and why.
-        truncated: Whether a limit ended the simulation early. The four fields above then describe how far it got.
-        The fields that features add to a job's summary.
-        next_run_ms: Only for a periodic job, whose places describe a run starting now.
-        code, reason, hint: Set instead of the simulation's results if the submission would be rejected.
 
     Raises:
         JobError: An internal error occurred.
@@ -87,25 +78,26 @@ class _DryRun:
         self._preempted: dict[str, str] = {}
         """Preempted allocations of other jobs, mapped to their nodes."""
 
-    def run(self, command: SubmitJob, *, reveal: bool) -> dict[str, Any]:
+    def run(self, command: SubmitJob, *, reveal: bool) -> JobPlan:
         job, now_ms = job_id(command.job.workload.namespace, command.job.workload.job), command.time_ms
         record = self.state.store.jobs.get(job)
         before, spec = self._placed(job), None if record is None else record.spec
         submitted = submitted_spec(self.state.store, record, command.job)
-        infeasible = check_feasible(self.state, command.job)
+        index, infeasible = self.state.index, check_feasible(self.state, command.job)
         result = self._apply(command) if infeasible is None else _rejected(job, infeasible)
         assert isinstance(result, JobResult), "a submission returns a JobResult"
-        summary: dict[str, Any] = {
-            "job": job,
-            "outcome": result.outcome,
-            "version": result.version,
-            "code": result.code,
-            "changes": [] if spec is None else diff_jobs(spec, submitted, reveal=reveal),
-        }
+        plan = JobPlan(
+            index=index,
+            job=job,
+            outcome=result.outcome,
+            version=result.version,
+            code=result.code,
+            changes=[] if spec is None else diff_jobs(spec, submitted, reveal=reveal),
+        )
         if result.code:
-            return summary | {"reason": result.message, "hint": result.hint}
+            return replace(plan, reason=result.message, hint=result.hint)
         if command.job.cron != NO_CRON:  # simulate one run
-            summary["next_run_ms"] = next_ms(command.job.cron, now_ms)
+            plan = replace(plan, next_run_ms=next_ms(command.job.cron, now_ms))
             # Only a time after the schedule's cursor is due, and a new schedule has its cursor at `now_ms`.
             due_ms = max(now_ms, self.state.store.jobs.by_id[job].status.cursor_ms + 1)
             self._apply(StartRuns((Run(job, result.version, due_ms),), now_ms))
@@ -114,15 +106,17 @@ class _DryRun:
         record = store.jobs.by_id[job]
         stops = [(name, node) for name, (node, epoch) in before.items() if after.get(name) != (node, epoch)]
         stops += self._preempted.items()
-        return summary | {
-            "steps": steps,
-            "truncated": truncated or len(stops) > REPORTS_MAX,
-            "stops": [_pair(name, node) for name, node in stops[:REPORTS_MAX]],
-            "places": [_pair(name, node) for name, (node, epoch) in after.items() if before.get(name) != (node, epoch)],
+        places = [(name, node) for name, (node, epoch) in after.items() if before.get(name) != (node, epoch)]
+        return replace(
+            plan,
+            steps=steps,
+            truncated=truncated or len(stops) > REPORTS_MAX,
+            stops=[AllocationOnNode(name, node) for name, node in stops[:REPORTS_MAX]],
+            places=[AllocationOnNode(name, node) for name, node in places],
+            waiting=len(record.pending),
+            reason=why_not_placed(self.state, job, now_ms, self._absent),
             **feature_fields(store, record),
-            "waiting": len(record.pending),
-            "reason": why_not_placed(self.state, job, now_ms, self._absent),
-        }
+        )
 
     def _simulate(self, job: str, now_ms: int, ready_ms: int) -> tuple[int, bool]:
         """Simulate nodes and rollouts until nothing changes.
@@ -223,11 +217,6 @@ class _DryRun:
         return found
 
 
-def _rejected(job: str, infeasible: dict[str, Any]) -> JobResult:
+def _rejected(job: str, error: NeverFits) -> JobResult:
     """Build the result of a submission that no node could ever run."""
-    error = NeverFits.because(job, infeasible)
     return JobResult(index=0, job=job, code=error.code, message=error.message, hint=error.hint)
-
-
-def _pair(allocation: str, node: str) -> dict[str, str]:
-    return {"allocation": allocation, "node": node}

@@ -3,25 +3,24 @@
 from __future__ import annotations
 
 from hashlib import blake2b
-from typing import Any
+
+from msgspec.structs import replace
 
 from scheduler.jobspec.diff import diff_jobs
 from scheduler.model.provisional import MergeDecision
+from scheduler.model.responses.jobs import MergeRecord
 from scheduler.model.types import ResolvedJob
 from scheduler.state.apply.pinning import without_pins
 from scheduler.state.store import StateStore
 
 
-def merge_history(store: StateStore, job: str) -> list[dict[str, Any]]:
-    """Describe a job's merge decisions, newest first: ``{index, time_ms, replica, subject, decision, reason}``.
-
-    An edit that lost also has the ID `edit` by which it can be recovered, and the `changes` that this would make.
-    """
+def merge_history(store: StateStore, job: str) -> list[MergeRecord]:
+    """Describe a job's merge decisions, newest first."""
     vector = store.merges.vectors.get(job)
     return [_describe(store, job, each) for each in reversed(vector.decisions)] if vector else []
 
 
-def lost_edit(store: StateStore, job: str) -> dict[str, Any] | None:
+def lost_edit(store: StateStore, job: str) -> MergeRecord | None:
     """Describe the newest edit that a merge did not apply, unless the job has been edited since or already matches."""
     vector = store.merges.vectors.get(job)
     if vector is None:
@@ -52,10 +51,12 @@ def _running_spec(store: StateStore, job: str) -> ResolvedJob | None:
     return None if record is None or record.stopped else without_pins(record.spec)
 
 
-def _describe(store: StateStore, job: str, decision: MergeDecision) -> dict[str, Any]:
-    described = {name: getattr(decision, name) for name in decision.__struct_fields__ if name != "spec"}
-    if decision.spec is not None and without_pins(decision.spec) != _running_spec(store, job):
-        record = store.jobs.get(job)
-        changes = diff_jobs(record.spec, without_pins(decision.spec)) if record else []
-        described |= {"edit": _edit_id(decision), "changes": changes}
-    return described
+def _describe(store: StateStore, job: str, decision: MergeDecision) -> MergeRecord:
+    described = MergeRecord(
+        decision.index, decision.time_ms, decision.replica, decision.subject, decision.decision, decision.reason
+    )
+    if decision.spec is None or without_pins(decision.spec) == _running_spec(store, job):
+        return described
+    record = store.jobs.get(job)
+    changes = diff_jobs(record.spec, without_pins(decision.spec)) if record else []
+    return replace(described, edit=_edit_id(decision), changes=changes)

@@ -9,10 +9,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from operator import le
-from typing import Any, Final
+from typing import Final
 
 import numpy as np
-from msgspec.structs import replace
+from msgspec import to_builtins
+from msgspec.structs import asdict, replace
 
 from scheduler.engine import constraints, filters, profiles, scores
 from scheduler.engine.filters import FITS, Verdicts
@@ -22,6 +23,7 @@ from scheduler.engine.rules.domain_counts import combined_mask
 from scheduler.engine.rules.resources import format_port
 from scheduler.engine.rules.selectors import Int64s, Mask
 from scheduler.engine.selection import preference_scores
+from scheduler.errors import NeverFits
 from scheduler.explain.reasons import (
     TAINT_REMEDIES,
     blocking_quota,
@@ -35,6 +37,14 @@ from scheduler.explain.reasons import (
 from scheduler.jobspec.affinity import RESERVED_PREFIX
 from scheduler.model import drivers
 from scheduler.model.resources import RESOURCES, STORAGE, requests_of
+from scheduler.model.responses.explain import (
+    DriverChoice,
+    DriverScore,
+    Explanation,
+    NearestNode,
+    NodeScore,
+    NodeVerdict,
+)
 from scheduler.model.types import ALL_POOLS, NodeTerm, ResolvedJob, format_taint, job_id
 from scheduler.model.units import format_cpu, format_memory
 from scheduler.planner import gang
@@ -67,24 +77,8 @@ _COST_UNFIXABLE: Final = 4 * _PPM
 """The cost of a failure that no change to the node can fix, such as pod affinity or a reserved label."""
 
 
-def explain(state: ClusterState, job: str, now_ms: int, absent: Sequence[str] = ()) -> dict[str, Any] | None:
+def explain(state: ClusterState, job: str, now_ms: int, absent: Sequence[str] = ()) -> Explanation | None:
     """Explain one job (``namespace/name``), or return None if it does not exist.
-
-    Returns:
-        job, state, priority, profile: The job and its scheduling profile.
-        allocation: The allocation that is explained, or None.
-        placed: Whether no allocation is pending.
-        reason: A one-line summary.
-        counts: Allocations by state, and nodes by first failing filter.
-        nodes: [{node, filter, need, have}], where a filter of None means that the node fits. It has at most
-            `NODES_SHOWN` nodes, preferably ones that do not fit. So has `scores`.
-        nearest: {node, change} or None.
-        quota: {namespace, lacks, reason, change} if a quota blocks the job.
-        scores: [{node, score, of, parts, values?, failure_penalty?}] for the nodes that fit, best first. `values` has
-            the figure behind each feature's score, as text.
-        replaced: [{allocation, from, to, why}].
-        drivers: For ``runtimeClassName: auto``, {node, security_weight, chosen, table}. The table has
-            [{driver, isolation, security, start_ms, memory_kib, performance, score, excluded}].
 
     Raises:
         JobError: An internal error occurred.
@@ -107,27 +101,29 @@ def quarantine_reason(job: JobRecord) -> str:
     return f"job {job.id} is quarantined: {job.quarantine}; resubmit it to retry, or run `skerry stop {job.id}`"
 
 
-def reason_only(state: ClusterState, record: JobRecord, why: str) -> dict[str, Any]:
+def reason_only(state: ClusterState, record: JobRecord, why: str) -> Explanation:
     """Return the result of `explain` for a job whose filters and scores cannot be evaluated."""
     allocation_counts = views.counts(state.store, record)
-    return {
-        "job": record.id,
-        "state": state_of(state.store, record, allocation_counts),
-        "allocation": None,
-        "priority": record.spec.priority,
-        "placed": False,
-        "reason": why,
-        "counts": allocation_counts,
-        "nodes": [],
-        "nearest": None,
-        "quota": None,
-        "profile": profiles.profile_name(state.store.profiles.selected, record.spec.profile, record.namespace),
-        "scores": [],
-        "replaced": [],
-    }
+    return Explanation(
+        index=state.index,
+        job=record.id,
+        state=state_of(state.store, record, allocation_counts),
+        allocation=None,
+        priority=record.spec.priority,
+        placed=False,
+        reason=why,
+        counts=asdict(allocation_counts),
+        nodes=[],
+        nearest=None,
+        quota=None,
+        profile=profiles.profile_name(state.store.profiles.selected, record.spec.profile, record.namespace),
+        profile_reason="",
+        scores=[],
+        replaced=[],
+    )
 
 
-def _explain(state: ClusterState, record: JobRecord, now_ms: int, absent: Sequence[str]) -> dict[str, Any]:
+def _explain(state: ClusterState, record: JobRecord, now_ms: int, absent: Sequence[str]) -> Explanation:
     ordinal = _ordinal_to_explain(record)
     row = -1 if ordinal is None else record.newest_row(ordinal)
     request = request_for(record, state.store.nodes.capacities.resources, ordinal or 0)
@@ -160,14 +156,14 @@ def _build_explanation(
     view: ClusterView,
     request: PlacementRequest,
     now_ms: int,
-) -> dict[str, Any]:
+) -> Explanation:
     row = -1 if ordinal is None else record.newest_row(ordinal)
     verdicts = filters.verdicts(view, request, view.used)
     if record.is_system:
         verdicts[list(record.per_node)] = FITS
         slot = record.status.nodes[ordinal] if ordinal is not None and ordinal in record.pending else None
         changes = [] if slot is None else _changes(state, view, request, slot, if_empty=False)
-        nearest = {"node": view.names[slot], "change": "; ".join(changes)} if slot is not None and changes else None
+        nearest = NearestNode(view.names[slot], "; ".join(changes)) if slot is not None and changes else None
     else:
         nearest = None if state.store.is_live(row) or (verdicts == FITS).any() else _nearest(state, view, request)
     node_counts = _node_counts(state, verdicts, request)
@@ -182,24 +178,25 @@ def _build_explanation(
     allocation_counts = views.counts(state.store, record)
     scores = [] if record.is_system else _scores(state, view, request, verdicts, penalties)
     best = scores[0] if scores else nearest
-    return {
-        **_driver_choice(state, record, row, best["node"] if best else None),
-        "job": record.id,
-        "state": state_of(state.store, record, allocation_counts),
-        "allocation": None if ordinal is None else record.allocation(ordinal),
-        "priority": record.spec.priority,
-        "placed": not len(record.pending) and not record.stopped,
-        "reason": reason(state, record, row, node_counts, nearest, now_ms, blocking_budgets, gang_capacity)
+    return Explanation(
+        index=state.index,
+        job=record.id,
+        state=state_of(state.store, record, allocation_counts),
+        allocation=None if ordinal is None else record.allocation(ordinal),
+        priority=record.spec.priority,
+        placed=not len(record.pending) and not record.stopped,
+        reason=reason(state, record, row, node_counts, nearest, now_ms, blocking_budgets, gang_capacity)
         + feature_notes(state.store, record),
-        "counts": {**allocation_counts, **node_counts},
-        "nodes": _nodes(state, view, request, verdicts),
-        "nearest": nearest,
-        "quota": blocking_quota(state, record),
-        "profile": profiles.profile_of(view, request).name,
-        "profile_reason": _profile_reason(state, record),
-        "scores": scores,
-        "replaced": replacements(state.store, record),
-    }
+        counts=asdict(allocation_counts) | node_counts,
+        nodes=_nodes(state, view, request, verdicts),
+        nearest=nearest,
+        quota=blocking_quota(state, record),
+        profile=profiles.profile_of(view, request).name,
+        profile_reason=_profile_reason(state, record),
+        scores=scores,
+        replaced=replacements(state.store, record),
+        drivers=_driver_choice(state, record, row, best.node if best else None),
+    )
 
 
 def _profile_reason(state: ClusterState, record: JobRecord) -> str:
@@ -208,34 +205,33 @@ def _profile_reason(state: ClusterState, record: JobRecord) -> str:
     return "" if record.spec.profile or record.namespace in table.selected else table.reason
 
 
-def _driver_choice(state: ClusterState, record: JobRecord, row: int, best: str | None) -> dict[str, Any]:
+def _driver_choice(state: ClusterState, record: JobRecord, row: int, best: str | None) -> DriverChoice | None:
     """Score the drivers of an ``auto`` job on the node of its live attempt, or else on the `best` node."""
     store, task, rules = state.store, record.spec.workload.task, record.spec.rules
     is_live = store.is_live(row)
     # The nearest node is that of the job's volume, even if it was removed.
     entry = store.nodes.entries[store.attempts.node[row]] if is_live else store.nodes.entry(best or "")
     if not rules.drivers or entry is None:
-        return {}
+        return None
     labels, rows = entry.all_labels(), []
     offered = drivers.node_drivers(labels)
     for name, excluded in rules.drivers:
         cost, why = drivers.measurement_of(name, labels), excluded or ("" if name in offered else "not on this node")
         rows.append(
-            {
-                "driver": name,
-                "isolation": drivers.DRIVERS[name].isolation,
-                "security": drivers.DRIVERS[name].security,
-                "start_ms": cost and cost.start_ms,
-                "memory_kib": cost and cost.memory_kib,
-                "excluded": why,
-                "performance": round(drivers.performance(name, labels), 3) if name in offered else None,
-                "score": None if why else round(drivers.utility(name, task, labels), 3),
-            }
+            DriverScore(
+                driver=name,
+                isolation=drivers.DRIVERS[name].isolation,
+                security=drivers.DRIVERS[name].security,
+                start_ms=cost.start_ms if cost else None,
+                memory_kib=cost.memory_kib if cost else None,
+                excluded=why,
+                performance=round(drivers.performance(name, labels), 3) if name in offered else None,
+                score=None if why else round(drivers.utility(name, task, labels), 3),
+            )
         )
     chosen = drivers.choose(task, rules.allowed_drivers(), labels, record.spec.pins.driver)
     chosen = (store.attempts.drivers.get(row) or drivers.PROCESS) if is_live else chosen if chosen in offered else ""
-    choice = {"node": entry.node, "security_weight": drivers.security_weight(task), "chosen": chosen, "table": rows}
-    return {"drivers": choice}
+    return DriverChoice(entry.node, drivers.security_weight(task), chosen, rows)
 
 
 def is_held_back(job: JobRecord) -> bool:
@@ -249,15 +245,15 @@ def why_not_placed(state: ClusterState, job: str, now_ms: int, absent: Sequence[
     if record is None or not (len(record.pending) or is_held_back(record) or describe_unknown(state, record)):
         return ""
     explanation = explain(state, job, now_ms, absent)
-    return "" if explanation is None else str(explanation["reason"])
+    return "" if explanation is None else explanation.reason
 
 
-def check_feasible(state: ClusterState, job: ResolvedJob) -> dict[str, Any] | None:
+def check_feasible(state: ClusterState, job: ResolvedJob) -> NeverFits | None:
     """Check whether any node could hold one allocation of the job if that node were empty.
 
     Returns:
-        None if one could, or if the cluster or the job's pool has no nodes yet. Otherwise reason, counts, nodes and
-        nearest as in `explain`, based on total capacity.
+        None if one could, or if the cluster or the job's pool has no nodes yet. Otherwise the error with which to
+        reject the job. Its details are counts, nodes and nearest as in `Explanation`, based on total capacity.
     """
     nodes = state.store.nodes
     need, capacities = nodes.vector(requests_of(job)), nodes.capacities
@@ -297,12 +293,13 @@ def check_feasible(state: ClusterState, job: ResolvedJob) -> dict[str, Any] | No
     if (verdicts == FITS).any():
         return None
     nearest, node_counts = _nearest(state, view, request, if_empty=True), _node_counts(state, verdicts, request)
-    return {
-        "reason": f"no node could ever hold it, even empty: {describe_failures(node_counts)}",
-        "counts": node_counts,
-        "nodes": _nodes(state, view, request, verdicts),
-        "nearest": nearest,
-    }
+    return NeverFits(
+        f"{name} can never run: no node could ever hold it, even empty: {describe_failures(node_counts)}",
+        hint=f"nearest is node {nearest.node}: {nearest.change}" if nearest else "add a larger node",
+        counts=node_counts,
+        nodes=to_builtins(_nodes(state, view, request, verdicts)),
+        nearest=to_builtins(nearest),
+    )
 
 
 def has_no_nodes_yet(state: ClusterState, pool: str) -> bool:
@@ -373,22 +370,20 @@ def _gang_capacity_if_empty(state: ClusterState, view: ClusterView, request: Pla
     return _gang_capacity(empty, request, filters.verdicts(empty, request, nothing))
 
 
-def _nodes(
-    state: ClusterState, view: ClusterView, request: PlacementRequest, verdicts: Verdicts
-) -> list[dict[str, Any]]:
-    listed: list[dict[str, Any]] = []
+def _nodes(state: ClusterState, view: ClusterView, request: PlacementRequest, verdicts: Verdicts) -> list[NodeVerdict]:
+    listed = []
     names, slots = filters.filter_names(request), state.store.nodes.slot_of
     known = np.fromiter(slots.values(), dtype=np.int64)
     shown = known[np.argsort(verdicts[known] == FITS, kind="stable")[:NODES_SHOWN]].tolist()
     for slot in sorted(shown, key=view.names.__getitem__):
         verdict = int(verdicts[slot])
         if verdict == FITS:
-            listed.append({"node": view.names[slot], "filter": None, "need": None, "have": None})
+            listed.append(NodeVerdict(view.names[slot], filter=None, need=None, have=None))
         else:
             need, have = filters.need_and_have(view, request, slot, verdict)
             if names[verdict] == "node-ready":
                 have = _unschedulable_reason(state.store.nodes.entries[slot])
-            listed.append({"node": view.names[slot], "filter": names[verdict], "need": need, "have": have})
+            listed.append(NodeVerdict(view.names[slot], filter=names[verdict], need=need, have=have))
     return listed
 
 
@@ -400,7 +395,7 @@ def _unschedulable_reason(entry: Registration) -> str:
 
 def _scores(
     state: ClusterState, view: ClusterView, request: PlacementRequest, verdicts: Verdicts, penalties: Mapping[int, int]
-) -> list[dict[str, Any]]:
+) -> list[NodeScore]:
     preferred = preference_scores(view, request, verdicts == FITS)
     divisor = profiles.profile_of(view, request).divisor(len(preferred))
     total = profiles.totals(view, request, view.used, preferred) // divisor
@@ -419,21 +414,21 @@ def _scores(
             descriptions = (feature.explain_load_score(request.pool, score) for feature in state.store.features)
             measured.setdefault(slot, {})["measured-load"] = "".join(descriptions)
     return [
-        {
-            "node": view.names[slot],
-            "score": int(total[slot]),
-            "of": scores.UNIT,
-            "parts": {name: int(values[slot]) for name, values in parts.items()},
-            **({"values": measured[slot]} if measured else {}),
-            **({"failure_penalty": penalties[slot]} if slot in penalties else {}),
-        }
+        NodeScore(
+            node=view.names[slot],
+            score=int(total[slot]),
+            of=scores.UNIT,
+            parts={name: int(values[slot]) for name, values in parts.items()},
+            values=measured.get(slot, {}),
+            failure_penalty=penalties.get(slot),
+        )
         for slot in order[:NODES_SHOWN]
     ]
 
 
 def _nearest(
     state: ClusterState, view: ClusterView, request: PlacementRequest, *, if_empty: bool = False
-) -> dict[str, Any] | None:
+) -> NearestNode | None:
     """Return the node that comes closest to fitting, and the changes that would make it fit."""
     known = list(state.store.nodes.slot_of.values())
     rule = request.volumes
@@ -442,15 +437,15 @@ def _nearest(
         pinned = state.store.nodes.slot_of.get(rule.node)
         gone = ["that node was removed: register it again, or remove the volume"]
         changes = gone if pinned is None else _changes(state, view, request, pinned, if_empty=if_empty)
-        return {"node": rule.node, "change": "; ".join((first, *changes))}
+        return NearestNode(rule.node, "; ".join((first, *changes)))
     if not known:
         return None
     if rule is not None and rule.conflict:
-        return {"node": view.names[known[0]], "change": rule.conflict}
+        return NearestNode(view.names[known[0]], rule.conflict)
     gpu_penalty = np.where(_gpus_enough(state, view, request), 0, _COST_UNFIXABLE)
     slot = known[int(np.argmin((_distance(view, request) + gpu_penalty)[known]))]
     changes = _changes(state, view, request, slot, if_empty=if_empty)
-    return {"node": view.names[slot], "change": "; ".join(changes)}
+    return NearestNode(view.names[slot], "; ".join(changes))
 
 
 def _enable_driver(node: str, driver: str, label: str) -> str:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from operator import le
-from typing import Any, Final
+from typing import Final
 
 import numpy as np
 
@@ -11,8 +11,9 @@ from scheduler.engine import filters
 from scheduler.engine.constraints import has_workload_rules
 from scheduler.engine.filters import FITS, Verdicts
 from scheduler.engine.inputs import ClusterView, PlacementRequest
+from scheduler.model.lifecycle import Phase
 from scheduler.model.resources import RESOURCES
-from scheduler.model.rollout import Phase
+from scheduler.model.responses.explain import BlockingQuota, NearestNode, Replacement
 from scheduler.model.types import DISK_PRESSURE, LEAVING, NO_CRON, Exit, ExitReason, RestartPolicy
 from scheduler.model.units import format_duration, format_time
 from scheduler.planner.preemption import passing_without
@@ -42,7 +43,7 @@ def reason(
     job: JobRecord,
     row: int,
     nodes: dict[str, int],
-    nearest: dict[str, Any] | None,
+    nearest: NearestNode | None,
     now_ms: int,
     blocking_budgets: str = "",
     gang_capacity: tuple[int, int] = (0, 0),
@@ -76,16 +77,15 @@ def reason(
         return f"no node is eligible: {describe_failures(nodes)}"
     if not len(job.pending):
         attempts = "1 attempt is" if job.live == 1 else f"{job.live} attempts are"
-        placed = "" if job.live == counts["running"] else f", {attempts} placed"
-        unready = f", {counts['ready']} ready" if counts["ready"] < counts["running"] else ""
-        failure = _probe_failure(store, job) if job.live > counts["ready"] else ""
-        live = f"{counts['running']} of {job.desired} allocations run{unready}{placed}{failure}{notes}"
-        ended = ", ".join(
-            f"{counts[name]} {name}" for name in ("complete", "failed", "lost", "stopped") if counts[name]
-        )
-        stopping = "; stopping allocations are placed again once their exit is reported" if counts["stopping"] else ""
+        placed = "" if job.live == counts.running else f", {attempts} placed"
+        unready = f", {counts.ready} ready" if counts.ready < counts.running else ""
+        failure = _probe_failure(store, job) if job.live > counts.ready else ""
+        live = f"{counts.running} of {job.desired} allocations run{unready}{placed}{failure}{notes}"
+        endings = {"complete": counts.complete, "failed": counts.failed, "lost": counts.lost, "stopped": counts.stopped}
+        ended = ", ".join(f"{count} {name}" for name, count in endings.items() if count)
+        stopping = "; stopping allocations are placed again once their exit is reported" if counts.stopping else ""
         past = f"; ended: {ended}" if ended else ""
-        missing = store.objects.missing(job.spec) if counts["placed"] else ()
+        missing = store.objects.missing(job.spec) if counts.placed else ()
         live += "".join(f"; {why}" for why in missing)
         return f"{_schedule_note(state, job)}{live}{past}{stopping}{_last_exit(state, row)}"
     wanted = job.desired + job.status.surge
@@ -95,8 +95,8 @@ def reason(
     # A backoff that has ended stays in the queue until this replica plans, which it does not while it has no nodes.
     if not job.pending.ready_count() and (due_ms := job.pending.next_due_ms() or 0) > now_ms:
         wait_s = (due_ms - now_ms) / 1000
-        backoff_note = f"{counts['backing_off']} of {wanted} allocations back off, the next for {wait_s:.1f} s more"
-        removed = f"; {nearest['change']}" if nearest and nearest["node"] not in store.nodes.slot_of else ""
+        backoff_note = f"{counts.backing_off} of {wanted} allocations back off, the next for {wait_s:.1f} s more"
+        removed = f"; {nearest.change}" if nearest and nearest.node not in store.nodes.slot_of else ""
         return f"{backoff_note}{_last_exit(state, row)}{removed}"
     fitting = nodes["fit"]
     reserved = _reservation_note(state, job, now_ms) + _booking_note(store, job, now_ms)
@@ -106,7 +106,7 @@ def reason(
     if leaving := _preemption_note(state, job):
         return f"{waiting}; {leaving}"
     if reached := blocking_quota(state, job):
-        return f"{waiting}; {reached['reason']}; {reached['change']}"
+        return f"{waiting}; {reached.reason}; {reached.change}"
     if full := _without_addresses(store, job):
         waiting += f"; the subnet has too few free addresses on {_format_nodes([store.nodes.names[at] for at in full])}"
         if not nearest:
@@ -120,7 +120,7 @@ def reason(
         if not nearest:
             return f"{waiting}: add nodes with other addresses, or declare fewer ports"
     if job.is_system:
-        first = f"the first needs {nearest['node']}: {nearest['change']}" if nearest else "the next plan places one"
+        first = f"the first needs {nearest.node}: {nearest.change}" if nearest else "the next plan places one"
         return f"{waiting}; {first}{held}"
     if job.spec.gang and store.has_stopping_member(job):
         return f"{waiting}, all or none; they are placed together with the members that are still stopping"
@@ -142,14 +142,14 @@ def reason(
         return f"{one}, and together for all, {then}"
     if fitting:
         return f"{waiting}; {fitting} of {nodes['nodes']} nodes fit, so the next plan places one"
-    near = f"; nearest is {nearest['node']}: {nearest['change']}" if nearest else ""
+    near = f"; nearest is {nearest.node}: {nearest.change}" if nearest else ""
     return (
         f"{waiting}; 0 of {nodes['nodes']} nodes fit: "
         f"{describe_failures(nodes)}{near}{held}{_no_fit_notes(state, job, now_ms)}"
     )
 
 
-def blocking_quota(state: ClusterState, job: JobRecord) -> dict[str, Any] | None:
+def blocking_quota(state: ClusterState, job: JobRecord) -> BlockingQuota | None:
     """Return the quota that blocks the next allocation, or all pending members of a gang, if any."""
     count = job.pending.ready_count() if job.spec.gang else min(1, job.pending.ready_count())
     return over_quota(state.store.namespaces, job.namespace, job.usage, count) if count else None
@@ -333,11 +333,11 @@ def describe_failures(nodes: dict[str, int]) -> str:
     return listed or "no node is registered"
 
 
-def replacements(store: StateStore, job: JobRecord) -> list[dict[str, Any]]:
+def replacements(store: StateStore, job: JobRecord) -> list[Replacement]:
     """List the most recently replaced or stopping allocations, newest first.
 
-    Each item has the keys allocation, from, to (None until it is placed again) and why. Stop causes are not part of
-    snapshots, so a replica that learned of a stop from a snapshot reports its log index instead.
+    Stop causes are not part of snapshots, so a replica that learned of a stop from a snapshot reports its log index
+    instead.
     """
     attempts, rows = store.attempts, job.replica_rows
     rows = rows[rows != NONE]
@@ -353,14 +353,7 @@ def replacements(store: StateStore, job: JobRecord) -> list[dict[str, Any]]:
             continue  # ignore attempts from earlier runs of a periodic job
         source = store.nodes.names[attempts.node[old]]
         target = None if new == NONE else store.nodes.names[attempts.node[new]]
-        items.append(
-            {
-                "allocation": store.allocation_of(row),
-                "from": source,
-                "to": target,
-                "why": _replacement_reason(store, old, new),
-            }
-        )
+        items.append(Replacement(store.allocation_of(row), source, target, _replacement_reason(store, old, new)))
     return items
 
 

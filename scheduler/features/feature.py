@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 
 from msgspec import Struct
 
@@ -11,6 +11,7 @@ from cluster.telemetry.log import Logger
 from cluster.telemetry.metrics import Metrics
 from scheduler.api.services import Services
 from scheduler.controllers.leader import Controller
+from scheduler.model.responses.explain import Explanation
 from scheduler.protocols import Trace
 from scheduler.replication.proposals import Consensus
 from scheduler.replication.rpc import Replicas
@@ -63,9 +64,9 @@ class Feature:
         """Create the feature's tables and its hooks into apply. Forks and dry runs have stores of their own."""
         return FeatureState()
 
-    async def explanation_fields(self, job: JobRecord) -> Mapping[str, object]:
-        """Return the fields of a job's explanation that the replicated state alone cannot supply."""
-        return {}
+    async def complete_explanation(self, job: JobRecord, explanation: Explanation) -> Explanation:
+        """Return a job's explanation, with the fields added that the replicated state alone cannot supply."""
+        return explanation
 
     def routes(self, services: Services) -> list[Route]:
         """Return the feature's API routes."""

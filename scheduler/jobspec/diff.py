@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from scheduler.model.drivers import AUTO
 from scheduler.model.pins import ABSENT, Pins
 from scheduler.model.redaction import redacted
+from scheduler.model.responses.jobs import FieldChange
 from scheduler.model.types import ResolvedJob, Workload
 from scheduler.model.units import format_cpu, format_duration, format_gpu, format_memory, format_time
 
@@ -76,8 +77,8 @@ _FORMATTED: Final[dict[str, tuple[str, Callable[[Any], Any]]]] = {
 """Fields with another name or unit in the job file: (name, formatter)."""
 
 
-def diff_jobs(before: ResolvedJob, after: ResolvedJob, *, reveal: bool = False) -> list[dict[str, Any]]:
-    """Return ``{field, before, after}`` for each changed field, in declaration order.
+def diff_jobs(before: ResolvedJob, after: ResolvedJob, *, reveal: bool = False) -> list[FieldChange]:
+    """Return the changed fields, in declaration order.
 
     Unless `reveal` is set, a sensitive value that changed is listed, but hidden.
     """
@@ -85,7 +86,7 @@ def diff_jobs(before: ResolvedJob, after: ResolvedJob, *, reveal: bool = False) 
     return list(_diff("", before, after, *shown))
 
 
-def _diff(path: str, before: Any, after: Any, shown_before: Any, shown_after: Any) -> Iterator[dict[str, Any]]:
+def _diff(path: str, before: Any, after: Any, shown_before: Any, shown_after: Any) -> Iterator[FieldChange]:
     """Compare `before` with `after`, and describe the differences with the values to be shown in their place."""
     if before == after or path in ("proportions.", "drivers."):  # they follow from fields that are compared
         return
@@ -94,7 +95,7 @@ def _diff(path: str, before: Any, after: Any, shown_before: Any, shown_after: An
         return
     if isinstance(before, Workload):
         if (old := _ports(before)) != (new := _ports(after)):
-            yield {"field": "ports", "before": old, "after": new}
+            yield FieldChange("ports", old, new)
         before, after = (replace(each, ports=(), protocols=(), container_ports=()) for each in (before, after))
     values = before, after, shown_before, shown_after
     if isinstance(before, Struct) and type(before) is type(after):
@@ -107,15 +108,15 @@ def _diff(path: str, before: Any, after: Any, shown_before: Any, shown_after: An
     else:
         name, formatter = _FORMATTED.get(path.rstrip("."), ("", msgspec.to_builtins))
         field = name or _renamed(path.rstrip("."))
-        yield {"field": field, "before": formatter(shown_before), "after": formatter(shown_after)}
+        yield FieldChange(field, formatter(shown_before), formatter(shown_after))
 
 
-def _diff_pins(before: Pins, after: Pins) -> Iterator[dict[str, Any]]:
+def _diff_pins(before: Pins, after: Pins) -> Iterator[FieldChange]:
     """Compare what both revisions have pinned. A reference that only one of them has is a change of another field."""
     old, new = _pinned(before), _pinned(after)
     for field, (identity, shown) in new.items():
         if field in old and old[field][0] != identity:
-            yield {"field": field, "before": old[field][1], "after": shown}
+            yield FieldChange(field, old[field][1], shown)
 
 
 def _pinned(pins: Pins) -> dict[str, tuple[int | str, str]]:
@@ -130,7 +131,7 @@ def _pinned(pins: Pins) -> dict[str, tuple[int | str, str]]:
     return found
 
 
-def _ports(workload: Workload) -> list[dict[str, Any]]:
+def _ports(workload: Workload) -> list[dict[str, str | int]]:
     """Return the ports as a job file gives them, without defaults."""
     ports = msgspec.to_builtins(workload.port_mappings())
     return [{key: value for key, value in port.items() if value not in ("", 0, "TCP")} for port in ports]

@@ -130,6 +130,17 @@ def backoff_ms(streak: int) -> int:
     return min(BACKOFF_FIRST_MS << min(streak - 1, 16), BACKOFF_MAX_MS)
 
 
+class Phase(StrEnum):
+    """The phase of a rollout."""
+
+    DONE = "done"
+    ROLLING = "rolling"
+    CANARY = "canary"
+    """The canaries are ready, and the rest waits for promotion."""
+    STALLED = "stalled"
+    """No allocation became ready within the deadline. Nothing more is replaced until one does, or all are ready."""
+
+
 class JobState(StrEnum):
     """The overall state of a job, derived from its allocations."""
 

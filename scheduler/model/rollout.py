@@ -12,25 +12,14 @@ replaced. An allocation therefore never has two wanted attempts, and surge needs
 
 from __future__ import annotations
 
-from enum import StrEnum
 from typing import Final
 
 import numpy as np
 from msgspec import Struct
 from numpy.typing import NDArray
 
+from scheduler.model.lifecycle import Phase
 from scheduler.model.types import UpdatePolicy
-
-
-class Phase(StrEnum):
-    """The phase of a rollout."""
-
-    DONE = "done"
-    ROLLING = "rolling"
-    CANARY = "canary"
-    """The canaries are ready, and the rest waits for promotion."""
-    STALLED = "stalled"
-    """No allocation became ready within the deadline. Nothing more is replaced until one does, or all are ready."""
 
 
 class Fleet(Struct, frozen=True, eq=False):

@@ -436,11 +436,9 @@ def task_fields(task: Task) -> dict[str, Any]:
     return msgspec.json.decode(msgspec.json.encode(task), type=dict[str, Any])
 
 
-def shown_task_fields(task: Task, *, reveal: bool) -> dict[str, Any]:
-    """Return `task_fields` for a description of a job: without `env`, and redacted unless `reveal` is set."""
-    fields = task_fields(task if reveal else redacted(task))
-    fields.pop("env", None)
-    return fields
+def shown_task(task: Task, *, reveal: bool) -> Task:
+    """Return the task for a description of a job: without `env`, and redacted unless `reveal` is set."""
+    return msgspec.structs.replace(task if reveal else redacted(task), env={})
 
 
 def capability_name(text: str) -> str:

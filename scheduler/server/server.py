@@ -580,7 +580,7 @@ class Replica:
         usage = UsageFeed(self.replicas, self.state, self.sessions.heartbeats)
         features = self._add_features(usage)
         self.services = Services(
-            explainers=[feature.explanation_fields for feature in features],
+            explainers=[feature.complete_explanation for feature in features],
             catalog=self.sessions.publisher,
             node=self.node,
             state=self.state,

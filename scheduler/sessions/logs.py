@@ -14,6 +14,7 @@ from msgspec.structs import asdict, replace
 
 from raft.errors import Overloaded
 from scheduler.model.agent_protocol import LogsReply, LogsRequest
+from scheduler.model.responses.logs import Line
 from scheduler.sessions.relay import AgentRelay
 from skerry.base.errors import SkerryError
 
@@ -23,19 +24,6 @@ READERS_MAX = 256
 """Maximum number of concurrent log reads."""
 ALLOCATIONS_MAX = 64
 """Maximum number of allocations merged into one response."""
-
-
-class Line(Struct, frozen=True, omit_defaults=True):
-    """One log line of an allocation. `t` is in Unix seconds. See `LogLine` for the optional fields."""
-
-    t: float
-    allocation: str
-    stream: str
-    text: str
-    data: bytes = b""
-    skipped: int = 0
-    earliest: float | None = None
-    partial: bool = False
 
 
 class MergedLogs(Struct, frozen=True):

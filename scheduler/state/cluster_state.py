@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from typing import Any, Final, Self
+from typing import Final, Self
 
 from msgspec.structs import replace
 
@@ -19,6 +19,9 @@ from scheduler.engine.profiles import BUILT_IN
 from scheduler.model import commands
 from scheduler.model.agent_protocol import Assignment, StopOrder
 from scheduler.model.commands import Command
+from scheduler.model.lifecycle import JobState
+from scheduler.model.responses.allocations import Allocation
+from scheduler.model.responses.jobs import JobDetail, JobSummary, RevisionSummary, RolloutStatus
 from scheduler.model.responses.nodes import NodeResponse, NodeSummary
 from scheduler.model.types import ResolvedJob
 from scheduler.state import views
@@ -234,8 +237,8 @@ class ClusterState(ABC):
         record = self.store.jobs.get(job)
         return 0 if record is None else record.version
 
-    def job_state(self, job: str) -> str | None:
-        """Return the job's `JobState` value, or None if it does not exist."""
+    def job_state(self, job: str) -> JobState | None:
+        """Return the job's state, or None if it does not exist."""
         record = self.store.jobs.get(job)
         return None if record is None else views.state_of(self.store, record, views.counts(self.store, record))
 
@@ -243,7 +246,7 @@ class ClusterState(ABC):
         """Return the node's registration, if any."""
         return self.store.nodes.entry(node)
 
-    def jobs(self, namespace: str = "") -> Iterator[dict[str, Any]]:
+    def jobs(self, namespace: str = "") -> Iterator[JobSummary]:
         """Yield summaries of all jobs, or of one namespace's, by name.
 
         Each job is read when it is yielded. Jobs removed in the meantime are skipped.
@@ -253,21 +256,21 @@ class ClusterState(ABC):
             if (job := self.store.jobs.get(name)) is not None:
                 yield views.job_summary(self.store, job)
 
-    def job(self, job: str) -> dict[str, Any] | None:
+    def job(self, job: str) -> JobDetail | None:
         """Describe a job (``namespace/name``) with its allocations, or return None."""
         record = self.store.jobs.get(job)
         return None if record is None else views.job_detail(self.store, record)
 
-    def job_head(self, job: str, *, reveal: bool = False) -> dict[str, Any] | None:
+    def job_head(self, job: str, *, reveal: bool = False) -> JobDetail | None:
         """Describe a job without its allocations, or return None. `reveal` shows sensitive values."""
         record = self.store.jobs.get(job)
         return None if record is None else views.job_head(self.store, record, reveal=reveal)
 
-    def rollout(self, job: str, now_ms: int) -> dict[str, Any]:
+    def rollout(self, job: str, now_ms: int) -> RolloutStatus:
         """Describe the rollout of an existing job at `now_ms` (Unix milliseconds)."""
         return deployment.rollout_status(self.store, self.store.jobs.by_id[job], now_ms)
 
-    def history(self, job: str, *, reveal: bool = False) -> list[dict[str, Any]] | None:
+    def history(self, job: str, *, reveal: bool = False) -> list[RevisionSummary] | None:
         """Describe a job's revisions, newest first, or return None. `reveal` shows sensitive values."""
         record = self.store.jobs.get(job)
         return None if record is None else deployment.history(self.store, record, reveal=reveal)
@@ -281,7 +284,7 @@ class ClusterState(ABC):
         """Return the allocations of an existing job, or the first `limit`."""
         return views.AllocationListing(self.store, self.store.jobs.by_id[job], limit=limit)
 
-    def allocation(self, allocation: str) -> dict[str, Any] | None:
+    def allocation(self, allocation: str) -> Allocation | None:
         """Describe an allocation (``namespace/name.index``) by its newest attempt, or return None."""
         return views.allocation(self.store, allocation)
 

@@ -11,6 +11,7 @@ from typing import Any
 
 from scheduler.engine.inputs import Scorer
 from scheduler.engine.rules.resources import Amounts
+from scheduler.model.responses.jobs import JobHistory
 from scheduler.model.types import ResolvedJob
 from scheduler.state.moves import MovePolicy
 from scheduler.state.pages import Section
@@ -109,9 +110,9 @@ class FeatureState:
         """Return the feature's fields of a node's summary in the API."""
         return {}
 
-    def describe_history(self, job: JobRecord) -> Mapping[str, object]:
-        """Return the feature's fields of a job's history in the API."""
-        return {}
+    def complete_history(self, job: JobRecord, history: JobHistory) -> JobHistory:
+        """Return a job's history for the API, with the feature's fields added."""
+        return history
 
     def describe_scheduler(self) -> Mapping[str, object]:
         """Return the feature's fields of the scheduler's settings in the API."""

@@ -6,10 +6,11 @@ from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from ipaddress import IPv4Address
 from itertools import chain, islice, takewhile
-from typing import Any, Final
+from typing import Final
 
 import msgspec
 import numpy as np
+from msgspec.structs import asdict, astuple
 
 from scheduler.engine import constraints
 from scheduler.engine.inputs import ClusterView, PlacementRequest
@@ -25,6 +26,8 @@ from scheduler.model.limits import LIMITS
 from scheduler.model.migration import LiveDrain
 from scheduler.model.provisional import PROVISIONAL_BASE
 from scheduler.model.resources import amounts_of, capacity_fields, vector
+from scheduler.model.responses.allocations import Allocation, AllocationCounts, Attempt
+from scheduler.model.responses.jobs import DisruptionStatus, JobDetail, JobLimits, JobPort, JobRules, JobSummary
 from scheduler.model.responses.namespaces import LimitShare, NamespaceSummary
 from scheduler.model.responses.nodes import (
     DisplacedJob,
@@ -39,13 +42,14 @@ from scheduler.model.responses.nodes import (
     TiedAllocation,
 )
 from scheduler.model.responses.pools import PoolOvercommit, PoolSummary
-from scheduler.model.task import shown_task_fields
+from scheduler.model.task import shown_task
 from scheduler.model.types import (
     DEFAULT_POOL,
     NO_CRON,
     NO_RULES,
     POOL_LABEL,
     AllocationState,
+    PlacementRules,
     allocation_id,
     format_taint,
 )
@@ -201,21 +205,19 @@ class AllocationListing:
     def __len__(self) -> int:
         return len(self._ordinals)
 
-    def part(self, first: int, end: int) -> list[dict[str, Any]]:
+    def part(self, first: int, end: int) -> list[Allocation]:
         """Return the entries in ``[first, end)``, in order of their ordinals."""
         rows = self._rows[first:end]
         described = iter(describe_attempts(self._attempts, self._names, self._job, rows[rows != NONE]))
-        found = []
+        allocations = []
         for ordinal, row, waits in zip(
             self._ordinals[first:end].tolist(), rows.tolist(), self._waiting[first:end].tolist(), strict=True
         ):
-            one = next(described) if row != NONE else _unplaced(allocation_id(*self._job, ordinal))
-            one["waiting"] = waits
-            one["previous"] = self._older(row)
-            found.append(one)
-        return found
+            newest = next(described) if row != NONE else _unplaced(allocation_id(*self._job, ordinal))
+            allocations.append(Allocation(*astuple(newest), waiting=waits, previous=self._older(row)))
+        return allocations
 
-    def all(self) -> list[dict[str, Any]]:
+    def all(self) -> list[Allocation]:
         """Return all entries."""
         return self.part(0, len(self))
 
@@ -227,7 +229,7 @@ class AllocationListing:
         for first in range(0, len(self), LISTING_BATCH):
             yield msgspec.json.encode(self.part(first, first + LISTING_BATCH))[1:-1]
 
-    def _older(self, row: int) -> list[dict[str, Any]]:
+    def _older(self, row: int) -> list[Attempt]:
         older = [] if row == NONE else self._attempts.chain(self._attempts.previous(row))
         if not older:
             return []
@@ -236,46 +238,40 @@ class AllocationListing:
 
 def describe_attempts(
     attempts: AttemptTable, names: Sequence[str], job: tuple[str, str], rows: Int64s
-) -> list[dict[str, Any]]:
+) -> list[Attempt]:
     """Describe attempts of the job (namespace, name), in the order of `rows`. `names` are the node names."""
     columns = (attempts.ordinal, attempts.node, attempts.epoch, attempts.attempt, attempts.pid)
     values = zip(
         rows.tolist(), attempts.states(rows).tolist(), *(c.gather(rows).tolist() for c in columns), strict=True
     )
-    found = []
+    described = []
     for row, code, ordinal, slot, epoch, attempt, pid in values:
-        end = attempts.exits.get(row)
-        found.append(
-            {
-                "id": allocation_id(*job, ordinal),
-                "node": names[slot],
-                "epoch": epoch,
-                "attempt": attempt,
-                "state": STATES[code].value,
-                "pid": pid or None,
-                "cgroup": attempts.cgroups.get(row),
-                "exit": None if end is None else msgspec.to_builtins(end),
-                "ready": attempts.is_ready(row),
-                "restarts": attempts.restarts[row],
-                "placed_ms": attempts.placed_ms[row],
-            }
+        address, gpu_share = attempts.address[row], attempts.gpus.get(row)
+        described.append(
+            Attempt(
+                id=allocation_id(*job, ordinal),
+                node=names[slot],
+                epoch=epoch,
+                attempt=attempt,
+                state=_STATE_NAMES[code],
+                pid=pid or None,
+                cgroup=attempts.cgroups.get(row),
+                exit=attempts.exits.get(row),
+                ready=attempts.is_ready(row),
+                restarts=attempts.restarts[row],
+                placed_ms=attempts.placed_ms[row],
+                address=str(IPv4Address(address)) if address > 0 else "",
+                ports=attempts.mappings.get(row, ()),
+                probe_failure=attempts.probe_failures.get(row, ""),
+                driver=attempts.drivers.get(row, ""),
+                gpus=() if gpu_share is None else gpu_share.devices,
+                cpus=attempts.cpus.get(row, ()),
+            )
         )
-        if attempts.address[row] > 0:
-            found[-1]["address"] = str(IPv4Address(attempts.address[row]))
-        if ports := attempts.mappings.get(row):
-            found[-1]["ports"] = [msgspec.to_builtins(port) for port in ports]
-        if failure := attempts.probe_failures.get(row):
-            found[-1]["probe_failure"] = failure
-        if driver := attempts.drivers.get(row):
-            found[-1]["driver"] = driver
-        if (gpus := attempts.gpus.get(row)) is not None:
-            found[-1]["gpus"] = list(gpus.devices)
-        if cpus := attempts.cpus.get(row):
-            found[-1]["cpus"] = list(cpus)
-    return found
+    return described
 
 
-def allocation(store: StateStore, allocation: str) -> dict[str, Any] | None:
+def allocation(store: StateStore, allocation: str) -> Allocation | None:
     """Describe one allocation, or return None if it does not exist."""
     job, ordinal = store.locate(allocation)
     if job is None or (not job.wants(ordinal) and job.newest_row(ordinal) == NONE):
@@ -286,23 +282,23 @@ def allocation(store: StateStore, allocation: str) -> dict[str, Any] | None:
         store.attempts, store.nodes.names, (job.namespace, job.name), np.array(rows, dtype=np.int64)
     )
     newest = described[0] if described else _unplaced(allocation)
-    return {**newest, "waiting": ordinal in job.pending, "previous": described[1:]}
+    return Allocation(*astuple(newest), waiting=ordinal in job.pending, previous=described[1:])
 
 
-def _unplaced(allocation: str) -> dict[str, Any]:
-    return {
-        "id": allocation,
-        "node": None,
-        "epoch": 0,
-        "attempt": 0,
-        "state": "pending",
-        "pid": None,
-        "cgroup": None,
-        "exit": None,
-        "ready": False,
-        "restarts": 0,
-        "placed_ms": 0,
-    }
+def _unplaced(allocation: str) -> Attempt:
+    return Attempt(
+        id=allocation,
+        node=None,
+        epoch=0,
+        attempt=0,
+        state="pending",
+        pid=None,
+        cgroup=None,
+        exit=None,
+        ready=False,
+        restarts=0,
+        placed_ms=0,
+    )
 
 
 def cluster_view(store: StateStore, absent: Sequence[str], owner: str = "") -> ClusterView:
@@ -334,8 +330,8 @@ def cluster_view(store: StateStore, absent: Sequence[str], owner: str = "") -> C
     )
 
 
-def counts(store: StateStore, job: JobRecord) -> dict[str, int]:
-    """Count a job's allocations by state. `replicas` is the desired number. `ready` includes surge allocations."""
+def counts(store: StateStore, job: JobRecord) -> AllocationCounts:
+    """Count a job's allocations by state."""
     rows, states = job.replica_rows, store.attempts.table.columns["state"]
     if len(rows) <= _FEW:
         by_code = [0] * len(STATES)
@@ -346,8 +342,13 @@ def counts(store: StateStore, job: JobRecord) -> dict[str, int]:
         rows = rows[rows != NONE]
         codes = states.gather(rows) if len(rows) else np.zeros(0, dtype=np.int64)
         by_code = np.bincount(codes, minlength=len(STATES)).tolist()
-    found = dict(zip(_STATE_NAMES, by_code, strict=True)) | {"ready": _count_ready(store, job)}
-    return {"replicas": job.desired, "waiting": len(job.pending), "backing_off": job.pending.backing_off(), **found}
+    return AllocationCounts(
+        replicas=job.desired,
+        waiting=len(job.pending),
+        backing_off=job.pending.backing_off(),
+        ready=_count_ready(store, job),
+        **dict(zip(_STATE_NAMES, by_code, strict=True)),
+    )
 
 
 def _count_ready(store: StateStore, job: JobRecord) -> int:
@@ -356,35 +357,33 @@ def _count_ready(store: StateStore, job: JobRecord) -> int:
     return store.budgets.status(job).available
 
 
-def state_of(store: StateStore, job: JobRecord, state_counts: Mapping[str, int]) -> str:
-    """Return the job's `JobState` value. `state_counts` is the result of `counts`."""
+def state_of(store: StateStore, job: JobRecord, state_counts: AllocationCounts) -> JobState:
+    """Return the job's state. `state_counts` is the result of `counts`."""
     if job.quarantine:
-        return JobState.QUARANTINED.value
+        return JobState.QUARANTINED
     if job.status.awaited:
-        return JobState.PENDING.value
+        return JobState.PENDING
     complete, broken = _count_finished(store, job)
-    if job.gang_failed and not state_counts[AllocationState.STOPPING]:
+    if job.gang_failed and not state_counts.stopping:
         broken = job.replicas - complete
     return job_state(
         stopped=job.stopped,
         replicas=job.desired,
         live=count_unfinished(store, job),
-        running=state_counts[AllocationState.RUNNING],
-        waiting=state_counts["waiting"],
+        running=state_counts.running,
+        waiting=state_counts.waiting,
         complete=complete,
         broken=broken,
-        unknown=state_counts[AllocationState.UNKNOWN],
+        unknown=state_counts.unknown,
         exit_streak=_exit_streak(store, job, state_counts),
         batch=job.spec.workload.kind == "batch",
         periodic=job.spec.cron != NO_CRON,
-    ).value
+    )
 
 
-def _exit_streak(store: StateStore, job: JobRecord, state_counts: Mapping[str, int]) -> int:
+def _exit_streak(store: StateStore, job: JobRecord, state_counts: AllocationCounts) -> int:
     """Return the most consecutive exits of any allocation that exited by itself and is waiting to restart."""
-    if not state_counts["waiting"] or not (
-        state_counts[AllocationState.FAILED] or state_counts[AllocationState.COMPLETE] or job.status.surge
-    ):
+    if not state_counts.waiting or not (state_counts.failed or state_counts.complete or job.status.surge):
         return 0
     attempts = store.attempts
     rows = job.newest[np.fromiter(chain(job.pending.ready(), job.pending.in_backoff()), dtype=np.int64)]
@@ -436,68 +435,84 @@ def _count_finished(store: StateStore, job: JobRecord) -> tuple[int, int]:
     return complete, len(rows) - complete - live
 
 
-def job_summary(store: StateStore, job: JobRecord) -> dict[str, Any]:
+def job_summary(store: StateStore, job: JobRecord) -> JobSummary:
     """Summarize a job for lists."""
     state_counts = counts(store, job)
-    return {
-        "job": job.id,
-        "version": job.version,
-        "kind": job.spec.workload.kind,
-        "state": state_of(store, job, state_counts),
-        "replicas": job.desired,
-        "priority": job.spec.priority,
-        "pool": job.spec.pool,
-        "counts": state_counts,
-        "failures": _total(store, job, "failures"),
-        "restarts": _total(store, job, "restarts"),
-        "created_ms": job.status.created_ms,
-        "index": job.submitted_index,
-        **({"consistency": "available"} if job.spec.is_available else {}),
-        **({"quarantine": job.quarantine} if job.quarantine else {}),
-        **feature_fields(store, job),
-    }
+    summary = JobSummary(
+        job=job.id,
+        version=job.version,
+        kind=job.spec.workload.kind,
+        state=state_of(store, job, state_counts),
+        replicas=job.desired,
+        priority=job.spec.priority,
+        pool=job.spec.pool,
+        counts=state_counts,
+        failures=_total(store, job, "failures"),
+        restarts=_total(store, job, "restarts"),
+        created_ms=job.status.created_ms,
+        index=job.submitted_index,
+        consistency="available" if job.spec.is_available else None,
+        quarantine=job.quarantine,
+    )
+    return msgspec.structs.replace(summary, **feature_fields(store, job))
 
 
 def feature_fields(store: StateStore, job: JobRecord) -> Mapping[str, object]:
-    """Return the fields that features add to the description of a job."""
+    """Return the fields of `JobSummary` and `JobPlan` that features fill in."""
     return {name: value for feature in store.features for name, value in feature.describe_job(job).items()}
 
 
-def job_detail(store: StateStore, job: JobRecord) -> dict[str, Any]:
+def job_detail(store: StateStore, job: JobRecord) -> JobDetail:
     """Describe a job with its allocations, including surplus ones that are still live."""
-    return {**job_head(store, job), "allocations": AllocationListing(store, job).all()}
+    return msgspec.structs.replace(job_head(store, job), allocations=AllocationListing(store, job).all())
 
 
-def job_head(store: StateStore, job: JobRecord, *, reveal: bool = False) -> dict[str, Any]:
-    """Describe a job in full, without its allocations. Sensitive values are hidden unless `reveal` is set."""
-    workload = job.spec.workload
-    return {
-        **job_summary(store, job),
-        **shown_task_fields(workload.task, reveal=reveal),
-        "requests": capacity_fields(job.need) | ({"gpu_thousandths": gpu} if (gpu := job.spec.gpu_thousandths) else {}),
-        "limits": limits(job),
-        "nodeSelector": dict(job.spec.node_selector),
-        "tolerations": [msgspec.to_builtins(toleration) for toleration in job.spec.tolerations],
-        **_rules(job),
-        "ports": [
-            {**msgspec.to_builtins(port), "hostPort": port.host_port or None} for port in workload.port_mappings()
+def job_head(store: StateStore, job: JobRecord, *, reveal: bool = False) -> JobDetail:
+    """Describe a job without its allocations, and without the rollout and the reason, which depend on the time.
+
+    Sensitive values are hidden unless `reveal` is set.
+    """
+    spec, workload = job.spec, job.spec.workload
+    requests = capacity_fields(job.need)
+    if spec.gpu_thousandths:
+        requests["gpu_thousandths"] = spec.gpu_thousandths
+    has_rules, is_periodic = spec.rules != NO_RULES, spec.cron != NO_CRON
+    return JobDetail(
+        **asdict(job_summary(store, job)),
+        **asdict(shown_task(workload.task, reveal=reveal)),
+        requests=requests,
+        limits=JobLimits(workload.limits.cpu_millicores, workload.limits.memory_bytes, workload.limits.pids),
+        node_selector=dict(spec.node_selector),
+        tolerations=spec.tolerations,
+        labels=dict(spec.rules.labels) if has_rules else None,
+        rules=_rules(spec.rules) if has_rules else None,
+        placement=spec.rules.placement,
+        ports=[
+            JobPort(port.name, port.protocol, port.container_port, port.host_port or None)
+            for port in workload.port_mappings()
         ],
-        **({} if job.spec.ingress is None else {"ingress": msgspec.to_builtins(job.spec.ingress)}),
-        **({} if job.spec.egress is None else {"egress": msgspec.to_builtins(job.spec.egress)}),
-        **({"subdomain": workload.subdomain} if workload.subdomain else {}),
-        **({"address": address} if (address := _service_address(store, job)) else {}),
-        **({"depends_on": list(job.spec.depends_on)} if job.spec.depends_on else {}),
-        **({"autoscaling": msgspec.to_builtins(job.spec.autoscaling)} if job.spec.autoscaling else {}),
-        **({"estimate_ms": job.spec.estimate_ms} if job.spec.estimate_ms else {}),
-        "rolling": job.spec.update.is_rolling,
-        "ready_ms": job.spec.update.ready_ms,
-        "auto_rollback": job.spec.update.auto_rollback,
-        "restartPolicy": job.policy.value,
-        "backoffLimit": job.spec.backoff_limit,
-        **({"schedulerName": job.spec.profile} if job.spec.profile else {}),
-        **_schedule(job),
-        **_budget(store, job),
-    }
+        ingress=spec.ingress,
+        egress=spec.egress,
+        subdomain=workload.subdomain or None,
+        address=_service_address(store, job),
+        depends_on=spec.depends_on,
+        autoscaling=spec.autoscaling,
+        estimate_ms=spec.estimate_ms,
+        rolling=spec.update.is_rolling,
+        ready_ms=spec.update.ready_ms,
+        auto_rollback=spec.update.auto_rollback,
+        restart_policy=job.policy,
+        backoff_limit=spec.backoff_limit,
+        scheduler_name=spec.profile,
+        schedule=spec.cron.schedule,
+        time_zone=spec.cron.zone if is_periodic else "",
+        concurrency_policy=spec.cron.overlap if is_periodic else "",
+        last_run_ms=job.status.run_ms if is_periodic else None,
+        disruption_budget=_budget(store, job),
+        rollout=None,
+        reason="",
+        allocations=[],
+    )
 
 
 def _service_address(store: StateStore, job: JobRecord) -> str:
@@ -508,50 +523,23 @@ def _service_address(store: StateStore, job: JobRecord) -> str:
     )
 
 
-def _budget(store: StateStore, job: JobRecord) -> dict[str, Any]:
+def _budget(store: StateStore, job: JobRecord) -> DisruptionStatus | None:
     if not job.spec.available_min:
-        return {}
-    now = store.budgets.status(job)
-    return {"disruptionBudget": {"available": now.available, "needed": now.needed, "allowed": now.allowed}}
+        return None
+    status = store.budgets.status(job)
+    return DisruptionStatus(status.available, status.needed, status.allowed)
 
 
-def _schedule(job: JobRecord) -> dict[str, Any]:
-    """Describe a periodic job's schedule. `last_run_ms` is the last due time, even if skipped, or 0."""
-    cron = job.spec.cron
-    if cron == NO_CRON:
-        return {}
-    return {
-        "schedule": cron.schedule,
-        "timeZone": cron.zone,
-        "concurrencyPolicy": cron.overlap,
-        "last_run_ms": job.status.run_ms,
-    }
-
-
-def _rules(job: JobRecord) -> dict[str, Any]:
-    rules = job.spec.rules
-    if rules == NO_RULES:
-        return {}
-    return {
-        "labels": dict(rules.labels),
-        "rules": {
-            "nodeTerms": msgspec.to_builtins(rules.node_terms),
-            "nodePreferences": msgspec.to_builtins(rules.node_preferences),
-            **dict(
-                zip(
-                    ("near", "apart", "ratherNear", "ratherApart"), msgspec.to_builtins(rules.pod_affinity), strict=True
-                )
-            ),
-            "topologySpreadConstraints": msgspec.to_builtins(rules.spread),
-        },
-        **({"placement": msgspec.to_builtins(rules.placement)} if rules.placement else {}),
-    }
-
-
-def limits(job: JobRecord) -> dict[str, int]:
-    """Return a job's resource limits. 0 means no limit."""
-    bounds = job.spec.workload.limits
-    return {"cpu_millicores": bounds.cpu_millicores, "memory_bytes": bounds.memory_bytes, "pids": bounds.pids}
+def _rules(rules: PlacementRules) -> JobRules:
+    return JobRules(
+        node_terms=rules.node_terms,
+        node_preferences=rules.node_preferences,
+        near=rules.pod_affinity.required,
+        apart=rules.pod_affinity.required_anti,
+        rather_near=rules.pod_affinity.preferred,
+        rather_apart=rules.pod_affinity.preferred_anti,
+        topology_spread_constraints=rules.spread,
+    )
 
 
 def node(store: StateStore, slot: int) -> NodeSummary:
@@ -687,7 +675,7 @@ def _live_drain(store: StateStore, slot: int) -> LiveDrain | None:
     return LiveDrain(batch.id, batch.state, len(batch.waiting), batch.outcomes, batch.code, batch.error)
 
 
-def _attempt(store: StateStore, row: int) -> dict[str, Any]:
+def _attempt(store: StateStore, row: int) -> Attempt:
     job = store.job_of(row)
     (shown,) = describe_attempts(store.attempts, store.nodes.names, (job.namespace, job.name), np.array([row]))
     return shown

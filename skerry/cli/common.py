@@ -16,6 +16,10 @@ from msgspec import Struct
 from cluster.errors import ClearText
 from cluster.identity.tls import is_loopback
 from raft.errors import NoQuorum, NotLeader
+from scheduler.model.responses.allocations import Allocation, Attempt
+from scheduler.model.responses.jobs import JobDetail
+from scheduler.model.responses.provisional import ProvisionalRead
+from scheduler.model.types import Exit, PortMapping
 from skerry.base.errors import SkerryError
 from skerry.cli.output import echo, format_age, print_json, print_table, progress, watch
 from skerry.client.client import Client
@@ -177,7 +181,7 @@ def call(target: Target, action: Callable[[Client], Awaitable[T]]) -> T:
     return asyncio.run(run_action())
 
 
-def print_result(target: Target, response: dict[str, Any], text: str) -> int:
+def print_result(target: Target, response: Struct | dict[str, Any], text: str) -> int:
     """Print `response` as JSON if that was requested, or else `text`. Return the exit code for success."""
     if target.output == "json":
         print_json(response)
@@ -301,67 +305,70 @@ def print_findings(
         )
 
 
-def format_exit(exit_: dict[str, Any] | None) -> str:
+def format_exit(end: Exit | None) -> str:
     """Format an exit status, such as ``code 3``, ``signal 9 (oom)`` or ``unknown (lost)``."""
-    if not exit_:
+    if end is None:
         return "-"
-    if exit_.get("reason") in ("start-failed", "node-fault", "timeout", "evicted", "unhealthy"):
-        return f"{exit_['reason']}: {exit_.get('detail') or 'no reason was reported'}"
-    if not exit_.get("status_known"):
-        return f"unknown ({exit_.get('reason')})"
-    what = f"signal {exit_['signal']}" if exit_.get("signal") else f"code {exit_.get('code')}"
-    reason = exit_.get("reason")
-    if reason == "exited" and exit_.get("detail"):
-        return f"{what}: {exit_['detail']}"
-    return what if reason in ("exited", "signaled") else f"{what} ({reason})"
+    if end.reason in ("start-failed", "node-fault", "timeout", "evicted", "unhealthy"):
+        return f"{end.reason}: {end.detail or 'no reason was reported'}"
+    if not end.status_known:
+        return f"unknown ({end.reason})"
+    what = f"signal {end.signal}" if end.signal else f"code {end.code}"
+    if end.reason == "exited" and end.detail:
+        return f"{what}: {end.detail}"
+    return what if end.reason in ("exited", "signaled") else f"{what} ({end.reason})"
 
 
-def last_exit(allocation: dict[str, Any]) -> str:
-    """Describe the allocation's most recent exit, even if it has been restarted since."""
-    attempts = (allocation, *allocation.get("previous", ()))
-    return format_exit(next((attempt["exit"] for attempt in attempts if attempt.get("exit")), None))
+def last_exit(newest: Attempt) -> str:
+    """Describe an allocation's most recent exit, even if it has been restarted since."""
+    attempts = (newest, *newest.previous) if isinstance(newest, Allocation) else (newest,)
+    return format_exit(next((attempt.exit for attempt in attempts if attempt.exit), None))
 
 
-def _format_port(port: dict[str, Any]) -> str:
-    return f"{port['hostPort']}->{port['containerPort']}/{port['protocol']}"
+def _format_port(port: PortMapping) -> str:
+    return f"{port.host_port}->{port.container_port}/{port.protocol}"
 
 
-def format_state(item: dict[str, Any]) -> str:
+def format_state(state: str, *, provisional: bool) -> str:
     """Return the state of a job or allocation, with a mark if no quorum has confirmed it."""
-    return f"{item['state']} (provisional)" if item.get("provisional") else str(item["state"])
+    return f"{state} (provisional)" if provisional else state
 
 
-def note_provisional(response: dict[str, Any]) -> None:
+def note_provisional(response: ProvisionalRead | JobDetail) -> None:
     """Say so on standard error if a replica without a quorum answered a read."""
-    if response.get("provisional"):
+    if response.provisional:
         progress("provisional: a replica without a quorum answered, and shows only its own view of available jobs")
 
 
-def print_allocations(target: Target, allocations: Sequence[dict[str, Any]], hide: Collection[str] = ()) -> None:
-    """Print a table of the allocations' latest attempts. The age is that of the attempt."""
+def print_allocations(
+    target: Target, attempts: Sequence[Attempt], hide: Collection[str] = (), provisional_epoch: int | None = None
+) -> None:
+    """Print a table of the allocations' latest attempts. Those from `provisional_epoch` on are marked."""
     wide: tuple[str, ...] = ("attempt", "epoch", "pid")
     network = {"address": "address", "host ports": "ports"}
     columns = ("allocation", "node", "state", "ready", "restarts", "age", "driver", "last exit", *network, *wide)
     rows = [
         [
-            a["id"],
-            a["node"],
-            format_state(a),
-            "yes" if a["ready"] else "no",
-            a["restarts"],
-            format_age(a["placed_ms"]),
-            a.get("driver", a["node"] and "process"),
-            last_exit(a),
-            a.get("address"),
-            ", ".join(map(_format_port, a.get("ports", ()))),
-            a["attempt"],
-            a["epoch"],
-            a["pid"],
+            attempt.id,
+            attempt.node,
+            format_state(
+                attempt.state, provisional=provisional_epoch is not None and attempt.epoch >= provisional_epoch
+            ),
+            "yes" if attempt.ready else "no",
+            attempt.restarts,
+            format_age(attempt.placed_ms),
+            attempt.driver or (attempt.node and "process"),
+            last_exit(attempt),
+            attempt.address,
+            ", ".join(map(_format_port, attempt.ports)),
+            attempt.attempt,
+            attempt.epoch,
+            attempt.pid,
         ]
-        for a in allocations
+        for attempt in attempts
     ]
-    unused = [column for column, key in network.items() if not any(a.get(key) for a in allocations)]
-    if all(a.get("driver", "oci") == "oci" for a in allocations):
+    unused = [column for column, name in network.items() if not any(getattr(attempt, name) for attempt in attempts)]
+    if all(attempt.driver in ("", "oci") for attempt in attempts):
         wide += ("driver",)
     print_table(columns, rows, hide=(*hide, *unused, *target.unless_wide(*wide)))
 

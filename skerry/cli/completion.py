@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import Any
+from typing import TypeVar
 
 import click
 
 from skerry.base.errors import SkerryError
 from skerry.cli.common import call, find_target, namespaced_argument
 from skerry.client.client import Client
+
+T = TypeVar("T")
 
 NAMES_MAX = 1000
 TIMEOUT_S = 1.5
@@ -41,27 +43,26 @@ def complete_jobs(context: click.Context, parameter: click.Parameter, prefix: st
     """Complete job names. Jobs of the selected namespace are offered without it."""
     namespace = context.meta.get("namespace") or context.params.get("namespace") or ""
     start = prefix if "/" in prefix else f"{namespace}/{prefix}" if namespace else ""
-    jobs = _fetch(context, lambda client: client.jobs.list(namespace=namespace, prefix=start, limit=NAMES_MAX)).get(
-        "jobs", ()
-    )
+    page = _fetch(context, lambda client: client.jobs.list(namespace=namespace, prefix=start, limit=NAMES_MAX))
+    jobs = page.jobs if page else []
     short = "" if "/" in prefix else f"{namespace or 'default'}/"
-    return [name for job in jobs if (name := job["job"].removeprefix(short)).startswith(prefix)]
+    return [name for job in jobs if (name := job.job.removeprefix(short)).startswith(prefix)]
 
 
 def complete_nodes(context: click.Context, parameter: click.Parameter, prefix: str) -> list[str]:
     """Complete node names."""
-    nodes = _fetch(context, lambda client: client.nodes.list(prefix=prefix, limit=NAMES_MAX)).get("nodes", ())
+    nodes = (_fetch(context, lambda client: client.nodes.list(prefix=prefix, limit=NAMES_MAX)) or {}).get("nodes", ())
     return [node["id"] for node in nodes if node["id"].startswith(prefix)]
 
 
-def _fetch(context: click.Context, request: Callable[[Client], Awaitable[dict[str, Any]]]) -> dict[str, Any]:
-    """Call the cluster named on the unfinished command line. An error would garble that line, so it gives {}."""
+def _fetch(context: click.Context, request: Callable[[Client], Awaitable[T]]) -> T | None:
+    """Call the cluster named on the unfinished command line. An error would garble that line, so it gives None."""
     given = context.params
     try:
         target = find_target(given.get("address"), given.get("token"), "json", TIMEOUT_S, given.get("directory"))
         return call(target, request)
     except SkerryError:
-        return {}
+        return None
 
 
 job_argument = namespaced_argument("name", "JOB", shell_complete=complete_jobs)

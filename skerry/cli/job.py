@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import json
-import math
 import time
+from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -13,12 +13,25 @@ from typing import Any
 
 import click
 import msgspec
+from msgspec import Struct
+from msgspec.structs import replace
 
 from cluster.config.quantities import duration
 from scheduler.jobspec import resolve
 from scheduler.jobspec.schema import DEFAULT_MIN_READY_S, JobSpec
-from scheduler.model.features.autoscaling import format_amount
+from scheduler.model.features.autoscaling import AutoscalingStatus, Decision, format_amount
 from scheduler.model.lifecycle import JobState
+from scheduler.model.responses.allocations import Allocation
+from scheduler.model.responses.explain import DriverChoice, Explanation, NodeScore
+from scheduler.model.responses.jobs import (
+    FieldChange,
+    JobDetail,
+    JobSummary,
+    JobWriteResponse,
+    MergeRecord,
+    RolloutStatus,
+)
+from scheduler.model.responses.plan import JobPlan
 from scheduler.model.types import REPLICAS_MAX, AllocationState
 from scheduler.model.units import format_cpu, format_memory
 from skerry.cli.common import (
@@ -36,7 +49,7 @@ from skerry.cli.common import (
     watch_option,
 )
 from skerry.cli.completion import job_argument
-from skerry.cli.limits import add_kernel_limits, print_limits
+from skerry.cli.limits import check_limits, print_limits
 from skerry.cli.manifests import files_argument, put_resource, read_bundle
 from skerry.cli.output import (
     echo,
@@ -72,6 +85,31 @@ PROVISIONAL_WRITE = (
     "the replica that accepted this has no quorum. It merges the change when the quorum returns, and a concurrent "
     "change may win; `skerry job history {job}` will show the decision"
 )
+
+
+class _WaitRules(Struct, frozen=True):
+    """The settings of a job that decide when ``--wait`` is over."""
+
+    kind: str
+    auto_rollback: bool
+    recreates: bool
+    """The job has no rollout, so the server does not time its readiness."""
+    ready_s: int | None
+    """``minReadySeconds``, or None for the default of a job without a readiness probe."""
+
+    @classmethod
+    def of_file(cls, body: dict[str, Any]) -> _WaitRules:
+        """Return the rules for a job that is being submitted."""
+        strategy, ready_s = body.get("strategy") or {}, body.get("minReadySeconds")
+        if ready_s is None and body.get("readinessProbe"):
+            ready_s = 0
+        return cls(body["kind"], bool(strategy.get("auto_rollback")), strategy.get("type") == "Recreate", ready_s)
+
+    @classmethod
+    def of_job(cls, job: JobDetail) -> _WaitRules:
+        """Return the rules for a job that exists."""
+        default_s = 0 if job.readiness_probe else None
+        return cls(job.kind, job.auto_rollback, not job.rolling, job.ready_ms // 1000 if job.rolling else default_s)
 
 
 @click.command("run")
@@ -126,13 +164,11 @@ def run_job(
         hint = "apply Services, NetworkPolicies, ConfigMaps and Secrets first, without --atomic"
         raise UsageError("--atomic takes one or more jobs, and nothing else", hint=hint)
 
-    async def submit_all(client: Client) -> list[dict[str, Any]]:
+    async def submit_all(client: Client) -> list[JobWriteResponse]:
         if atomic:
             committed = await client.jobs.submit_all(bodies, request_id=request, expected_versions=versions)
-            progress(f"committed atomically at {_format_timestamp(committed['timestamp_us'])}")
-            return [
-                await _follow(client, each, by_name[each["job"]], request, wait, wait_s) for each in committed["jobs"]
-            ]
+            progress(f"committed atomically at {_format_timestamp(committed.timestamp_us)}")
+            return [await _follow(client, write, by_name[write.job], request, wait, wait_s) for write in committed.jobs]
         checked = [(body, versions.get(f"{body['namespace']}/{body['name']}")) for body in bodies]
         for resource in bundle.resources:  # first, so that no job starts without its network policies
             progress(f"{await put_resource(client, resource)} applied")
@@ -143,8 +179,8 @@ def run_job(
 
     with spinner("waiting", shown=wait):
         responses = call(target, submit_all)
-    lines = [f"job {r['job']} version {r['version']} {_format_acceptance(r)}: {r['state']}" for r in responses]
-    result = responses[0] if len(responses) == 1 and not atomic else {"jobs": responses}
+    lines = [f"job {r.job} version {r.version} {_format_acceptance(r)}: {r.state}" for r in responses]
+    result = msgspec.to_builtins(responses[0] if len(responses) == 1 and not atomic else {"jobs": responses})
     return print_result(target, result | {"request_id": request}, "\n".join(lines) or "no jobs to submit")
 
 
@@ -161,9 +197,9 @@ def _expected_versions(conditions: tuple[str, ...], jobs: list[str]) -> dict[str
     return versions
 
 
-def _format_acceptance(response: dict[str, Any], verb: str = "committed") -> str:
+def _format_acceptance(response: JobWriteResponse, verb: str = "committed") -> str:
     """Say how a write was accepted. A provisional write has no log index."""
-    return "accepted provisionally" if response.get("provisional") else f"{verb} at index {response['index']}"
+    return "accepted provisionally" if response.provisional else f"{verb} at index {response.index}"
 
 
 async def submit_and_wait(
@@ -173,7 +209,7 @@ async def submit_and_wait(
     wait: bool,
     wait_s: float,
     expected_version: int | None = None,
-) -> dict[str, Any]:
+) -> JobWriteResponse:
     """Submit a job and, with `wait`, poll until it is ready or complete.
 
     Raises:
@@ -185,148 +221,132 @@ async def submit_and_wait(
 
 
 async def _follow(
-    client: Client, response: dict[str, Any], body: dict[str, Any], request_id: str, wait: bool, wait_s: float
-) -> dict[str, Any]:
+    client: Client, response: JobWriteResponse, body: dict[str, Any], request_id: str, wait: bool, wait_s: float
+) -> JobWriteResponse:
     """Print the notes in the response to a submission and, with `wait`, wait for the job."""
     _print_warnings(response)
-    if trace_id := response.get("trace_id"):
+    if trace_id := response.trace_id:
         progress(f"OpenTelemetry trace {trace_id}")
-    if response.get("outcome") == "unchanged" and response["state"] in ENDED_STATES:
-        progress(
-            f"job {response['job']} has ended and is unchanged: to run it again, `skerry stop {response['job']}` first"
-        )
-    return await _wait_for(client, response, body, request_id, wait_s) if wait else response
+    if response.outcome == "unchanged" and response.state in ENDED_STATES:
+        progress(f"job {response.job} has ended and is unchanged: to run it again, `skerry stop {response.job}` first")
+    return await _wait_for(client, response, _WaitRules.of_file(body), request_id, wait_s) if wait else response
 
 
 async def _wait_for(
-    client: Client, response: dict[str, Any], body: dict[str, Any], request_id: str, wait_s: float
-) -> dict[str, Any]:
-    """Poll until the change in `response` has taken effect. `body` is the job file. Raises like `submit_and_wait`."""
+    client: Client, response: JobWriteResponse, rules: _WaitRules, request_id: str, wait_s: float
+) -> JobWriteResponse:
+    """Poll until the change in `response` has taken effect. Raises like `submit_and_wait`."""
     accepted = _format_acceptance(response, "accepted")
-    progress(f"job {response['job']} {accepted}; waiting for it")
+    progress(f"job {response.job} {accepted}; waiting for it")
     last, since, reason_printed = "", time.monotonic(), False
-    attempts: list[int | None] = []
+    attempts: list[int] = []
     try:
         async with asyncio.timeout(wait_s):
             while True:
-                current = await client.jobs.get(response["job"], limit=ALLOCATIONS_SHOWN)
-                response["state"] = current["state"]
+                current = await client.jobs.get(response.job, limit=ALLOCATIONS_SHOWN)
+                response = replace(response, state=current.state)
                 _check_not_lost(current, request_id)
-                if current["state"] == "quarantined" or current["rollout"] is None:
-                    raise JobFailed(
-                        current["reason"], hint="this is a bug in Skerry; a replica's log has the traceback"
-                    )
-                if (line := _format_progress(current)) != last:
+                if current.state == "quarantined" or current.rollout is None:
+                    raise JobFailed(current.reason, hint="this is a bug in Skerry; a replica's log has the traceback")
+                if (line := _format_progress(current, current.rollout)) != last:
                     progress(f"  {line}")
                     last, since, reason_printed = line, time.monotonic(), False
-                elif current.get("reason") and not reason_printed and time.monotonic() - since > STALL_NOTICE_S:
-                    progress(f"  {current['reason']}")
+                elif current.reason and not reason_printed and time.monotonic() - since > STALL_NOTICE_S:
+                    progress(f"  {current.reason}")
                     reason_printed = True
-                if (newest := [each.get("epoch") for each in current["allocations"]]) != attempts:
+                if (newest := [allocation.epoch for allocation in current.allocations]) != attempts:
                     attempts, since = newest, time.monotonic()  # a restart between two polls
-                if _wait_is_over(current, body, unchanged_s=time.monotonic() - since):
+                if _wait_is_over(current, current.rollout, rules, unchanged_s=time.monotonic() - since):
                     break
-                await asyncio.sleep(LARGE_JOB_POLL_S if "next_token" in current else POLL_S)
+                await asyncio.sleep(LARGE_JOB_POLL_S if current.next_token else POLL_S)
     except asyncio.CancelledError:
-        progress(f"job {response['job']} keeps running; stop it with `skerry stop {response['job']}`")
+        progress(f"job {response.job} keeps running; stop it with `skerry stop {response.job}`")
         raise
     except TimeoutError:
-        explained = await client.jobs.explain(response["job"])
-        error_type = NotComplete if body["kind"] == "batch" and response["state"] == "running" else NotPlaced
+        explained = await client.jobs.explain(response.job)
+        error_type = NotComplete if rules.kind == "batch" and response.state == "running" else NotPlaced
         raise error_type(
-            f"job {response['job']} was {accepted}, but after {wait_s:g} s it is {last}",
-            hint=f"{explained.get('reason')}; see `skerry explain {response['job']}`",
-            job=response["job"],
-            index=response["index"],
+            f"job {response.job} was {accepted}, but after {wait_s:g} s it is {last}",
+            hint=f"{explained.reason}; see `skerry explain {response.job}`",
+            job=response.job,
+            index=response.index,
         ) from None
-    if response["state"] in ("failed", "crash-looping"):
-        if "next_token" in current:
-            current = await client.jobs.get(response["job"])
-        exits = sorted({last_exit(a) for a in current["allocations"] if a["state"] == "failed" or a["waiting"]} - {"-"})
-        what = "failed" if response["state"] == "failed" else "is crash-looping"
+    if response.state in ("failed", "crash-looping"):
+        if current.next_token:
+            current = await client.jobs.get(response.job)
+        exits = sorted({last_exit(a) for a in current.allocations if a.state == "failed" or a.waiting} - {"-"})
+        what = "failed" if response.state == "failed" else "is crash-looping"
         command = "job show" if all(text.startswith(("start-failed", "node-fault")) for text in exits) else "logs"
-        raise JobFailed(
-            f"job {response['job']} {what}: {', '.join(exits)}", hint=f"see `skerry {command} {response['job']}`"
-        )
-    if body["kind"] == "system" and not current["replicas"] and current.get("reason"):
-        progress(f"warning: {current['reason']}")
-    if response["state"] == "stopped":
-        raise JobFailed(f"job {response['job']} was stopped meanwhile", hint=f"see `skerry job show {response['job']}`")
-    if current["version"] != response["version"]:
-        revisions = (await client.jobs.history(response["job"]))["revisions"]
-        if response["version"] in [revision["rolled_back_from"] for revision in revisions]:
+        raise JobFailed(f"job {response.job} {what}: {', '.join(exits)}", hint=f"see `skerry {command} {response.job}`")
+    if rules.kind == "system" and not current.replicas and current.reason:
+        progress(f"warning: {current.reason}")
+    if response.state == "stopped":
+        raise JobFailed(f"job {response.job} was stopped meanwhile", hint=f"see `skerry job show {response.job}`")
+    if current.version != response.version:
+        revisions = (await client.jobs.history(response.job)).revisions
+        if response.version in [revision.rolled_back_from for revision in revisions]:
             raise JobFailed(
-                f"version {response['version']} of job {response['job']} stalled and was rolled back",
-                hint=f"see `skerry job history {response['job']}`",
+                f"version {response.version} of job {response.job} stalled and was rolled back",
+                hint=f"see `skerry job history {response.job}`",
             )
     return response
 
 
-def _check_not_lost(current: dict[str, Any], request_id: str) -> None:
+def _check_not_lost(current: JobDetail, request_id: str) -> None:
     """Raise JobFailed if a merge has decided against the provisional change that is being waited for."""
-    if (lost := current.get("lost_edit")) and lost["subject"].endswith(f"(request {request_id})"):
+    if (lost := current.lost_edit) and lost.subject.endswith(f"(request {request_id})"):
         raise JobFailed(
-            f"the provisional change of job {current['job']} was not applied: {lost['reason']}",
-            hint=f"see `skerry job history {current['job']}`",
+            f"the provisional change of job {current.job} was not applied: {lost.reason}",
+            hint=f"see `skerry job history {current.job}`",
         )
 
 
-def _wait_is_over(current: dict[str, Any], body: dict[str, Any], *, unchanged_s: float) -> bool:
-    if current["state"] in FINAL_STATES:
+def _wait_is_over(current: JobDetail, rollout: RolloutStatus, rules: _WaitRules, *, unchanged_s: float) -> bool:
+    if current.state in FINAL_STATES:
         return True
-    if body["kind"] == "batch" or (current["state"] == "pending" and not current["allocations"]):
+    if rules.kind == "batch" or (current.state == "pending" and not current.allocations):
         return False
-    rollout, strategy = current["rollout"], body.get("strategy") or {}
-    if current["state"] == "crash-looping":
-        return not (strategy.get("auto_rollback") and rollout["phase"] in ("rolling", "stalled"))
-    ready_s = body.get("minReadySeconds")
-    if ready_s is None and body.get("readinessProbe"):
-        ready_s = 0
-    restarted = any(map(_follows_an_exit, current["allocations"]))
-    if restarted and ready_s is not None and max(ready_s, unchanged_s) < DEFAULT_MIN_READY_S:
+    if current.state == "crash-looping":
+        return not (rules.auto_rollback and rollout.phase in ("rolling", "stalled"))
+    restarted = any(map(_follows_an_exit, current.allocations))
+    if restarted and rules.ready_s is not None and max(rules.ready_s, unchanged_s) < DEFAULT_MIN_READY_S:
         return False  # with a short minReadySeconds, a crash loop looks ready between its exits
-    recreates = strategy.get("type") == "Recreate"  # has no rollout, so the server does not time readiness
-    if recreates and unchanged_s < (DEFAULT_MIN_READY_S if ready_s is None else ready_s):
+    if rules.recreates and unchanged_s < (DEFAULT_MIN_READY_S if rules.ready_s is None else rules.ready_s):
         return False
-    return bool(rollout["phase"] in ("done", "canary") and rollout["ready"] >= current["replicas"])
+    return rollout.phase in ("done", "canary") and rollout.ready >= current.replicas
 
 
-def _follows_an_exit(allocation: dict[str, Any]) -> bool:
+def _follows_an_exit(allocation: Allocation) -> bool:
     """Return whether the allocation's previous attempt exited by itself."""
-    return any(attempt["state"] in ENDED_STATES for attempt in allocation.get("previous", ())[:1])
+    return any(attempt.state in ENDED_STATES for attempt in allocation.previous[:1])
 
 
-def _format_progress(current: dict[str, Any]) -> str:
-    counts: dict[str, int] = {}
-    for allocation in current["allocations"]:
-        counts[allocation["state"]] = counts.get(allocation["state"], 0) + 1
-    if "next_token" in current:
-        counts = {state.value: current["counts"][state.value] for state in AllocationState}
-        counts["pending"] = counts.get("pending", 0) + current["replicas"] - sum(counts.values())
-    parts = [f"{n} {state}" for state, n in sorted(counts.items()) if n]
-    rollout = current["rollout"]
-    if rollout["phase"] == "done" and rollout["ready"] < counts.get("running", 0):
-        parts.append(f"{rollout['ready']} ready")
-    failures = [each.get("probe_failure") for each in current["allocations"] if not each.get("ready")]
+def _format_progress(current: JobDetail, rollout: RolloutStatus) -> str:
+    counts = Counter(allocation.state for allocation in current.allocations)
+    if current.next_token:
+        counts = Counter({state.value: getattr(current.counts, state) for state in AllocationState})
+        counts["pending"] = current.replicas - counts.total()
+    parts = [f"{count} {state}" for state, count in sorted(counts.items()) if count]
+    if rollout.phase == "done" and rollout.ready < counts["running"]:
+        parts.append(f"{rollout.ready} ready")
+    failures = [allocation.probe_failure for allocation in current.allocations if not allocation.ready]
     parts += [failure for failure in failures if failure][:1]
-    suffix = "" if rollout["phase"] == "done" else f"; {format_rollout(current)}"
+    suffix = "" if rollout.phase == "done" else f"; {_format_rollout(current, rollout)}"
     suffix += "".join(f"; {text}" for text in _format_waiting(current)[:1])
-    suffix += "; provisional" if current.get("provisional") else ""
-    return f"{current['state']} ({', '.join(parts) or 'nothing placed yet'}){suffix}"
+    suffix += "; provisional" if current.provisional else ""
+    return f"{current.state} ({', '.join(parts) or 'nothing placed yet'}){suffix}"
 
 
-def _format_waiting(current: dict[str, Any]) -> list[str]:
+def _format_waiting(current: JobDetail) -> list[str]:
     """Describe what each placed allocation is waiting for."""
-    return [escape_controls(f"{name}: {text}") for name, text in sorted(current.get("progress", {}).items())]
+    return [escape_controls(f"{name}: {text}") for name, text in sorted((current.progress or {}).items())]
 
 
-def format_rollout(current: dict[str, Any]) -> str:
-    """Describe the progress of a rollout."""
-    rollout, wanted = current["rollout"], current["replicas"]
-    summary = f"revision {rollout['revision']} {rollout['phase']}: {rollout['updated']} of {wanted} replaced"
-    if rollout["phase"] == "canary":
-        return f"{summary}; next, run `skerry job promote {current['job']}` or `skerry job rollback {current['job']}`"
-    return f"{summary}, {rollout['ready']} ready"
+def _format_rollout(current: JobDetail, rollout: RolloutStatus) -> str:
+    summary = f"revision {rollout.revision} {rollout.phase}: {rollout.updated} of {current.replicas} replaced"
+    if rollout.phase == "canary":
+        return f"{summary}; next, run `skerry job promote {current.job}` or `skerry job rollback {current.job}`"
+    return f"{summary}, {rollout.ready} ready"
 
 
 def read_job_file(file: Path) -> JobSpec:
@@ -351,7 +371,7 @@ def stop_job(target: Target, name: str, request_id: str | None) -> int:
     """
     response = call(target, lambda client: client.jobs.stop(name, request_id=request_id))
     _print_warnings(response)
-    return print_result(target, response, f"job {response['job']}: stop {_format_acceptance(response)}")
+    return print_result(target, response, f"job {response.job}: stop {_format_acceptance(response)}")
 
 
 @click.group()
@@ -390,30 +410,30 @@ def list_jobs(target: Target, namespace: str, state: str | None) -> int:
         wide = ("version", "failures", "pool", "priority")
         rows = [
             [
-                row["job"],
-                row["kind"],
-                format_state(row),
+                row.job,
+                row.kind,
+                format_state(row.state, provisional=row.provisional),
                 _format_ready(row),
-                row["restarts"],
-                format_age(row["created_ms"]),
-                *(row[key] for key in wide),
+                row.restarts,
+                format_age(row.created_ms),
+                *(getattr(row, name) for name in wide),
             ]
-            for row in response["jobs"]
+            for row in response.jobs
         ]
         print_table(("job", "kind", "state", "ready", "restarts", "age", *wide), rows, hide=target.unless_wide(*wide))
-        for row in response["jobs"]:
-            if "quarantine" in row:
-                echo(f"{row['job']} is quarantined: {row['quarantine']}")
-            if row.get("deadline", {}).get("state") in ("at-risk", "missed"):
-                echo(f"{row['job']}: deadline {row['deadline']['summary']}")
+        for row in response.jobs:
+            if row.quarantine:
+                echo(f"{row.job} is quarantined: {row.quarantine}")
+            if row.deadline and row.deadline.state in ("at-risk", "missed"):
+                echo(f"{row.job}: deadline {row.deadline.summary}")
         note_provisional(response)
     return 0
 
 
-def _format_ready(row: dict[str, Any]) -> str:
-    if row["kind"] == "batch":
-        return f"{row['counts']['complete']}/{row['replicas']} done"
-    return f"{row['counts']['ready']}/{row['replicas']}"
+def _format_ready(row: JobSummary) -> str:
+    if row.kind == "batch":
+        return f"{row.counts.complete}/{row.replicas} done"
+    return f"{row.counts.ready}/{row.replicas}"
 
 
 @job.command("show")
@@ -443,60 +463,64 @@ def show_job(target: Target, name: str, limits: bool, show_all: bool, at: str | 
     response = call(
         target, lambda client: client.jobs.get(name, limit=None if show_all or limits else ALLOCATIONS_SHOWN)
     )
-    if "next_token" in response:
+    if response.next_token:
         progress(f"only the first {ALLOCATIONS_SHOWN} allocations are listed; pass --all to see all")
-    mismatched = add_kernel_limits(response) if limits else []
+    checked = check_limits(response) if limits else {}
+    exit_code = 0 if all(kernel.equals_spec for kernel in checked.values()) else 1
     if target.output == "json":
-        print_json(response)
-        return int(bool(mismatched))
-    echo(f"job {response['job']}: {format_state(response)}")
+        document = msgspec.to_builtins(response)
+        for entry in document["allocations"]:
+            if entry["id"] in checked:
+                entry["kernel"] = checked[entry["id"]]
+        print_json(document)
+        return exit_code
+    echo(f"job {response.job}: {format_state(response.state, provisional=response.provisional)}")
     note_provisional(response)
-    if lost := response.get("lost_edit"):
+    if lost := response.lost_edit:
         print_note(
-            f"warning: a provisional {lost['subject']} on {lost['replica']} was not applied: {lost['reason']}; "
+            f"warning: a provisional {lost.subject} on {lost.replica} was not applied: {lost.reason}; "
             f"see `skerry job history {name}`"
         )
-    if response["rollout"] and response["rollout"]["phase"] != "done":
-        echo(format_rollout(response))
-    if "schedule" in response:
+    if response.rollout and response.rollout.phase != "done":
+        echo(_format_rollout(response, response.rollout))
+    if response.schedule:
         echo(_format_schedule(response))
-    if (deadline := response.get("deadline")) and deadline["summary"] not in response.get("reason", ""):
-        echo(f"deadline {deadline['summary']}")
-    if budget := response.get("disruptionBudget"):
-        echo(f"disruption budget: {budget['available']} available, {budget['needed']} required")
-    if policy := response.get("autoscaling"):
-        bounds = f"{policy.get('minReplicas', 1)} to {policy['maxReplicas']} replicas"
+    if (deadline := response.deadline) and deadline.summary not in response.reason:
+        echo(f"deadline {deadline.summary}")
+    if budget := response.disruption_budget:
+        echo(f"disruption budget: {budget.available} available, {budget.needed} required")
+    if policy := response.autoscaling:
+        bounds = f"{policy.min_replicas} to {policy.max_replicas} replicas"
         echo(f"autoscaled from {bounds} (see `skerry explain {name}`)")
-    if response.get("address"):
-        echo(f"service address: {response['address']} (see `skerry service show {name}`)")
-    for line in format_network_rules(response):
+    if response.address:
+        echo(f"service address: {response.address} (see `skerry service show {name}`)")
+    for line in format_network_rules(msgspec.to_builtins({"ingress": response.ingress, "egress": response.egress})):
         echo(line)
-    if response.get("reason"):
-        print_note(response["reason"])
+    if response.reason:
+        print_note(response.reason)
     for text in _format_waiting(response):
         echo(text)
     print()
-    first = response.get("provisional_epoch", math.inf)
-    print_allocations(target, [a | {"provisional": (a["epoch"] or 0) >= first} for a in response["allocations"]])
-    for allocation in response["allocations"]:
-        if failure := allocation.get("probe_failure"):
-            print_note(f"last probe failure of {allocation['id']}: {failure}")
+    print_allocations(target, response.allocations, provisional_epoch=response.provisional_epoch)
+    for allocation in response.allocations:
+        if failure := allocation.probe_failure:
+            print_note(f"last probe failure of {allocation.id}: {failure}")
     if limits:
-        print_limits(response)
-    return int(bool(mismatched))
+        print_limits(response, checked.values())
+    return exit_code
 
 
 def _show_version(target: Target, name: str, at_us: int) -> int:
-    found = call(target, lambda client: client.jobs.get_at(name, at_us))
-    state = f"version {found['version']}{', stopped' * found['stopped']}"
-    lines = [f"job {found['job']} at {_format_timestamp(at_us)}: {state}"]
-    lines.append(f"  since: {_format_timestamp(found['timestamp_us'])}")
-    lines += [
-        f"  {key}: {_format_value(found[key])}"
-        for key in ("kind", "replicas", "image", "command", "args")
-        if key in found
+    past = call(target, lambda client: client.jobs.get_at(name, at_us))
+    lines = [
+        f"job {past.job} at {_format_timestamp(at_us)}: version {past.version}{', stopped' * past.stopped}",
+        f"  since: {_format_timestamp(past.timestamp_us)}",
+        f"  kind: {past.kind}",
+        f"  replicas: {past.replicas}",
     ]
-    return print_result(target, found, "\n".join(lines))
+    task = {"image": past.image, "command": past.command, "args": past.args}
+    lines += [f"  {key}: {_format_value(value)}" for key, value in task.items() if value]
+    return print_result(target, past, "\n".join(lines))
 
 
 def _parse_timestamp(text: str) -> int:
@@ -520,9 +544,9 @@ def _format_timestamp(time_us: int) -> str:
     return f"{EPOCH + time_us * MICROSECOND:%Y-%m-%dT%H:%M:%S.%fZ}"
 
 
-def _format_schedule(response: dict[str, Any]) -> str:
-    runs = [f"runs at {response['schedule']} ({response['timeZone']})"]
-    for when, time_ms in (("last due", response["last_run_ms"]), ("next", response.get("next_run_ms"))):
+def _format_schedule(response: JobDetail) -> str:
+    runs = [f"runs at {response.schedule} ({response.time_zone})"]
+    for when, time_ms in (("last due", response.last_run_ms), ("next", response.next_run_ms)):
         if time_ms:
             runs.append(f"{when} {_format_time(time_ms)}")
     return ", ".join(runs)
@@ -552,49 +576,48 @@ def plan_job(target: Target, file: Path) -> int:
         print_json(response)
     else:
         _print_plan(response)
-    _print_warnings(response)
-    return 1 if response["code"] else 3 if response["waiting"] or response["truncated"] else 0
-
-
-def _print_warnings(response: dict[str, Any]) -> None:
-    for warning in response.get("warnings", ()):
+    for warning in response.warnings:
         progress(f"warning: {warning}")
-    if response.get("provisional"):
-        progress(f"provisional: {PROVISIONAL_WRITE.format(job=response['job'])}")
+    return 1 if response.code else 3 if response.waiting or response.truncated else 0
 
 
-def _print_plan(response: dict[str, Any]) -> None:
-    if response["code"]:
-        echo(f"job {response['job']} would be rejected: {response['reason']}\nhint: {response['hint']}")
+def _print_warnings(response: JobWriteResponse) -> None:
+    for warning in response.warnings:
+        progress(f"warning: {warning}")
+    if response.provisional:
+        progress(f"provisional: {PROVISIONAL_WRITE.format(job=response.job)}")
+
+
+def _print_plan(response: JobPlan) -> None:
+    if response.code:
+        echo(f"job {response.job} would be rejected: {response.reason}\nhint: {response.hint}")
         return
-    echo(f"job {response['job']} would be {response['outcome']}, as version {response['version']}")
-    for change in response["changes"]:
+    echo(f"job {response.job} would be {response.outcome}, as version {response.version}")
+    for change in response.changes:
         echo(f"  {format_change(change)}")
-    stops = {each["allocation"]: each["node"] for each in response["stops"]}
-    places = {each["allocation"]: each["node"] for each in response["places"]}
-    if due_ms := response.get("next_run_ms"):
-        echo(f"next run at {_format_time(due_ms)}{'; if it ran now:' if places or response['waiting'] else ''}")
-    if deadline := response.get("deadline"):
-        echo(f"deadline {deadline['summary']}")
+    stops = {stop.allocation: stop.node for stop in response.stops}
+    places = {place.allocation: place.node for place in response.places}
+    if due_ms := response.next_run_ms:
+        echo(f"next run at {_format_time(due_ms)}{'; if it ran now:' if places or response.waiting else ''}")
+    if deadline := response.deadline:
+        echo(f"deadline {deadline.summary}")
     if stops or places:
         print()
         rows = [[name, stops.get(name), places.get(name)] for name in {**stops, **places}]
         print_table(("allocation", "stops on", "starts on"), rows[:PLAN_ROWS_MAX])
         if len(rows) > PLAN_ROWS_MAX:
             echo(f"and {len(rows) - PLAN_ROWS_MAX} more; -o json lists them")
-    if response["steps"] > 1:
-        echo(f"\nin {response['steps']} steps, each after the previous one is ready")
-    if response["truncated"]:
-        echo(
-            f"\nthe preview reached its limit, so this is only the beginning; {response['waiting']} were still pending"
-        )
-    elif response["waiting"]:
-        echo(f"\n{response['waiting']} would stay pending: {response['reason']}")
+    if response.steps > 1:
+        echo(f"\nin {response.steps} steps, each after the previous one is ready")
+    if response.truncated:
+        echo(f"\nthe preview reached its limit, so this is only the beginning; {response.waiting} were still pending")
+    elif response.waiting:
+        echo(f"\n{response.waiting} would stay pending: {response.reason}")
 
 
-def format_change(change: dict[str, Any]) -> str:
+def format_change(change: FieldChange) -> str:
     """Format a change to one job field."""
-    return f"{change['field']}: {_format_value(change['before'])} → {_format_value(change['after'])}"
+    return f"{change.field}: {_format_value(change.before)} → {_format_value(change.after)}"
 
 
 def _format_value(value: Any) -> str:
@@ -621,13 +644,13 @@ def update_job(target: Target, file: Path, request_id: str | None, wait: bool, w
     body: dict[str, Any] = msgspec.to_builtins(read_job_file(file))
     request = request_id or new_request_id()
 
-    async def update(client: Client) -> dict[str, Any]:
+    async def update(client: Client) -> JobWriteResponse:
         current = await client.jobs.get(f"{body['namespace']}/{body['name']}", limit=1)
-        return await submit_and_wait(client, body, request, wait, wait_s, expected_version=current["version"])
+        return await submit_and_wait(client, body, request, wait, wait_s, expected_version=current.version)
 
     with spinner("waiting", shown=wait):
         response = call(target, update)
-    return _print_job_result(target, {**response, "request_id": request})
+    return _print_job_result(target, response, request_id=request)
 
 
 @job.command("scale")
@@ -672,21 +695,19 @@ def restart_job(target: Target, name: str, request_id: str | None, wait: bool, w
 
 
 def _change_job(
-    target: Target, change: Callable[[Client], Awaitable[dict[str, Any]]], request_id: str, wait: bool, wait_s: float
+    target: Target, change: Callable[[Client], Awaitable[JobWriteResponse]], request_id: str, wait: bool, wait_s: float
 ) -> int:
-    async def change_and_wait(client: Client) -> dict[str, Any]:
+    async def change_and_wait(client: Client) -> JobWriteResponse:
         response = await change(client)
         _print_warnings(response)
         if not wait:
             return response
-        body = await client.jobs.get(response["job"], limit=1)
-        body["strategy"] = {"auto_rollback": body["auto_rollback"], "type": "" if body["rolling"] else "Recreate"}
-        body["minReadySeconds"] = body["ready_ms"] // 1000 if body["rolling"] else None
-        return await _wait_for(client, response, body, request_id, wait_s)
+        rules = _WaitRules.of_job(await client.jobs.get(response.job, limit=1))
+        return await _wait_for(client, response, rules, request_id, wait_s)
 
     with spinner("waiting", shown=wait):
         response = call(target, change_and_wait)
-    return _print_job_result(target, {**response, "request_id": request_id})
+    return _print_job_result(target, response, request_id=request_id)
 
 
 @job.command("history")
@@ -709,30 +730,30 @@ def job_history(target: Target, name: str) -> int:
         print_json(response)
         return 0
     rows = []
-    for revision in response["revisions"]:
-        when = _format_time(revision["time_ms"])
-        changed = [f"rolled back from {revision['rolled_back_from']}"] if revision["rolled_back_from"] else []
-        changed += ["restarted"] * revision["restarted"] + [format_change(change) for change in revision["changes"]]
-        rows.append([revision["version"], when, "yes" if revision["stable"] else "", "; ".join(changed)])
+    for revision in response.revisions:
+        when = _format_time(revision.time_ms)
+        changed = [f"rolled back from {revision.rolled_back_from}"] if revision.rolled_back_from else []
+        changed += ["restarted"] * revision.restarted + [format_change(change) for change in revision.changes]
+        rows.append([revision.version, when, "yes" if revision.stable else "", "; ".join(changed)])
     if rows:
         print_table(("version", "since", "stable", "change"), rows)
     else:
-        echo(f"job {response['job']} does not exist")
-    _print_decisions(response.get("scaling", []))
-    _print_merges(response.get("merges", ()), name)
+        echo(f"job {response.job} does not exist")
+    _print_decisions(response.scaling)
+    _print_merges(response.merges, name)
     note_provisional(response)
     return 0
 
 
-def _print_merges(merges: Sequence[dict[str, Any]], name: str) -> None:
+def _print_merges(merges: Sequence[MergeRecord], name: str) -> None:
     if merges:
         echo("\nmerge decisions, newest first:")
     for merge in merges:
-        when = _format_time(merge["time_ms"])
-        echo(f"{when}  {merge['decision']:9}  {merge['subject']}, from {merge['replica']}: {merge['reason']}")
-        for change in merge.get("changes", ()):
+        when = _format_time(merge.time_ms)
+        echo(f"{when}  {merge.decision:9}  {merge.subject}, from {merge.replica}: {merge.reason}")
+        for change in merge.changes or ():
             echo(f"    would change {format_change(change)}")
-        if edit := merge.get("edit"):
+        if edit := merge.edit:
             echo(f"    to apply it: skerry job recover {name} {edit}")
 
 
@@ -755,29 +776,30 @@ def recover_job(target: Target, name: str, edit: str, request_id: str | None) ->
     )
 
 
-def _print_decisions(decisions: list[dict[str, Any]]) -> None:
+def _print_decisions(decisions: Sequence[Decision]) -> None:
     if decisions:
         echo("\nscaling decisions, newest first:")
-    for each in decisions:
-        echo(f"{_format_time(each['time_ms'])}  {each['before']} → {each['after']}: {each['reason']}")
+    for decision in decisions:
+        echo(f"{_format_time(decision.time_ms)}  {decision.before} → {decision.after}: {decision.reason}")
 
 
-def _print_autoscaling(status: dict[str, Any]) -> None:
-    echo(f"\nautoscaled from {status['min_replicas']} to {status['max_replicas']} replicas, now {status['replicas']}")
-    print_note(status["reason"])
+def _print_autoscaling(status: AutoscalingStatus) -> None:
+    echo(f"\nautoscaled from {status.min_replicas} to {status.max_replicas} replicas, now {status.replicas}")
+    print_note(status.reason)
     rows = [
         [
-            each["name"],
-            *(format_amount(each["name"], each[key]) for key in ("total", "target")),
-            each["missing"] or None,
+            metric.name,
+            format_amount(metric.name, metric.total),
+            format_amount(metric.name, metric.target),
+            metric.missing,
         ]
-        for each in status["metrics"]
+        for metric in status.metrics
     ]
     if rows:
         print_table(("metric", "total", "target", "missing"), rows)
-    if forecast := status["forecast"]:
-        echo(f"forecast: {forecast['state']}; {forecast['problem'] or format(forecast['error'], '.0%') + ' error'}")
-    _print_decisions(status["decisions"][:DECISIONS_SHOWN])
+    if forecast := status.forecast:
+        echo(f"forecast: {forecast.state}; {forecast.problem or format(forecast.error, '.0%') + ' error'}")
+    _print_decisions(status.decisions[:DECISIONS_SHOWN])
 
 
 @job.command("promote")
@@ -792,8 +814,8 @@ def promote_job(target: Target, name: str, version: int | None) -> int:
       skerry job promote web
     """
 
-    async def promote(client: Client) -> dict[str, Any]:
-        return await client.jobs.promote(name, version or (await client.jobs.get(name, limit=1))["version"])
+    async def promote(client: Client) -> JobWriteResponse:
+        return await client.jobs.promote(name, version or (await client.jobs.get(name, limit=1)).version)
 
     return _print_job_result(target, call(target, promote))
 
@@ -820,10 +842,10 @@ def rollback_job(target: Target, name: str, version: int | None, request_id: str
     return _print_job_result(target, response)
 
 
-def _print_job_result(target: Target, response: dict[str, Any]) -> int:
-    where = "provisional" if response.get("provisional") else f"index {response['index']}"
-    text = f"job {response['job']} version {response['version']}, {where}: {response['outcome']}"
-    return print_result(target, response, text)
+def _print_job_result(target: Target, response: JobWriteResponse, **json_fields: str) -> int:
+    where = "provisional" if response.provisional else f"index {response.index}"
+    text = f"job {response.job} version {response.version}, {where}: {response.outcome}"
+    return print_result(target, msgspec.to_builtins(response) | json_fields, text)
 
 
 @click.command()
@@ -843,65 +865,70 @@ def explain(target: Target, name: str) -> int:
     if target.output == "json":
         print_json(response)
         return 0
-    print_note(response["reason"])
+    print_note(response.reason)
     note_provisional(response)
-    if response["state"] not in TERMINAL_STATES and response["allocation"] is not None:
+    if response.state not in TERMINAL_STATES and response.allocation is not None:
         _print_placement(response)
-        if choice := response.get("drivers"):
+        if choice := response.drivers:
             _print_drivers(choice)
-    if (status := response.get("autoscaling")) and status["enabled"]:
+    if (status := response.autoscaling) and status.enabled:
         _print_autoscaling(status)
     return 0
 
 
-def _print_placement(response: dict[str, Any]) -> None:
-    if (nearest := response["nearest"]) and nearest["change"] not in response["reason"]:
-        echo(f"nearest: {nearest['node']}: {nearest['change']}")
-    if replaced := response["replaced"]:
+def _print_placement(response: Explanation) -> None:
+    if (nearest := response.nearest) and nearest.change not in response.reason:
+        echo(f"nearest: {nearest.node}: {nearest.change}")
+    if replaced := response.replaced:
         echo("\nmoved or restarted, newest first:")
-        columns = ("allocation", "from", "to", "why")
-        print_table(columns, [[row[name] or "-" for name in columns] for row in replaced])
-    if rejected := [row for row in response["nodes"] if row["filter"]]:
+        moves = [(row.allocation, row.source, row.destination, row.why) for row in replaced]
+        print_table(("allocation", "from", "to", "why"), moves)
+    rejected = [
+        (row.node, row.filter, _format_amount_of(row.filter, row.need), _format_amount_of(row.filter, row.have))
+        for row in response.nodes
+        if row.filter
+    ]
+    if rejected:
         print()
-        formatters = {"cpu": format_cpu, "memory": format_memory, "ephemeral-storage": format_memory}
-        rows = [(formatters.get(row["filter"], str), row) for row in rejected]
-        print_table(
-            ("node", "filter", "need", "have"),
-            [(row["node"], row["filter"], formatter(row["need"]), formatter(row["have"])) for formatter, row in rows],
-        )
-    if response["scores"]:
-        echo(f"\nnodes that fit {response['allocation']}, best first by profile {response['profile']}:")
-        print_table(("node", "score", "parts"), [_score_row(row) for row in response["scores"]])
-    if 0 < len(response["nodes"]) < (total := response["counts"].get("nodes", 0)):
-        print_note(f"each table has at most {len(response['nodes'])} of the {total:,} nodes")
-    if why := response.get("profile_reason"):
+        print_table(("node", "filter", "need", "have"), rejected)
+    if response.scores:
+        echo(f"\nnodes that fit {response.allocation}, best first by profile {response.profile}:")
+        print_table(("node", "score", "parts"), [_score_row(row) for row in response.scores])
+    if 0 < len(response.nodes) < (total := response.counts.get("nodes", 0)):
+        print_note(f"each table has at most {len(response.nodes)} of the {total:,} nodes")
+    if why := response.profile_reason:
         print_note(why)
 
 
-def _print_drivers(choice: dict[str, Any]) -> None:
-    weight = choice["security_weight"]
-    echo(f"\ndrivers on {choice['node']}, scored as {weight:g} x security + {1 - weight:g} x performance:")
+def _format_amount_of(filter_name: str, amount: int | str | None) -> str:
+    formatters = {"cpu": format_cpu, "memory": format_memory, "ephemeral-storage": format_memory}
+    return formatters[filter_name](amount) if filter_name in formatters and isinstance(amount, int) else str(amount)
+
+
+def _print_drivers(choice: DriverChoice) -> None:
+    weight = choice.security_weight
+    echo(f"\ndrivers on {choice.node}, scored as {weight:g} x security + {1 - weight:g} x performance:")
     rows = [
         [
-            row["driver"],
-            row["isolation"],
-            row["security"],
-            row["start_ms"] and f"{row['start_ms']} ms",
-            row["memory_kib"] and f"{row['memory_kib'] / 1024:.2f} MiB",
-            row["performance"],
-            row["score"],
-            "chosen" if row["driver"] == choice["chosen"] else "excluded" if row["excluded"] else "",
+            row.driver,
+            row.isolation,
+            row.security,
+            row.start_ms and f"{row.start_ms} ms",
+            row.memory_kib and f"{row.memory_kib / 1024:.2f} MiB",
+            row.performance,
+            row.score,
+            "chosen" if row.driver == choice.chosen else "excluded" if row.excluded else "",
         ]
-        for row in choice["table"]
+        for row in choice.table
     ]
     print_table(("driver", "isolation", "security", "start", "memory", "performance", "score", "result"), rows)
-    for row in choice["table"]:
-        if row["excluded"]:
-            echo(f"  {row['driver']}: {row['excluded']}")
+    for row in choice.table:
+        if row.excluded:
+            echo(f"  {row.driver}: {row.excluded}")
 
 
-def _score_row(row: dict[str, Any]) -> tuple[str, str, str]:
-    texts = {name: f"{name} {value / row['of']:.0%}" for name, value in row["parts"].items()}
-    texts |= {name: f"{texts.get(name, name)} ({value})" for name, value in row.get("values", {}).items()}
+def _score_row(row: NodeScore) -> tuple[str, str, str]:
+    texts = {name: f"{name} {value / row.of:.0%}" for name, value in row.parts.items()}
+    texts |= {name: f"{texts.get(name, name)} ({value})" for name, value in row.values.items()}
     parts = ", ".join(texts.values())
-    return row["node"], f"{row['score'] / row['of']:.1%}", parts
+    return row.node, f"{row.score / row.of:.1%}", parts

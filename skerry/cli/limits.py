@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from pathlib import Path
-from typing import Any
 
-import msgspec
 from msgspec import Struct
+from msgspec.structs import asdict, astuple
 
+from scheduler.model.responses.jobs import JobDetail
 from skerry.cli.output import print_table
 
 UNLIMITED_V1 = 1 << 62
@@ -77,32 +78,34 @@ def _quota_v2(file: Path) -> int | None:
     return None if quota == "max" else int(quota) * 1000 // int(period)
 
 
-def add_kernel_limits(response: dict[str, Any]) -> list[str]:
-    """Add each running allocation's cgroup limits to `response`, and return the IDs that differ from the job."""
-    requested = response["limits"]
-    mismatched = []
-    for allocation in response["allocations"]:
-        found = kernel_limits(allocation["pid"]) if allocation["state"] == "running" and allocation["pid"] else None
-        if found is None:
+class CheckedLimits(KernelLimits, frozen=True):
+    """A process's cgroup limits, and whether they are those of its job."""
+
+    equals_spec: bool
+
+
+def check_limits(job: JobDetail) -> dict[str, CheckedLimits]:
+    """Return the cgroup limits of the job's allocations that run on this machine, by allocation."""
+    checked = {}
+    for allocation in job.allocations:
+        actual = kernel_limits(allocation.pid) if allocation.state == "running" and allocation.pid else None
+        if actual is None:
             continue
-        allocation["kernel"] = msgspec.to_builtins(found)
-        expected = requested | ({"cpu_millicores": 0} if allocation.get("cpus") else {})  # exclusive CPUs have no quota
-        matches = all(not expected[key] or getattr(found, key) == expected[key] for key in expected)
-        allocation["kernel"]["equals_spec"] = matches
-        if not matches:
-            mismatched.append(allocation["id"])
-    return mismatched
+        expected = asdict(job.limits)
+        if allocation.cpus:  # exclusive CPUs have no quota
+            expected["cpu_millicores"] = 0
+        matches = all(not limit or getattr(actual, name) == limit for name, limit in expected.items())
+        checked[allocation.id] = CheckedLimits(**asdict(actual), equals_spec=matches)
+    return checked
 
 
-def print_limits(response: dict[str, Any]) -> None:
-    """Print the job's limits and those that `add_kernel_limits` found."""
-    requested = response["limits"]
-    keys = ("cpu_millicores", "memory_bytes", "pids")
-    rows: list[list[Any]] = [["the job file", *(requested[key] or "no limit" for key in keys), ""]]
-    for allocation in response["allocations"]:
-        if kernel := allocation.get("kernel"):
-            values = [kernel[key] if kernel[key] is not None else "no limit" for key in keys]
-            verdict = "matches the job" if kernel["equals_spec"] else "DIFFERS from the job"
-            rows.append([kernel["cgroup"], *values, verdict])
+def print_limits(job: JobDetail, checked: Iterable[CheckedLimits]) -> None:
+    """Print the job's limits and those that `check_limits` found."""
+    names = job.limits.__struct_fields__
+    rows = [["the job file", *(limit or "no limit" for limit in astuple(job.limits)), ""]]
+    for kernel in checked:
+        limits = [getattr(kernel, name) for name in names]
+        verdict = "matches the job" if kernel.equals_spec else "DIFFERS from the job"
+        rows.append([kernel.cgroup, *("no limit" if limit is None else limit for limit in limits), verdict])
     print()
-    print_table(("limits of", *keys, ""), rows)
+    print_table(("limits of", *names, ""), rows)

@@ -10,7 +10,6 @@ import sys
 import termios
 import threading
 import tty
-from base64 import b64decode
 from collections import Counter
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
@@ -19,6 +18,7 @@ from typing import Any, TypeVar
 
 import click
 
+from scheduler.model.responses.logs import Line, LogPage
 from skerry.cli.common import Target, call, namespaced_argument, note_provisional, target_options
 from skerry.cli.completion import complete_jobs
 from skerry.cli.output import escape_controls, print_json, progress
@@ -70,9 +70,9 @@ def logs(
     as_json = target.output == "json"
     if raw and (as_json or times or tail is not None):
         raise UsageError("--raw cannot be combined with --tail, --times or -o json", hint="pipe it into another tool")
-    collected: list[dict[str, Any]] = []
+    collected: list[Line] = []
 
-    def show(lines: list[dict[str, Any]]) -> None:
+    def show(lines: list[Line]) -> None:
         if as_json and not follow:
             collected.extend(lines)
             return
@@ -103,11 +103,11 @@ async def _read(
     name: str,
     follow: bool,
     tail: int | None,
-    show: Callable[[list[dict[str, Any]]], None],
+    show: Callable[[list[Line]], None],
     **options: Any,
 ) -> None:
     cursor = ""
-    past: list[dict[str, Any]] = []
+    past: list[Line] = []
     missing: dict[str, str] = {}
     while True:
         wait_ms = FOLLOW_WAIT_MS if follow and tail is None else 0
@@ -118,15 +118,15 @@ async def _read(
         except ApiError as error:
             if not (follow and cursor and error.retryable):
                 raise
-            response = {"cursor": cursor, "lines": [], "ended": False, "errors": {name: error.code}}
-        if not cursor and response["cursor"]:
+            response = LogPage(lines=[], cursor=cursor, ended=False, current=False, errors={name: error.code})
+        if not cursor and response.cursor:
             note_provisional(response)
-        cursor, new, ended = response["cursor"], response["lines"], response["ended"]
-        all_read = not new or ended or response.get("current", False)  # a busy allocation always has new lines
-        for allocation, reason in response["errors"].items():
+        cursor, new, ended = response.cursor, response.lines, response.ended
+        all_read = not new or ended or response.current  # a busy allocation always has new lines
+        for allocation, reason in response.errors.items():
             if missing.get(allocation) != reason:
                 progress(f"output of {allocation} is missing: {NO_LOGS if reason == 'no-logs' else reason}")
-        missing = response["errors"]
+        missing = response.errors
         if tail is None:
             show(new)
         else:
@@ -140,33 +140,33 @@ async def _read(
             await asyncio.sleep(MISSING_PAUSE_S)
 
 
-def _last(lines: list[dict[str, Any]], number: int) -> list[dict[str, Any]]:
+def _last(lines: list[Line], number: int) -> list[Line]:
     """Return the last `number` lines of each allocation."""
     seen: Counter[str] = Counter()
     kept = []
     for line in reversed(lines):
-        seen[line["allocation"]] += 1
-        if seen[line["allocation"]] <= number:
+        seen[line.allocation] += 1
+        if seen[line.allocation] <= number:
             kept.append(line)
     return kept[::-1]
 
 
-def _print_line(line: dict[str, Any], times: bool) -> None:
-    prefix = f"[{line['allocation']}] "
+def _print_line(line: Line, times: bool) -> None:
+    prefix = f"[{line.allocation}] "
     if times:
-        written = datetime.fromtimestamp(line["t"], UTC).isoformat(timespec="milliseconds")
-        prefix = f"{'<' if 'earliest' in line else ''}{written} {prefix}"
-    text = line["text"] + (CONTINUES if line.get("partial") else "")
-    file = sys.stderr if line["stream"] == "stderr" else sys.stdout
+        written = datetime.fromtimestamp(line.t, UTC).isoformat(timespec="milliseconds")
+        prefix = f"{'' if line.earliest is None else '<'}{written} {prefix}"
+    text = line.text + (CONTINUES if line.partial else "")
+    file = sys.stderr if line.stream == "stderr" else sys.stdout
     print(prefix + (escape_controls(text) if file.isatty() else text), file=file)
 
 
-def _write_raw(pieces: list[dict[str, Any]]) -> None:
+def _write_raw(pieces: list[Line]) -> None:
     for piece in pieces:
-        if skipped := piece.get("skipped"):
-            progress(f"warning: {skipped} older bytes of the {piece['stream']} of {piece['allocation']} were trimmed")
-        file = sys.stderr if piece["stream"] == "stderr" else sys.stdout
-        file.buffer.write(b64decode(piece.get("data", "")))
+        if piece.skipped:
+            progress(f"warning: {piece.skipped} older bytes of the {piece.stream} of {piece.allocation} were trimmed")
+        file = sys.stderr if piece.stream == "stderr" else sys.stdout
+        file.buffer.write(piece.data)
         file.buffer.flush()
 
 

@@ -14,6 +14,7 @@ import msgspec
 from cluster.config.quantities import UnitError
 from scheduler.model.drivers import node_drivers
 from scheduler.model.migration import RESTART, TIMEOUT_MS, TIMEOUT_MS_MAX, BatchState, LiveDrain, MoveOutcome, Phase
+from scheduler.model.responses.allocations import Attempt
 from scheduler.model.types import TaintEffect, parse_label, parse_taint
 from scheduler.model.units import format_gpu
 from skerry.cli.common import (
@@ -153,7 +154,7 @@ def show_node(target: Target, name: str) -> int:
     echo(f"used       {format_resources(used) if used else 'not reported yet'}")
     if response["allocations"]:
         print()
-        print_allocations(target, response["allocations"], hide=("node", "last exit"))
+        print_allocations(target, msgspec.convert(response["allocations"], list[Attempt]), hide=("node", "last exit"))
     return 0
 
 
@@ -367,10 +368,10 @@ async def _drain_status(client: Client, name: str) -> dict[str, Any]:
     displaced = node.get("displaced", [])
     for each in displaced[:JOBS_NAMED]:
         job = await client.jobs.get(each["job"], limit=1)
-        if job["state"] in ("restarting", "crash-looping", "failed"):
-            each["why"] = f"{job['state']}, see `skerry logs {each['job']}`"
+        if job.state in ("restarting", "crash-looping", "failed"):
+            each["why"] = f"{job.state}, see `skerry logs {each['job']}`"
         else:
-            each["why"] = job["reason"] or "not ready yet"
+            each["why"] = job.reason or "not ready yet"
     allocations = [each["id"] for each in node["allocations"]]
     return {
         "allocations": allocations,

@@ -18,6 +18,7 @@ from contextvars import ContextVar
 from typing import IO, TYPE_CHECKING, Any
 
 import click
+import msgspec
 
 from skerry.base.errors import SkerryError
 from skerry.startup import allow_rich
@@ -46,9 +47,9 @@ _COLOURS = {
 _spinner_text: ContextVar[Callable[[str], None] | None] = ContextVar("spinner_text", default=None)
 
 
-def print_json(value: dict[str, Any]) -> None:
+def print_json(value: msgspec.Struct | dict[str, Any]) -> None:
     """Print one JSON object, adding the output format version."""
-    text = json.dumps({"v": 1, **value}, ensure_ascii=False, default=str)
+    text = json.dumps({"v": 1, **msgspec.to_builtins(value, enc_hook=str)}, ensure_ascii=False, default=str)
     print(_UNESCAPED_BY_JSON.sub(lambda found: f"\\u{ord(found[0]):04x}", text))
 
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import secrets
-from base64 import b64decode
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from typing import Any
 
+from scheduler.model.responses.logs import ExecOutput
 from skerry.base.errors import SkerryError
 
 CHUNK_BYTES = 64 << 10
@@ -27,7 +27,7 @@ class ExecSession:
         status: The exit code, or 128 plus the number of the fatal signal. None until `output` has ended.
     """
 
-    def __init__(self, call: Callable[..., Awaitable[dict[str, Any]]], allocation: str, epoch: int) -> None:
+    def __init__(self, call: Callable[..., Awaitable[ExecOutput]], allocation: str, epoch: int) -> None:
         self.status: int | None = None
         self._call = call
         self._path = f"/v1/exec/{allocation}/{epoch}-{secrets.token_hex(16)}"
@@ -36,7 +36,7 @@ class ExecSession:
     @contextlib.asynccontextmanager
     async def running(self, argv: Sequence[str], size: tuple[int, int] | None) -> AsyncIterator[None]:
         """Start the command and keep its session open. Leaving the context kills the command."""
-        await self._call("POST", self._path, {"argv": list(argv), "size": size})
+        await self._call("POST", self._path, {"argv": list(argv), "size": size}, returns=ExecOutput)
         keepalive = asyncio.create_task(self._keep_alive())
         try:
             yield
@@ -51,7 +51,7 @@ class ExecSession:
         for first in range(0, len(data), CHUNK_BYTES):
             chunk, offset = data[first : first + CHUNK_BYTES], self._written
             while self._written == offset:
-                self._written = (await self._step(stdin=chunk, offset=offset, wait_ms=WAIT_MS))["written"]
+                self._written = (await self._step(stdin=chunk, offset=offset, wait_ms=WAIT_MS)).written
 
     async def close_stdin(self) -> None:
         """Signal the end of input."""
@@ -66,11 +66,11 @@ class ExecSession:
         read = (0, 0)
         while self.status is None:
             response = await self._step(read=read, wait_ms=WAIT_MS)
-            stdout, stderr = b64decode(response["stdout"]), b64decode(response["stderr"])
+            stdout, stderr = response.stdout, response.stderr
             read = (read[0] + len(stdout), read[1] + len(stderr))
             if stdout or stderr:
                 yield stdout, stderr
-            self.status = response["status"]
+            self.status = response.status
 
     async def _keep_alive(self) -> None:
         """Keep the session open while the caller is neither reading nor writing."""
@@ -79,5 +79,5 @@ class ExecSession:
             with contextlib.suppress(SkerryError):  # the caller's next request reports it
                 await self._step()
 
-    async def _step(self, **step: Any) -> dict[str, Any]:
-        return await self._call("POST", f"{self._path}/io", step, extra_s=WAIT_MS / 1000)
+    async def _step(self, **step: Any) -> ExecOutput:
+        return await self._call("POST", f"{self._path}/io", step, returns=ExecOutput, extra_s=WAIT_MS / 1000)

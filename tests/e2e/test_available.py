@@ -14,6 +14,7 @@ from typing import Any, TypeVar
 import pytest
 
 from scheduler.model.provisional import is_provisional
+from scheduler.model.responses.jobs import MergeRecord
 from skerry.base.errors import SkerryError
 from skerry.client.client import Client
 from skerry.client.failover import PREFER_QUORUM
@@ -52,7 +53,7 @@ class Splittable(Cluster):
     async def agree(self) -> bool:
         async with self.client("n1") as client:
             rows = (await client.cluster.status())["replicas"]
-        return len(rows) == 3 and len({row["digest"] for row in rows}) == 1 and bool(rows[0]["digest"])
+        return len(rows) == 3 and len({row.digest for row in rows}) == 1 and bool(rows[0]["digest"])
 
 
 @pytest.fixture(scope="module")
@@ -78,9 +79,9 @@ async def running(client: Client, name: str, count: int, *, provisional: bool) -
 
     async def look() -> Running:
         shown = await client.jobs.get(name)
-        rows = [row for row in shown["allocations"] if row["state"] == "running" and row["ready"] and row["pid"]]
-        is_settled = len(rows) == count and shown.get("provisional", False) == provisional
-        return {row["id"]: (row["node"], row["epoch"], row["pid"]) for row in rows if is_settled}
+        rows = [row for row in shown.allocations if row.state == "running" and row.ready and row.pid]
+        is_settled = len(rows) == count and shown.provisional == provisional
+        return {row.id: (row.node, row.epoch, row.pid) for row in rows if is_settled}
 
     return await eventually(look, ignoring=(SkerryError,), pause_s=0.1)
 
@@ -89,7 +90,7 @@ async def start_provisionally(client: Client, name: str, count: int, **fields: A
     response = await eventually(
         lambda: client.jobs.submit(job(name, count) | fields, request_id=name), ignoring=(SkerryError,), pause_s=0.1
     )
-    assert response["provisional"]
+    assert response.provisional
     started = await running(client, name, count, provisional=True)
     assert all(is_provisional(epoch) for _, epoch, _ in started.values())
     return started
@@ -136,21 +137,21 @@ async def test_minority_runs_an_available_job_through_restarts_and_the_merge_ado
             await eventually(
                 lambda: client.jobs.scale("edge", 3, request_id="grow"), ignoring=(SkerryError,), pause_s=0.1
             )
-        )["provisional"]
+        ).provisional
         second = await running(client, "edge", 3, provisional=True)
         assert first.items() < second.items()
         async with cluster.client("n3", "n1") as gateway:
-            catalog = await gateway.catalog()
+            catalog = await gateway.services.catalog()
             assert catalog["provisional"]
 
             async def has_moved_to_the_quorum() -> bool:
-                return not (await gateway.catalog(catalog["index"]))["provisional"]
+                return not (await gateway.services.catalog(catalog["index"]))["provisional"]
 
             await eventually(has_moved_to_the_quorum, ignoring=(SkerryError,), pause_s=0.1)
 
     await assert_adopted(cluster, "edge", second)
     async with cluster.client("n3") as client:
-        assert "default/ledger" not in [row["job"] for row in (await client.jobs.list())["jobs"]]
+        assert "default/ledger" not in [row.job for row in (await client.jobs.list()).jobs]
         await client.jobs.stop("edge")
 
     async def has_stopped() -> bool:
@@ -184,7 +185,9 @@ async def test_command_line_marks_provisional_work_and_recovers_the_edit_that_lo
         assert [node.get("provisional_session") for node in status["nodes"] if node["id"] == "a1"] == ["n3"]
         assert not any("a1" in alert and "disconnected" in alert for alert in status["alerts"])
         with pytest.raises(SkerryError) as refusal:
-            await cut_off._attempt("GET", cluster.dev.apis["n3"], "/v1/jobs", None, PREFER_QUORUM, long_poll=False)
+            await cut_off._transport._attempt(
+                "GET", cluster.dev.apis["n3"], "/v1/jobs", None, PREFER_QUORUM, long_poll=False
+            )
         assert refusal.value.details["provisional"]
         async with cluster.client("n1") as majority:
             await eventually(
@@ -195,10 +198,10 @@ async def test_command_line_marks_provisional_work_and_recovers_the_edit_that_lo
 
     async with cluster.client("n3") as client:
 
-        async def lost_edit() -> dict[str, Any] | None:
-            return (await client.jobs.get("both")).get("lost_edit")
+        async def lost_edit() -> MergeRecord | None:
+            return (await client.jobs.get("both")).lost_edit
 
-        edit = (await eventually(lost_edit, ignoring=(SkerryError,), pause_s=0.1))["edit"]
+        edit = (await eventually(lost_edit, ignoring=(SkerryError,), pause_s=0.1)).edit
         assert f"skerry job recover both {edit}" in await skerry("job", "history", "both")
         await skerry("job", "recover", "both", edit)
         await running(client, "both", 2, provisional=False)

@@ -57,7 +57,7 @@ def test_top_exec_and_locks(small: Cluster, tmp_path: Path) -> None:
     with SyncClient(directory=small.directory) as client, client.locks.lock("deploy") as lock:
         assert lock.token
         deadline = time.monotonic() + COMMAND_S
-        while not client.jobs.get("shop/web")["counts"]["ready"]:
+        while not client.jobs.get("shop/web").counts.ready:
             assert time.monotonic() < deadline
             time.sleep(0.1)
         assert client.allocations.exec("shop/web", ["cat"], stdin=b"hi").stdout == b"hi"
@@ -88,7 +88,7 @@ def test_watch_and_follow_survive_the_loss_of_the_leader(small: Cluster, tmp_pat
             wait_for(events, "attempt 1 placed on a1")
             [leader] = subprocess.check_output(["pgrep", "-f", f"skerry replica .*{small.directory}.*n1"]).split()
             os.kill(int(leader), signal.SIGKILL)
-            os.kill(client.jobs.get("shop/web")["allocations"][0]["pid"], signal.SIGKILL)
+            os.kill(client.jobs.get("shop/web").allocations[0].pid, signal.SIGKILL)
             wait_for(jobs, r"running +1/1 +1 ")
             wait_for(events, r"\d\d:\d\d:\d\d  allocation shop/web.0 +attempt 2 placed on a1")
     assert events.read_text().count("attempt 1 placed") == 1

@@ -33,7 +33,7 @@ async def test_jobs_are_submitted_together_and_read_at_their_timestamps(tmp_path
         async with Client(urls, token=replicas.api_token, timeout_s=30) as client:
             before_us = time.time_ns() // 1000
             first = await client.jobs.submit_all(jobs, expected_versions={"api": 0})
-            assert before_us < first["timestamp_us"] < time.time_ns() // 1000
+            assert before_us < first.timestamp_us < time.time_ns() // 1000
             refused = await asyncio.to_thread(cli.json, *run, "web=7", code=1)
             assert refused["error"]["code"] == "version-conflict"
             second = await asyncio.to_thread(cli.json, *run, "api=1")
@@ -44,7 +44,7 @@ async def test_jobs_are_submitted_together_and_read_at_their_timestamps(tmp_path
                 with pytest.raises(ApiError) as error:
                     await client.jobs.get_at("web", at_us)
                 assert error.value.code == code
-            assert (await client.jobs.get_at("api", time.time_ns() // 1000))["replicas"] == 2
+            assert (await client.jobs.get_at("api", time.time_ns() // 1000)).replicas == 2
             assert 50_000 in [row["clock_error_us"] for row in (await client.cluster.status())["replicas"]]
         for replica in replicas.replicas.values():
             await replica.stop(timeout_s=30)

@@ -11,6 +11,7 @@ from scheduler.engine.rules import gpus
 from scheduler.fsm import FSM
 from scheduler.model import commands
 from scheduler.model.network import ClusterNetwork
+from scheduler.model.responses.allocations import Allocation
 from scheduler.model.task import Task
 from scheduler.model.types import (
     NO_CPUS,
@@ -154,7 +155,7 @@ class World:
         entry = self.state.registration(node)
         values: dict[str, Any] = {
             "allocation": allocation,
-            "attempt": (shown["attempt"] if shown else 0) + 1,
+            "attempt": (shown.attempt if shown else 0) + 1,
             "job_version": self.state.job_version(name),
             "node": node,
             "node_generation": entry.generation if entry else 1,
@@ -175,10 +176,10 @@ class World:
         address: str = "",
     ) -> StatusResult:
         self._sequence += 1
-        shown = self.state.allocation(allocation) or {}
+        shown = self.state.allocation(allocation)
         status = commands.AllocationStatus(
             allocation,
-            shown["epoch"] if epoch is None else epoch,
+            shown.epoch if epoch is None else epoch,
             self._sequence if sequence is None else sequence,
             state,
             4242,
@@ -187,7 +188,7 @@ class World:
             ready=ready,
             address=address,
         )
-        return self.apply(commands.ReportStatus(node or shown["node"], incarnation, (status,), self.now_ms))
+        return self.apply(commands.ReportStatus(node or shown.node, incarnation, (status,), self.now_ms))
 
     def runs(self, allocation: str) -> StatusResult:
         return self.report(allocation, "running")
@@ -195,13 +196,13 @@ class World:
     def ends(self, allocation: str, end: Exit = OK) -> StatusResult:
         return self.report(allocation, "exited", end)
 
-    def formatted(self, allocation: str) -> dict[str, Any]:
+    def formatted(self, allocation: str) -> Allocation:
         found = self.state.allocation(allocation)
         assert found is not None
         return found
 
     def state_of(self, allocation: str) -> str:
-        return str(self.formatted(allocation)["state"])
+        return str(self.formatted(allocation).state)
 
     def free(self, node: str) -> tuple[int, int, int]:
         found = self.state.node(node)

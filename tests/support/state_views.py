@@ -6,6 +6,7 @@ from typing import Any
 
 from scheduler.fsm import FSM
 from scheduler.state.tables.jobs import JobRecord
+from tests.support.api_calls import as_json
 
 
 def whole(state: FSM) -> dict[str, Any]:
@@ -42,7 +43,7 @@ def whole(state: FSM) -> dict[str, Any]:
 
 
 def _shown(state: FSM, job: str) -> Any:
-    shown = state.job(job)
+    shown = as_json(state.job(job))
     assert shown is not None
     del shown["counts"]["backing_off"]  # whether a back-off is over, only a replica's own clock says
     return shown

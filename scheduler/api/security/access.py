@@ -7,9 +7,10 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Iterator
-from typing import Any
+from typing import Any, TypeVar
 
-from msgspec.structs import replace
+from msgspec import Struct
+from msgspec.structs import asdict, replace
 
 from cluster.auth import Caller, Permission, Scope
 from cluster.errors import Forbidden
@@ -25,6 +26,8 @@ from scheduler.state.apply.deployment import all_revisions
 from scheduler.state.store import StateStore
 from scheduler.state.tables.jobs import JobRecord
 from skerry.base.errors import SkerryError
+
+T = TypeVar("T")
 
 HIDDEN = "(another namespace)"
 _WORKLOAD_PERMISSIONS = frozenset(
@@ -154,7 +157,7 @@ def check_serves_routes(caller: Caller, routes: Iterable[RouteSpec]) -> None:
             caller.require_permission(Permission.TRAFFIC, f"serving route {route.id}, which has hidden values,")
 
 
-def hide_others(caller: Caller, store: StateStore, value: Any, *, prose: bool = False) -> Any:
+def hide_others(caller: Caller, store: StateStore, value: T, *, prose: bool = False) -> T:
     """Return a response without the names of other namespaces' jobs and services in its explanations.
 
     With `prose`, every string counts as an explanation.
@@ -164,13 +167,16 @@ def hide_others(caller: Caller, store: StateStore, value: Any, *, prose: bool = 
         exists = found[1] in store.jobs.by_id or found[1] in store.services.specs
         return HIDDEN if exists and not caller.sees(found[2]) else found[0]
 
-    if not caller.namespaces:
-        return value
-    if isinstance(value, dict):
-        return {key: hide_others(caller, store, each, prose=prose or key in _PROSE_KEYS) for key, each in value.items()}
-    if isinstance(value, list | tuple):
-        return [hide_others(caller, store, each, prose=prose) for each in value]
-    return _QUALIFIED_NAME.sub(hidden, value) if prose and isinstance(value, str) else value
+    def cleaned(part: Any, is_prose: bool) -> Any:
+        if isinstance(part, Struct):
+            return replace(part, **cleaned(asdict(part), is_prose))
+        if isinstance(part, dict):
+            return {key: cleaned(item, is_prose or key in _PROSE_KEYS) for key, item in part.items()}
+        if isinstance(part, list | tuple):
+            return type(part)(cleaned(item, is_prose) for item in part)
+        return _QUALIFIED_NAME.sub(hidden, part) if is_prose and isinstance(part, str) else part
+
+    return cleaned(value, prose) if caller.namespaces else value
 
 
 def hide_others_in_error(caller: Caller, store: StateStore, error: SkerryError) -> None:

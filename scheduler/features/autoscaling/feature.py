@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-
-import msgspec
 from msgspec.structs import replace
 
 from cluster.http.server import Route
@@ -15,6 +12,7 @@ from scheduler.features.autoscaling.metrics import autoscaler_metrics
 from scheduler.features.autoscaling.routes import AutoscalingHandlers
 from scheduler.features.autoscaling.table import ScalingTable
 from scheduler.features.feature import Feature, ReplicaParts
+from scheduler.model.responses.explain import Explanation
 from scheduler.state.store import StateStore
 from scheduler.state.tables.jobs import JobRecord
 
@@ -30,13 +28,13 @@ class Autoscaling(Feature):
         """Create the table of autoscaled jobs, decisions and gateways."""
         return ScalingTable()
 
-    async def explanation_fields(self, job: JobRecord) -> Mapping[str, object]:
-        """Return the job's autoscaling status, without the time series."""
+    async def complete_explanation(self, job: JobRecord, explanation: Explanation) -> Explanation:
+        """Add the job's autoscaling status, without the time series."""
         if job.spec.autoscaling is None:
-            return {}
+            return explanation
         status = await self._autoscaler.status(job)
         forecast = status.forecast and replace(status.forecast, history=())
-        return {"autoscaling": msgspec.to_builtins(replace(status, series=(), forecast=forecast))}
+        return replace(explanation, autoscaling=replace(status, series=(), forecast=forecast))
 
     def routes(self, services: Services) -> list[Route]:
         """Return the routes for gateways and for a job's status."""

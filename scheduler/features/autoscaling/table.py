@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-
-import msgspec
 from msgspec import Struct
+from msgspec.structs import replace
 
 from scheduler.model.features.autoscaling import Decision
+from scheduler.model.responses.jobs import JobHistory
 from scheduler.state.hooks import FeatureState
 from scheduler.state.pages import NamedRows, Objects, Section
 from scheduler.state.store import StateStore
@@ -56,10 +55,9 @@ class ScalingTable(FeatureState):
         self.autoscaled.pop(job.number, None)
         self.decisions.discard(job.number)
 
-    def describe_history(self, job: JobRecord) -> Mapping[str, object]:
-        """List the job's decisions, newest first."""
-        decisions = self.decisions.get(job.number, ())
-        return {"scaling": msgspec.to_builtins(decisions[::-1])} if decisions else {}
+    def complete_history(self, job: JobRecord, history: JobHistory) -> JobHistory:
+        """Add the job's decisions, newest first."""
+        return replace(history, scaling=self.decisions.get(job.number, ())[::-1])
 
 
 def autoscaled_jobs(store: StateStore) -> list[JobRecord]:

@@ -9,6 +9,7 @@ from scheduler.engine.rules.resources import Amounts
 from scheduler.features.deadlines import rules
 from scheduler.features.deadlines.admission import admit
 from scheduler.features.deadlines.table import Booking, DeadlineTable, deadline_charge
+from scheduler.model.responses.jobs import DeadlineForecast
 from scheduler.model.types import NO_CRON, ResolvedJob
 from scheduler.model.units import format_time
 from scheduler.state.estimates import NEVER
@@ -77,21 +78,18 @@ class DeadlineHooks(DeadlineTable):
         return rules.refresh(self._store, index, now_ms)
 
     def describe_job(self, job: JobRecord) -> Mapping[str, object]:
-        """Return the field `deadline` if one is in force.
-
-        Its `finish_ms` is the expected or actual end, and `start_ms` the start of the booking. Either may be None.
-        """
+        """Return the field `deadline` if one is in force."""
         if job.number not in self.deadlines:
             return {}
         booking, summary = self._status(job)
-        status = {
-            "state": booking.state,
-            "deadline_ms": self.deadline_ms(job),
-            "finish_ms": None if booking.finish_ms >= NEVER else booking.finish_ms,
-            "start_ms": booking.nodes[0].start_ms if booking.nodes else None,
-            "summary": summary,
-        }
-        return {"deadline": status}
+        forecast = DeadlineForecast(
+            state=booking.state,
+            deadline_ms=self.deadline_ms(job),
+            finish_ms=None if booking.finish_ms >= NEVER else booking.finish_ms,
+            start_ms=booking.nodes[0].start_ms if booking.nodes else None,
+            summary=summary,
+        )
+        return {"deadline": forecast}
 
     def explain_placement(self, job: JobRecord) -> str:
         """Describe the state of the job's deadline, if one is in force."""

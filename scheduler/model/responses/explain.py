@@ -41,7 +41,7 @@ class NodeScore(Struct, frozen=True, omit_defaults=True):
     """Set if the job has failed on the node. Nodes with a lower penalty come first, whatever their score."""
 
 
-class QuotaShortfall(Struct, frozen=True):
+class QuotaLack(Struct, frozen=True):
     """A resource of which a namespace's quota leaves too little. The amounts are formatted with their units."""
 
     resource: str
@@ -54,7 +54,7 @@ class BlockingQuota(Struct, frozen=True):
     """The quotas that keep allocations from being placed, and the smallest change that would help."""
 
     namespace: str
-    lacks: list[QuotaShortfall]
+    lacks: list[QuotaLack]
     reason: str
     change: str
 

@@ -9,11 +9,10 @@ from msgspec import UNSET, Struct, UnsetType, field
 from scheduler.model.features.autoscaling import Autoscaling
 from scheduler.model.features.autoscaling import Decision as ScalingDecision
 from scheduler.model.features.sites import SitePreferences
-from scheduler.model.lifecycle import JobState
+from scheduler.model.lifecycle import JobState, Phase
 from scheduler.model.provisional import Decision
 from scheduler.model.responses.allocations import Allocation, AllocationCounts
 from scheduler.model.responses.provisional import ProvisionalRead
-from scheduler.model.rollout import Phase
 from scheduler.model.task import Task
 from scheduler.model.types import (
     NetworkRule,

@@ -8,16 +8,21 @@ from scheduler.model.responses.provisional import ProvisionalRead
 
 
 class Line(Struct, frozen=True, omit_defaults=True):
-    """One log line of an allocation. `t` is in Unix seconds. See `LogLine` for the optional fields."""
+    """One log line of an allocation, or a piece of its raw output."""
 
     t: float
+    """When the line was written, in Unix seconds."""
     allocation: str
     stream: str
     text: str
     data: bytes = b""
+    """Raw output, instead of `text`."""
     skipped: int = 0
+    """How many bytes before `data` were trimmed."""
     earliest: float | None = None
+    """If the time is known only roughly, the line was written between this and `t`."""
     partial: bool = False
+    """The line was split, and continues in the next line of its allocation and stream."""
 
 
 class LogPage(ProvisionalRead, frozen=True, kw_only=True):

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 from msgspec import Struct
 
 from scheduler.model.agent_protocol import PeerPath
 from scheduler.model.features.sites import PowerCurve, Price
 from scheduler.model.migration import LiveDrain
+from scheduler.model.responses.allocations import Attempt
 from scheduler.model.responses.base import PageResponse, Response, WriteResponse
 
 
@@ -135,7 +134,7 @@ class NodeResponse(NodeFields, frozen=True, kw_only=True, omit_defaults=True, ta
     """
 
     index: int = 0
-    allocations: list[dict[str, Any]]
+    allocations: list[Attempt]
     ports: list[int | str]
     stops: list[PendingStop]
     displaced: list[DisplacedJob] | None = None

@@ -13,7 +13,7 @@ from functools import cache
 
 from msgspec.structs import replace
 
-from scheduler.model.types import AllocationState, ResolvedJob, job_id
+from scheduler.model.types import ResolvedJob, job_id
 from scheduler.state import views
 from scheduler.state.results import JobResult
 from scheduler.state.store import StateStore
@@ -92,7 +92,7 @@ def _is_complete(store: StateStore, job: JobRecord | None) -> bool:
     """Return whether the job is a batch job whose latest run has succeeded."""
     if job is None or job.spec.workload.kind != "batch" or job.stopped or job.status.awaited or len(job.pending):
         return False
-    return not job.awaits_first_run and views.counts(store, job)[AllocationState.COMPLETE] == job.replicas
+    return not job.awaits_first_run and views.counts(store, job).complete == job.replicas
 
 
 def _is_ready(store: StateStore, job: JobRecord | None) -> bool:
@@ -120,5 +120,5 @@ def _describe(store: StateStore, name: str) -> str:
         return f"{name} failed (see `skerry logs {name}`, then `skerry job restart {name}`)"
     if job.status.awaited:
         return f"{name} is waiting for its own dependencies"
-    goal = "complete" if job.spec.workload.kind == "batch" else "ready"
-    return f"{name} is {state}, {counts[goal]} of {job.desired} {goal}"
+    goal, count = ("complete", counts.complete) if job.spec.workload.kind == "batch" else ("ready", counts.ready)
+    return f"{name} is {state}, {count} of {job.desired} {goal}"

@@ -19,9 +19,11 @@ from scheduler.errors import JobError
 from scheduler.jobspec.diff import diff_jobs
 from scheduler.jobspec.schema import min_ready_ms
 from scheduler.model.commands import PromoteJob, RollOut, RolloutTarget
+from scheduler.model.lifecycle import Phase
 from scheduler.model.proportions import scaled
 from scheduler.model.provisional import AVAILABLE_REPLICAS_MAX
-from scheduler.model.rollout import NO_STEP, Fleet, Phase, Step, next_step
+from scheduler.model.responses.jobs import RevisionSummary, RolloutStatus
+from scheduler.model.rollout import NO_STEP, Fleet, Step, next_step
 from scheduler.model.task import has_local_volumes
 from scheduler.model.types import AT_ONCE, GANG_MAX, NO_CRON, Proportions, ResolvedJob, job_id
 from scheduler.state.apply import isolation
@@ -100,17 +102,17 @@ def rollout_limits(job: JobRecord) -> dict[str, int]:
     }
 
 
-def rollout_status(store: StateStore, job: JobRecord, now_ms: int) -> dict[str, Any]:
+def rollout_status(store: StateStore, job: JobRecord, now_ms: int) -> RolloutStatus:
     """Describe the progress of the job's rollout. A drain does not count as a rollout."""
     step = step_of(store, job, now_ms)
     rolling_out = job.status.rolling_out and min(step.updated, step.ready) < job.desired
     phase = step.phase if rolling_out else Phase.DONE
     revision = all_revisions(store, job)[-1].version
     ready = min(step.ready + step.surge_ready, job.desired)
-    return {"phase": phase.value, "revision": revision, "updated": step.updated, "ready": ready}
+    return RolloutStatus(phase, revision, step.updated, ready)
 
 
-def history(store: StateStore, job: JobRecord, *, reveal: bool = False) -> list[dict[str, Any]]:
+def history(store: StateStore, job: JobRecord, *, reveal: bool = False) -> list[RevisionSummary]:
     """Describe the retained revisions, newest first. Sensitive values are hidden unless `reveal` is set."""
     revisions = all_revisions(store, job)
     pairs = zip(reversed(revisions), [*reversed(revisions[:-1]), None], strict=True)
@@ -187,16 +189,16 @@ def mark_stable(store: StateStore, job: JobRecord, index: int, time_ms: int) -> 
     return [("roll", {"index": index, "job": job.id, "version": job.version, "phase": "stable"})]
 
 
-def _describe_revision(revision: Revision, before: Revision | None, *, reveal: bool) -> dict[str, Any]:
-    return {
-        "version": revision.version,
-        "time_ms": revision.time_ms,
-        "stable": revision.stable,
-        "rolled_back_from": revision.rolled_back_from or None,
-        "restarted": revision.restarted,
-        **({"images": dict(revision.spec.pins.images)} if revision.spec.pins.images else {}),
-        "changes": [] if before is None else diff_jobs(before.spec, revision.spec, reveal=reveal),
-    }
+def _describe_revision(revision: Revision, before: Revision | None, *, reveal: bool) -> RevisionSummary:
+    return RevisionSummary(
+        version=revision.version,
+        time_ms=revision.time_ms,
+        stable=revision.stable,
+        rolled_back_from=revision.rolled_back_from or None,
+        restarted=revision.restarted,
+        images=dict(revision.spec.pins.images),
+        changes=[] if before is None else diff_jobs(before.spec, revision.spec, reveal=reveal),
+    )
 
 
 def step_of(store: StateStore, job: JobRecord, now_ms: int) -> Step:

@@ -7,7 +7,7 @@ Lowering a quota never stops a running allocation.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import Any, Final
+from typing import Final
 
 from msgspec import Struct
 
@@ -18,6 +18,7 @@ from scheduler.model.commands import QUOTAS_MAX, SetNamespace, SetProfile
 from scheduler.model.drivers import Isolation
 from scheduler.model.limits import LIMITS, NAMESPACES_MAX
 from scheduler.model.resources import STORAGE
+from scheduler.model.responses.explain import BlockingQuota, QuotaLack
 from scheduler.model.units import (
     format_cpu,
     format_gpu,
@@ -153,7 +154,7 @@ class NamespaceTable:
         return {"namespaces/rows": self.named.rows}
 
 
-def over_quota(table: NamespaceTable, namespace: str, each: Amounts, count: int = 1) -> dict[str, Any] | None:
+def over_quota(table: NamespaceTable, namespace: str, each: Amounts, count: int = 1) -> BlockingQuota | None:
     """Describe the quotas that block `count` more allocations, and the smallest change that would help."""
     shortfalls = table.shortfalls(namespace, each, count)
     if not shortfalls:
@@ -163,16 +164,20 @@ def over_quota(table: NamespaceTable, namespace: str, each: Amounts, count: int 
         for shortfall in shortfalls
     )
     stopping_helps = all(shortfall.need <= shortfall.quota for shortfall in shortfalls)
-    return {
-        "namespace": namespace,
-        "lacks": [
-            {name: format_amount(shortfall.resource, getattr(shortfall, name)) for name in ("quota", "taken", "need")}
-            | {"resource": shortfall.resource}
+    return BlockingQuota(
+        namespace=namespace,
+        lacks=[
+            QuotaLack(
+                resource=shortfall.resource,
+                quota=format_amount(shortfall.resource, shortfall.quota),
+                taken=format_amount(shortfall.resource, shortfall.taken),
+                need=format_amount(shortfall.resource, shortfall.need),
+            )
             for shortfall in shortfalls
         ],
-        "reason": f"the quota of namespace {namespace} is reached: {'; '.join(map(str, shortfalls))}",
-        "change": f"skerry namespace set {namespace} {raised}" + ", or stop something in it" * stopping_helps,
-    }
+        reason=f"the quota of namespace {namespace} is reached: {'; '.join(map(str, shortfalls))}",
+        change=f"skerry namespace set {namespace} {raised}" + ", or stop something in it" * stopping_helps,
+    )
 
 
 def set_namespace(table: NamespaceTable, index: int, command: SetNamespace) -> NamespaceResult:

@@ -7,6 +7,7 @@ from contextlib import asynccontextmanager
 from typing import Any
 from urllib.parse import quote
 
+from scheduler.model.responses.logs import LogPage
 from skerry.client.exec import ExecSession
 from skerry.client.failover import PREFER_QUORUM
 from skerry.client.resources.jobs import Jobs
@@ -28,20 +29,17 @@ class Allocations(Resource):
         container: str | None = None,
         previous: bool = False,
         raw: bool = False,
-    ) -> dict[str, Any]:
-        """Read the logs of an allocation or job: ``{lines[t, allocation, stream, text], cursor, ended, current}``.
+    ) -> LogPage:
+        """Read the logs of an allocation or job.
 
-        ``t`` is when the line was written. If that is known only roughly, it is between ``earliest`` and ``t``.
-        A line with ``partial`` was split, and continues in the next line of its allocation and stream.
-        `ended` means that no more lines will come. `current` means that all lines written so far have been read.
         `container` selects an init container, and `previous` the attempt before the last restart. With `raw`, each
-        line is a piece of a stream: base64 ``data``, and the number of trimmed bytes before it as ``skipped``.
+        line is a piece of a stream: `data`, and the number of trimmed bytes before it as `skipped`.
         """
         query = {"cursor": cursor, "lines_max": str(lines_max), "wait_ms": str(wait_ms), **PREFER_QUORUM}
         query |= {"container": container} if container else {}
         query |= {name: "true" for name, is_set in (("previous", previous), ("raw", raw)) if is_set}
         path = "/v1/logs/" + quote(target if "/" in target else f"default/{target}", safe="/.")
-        return await self._transport.call("GET", path, query=query, extra_s=wait_ms / 1000)
+        return await self._transport.call("GET", path, returns=LogPage, query=query, extra_s=wait_ms / 1000)
 
     @asynccontextmanager
     async def exec(
@@ -57,16 +55,16 @@ class Allocations(Resource):
         """
         job, dot, index = target.partition(".")
         for limit in (PAGE_ITEMS_MAX, None):
-            found = await Jobs(self._transport).get(job, limit=limit)
-            running = [each for each in found["allocations"] if each["state"] == "running"]
-            running = [each for each in running if not dot or each["id"] == f"{found['job']}.{index}"]
-            if running or "next_token" not in found:
+            detail = await Jobs(self._transport).get(job, limit=limit)
+            running = [allocation for allocation in detail.allocations if allocation.state == "running"]
+            running = [allocation for allocation in running if not dot or allocation.id == f"{detail.job}.{index}"]
+            if running or not detail.next_token:
                 break
         if not running:
             what = f"{target} is not running" if dot else f"no allocation of {target} is running"
             raise NotRunning(what, hint=f"see `skerry job show {job}`")
-        chosen = max(running, key=lambda each: each["ready"])
-        session = ExecSession(self._transport.call, chosen["id"], chosen["epoch"])
+        chosen = max(running, key=lambda allocation: allocation.ready)
+        session = ExecSession(self._transport.call, chosen.id, chosen.epoch)
         async with session.running(argv, size):
             yield session
 

@@ -349,7 +349,7 @@ async def test_a_namespace_cannot_change_or_see_the_network_policies_of_another(
             (lambda: user.network_policies.put("default", "deny", {"ingress": [{}]}), "forbidden"),
             (lambda: user.network_policies.remove("default", "deny"), "forbidden"),
             (lambda: user.network_policies.get("default", "deny"), "forbidden"),
-            (user.catalog, "forbidden"),
+            (user.services.catalog, "forbidden"),
             (lambda: user.network_policies.get("mine", "deny"), "no-such-network-policy"),
             (lambda: user.network_policies.put("mine", "own", invalid), "bad-network-policy"),
         ):
@@ -494,7 +494,7 @@ async def test_atomic_submission_needs_the_permissions_of_every_job(cluster: Rep
     async with client(cluster, (await issue(cluster, "submit", namespaces=["shop"]))["token"]) as limited:
         assert "bank" in await refusal(limited.jobs.submit_all([allowed, JOB | {"namespace": "bank"}]))
         assert "host-network" in await refusal(limited.jobs.submit_all([allowed, JOB | {"network": "host"}]))
-        assert (await limited.jobs.submit_all([allowed], expected_versions={"shop/together": 0}))["jobs"]
+        assert (await limited.jobs.submit_all([allowed], expected_versions={"shop/together": 0})).jobs
 
 
 async def test_a_lagging_replica_knows_new_and_revoked_tokens_and_serves_stale_reads(cluster: ReplicaCluster) -> None:

@@ -35,11 +35,11 @@ async def test_no_write_is_lost_or_duplicated_when_the_leader_dies(tmp_path: Pat
                 await cluster.replicas[old].kill()
 
             await asyncio.gather(strike(), *(submit(number) for number in range(JOBS)))
-            jobs = (await client.jobs.list())["jobs"]
+            jobs = (await client.jobs.list()).jobs
         new = await cluster.formed()
         assert new != old
-        assert {(job["job"], job["version"]) for job in jobs} == {(f"default/j{each}", 1) for each in range(JOBS)}
-        assert {answer["outcome"] for answer in acknowledged} == {"created"}, "nothing came twice"
+        assert {(job.job, job.version) for job in jobs} == {(f"default/j{each}", 1) for each in range(JOBS)}
+        assert {answer.outcome for answer in acknowledged} == {"created"}, "nothing came twice"
 
 
 async def test_change_whose_response_was_lost_takes_effect_once(tmp_path: Path) -> None:

@@ -18,6 +18,7 @@ from scheduler.jobspec.resolve import JobFileError, resolve_object
 from scheduler.model.commands import SetNodeTaints
 from scheduler.model.types import GPU_LABEL, Gpus, Taint, TaintEffect
 from scheduler.planner.planner import make_plan
+from tests.support.api_calls import as_json
 from tests.support.budget import seeds
 from tests.support.scheduler_world import STOPPED, World, job
 from tests.support.state_views import whole
@@ -39,7 +40,7 @@ def asks(gpu: object) -> Any:
 
 
 def held(world: World, allocation: str) -> list[int]:
-    return list(world.formatted(allocation).get("gpus", []))
+    return list(world.formatted(allocation).gpus)
 
 
 @pytest.mark.parametrize(("gpu", "thousandths"), [(1, 1000), ("2", 2000), (0.5, 500), ("125m", 125), ("64", 64_000)])
@@ -103,15 +104,15 @@ def test_pending_job_explains_which_node_lacks_what() -> None:
     world.submit(job("half", gpu_thousandths=500, node_selector=SELECTOR))
     found = explain(world.state, "default/half", world.now_ms)
     assert found is not None
-    assert {row["node"]: (row["filter"], row["need"], row["have"]) for row in found["nodes"]} == {
+    assert {row.node: (row.filter, row.need, row.have) for row in found.nodes} == {
         "a1": ("gpu", "0.5 GPU", "0.2 free"),
         "a2": ("gpu", "0.5 GPU", "0.2 + 0.2 free"),
         "a3": ("node-selector", "labels skerry/gpu=A100", "none of these keys"),
     }
-    assert found["nearest"] == {"node": "a1", "change": "free 0.5 GPU on a1, which has 0.2 free, or request less"}
+    assert as_json(found.nearest) == {"node": "a1", "change": "free 0.5 GPU on a1, which has 0.2 free, or request less"}
     world.stop("most")
     world.ends("default/most.0", STOPPED)
-    assert explain(world.state, "default/half", world.now_ms)["counts"]["fit"] == 1  # type: ignore[index]
+    assert explain(world.state, "default/half", world.now_ms).counts["fit"] == 1  # type: ignore[index]
 
 
 def test_the_nearest_miss_is_the_node_that_lacks_least() -> None:
@@ -122,7 +123,7 @@ def test_the_nearest_miss_is_the_node_that_lacks_least() -> None:
     world.submit(job("more", gpu_thousandths=700))
     found = explain(world.state, "default/more", world.now_ms)
     assert found is not None
-    assert found["nearest"]["node"] == "a2"
+    assert found.nearest.node == "a2"
 
 
 def test_explanation_does_not_suggest_freeing_gpus_on_a_node_without_any() -> None:
@@ -136,12 +137,12 @@ def test_explanation_does_not_suggest_freeing_gpus_on_a_node_without_any() -> No
         world.submit(job(f"wants-{spelled}", gpu_thousandths=asked))
         found = explain(world.state, f"default/wants-{spelled}", world.now_ms)
         assert found is not None
-        assert found["nearest"]["change"].startswith(f"free {spelled} GPU on {found['nearest']['node']}, which has 0.4")
-    assert found["nearest"]["node"] == "large"
+        assert found.nearest.change.startswith(f"free {spelled} GPU on {found.nearest.node}, which has 0.4")
+    assert found.nearest.node == "large"
     world.register("large", gpus=Gpus(2, "A100"))
     found = explain(world.state, "default/wants-3", world.now_ms)
     assert found is not None
-    assert found["nearest"]["change"] == "add a node with 3 GPU, or request less"
+    assert found.nearest.change == "add a node with 3 GPU, or request less"
 
 
 def test_request_that_fits_no_node_is_reported_immediately() -> None:
@@ -152,7 +153,7 @@ def test_request_that_fits_no_node_is_reported_immediately() -> None:
     assert check_feasible(world.state, job("later", gpu_thousandths=2000)) is None
     never = check_feasible(world.state, job("never", gpu_thousandths=3000))
     assert never is not None
-    assert "1 fail gpu" in never["reason"]
+    assert "1 fail gpu" in never.message
     assert check_feasible(World("plain").state, job("never", gpu_thousandths=1)) is not None
 
 

@@ -12,6 +12,7 @@ from scheduler.jobspec.resolve import resolve_object
 from scheduler.model import commands
 from scheduler.model.commands import MergeProvisional, SubmitJob
 from scheduler.model.provisional import PROVISIONAL_BASE, Edit, JobMerge
+from tests.support.api_calls import as_json
 
 JOB = "default/web"
 
@@ -41,8 +42,8 @@ def test_earlier_edit_is_recoverable_whichever_fork_merges_first(merges):
     for command in merges:
         apply(state, command)
     lost = lost_edit(state.store, JOB)
-    assert (lost["replica"], lost["changes"]) == ("n1", [{"field": "replicas", "before": 3, "after": 2}])
-    assert losing_spec(state.store, JOB, lost["edit"]) == spec(2)
+    assert (lost.replica, as_json(lost.changes)) == ("n1", [{"field": "replicas", "before": 3, "after": 2}])
+    assert losing_spec(state.store, JOB, lost.edit) == spec(2)
     assert losing_spec(state.store, JOB, "unknown") is None
     apply(state, SubmitJob(spec(5), "c", -1, 0))
     assert lost_edit(state.store, JOB) is None
@@ -53,8 +54,8 @@ def test_edit_that_equals_the_winner_is_not_reported_as_lost():
     apply(state, SubmitJob(spec(2), "a", -1, 0))
     apply(state, merge("n1", ("b", 1, 2)))
     (decision,) = merge_history(state.store, JOB)
-    assert decision["decision"] == "conflict"
-    assert "edit" not in decision
+    assert decision.decision == "conflict"
+    assert "edit" not in as_json(decision)
     assert lost_edit(state.store, JOB) is None
 
 
@@ -62,7 +63,7 @@ def test_job_that_was_never_created_has_a_recoverable_edit():
     state = FSM()
     apply(state, merge("n1", ("a", 1, 2), tokens=("revoked",)))
     assert state.store.jobs.get(JOB) is None
-    assert losing_spec(state.store, JOB, lost_edit(state.store, JOB)["edit"]) == spec(2)
+    assert losing_spec(state.store, JOB, lost_edit(state.store, JOB).edit) == spec(2)
 
 
 @pytest.mark.parametrize(
@@ -73,4 +74,4 @@ def test_submission_that_two_forks_accepted_does_not_hide_their_later_conflict(m
     for command in merges:
         apply(state, command)
     assert state.store.jobs.get(JOB).replicas == 9
-    assert lost_edit(state.store, JOB)["subject"] == "submit (request b)"
+    assert lost_edit(state.store, JOB).subject == "submit (request b)"

@@ -59,13 +59,13 @@ def lived(seed: int) -> Told:
         if rng.random() < 0.4:
             world.submit(job(name, kind="batch", replicas=rng.randint(1, 3)), request=f"{name}.{rng.randrange(4)}")
         world.schedule()
-        for item in [each for each in world.state.jobs() if each["counts"].get("placed") or turn % 3 == 0]:
+        for item in [each for each in world.state.jobs() if each.counts.placed or turn % 3 == 0]:
             for ordinal in range(3):
-                shown = world.state.allocation(f"{item['job']}.{ordinal}")
-                if shown is not None and shown["state"] in ("placed", "running") and rng.random() < 0.6:
-                    world.runs(f"{item['job']}.{ordinal}")
-                    world.report(f"{item['job']}.{ordinal}", "running", sequence=1)  # an old one, ignored
-                    world.ends(f"{item['job']}.{ordinal}", rng.choice((OK, OK, BAD)))
+                shown = world.state.allocation(f"{item.job}.{ordinal}")
+                if shown is not None and shown.state in ("placed", "running") and rng.random() < 0.6:
+                    world.runs(f"{item.job}.{ordinal}")
+                    world.report(f"{item.job}.{ordinal}", "running", sequence=1)  # an old one, ignored
+                    world.ends(f"{item.job}.{ordinal}", rng.choice((OK, OK, BAD)))
         world.now_ms += 40_000
         if turn % 7 == 3:
             world.overcommit(cpu=rng.choice((100, 150, 400)))

@@ -109,10 +109,10 @@ def test_a_job_that_is_being_stopped_has_no_next_run() -> None:
     world.schedule()
     world.runs("default/web.0")
     call: Any = api_call(path={"namespace": "default", "name": "web"}, query=JobQuery())
-    assert asyncio.run(jobs(world).show(call))["next_run_ms"] == 60_000
+    assert asyncio.run(jobs(world).show(call)).next_run_ms == 60_000
     world.stop()
     shown = asyncio.run(jobs(world).show(call))
-    assert (shown["state"], shown["next_run_ms"]) == ("stopping", None)
+    assert (shown.state, shown.next_run_ms) == ("stopping", None)
 
 
 @pytest.mark.parametrize("endpoint", ["submit", "plan"])

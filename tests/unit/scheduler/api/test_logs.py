@@ -26,6 +26,6 @@ async def test_logs_of_a_scheduled_job_end_only_when_it_is_stopped(name: str) ->
     reader = SimpleNamespace(read=AsyncMock(return_value=MergedLogs([], {}, True, {}, True)))
     services: Any = SimpleNamespace(state=world.state, read_barrier=AsyncMock(), log_reader=reader)
     call: Any = SimpleNamespace(path={"namespace": "default", "name": name}, query=LogsQuery())
-    assert not (await LogsHandler(services).show(call))["ended"]
+    assert not (await LogsHandler(services).show(call)).ended
     world.stop()
-    assert (await LogsHandler(services).show(call))["ended"]
+    assert (await LogsHandler(services).show(call)).ended

@@ -116,4 +116,4 @@ def test_small_and_large_jobs_count_allocations_the_same_way(monkeypatch: pytest
     one_by_one = list(world.state.jobs())
     monkeypatch.setattr(views, "_FEW", 0)
     assert list(world.state.jobs()) == one_by_one
-    assert len({each["state"] for each in one_by_one}) > 3
+    assert len({each.state for each in one_by_one}) > 3

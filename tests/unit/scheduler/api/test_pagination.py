@@ -17,7 +17,7 @@ from scheduler.api.services import PAGE_ITEMS_MAX, PageQuery, page_token, read_p
 from scheduler.server.server import Replica
 from skerry.cli.job import _format_progress
 from skerry.client.client import Client
-from tests.support.api_calls import api_call
+from tests.support.api_calls import api_call, as_json
 from tests.support.large_cluster import COUNT, TOKEN, get, get_json, large_replica
 from tests.support.routes import all_routes
 
@@ -103,16 +103,16 @@ class DirectClient(Client):
 )
 async def test_client_follows_the_pages(replica: Replica, method: str, arguments: Any, field: str, count: int) -> None:
     found = await attrgetter(method)(DirectClient(replica))(*arguments)
-    assert len(found[field]) == len(set(map(repr, found[field]))) == count
-    assert "next_token" not in found
+    assert len(as_json(found)[field]) == len(set(map(repr, as_json(found)[field]))) == count
+    assert "next_token" not in as_json(found)
 
 
 async def test_client_limit_and_prefix(replica: Replica) -> None:
     client = DirectClient(replica)
     job = await client.jobs.get("web", limit=PAGE_ITEMS_MAX + 1)
-    assert [each["id"] for each in job["allocations"]] == [f"default/web.{n}" for n in range(PAGE_ITEMS_MAX + 1)]
-    assert (job["replicas"], "next_token" in job) == (COUNT, True)
-    assert "next_token" not in await client.jobs.get("web", limit=COUNT)
+    assert [each.id for each in job.allocations] == [f"default/web.{n}" for n in range(PAGE_ITEMS_MAX + 1)]
+    assert (job.replicas, "next_token" in as_json(job)) == (COUNT, True)
+    assert "next_token" not in as_json(await client.jobs.get("web", limit=COUNT))
     assert [each["id"] for each in (await client.nodes.list(prefix="x104", limit=3))["nodes"]] == [
         "x104",
         "x1040",
@@ -121,7 +121,8 @@ async def test_client_limit_and_prefix(replica: Replica) -> None:
 
 
 async def test_progress_of_a_large_job_counts_all_allocations(replica: Replica) -> None:
-    line = _format_progress(await DirectClient(replica).job("web", limit=10))
+    job = await DirectClient(replica).jobs.get("web", limit=10)
+    line = _format_progress(job, job.rollout)
     assert line == f"starting ({COUNT - 1} placed, 1 running)"
 
 
@@ -159,7 +160,7 @@ async def test_bad_limit_or_token_is_refused(replica: Replica, target: str, para
 
 async def test_token_does_not_reveal_other_namespaces(replica: Replica) -> None:
     call = api_call(query=JobsQuery(stale=True, limit=1), caller=Caller(namespaces=("x7", "x9")))
-    assert (await JobHandlers(replica.services).ls(call))["next_token"] == page_token("jobs", "x7/api")
+    assert (await JobHandlers(replica.services).ls(call)).next_token == page_token("jobs", "x7/api")
 
 
 async def test_page_ends_at_its_size_limit_and_a_filtered_one_may_be_empty(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -64,7 +64,7 @@ def test_allocation_moves_when_its_toleration_expires() -> None:
     assert looks(world, 0.001) == "stopping"
     world.ends("default/web.0")
     world.schedule()
-    assert (world.formatted("default/web.0")["node"], world.state_of("default/web.0")) == ("a2", "placed")
+    assert (world.formatted("default/web.0").node, world.state_of("default/web.0")) == ("a2", "placed")
 
 
 def test_removing_a_taint_cancels_eviction_and_a_new_taint_restarts_the_timer() -> None:
@@ -104,7 +104,7 @@ def test_new_allocations_avoid_nodes_that_would_evict_them() -> None:
     assert world.plan(world.at("default/web.0", "a1")).refused[0].code == "node-tainted"
     found = explain(world.state, "default/web", world.now_ms)
     assert found is not None
-    assert "1 fail taints" in found["reason"]
+    assert "1 fail taints" in found.reason
     taint(world, remove=BACK)
     world.schedule()
     assert world.state_of("default/web.0") == "placed"
@@ -169,7 +169,7 @@ def test_stopping_allocation_on_an_out_of_service_node_is_replaced() -> None:
     taint(world, Taint(OUT_OF_SERVICE, "", TaintEffect.NO_EXECUTE))
     looks(world)
     world.schedule()
-    assert world.formatted("default/web.0")["node"] == "a2"
+    assert world.formatted("default/web.0").node == "a2"
 
 
 def test_timer_survives_leader_change_and_restore() -> None:
@@ -188,7 +188,7 @@ def test_explain_shows_the_time_until_eviction() -> None:
     taint(world, GONE)
     found = explain(world.state, "default/web", world.now_ms + 10_000)
     assert found is not None
-    assert "evicted when tolerationSeconds runs out: 1 on a1, the first in 20 s" in found["reason"]
+    assert "evicted when tolerationSeconds runs out: 1 on a1, the first in 20 s" in found.reason
 
 
 def test_controller_evicts_only_the_expired_allocation() -> None:

@@ -25,6 +25,7 @@ from scheduler.jobspec.resolve import resolve_object
 from scheduler.model.commands import Run, StartRuns, SubmitJob, decode
 from scheduler.model.types import CronSchedule
 from scheduler.planner.planner import make_plan
+from tests.support.api_calls import as_json
 from tests.support.budget import SOAK
 from tests.support.scheduler_world import BAD, OK, World, job
 from tests.support.state_views import whole
@@ -146,11 +147,11 @@ def test_idle_periodic_job_shows_its_next_run() -> None:
     world.now_ms = at("2026-03-01T02:30:01")
     found = explain(world.state, "default/web", world.now_ms)
     assert found is not None
-    assert found["reason"].startswith("waiting for its next run, * * * * * (UTC); 0 of 1 allocations run")
+    assert found.reason.startswith("waiting for its next run, * * * * * (UTC); 0 of 1 allocations run")
     told = dry_run(
         world.state, world.state.freeze(), SubmitJob(job(kind="batch", cron=MINUTELY), "plan", -1, world.now_ms)
     )
-    assert told["next_run_ms"] == at("2026-03-01T02:31")
+    assert told.next_run_ms == at("2026-03-01T02:31")
 
 
 @pytest.mark.parametrize("name", ["web", "new"])
@@ -160,7 +161,7 @@ def test_dry_run_places_one_run_of_an_existing_or_new_job(name: str) -> None:
     told = dry_run(
         world.state, world.state.freeze(), SubmitJob(job(name, kind="batch", cron=MINUTELY), "plan", -1, world.now_ms)
     )
-    assert [each["allocation"] for each in told["places"]] == [f"default/{name}.0"]
+    assert [each.allocation for each in told.places] == [f"default/{name}.0"]
 
 
 def test_forbid_skips_a_run_while_the_previous_is_active() -> None:
@@ -211,7 +212,7 @@ def test_job_update_takes_effect_at_the_next_run() -> None:
     world.runs("default/web.0")
     world.submit(job(kind="batch", cron=MINUTELY, replicas=2, env={"A": "2"}))
     assert world.state.desired_for("a1")[1] == world.state.desired_for("a2")[1] == ()
-    assert world.state.job("default/web")["last_run_ms"] == world.now_ms  # type: ignore[index]
+    assert world.state.job("default/web").last_run_ms == world.now_ms  # type: ignore[index]
     assert not world.schedule().placed
     world.ends("default/web.0", OK)
     assert not world.schedule().placed
@@ -227,16 +228,16 @@ def test_schedule_change_is_a_revision_that_stops_nothing_and_can_be_rolled_back
     world.submit(job(kind="batch", cron=CronSchedule("0 9 * * *")))
     assert world.state_of("default/web.0") == "running"
     newest, first = world.state.history("default/web") or ()
-    assert newest["changes"] == [{"field": "schedule", "before": "* * * * *", "after": "0 9 * * *"}]
-    assert (newest["version"], first["version"]) == (2, 1)
+    assert as_json(newest.changes) == [{"field": "schedule", "before": "* * * * *", "after": "0 9 * * *"}]
+    assert (newest.version, first.version) == (2, 1)
     before = world.state.revision("default/web", None)
     assert before == job(kind="batch", cron=MINUTELY)
     world.submit(job(kind="batch", cron=MINUTELY, command=("/bin/other",)))
-    ((runs,), _) = world.state.desired_for(world.formatted("default/web.0")["node"])
+    ((runs,), _) = world.state.desired_for(world.formatted("default/web.0").node)
     assert runs.workload.task.command == job().workload.task.command, "it ends as what it began as"
     world.stop()
     world.submit(job(kind="batch", cron=CronSchedule("0 9 * * *"), command=("/bin/other",)))
-    assert [told["version"] for told in world.state.history("default/web") or ()] == [4, 3, 2, 1]
+    assert [told.version for told in world.state.history("default/web") or ()] == [4, 3, 2, 1]
 
 
 def test_job_still_waits_for_its_run_after_a_snapshot() -> None:

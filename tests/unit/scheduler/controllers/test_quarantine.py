@@ -47,7 +47,7 @@ QUARANTINE = commands.QuarantineJob("default/bad", 1, "injected", 1)
 
 
 def quarantined(world: World) -> list[str]:
-    return [row["job"] for row in world.state.jobs() if row["state"] == "quarantined"]
+    return [row.job for row in world.state.jobs() if row.state == "quarantined"]
 
 
 def test_quarantine_survives_a_snapshot_and_ends_on_resubmission() -> None:

@@ -39,7 +39,7 @@ def busy(world: World, *, reserves: bool, steps: int = 100) -> tuple[int | None,
     world.submit(job("large", replicas=2, kind="batch", cpu_millicores=1000, gang=True))
     for second in range(steps):
         world.now_ms += 1000
-        running = [item["id"] for item in world.state.job("default/small")["allocations"] if item["state"] == "placed"]
+        running = [item.id for item in world.state.job("default/small").allocations if item.state == "placed"]
         for name in rng.sample(running, min(2, len(running))):
             world.ends(name)
             ended += 1
@@ -82,11 +82,11 @@ def test_apply_enforces_reservations_against_equal_but_not_higher_priority(held)
     assert held.schedule().placed == ()
     found = explain(held.state, "default/equal", held.now_ms)
     assert found is not None
-    assert found["counts"]["cpu"] == 2, "what is kept is not free"
-    assert "a1 reserved for default/large, which has waited longer" in found["reason"]
+    assert found.counts["cpu"] == 2, "what is kept is not free"
+    assert "a1 reserved for default/large, which has waited longer" in found.reason
     own = explain(held.state, "default/large", held.now_ms)
     assert own is not None
-    assert own["nearest"]["change"].startswith("free 500m"), "what is kept for it is not in its way"
+    assert own.nearest.change.startswith("free 500m"), "what is kept for it is not in its way"
     refused = held.plan(held.at("default/equal.0", "a1")).refused
     assert [refusal.code for refusal in refused] == ["no-cpu"]
     small(held, "urgent", priority=1)

@@ -32,7 +32,7 @@ def used(world: World, name: str, namespace: str = "default") -> int:
     """On how many nodes a job is."""
     shown = world.state.job(f"{namespace}/{name}")
     assert shown is not None
-    return len(dict.fromkeys(item["node"] for item in shown["allocations"]))
+    return len(dict.fromkeys(item.node for item in shown.allocations))
 
 
 def given_away(profile: str, seed: int) -> int:
@@ -63,13 +63,13 @@ def test_binpack_leaves_nodes_empty() -> None:
     for name in ("web", "api", "etl"):
         world.submit(job(name, replicas=12))
         world.schedule()
-    assert len({item["node"] for name in ("web", "api", "etl") for item in on(world, name)}) == 1
+    assert len({item.node for name in ("web", "api", "etl") for item in on(world, name)}) == 1
 
 
 def on(world: World, name: str) -> list[dict[str, str]]:
     shown = world.state.job(f"default/{name}")
     assert shown is not None
-    return list(shown["allocations"])
+    return list(shown.allocations)
 
 
 def test_balanced_colocates_memory_heavy_and_cpu_heavy_jobs() -> None:
@@ -78,7 +78,7 @@ def test_balanced_colocates_memory_heavy_and_cpu_heavy_jobs() -> None:
     world.schedule()
     world.submit(job("memory", memory_bytes=3 * GIB))
     world.schedule()
-    assert on(world, "cpu")[0]["node"] == on(world, "memory")[0]["node"]
+    assert on(world, "cpu")[0].node == on(world, "memory")[0].node
 
 
 @pytest.mark.parametrize(
@@ -100,7 +100,7 @@ def test_changing_the_profile_restarts_nothing() -> None:
     world.submit(job("web", replicas=4))
     world.schedule()
     world.submit(job("web", replicas=4, profile="binpack"))
-    assert {item["state"] for item in on(world, "web")} == {"placed"}
+    assert {item.state for item in on(world, "web")} == {"placed"}
 
 
 @pytest.mark.parametrize("name", ["binpakc", "BinPack", "é"])

@@ -60,7 +60,7 @@ def world_with(plugin: object, told: list[str] | None = None) -> World:
 def nodes_of(world: World, name: str) -> list[str]:
     shown = world.state.job(f"default/{name}")
     assert shown is not None
-    return sorted(item["node"] for item in shown["allocations"] if item["node"])
+    return sorted(item.node for item in shown.allocations if item.node)
 
 
 def test_plugin_filters_and_scores_nodes() -> None:
@@ -72,9 +72,9 @@ def test_plugin_filters_and_scores_nodes() -> None:
     assert nodes_of(world, "web") == ["b", "d"]
     shown = explain(world.state, "default/web", world.now_ms)
     assert shown is not None
-    assert shown["profile"] == "cool"
-    assert "cool" in shown["scores"][0]["parts"]
-    assert [(row["node"], row["filter"]) for row in shown["nodes"]][2] == ("c", "profile")
+    assert shown.profile == "cool"
+    assert "cool" in shown.scores[0].parts
+    assert [(row.node, row.filter) for row in shown.nodes][2] == ("c", "profile")
 
 
 def test_job_rejected_by_a_plugin_blocks_no_other_in_a_long_queue() -> None:
@@ -93,8 +93,8 @@ def test_explanation_names_the_plugin_that_rejects_all_nodes() -> None:
     world.schedule()
     shown = explain(world.state, "default/web", world.now_ms)
     assert shown is not None
-    assert "4 fail profile" in shown["reason"]
-    assert "choose a profile other than cool" in shown["reason"]
+    assert "4 fail profile" in shown.reason
+    assert "choose a profile other than cool" in shown.reason
 
 
 jobs = st.builds(

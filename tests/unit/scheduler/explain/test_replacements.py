@@ -30,7 +30,7 @@ def on_a1(**changes: Any) -> World:
 def told(world: World) -> list[tuple[str, str | None, str]]:
     found = explain(world.state, "default/web", world.now_ms)
     assert found is not None
-    return [(row["from"], row["to"], row["why"]) for row in found["replaced"]]
+    return [(row.source, row.destination, row.why) for row in found.replaced]
 
 
 def drain(world: World) -> None:

@@ -17,6 +17,7 @@ from scheduler.features.deadlines.table import DeadlineTable
 from scheduler.fsm import FSM
 from scheduler.jobspec.resolve import load_job
 from scheduler.model import commands
+from scheduler.model.responses.jobs import DeadlineForecast
 from scheduler.model.types import CronSchedule, Gpus
 from scheduler.model.units import format_time
 from scheduler.planner.planner import Planner
@@ -40,12 +41,12 @@ def placed(world: World) -> list[str]:
     return [allocation.removeprefix("default/") for allocation, _, _ in result.placed]
 
 
-def status(world: World, name: str) -> dict:
-    return world.state.job(f"default/{name}")["deadline"]
+def status(world: World, name: str) -> DeadlineForecast:
+    return world.state.job(f"default/{name}").deadline
 
 
 def why(world: World, name: str) -> str:
-    return explain(world.state, f"default/{name}", world.now_ms)["reason"]
+    return explain(world.state, f"default/{name}", world.now_ms).reason
 
 
 def tick(world: World, minutes: float = 0) -> list[tuple[str, str]]:
@@ -77,7 +78,7 @@ def test_impossible_deadline_is_refused_with_a_time_that_is_feasible(busy: World
     assert "the earliest feasible deadline is " + format_time(busy.now_ms + 50 * MINUTE) in refused.message
     assert busy.state.job("default/report") is None
     assert (
-        dry_run(busy.state, busy.state.freeze(), commands.SubmitJob(spec, "plan", -1, busy.now_ms))["reason"]
+        dry_run(busy.state, busy.state.freeze(), commands.SubmitJob(spec, "plan", -1, busy.now_ms)).reason
         == refused.message
     )
     assert busy.apply(commands.SubmitJobs(((spec, -1),), "all", busy.now_ms)).code == "deadline-infeasible"
@@ -157,7 +158,7 @@ def test_booking_that_can_never_be_used_is_given_up():
     world.submit(job("web"))
     assert (placed(world), tick(world, 4)) == ([], []), "the shares fit the sum of the GPUs, but not the devices"
     assert (tick(world, 1), placed(world)) == ([("shares", "at-risk")], ["web.0"])
-    assert "although its booked capacity was free" in status(world, "shares")["summary"]
+    assert "although its booked capacity was free" in status(world, "shares").summary
     world.stop("web")
     world.ends("default/web.0", STOPPED)
     assert (tick(world, 1), world.state.store.holds.on) == ([], {})
@@ -249,7 +250,7 @@ def test_overrun_warns_before_the_deadline_is_missed(busy: World):
     busy.ends("default/first.0")
     assert placed(busy) == ["report.0"], "a late job still runs"
     busy.ends("default/report.0")
-    assert (tick(busy), status(busy, "report")["state"], busy.state.store.feature(DeadlineTable).missed_count) == (
+    assert (tick(busy), status(busy, "report").state, busy.state.store.feature(DeadlineTable).missed_count) == (
         [],
         "missed",
         1,
@@ -260,7 +261,7 @@ def test_overrun_warns_before_the_deadline_is_missed(busy: World):
 def test_replicas_run_in_waves_but_a_gang_needs_room_for_all(busy: World):
     assert busy.submit(batch("gang", 10, 35, replicas=2, gang=True)).code
     assert not busy.submit(batch("waves", 10, 40, replicas=5)).code
-    assert status(busy, "waves")["finish_ms"] == busy.now_ms + 40 * MINUTE
+    assert status(busy, "waves").finish_ms == busy.now_ms + 40 * MINUTE
     assert busy.apply(commands.ScaleJob("default", "waves", 6, "more", busy.now_ms)).code == "deadline-infeasible"
 
 
@@ -268,14 +269,14 @@ def test_deadline_and_estimate_change_in_place():
     world = World("a1")
     world.submit(batch("report", 20, 30))
     placed(world)
-    due_ms = status(world, "report")["deadline_ms"]
+    due_ms = status(world, "report").deadline_ms
     tick(world, 5)
     assert world.submit(batch("report", 20, 30)).outcome == "unchanged"
     assert not world.submit(batch("report", 40, 30)).code, "an estimate can always be corrected"
-    assert (tick(world), status(world, "report")["deadline_ms"]) == ([("report", "at-risk")], due_ms)
+    assert (tick(world), status(world, "report").deadline_ms) == ([("report", "at-risk")], due_ms)
     assert world.submit(batch("report", 40, 34)).code
     assert not world.submit(batch("report", 40, 35)).code
-    assert (status(world, "report")["state"], world.state_of("default/report.0")) == ("on-track", "placed")
+    assert (status(world, "report").state, world.state_of("default/report.0")) == ("on-track", "placed")
 
 
 def test_dependencies_count_against_a_deadline_and_hold_no_capacity(busy: World):

@@ -138,10 +138,10 @@ class Cluster(World):
         return sum(counts)
 
     def node_of(self, allocation: str) -> str:
-        return str(self.formatted(allocation)["node"])
+        return str(self.formatted(allocation).node)
 
     def why(self, name: str, part: str = "reason") -> Any:
-        return explain(self.state, f"default/{name}", self.now_ms)[part]
+        return getattr(explain(self.state, f"default/{name}", self.now_ms), part)
 
 
 def hot(policy: dict[str, Any] | None = None, **changes: Any) -> Cluster:
@@ -170,7 +170,7 @@ def test_hot_node_is_relieved_as_predicted_and_explain_says_why() -> None:
     assert cluster.planned().before == plan.after
     assert cluster.planned().notes == ("balance: the widest gap between nodes is 0% CPU, within the threshold of 9%",)
     (replaced,) = cluster.why("web", "replaced")
-    assert "to balance load: a was at 60% CPU and b at 0%" in replaced["why"]
+    assert "to balance load: a was at 60% CPU and b at 0%" in replaced.why
 
 
 @pytest.mark.parametrize(
@@ -377,7 +377,7 @@ def test_several_moves_make_room_and_the_node_is_kept_meanwhile(request_: dict[s
     cluster.migrate()
     cluster.place()
     assert cluster.node_of("default/large.0") == "a"
-    assert "to make room for default/large.0" in cluster.why("small", "replaced")[0]["why"]
+    assert "to make room for default/large.0" in cluster.why("small", "replaced")[0].why
     assert "defragmentation must wait: pool default is in its cooldown" in cluster.why("rival")
 
 
@@ -466,8 +466,8 @@ def test_placement_follows_measured_load_and_is_neutral_without_it(strategy: str
         "default": load_scores(cluster.state, "default", cluster.policy, cluster.loads(), cluster.now_ms)
     }
     best = cluster.why("new", "scores")[0]
-    assert (best["node"], "measured-load" in best["parts"]) == (node, not silent)
-    loads = {row["node"]: row.get("values", {}).get("measured-load") for row in cluster.why("new", "scores")}
+    assert (best.node, "measured-load" in best.parts) == (node, not silent)
+    loads = {row.node: row.values.get("measured-load") for row in cluster.why("new", "scores")}
     assert loads["c"] == (None if silent else {"balance": "88% CPU", "consolidate": "above the target load"}[strategy])
     assert cluster.planner.plan(cluster.now_ms).placements[0].node == node
 

@@ -29,6 +29,7 @@ from scheduler.model.limits import SITES_MAX
 from scheduler.planner.planner import Planner
 from scheduler.state.apply.reservation import reservation_due
 from scheduler.state.views import request_for
+from tests.support.api_calls import as_json
 from tests.support.scheduler_world import World
 
 NOW_MS = 20_000 * DAY_MS
@@ -52,7 +53,7 @@ def publish(world: World, site: str, carbon: CarbonSeries | None = None, forecas
 
 
 def scores(world: World, name: str = "web") -> dict[str, dict]:
-    return {row["node"]: row for row in explain(world.state, f"default/{name}", world.now_ms)["scores"]}
+    return {row.node: row for row in explain(world.state, f"default/{name}", world.now_ms).scores}
 
 
 def waits_h(world: World, name: str = "flexible") -> float:
@@ -98,7 +99,7 @@ def test_each_weight_selects_the_node_that_is_best_by_it(world: World, score: st
     world.submit(spec(placement=placement, replicas=3, schedulerName=profile))
     assert [each.node for each in Planner(restored(world)).plan(NOW_MS).placements] == [score] * 3
     best = next(iter(scores(world).values()))
-    assert (best["node"], best["parts"][score], list(best["values"])) == (score, best["of"], [score])
+    assert (best.node, best.parts[score], list(best.values)) == (score, best.of, [score])
 
 
 def test_the_larger_weight_wins_and_one_planner_tells_the_jobs_apart(world: World):
@@ -114,12 +115,10 @@ def test_missing_data_gets_the_mean_score_and_stale_data_none(world: World):
     world.register("bare")
     world.submit(spec(placement={"weights": {"carbon": 100}}))
     rows = scores(world)
-    known = [row["parts"]["carbon"] for node, row in rows.items() if node != "bare"]
-    assert rows["bare"]["parts"]["carbon"] == pytest.approx(sum(known) / 5, abs=1)
+    known = [row.parts["carbon"] for node, row in rows.items() if node != "bare"]
+    assert rows["bare"].parts["carbon"] == pytest.approx(sum(known) / 5, abs=1)
     world.now_ms += CARBON_STALE_MS
-    assert {("carbon" in row["parts"], row["values"]["carbon"]) for row in scores(world).values()} == {
-        (False, "no data")
-    }
+    assert {("carbon" in row.parts, row.values["carbon"]) for row in scores(world).values()} == {(False, "no data")}
 
 
 def test_cached_scores_follow_updates_and_the_clock(world: World):
@@ -165,7 +164,7 @@ def test_node_facts_change_together_and_go_with_the_node(world: World):
 def test_flexible_job_waits_for_the_hour_that_was_cleanest_on_previous_days(solar: World):
     solar.submit(flexible())
     assert not Planner(restored(solar)).plan(NOW_MS).placements
-    assert "100 g CO2/kWh expected instead of 400" in explain(solar.state, "default/flexible", NOW_MS)["reason"]
+    assert "100 g CO2/kWh expected instead of 400" in explain(solar.state, "default/flexible", NOW_MS).reason
     solar.now_ms += HOUR_MS
     if reserve := reservation_due(solar.state.store, solar.now_ms):
         solar.apply(reserve)
@@ -243,4 +242,4 @@ def test_incomplete_preferences_are_rejected(placement: dict, fields: dict, name
 
 def test_plan_names_a_changed_weight():
     before, after = (spec(placement={"weights": {"cost": weight}}) for weight in (1, 2))
-    assert diff_jobs(before, after) == [{"field": "placement.weights.cost", "before": 1, "after": 2}]
+    assert as_json(diff_jobs(before, after)) == [{"field": "placement.weights.cost", "before": 1, "after": 2}]

@@ -42,7 +42,7 @@ def test_diff_uses_job_file_names_and_units(
     basis: dict[str, Any], change: dict[str, Any], told: tuple[str, Any, Any]
 ) -> None:
     found = diff_jobs(resolve_object(basis), resolve_object({**basis, **change}), reveal=True)
-    assert tuple(found[0].values()) == told
+    assert (found[0].field, found[0].before, found[0].after) == told
 
 
 def test_every_field_has_a_job_file_name() -> None:
@@ -57,4 +57,4 @@ def test_every_field_has_a_job_file_name() -> None:
     }  # fmt: skip
     found = diff_jobs(resolve_object(PLAIN), resolve_object(other), reveal=True)
     assert len(found) >= 9
-    assert {change["field"].partition(".")[0] for change in found} <= whole
+    assert {change.field.partition(".")[0] for change in found} <= whole

@@ -74,7 +74,7 @@ def cluster() -> tuple[World, list[commands.Command]]:
     world.submit(job("cron", kind="batch", cron=CronSchedule("* * * * *")))
     now = world.now_ms + 600_000
     session = world.apply(commands.OpenSession(5000, "test", now)).session
-    victim = ("default/web.0", world.formatted("default/web.0")["epoch"])
+    victim = ("default/web.0", world.formatted("default/web.0").epoch)
     preemption = world.at("default/urgent.0", "a1", victims=(victim,))
     taints = (Taint("k", "v", TaintEffect.NO_EXECUTE),)
     capacity = Capacity(4000, GIB, 100, GIB, {"x.io/a": 1})

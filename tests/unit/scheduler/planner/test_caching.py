@@ -155,7 +155,7 @@ class Twins:
             self.both(lambda world: world.runs(names[number % len(names)]))
 
     def named(self, *states: str) -> list[str]:
-        return [item["id"] for name in JOBS for item in self.listed(name) if item["state"] in states]
+        return [item.id for name in JOBS for item in self.listed(name) if item.state in states]
 
     def end(self, number: int) -> None:
         names = self.named("placed", "running", "stopping")
@@ -165,7 +165,7 @@ class Twins:
 
     def listed(self, name: str) -> list[dict[str, Any]]:
         shown = self.worlds[0].state.job(f"default/{name}")
-        return [] if shown is None else shown["allocations"]
+        return [] if shown is None else shown.allocations
 
     def stop(self, name: str) -> None:
         self.both(lambda world: world.stop(name))

@@ -20,6 +20,7 @@ from scheduler.model.types import PlacementRules, ResolvedJob
 from scheduler.planner.planner import Planner, make_plan
 from scheduler.state.snapshot import restore_store
 from scheduler.state.views import request_for
+from tests.support.api_calls import as_json
 from tests.support.scheduler_world import World, job
 
 REQUIRED, PREFERRED = (f"{word}DuringSchedulingIgnoredDuringExecution" for word in ("required", "preferred"))
@@ -65,7 +66,7 @@ FOUR = {"a1": "a", "a2": "a", "b1": "b", "c1": "c"}
 def homes(world: World, name: str = "web") -> list[str]:
     shown = world.state.job(f"default/{name}")
     assert shown is not None
-    return [row["node"] for row in shown["allocations"] if row["node"]]
+    return [row.node for row in shown.allocations if row.node]
 
 
 def per_zone(world: World, name: str = "web") -> dict[str, int]:
@@ -79,7 +80,7 @@ def explained(world: World, name: str = "web") -> dict[str, Any]:
 
 
 def filters(world: World, name: str = "web") -> dict[str, str | None]:
-    return {row["node"]: row["filter"] for row in explained(world, name)["nodes"]}
+    return {row.node: row.filter for row in explained(world, name).nodes}
 
 
 def refusal(world: World, allocation: str, node: str) -> str:
@@ -102,9 +103,14 @@ def test_unmatched_node_affinity_waits_and_suggests_a_label() -> None:
     world.schedule()
     found = explained(world)
     assert not homes(world)
-    assert found["counts"]["node-affinity"] == 1
-    assert found["nodes"][0] == {"node": "a1", "filter": "node-affinity", "need": "one of: zone In x", "have": "zone=a"}
-    assert found["nearest"] == {"node": "a1", "change": "label a1 so that zone In x"}
+    assert found.counts["node-affinity"] == 1
+    assert as_json(found.nodes[0]) == {
+        "node": "a1",
+        "filter": "node-affinity",
+        "need": "one of: zone In x",
+        "have": "zone=a",
+    }
+    assert as_json(found.nearest) == {"node": "a1", "change": "label a1 so that zone In x"}
 
 
 @pytest.mark.parametrize(
@@ -130,7 +136,7 @@ def test_unmatched_node_affinity_waits_and_suggests_a_label() -> None:
 def test_suggested_change_is_possible_and_helps(rules: dict[str, Any], change: str) -> None:
     world = zones(a1="a")
     world.submit(spec(**rules))
-    assert explained(world)["nearest"] == {"node": "a1", "change": change}
+    assert as_json(explained(world).nearest) == {"node": "a1", "change": change}
 
 
 def test_a_preferred_node_wins_over_an_emptier_one_but_not_over_none() -> None:
@@ -140,8 +146,8 @@ def test_a_preferred_node_wins_over_an_emptier_one_but_not_over_none() -> None:
     world.submit(spec(replicas=2, affinity=nodes(prefer=is_in("zone", "c"))))
     world.schedule()
     assert set(homes(world)) == {"c1"}
-    parts = explained(world)["scores"]
-    assert {row["node"]: row["parts"]["node-preference"] for row in parts} == {"a1": 0, "a2": 0, "b1": 0, "c1": 65536}
+    parts = explained(world).scores
+    assert {row.node: row.parts["node-preference"] for row in parts} == {"a1": 0, "a2": 0, "b1": 0, "c1": 65536}
     world.cordon("c1")
     world.submit(spec(replicas=3, affinity=nodes(prefer=is_in("zone", "c"))))
     world.schedule()
@@ -172,7 +178,7 @@ def test_spread_waits_for_min_domains() -> None:
     world.submit(spec(replicas=4, topologySpreadConstraints=[evenly(minDomains=3)]))
     world.schedule()
     assert sorted(homes(world)) == ["a1", "b1"]
-    assert "topology-spread" in explained(world)["reason"]
+    assert "topology-spread" in explained(world).reason
     world.register("c1")
     world.apply(commands.SetNodeLabels("c1", {"zone": "c"}, (), world.now_ms))
     world.schedule()
@@ -217,7 +223,7 @@ def test_pod_affinity_waits_for_its_target_and_then_follows_it() -> None:
     world.submit(spec("side", replicas=2, affinity=neighbours("podAffinity", "web")))
     world.schedule()
     assert homes(world, "side") == []
-    assert "affinity" in explained(world, "side")["reason"]
+    assert "affinity" in explained(world, "side").reason
     world.submit(spec(labels={"app": "web"}, nodeSelector={"zone": "a"}))
     world.schedule()
     world.schedule()
@@ -299,8 +305,8 @@ def test_a_job_with_rules_shows_them() -> None:
     world.submit(ruled)
     shown = world.state.job("default/web")
     assert shown is not None
-    assert shown["labels"] == {"app": "web"}
-    assert shown["rules"]["topologySpreadConstraints"][0]["topologyKey"] == "zone"
+    assert shown.labels == {"app": "web"}
+    assert shown.rules.topology_spread_constraints[0].topology_key == "zone"
 
 
 def frozen(state: FSM) -> list[bytes]:

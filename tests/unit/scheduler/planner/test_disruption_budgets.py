@@ -138,7 +138,7 @@ def test_a_lost_node_counts_against_the_budget() -> None:
 
 def test_blocked_job_proceeds_when_the_budget_allows_more_without_new_capacity() -> None:
     world = guarded("a1", "a2", replicas=4, needed=3)
-    first, node = "default/low.0", world.formatted("default/low.0")["node"]
+    first, node = "default/low.0", world.formatted("default/low.0").node
     world.ends(first, BAD)
     world.now_ms += 60_000
     world.plan(world.at(first, node))
@@ -172,7 +172,7 @@ def test_allocations_not_yet_running_do_not_count_against_the_budget() -> None:
 @pytest.mark.parametrize("drained", [True, False])
 def test_returning_node_reports_its_workloads_before_any_is_preempted(drained: bool) -> None:
     world = guarded("a1", "a2", replicas=4, needed=3)
-    there = [name for name in (f"default/low.{n}" for n in range(4)) if world.formatted(name)["node"] == "a1"]
+    there = [name for name in (f"default/low.{n}" for n in range(4)) if world.formatted(name).node == "a1"]
     world.lose("a1")
     world.register("a1", cpu=1000)
     if drained:
@@ -200,7 +200,7 @@ def test_drain_respects_the_budget_and_continues_as_replacements_run() -> None:
 
 def test_a_drain_waits_for_a_budget_that_allows_nothing_until_that_changes() -> None:
     world = guarded("a1", "a2", replicas=1, needed=1)
-    node = world.formatted("default/low.0")["node"]
+    node = world.formatted("default/low.0").node
     world.cordon(node, "draining")
     assert rollout_due(world.state.store, world.now_ms)[0] is None
     world.submit(job("low", replicas=1, cpu_millicores=500))
@@ -218,7 +218,7 @@ def test_drain_blocked_by_a_budget_does_not_count_as_a_rollout(changed: dict[str
     act(world)
     world.cordon("a1", "draining")
     rollout = world.state.rollout("default/low", world.now_ms) or {}
-    assert (rollout["phase"], rollout["ready"]) == ("done", 1)
+    assert (rollout.phase, rollout.ready) == ("done", 1)
 
 
 def test_rollout_continues_while_a_drain_is_blocked_by_the_budget() -> None:
@@ -227,7 +227,7 @@ def test_rollout_continues_while_a_drain_is_blocked_by_the_budget() -> None:
     world.submit(job("low", replicas=2, cpu_millicores=500, available_min=2, update=update, env={"V": "2"}))
     act(world)
     act(world)
-    world.cordon(world.formatted("default/low.0")["node"], "draining")
+    world.cordon(world.formatted("default/low.0").node, "draining")
     look(world)
     assert world.state_of("default/low.0") == "running"
     assert world.state_of("default/low.1") == "stopping"
@@ -336,4 +336,4 @@ def test_explanations_name_the_blocking_budget() -> None:
 def why(world: World, name: str) -> str:
     found = explain(world.state, f"default/{name}", world.now_ms)
     assert found is not None
-    return str(found["reason"])
+    return str(found.reason)

@@ -15,6 +15,7 @@ from scheduler.explain.placement import check_feasible, explain
 from scheduler.fsm import FSM
 from scheduler.model.types import NO_CPUS, Cpus, Gpus, Limits, ResolvedJob
 from scheduler.planner.planner import Planner, make_plan
+from tests.support.api_calls import as_json
 from tests.support.budget import seeds
 from tests.support.scheduler_world import MIB, STOPPED, World, job
 
@@ -40,7 +41,7 @@ def pinned(name: str, cpus: int, **changes: Any) -> ResolvedJob:
 def run(world: World, spec: ResolvedJob) -> list[int] | None:
     world.submit(spec)
     assert not world.schedule().refused
-    return world.formatted(f"default/{spec.workload.job}.0").get("cpus")
+    return list(world.formatted(f"default/{spec.workload.job}.0").cpus) or None
 
 
 def stop_victims(world: World) -> None:
@@ -109,7 +110,7 @@ def test_gpus_keep_linked_pairs_whole_and_cpus_follow_them() -> None:
     world = cluster("single-numa-node", 4, 4, gpus=node)
     assert run(world, pinned("one", 2, gpu_thousandths=1000)) == [10, 11]
     assert run(world, pinned("two", 2, gpu_thousandths=2000)) == [0, 1]
-    assert [world.formatted(f"default/{name}.0")["gpus"] for name in ("one", "two")] == [[2], [0, 1]]
+    assert [world.formatted(f"default/{name}.0").gpus for name in ("one", "two")] == [(2,), (0, 1)]
 
 
 @pytest.mark.parametrize(
@@ -134,8 +135,8 @@ def test_a_job_waits_for_a_numa_node_and_explain_says_so() -> None:
     shown = explain(world.state, "default/c", world.now_ms)
     assert shown is not None
     need = "2 exclusive CPUs in 1 NUMA node (single-numa-node)"
-    assert shown["nodes"] == [{"node": "a1", "filter": "exclusive-cpus", "need": need, "have": "1 + 1 free"}]
-    assert need in shown["nearest"]["change"]
+    assert as_json(shown.nodes) == [{"node": "a1", "filter": "exclusive-cpus", "need": need, "have": "1 + 1 free"}]
+    assert need in shown.nearest.change
     assert [each.code for each in world.plan(world.at("default/c.0", "a1")).refused] == ["no-exclusive-cpus"]
     assert check_feasible(world.state, pinned("d", 3)) is None
     assert "1 fail exclusive-cpus" in str(check_feasible(world.state, pinned("d", 4)))
@@ -143,7 +144,7 @@ def test_a_job_waits_for_a_numa_node_and_explain_says_so() -> None:
     assert not world.schedule().placed, "a stopping attempt still runs on its CPUs"
     stop_victims(world)
     world.schedule()
-    assert world.formatted("default/c.0")["cpus"] == [10, 11]
+    assert world.formatted("default/c.0").cpus == (10, 11)
 
 
 def test_preemption_frees_one_numa_node_and_the_nomination_keeps_it() -> None:
@@ -156,7 +157,7 @@ def test_preemption_frees_one_numa_node_and_the_nomination_keeps_it() -> None:
     world.submit(pinned("thief", 2, priority=1))
     assert world.plan(world.at("default/thief.0", "a1")).refused
     world.schedule()
-    assert world.formatted("default/urgent.0")["cpus"] == [10, 11]
+    assert world.formatted("default/urgent.0").cpus == (10, 11)
 
 
 def test_a_gang_is_placed_only_if_every_member_gets_a_numa_node() -> None:

@@ -15,6 +15,7 @@ from scheduler.jobspec.resolve import job_from_object, resolve_object
 from scheduler.model.resources import RESOURCES, amounts_by_name, requests_of
 from scheduler.model.types import ResolvedJob
 from scheduler.planner.planner import Planner, make_plan
+from tests.support.api_calls import as_json
 from tests.support.scheduler_world import GIB, STOPPED, World, job
 from tests.support.state_views import whole
 
@@ -73,12 +74,12 @@ def test_only_nodes_with_enough_free_capacity_are_chosen() -> None:
     world.schedule()
     assert [world.state_of(f"default/web.{n}") for n in (0, 1)] == ["placed", "pending"]
     found = explained(world)
-    assert {row["node"]: (row["filter"], row["need"], row["have"]) for row in found["nodes"]} == {
+    assert {row.node: (row.filter, row.need, row.have) for row in found.nodes} == {
         "a1": ("ephemeral-storage", 4 * GIB, 0),
         "a2": (FPGA, 2, 1),
     }
-    assert found["counts"][FPGA] == found["counts"]["ephemeral-storage"] == 1
-    assert found["reason"].endswith(
+    assert found.counts[FPGA] == found.counts["ephemeral-storage"] == 1
+    assert found.reason.endswith(
         "0 of 2 nodes fit: 1 fail ephemeral-storage, 1 fail example.com/fpga; nearest is a2: "
         "free 1 more example.com/fpga on a2, or request at most 1 instead of 2"
     )
@@ -97,7 +98,7 @@ def test_the_nearest_node_is_one_that_has_the_resource() -> None:
     world.register("a2", extended={FPGA: 2})
     world.submit(asks({FPGA: 2}, replicas=2))
     world.schedule()
-    assert explained(world)["nearest"] == {"node": "a2", "change": "free 2 more example.com/fpga on a2"}
+    assert as_json(explained(world).nearest) == {"node": "a2", "change": "free 2 more example.com/fpga on a2"}
 
 
 def test_explanation_never_suggests_requesting_zero() -> None:
@@ -105,11 +106,11 @@ def test_explanation_never_suggests_requesting_zero() -> None:
     world.submit(job("full", replicas=2))
     world.schedule()
     world.submit(job(extended={FPGA: 1}))
-    assert explained(world)["nearest"]["change"] == "free 100m more cpu on a1; add a node with 1 example.com/fpga"
+    assert explained(world).nearest.change == "free 100m more cpu on a1; add a node with 1 example.com/fpga"
     verdict = check_feasible(world.state, job("more", extended={FPGA: 1}))
     assert verdict is not None
-    assert verdict["reason"] == "no node could ever hold it, even empty: 1 fail example.com/fpga"
-    assert verdict["nearest"]["change"] == "add a node with 1 example.com/fpga"
+    assert verdict.message.endswith("no node could ever hold it, even empty: 1 fail example.com/fpga")
+    assert verdict.details["nearest"]["change"] == "add a node with 1 example.com/fpga"
 
 
 @pytest.mark.parametrize(
@@ -138,7 +139,7 @@ def test_tcp_and_udp_ports_with_one_number_do_not_conflict() -> None:
     node = world.state.node("a1")
     assert node is not None
     assert node.ports == [53, 80, "53/UDP"]
-    change = explained(world, "default/late")["nearest"]["change"]
+    change = explained(world, "default/late").nearest.change
     assert change == "free port 53/UDP on a1 (held by default/dns.0)"
     assert world.plan(world.at("default/late.0", "a1")).refused[0].reason == "port 53/UDP is taken on the node"
 

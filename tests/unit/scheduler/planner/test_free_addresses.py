@@ -136,7 +136,7 @@ def test_migration_needs_an_address_at_its_destination() -> None:
     fill(world, "a1", 1)
     fill(world, "a2")
     world.runs("default/on-a1.0")
-    epoch = world.formatted("default/on-a1.0")["epoch"]
+    epoch = world.formatted("default/on-a1.0").epoch
     rejected = world.apply(commands.Migrate("default/on-a1.0", epoch, "a2", "", world.now_ms))
     assert "has 0 free addresses" in rejected.message
     assert world.apply(commands.Migrate("default/on-a1.0", epoch, "a3", "", world.now_ms)).ok

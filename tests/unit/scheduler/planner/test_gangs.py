@@ -31,7 +31,7 @@ def test_gang_waits_until_all_members_fit() -> None:
     assert make_plan(world.state, world.now_ms).placements == ()
     found = explain(world.state, "default/gang", world.now_ms)
     assert found is not None
-    assert found["reason"].endswith("all or none; 1 of 2 nodes have room for one, and together for 2")
+    assert found.reason.endswith("all or none; 1 of 2 nodes have room for one, and together for 2")
     world.stop("other")
     world.ends("default/other.0")
     world.schedule()
@@ -45,7 +45,7 @@ def test_gang_too_large_for_the_cluster_is_explained_even_when_nodes_are_full() 
     world.submit(job("gang", replicas=4, cpu_millicores=700, gang=True))
     found = explain(world.state, "default/gang", world.now_ms)
     assert found is not None
-    assert found["reason"].endswith("even if nothing else ran, the nodes would have room for 3 at once")
+    assert found.reason.endswith("even if nothing else ran, the nodes would have room for 3 at once")
 
 
 def test_gang_that_fits_is_not_reported_as_too_large() -> None:
@@ -53,7 +53,7 @@ def test_gang_that_fits_is_not_reported_as_too_large() -> None:
     world.submit(job("gang", replicas=3, cpu_millicores=300, gang=True))
     found = explain(world.state, "default/gang", world.now_ms)
     assert found is not None
-    assert found["reason"].endswith("nodes have room for one, and together for all, so the next plan places them")
+    assert found.reason.endswith("nodes have room for one, and together for all, so the next plan places them")
 
 
 @pytest.mark.parametrize(
@@ -64,7 +64,7 @@ def test_gang_explanation_counts_ports_and_gpus(asks: dict[str, Any], rooms: int
     world.submit(job("gang", replicas=5, gang=True, **asks))
     found = explain(world.state, "default/gang", world.now_ms)
     assert found is not None
-    assert found["reason"].endswith(f"even if nothing else ran, the nodes would have room for {rooms} at once")
+    assert found.reason.endswith(f"even if nothing else ran, the nodes would have room for {rooms} at once")
 
 
 def test_gang_explanation_mentions_members_in_backoff() -> None:
@@ -76,7 +76,7 @@ def test_gang_explanation_mentions_members_in_backoff() -> None:
     assert make_plan(world.state, world.now_ms).placements == ()
     found = explain(world.state, "default/gang", world.now_ms)
     assert found is not None
-    assert found["reason"].endswith("once no member is in backoff")
+    assert found.reason.endswith("once no member is in backoff")
 
 
 def test_anti_affinity_to_others_does_not_make_a_gang_infeasible() -> None:
@@ -87,7 +87,7 @@ def test_anti_affinity_to_others_does_not_make_a_gang_infeasible() -> None:
     world.submit(job("gang", replicas=2, cpu_millicores=600, gang=True, rules=PlacementRules(pod_affinity=apart)))
     found = explain(world.state, "default/gang", world.now_ms)
     assert found is not None
-    assert found["reason"].endswith("1 of 2 nodes have room for one, and together for 1")
+    assert found.reason.endswith("1 of 2 nodes have room for one, and together for 1")
 
 
 @pytest.mark.parametrize(("needed", "is_told"), [(7, True), (3, False)])
@@ -101,7 +101,7 @@ def test_gang_explanation_names_the_blocking_budget(needed: int, is_told: bool) 
     assert (make_plan(world.state, world.now_ms).placements == ()) == is_told
     found = explain(world.state, "default/gang", world.now_ms)
     assert found is not None
-    assert ("budgets prevent preemption: default/low" in found["reason"]) == is_told
+    assert ("budgets prevent preemption: default/low" in found.reason) == is_told
 
 
 def test_gang_requesting_an_unknown_resource_is_explained() -> None:
@@ -109,7 +109,7 @@ def test_gang_requesting_an_unknown_resource_is_explained() -> None:
     world.submit(job("gang", replicas=2, extended={"example.com/fpga": 1}, gang=True))
     found = explain(world.state, "default/gang", world.now_ms)
     assert found is not None
-    assert "1 fail example.com/fpga" in found["reason"]
+    assert "1 fail example.com/fpga" in found.reason
 
 
 def test_apply_rejects_a_partial_gang_without_side_effects() -> None:
@@ -153,7 +153,7 @@ def crowded(*nodes: str) -> World:
 
 def leaving(world: World) -> list[str]:
     shown = [world.state.job(name) or {} for name in world.state.store.jobs.by_id]
-    return [item["id"] for each in shown for item in each["allocations"] if item["state"] == "stopping"]
+    return [item.id for each in shown for item in each.allocations if item.state == "stopping"]
 
 
 def test_preemption_holds_capacity_for_the_whole_gang_until_all_victims_exit() -> None:
@@ -205,8 +205,8 @@ def test_gang_victims_together_respect_the_disruption_budget() -> None:
         world.report(f"default/low.{number}", "running")
     world.submit(job("gang", replicas=2, cpu_millicores=600, gang=True, priority=9))
     assert make_plan(world.state, world.now_ms).placements == ()
-    victims = [(name, world.formatted(name)["epoch"]) for name in ("default/low.0", "default/low.1")]
-    nodes = [world.formatted(name)["node"] for name, _ in victims]
+    victims = [(name, world.formatted(name).epoch) for name in ("default/low.0", "default/low.1")]
+    nodes = [world.formatted(name).node for name, _ in victims]
     forced = [world.at(f"default/gang.{number}", nodes[number], victims=(victims[number],)) for number in range(2)]
     assert {refusal.code for refusal in world.plan(*forced).refused} == {"budget-used-up"}
     assert leaving(world) == []
@@ -302,7 +302,7 @@ def test_anti_affine_gang_explanation_says_how_many_fit() -> None:
     world.submit(job("gang", replicas=3, gang=True, rules=PlacementRules(pod_affinity=apart)))
     found = explain(world.state, "default/gang", world.now_ms)
     assert found is not None
-    assert found["reason"].endswith("even if nothing else ran, the nodes would have room for 2 at once")
+    assert found.reason.endswith("even if nothing else ran, the nodes would have room for 2 at once")
 
 
 def test_single_rack_gang_waits_for_the_first_node() -> None:
@@ -318,7 +318,7 @@ def test_single_rack_gang_explanation_says_how_many_fit() -> None:
     assert make_plan(world.state, world.now_ms).placements == ()
     found = explain(world.state, "default/gang", world.now_ms)
     assert found is not None
-    assert found["reason"].endswith("even if nothing else ran, the nodes would have room for 2 at once")
+    assert found.reason.endswith("even if nothing else ran, the nodes would have room for 2 at once")
 
 
 def in_zones() -> World:
@@ -338,7 +338,7 @@ def racks_taken(world: World, name: str, replicas: int, **fields: Any) -> set[st
     world.submit(resolve_object({"name": name, "gang": True, "replicas": replicas, **fields}))
     assert world.schedule().refused == ()
     assert placed(world, name) == replicas
-    return {world.formatted(f"default/{name}.{number}")["node"][:2] for number in range(replicas)}
+    return {world.formatted(f"default/{name}.{number}").node[:2] for number in range(replicas)}
 
 
 @pytest.mark.parametrize(("replicas", "racks"), [(3, "r1"), (5, "r2 r3 r4"), (9, "r0 r1 r2 r3 r4")])
@@ -360,7 +360,7 @@ def test_more_members_join_a_gang_in_its_preferred_domain() -> None:
         world = in_racks(2, 2, 2)
         (first,) = racks_taken(world, name, 1)
         racks_taken(world, name, 3)
-        assert world.formatted(f"default/{name}.1")["node"].startswith(first), "though another rack holds both new ones"
+        assert world.formatted(f"default/{name}.1").node.startswith(first), "though another rack holds both new ones"
 
 
 def test_gangs_do_not_leak_per_node_indexes() -> None:

@@ -36,22 +36,22 @@ class Cluster(Told):
 
     def allocations(self, state: str, name: str = "") -> list[dict[str, Any]]:
         jobs = [self.state.job(each.id) for each in self.state.store.jobs if each.name.startswith(name)]
-        return [item for each in jobs for item in each["allocations"] if item["state"] == state]
+        return [item for each in jobs for item in each.allocations if item.state == state]
 
     def run(self, seconds: int) -> None:
         """Jobs named short* finish within three seconds.  One stopping allocation exits per second."""
         for _ in range(seconds):
             self.now_ms += 1000
             for item in self.allocations("stopping")[:1]:
-                self.ends(item["id"], STOPPED)
+                self.ends(item.id, STOPPED)
             for item in self.allocations("running", "short") if self.now_ms % 3000 == 0 else ():
-                self.ends(item["id"])
+                self.ends(item.id)
             if self.now_ms % 5000 == 0 and (command := reservation_due(self.state.store, self.now_ms)):
                 self.apply(command)
             while placements := self.planner.plan(self.now_ms).placements:
                 assert self.plan(*placements).refused == ()
                 for item in self.allocations("placed"):
-                    self.ends(item["id"], BAD) if self.fails(item) else self.runs(item["id"])
+                    self.ends(item.id, BAD) if self.fails(item) else self.runs(item.id)
 
     def restart(self) -> None:
         old, self.state = self.state, FSM()
@@ -60,7 +60,7 @@ class Cluster(Told):
 
 
 def on_a1(item: dict[str, Any]) -> bool:
-    return item["node"] == "a1"
+    return item.node == "a1"
 
 
 @pytest.mark.parametrize("changes", [{"kind": "batch"}, {"ports": (80,)}, {"gang": True}, {"rules": APART}])
@@ -70,12 +70,12 @@ def test_retry_prefers_a_node_where_it_has_not_failed(changes: dict[str, Any]) -
     cluster.run(1)
     cluster.submit(job("web", **changes))
     cluster.run(10)
-    assert [(item["node"], item["attempt"]) for item in cluster.allocations("running", "web")] == [("a2", 2)]
+    assert [(item.node, item.attempt) for item in cluster.allocations("running", "web")] == [("a2", 2)]
     assert cluster.state.suspect_nodes() == []
 
 
 def test_retry_returns_to_its_node_if_no_other_will_have_capacity() -> None:
-    cluster = Cluster(2, lambda item: on_a1(item) and item["attempt"] < 4)
+    cluster = Cluster(2, lambda item: on_a1(item) and item.attempt < 4)
     cluster.submit(job("other", cpu_millicores=1000, node_selector=(("skerry/node", "a2"),)))
     cluster.run(1)
     cluster.submit(job("short", kind="batch"))
@@ -126,18 +126,18 @@ def running_gang(nodes: int = 3, **changes: Any) -> Cluster:
 def test_gang_member_keeps_its_capacity_through_long_backoffs(need: dict[str, Any]) -> None:
     cluster = running_gang(**{"cpu_millicores": 100, **need})
     cluster.submit(job("filler", **need))
-    cluster.fails = lambda item: "gang" in item["id"] and item["attempt"] < 6
+    cluster.fails = lambda item: "gang" in item.id and item.attempt < 6
     cluster.ends("default/gang.0", BAD)
     cluster.restart()
     assert "held for default/gang.0" in why_not_placed(cluster.state, "default/filler", cluster.now_ms)
     cluster.run(35)
-    assert [item["attempt"] for item in cluster.allocations("running")] == [6, 1, 1]
+    assert [item.attempt for item in cluster.allocations("running")] == [6, 1, 1]
 
 
 def test_stale_plan_does_not_release_held_capacity() -> None:
     cluster = running_gang()
     cluster.submit(job("filler", cpu_millicores=1000))
-    node = cluster.formatted("default/gang.0")["node"]
+    node = cluster.formatted("default/gang.0").node
     cluster.ends("default/gang.0", BAD)
     cluster.ends("default/gang.1", BAD)
     assert cluster.plan(cluster.at("default/gang.0", node)).refused
@@ -165,10 +165,10 @@ def test_preempted_gang_is_requeued_and_returns_together(kind: str, keeps_s: int
 @pytest.mark.parametrize(("nodes", "running"), [(3, 0), (4, 3)])
 def test_gang_replaces_a_member_on_a_lost_node_or_is_requeued(nodes: int, running: int, policy: str) -> None:
     cluster = running_gang(nodes, on_disconnect=policy)
-    cluster.lose(cluster.formatted("default/gang.0")["node"])
+    cluster.lose(cluster.formatted("default/gang.0").node)
     cluster.run(15)
     assert len(cluster.allocations("running")) == running
-    assert cluster.formatted("default/gang.1")["attempt"] == 1
+    assert cluster.formatted("default/gang.1").attempt == 1
 
 
 def test_gang_keeps_its_disruption_budget_and_reserves_no_node_that_it_fills() -> None:

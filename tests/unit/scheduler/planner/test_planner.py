@@ -17,7 +17,7 @@ from tests.support.state_queries import pending
 def nodes_of(world: World, name: str = "web") -> list[str]:
     shown = world.state.job(f"default/{name}")
     assert shown is not None
-    return [item["node"] for item in shown["allocations"]]
+    return [item.node for item in shown.allocations]
 
 
 def test_replicas_spread_over_equal_nodes() -> None:

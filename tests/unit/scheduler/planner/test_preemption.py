@@ -34,7 +34,7 @@ def stopping(world: World) -> list[str]:
 def states(world: World, name: str) -> dict[str, str]:
     shown = world.state.job(f"default/{name}")
     assert shown is not None
-    return {item["id"]: item["state"] for item in shown["allocations"]}
+    return {item.id: item.state for item in shown.allocations}
 
 
 def test_victims_are_minimal_and_capacity_is_freed_only_after_exit() -> None:
@@ -52,7 +52,7 @@ def test_victims_are_minimal_and_capacity_is_freed_only_after_exit() -> None:
     world.ends(victims[1], STOPPED)
     world.schedule()
     assert world.state_of("default/high.0") == "placed"
-    assert world.formatted("default/high.0")["node"] == made[0].node
+    assert world.formatted("default/high.0").node == made[0].node
     assert len(stopping(world)) == 0
 
 
@@ -113,19 +113,19 @@ def test_nomination_ends_with_its_node() -> None:
     world.plan(made)
     world.cordon(made.node)
     world.schedule()
-    others = {world.formatted(name)["node"] for name in stopping(world)}
+    others = {world.formatted(name).node for name in stopping(world)}
     assert others == {"a1", "a2"}
     for name in stopping(world):
         world.ends(name, STOPPED)
     world.schedule()
-    assert world.formatted("default/high.0")["node"] != made.node
+    assert world.formatted("default/high.0").node != made.node
 
 
 def test_a_job_that_may_not_preempt_waits() -> None:
     world = full("a1")
     world.submit(job("high", cpu_millicores=500, priority=9, preemption="Never"))
     assert make_plan(world.state, world.now_ms).placements == ()
-    forced = world.at("default/high.0", "a1", victims=(("default/low.0", world.formatted("default/low.0")["epoch"]),))
+    forced = world.at("default/high.0", "a1", victims=(("default/low.0", world.formatted("default/low.0").epoch),))
     assert [refusal.code for refusal in world.plan(forced).refused] == ["may-not-preempt"]
 
 
@@ -168,7 +168,7 @@ def test_two_jobs_do_not_preempt_each_others_affinity_targets() -> None:
 def test_equal_priority_cannot_be_preempted() -> None:
     world = full("a1")
     world.submit(job("same", cpu_millicores=250))
-    victim = ("default/low.0", world.formatted("default/low.0")["epoch"])
+    victim = ("default/low.0", world.formatted("default/low.0").epoch)
     forced = world.at("default/same.0", "a1", victims=(victim,))
     assert [refusal.code for refusal in world.plan(forced).refused] == ["victim-too-important"]
 
@@ -176,12 +176,10 @@ def test_equal_priority_cannot_be_preempted() -> None:
 def test_victim_that_exited_or_is_on_another_node_is_rejected() -> None:
     world = full("a1", "a2")
     world.submit(job("high", cpu_millicores=500, priority=9))
-    on = {
-        node: [name for name in states(world, "low") if world.formatted(name)["node"] == node] for node in ("a1", "a2")
-    }
+    on = {node: [name for name in states(world, "low") if world.formatted(name).node == node] for node in ("a1", "a2")}
     world.ends(on["a1"][0], STOPPED)
     for victim in (on["a1"][0], on["a2"][0]):
-        forced = world.at("default/high.0", "a1", victims=((victim, world.formatted(victim)["epoch"]),))
+        forced = world.at("default/high.0", "a1", victims=((victim, world.formatted(victim).epoch),))
         assert [refusal.code for refusal in world.plan(forced).refused] == ["no-such-victim"]
 
 
@@ -277,7 +275,7 @@ def test_job_that_loses_its_nominated_resource_goes_elsewhere(wanted: Any) -> No
     assert world.plan(world.at("default/top.0", "a1")).refused == ()
     world.register("a2", gpus=Gpus(1, "A100"))
     world.schedule()
-    assert world.formatted("default/high.0")["node"] == "a2"
+    assert world.formatted("default/high.0").node == "a2"
 
 
 def test_whole_gpu_is_freed_by_preempting_all_its_shares() -> None:
@@ -392,11 +390,11 @@ def test_lower_priority_is_preempted_for_an_affinity_conflict_alone(who_minds: s
     assert len(leaving) == 2, "all of it on one node, and nobody who is in nobody's way"
     for name in leaving:
         assert world.schedule().refused == (), "it waits until they have left"
-        assert world.formatted("default/high.0")["node"] is None
+        assert world.formatted("default/high.0").node is None
         world.ends(name, STOPPED)
     world.schedule()
-    there = world.formatted("default/high.0")["node"]
-    assert [world.formatted(name)["node"] for name in leaving].count(there) == 0, "they go elsewhere"
+    there = world.formatted("default/high.0").node
+    assert [world.formatted(name).node for name in leaving].count(there) == 0, "they go elsewhere"
     assert stopping(world) == []
 
 
@@ -456,7 +454,7 @@ def test_budget_is_blamed_only_if_it_protects_the_conflicting_workload(top: int,
     assert make_plan(world.state, world.now_ms).placements == ()
     found = explain(world.state, "default/high", world.now_ms)
     assert found is not None
-    assert ("disruption budgets prevent preemption: default/low" in found["reason"]) == is_told
+    assert ("disruption budgets prevent preemption: default/low" in found.reason) == is_told
 
 
 def test_budget_is_not_blamed_if_it_allows_the_victims_of_one_gang_member() -> None:
@@ -470,7 +468,7 @@ def test_budget_is_not_blamed_if_it_allows_the_victims_of_one_gang_member() -> N
     world.submit(job("high", cpu_millicores=1000, priority=5, gang=True))
     found = explain(world.state, "default/high", world.now_ms)
     assert found is not None
-    assert "disruption budgets" not in found["reason"]
+    assert "disruption budgets" not in found.reason
     assert make_plan(world.state, world.now_ms).placements
 
 

@@ -36,7 +36,7 @@ def test_concurrent_planners_respect_max_skew_and_place_all_that_it_allows(
     for _ in range(2 * replicas):
         for plan in [make_plan(world.state, world.now_ms, limit=limit, is_local=name.__eq__) for name in names]:
             for allocation, _, _ in world.plan(*plan.placements).placed:
-                counts[world.formatted(allocation)["node"][0]] += 1
+                counts[world.formatted(allocation).node[0]] += 1
                 assert max(counts.values()) - min(counts.values()) <= skew
     most = sum(min(size, min(room.values()) + skew) for size in room.values())
     assert sum(counts.values()) == min(2 * replicas, most)
@@ -49,7 +49,7 @@ def test_drain_empties_only_its_nodes_and_keeps_enough_available(
 ) -> None:
     world, needed = World("a1", "a2", "a3"), data.draw(st.integers(0, replicas - 1))
     world.submit(job(replicas=replicas, update=UpdatePolicy(unavailable_max=away), available_min=needed))
-    homes = {name: world.formatted(name)["node"] for name, _, _ in world.schedule().placed}
+    homes = {name: world.formatted(name).node for name, _, _ in world.schedule().placed}
     for name in homes:
         world.runs(name)
     for node in drained:
@@ -68,5 +68,5 @@ def test_drain_empties_only_its_nodes_and_keeps_enough_available(
             world.runs(name)
     for name, home in homes.items():
         shown = world.formatted(name)
-        assert shown["node"] not in drained
-        assert (shown["state"], shown["attempt"]) == ("running", 2 if home in drained else 1)
+        assert shown.node not in drained
+        assert (shown.state, shown.attempt) == ("running", 2 if home in drained else 1)

@@ -25,6 +25,7 @@ from scheduler.provisional import fork as fork_module
 from scheduler.provisional.fork import Entry, next_index, start_fork
 from scheduler.state.apply.deployment import rollout_due
 from scheduler.state.tables import merges
+from tests.support.api_calls import as_json
 from tests.support.limits import set_shares, shrink
 from tests.support.scheduler_world import STOPPED, World, job
 
@@ -65,11 +66,11 @@ class Side(World):
 
 
 def decisions(world: World, name: str = WEB) -> list[str]:
-    return [each["decision"] for each in reversed(merge_history(world.state.store, name))]
+    return [each.decision for each in reversed(merge_history(world.state.store, name))]
 
 
 def last_reason(world: World) -> str:
-    return str(merge_history(world.state.store, WEB)[0]["reason"])
+    return str(merge_history(world.state.store, WEB)[0].reason)
 
 
 def spec_of(world: World) -> ResolvedJob | None:
@@ -86,10 +87,10 @@ def test_running_allocation_is_adopted_with_its_epoch_port_and_address() -> None
     side.report(WEB_0, "running", address="10.192.1.7")
     side.merge()
     assert decisions(world) == ["applied", "adopted"]
-    assert world.formatted(WEB_0)["address"] == "10.192.1.7"
+    assert world.formatted(WEB_0).address == "10.192.1.7"
     assert world.state.store.services.named.get(WEB) == side.state.store.services.named.get(WEB)
     assert world.state.desired_for("a2") == side.state.desired_for("a2")
-    assert is_provisional(world.formatted(WEB_0)["epoch"])
+    assert is_provisional(world.formatted(WEB_0).epoch)
     assert world.state_of(WEB_0) == "running"
     assert not world.schedule().placed
 
@@ -135,7 +136,7 @@ def test_committed_stop_beats_a_provisional_update_even_after_garbage_collection
     side.merge()
     assert spec_of(world) is None
     assert decisions(world) == ["conflict", "evicted"]
-    assert losing_spec(world.state.store, WEB, merge_history(world.state.store, WEB)[1]["edit"]).replicas == 2
+    assert losing_spec(world.state.store, WEB, merge_history(world.state.store, WEB)[1].edit).replicas == 2
 
 
 def test_job_does_not_revive_after_its_tombstone_was_dropped(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -241,7 +242,7 @@ def test_older_of_two_copies_survives(delay_ms: int, survivor: str) -> None:
     side.now_ms += delay_ms
     side.start(WEB_0)
     side.merge()
-    assert world.formatted(WEB_0)["node"] == survivor
+    assert world.formatted(WEB_0).node == survivor
     assert bool(world.state.desired_for("a1")[1]) == (survivor == "a2")
 
 
@@ -392,8 +393,8 @@ def test_history_does_not_show_the_values_of_environment_variables() -> None:
     side.submit(available(env={"KEY": "hunter1"}))
     world.submit(available(env={"KEY": "hunter2"}))
     side.merge()
-    (change,) = merge_history(world.state.store, WEB)[0]["changes"]
-    assert change == {"field": "env.KEY", "before": "(hidden)", "after": "(hidden)"}
+    (change,) = merge_history(world.state.store, WEB)[0].changes
+    assert as_json(change) == {"field": "env.KEY", "before": "(hidden)", "after": "(hidden)"}
 
 
 def test_later_job_of_another_kind_does_not_replace_a_service_from_another_fork() -> None:

@@ -99,7 +99,7 @@ def test_attempt_without_ports_is_an_endpoint_from_its_report_until_its_exit() -
     assert addresses(reader) == []
     world.report(WEB_0, "running", address="10.9.0.2")
     world.report(WEB_0, "running", ready=False)
-    assert addresses(reader) == [world.formatted(WEB_0)["address"]] == ["10.9.0.2"]
+    assert addresses(reader) == [world.formatted(WEB_0).address] == ["10.9.0.2"]
     assert Reader(CatalogFeed(restored(world))).read().endpoints == reader.catalog.endpoints
     assert restored(world).node("a1").free_addresses == 4
     world.ends(WEB_0)

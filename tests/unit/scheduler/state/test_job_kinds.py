@@ -19,6 +19,7 @@ from scheduler.state.apply import system_jobs
 from scheduler.state.apply.deployment import rollback_target, rollout_due
 from scheduler.state.apply.pinning import without_pins
 from tests.support import scheduler_world
+from tests.support.api_calls import as_json
 from tests.support.scheduler_world import STOPPED, World
 from tests.unit.chaos.checkers.test_against_fsm import Told
 
@@ -29,17 +30,17 @@ def spec(name: str, **more: Any) -> ResolvedJob:
 
 
 def allocations(world: Told, name: str) -> list[dict[str, Any]]:
-    return list((world.state.job(f"default/{name}") or {})["allocations"])
+    return list((world.state.job(f"default/{name}") or {}).allocations)
 
 
 def settle(world: Told) -> None:
     """Act as the nodes and controllers until nothing changes, then check that a snapshot gives the same jobs."""
     for _ in range(8):
-        for each in [each for job in world.state.jobs() for each in allocations(world, job["job"].split("/")[1])]:
-            if each["state"] == "stopping":
-                world.ends(each["id"], STOPPED)
-            elif each["state"] == "placed":
-                world.runs(each["id"])
+        for each in [each for job in world.state.jobs() for each in allocations(world, job.job.split("/")[1])]:
+            if each.state == "stopping":
+                world.ends(each.id, STOPPED)
+            elif each.state == "placed":
+                world.runs(each.id)
         if (command := rollout_due(world.state.store, world.now_ms)[0]) is not None:
             world.apply(command)
         world.schedule()
@@ -51,7 +52,7 @@ def settle(world: Told) -> None:
 
 def running(world: Told, name: str) -> dict[str, int]:
     """Return the epoch of the running copy, by node."""
-    return {each["node"]: each["epoch"] for each in allocations(world, name) if each["state"] == "running"}
+    return {each.node: each.epoch for each in allocations(world, name) if each.state == "running"}
 
 
 def reason(world: Told, name: str) -> str:
@@ -76,10 +77,10 @@ def test_system_job_follows_nodes_without_disturbing_other_copies() -> None:
     world.register("a4")
     world.lose("a3")
     settle(world)
-    assert [(each["node"], each["state"]) for each in allocations(world, "daemon")] == [
+    assert [(each.node, each.state) for each in allocations(world, "daemon")] == [
         ("a4", "running"), ("a2", "running"), ("a3", "unknown"),
     ]  # fmt: skip
-    assert allocations(world, "daemon")[0]["attempt"] == 2
+    assert allocations(world, "daemon")[0].attempt == 2
     world.apply(commands.RemoveNode("a3", world.now_ms))
     assert world.state.job_state("default/daemon") == "running"
 
@@ -106,7 +107,7 @@ def test_system_rollout_replaces_one_at_a_time_and_passes_a_lost_node() -> None:
     assert list(running(world, "daemon")) == ["a4"]
     settle(world)
     assert {node: epoch > before[node] for node, epoch in running(world, "daemon").items()} == {"a2": True, "a4": True}
-    assert world.state.rollout("default/daemon", world.now_ms)["phase"] == "done"
+    assert world.state.rollout("default/daemon", world.now_ms).phase == "done"
 
 
 def test_system_job_explains_a_full_or_missing_node() -> None:
@@ -199,7 +200,7 @@ def test_restart_rolls_once_and_is_skipped_by_a_rollback() -> None:
     assert len(running(world, "daemon")) == 2
     settle(world)
     assert all(running(world, "daemon")[node] > epoch for node, epoch in before.items())
-    assert [each["restarted"] for each in world.state.history("default/daemon") or ()] == [True, False, False]
+    assert [each.restarted for each in world.state.history("default/daemon") or ()] == [True, False, False]
     assert world.state.revision("default/daemon", None) == spec("daemon", kind="system")
     assert world.apply(commands.ScaleJob("default", "daemon", 2, "s", world.now_ms)).code == "bad-job-change"
 
@@ -230,10 +231,10 @@ def test_canary_can_be_promoted_after_the_progress_deadline(surge: int) -> None:
         world.submit(spec("web", replicas=3, strategy=strategy, env={"V": version}))
         settle(world)
     world.now_ms += 3_600_000
-    assert "skerry job promote default/web" in (explain(world.state, "default/web", world.now_ms) or {})["reason"]
+    assert "skerry job promote default/web" in (explain(world.state, "default/web", world.now_ms) or {}).reason
     world.apply(commands.PromoteJob("default", "web", 2, world.now_ms))
     settle(world)
-    assert world.state.rollout("default/web", world.now_ms) == {
+    assert as_json(world.state.rollout("default/web", world.now_ms)) == {
         "phase": "done",
         "revision": 2,
         "updated": 3,
@@ -251,7 +252,7 @@ def test_stalled_rollout_continues_once_the_node_that_held_it_up_is_cordoned() -
     assert "its rollout has stalled" in reason(world, "daemon")
     world.cordon("full")
     settle(world)
-    assert world.state.rollout("default/daemon", world.now_ms)["phase"] == "done"
+    assert world.state.rollout("default/daemon", world.now_ms).phase == "done"
 
 
 def from_manifest(kind: str) -> ResolvedJob:
@@ -295,7 +296,7 @@ def test_kill_by_a_fault_has_no_backoff_unlike_a_crash() -> None:
         world.runs("default/web.0")
         world.ends("default/web.0", Exit(None, 9, reason, True))
         world.schedule()
-        return int(world.formatted("default/web.0")["attempt"])
+        return int(world.formatted("default/web.0").attempt)
 
     assert attempt_after("signaled") == 1
     assert attempt_after("killed") == 2

@@ -29,6 +29,7 @@ from scheduler.model.types import (
 )
 from scheduler.planner.planner import make_plan
 from scheduler.state.results import NodeResult
+from tests.support.api_calls import as_json
 from tests.support.scheduler_world import World, job
 from tests.support.state_queries import pending
 
@@ -100,7 +101,7 @@ def test_numeric_tolerations_compare_taint_values() -> None:
     world.submit(job(replicas=2, tolerations=(Toleration("sla", "Gt", "950"),)))
     made = make_plan(world.state, world.now_ms).placements
     assert [placement.node for placement in made] == ["a2", "a2"]
-    assert [row["filter"] for row in explained(world)["nodes"]] == ["taints", None]
+    assert [row.filter for row in explained(world).nodes] == ["taints", None]
     taint(world, "a2", Taint("sla", "940", NO))
     moved = tuple(replace(placement, node_generation=3) for placement in made)
     refused = world.apply(commands.Plan(moved, "n1", "test", world.now_ms)).refused
@@ -128,12 +129,12 @@ def test_a_preferred_taint_is_avoided_but_not_at_any_price() -> None:
     taint(world, "a1", Taint("old", "", PREFER))
     world.submit(job())
     world.schedule()
-    assert world.formatted("default/web.0")["node"] == "a2"
+    assert world.formatted("default/web.0").node == "a2"
     world.cordon("a2")
     world.submit(job("api"))
     world.schedule()
-    assert world.formatted("default/api.0")["node"] == "a1"
-    parts = explained(world, "api")["scores"][0]["parts"]
+    assert world.formatted("default/api.0").node == "a1"
+    parts = explained(world, "api").scores[0].parts
     assert parts["untainted"] == 1 << 15
 
 
@@ -157,9 +158,9 @@ def test_no_execute_stops_what_does_not_tolerate_it_and_places_it_elsewhere_afte
     world.schedule()
     for name in ("web", "stays"):
         world.runs(f"default/{name}.0")
-    node = world.formatted("default/web.0")["node"]
+    node = world.formatted("default/web.0").node
     for one in ("a1", "a2"):
-        if one == node or world.formatted("default/stays.0")["node"] == one:
+        if one == node or world.formatted("default/stays.0").node == one:
             taint(world, one, Taint("gone", "", EVICT))
     assert (world.state_of("default/web.0"), world.state_of("default/stays.0")) == ("stopping", "running")
     assert world.schedule().placed == (), "capacity is free, and the attempt over, only when the node says so"
@@ -167,7 +168,7 @@ def test_no_execute_stops_what_does_not_tolerate_it_and_places_it_elsewhere_afte
     world.ends("default/web.0")
     world.schedule()
     moved = world.formatted("default/web.0")
-    assert (moved["attempt"], moved["node"] != node) == (2, True)
+    assert (moved.attempt, moved.node != node) == (2, True)
 
 
 def test_out_of_service_taint_replaces_allocations_of_a_lost_node() -> None:
@@ -184,7 +185,7 @@ def test_out_of_service_taint_replaces_allocations_of_a_lost_node() -> None:
     assert world.schedule().placed == ()
     assert taint(world, "a1", off).outcome == "tainted"
     assert [name for name, _, _ in world.schedule().placed] == ["default/web.0"]
-    assert world.formatted("default/web.0")["node"] == "a2"
+    assert world.formatted("default/web.0").node == "a2"
     world.register("a1")
     _, stops = world.state.desired_for("a1")
     assert [stop.allocation for stop in stops] == ["default/web.0"], "should it run there all the same"
@@ -262,20 +263,20 @@ def test_an_explanation_names_the_label_and_the_taint_that_are_in_the_way() -> N
     taint(world, "a3", Taint("gone", "", EVICT), DB)
     world.submit(job(node_selector=(("disk", "ssd"),)))
     found = explained(world)
-    rows = {row["node"]: row for row in found["nodes"]}
-    assert rows["a2"] == {
+    rows = {row.node: row for row in found.nodes}
+    assert as_json(rows["a2"]) == {
         "node": "a2", "filter": "node-selector", "need": "labels disk=ssd", "have": "disk=hdd",
     }  # fmt: skip
-    assert rows["a1"]["have"] == "none of these keys"
-    assert found["nearest"]["change"].startswith(f"label {found['nearest']['node']} disk=ssd")
+    assert rows["a1"].have == "none of these keys"
+    assert found.nearest.change.startswith(f"label {found.nearest.node} disk=ssd")
     label(world, "a3", disk="ssd")
     found = explained(world)
-    rows = {row["node"]: row for row in found["nodes"]}
-    assert rows["a3"]["filter"] == "taints"
-    assert "dedicated=db:NoSchedule" in rows["a3"]["have"]
-    assert "gone:NoExecute" in rows["a3"]["need"]
-    assert "1 fail taints" in found["reason"]
-    assert "2 fail node-selector" in found["reason"]
+    rows = {row.node: row for row in found.nodes}
+    assert rows["a3"].filter == "taints"
+    assert "dedicated=db:NoSchedule" in rows["a3"].have
+    assert "gone:NoExecute" in rows["a3"].need
+    assert "1 fail taints" in found.reason
+    assert "2 fail node-selector" in found.reason
 
 
 def test_untaint_is_suggested_only_for_operator_taints() -> None:
@@ -284,7 +285,7 @@ def test_untaint_is_suggested_only_for_operator_taints() -> None:
     world.apply(commands.RegisterNode("a1", "i1", "b1", capacity, "full", "", "10.0.0.1", 1, {}, (DB,)))
     taint(world, "a1", Taint("gone", "", EVICT))
     world.submit(job())
-    ways = explained(world)["nearest"]["change"].split("; ")
+    ways = explained(world).nearest.change.split("; ")
     assert sorted(ways) == [
         "remove dedicated=db:NoSchedule from agent.taints of a1, or tolerate it",
         "untaint a1 gone:NoExecute, or tolerate it",
@@ -296,9 +297,9 @@ def test_automatic_taint_is_not_blamed_on_the_configuration() -> None:
     capacity, full = Capacity(4000, 4 << 30, 1000), Taint(DISK_PRESSURE, "", NO)
     world.apply(commands.RegisterNode("a1", "i1", "b1", capacity, "full", "", "10.0.0.1", 1, {}, (full,)))
     world.submit(job())
-    assert explained(world)["nearest"]["change"] == "free disk space on a1, or tolerate it"
+    assert explained(world).nearest.change == "free disk space on a1, or tolerate it"
     taint(world, "a1", full)
-    assert explained(world)["nearest"]["change"] == "untaint a1 skerry/disk-pressure:NoSchedule, or tolerate it"
+    assert explained(world).nearest.change == "untaint a1 skerry/disk-pressure:NoSchedule, or tolerate it"
 
 
 def test_a_higher_priority_is_placed_first_and_the_explanation_says_so() -> None:
@@ -307,10 +308,10 @@ def test_a_higher_priority_is_placed_first_and_the_explanation_says_so() -> None
     world.submit(job("high", replicas=2, priority=10))
     world.submit(job("lowest", priority=-5))
     assert [item.job for item in pending(world.state, world.now_ms)][:2] == ["default/high"] * 2
-    reason = explained(world, "low")["reason"]
+    reason = explained(world, "low").reason
     assert "with priority 0, after 2 of higher priority" in reason
-    assert explained(world, "lowest")["reason"].count("after 4 of higher priority") == 1
-    assert "higher priority" not in explained(world, "high")["reason"]
+    assert explained(world, "lowest").reason.count("after 4 of higher priority") == 1
+    assert "higher priority" not in explained(world, "high").reason
     made = [item.allocation for item in make_plan(world.state, world.now_ms).placements]
     assert made == ["default/high.0", "default/high.1", "default/low.0"]
     assert make_plan(world.state, world.now_ms, limit=1).more

@@ -37,7 +37,7 @@ def bound_to_a2() -> Told:
 
 
 def reason(world: Told, name: str) -> str:
-    return str((explain(world.state, f"default/{name}", world.now_ms) or {})["reason"])
+    return str((explain(world.state, f"default/{name}", world.now_ms) or {}).reason)
 
 
 def test_second_writer_waits_for_the_first_and_then_runs_on_its_node() -> None:
@@ -50,7 +50,7 @@ def test_second_writer_waits_for_the_first_and_then_runs_on_its_node() -> None:
     world.ends("default/db.0")
     assert [each.code for each in world.plan(world.at("default/other.0", "a1")).refused] == ["volumes"]
     assert world.schedule().placed
-    assert world.formatted("default/other.0")["node"] == "a2"
+    assert world.formatted("default/other.0").node == "a2"
     assert world.finding("local-volumes").ok
 
 
@@ -67,7 +67,7 @@ def test_readers_join_the_writer_on_its_node() -> None:
     world = bound_to_a2()
     world.submit(user("backup", read_only=True, replicas=2))
     assert len(world.schedule().placed) == 2
-    assert {world.formatted(f"default/backup.{n}")["node"] for n in range(2)} == {"a2"}
+    assert {world.formatted(f"default/backup.{n}").node for n in range(2)} == {"a2"}
 
 
 def test_allocation_is_not_replaced_elsewhere_and_keeps_its_volume_on_a_lost_node() -> None:

@@ -81,8 +81,8 @@ def test_the_change_that_is_explained_is_the_smallest_that_helps(gang):
     assert found is not None
     needed = "cpu=400m pids=40" if gang else "cpu=200m pids=20"
     otherwise = "" if gang else ", or stop something in it"  # a gang of 30 pids has no place in a quota of 10
-    assert found["quota"]["change"] == f"skerry namespace set team {needed}{otherwise}"
-    assert found["quota"]["change"] in found["reason"]
+    assert found.quota.change == f"skerry namespace set team {needed}{otherwise}"
+    assert found.quota.change in found.reason
     raised = {name: parse_amount(name, text) for name, text in (word.split("=") for word in needed.split())}
     for name, most in raised.items():
         limited(world, **{**raised, name: most - 1})

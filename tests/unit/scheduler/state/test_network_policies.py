@@ -86,7 +86,7 @@ def test_invalid_policy_is_rejected() -> None:
 
 def test_changing_rules_restarts_nothing_but_changing_the_subdomain_does() -> None:
     ruled = job(ingress=[{"ports": [8080]}], egress=[{"ports": ["dns/UDP"]}])
-    assert [change["field"] for change in diff_jobs(job(), ruled)] == ["ingress", "egress"]
+    assert [change.field for change in diff_jobs(job(), ruled)] == ["ingress", "egress"]
     assert runtime_digest(ruled) == runtime_digest(job()) == runtime_digest(job(subdomain="web"))
     assert runtime_digest(job(subdomain="peers")) != runtime_digest(job())
 

@@ -14,6 +14,7 @@ from scheduler.model import commands
 from scheduler.model.limits import POOLS_MAX
 from scheduler.model.resources import RESOURCES, Overcommit, format_factor, parse_factor, vector
 from scheduler.model.types import Capacity, LabelSelector, PlacementRules, SpreadConstraint
+from tests.support.api_calls import as_json
 from tests.support.budget import examples
 from tests.support.scheduler_world import MIB, World, job
 
@@ -34,7 +35,7 @@ def on(world: World, name: str = "web") -> list[str]:
     """Where the allocations of a job are."""
     shown = world.state.job(f"default/{name}")
     assert shown is not None
-    return [each["node"] for each in shown["allocations"]]
+    return [each.node for each in shown.allocations]
 
 
 # -- whatever pools, factors and jobs: the promises ---------------------------------------------------
@@ -83,15 +84,15 @@ class Model:
         made = self.world.schedule()
         assert made.refused == (), "apply knows what the draft knew"
         for name, _, _ in made.placed:
-            job, node = name.partition("/")[2].rpartition(".")[0], self.world.formatted(name)["node"]
+            job, node = name.partition("/")[2].rpartition(".")[0], self.world.formatted(name).node
             assert self.fits(node, job), f"{job} was placed on {node}"
             self.on[node].append(job)
         for name in self.asked:
             found = self.world.state.job(f"default/{name}")
             assert found is not None
-            if found["counts"]["waiting"]:
+            if found.counts.waiting:
                 assert not [node for node in self.size if self.fits(node, name)], f"{name} would have fitted"
-                assert explain(self.world.state, f"default/{name}", 0)["counts"]["fit"] == 0  # type: ignore[index]
+                assert explain(self.world.state, f"default/{name}", 0).counts["fit"] == 0  # type: ignore[index]
 
 
 @settings(max_examples=examples(150), deadline=None)
@@ -166,7 +167,7 @@ def test_job_may_wait_for_an_empty_pool_but_not_an_unknown_one() -> None:
     world = pooled(a1="default")
     misfit = check_feasible(world.state, job(pool="bacth"))
     assert misfit is not None
-    assert "move the job to pool default" in misfit["nearest"]["change"]
+    assert "move the job to pool default" in misfit.details["nearest"]["change"]
     world.overcommit("batch")
     assert check_feasible(world.state, job(pool="batch")) is None
     world.apply(commands.RemovePool("batch", 0))
@@ -206,8 +207,8 @@ def test_single_request_cannot_exceed_physical_capacity() -> None:
     assert [refusal.code for refusal in world.plan(world.at("default/web.0", "a1")).refused] == ["no-cpu"]
     found = explain(world.state, "default/web", 0)
     assert found is not None
-    assert found["nodes"] == [{"node": "a1", "filter": "cpu", "need": 1500, "have": 1000}]
-    assert "request at most 1 cpu" in found["nearest"]["change"]
+    assert as_json(found.nodes) == [{"node": "a1", "filter": "cpu", "need": 1500, "have": 1000}]
+    assert "request at most 1 cpu" in found.nearest.change
 
 
 def test_preemption_uses_the_overcommitted_capacity() -> None:
@@ -237,7 +238,7 @@ def test_overallocated_node_is_reported() -> None:
     assert world.schedule().placed == ()
     found = explain(world.state, "default/late", 0)
     assert found is not None
-    assert "free 900m more cpu on a1" in found["nearest"]["change"]
+    assert "free 900m more cpu on a1" in found.nearest.change
 
 
 def test_pools_are_bounded_in_number() -> None:

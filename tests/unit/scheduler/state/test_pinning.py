@@ -60,13 +60,13 @@ def ask(world: World, request: PinnedRequest, node: str = "a1", keyring: Keyring
 
 
 def value(world: World, allocation: str = WEB_0, kind: Kind = CONFIG_MAP, key: str = "K") -> bytes | None:
-    reply = ask(world, ValuesRequest(allocation, world.formatted(allocation)["epoch"], kind, "app"))
+    reply = ask(world, ValuesRequest(allocation, world.formatted(allocation).epoch, kind, "app"))
     assert not reply.error
     return (reply.values or {}).get(key)
 
 
 def digest(world: World, offered: str, allocation: str = WEB_0, node: str = "a1") -> str:
-    return ask(world, DigestRequest(allocation, world.formatted(allocation)["epoch"], "app:1", offered), node).digest
+    return ask(world, DigestRequest(allocation, world.formatted(allocation).epoch, "app:1", offered), node).digest
 
 
 def replace_stopping(world: World) -> None:
@@ -90,7 +90,9 @@ def wait(world: World, seconds: int) -> None:
 
 def history(world: World) -> list[tuple[bool, list[tuple[str, ...]]]]:
     revisions = world.state.history(WEB) or ()
-    return [(each["stable"], [tuple(change.values()) for change in each["changes"]]) for each in revisions]
+    return [
+        (each.stable, [(change.field, change.before, change.after) for change in each.changes]) for each in revisions
+    ]
 
 
 def reload(world: World) -> None:
@@ -141,7 +143,7 @@ def test_rollback_of_a_bad_value_returns_to_the_stable_values(automatic: bool) -
     put(world, b"good")
     submit(world, **FROM_MAP, **ROLLS_BACK)
     run_all(world)
-    survivor = world.formatted(WEB_1)["epoch"]
+    survivor = world.formatted(WEB_1).epoch
     put(world, b"bad")
     restart(world)
     replace_stopping(world)
@@ -154,7 +156,7 @@ def test_rollback_of_a_bad_value_returns_to_the_stable_values(automatic: bool) -
         assert earlier is not None
         world.submit(earlier)
     replace_stopping(world)
-    assert (value(world), world.formatted(WEB_1)["epoch"]) == (b"good", survivor)
+    assert (value(world), world.formatted(WEB_1).epoch) == (b"good", survivor)
     run_all(world)
     assert [stable for stable, _ in history(world)] == [True, False, True]
 
@@ -276,7 +278,7 @@ def test_first_digest_wins_until_a_restart_and_a_rollback_returns_to_it() -> Non
     world.schedule()
     assert digest(world, NEW, node="stranger") == ""
     assert (digest(world, OLD), digest(world, NEW, WEB_1)) == (OLD, OLD)
-    world.apply(commands.PinRevision(WEB_1, world.formatted(WEB_1)["epoch"], "app:1", NEW))  # from another replica
+    world.apply(commands.PinRevision(WEB_1, world.formatted(WEB_1).epoch, "app:1", NEW))  # from another replica
     run_all(world)
     assert submit(world, image="app:1", **ROLLS_BACK).outcome == "unchanged"
     restart(world)
@@ -297,7 +299,7 @@ def test_submitting_the_previous_file_during_a_rollout_keeps_its_allocations() -
     run_all(world)
     submit(world, image="app:2", replicas=2)
     submit(world, image="app:1", replicas=2)
-    assert world.state.rollout(WEB, world.now_ms)["updated"] == 2
+    assert world.state.rollout(WEB, world.now_ms).updated == 2
 
 
 def test_auto_keeps_its_first_driver_on_nodes_that_have_it() -> None:

@@ -24,6 +24,7 @@ from scheduler.model.types import (
 )
 from scheduler.state.apply.deployment import REVISIONS_KEPT, rollout_due
 from scheduler.state.results import JobResult
+from tests.support.api_calls import as_json
 from tests.support.budget import seeds
 from tests.support.limits import set_shares
 from tests.support.scheduler_world import BAD, OK, STOPPED, World, job
@@ -80,7 +81,7 @@ class Cluster(World):
         return dict(sorted(told.items()))
 
     def running(self) -> int:
-        return sum(state["state"] == "running" for state in self.state.job(WEB)["allocations"])  # type: ignore[index]
+        return sum(state.state == "running" for state in self.state.job(WEB).allocations)  # type: ignore[index]
 
     def promote(self) -> JobResult:
         result: JobResult = self.apply(commands.PromoteJob("default", "web", self.state.job_version(WEB), self.now_ms))
@@ -118,7 +119,7 @@ def test_a_new_revision_replaces_one_at_a_time_and_waits_until_it_is_ready() -> 
     assert f"{WEB}.1" not in cluster.versions()
     cluster.settle(seconds=30)
     assert set(cluster.versions().values()) == {"2"}
-    assert cluster.rollout() == {"phase": "done", "revision": 2, "updated": 4, "ready": 4}
+    assert as_json(cluster.rollout()) == {"phase": "done", "revision": 2, "updated": 4, "ready": 4}
     assert cluster.evaluate() is None
 
 
@@ -136,7 +137,7 @@ def test_broken_revision_stalls_its_own_rollout() -> None:
     cluster.submit(web("bad"))
     cluster.settle(broken="bad", seconds=300)
     assert cluster.running() == 3, "the others are still at work"
-    assert cluster.rollout()["phase"] == "stalled"
+    assert cluster.rollout().phase == "stalled"
     cluster.submit(web("3"))
     cluster.settle()
     assert set(cluster.versions().values()) == {"3"}
@@ -149,7 +150,7 @@ def test_stalled_rollout_rolls_back_automatically_only_once() -> None:
     assert set(cluster.versions().values()) == {"1"}
     assert cluster.state.job_version(WEB) == 3
     newest, failed, first = cluster.state.history(WEB, reveal=True)  # type: ignore[misc]
-    assert (newest["rolled_back_from"], failed["version"], first["version"]) == (2, 2, 1)
+    assert (newest.rolled_back_from, failed.version, first.version) == (2, 2, 1)
     cluster.settle(broken="1", seconds=400)
     assert cluster.state.job_version(WEB) == 3, "what it went back to is not left by itself"
 
@@ -180,7 +181,7 @@ def test_auto_rollback_returns_to_the_newest_stable_revision(count: int, good: s
     cluster.settle(seconds=40)
     release_broken(cluster, count)
     assert list(cluster.versions().values()) == [good] * 4
-    assert cluster.rollout()["phase"] == "done"
+    assert cluster.rollout().phase == "done"
 
 
 @pytest.mark.parametrize(("first", "phase", "version"), [("1", "done", 4), ("bad", "stalled", 3)])
@@ -189,7 +190,7 @@ def test_without_a_stable_revision_auto_rollback_needs_a_running_one(first: str,
     cluster.submit(web(first))
     cluster.settle(broken="bad", seconds=2)
     release_broken(cluster, 2)
-    assert (cluster.rollout()["phase"], cluster.state.job_version(WEB), cluster.evaluate()) == (phase, version, None)
+    assert (cluster.rollout().phase, cluster.state.job_version(WEB), cluster.evaluate()) == (phase, version, None)
 
 
 def test_scaling_to_zero_does_not_make_a_revision_stable() -> None:
@@ -217,11 +218,11 @@ def test_rollback_restarts_only_replaced_allocations() -> None:
     cluster = deployed()
     cluster.submit(web("2"))
     cluster.settle(seconds=8)
-    epochs = {n: cluster.formatted(f"{WEB}.{n}")["epoch"] for n in range(4)}
+    epochs = {n: cluster.formatted(f"{WEB}.{n}").epoch for n in range(4)}
     cluster.submit(web("1"))
     cluster.settle()
     assert set(cluster.versions().values()) == {"1"}
-    kept = [n for n in range(4) if cluster.formatted(f"{WEB}.{n}")["epoch"] == epochs[n]]
+    kept = [n for n in range(4) if cluster.formatted(f"{WEB}.{n}").epoch == epochs[n]]
     assert kept == [2, 3]
 
 
@@ -229,11 +230,11 @@ def test_rollback_adopts_no_allocations_of_other_revisions() -> None:
     cluster = deployed()
     cluster.submit(web("2"))
     cluster.settle(seconds=8)
-    epochs = {n: cluster.formatted(f"{WEB}.{n}")["epoch"] for n in range(4)}
+    epochs = {n: cluster.formatted(f"{WEB}.{n}").epoch for n in range(4)}
     cluster.submit(web("3"))
     cluster.submit(web("2"))
     cluster.settle()
-    kept = [n for n in range(4) if cluster.formatted(f"{WEB}.{n}")["epoch"] == epochs[n]]
+    kept = [n for n in range(4) if cluster.formatted(f"{WEB}.{n}").epoch == epochs[n]]
     assert kept == [1], "0 was stopped for the third revision, 2 and 3 were still of the first"
 
 
@@ -252,7 +253,7 @@ def test_canaries_wait_to_be_promoted_and_crashes_do_not_widen_them_while_they_r
     cluster.submit(web("2", canary=1))
     cluster.settle(seconds=30)
     assert sorted(cluster.versions().values()) == ["1", "1", "1", "2"]
-    assert cluster.rollout()["phase"] == "canary"
+    assert cluster.rollout().phase == "canary"
     refused: JobResult = cluster.apply(commands.PromoteJob("default", "web", 1, cluster.now_ms))
     assert refused.code == "version-conflict"
     cluster.promote()
@@ -282,14 +283,14 @@ def test_affine_allocations_leave_a_drained_rack_together_or_not_at_all() -> Non
     together = replace(web("1"), rules=PlacementRules(pod_affinity=near))
     cluster.submit(together)
     cluster.settle(seconds=8)
-    home = cluster.formatted(f"{WEB}.0")["node"]
+    home = cluster.formatted(f"{WEB}.0").node
     cluster.cordon(home, "draining")
     cluster.settle()
     (waits,) = cluster.state.node(home).waits_for
     assert waits.why.endswith("pod affinity keeps them together: with strategy Recreate all would move at once")
     cluster.submit(replace(together, update=AT_ONCE))
     cluster.settle()
-    assert {cluster.formatted(f"{WEB}.{n}")["node"] for n in range(4)} == {"a1", "b1"} - {home}
+    assert {cluster.formatted(f"{WEB}.{n}").node for n in range(4)} == {"a1", "b1"} - {home}
 
 
 def test_a_leader_whose_clock_is_behind_moves_no_more_at_a_time() -> None:
@@ -441,7 +442,7 @@ def test_any_submission_sequence_converges_within_max_unavailable(seed: int) -> 
     cluster.promote()
     cluster.settle(seconds=60 * replicas)
     assert cluster.versions() == {f"{WEB}.{n}": str(revision) for n in range(replicas)}
-    assert cluster.rollout()["phase"] == "done"
+    assert cluster.rollout().phase == "done"
 
 
 @pytest.mark.parametrize(
@@ -481,7 +482,7 @@ def test_restarts_count_exits_since_the_last_change_and_age_outlasts_updates() -
     cluster, allocation = Cluster("a1"), f"{WEB}.0"
     cluster.submit(web("1", 1))
     cluster.settle(seconds=8)
-    created_ms = (cluster.state.job(WEB) or {})["created_ms"]
+    created_ms = (cluster.state.job(WEB) or {}).created_ms
     assert 0 < created_ms < cluster.now_ms
     for _ in range(6):  # more than the attempts that an allocation retains
         cluster.ends(allocation, BAD)
@@ -489,8 +490,8 @@ def test_restarts_count_exits_since_the_last_change_and_age_outlasts_updates() -
         cluster.settle(seconds=8)
     cluster.restart()
     job = cluster.state.job(WEB) or {}
-    assert (job["restarts"], job["allocations"][0]["restarts"]) == (6, 6)
+    assert (job.restarts, job.allocations[0].restarts) == (6, 6)
     cluster.submit(web("2", 1))
     cluster.settle(seconds=8)
     job = cluster.state.job(WEB) or {}
-    assert (job["restarts"], job["created_ms"]) == (0, created_ms)
+    assert (job.restarts, job.created_ms) == (0, created_ms)

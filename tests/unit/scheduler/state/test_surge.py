@@ -48,7 +48,7 @@ class Probed(Cluster, Told):
         ready, live = [], []
         for _ in range(seconds):
             self.evaluate()
-            ready.append(self.shown()["counts"]["ready"])
+            ready.append(self.shown().counts.ready)
             self.schedule()
             live.append(self.state.store.jobs.by_id[WEB].live)
             self.nodes_act()
@@ -62,47 +62,47 @@ def test_update_uses_its_limits_and_leaves_no_surge(replicas: int, surge: int, u
     cluster.submit(surging("2", replicas, surge_max=surge, unavailable_max=unavailable))
     assert cluster.watch() == (replicas - unavailable, replicas + min(surge, replicas))
     assert cluster.versions() == {f"{WEB}.{n}": "2" for n in range(replicas)}
-    assert len(cluster.shown()["allocations"]) == replicas
+    assert len(cluster.shown().allocations) == replicas
     assert not cluster.state.store.jobs.rolling
 
 
 def test_single_replica_with_a_budget_survives_a_drain() -> None:
     cluster = Probed(replace(surging("1"), available_min=1))
-    node = cluster.formatted(f"{WEB}.0")["node"]
+    node = cluster.formatted(f"{WEB}.0").node
     cluster.cordon(node, "draining")
     assert cluster.watch() == (1, 2)
-    (allocation,) = cluster.shown()["allocations"]
-    assert allocation["node"] != node
+    (allocation,) = cluster.shown().allocations
+    assert allocation.node != node
 
 
 def test_revision_that_is_never_ready_is_rolled_back_without_touching_the_old_one() -> None:
     cluster = Probed(surging("1", 2))
-    before = cluster.shown()["allocations"]
+    before = cluster.shown().allocations
     cluster.submit(surging(NEVER_READY, 2, deadline_ms=5_000, auto_rollback=True))
     assert cluster.watch() == (2, 3)
-    assert cluster.shown()["version"] == 3
-    assert cluster.shown()["allocations"] == before
+    assert cluster.shown().version == 3
+    assert cluster.shown().allocations == before
 
 
 def test_surge_ends_once_the_canary_is_ready() -> None:
     cluster = Probed(surging("1", 3))
     cluster.submit(surging("2", 3, surge_max=2, canary=1))
     assert cluster.watch() == (3, 4)
-    assert (cluster.rollout()["phase"], list(cluster.versions().values())) == ("canary", ["2", "1", "1"])
+    assert (cluster.rollout().phase, list(cluster.versions().values())) == ("canary", ["2", "1", "1"])
 
 
 def test_update_waits_if_the_surge_does_not_fit() -> None:
     cluster = Probed(surging("1", 2), cpu=surging("1").cpu_millicores)
     cluster.submit(surging("2", 2))
     assert cluster.watch() == (2, 2)
-    assert cluster.shown()["counts"]["waiting"] == 1
+    assert cluster.shown().counts.waiting == 1
 
 
 def test_unready_allocation_uses_up_the_disruption_budget() -> None:
     cluster = Probed(replace(surging("1", 3), available_min=2))
-    assert cluster.shown()["disruptionBudget"]["allowed"] == 1
+    assert cluster.shown().disruption_budget.allowed == 1
     cluster.report(f"{WEB}.0", "running", ready=False)
-    assert cluster.shown()["disruptionBudget"]["allowed"] == 0
+    assert cluster.shown().disruption_budget.allowed == 0
 
 
 @pytest.mark.parametrize("seed", seeds(8, in_ci=2))
@@ -146,4 +146,4 @@ def test_progress_counts_a_ready_surge_allocation() -> None:
     cluster.submit(surging("2"))
     for _ in range(10):
         cluster.settle(seconds=1)
-        assert cluster.state.rollout(WEB, cluster.now_ms)["ready"] == 1
+        assert cluster.state.rollout(WEB, cluster.now_ms).ready == 1

@@ -11,11 +11,16 @@ from typing import Any
 from unittest.mock import Mock
 
 import pytest
+from msgspec.structs import replace
 
 from chaos.checkers.base import Finding
 from chaos.errors import ScenarioInvalid
 from raft.errors import NoQuorum
 from scheduler.errors import JobFileError
+from scheduler.model.responses.explain import Explanation
+from scheduler.model.responses.jobs import FieldChange, JobDetail, JobHistory, JobWriteResponse
+from scheduler.model.responses.logs import Line, LogPage
+from scheduler.model.types import Exit
 from skerry import startup
 from skerry.__main__ import main
 from skerry.base.errors import OutcomeUnknown
@@ -25,6 +30,7 @@ from skerry.cli.job import format_change, read_job_file, submit_and_wait
 from skerry.cli.logs import _print_line, _read
 from skerry.cli.output import print_table
 from skerry.errors import ApiError, DevError, JobFailed, NotComplete, NotPlaced, Unreachable, UsageError, exit_code
+from tests.support.api_calls import fake_response
 from tests.unit.skerry.cli.fake_client import FakeClient
 
 
@@ -162,7 +168,7 @@ def test_explain_lists_rejected_and_feasible_nodes(monkeypatch, capsys):
         ],
         "scores": [{"node": "a1", "score": 49152, "of": 65536, "parts": {"cpu-free": 32768}}],
     }  # fmt: skip
-    monkeypatch.setattr("skerry.cli.job.call", lambda target, ask: answer)
+    monkeypatch.setattr("skerry.cli.job.call", lambda target, ask: fake_response(Explanation, answer))
     assert root.run(["explain", "web", "--address", "http://127.0.0.1:1", "--token", "x"]) == 0
     assert capsys.readouterr().out == (
         "1 of 2 allocations run\n"
@@ -182,7 +188,7 @@ def test_explain_omits_nodes_for_a_job_without_replicas(monkeypatch, capsys):
         "reason": "0 of 0 allocations run", "state": "running", "allocation": None, "profile": "spread",
         "nearest": None, "nodes": [], "scores": scores,
     }  # fmt: skip
-    monkeypatch.setattr("skerry.cli.job.call", lambda target, ask: answer)
+    monkeypatch.setattr("skerry.cli.job.call", lambda target, ask: fake_response(Explanation, answer))
     assert root.run(["explain", "web", "--address", "http://127.0.0.1:1", "--token", "x"]) == 0
     assert capsys.readouterr().out == "0 of 0 allocations run\n"
 
@@ -192,7 +198,7 @@ def test_skipped_run_is_not_shown_as_the_last_run(monkeypatch, capsys):
         "job": "default/web", "state": "running", "rollout": {"phase": "done"}, "allocations": [],
         "schedule": "* * * * *", "timeZone": "UTC", "last_run_ms": 60_000, "next_run_ms": 120_000,
     }  # fmt: skip
-    monkeypatch.setattr("skerry.cli.job.call", lambda target, ask: answer)
+    monkeypatch.setattr("skerry.cli.job.call", lambda target, ask: fake_response(JobDetail, answer))
     assert root.run(["job", "show", "web", "--address", "http://127.0.0.1:1", "--token", "x"]) == 0
     told = "runs at * * * * * (UTC), last due 1970-01-01T00:01:00+00:00, next 1970-01-01T00:02:00+00:00"
     assert told in capsys.readouterr().out.splitlines()
@@ -276,19 +282,21 @@ def test_unchecked_invariants_are_listed_in_one_paragraph(capsys):
 class Logs(FakeClient):
     """A client whose output comes in three answers, without that of one allocation; the last has nothing new."""
 
-    async def logs(self, name: str, *, cursor: str, lines_max: int, wait_ms: int, **_: Any) -> dict[str, Any]:
+    async def logs(self, name: str, *, cursor: str, lines_max: int, wait_ms: int, **_: Any) -> LogPage:
         number = int(cursor or 0)
         lines = [{"allocation": each, "text": f"{each}{number}"} for each in "aab"] if number < 2 else []
         errors = {"c": "node-unreachable"}
-        return {"cursor": str(number + 1), "lines": lines, "ended": number == 2, "errors": errors}
+        return fake_response(
+            LogPage, {"cursor": str(number + 1), "lines": lines, "ended": number == 2, "errors": errors}
+        )
 
 
 @pytest.mark.parametrize("follow", [False, True])
 @pytest.mark.parametrize(("tail", "texts"), [(None, "a0 a0 b0 a1 a1 b1"), (1, "a1 b1"), (3, "a0 b0 a1 a1 b1"), (0, "")])
 def test_logs_tail_prints_the_last_lines_of_each_allocation(follow, tail, texts, capsys):
-    shown: list[dict[str, Any]] = []
+    shown: list[Line] = []
     asyncio.run(_read(Logs(), "job", follow, tail, shown.extend))  # type: ignore[arg-type]
-    assert " ".join(line["text"] for line in shown) == texts
+    assert " ".join(line.text for line in shown) == texts
     assert capsys.readouterr().err == "output of c is missing: node-unreachable\n", "once, however often it is asked"
 
 
@@ -296,7 +304,7 @@ def test_logs_tail_prints_the_last_lines_of_each_allocation(follow, tail, texts,
 def test_logs_escape_control_characters_only_on_a_terminal(terminal, monkeypatch, capsys):
     text = "\x1b[31mred\x1b[0m\tä\x1b]52;c;cm0=\x07\r[web.1] \x9b2J"
     monkeypatch.setattr(sys.stdout, "isatty", lambda: terminal)
-    _print_line({"allocation": "web.0", "text": text, "stream": "stdout"}, times=False)
+    _print_line(Line(0.0, "web.0", "stdout", text), times=False)
     harmless = "\x1b[31mred\x1b[0m\tä\\x1b]52;c;cm0=\\x07\\r[web.1] \\x9b2J"
     assert capsys.readouterr().out == f"[web.0] {harmless if terminal else text}\n"
 
@@ -309,18 +317,20 @@ def test_a_cell_of_a_table_stays_on_its_line(capsys):
 class Chatty(FakeClient):
     """A client of a workload that has always written one more line when it is asked; 50 were there at first."""
 
-    async def logs(self, name: str, *, cursor: str, lines_max: int, wait_ms: int, **_: Any) -> dict[str, Any]:
+    async def logs(self, name: str, *, cursor: str, lines_max: int, wait_ms: int, **_: Any) -> LogPage:
         number = int(cursor or 0)
         assert number < 60, "it is read for ever"
         lines = [{"allocation": "a", "text": str(number)}]
-        return {"cursor": str(number + 1), "lines": lines, "ended": False, "current": number >= 50, "errors": {}}
+        return fake_response(
+            LogPage, {"cursor": str(number + 1), "lines": lines, "ended": False, "current": number >= 50, "errors": {}}
+        )
 
 
 @pytest.mark.parametrize(("tail", "first"), [(None, 0), (2, 49)])
 def test_logs_without_follow_stop_at_the_current_end(tail, first):
-    shown: list[dict[str, Any]] = []
+    shown: list[Line] = []
     asyncio.run(_read(Chatty(), "job", False, tail, shown.extend))  # type: ignore[arg-type]
-    assert [line["text"] for line in shown] == [str(number) for number in range(first, 51)]
+    assert [line.text for line in shown] == [str(number) for number in range(first, 51)]
 
 
 class CutOff(Logs):
@@ -329,18 +339,18 @@ class CutOff(Logs):
     def __init__(self, first: int) -> None:
         self.calls = -first
 
-    async def logs(self, name: str, *, cursor: str, lines_max: int, wait_ms: int, **_: Any) -> dict[str, Any]:
+    async def logs(self, name: str, *, cursor: str, lines_max: int, wait_ms: int, **_: Any) -> LogPage:
         self.calls += 1
         if 0 < self.calls <= 2:
             raise ApiError({"code": "node-unreachable", "detail": "gone", "retryable": True}, 503)
-        return {**await super().logs(name, cursor=cursor, lines_max=lines_max, wait_ms=wait_ms), "errors": {}}
+        return replace(await super().logs(name, cursor=cursor, lines_max=lines_max, wait_ms=wait_ms), errors={})
 
 
 def test_logs_follow_survives_a_temporarily_unreachable_node(monkeypatch, capsys):
     monkeypatch.setattr("skerry.cli.logs.MISSING_PAUSE_S", 0)
-    shown: list[dict[str, Any]] = []
+    shown: list[Line] = []
     asyncio.run(_read(CutOff(1), "job", True, None, shown.extend))  # type: ignore[arg-type]
-    assert [line["text"] for line in shown] == ["a0", "a0", "b0", "a1", "a1", "b1"]
+    assert [line.text for line in shown] == ["a0", "a0", "b0", "a1", "a1", "b1"]
     assert capsys.readouterr().err == "output of job is missing: node-unreachable\n"
     for first, follow in ((0, True), (1, False)):
         with pytest.raises(ApiError):
@@ -350,20 +360,24 @@ def test_logs_follow_survives_a_temporarily_unreachable_node(monkeypatch, capsys
 class Waiting(FakeClient):
     """A client of a cluster where a job waits for ever."""
 
-    async def submit(self, body: Any, **options: Any) -> dict[str, Any]:
-        return {"job": "default/web", "index": 7}
+    async def submit(self, body: Any, **options: Any) -> JobWriteResponse:
+        return fake_response(JobWriteResponse, {"job": "default/web", "index": 7})
 
-    async def get(self, name: str, limit: int | None = None) -> dict[str, Any]:
-        return {
-            "state": "pending",
-            "replicas": 2,
-            "allocations": [],
-            "rollout": {"phase": "done", "ready": 0},
-            "reason": "no room",
-        }
+    async def get(self, name: str, limit: int | None = None) -> JobDetail:
+        return fake_response(
+            JobDetail,
+            {
+                "job": "default/web",
+                "state": "pending",
+                "replicas": 2,
+                "allocations": [],
+                "rollout": {"phase": "done", "ready": 0},
+                "reason": "no room",
+            },
+        )
 
-    async def explain(self, name: str) -> dict[str, Any]:
-        return {"reason": "no room"}
+    async def explain(self, name: str) -> Explanation:
+        return fake_response(Explanation, {"reason": "no room"})
 
 
 def test_wait_prints_the_reason_and_that_the_job_keeps_running(monkeypatch, capsys):
@@ -388,8 +402,8 @@ def test_wait_prints_the_reason_and_that_the_job_keeps_running(monkeypatch, caps
 
 def test_wait_timeout_of_a_running_batch_is_not_reported_as_unplaced():
     class Running(Waiting):
-        async def get(self, name: str, limit: int | None = None) -> dict[str, Any]:
-            return {**await super().get(name), "state": "running"}
+        async def get(self, name: str, limit: int | None = None) -> JobDetail:
+            return replace(await super().get(name), state="running")
 
     for kind, error in (("batch", NotComplete), ("service", NotPlaced)):
         with pytest.raises(error):
@@ -406,9 +420,12 @@ def test_wait_timeout_of_a_running_batch_is_not_reported_as_unplaced():
 )
 def test_wait_continues_until_ready_or_rolled_back(state, phase, ready, strategy):
     class NotReady(Waiting):
-        async def get(self, name: str, limit: int | None = None) -> dict[str, Any]:
+        async def get(self, name: str, limit: int | None = None) -> JobDetail:
             rollout = {"phase": phase, "ready": ready, "revision": 2, "updated": 1}
-            return {"state": state, "replicas": 2, "allocations": [{"state": "running"}] * 2, "rollout": rollout}
+            return fake_response(
+                JobDetail,
+                {"state": state, "replicas": 2, "allocations": [{"state": "running"}] * 2, "rollout": rollout},
+            )
 
     body = {"kind": "service", "replicas": 2, "strategy": strategy}
     with pytest.raises(NotPlaced):
@@ -418,8 +435,10 @@ def test_wait_continues_until_ready_or_rolled_back(state, phase, ready, strategy
 class Ended(FakeClient):
     """A client of a cluster where the job has ended, as it is in the file."""
 
-    async def submit(self, body: Any, **options: Any) -> dict[str, Any]:
-        return {"job": "default/web", "index": 7, "state": "complete", "outcome": "unchanged"}
+    async def submit(self, body: Any, **options: Any) -> JobWriteResponse:
+        return fake_response(
+            JobWriteResponse, {"job": "default/web", "index": 7, "state": "complete", "outcome": "unchanged"}
+        )
 
 
 def test_resubmitting_a_finished_batch_reports_that_nothing_runs(capsys):
@@ -431,21 +450,26 @@ def test_resubmitting_a_finished_batch_reports_that_nothing_runs(capsys):
 class GoneBack(FakeClient):
     """A client of a cluster where the second version of a job stalled: the third one is the first again."""
 
-    async def submit(self, body: Any, **options: Any) -> dict[str, Any]:
-        return {"job": "default/web", "index": 7, "version": 2}
+    async def submit(self, body: Any, **options: Any) -> JobWriteResponse:
+        return fake_response(JobWriteResponse, {"job": "default/web", "index": 7, "version": 2})
 
-    async def get(self, name: str, limit: int | None = None) -> dict[str, Any]:
+    async def get(self, name: str, limit: int | None = None) -> JobDetail:
         allocations = [{"state": "running"}]
-        return {
-            "state": "running",
-            "version": 3,
-            "replicas": 1,
-            "allocations": allocations,
-            "rollout": {"phase": "done", "ready": 1},
-        }
+        return fake_response(
+            JobDetail,
+            {
+                "state": "running",
+                "version": 3,
+                "replicas": 1,
+                "allocations": allocations,
+                "rollout": {"phase": "done", "ready": 1},
+            },
+        )
 
-    async def history(self, name: str) -> dict[str, Any]:
-        return {"revisions": [{"version": 3, "rolled_back_from": 2}, {"version": 2, "rolled_back_from": None}]}
+    async def history(self, name: str) -> JobHistory:
+        return fake_response(
+            JobHistory, {"revisions": [{"version": 3, "rolled_back_from": 2}, {"version": 2, "rolled_back_from": None}]}
+        )
 
 
 def test_wait_fails_when_the_revision_is_rolled_back():
@@ -456,8 +480,8 @@ def test_wait_fails_when_the_revision_is_rolled_back():
 
 def test_wait_fails_when_the_job_is_stopped():
     class Stopped(GoneBack):
-        async def get(self, name: str, limit: int | None = None) -> dict[str, Any]:
-            return {**await super().get(name), "state": "stopped", "version": 2}
+        async def get(self, name: str, limit: int | None = None) -> JobDetail:
+            return replace(await super().get(name), state="stopped", version=2)
 
     with pytest.raises(JobFailed, match="was stopped meanwhile"):
         asyncio.run(submit_and_wait(Stopped(), {"kind": "batch", "replicas": 1}, "r", True, 60))  # type: ignore[arg-type]
@@ -472,7 +496,7 @@ def test_wait_fails_when_the_job_is_stopped():
     ],
 )
 def test_change_is_formatted_in_job_file_syntax(before: Any, after: Any, words: str):
-    assert format_change({"field": "x", "before": before, "after": after}) == words
+    assert format_change(FieldChange("x", before, after)) == words
 
 
 def test_assertions_off_is_refused_at_start():
@@ -517,11 +541,11 @@ def test_a_damaged_dev_file_is_named(tmp_path: Path):
 
 
 def test_exit_status_is_formatted_and_never_guessed():
-    known = {"status_known": True, "code": 0, "signal": None, "reason": "exited"}
-    oom = {"status_known": True, "code": None, "signal": 9, "reason": "oom"}
-    lost = {"status_known": False, "code": None, "signal": None, "reason": "lost"}
+    known = Exit(code=0, signal=None, reason="exited", status_known=True)
+    oom = Exit(code=None, signal=9, reason="oom", status_known=True)
+    lost = Exit(code=None, signal=None, reason="lost", status_known=False)
     assert [format_exit(e) for e in (known, oom, lost, None)] == ["code 0", "signal 9 (oom)", "unknown (lost)", "-"]
-    late = {"status_known": True, "code": 0, "signal": None, "reason": "timeout", "detail": "ran too long"}
+    late = Exit(code=0, signal=None, reason="timeout", status_known=True, detail="ran too long")
     assert format_exit(late) == "timeout: ran too long"
 
 
@@ -573,13 +597,16 @@ with patch("{ends_in}", lambda _: int(resource.getrlimit(resource.RLIMIT_NOFILE)
 @pytest.mark.parametrize("ended", ["failed", "complete"])
 def test_wait_does_not_take_a_restarted_attempt_for_ready(ended, monkeypatch):
     class Restarted(Waiting):
-        async def submit(self, body: Any, **options: Any) -> dict[str, Any]:
-            return {"job": "default/web", "index": 7, "version": 1}
+        async def submit(self, body: Any, **options: Any) -> JobWriteResponse:
+            return fake_response(JobWriteResponse, {"job": "default/web", "index": 7, "version": 1})
 
-        async def get(self, name: str, limit: int | None = None) -> dict[str, Any]:
+        async def get(self, name: str, limit: int | None = None) -> JobDetail:
             allocations = [{"state": "running", "previous": [{"state": ended}]}]
             rollout = {"phase": "done", "ready": 1}
-            return {"state": "running", "version": 1, "replicas": 1, "allocations": allocations, "rollout": rollout}
+            return fake_response(
+                JobDetail,
+                {"state": "running", "version": 1, "replicas": 1, "allocations": allocations, "rollout": rollout},
+            )
 
     body = {"kind": "service", "minReadySeconds": 0}
     with pytest.raises(NotPlaced):

@@ -6,8 +6,10 @@ import asyncio
 import json
 from typing import Self
 
+from scheduler.model.responses.jobs import JobWriteResponse
 from skerry.client.client import Client
 from skerry.client.transport import CONCURRENT_CALLS_MAX
+from tests.support.api_calls import as_json, fake_response
 from tests.support.virtual_loop import run_virtually
 
 SERVED_S = 0.01
@@ -32,14 +34,15 @@ class SlowCluster(Client):
         now_s = asyncio.get_running_loop().time()
         self._free_s = max(self._free_s, now_s) + SERVED_S
         await asyncio.sleep(self._free_s - now_s)
-        return json.dumps({"address": address, "session": "s"}).encode()
+        written = as_json(fake_response(JobWriteResponse, {"job": address}))
+        return json.dumps(written | {"session": "s"}).encode()
 
 
 def test_queued_requests_neither_time_out_nor_repeat() -> None:
     async def burst() -> list[str]:
         async with SlowCluster() as client:
             answers = await asyncio.gather(*(client.jobs.submit({"name": "x"}) for _ in range(CALLS)))
-        assert {answer["address"] for answer in answers} == {"https://n1:1"}
+        assert {answer.job for answer in answers} == {"https://n1:1"}
         return client.asked
 
     assert len(run_virtually(burst())) == CALLS

@@ -9,9 +9,11 @@ from contextlib import asynccontextmanager
 import pytest
 from aiohttp import web
 
+from scheduler.model.responses.jobs import JobDetail, JobWriteResponse
 from skerry.base.errors import OutcomeUnknown
 from skerry.client.client import Client
 from skerry.errors import ApiError, Unreachable, exit_code
+from tests.support.api_calls import as_json, fake_response
 
 JOB = {"name": "hello", "command": ["/bin/true"]}
 Answer = Callable[[web.Request], Awaitable[web.StreamResponse]]
@@ -30,6 +32,12 @@ async def replica(answer: Answer) -> AsyncIterator[str]:
         yield f"http://127.0.0.1:{runner.addresses[0][1]}"
     finally:
         await runner.cleanup()
+
+
+def job_response(request: web.Request, **fields: object) -> web.Response:
+    """Respond to a read or a write of a job."""
+    kind = JobDetail if request.method == "GET" else JobWriteResponse
+    return web.json_response(as_json(fake_response(kind, fields)))
 
 
 async def hangs(_: web.Request) -> web.StreamResponse:
@@ -52,7 +60,8 @@ async def login(_: web.Request) -> web.StreamResponse:
 
 
 async def accepts(request: web.Request) -> web.StreamResponse:
-    return web.json_response({"v": 1, "job": "default/hello", "request": (await request.json())["request_id"]})
+    """Accept a job write, and return its request ID as the outcome."""
+    return job_response(request, outcome=(await request.json())["request_id"])
 
 
 async def refuses(_: web.Request) -> web.StreamResponse:
@@ -93,7 +102,7 @@ async def test_server_that_is_not_a_replica_is_skipped() -> None:
                 with pytest.raises(Unreachable, match="not a Skerry replica"):
                     await call
         async with Client([other, fine], token="t") as client:
-            assert (await client.jobs.submit(JOB, request_id="first"))["request"] == "first"
+            assert (await client.jobs.submit(JOB, request_id="first")).outcome == "first"
 
 
 async def test_a_read_that_is_not_answered_is_unreachable() -> None:
@@ -132,7 +141,7 @@ async def test_a_hanging_replica_leaves_time_for_the_others_and_they_get_the_sam
         replica(accepts) as fine,
         Client([hanging, fine], token="t", timeout_s=2.0) as client,
     ):
-        assert (await client.jobs.submit(JOB, request_id="first"))["request"] == "first"
+        assert (await client.jobs.submit(JOB, request_id="first")).outcome == "first"
 
 
 async def reads_otherwise(_: web.Request) -> web.StreamResponse:
@@ -147,7 +156,7 @@ async def test_request_id_conflict_after_a_lost_response_tries_the_next_replica(
         replica(accepts) as older,
         Client([taken, newer, older], token="t", timeout_s=5.0) as client,
     ):
-        assert (await client.jobs.submit(JOB, request_id="first"))["request"] == "first"
+        assert (await client.jobs.submit(JOB, request_id="first")).outcome == "first"
 
 
 async def test_a_request_id_that_was_used_for_another_request_is_refused_at_once() -> None:
@@ -209,7 +218,7 @@ async def test_unusual_job_name_is_escaped_in_the_path() -> None:
 
     async def lists(request: web.Request) -> web.StreamResponse:
         asked.append(request.path_qs)
-        return web.json_response({"v": 1})
+        return job_response(request)
 
     async with replica(lists) as address, Client([address], token="t") as client:
         await client.jobs.get("../nodes")

@@ -66,13 +66,13 @@ def test_only_an_active_policy_that_has_run_in_shadow_mode_selects_a_profile() -
 
     world.apply(RecordDecision(active, decision))
     assert table.selected == {"": "binpack"}
-    assert "it is idle" in explain(world.state, "default/web", 1)["profile_reason"]
+    assert "it is idle" in explain(world.state, "default/web", 1).profile_reason
     restored = FSM()
     restored.restore(world.state.index, 1, world.state.freeze().chunks())
     assert restored.store.feature(PolicyTable).deployed == world.state.store.feature(PolicyTable).deployed
     assert restored.store.profiles.reason == table.reason
     world.apply(SetProfile("", "spread", 1))
-    assert explain(world.state, "default/web", 1)["profile_reason"] == ""
+    assert explain(world.state, "default/web", 1).profile_reason == ""
     world.apply(SetLearnedPolicy("off", None))
     world.apply(RecordDecision(active, decision))
     assert (table.selected, world.state.store.feature(PolicyTable).deployed) == ({"": "spread"}, None)

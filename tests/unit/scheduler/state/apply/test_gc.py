@@ -26,7 +26,7 @@ def finished(world: World, name: str, **changes: Any) -> None:
 
 
 def names(world: World) -> list[str]:
-    return [item["job"].removeprefix("default/") for item in world.state.jobs()]
+    return [item.job.removeprefix("default/") for item in world.state.jobs()]
 
 
 def test_a_finished_job_is_kept_for_an_hour_and_then_forgotten_with_its_rows() -> None:
@@ -87,7 +87,7 @@ def test_a_stopped_job_is_garbage_only_after_its_node_reported_the_exit_or_was_r
     assert collect(world, before_ms=world.now_ms, keep=0) == ()
     world.ends("default/web.0")
     assert collect(world, before_ms=world.now_ms, keep=0) == ()
-    world.register(world.formatted("default/web.1")["node"], boot="b2")
+    world.register(world.formatted("default/web.1").node, boot="b2")
     assert collect(world, before_ms=world.now_ms + 1, keep=0) == ("default/web",)
     assert world.free("a1") == world.free("a2") == (4000, 4 << 30, 1000)
 

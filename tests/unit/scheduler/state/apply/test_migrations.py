@@ -23,7 +23,7 @@ def running(**changes: Any) -> World:
 
 
 def migrate(world: World, node: str = "a2", **more: Any) -> Any:
-    return world.apply(commands.Migrate(WEB, world.formatted(WEB)["epoch"], node, "test", world.now_ms, **more))
+    return world.apply(commands.Migrate(WEB, world.formatted(WEB).epoch, node, "test", world.now_ms, **more))
 
 
 def record(world: World) -> Migration:
@@ -48,10 +48,10 @@ def transferring() -> World:
 
 def test_destination_holds_its_capacity_but_owns_the_allocation_only_after_the_commit() -> None:
     world = transferring()
-    assert (world.free("a1"), world.formatted(WEB)["node"]) == (world.free("a2"), "a1")
+    assert (world.free("a1"), world.formatted(WEB).node) == (world.free("a2"), "a1")
     assert tell(world, "a1", Step.RECEIVED) is Phase.TRANSFERRING, "only the destination can report that"
     assert tell(world, "a2", Step.RECEIVED) is Phase.COMMITTED
-    assert (world.formatted(WEB)["node"], len(world.state.desired_for("a1")[1])) == ("a2", 1)
+    assert (world.formatted(WEB).node, len(world.state.desired_for("a1")[1])) == ("a2", 1)
     world.apply(commands.AbortMigration(record(world).id, "late", world.now_ms))
     assert tell(world, "a1", Step.FAILED) is Phase.COMMITTED
     assert tell(world, "a2", Step.RESUMED) is Phase.SUCCEEDED
@@ -62,10 +62,10 @@ def test_aborted_migration_cannot_be_committed_and_its_attempt_number_is_not_reu
     assert tell(world, "a1", Step.FAILED) is Phase.ABORTING
     assert tell(world, "a2", Step.RECEIVED) is Phase.ABORTING
     assert tell(world, "a1", Step.RESUMED) is Phase.FAILED
-    assert (world.formatted(WEB)["node"], len(world.state.desired_for("a2")[1])) == ("a1", 1)
+    assert (world.formatted(WEB).node, len(world.state.desired_for("a2")[1])) == ("a1", 1)
     world.register("a3")
     migrate(world, "a3")
-    assert [each["attempt"] for each in world.formatted(WEB)["previous"]] == [3, 2]
+    assert [each.attempt for each in world.formatted(WEB).previous] == [3, 2]
 
 
 def test_checkpoint_that_cannot_be_restored_is_reported_and_the_workload_is_replaced() -> None:
@@ -99,7 +99,7 @@ def test_stop_start_waits_for_the_exit_and_respects_the_budget() -> None:
     tell(world, "a1", Step.OFFERED)
     assert tell(world, "a2", Step.PREPARED) is Phase.STOPPING
     world.ends(WEB, STOPPED)
-    assert (record(world).phase, world.formatted(WEB)["waiting"]) == (Phase.COMMITTED, False)
+    assert (record(world).phase, world.formatted(WEB).waiting) == (Phase.COMMITTED, False)
     world.runs(WEB)
     assert record(world).phase is Phase.SUCCEEDED
     world = running(on_disconnect="stop", available_min=1)

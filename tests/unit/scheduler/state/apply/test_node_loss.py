@@ -41,7 +41,7 @@ def strict(**spec: Any) -> World:
 
 
 def node_of(made: World) -> str:
-    return str(made.formatted(WEB)["node"])
+    return str(made.formatted(WEB).node)
 
 
 def other(node: str) -> str:
@@ -70,7 +70,7 @@ def test_a_keep_allocation_is_not_replaced_and_explain_says_why() -> None:
     assert made.schedule().placed == ()
     said = explain(made.state, "default/web", made.now_ms)
     assert said is not None
-    assert "its node is lost; on_disconnect keep" in said["reason"]
+    assert "its node is lost; on_disconnect keep" in said.reason
     assert "its node is lost; on_disconnect keep" in why_not_placed(made.state, "default/web", made.now_ms)
     assert made.state.job_state("default/web") == "degraded"
 
@@ -89,7 +89,7 @@ def test_a_stop_allocation_is_placed_elsewhere_at_once() -> None:
     assert (allocation, attempt) == (WEB, 2)
     assert node_of(made) == other(node)
     assert made.free(node) != made.free(other(node)) or made.free(node)[0] == 3900, "both are booked"
-    assert [row["id"] for row in made.state.node(node).allocations] == [WEB]
+    assert [row.id for row in made.state.node(node).allocations] == [WEB]
 
 
 def test_nothing_is_placed_on_a_lost_node() -> None:
@@ -135,7 +135,7 @@ def test_a_plan_made_while_the_node_was_lost_is_refused_once_it_is_back() -> Non
 
 def test_a_returned_nodes_running_attempt_is_adopted() -> None:
     made = world()
-    node, epoch = node_of(made), made.formatted(WEB)["epoch"]
+    node, epoch = node_of(made), made.formatted(WEB).epoch
     made.lose(node)
     made.register(node)
     assert unknown_attempts_on(made.state, node) == ((WEB, epoch),)
@@ -143,7 +143,7 @@ def test_a_returned_nodes_running_attempt_is_adopted() -> None:
     made.report(WEB, "running", sequence=1)  # the same sequence as before the loss
     assert made.state_of(WEB) == "running"
     assert unknown_attempts_on(made.state, node) == ()
-    assert made.formatted(WEB)["epoch"] == epoch
+    assert made.formatted(WEB).epoch == epoch
 
 
 def test_fenced_attempt_of_a_returned_node_is_placed_again() -> None:
@@ -159,7 +159,7 @@ def test_fenced_attempt_of_a_returned_node_is_placed_again() -> None:
 
 def test_a_replaced_attempt_is_stopped_on_its_nodes_return_and_frees_it_only_then() -> None:
     made = strict()
-    node, epoch = node_of(made), made.formatted(WEB)["epoch"]
+    node, epoch = node_of(made), made.formatted(WEB).epoch
     made.lose(node)
     made.schedule()
     made.register(node)
@@ -194,7 +194,7 @@ def test_a_loss_decided_before_a_new_registration_is_refused() -> None:
 
 def test_stopping_a_job_reaches_its_unknown_attempts_when_their_node_returns() -> None:
     made = world()
-    node, epoch = node_of(made), made.formatted(WEB)["epoch"]
+    node, epoch = node_of(made), made.formatted(WEB).epoch
     made.lose(node)
     made.stop()
     assert made.state.job_state("default/web") == "stopping"
@@ -227,7 +227,7 @@ def test_fewer_replicas_forget_an_unknown_attempt_only_after_it_ended() -> None:
     made = strict(replicas=2)
     surplus = "default/web.1"
     made.runs(surplus)
-    node, epoch = str(made.formatted(surplus)["node"]), made.formatted(surplus)["epoch"]
+    node, epoch = str(made.formatted(surplus).node), made.formatted(surplus).epoch
     made.lose(node)
     made.submit(job(on_disconnect="stop", replicas=1))
     assert [placed[0] for placed in made.schedule().placed] == ([WEB] if node_of(made) == node else [])
@@ -334,7 +334,7 @@ def test_stopped_job_does_not_wait_for_fenced_attempts() -> None:
     assert made.state.job_state("default/web") == "stopped"
     said = explain(made.state, "default/web", made.now_ms)
     assert said is not None
-    assert said["reason"] == "the job was stopped"
+    assert said.reason == "the job was stopped"
 
 
 def test_stopped_job_waits_for_unfenced_attempts_until_the_node_is_out_of_service() -> None:
@@ -370,8 +370,8 @@ def test_removed_node_disappears_and_its_allocations_are_placed_elsewhere() -> N
     assert (allocation, attempt, node_of(made)) == (WEB, 2, other(node))
     said = explain(made.state, "default/web", made.now_ms)
     assert said is not None
-    assert said["counts"]["nodes"] == 1
-    assert [each["node"] for each in said["nodes"]] == [other(node)]
+    assert said.counts["nodes"] == 1
+    assert [each.node for each in said.nodes] == [other(node)]
     again = FSM()
     again.restore(made.state.index, 1, made.state.freeze().chunks())
     assert [shown.id for shown in again.nodes()] == [other(node)]
@@ -380,7 +380,7 @@ def test_removed_node_disappears_and_its_allocations_are_placed_elsewhere() -> N
 
 def test_removed_node_returns_as_a_new_node_and_stops_its_old_workloads() -> None:
     made = world()
-    node, epoch = node_of(made), made.formatted(WEB)["epoch"]
+    node, epoch = node_of(made), made.formatted(WEB).epoch
     made.lose(node)
     remove(made, node)
     made.schedule()

@@ -23,7 +23,7 @@ def test_placement_allocates_capacity_and_becomes_an_assignment() -> None:
     assert done.placed == (("default/web.0", 1, done.index),)
     assert world.free("a1") == (3900, 4 * GIB - 64 * MIB, 990)
     shown = world.formatted("default/web.0")
-    assert (shown["node"], shown["epoch"], shown["state"]) == ("a1", done.index, "placed")
+    assert (shown.node, shown.epoch, shown.state) == ("a1", done.index, "placed")
     (assignment,), stops = world.state.desired_for("a1")
     assert (assignment.allocation, assignment.epoch, assignment.attempt, stops) == ("default/web.0", done.index, 1, ())
     kind, fields = done.changes[0]
@@ -135,7 +135,7 @@ def test_the_same_port_number_is_free_on_another_node() -> None:
     world.submit(job("api", ports=(81,)))
     assert len(world.schedule().placed) == 2
     assert refusals(world, world.at("default/api.0", "a1")) == ["port-taken"]
-    gone = next(n for n in range(3) if world.formatted(f"default/web.{n}")["node"] == "a1")
+    gone = next(n for n in range(3) if world.formatted(f"default/web.{n}").node == "a1")
     world.submit(job(replicas=3, ports=(82,)))
     world.ends(f"default/web.{gone}")
     assert refusals(world, world.at("default/api.0", "a1")) == []
@@ -158,7 +158,7 @@ def test_placement_uses_a_fallback_node_when_its_node_is_full() -> None:
     spares = tuple((node, world.state.registration(node).generation) for node in ("a2", "a3"))
     drafted = [replace(world.at(f"default/{name}.0", "a1"), spares=spares) for name in ("web", "api", "db")]
     assert world.plan(*drafted).refused == ()
-    assert [world.formatted(f"default/{name}.0")["node"] for name in ("web", "api", "db")] == ["a1", "a2", "a3"]
+    assert [world.formatted(f"default/{name}.0").node for name in ("web", "api", "db")] == ["a1", "a2", "a3"]
 
 
 def test_fallback_node_is_checked_like_any_other() -> None:

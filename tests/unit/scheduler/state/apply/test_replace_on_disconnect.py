@@ -25,7 +25,7 @@ def lost_on_a1(**spec: Any) -> tuple[Told, int]:
     world.plan(world.at(WEB, "a1"))
     world.runs(WEB)
     world.lose("a1")
-    return world, world.formatted(WEB)["epoch"]
+    return world, world.formatted(WEB).epoch
 
 
 def next_run(world: World) -> str:
@@ -36,7 +36,7 @@ def next_run(world: World) -> str:
 
 
 def reason(world: World) -> str:
-    return str((explain(world.state, "default/web", world.now_ms) or {})["reason"])
+    return str((explain(world.state, "default/web", world.now_ms) or {}).reason)
 
 
 def stops_on_a1(world: World) -> list[int]:
@@ -48,7 +48,7 @@ def test_replacement_is_placed_and_surplus_copy_is_stopped_on_reconnect() -> Non
     assert world.state.stop_grace_s("a1") is None, "the loss is not delayed by a grace period"
     world.schedule()
     world.runs(WEB)
-    assert (world.formatted(WEB)["node"], world.state.job_state("default/web")) == ("a2", "running")
+    assert (world.formatted(WEB).node, world.state.job_state("default/web")) == ("a2", "running")
     assert "1 may still be running on lost nodes (a1), 1 will be stopped on reconnect" in reason(world)
     world.register("a1")
     world.report(WEB, "running", node="a1", epoch=old)
@@ -73,7 +73,7 @@ def test_copy_is_kept_if_its_node_returns_before_a_replacement_is_placed() -> No
     world.register("a1")
     assert world.plan(late).refused
     world.runs(WEB)
-    assert (world.formatted(WEB)["epoch"], world.state_of(WEB), stops_on_a1(world)) == (old, "running", [])
+    assert (world.formatted(WEB).epoch, world.state_of(WEB), stops_on_a1(world)) == (old, "running", [])
 
 
 @pytest.mark.parametrize("end", [OK, BAD])
@@ -120,7 +120,7 @@ def test_surplus_copy_does_not_count_for_the_disruption_budget_checker() -> None
     world = Told("a1", "a2")
     world.submit(job(on_disconnect="replace", replicas=2, available_min=1, cpu_millicores=2000))
     world.plan(world.at(WEB, "a1"), world.at("default/web.1", "a2"))
-    old = world.formatted(WEB)["epoch"]
+    old = world.formatted(WEB).epoch
     world.lose("a1")
     world.schedule()
     world.runs(WEB)
@@ -130,7 +130,7 @@ def test_surplus_copy_does_not_count_for_the_disruption_budget_checker() -> None
     world.report(WEB, "exited", STOPPED, node="a1", epoch=old)
     world.cordon("a1")
     world.submit(job("urgent", cpu_millicores=2000, priority=9))
-    victim = ("default/web.1", world.formatted("default/web.1")["epoch"])
+    victim = ("default/web.1", world.formatted("default/web.1").epoch)
     assert world.plan(world.at("default/urgent.0", "a2", victims=(victim,))).refused == ()
     assert world.finding("disruption-budget").ok is True
 

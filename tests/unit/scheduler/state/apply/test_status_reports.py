@@ -19,7 +19,7 @@ def placed(**changes: object) -> World:
 
 
 def node_of(world: World) -> str:
-    return str(world.formatted("default/web.0")["node"])
+    return str(world.formatted("default/web.0").node)
 
 
 def due(world: World) -> list[str]:
@@ -31,14 +31,14 @@ def test_a_running_report_shows_pid_and_cgroup() -> None:
     done = world.runs("default/web.0")
     assert (done.applied, done.stale, done.unknown, done.changes) == (1, 0, (), ())
     shown = world.formatted("default/web.0")
-    assert (shown["state"], shown["pid"], shown["cgroup"]) == ("running", 4242, "/skerry/default/web.0")
-    assert world.state.job("default/web")["state"] == "running"  # type: ignore[index]
+    assert (shown.state, shown.pid, shown.cgroup) == ("running", 4242, "/skerry/default/web.0")
+    assert world.state.job("default/web").state == "running"  # type: ignore[index]
 
 
 def test_applied_reports_are_traced_but_not_returned_to_remote_callers() -> None:
     world = placed()
     done = world.runs("default/web.0")
-    epoch = world.formatted("default/web.0")["epoch"]
+    epoch = world.formatted("default/web.0").epoch
     ((kind, fields),) = done.traced
     assert (kind, fields["index"], fields["node"]) == ("status", done.index, node_of(world))
     ((allocation, of_epoch, sequence, state),) = fields["reports"]
@@ -68,12 +68,12 @@ def test_a_repeated_or_older_report_is_stale() -> None:
     assert world.state_of("default/web.0") == "running"
     assert world.report("default/web.0", "exited", OK, sequence=6).applied == 1
     assert world.report("default/web.0", "exited", BAD, sequence=7).stale == 1
-    assert world.formatted("default/web.0")["exit"]["code"] == 0
+    assert world.formatted("default/web.0").exit.code == 0
 
 
 def test_running_report_after_the_exit_is_stale() -> None:
     world = placed(kind="batch")
-    epoch, node = world.formatted("default/web.0")["epoch"], node_of(world)
+    epoch, node = world.formatted("default/web.0").epoch, node_of(world)
     world.report("default/web.0", "exited", OK, sequence=9)
     done = world.report("default/web.0", "running", epoch=epoch, node=node, sequence=8)
     assert (done.stale, done.unknown) == (1, ())
@@ -82,7 +82,7 @@ def test_running_report_after_the_exit_is_stale() -> None:
 
 def test_ended_attempt_reported_as_running_is_unknown() -> None:
     world = placed(kind="batch")
-    epoch, node = world.formatted("default/web.0")["epoch"], node_of(world)
+    epoch, node = world.formatted("default/web.0").epoch, node_of(world)
     world.report("default/web.0", "exited", LOST, sequence=9)
     done = world.report("default/web.0", "running", epoch=epoch, node=node, sequence=10)
     assert done.unknown == (("default/web.0", epoch),)
@@ -97,7 +97,7 @@ def test_reports_of_an_unregistered_incarnation_or_node_are_refused_whole() -> N
 
 def test_work_reported_by_a_node_that_was_not_given_it_is_unknown_there() -> None:
     world = placed()
-    epoch, other = world.formatted("default/web.0")["epoch"], "a2" if node_of(world) == "a1" else "a1"
+    epoch, other = world.formatted("default/web.0").epoch, "a2" if node_of(world) == "a1" else "a1"
     done = world.report("default/web.0", "running", node=other)
     assert done.unknown == (("default/web.0", epoch),)
     assert world.report("default/web.0", "exited", OK, node=other).unknown == ()
@@ -122,7 +122,7 @@ def test_unknown_work_gets_a_stop_record_until_its_exit_is_reported() -> None:
 
 def test_wanted_attempt_named_in_stop_unknown_is_not_stopped() -> None:
     world = placed()
-    node, epoch = node_of(world), world.formatted("default/web.0")["epoch"]
+    node, epoch = node_of(world), world.formatted("default/web.0").epoch
     assert world.apply(commands.StopUnknown(node, (("default/web.0", epoch),), world.now_ms)).stops == ()
     assert len(world.state.desired_for(node)[0]) == 1
     other = "a2" if node == "a1" else "a1"
@@ -137,16 +137,16 @@ def test_the_exit_decides_the_state_and_is_shown_as_reported(end: Exit, state: s
     world = placed()
     world.ends("default/web.0", end)
     shown = world.formatted("default/web.0")
-    assert shown["state"] == state
-    assert shown["exit"]["reason"] == end.reason
-    assert (shown["exit"]["code"], shown["exit"]["signal"]) == (end.code, end.signal)
+    assert shown.state == state
+    assert shown.exit.reason == end.reason
+    assert (shown.exit.code, shown.exit.signal) == (end.code, end.signal)
 
 
 def test_an_exit_without_evidence_is_lost_never_success() -> None:
     world = placed(kind="batch")
     world.report("default/web.0", "exited", None)
     shown = world.formatted("default/web.0")
-    assert (shown["state"], shown["exit"]["code"], shown["exit"]["status_known"]) == ("lost", None, False)
+    assert (shown.state, shown.exit.code, shown.exit.status_known) == ("lost", None, False)
 
 
 def test_a_crashing_service_restarts_with_growing_back_off_from_the_committed_exit_time() -> None:
@@ -163,7 +163,7 @@ def test_a_crashing_service_restarts_with_growing_back_off_from_the_committed_ex
         assert due(world) == ["default/web.0"]
         world.schedule()
     assert waits == [1000, 2000, 4000, 8000, 16_000, 30_000, 30_000]
-    assert world.formatted("default/web.0")["attempt"] == 8
+    assert world.formatted("default/web.0").attempt == 8
 
 
 def test_running_for_a_minute_resets_the_back_off() -> None:
@@ -182,12 +182,12 @@ def test_running_for_a_minute_resets_the_back_off() -> None:
 def test_a_batch_allocation_stays_failed_after_its_limit_of_failures() -> None:
     world = placed(kind="batch", backoff_limit=2)
     for _ in range(3):
-        assert world.state.job("default/web")["state"] != "failed"  # type: ignore[index]
+        assert world.state.job("default/web").state != "failed"  # type: ignore[index]
         world.ends("default/web.0", BAD)
         world.now_ms += 60_000
         world.schedule()
-    assert world.formatted("default/web.0")["attempt"] == 3
-    assert world.state.job("default/web")["state"] == "failed"  # type: ignore[index]
+    assert world.formatted("default/web.0").attempt == 3
+    assert world.state.job("default/web").state == "failed"  # type: ignore[index]
     assert due(world) == []
 
 
@@ -198,7 +198,7 @@ def test_lost_attempts_do_not_count_as_failures() -> None:
         world.now_ms += 60_000
         assert len(world.schedule().placed) == 1
     world.ends("default/web.0", BAD)
-    assert world.state.job("default/web")["state"] == "failed"  # type: ignore[index]
+    assert world.state.job("default/web").state == "failed"  # type: ignore[index]
 
 
 def test_the_last_attempts_are_kept_newest_first() -> None:
@@ -208,8 +208,8 @@ def test_the_last_attempts_are_kept_newest_first() -> None:
         world.now_ms += 60_000
         world.schedule()
     shown = world.formatted("default/web.0")
-    assert [old["attempt"] for old in shown["previous"]] == [7, 6, 5, 4]
-    assert {old["exit"]["reason"] for old in shown["previous"]} == {"oom"}
+    assert [old.attempt for old in shown.previous] == [7, 6, 5, 4]
+    assert {old.exit.reason for old in shown.previous} == {"oom"}
     table = world.state.store.attempts.table
     assert table.rows_used() == HISTORY_KEPT + 1
 
@@ -242,4 +242,4 @@ def test_image_report_does_not_hide_an_earlier_placement(reporter: str) -> None:
 def test_free_text_in_reports_is_truncated() -> None:
     world = placed()
     world.ends("default/web.0", Exit(None, None, "start-failed", False, "x" * 10**5))
-    assert len(world.formatted("default/web.0")["exit"]["detail"]) == 1024
+    assert len(world.formatted("default/web.0").exit.detail) == 1024
