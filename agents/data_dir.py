@@ -12,8 +12,8 @@ from msgspec import Struct
 
 from agents.errors import DirectoryInUse, ForeignDirectory
 from cluster.runtime.rng import SystemRng
-from raft.messages import DECODE_ERRORS
-from raft.protocols import Rng
+from skerry.base.decoding import DECODE_ERRORS
+from skerry.base.rng import Rng
 
 LOCK_NAME = "agent.lock"
 IDENTITY_NAME = "agent.json"

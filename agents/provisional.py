@@ -26,7 +26,6 @@ from agents.session import Dialer, Session, SessionHandler, dial, jitter_s
 from agents.settings import AgentSettings
 from cluster.net.interfaces import Client
 from cluster.runtime.host import Host
-from raft.messages import DECODE_ERRORS
 from scheduler.model.agent_protocol import (
     PROVISIONAL_PATH,
     UNDECIDED_MAX,
@@ -44,6 +43,7 @@ from scheduler.model.provisional import ProvisionalIndex, is_provisional, origin
 from scheduler.model.resources import capacity_fields
 from scheduler.model.types import Capacity, ExitReason, PortMapping
 from scheduler.protocols import Trace
+from skerry.base.decoding import DECODE_ERRORS
 
 log = structlog.get_logger(__name__)
 

@@ -24,8 +24,6 @@ from cluster.identity.principal import authorization
 from cluster.identity.tls import expecting
 from cluster.net.interfaces import Channel, ChannelClosed, Client, DialRefused, Network
 from cluster.runtime.clock import Wakeup
-from raft.messages import DECODE_ERRORS
-from raft.protocols import Rng
 from scheduler.model.agent_protocol import (
     FRAME_BYTES_MAX,
     PROVISIONAL_REFUSAL,
@@ -57,7 +55,9 @@ from scheduler.model.agent_protocol import (
 from scheduler.model.catalog import CatalogUpdate
 from scheduler.model.types import Taint
 from scheduler.protocols import Trace
+from skerry.base.decoding import DECODE_ERRORS
 from skerry.base.errors import ProtocolViolation, SkerryError
+from skerry.base.rng import Rng
 
 log = structlog.get_logger(__name__)
 

@@ -12,12 +12,10 @@ from typing import Annotated, TypeVar
 import msgspec
 from msgspec import Meta, Struct
 
+from skerry.base.decoding import DECODE_ERRORS
 from skerry.base.errors import ProtocolViolation
 
 T = TypeVar("T")
-
-DECODE_ERRORS = (msgspec.DecodeError, UnicodeDecodeError, RecursionError)
-"""Exceptions raised when decoding malformed bytes. Invalid UTF-8 and deep nesting do not raise `DecodeError`."""
 
 Term = Annotated[int, Meta(ge=0, lt=1 << 62)]
 Index = Annotated[int, Meta(ge=0, lt=1 << 62)]

@@ -1,4 +1,4 @@
-"""Interfaces that Raft needs injected: clock, RNG, disk, transport, tracing and state machine.
+"""Interfaces that Raft needs injected: clock, disk, transport, tracing and state machine.
 
 Production and the simulator provide different implementations.
 """
@@ -16,18 +16,6 @@ class Clock(Protocol):
 
     def now_ns(self) -> int:
         """Nanoseconds on a clock that counts suspended time too (CLOCK_BOOTTIME)."""
-        ...
-
-
-class Rng(Protocol):
-    """The only source of randomness."""
-
-    def below(self, bound: int) -> int:
-        """A uniform integer in ``[0, bound)``; ``bound >= 1``."""
-        ...
-
-    def token(self, size_bytes: int) -> bytes:
-        """Unguessable bytes, for identities."""
         ...
 
 

@@ -15,9 +15,9 @@ from typing import Final
 
 import msgspec
 
-from raft.protocols import Rng
 from scheduler.errors import SecretsKeyError
 from scheduler.model.secrets import SECRET, Kind, Values, describe
+from skerry.base.rng import Rng
 
 KEY_BYTES: Final = 32
 KEY_ID_BYTES: Final = 8

@@ -21,8 +21,8 @@ from msgspec import Struct
 from cluster.identity.certificates import PinnedKey
 from cluster.net.interfaces import Channel, Network, UpgradeRequest
 from cluster.net.tcp import AiohttpNetwork
-from raft.messages import DECODE_ERRORS
 from scheduler.model.migration import Count
+from skerry.base.decoding import DECODE_ERRORS
 from skerry.base.errors import SkerryError
 
 PATH: Final = "/v1/migration"

@@ -31,10 +31,10 @@ from raft.messages import (
     VoteRequest,
     encode_configuration,
 )
-from raft.protocols import Rng
 from raft.storage.identity import Identity, new_identity
 from raft.storage.log_store import LogStore
 from raft.storage.segments import Segment
+from skerry.base.rng import Rng
 
 _on_vote_request = Elections.on_vote_request
 _become_leader = Elections.become_leader

@@ -9,8 +9,8 @@ from typing import Any, Final
 
 from chaos.backends.protocols import Api, Emitter, NoResponse, NotSent
 from scheduler.errors import CommandRejected, LockBusy
-from scheduler.leases.lock_client import RELEASE_SERIAL, Lock, lock_path
 from skerry.base.errors import OutcomeUnknown, SkerryError
+from skerry.lock_client import RELEASE_SERIAL, Lock, lock_path
 
 CALL_S: Final = 4.0
 ATTEMPT_S: Final = 3.0

@@ -20,8 +20,9 @@ from cluster.runtime.rng import SystemRng
 from cluster.runtime.version import build_version
 from cluster.telemetry.metrics import Durations
 from cluster.telemetry.trace import Tracer, file_tracer, new_incarnation
-from raft.protocols import Disk, Rng
+from raft.protocols import Disk
 from raft.storage.disk import RealDisk
+from skerry.base.rng import Rng
 from skerry.base.threads import SystemThreads, Threads
 
 

@@ -23,7 +23,7 @@ import msgspec
 import structlog
 
 from cluster.runtime.clock import WallClock
-from raft.protocols import Rng
+from skerry.base.rng import Rng
 
 HEARTBEAT_SAMPLE_DEFAULT = 50
 LEASE_SAMPLE_FACTOR = 20

@@ -49,8 +49,9 @@ from cluster.transport.framing import (
 )
 from cluster.transport.tracing import WireTrace
 from raft.messages import Append, Message, SnapshotChunk
-from raft.protocols import Clock, Rng
+from raft.protocols import Clock
 from skerry.base.errors import ProtocolViolation
+from skerry.base.rng import Rng
 
 CLOSE_S = 0.2
 

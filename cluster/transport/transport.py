@@ -34,7 +34,8 @@ from cluster.transport.rpc import Rpc, not_reached
 from cluster.transport.topology import PeerRoute
 from cluster.transport.tracing import WireTrace, counter_of
 from raft.messages import Message
-from raft.protocols import Clock, Rng
+from raft.protocols import Clock
+from skerry.base.rng import Rng
 
 SWEEP_S = 1.0
 NON_MEMBER_LINKS_MAX = 16

@@ -15,7 +15,6 @@ from raft.core.quorum import jointly_won
 from raft.core.state import NEVER_NS, State
 from raft.messages import (
     CONFIGURATION,
-    DECODE_ERRORS,
     Admission,
     AppendReply,
     BootstrapEntry,
@@ -27,6 +26,7 @@ from raft.messages import (
     decode_configuration,
     encode_configuration,
 )
+from skerry.base.decoding import DECODE_ERRORS
 
 FIRST_TERM = 1
 FIRST_GENERATION = 1

@@ -69,7 +69,7 @@ from raft.messages import (
     VoteReply,
     VoteRequest,
 )
-from raft.protocols import Rng
+from skerry.base.rng import Rng
 
 RaftMessage = (
     Append

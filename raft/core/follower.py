@@ -15,7 +15,6 @@ from raft.core.replication import commit
 from raft.core.state import State
 from raft.messages import (
     CONFIGURATION,
-    DECODE_ERRORS,
     NO_REPLY,
     Append,
     AppendReply,
@@ -25,6 +24,7 @@ from raft.messages import (
     Space,
     decode_configuration,
 )
+from skerry.base.decoding import DECODE_ERRORS
 from skerry.base.errors import ProtocolViolation
 
 

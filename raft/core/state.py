@@ -37,7 +37,7 @@ from raft.messages import (
     Space,
     decode_configuration,
 )
-from raft.protocols import Rng
+from skerry.base.rng import Rng
 
 NEVER_NS = 1 << 62
 """A deadline that is never reached."""

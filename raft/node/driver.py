@@ -29,9 +29,10 @@ from raft.node.pending import (
 from raft.node.raw_node import RawNode
 from raft.node.telemetry import ConsistencyStatus, Counters, DriverStatus, status_of
 from raft.node.workers import Batch, Job, JobQueue, WriteResult, write_batch
-from raft.protocols import Clock, File, Observer, Rng, StateMachine, Transport
+from raft.protocols import Clock, File, Observer, StateMachine, Transport
 from raft.storage.log_store import LogStore
 from skerry.base.errors import SkerryError
+from skerry.base.rng import Rng
 from skerry.base.threads import SystemThreads, Threads, Worker
 
 _DELAY_MAX_S = 3600.0

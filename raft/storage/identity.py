@@ -13,8 +13,9 @@ from msgspec import Struct
 
 from raft.errors import StoreCloned, StoreCorrupt, StoreForeign, StoreTooNew, StoreTooOld
 from raft.messages import StoreId
-from raft.protocols import Disk, Rng
+from raft.protocols import Disk
 from raft.storage.segments import create_segment, planned_bytes
+from skerry.base.rng import Rng
 
 FORMAT_VERSION = 3
 IDENTITY_NAME = "identity.json"

@@ -27,7 +27,7 @@ from raft.messages import (
     SnapshotId,
     encode_configuration,
 )
-from raft.protocols import Disk, Frozen, Rng
+from raft.protocols import Disk, Frozen
 from raft.storage.identity import (
     Identity,
     Retirement,
@@ -62,6 +62,7 @@ from raft.storage.segments import (
     segment_number,
 )
 from raft.storage.snapshots import SnapshotStore, is_snapshot_file
+from skerry.base.rng import Rng
 
 FRAME_BODY_BYTES = 8 << 20
 """A batch with more bytes of entries than this becomes several frames."""

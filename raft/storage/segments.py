@@ -34,8 +34,10 @@ import msgspec
 from msgspec import Struct
 
 from raft.errors import DiskFull, StoreCorrupt, StoreError, StoreTooNew
-from raft.messages import DECODE_ERRORS, Base, Entry, HardState
-from raft.protocols import Disk, File, Rng
+from raft.messages import Base, Entry, HardState
+from raft.protocols import Disk, File
+from skerry.base.decoding import DECODE_ERRORS
+from skerry.base.rng import Rng
 
 FORMAT_VERSION = 1
 SEGMENT_BYTES = 64 << 20

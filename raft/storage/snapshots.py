@@ -24,8 +24,9 @@ import google_crc32c
 import msgspec
 
 from raft.errors import StoreCorrupt, StoreTooNew
-from raft.messages import DECODE_ERRORS, Snapshot, SnapshotChunk, SnapshotHeader, SnapshotId
+from raft.messages import Snapshot, SnapshotChunk, SnapshotHeader, SnapshotId
 from raft.protocols import Disk, File
+from skerry.base.decoding import DECODE_ERRORS
 
 FORMAT_VERSION = 1
 RECORD_BYTES_MAX = 256 << 10

@@ -17,11 +17,11 @@ from msgspec import Struct
 from cluster.runtime.clock import Wakeup
 from cluster.telemetry.log import Logger
 from raft.errors import NotLeader
-from raft.messages import DECODE_ERRORS
 from scheduler.leases.table import MS_NS, LeaseTiming
 from scheduler.model.commands import Command, encode
 from scheduler.replication.proposals import BadRpc, Batcher, Consensus, Peers, decode_rpc
 from scheduler.state import ClusterState
+from skerry.base.decoding import DECODE_ERRORS
 from skerry.base.errors import SkerryError
 
 RENEW = "renew"

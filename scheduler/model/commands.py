@@ -12,7 +12,6 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta, Struct
 
-from raft.messages import DECODE_ERRORS
 from scheduler.errors import REASON_MAX, BadCommand, CommandTooNew
 from scheduler.model.catalog import NetworkPolicySpec, ServiceSpec
 from scheduler.model.drivers import Isolation
@@ -48,6 +47,7 @@ from scheduler.model.types import (
     Taint,
 )
 from scheduler.model.volumes import Entries
+from skerry.base.decoding import DECODE_ERRORS
 
 VERSION = 2
 """The newest command version that this build supports."""

@@ -15,9 +15,9 @@ from zlib import crc32
 import msgspec
 from msgspec import Struct
 
-from raft.messages import DECODE_ERRORS
 from raft.protocols import Disk
 from scheduler.provisional.fork import Entry, Ledger
+from skerry.base.decoding import DECODE_ERRORS
 
 FILE_NAME: Final = "provisional.journal"
 COMPACT_BYTES: Final = 4 << 20

@@ -29,6 +29,7 @@ from scheduler.state import ClusterState
 from scheduler.state.apply.clock_steps import plausible_hlc
 from scheduler.state.apply.deployment import rollout_due
 from scheduler.state.results import Result
+from skerry.base.decoding import DECODE_ERRORS
 from skerry.base.errors import OutcomeUnknown, SkerryError
 
 QUORUM_TIMEOUT_S: Final = 2.0
@@ -339,7 +340,7 @@ class ProvisionalService:
             raise Overloaded("too many provisional commands are waiting for the disk", hint="retry later")
         try:
             commands.decode(commands.encode(command))  # it must be readable after a restart
-        except messages.DECODE_ERRORS as error:
+        except DECODE_ERRORS as error:
             raise BadCommand.because(error) from None
         applied: asyncio.Future[Applied] = asyncio.get_running_loop().create_future()
         self._queue.append((command, token, applied))

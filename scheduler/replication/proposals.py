@@ -18,9 +18,9 @@ from msgspec import Struct
 
 from cluster.errors import PeerError
 from raft.errors import NoQuorum, NotLeader, Overloaded
-from raft.messages import DECODE_ERRORS
 from scheduler.errors import CommandRejected
 from scheduler.model.commands import Command, encode
+from skerry.base.decoding import DECODE_ERRORS
 from skerry.base.errors import OutcomeUnknown, SkerryError
 
 QUEUED_MAX = 16_384

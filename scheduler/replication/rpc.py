@@ -16,8 +16,8 @@ from typing import Any, Final, Generic, TypeVar
 import msgspec
 
 from raft.errors import NoQuorum
-from raft.messages import DECODE_ERRORS
 from scheduler.replication.proposals import BadRpc, Peers, decode_rpc
+from skerry.base.decoding import DECODE_ERRORS
 from skerry.base.errors import SkerryError
 
 TIMEOUT_S: Final = 2.0

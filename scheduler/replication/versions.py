@@ -7,9 +7,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 
-from raft.messages import DECODE_ERRORS
 from scheduler.errors import BadCommand, CommandTooNew, NotUpgraded
 from scheduler.model import commands
+from skerry.base.decoding import DECODE_ERRORS
 
 
 class VersionGate:

@@ -16,7 +16,7 @@ from raft.core.confchange import ConfigurationHistory
 from raft.core.log import Log
 from raft.errors import StoreCorrupt, StoreError
 from raft.messages import COMMAND, Base, Configuration, Snapshot, decode_configuration
-from raft.protocols import File, Frozen, Rng
+from raft.protocols import File, Frozen
 from raft.storage.disk import LOCK_NAME, RealDisk, RealFile
 from raft.storage.identity import retired_directory
 from raft.storage.log_store import LogStore, PreviousGeneration, force_new_cluster
@@ -24,6 +24,7 @@ from raft.storage.salvage import Salvage
 from raft.storage.snapshots import Reader
 from scheduler.fsm import FSM
 from skerry.base.errors import SkerryError
+from skerry.base.rng import Rng
 
 _IGNORED_FILES = (LOCK_NAME, "lost+found")
 """Files allowed in an "empty" directory: the lock of a replica that never started, and ext4's lost+found."""

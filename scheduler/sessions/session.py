@@ -19,7 +19,6 @@ from cluster.net.interfaces import Channel, ChannelClosed
 from cluster.runtime.clock import Wakeup
 from cluster.telemetry.log import Logger
 from raft.errors import Overloaded
-from raft.messages import DECODE_ERRORS
 from scheduler.errors import NodeUnreachable
 from scheduler.leases.renewals import GRANTED, REREGISTER_CODES, Grant, Renewal, Renewer
 from scheduler.model.agent_protocol import (
@@ -67,6 +66,7 @@ from scheduler.state import ClusterState
 from scheduler.state.apply.merge import is_past_merge
 from scheduler.state.apply.status_reports import STOP_RECORDS_MAX, bounded
 from scheduler.state.catalog import Cursor
+from skerry.base.decoding import DECODE_ERRORS
 from skerry.base.errors import ProtocolViolation, SkerryError
 
 SEND_S = 5.0

@@ -13,7 +13,6 @@ from typing import Final, Self
 
 from msgspec.structs import replace
 
-from raft.messages import DECODE_ERRORS
 from scheduler.engine.inputs import NO_LOAD_SCORES, ClusterView, Profile, Scorer
 from scheduler.engine.profiles import BUILT_IN
 from scheduler.model import commands
@@ -42,6 +41,7 @@ from scheduler.state.store import StateStore
 from scheduler.state.tables import secrets
 from scheduler.state.tables.jobs import JobRecord
 from scheduler.state.tables.nodes import Registration
+from skerry.base.decoding import DECODE_ERRORS
 
 _ATTEMPTS_ONLY: Final = (
     commands.Plan,

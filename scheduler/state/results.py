@@ -8,7 +8,7 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
-from raft.messages import DECODE_ERRORS
+from skerry.base.decoding import DECODE_ERRORS
 from skerry.base.errors import OutcomeUnknown
 
 Change = tuple[str, dict[str, Any]]

@@ -28,13 +28,13 @@ from scheduler.model.catalog import Catalog, CatalogUpdate, Endpoint, Service
 from scheduler.model.features.traffic import REPORT_INTERVAL_S
 from scheduler.model.routes import RouteSpec
 from skerry.base.errors import SkerryError
+from skerry.base.files import write_private
 from skerry.client.client import Client
 from skerry.errors import UsageError
 from skerry.gateway.filters import Filters
 from skerry.gateway.messages import FORWARDED_BYTES_MAX, HEAD_BYTES_MAX, HEADERS_MAX, URL_BYTES_MAX, Networks
 from skerry.gateway.metrics import gateway_metrics
 from skerry.gateway.proxy import Proxy
-from skerry.lab.dev.layout import write_private
 
 WATCH_S: Final = 5.0
 ENDPOINTS_PER_S = 20_000

@@ -29,16 +29,7 @@ from cluster.errors import BadRequest
 from cluster.http.server import _decode
 from cluster.transport import framing
 from raft.errors import StoreTooNew
-from raft.messages import (
-    DECODE_ERRORS,
-    Base,
-    Configuration,
-    Entry,
-    HardState,
-    Message,
-    SnapshotHeader,
-    decode_configuration,
-)
+from raft.messages import Base, Configuration, Entry, HardState, Message, SnapshotHeader, decode_configuration
 from raft.storage.segments import decode_body, decode_header, encode_body, encode_frame
 from raft.storage.snapshots import SnapshotDamaged, read_file, write_file
 from scheduler.errors import CommandTooNew, SnapshotTooNew
@@ -47,6 +38,7 @@ from scheduler.model import commands
 from scheduler.model.task import Task
 from scheduler.replication.proposals import BadRpc, decode_rpc
 from scheduler.state import results
+from skerry.base.decoding import DECODE_ERRORS
 from skerry.base.errors import OutcomeUnknown, ProtocolViolation
 from tests.support.fuzz import example, spoiled
 from tests.support.raft.manual_cluster import ManualCluster

@@ -15,8 +15,8 @@ from chaos.backends.protocols import Api, Emitter
 from chaos.fuzz.plan import LockUse
 from chaos.scenario.clients import PAUSE_S, RetryingCaller
 from chaos.sim.effects import Token
-from scheduler.leases.lock_client import ACQUIRE_SERIAL, RELEASE_SERIAL, Lock, lock_path
 from skerry.base.errors import SkerryError
+from skerry.lock_client import ACQUIRE_SERIAL, RELEASE_SERIAL, Lock, lock_path
 
 LATE_S: Final = 1.6
 """Delay of duplicate requests and stale writes."""

@@ -8,9 +8,9 @@ from zlib import crc32
 
 from cluster.runtime.clock import SystemClock
 from scheduler.errors import LockLost
-from scheduler.leases.lock_client import RELEASE_SERIAL, Lock, lock_path
 from skerry.client.resources.resource import Resource
 from skerry.client.transport import JsonObject, client_name
+from skerry.lock_client import RELEASE_SERIAL, Lock, lock_path
 
 
 class Locks(Resource):

@@ -35,6 +35,7 @@ from msgspec.structs import replace
 
 from chaos.explain.sentence import pluralise
 from cluster.identity.principal import node_token
+from skerry.base.files import write_private
 from skerry.errors import DevError
 from skerry.lab.ui.access import agent_chaos_token, chaos_token
 
@@ -393,12 +394,3 @@ def _toml(value: Any) -> str:
     if isinstance(value, dict):
         return "{ " + ", ".join(f"{json.dumps(k)} = {_toml(v)}" for k, v in value.items()) + " }"
     return json.dumps(value, ensure_ascii=False)  # JSON and TOML write strings, numbers, booleans and arrays alike
-
-
-def write_private(file: Path, text: str) -> None:
-    """Atomically replace `file` with `text`, readable only by the owner."""
-    temporary = file.with_name(file.name + ".new")
-    descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
-    with os.fdopen(descriptor, "w", encoding="utf-8") as stream:
-        stream.write(text)
-    temporary.replace(file)

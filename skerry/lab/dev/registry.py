@@ -20,7 +20,8 @@ import sys
 from pathlib import Path
 
 from agents.images.local_registry import TIMEOUT_S, USER, LocalRegistry
-from skerry.lab.dev.layout import HOST, write_private
+from skerry.base.files import write_private
+from skerry.lab.dev.layout import HOST
 
 PROGRAM = "docker-registry"
 STORAGE = "registry"

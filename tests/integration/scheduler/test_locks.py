@@ -13,9 +13,9 @@ from typing import Any
 import pytest
 
 from scheduler.errors import LockBusy, LockLost
-from scheduler.leases.lock_client import Lock
 from skerry.client.client import Client
 from skerry.errors import ApiError
+from skerry.lock_client import Lock
 from tests.support.replicas import ProblemResponse, ReplicaCluster
 
 

@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from scheduler.errors import CommandRejected, LockBusy, LockLost
-from scheduler.leases.lock_client import Lock
 from skerry.base.errors import OutcomeUnknown
+from skerry.lock_client import Lock
 from tests.support.virtual_loop import run_virtually
 
 TTL_S = 6.0
