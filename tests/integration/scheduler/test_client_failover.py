@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 from pathlib import Path
-from typing import Any
 
+from scheduler.model.responses.jobs import JobWriteResponse
 from skerry.client.client import Client
 from tests.support.fake_agent import FakeAgent
 from tests.support.polling import eventually
@@ -21,7 +21,7 @@ async def test_no_write_is_lost_or_duplicated_when_the_leader_dies(tmp_path: Pat
         await cluster.start()
         old = await cluster.whole(timeout_s=30)
         addresses = [cluster.url(name) for name in (*cluster.followers(old), old)]
-        acknowledged: list[dict[str, Any]] = []
+        acknowledged: list[JobWriteResponse] = []
         turns = asyncio.Semaphore(AT_ONCE)
         async with Client(addresses, token=cluster.api_token, timeout_s=20) as client:
 

@@ -55,5 +55,5 @@ def test_node_with_the_image_is_preferred_but_the_job_still_spreads(holder: str)
     spec = job(replicas=2)
     world.submit(replace(spec, workload=replace(spec.workload, task=Task(image="redis:7"))))
     world.schedule()
-    first, second = (world.formatted(f"default/web.{n}")["node"] for n in (0, 1))
+    first, second = (world.formatted(f"default/web.{n}").node for n in (0, 1))
     assert first == holder != second

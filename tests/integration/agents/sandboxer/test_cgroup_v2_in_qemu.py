@@ -63,4 +63,4 @@ def test_the_scheduler_picks_the_cpus_that_the_suite_pins_from_the_machines_topo
     world.register("a1", cpus=topology)
     world.submit(job(cpu_millicores=1000, limits=Limits(1000, 64 * MIB, 0)))
     world.schedule()
-    assert world.formatted("default/web.0")["cpus"] == [1]
+    assert world.formatted("default/web.0").cpus == (1,)

@@ -469,10 +469,10 @@ class RandomCommands(RuleBasedStateMachine):
             assert record.live == live == sum(record.per_node.values())
             found = explain(self.state, record.id, self.now_ms)
             assert found is not None
-            assert found["reason"]
+            assert found.reason
             shown = self.state.job(record.id)
             assert shown is not None
-            assert sum(item["state"] in LIVE for item in shown["allocations"]) == live
+            assert sum(item.state in LIVE for item in shown.allocations) == live
 
 
 def test_random_histories_keep_the_invariants() -> None:

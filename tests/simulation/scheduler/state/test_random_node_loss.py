@@ -138,7 +138,7 @@ class RandomLosses(RandomCommands):
             assert record.live == live == sum(record.per_node.values())
             found = explain(self.state, record.id, self.now_ms)
             assert found is not None
-            assert found["reason"]
+            assert found.reason
 
     @invariant()
     def an_allocation_is_assigned_once_and_what_was_replaced_is_to_stop(self) -> None:

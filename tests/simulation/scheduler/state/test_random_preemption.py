@@ -119,7 +119,7 @@ class Cluster(World):
         """What nodes that are not lost are to run (0) or to stop (1), where that is the newest of its allocation."""
         nodes = [node for node in NODES if not self.state.store.nodes.entry(node).lost_index]
         orders = [order for node in nodes for order in self.state.desired_for(node)[which]]
-        return [order.allocation for order in orders if self.formatted(order.allocation)["epoch"] == order.epoch]
+        return [order.allocation for order in orders if self.formatted(order.allocation).epoch == order.epoch]
 
     def look_after(self) -> bool:
         """The leader goes on with rollouts and drains, and keeps room for who has waited long."""

@@ -35,12 +35,12 @@ def lived(seed: int) -> str:
             for node in ("a1", "a2"):
                 world.register(node)
         elif (shown := world.state.allocation(f"default/{name}.0")) and chance < 0.9:
-            if shown["state"] == "placed" and world.state.registration(shown["node"]).lost_index == 0:
+            if shown.state == "placed" and world.state.registration(shown.node).lost_index == 0:
                 if rng.random() < 0.2:
                     world.ends(f"default/{name}.0", NODE_FAULT)
                 else:
                     world.runs(f"default/{name}.0")
-            elif shown["state"] in ("running", "stopping"):
+            elif shown.state in ("running", "stopping"):
                 world.ends(f"default/{name}.0", rng.choice((OK, BAD, BAD, BAD, LOST)))
         world.schedule()
         if wrong := check_restarts(world.state):
@@ -84,7 +84,7 @@ def test_node_fault_is_repeated_elsewhere_after_a_backoff_and_uses_up_no_retry(p
     nodes = []
     for _ in range(3):
         assert world.schedule().placed
-        nodes.append(world.formatted("default/web.0")["node"])
+        nodes.append(world.formatted("default/web.0").node)
         world.ends("default/web.0", NODE_FAULT)
         assert not world.schedule().placed
         world.now_ms += 30_000
@@ -93,7 +93,7 @@ def test_node_fault_is_repeated_elsewhere_after_a_backoff_and_uses_up_no_retry(p
     world.runs("default/web.0")
     world.ends("default/web.0", BAD)
     assert world.state.job_state("default/web") == "failed"
-    assert [each["failures"] for each in world.state.jobs()] == [1]
+    assert [each.failures for each in world.state.jobs()] == [1]
 
 
 def test_node_fault_that_is_not_repeated_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:

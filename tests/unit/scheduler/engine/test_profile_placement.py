@@ -13,6 +13,7 @@ import pytest
 from cluster.errors import BadRequest
 from scheduler.api.profiles import ProfileHandlers, SetProfileRequest
 from scheduler.model import commands
+from scheduler.model.responses.allocations import Allocation
 from scheduler.model.types import Gpus
 from scheduler.state.tables.jobs import REQUEST_SIZES_MAX, GpuDemand
 from tests.support.scheduler_world import GIB, World, job
@@ -66,7 +67,7 @@ def test_binpack_leaves_nodes_empty() -> None:
     assert len({item.node for name in ("web", "api", "etl") for item in on(world, name)}) == 1
 
 
-def on(world: World, name: str) -> list[dict[str, str]]:
+def on(world: World, name: str) -> list[Allocation]:
     shown = world.state.job(f"default/{name}")
     assert shown is not None
     return list(shown.allocations)

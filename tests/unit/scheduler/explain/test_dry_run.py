@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from scheduler.explain.dry_run import dry_run
 from scheduler.model import commands
+from scheduler.model.responses.plan import JobPlan
 from scheduler.planner.planner import make_plan
 from scheduler.state.snapshot import FrozenState
 from tests.support.api_calls import as_json
@@ -16,7 +17,7 @@ from tests.support.scheduler_world import World, job
 from tests.unit.scheduler.state.test_rollouts import WEB, Cluster, deployed, web
 
 
-def plan(cluster: Cluster, spec: Any) -> dict[str, Any]:
+def plan(cluster: Cluster, spec: Any) -> JobPlan:
     digest = cluster.state.digest()
     told = dry_run(
         cluster.state, cluster.state.freeze(), commands.SubmitJob(spec, "plan", -1, cluster.now_ms), reveal=True

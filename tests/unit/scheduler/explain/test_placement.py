@@ -11,12 +11,13 @@ from agents.sandboxer.spec import INSTALL
 from scheduler.explain.placement import check_feasible, explain, why_not_placed
 from scheduler.jobspec.resolve import load_job
 from scheduler.model.commands import SetNodeTaints
+from scheduler.model.responses.explain import Explanation
 from scheduler.model.types import Exit, ExitReason, Taint, TaintEffect
 from tests.support.api_calls import as_json
 from tests.support.scheduler_world import BAD, GIB, MIB, OK, STOPPED, World, job
 
 
-def of(world: World, name: str = "web", **options: Any) -> dict[str, Any]:
+def of(world: World, name: str = "web", **options: Any) -> Explanation:
     found = explain(world.state, f"default/{name}", world.now_ms, **options)
     assert found is not None
     return found

@@ -26,6 +26,7 @@ from scheduler.model.features.sites import (
     Price,
 )
 from scheduler.model.limits import SITES_MAX
+from scheduler.model.responses.explain import NodeScore
 from scheduler.planner.planner import Planner
 from scheduler.state.apply.reservation import reservation_due
 from scheduler.state.views import request_for
@@ -52,7 +53,7 @@ def publish(world: World, site: str, carbon: CarbonSeries | None = None, forecas
     return world.apply(commands.SetSite(site, None, carbon, forecast, world.now_ms))
 
 
-def scores(world: World, name: str = "web") -> dict[str, dict]:
+def scores(world: World, name: str = "web") -> dict[str, NodeScore]:
     return {row.node: row for row in explain(world.state, f"default/{name}", world.now_ms).scores}
 
 

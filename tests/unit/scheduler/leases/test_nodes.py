@@ -370,7 +370,7 @@ async def test_flapping_node_stays_tainted_until_stable_across_leader_changes() 
     for name, node in (("first", "a2"), ("second", "a1")):
         world.submit(job(name, cpu_millicores=600))
         world.schedule()
-        assert world.formatted(f"default/{name}.0")["node"] == node
+        assert world.formatted(f"default/{name}.0").node == node
     async with bench.leading():
         bench.pass_ms(FLAP_WINDOW_NS // MS_NS)
         await bench.renew()

@@ -12,6 +12,7 @@ from hypothesis import strategies as st
 from scheduler.engine.score_table import ScoreTable
 from scheduler.model import commands
 from scheduler.model.commands import Placement
+from scheduler.model.responses.allocations import Allocation
 from scheduler.model.types import (
     Gpus,
     LabelSelector,
@@ -163,7 +164,7 @@ class Twins:
             name = names[number % len(names)]
             self.both(lambda world: world.ends(name, BAD if number % 2 else OK))
 
-    def listed(self, name: str) -> list[dict[str, Any]]:
+    def listed(self, name: str) -> list[Allocation]:
         shown = self.worlds[0].state.job(f"default/{name}")
         return [] if shown is None else shown.allocations
 

@@ -16,6 +16,7 @@ from scheduler.explain.placement import check_feasible, explain
 from scheduler.fsm import FSM
 from scheduler.jobspec.resolve import load_job
 from scheduler.model import commands
+from scheduler.model.responses.explain import Explanation
 from scheduler.model.types import PlacementRules, ResolvedJob
 from scheduler.planner.planner import Planner, make_plan
 from scheduler.state.snapshot import restore_store
@@ -73,7 +74,7 @@ def per_zone(world: World, name: str = "web") -> dict[str, int]:
     return dict(collections.Counter(FOUR[node] for node in homes(world, name)))
 
 
-def explained(world: World, name: str = "web") -> dict[str, Any]:
+def explained(world: World, name: str = "web") -> Explanation:
     found = explain(world.state, f"default/{name}", world.now_ms)
     assert found is not None
     return found

@@ -13,6 +13,7 @@ from scheduler.explain.placement import check_feasible, explain
 from scheduler.fsm import FSM
 from scheduler.jobspec.resolve import job_from_object, resolve_object
 from scheduler.model.resources import RESOURCES, amounts_by_name, requests_of
+from scheduler.model.responses.explain import Explanation
 from scheduler.model.types import ResolvedJob
 from scheduler.planner.planner import Planner, make_plan
 from tests.support.api_calls import as_json
@@ -27,7 +28,7 @@ def asks(requests: dict[str, Any], **fields: Any) -> ResolvedJob:
     return resolve_object({"name": "web", "command": ["/bin/true"], "resources": {"requests": requests}, **fields})
 
 
-def explained(world: World, name: str = "default/web") -> dict[str, Any]:
+def explained(world: World, name: str = "default/web") -> Explanation:
     found = explain(world.state, name, world.now_ms)
     assert found is not None
     return found

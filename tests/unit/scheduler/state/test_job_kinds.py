@@ -14,6 +14,7 @@ from scheduler.fsm import FSM
 from scheduler.jobspec.kubernetes import convert
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.model import commands
+from scheduler.model.responses.allocations import Allocation
 from scheduler.model.types import Exit, ResolvedJob
 from scheduler.state.apply import system_jobs
 from scheduler.state.apply.deployment import rollback_target, rollout_due
@@ -29,7 +30,7 @@ def spec(name: str, **more: Any) -> ResolvedJob:
     return resolve_object({"name": name, "command": ["x"], **ready, **more})
 
 
-def allocations(world: Told, name: str) -> list[dict[str, Any]]:
+def allocations(world: Told, name: str) -> list[Allocation]:
     return list((world.state.job(f"default/{name}") or {}).allocations)
 
 

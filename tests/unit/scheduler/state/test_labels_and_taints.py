@@ -15,6 +15,7 @@ from scheduler.engine.rules.taints import is_tolerated, tolerates
 from scheduler.errors import CommandRejected, LabelReserved
 from scheduler.explain.placement import explain
 from scheduler.model import commands
+from scheduler.model.responses.explain import Explanation
 from scheduler.model.responses.nodes import NodeResponse
 from scheduler.model.types import (
     DISK_PRESSURE,
@@ -52,7 +53,7 @@ def shown(world: World, node: str) -> NodeResponse:
     return found
 
 
-def explained(world: World, name: str = "web") -> dict[str, Any]:
+def explained(world: World, name: str = "web") -> Explanation:
     found = explain(world.state, f"default/{name}", world.now_ms)
     assert found is not None
     return found

@@ -12,6 +12,7 @@ from chaos.mutations import apply_mutations
 from scheduler.errors import JobFileError
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.model import commands
+from scheduler.model.responses.jobs import RolloutStatus
 from scheduler.model.responses.nodes import DisplacedJob
 from scheduler.model.types import (
     AT_ONCE,
@@ -87,7 +88,7 @@ class Cluster(World):
         result: JobResult = self.apply(commands.PromoteJob("default", "web", self.state.job_version(WEB), self.now_ms))
         return result
 
-    def rollout(self) -> dict[str, Any]:
+    def rollout(self) -> RolloutStatus:
         return self.state.rollout(WEB, self.now_ms)
 
 

@@ -70,7 +70,7 @@ def test_node_is_drained_only_after_its_allocations_have_moved_one_at_a_time() -
         world.finish_migration()
     world.advance()
     assert (world.node_state, world.batch.state) == ("draining", BatchState.DONE)
-    assert [world.formatted(f"default/web.{ordinal}")["node"] for ordinal in range(2)] == ["a2", "a2"]
+    assert [world.formatted(f"default/web.{ordinal}").node for ordinal in range(2)] == ["a2", "a2"]
 
 
 def test_allocations_that_cannot_keep_their_memory_are_left_to_the_drain() -> None:
@@ -79,7 +79,7 @@ def test_allocations_that_cannot_keep_their_memory_are_left_to_the_drain() -> No
     world.advance()
     world.tell("a1", Step.OFFERED)
     world.advance()
-    assert (world.node_state, world.formatted("default/web.0")["node"]) == ("draining", "a1")
+    assert (world.node_state, world.formatted("default/web.0").node) == ("draining", "a1")
     assert world.batch.outcomes[-1].why == "default/web.1 no longer runs on a1"
 
 
