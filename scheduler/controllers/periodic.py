@@ -101,7 +101,7 @@ class PeriodicController(Controller):
                 began_ms = await self._next_batch()
             if number in jobs.periodic:
                 job = jobs.by_number[number]
-                self._schedule(job, job.status.cursor_ms)
+                self._schedule(job, job.runs.cursor_ms)
         if len(self._next) > 2 * len(jobs.periodic) + JOBS_PER_BATCH:
             self._next = {number: next_run for number, next_run in self._next.items() if number in jobs.periodic}
 
@@ -125,8 +125,8 @@ class PeriodicController(Controller):
 
 def next_run_ms(job: JobRecord, now_ms: int) -> int | None:
     """Return the next time after `now_ms` at which a scheduled job will run."""
-    cursor_ms = job.status.cursor_ms
+    cursor_ms = job.runs.cursor_ms
     at_ms = next_ms(job.spec.cron, now_ms if must_rewind(cursor_ms, now_ms) else max(cursor_ms, now_ms))
-    while at_ms is not None and at_ms in job.status.recent_runs_ms:
+    while at_ms is not None and at_ms in job.runs.recent_ms:
         at_ms = next_ms(job.spec.cron, at_ms)
     return at_ms

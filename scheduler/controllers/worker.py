@@ -283,7 +283,7 @@ class PlanTimes(Struct, frozen=True):
 
         The first time is by another replica's clock. A job may also have arrived while the plan was being made.
         """
-        due_ns = min(max(job.submitted_ms, job.status.run_ms) * 1_000_000, self.proposed_ns)
+        due_ns = min(max(job.submitted_ms, job.runs.due_ms) * 1_000_000, self.proposed_ns)
         return due_ns, max(due_ns, self.began_ns), self.proposed_ns, self.applied_ns
 
 

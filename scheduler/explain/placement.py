@@ -161,7 +161,7 @@ def _build_explanation(
     verdicts = filters.verdicts(view, request, view.used)
     if record.is_system:
         verdicts[list(record.per_node)] = FITS
-        slot = record.status.nodes[ordinal] if ordinal is not None and ordinal in record.pending else None
+        slot = record.system_slots[ordinal] if ordinal is not None and ordinal in record.pending else None
         changes = [] if slot is None else _changes(state, view, request, slot, if_empty=False)
         nearest = NearestNode(view.names[slot], "; ".join(changes)) if slot is not None and changes else None
     else:

@@ -88,7 +88,7 @@ def reason(
         missing = store.objects.missing(job.spec) if counts.placed else ()
         live += "".join(f"; {why}" for why in missing)
         return f"{_schedule_note(state, job)}{live}{past}{stopping}{_last_exit(state, row)}"
-    wanted = job.desired + job.status.surge
+    wanted = job.desired + job.rollout.surge
     if job.delay.until_ms > now_ms:
         until = f"{format_time(job.delay.until_ms)}: {job.delay.reason}"
         return f"{len(job.pending)} of {wanted} allocations are delayed until {until}"
@@ -157,7 +157,7 @@ def blocking_quota(state: ClusterState, job: JobRecord) -> BlockingQuota | None:
 
 def _describe_rollout(store: StateStore, job: JobRecord, now_ms: int) -> str:
     """Describe a rollout that has stopped replacing old allocations, or return ""."""
-    if not job.status.rolling_out or (step := step_of(store, job, now_ms)).updated == job.desired:
+    if not job.rollout.is_active or (step := step_of(store, job, now_ms)).updated == job.desired:
         return ""
     if step.phase is Phase.CANARY:
         return f"its rollout waits for `skerry job promote {job.id}`"
@@ -349,7 +349,7 @@ def replacements(store: StateStore, job: JobRecord) -> list[Replacement]:
     items = []
     for row in rows[np.argsort(-indexes, kind="stable")[:REPLACEMENTS_SHOWN]].tolist():
         old, new = (row, NONE) if attempts.stop_index[row] else (attempts.previous(row), row)
-        if attempts.epoch[old] < job.status.run_index:
+        if attempts.epoch[old] < job.runs.start_index:
             continue  # ignore attempts from earlier runs of a periodic job
         source = store.nodes.names[attempts.node[old]]
         target = None if new == NONE else store.nodes.names[attempts.node[new]]

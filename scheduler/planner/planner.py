@@ -425,14 +425,14 @@ class SchedulingCycle:
         usable[self._without_network(job)] = False
         any_usable = usable.any()
         for key, ordinal in self._unplaced(job):
-            if not any_usable or (job.is_system and not usable[job.status.nodes[ordinal]]):
+            if not any_usable or (job.is_system and not usable[job.system_slots[ordinal]]):
                 failed["*"] = None
                 if any_usable:
                     continue
                 break
             rule = store.volumes.rule(claims_of(job.spec.workload, ordinal))
             if job.is_system:
-                rule = replace(rule, node=store.nodes.names[job.status.nodes[ordinal]])
+                rule = replace(rule, node=store.nodes.names[job.system_slots[ordinal]])
             if rule.conflict or rule.node in failed:
                 failed["*"] = None
                 continue

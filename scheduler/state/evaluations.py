@@ -46,7 +46,7 @@ def split_due(job: JobRecord, attempts: AttemptTable, ordinals: Int64s) -> tuple
         return ordinals[:0], ordinals[:0]
     ordinals = ordinals[ordinals < job.wanted]
     if job.is_system:
-        ordinals = ordinals[np.array(job.status.nodes, dtype=np.int64)[ordinals] != NONE]
+        ordinals = ordinals[np.array(job.system_slots, dtype=np.int64)[ordinals] != NONE]
     now, never = job.newest[ordinals] == NONE, np.zeros(len(ordinals), dtype=bool)
     (tried,) = (~now).nonzero()
     states = attempts.states(job.newest[ordinals[tried]])
@@ -54,7 +54,7 @@ def split_due(job: JobRecord, attempts: AttemptTable, ordinals: Int64s) -> tuple
     ended, states = tried[~IS_LIVE[states]], states[~IS_LIVE[states]]
     rows = job.newest[ordinals[ended]]
     superseded = (attempts.version.gather(rows) < job.revision_start) | (attempts.stop_index.gather(rows) > 0)
-    superseded |= attempts.epoch.gather(rows) <= job.status.run_index
+    superseded |= attempts.epoch.gather(rows) <= job.runs.start_index
     now[ended] = superseded
     if not should_restart(job.policy, AllocationState.COMPLETE, 0, 0):
         never[ended] = ~superseded & (states == STATE_CODE[AllocationState.COMPLETE])

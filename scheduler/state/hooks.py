@@ -64,7 +64,7 @@ class FeatureState:
             job: The job, with its new specification.
             now_ms: Unix milliseconds.
             continues: The previous specification if the change is in place, or None for a new job or revision.
-            starts_run: Whether the run that was due at `job.status.run_ms` starts, or starts again.
+            starts_run: Whether the run that was due at `job.runs.due_ms` starts, or starts again.
         """
 
     def job_accepted(self, job: JobRecord, index: int, now_ms: int) -> Sequence[Change]:

@@ -50,8 +50,8 @@ class NodeResult(Result, frozen=True, gc=False, kw_only=True):
     outcome: str = ""
 
 
-class SiteResult(Result, frozen=True, gc=False, kw_only=True):
-    """The result of SetSite, RemoveSite or SetNodeFacts. `outcome`: created | updated | unchanged | removed."""
+class OutcomeResult(Result, frozen=True, gc=False, kw_only=True):
+    """The result of a command that reports only what it did. `outcome`: created | updated | unchanged | removed."""
 
     outcome: str = ""
 
@@ -251,7 +251,7 @@ _RESULT_TYPES: tuple[type[Result], ...] = (
     ObjectResult,
     ServiceResult,
     PoolResult,
-    SiteResult,
+    OutcomeResult,
     VolumeResult,
     MigrationResult,
 )

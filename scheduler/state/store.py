@@ -237,8 +237,8 @@ class StateStore:
         self.reservations.end(job)
         if self.holds.on:
             self.holds.note_placed(job, slot)
-        if job.status.gang_incomplete_ms:
-            job.status = replace(job.status, gang_incomplete_ms=0)
+        if job.gang_status.incomplete_ms:
+            job.gang_status = replace(job.gang_status, incomplete_ms=0)
             self.jobs.save(job)
         if job.spec.gpu_thousandths or (job.exclusive_cpus and slot in self.nodes.cpus.pools):
             self._assign_hardware(job, row, slot, cpus)
@@ -464,7 +464,7 @@ class StateStore:
     def _hold_capacity(self, job: JobRecord, row: int) -> None:
         """Keep an ended gang member's capacity for its next attempt, unless the cluster took it away."""
         attempts, slot = self.attempts, self.attempts.node[row]
-        is_updated = job.status.rolling_out and attempts.version[row] < job.revision_start
+        is_updated = job.rollout.is_active and attempts.version[row] < job.revision_start
         if is_updated or not attempts.stop_index[row]:
             generation = self.nodes.entries[slot].generation
             self.nominations.put(job.number, Nomination(attempts.ordinal[row], slot, generation, job.version, True))

@@ -162,7 +162,7 @@ def _drain_reason(store: StateStore, job: JobRecord) -> str:
     if job.is_system:
         return "system jobs stop after all other allocations"
     now, unavailable_max = store.budgets.status(job), job.spec.update.unavailable_max
-    if job.status.surge:
+    if job.rollout.surge:
         return "it moves once its surge allocations are ready"
     if now.needed and not now.allowed:
         return f"its disruption budget: {now}"
@@ -383,7 +383,7 @@ def state_of(store: StateStore, job: JobRecord, state_counts: AllocationCounts) 
 
 def _exit_streak(store: StateStore, job: JobRecord, state_counts: AllocationCounts) -> int:
     """Return the most consecutive exits of any allocation that exited by itself and is waiting to restart."""
-    if not state_counts.waiting or not (state_counts.failed or state_counts.complete or job.status.surge):
+    if not state_counts.waiting or not (state_counts.failed or state_counts.complete or job.rollout.surge):
         return 0
     attempts = store.attempts
     rows = job.newest[np.fromiter(chain(job.pending.ready(), job.pending.in_backoff()), dtype=np.int64)]
@@ -507,7 +507,7 @@ def job_head(store: StateStore, job: JobRecord, *, reveal: bool = False) -> JobD
         schedule=spec.cron.schedule,
         time_zone=spec.cron.zone if is_periodic else "",
         concurrency_policy=spec.cron.overlap if is_periodic else "",
-        last_run_ms=job.status.run_ms if is_periodic else None,
+        last_run_ms=job.runs.due_ms if is_periodic else None,
         disruption_budget=_budget(store, job),
         rollout=None,
         reason="",

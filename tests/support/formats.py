@@ -21,6 +21,7 @@ from raft import messages
 from raft.storage import identity, segments
 from scheduler.leases import renewals
 from scheduler.model import agent_protocol, commands
+from scheduler.model.responses.members import MemberList
 from scheduler.replication import health, members, proposals
 from scheduler.sessions import relay
 from scheduler.state import snapshot
@@ -43,7 +44,7 @@ ROOTS: dict[str, tuple[Any, ...]] = {
     "calls": (
         proposals.ProposeRequest, proposals.LeaderResponse, health.StatusRequest, health.ReplicaStatus,
         renewals.RenewRequest, renewals.RenewResponse,
-        members.MembersRequest, members.Membership, relay.PeerRequest, relay.PeerResponse,
+        members.MembersRequest, MemberList, relay.PeerRequest, relay.PeerResponse,
     ),
     "agents": (agent_protocol.Frame,),
     "sandboxers": (sandboxer_client.SandboxerHello, sandboxer_client.WorkloadRecord, sandboxer_client.Usage),

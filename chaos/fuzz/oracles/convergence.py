@@ -353,7 +353,7 @@ def check_drains(state: FSM) -> str:
         entry = store.nodes.entries[slot]
         for row in sorted(store.nodes.rows[slot]) if entry.state is NodeState.DRAINING and not entry.lost_index else ():
             record = store.job_of(row)
-            busy = record.status.rolling_out or len(record.pending) > 0
+            busy = record.rollout.is_active or len(record.pending) > 0
             states = [store.attempts.state(each) for each in record.newest[: record.replicas].tolist() if each >= 0]
             active = states.count(AllocationState.RUNNING) + states.count(AllocationState.PLACED)
             if record.spec.workload.kind == "service" and not busy and record.spec.available_min < active:
@@ -460,7 +460,7 @@ def check_job_specs(state: FSM, processes: Mapping[str, Mapping[AttemptKey, Work
             record, file = state.store.jobs.get(_job_of(key)), _file_of(key, files)
             # A rollout that waits for capacity, or for a revision that is never ready, keeps its surge allocations.
             is_stuck = file is not None and NEVER_READY in file["command"]
-            surge = record.status.surge if record is not None and (len(record.pending) or is_stuck) else 0
+            surge = record.rollout.surge if record is not None and (len(record.pending) or is_stuck) else 0
             if file is not None and "replicas" in file and int(key[0].rpartition(".")[2]) >= file["replicas"] + surge:
                 return f"{key[0]} of epoch {key[1]} runs on {node}, but its job file specifies {file['replicas']}"
             if (
@@ -491,7 +491,7 @@ def check_periodic_runs(state: FSM, files: JobFiles, now_ms: int) -> str:
         if record is None or "schedule" not in file:
             continue
         every_ms = 1_000 * int(file["schedule"].removeprefix("*/").partition(" ")[0])
-        silent_ms = now_ms - max(record.status.run_ms, record.status.time_ms)
+        silent_ms = now_ms - max(record.runs.due_ms, record.status.time_ms)
         if silent_ms > every_ms + LATE_MS:
             return f"{record.id} should run every {every_ms} ms, but has not run for {silent_ms} ms"
     return ""

@@ -272,7 +272,7 @@ class Autoscaler(Controller):
             tracked.metrics,
             forecast=predictor.expected(now_ms) if predictor else None,
             in_use=traffic.in_use,
-            hold="a rollout is in progress" if job.status.rolling_out else "",
+            hold="a rollout is in progress" if job.rollout.is_active else "",
             ready=is_ready,
         )
         recommended = self._feasible(job, recommended, is_ready)
@@ -334,7 +334,7 @@ class Autoscaler(Controller):
         count = recommended.replicas
         if count > job.replicas:
             left = self._state.store.namespaces.quota_left(job.namespace, job.usage)
-            if left is not None and (most := max(job.replicas, job.live - job.status.surge + left)) < count:
+            if left is not None and (most := max(job.replicas, job.live - job.rollout.surge + left)) < count:
                 return Recommendation(most, f"{recommended.reason}; limited to {most} by the quota of {job.namespace}")
         elif count < job.replicas:  # the highest indexes stop first, whether they are ready or not
             ready_below = list(accumulate(ready[: job.replicas], initial=0))

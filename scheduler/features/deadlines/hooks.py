@@ -50,7 +50,7 @@ class DeadlineHooks(DeadlineTable):
         if continues is None:  # the job starts over, so it is booked afresh even if its deadline is the same
             self.set_deadline(job, 0)
         if starts_run and spec.has_deadline:
-            deadline_ms = job.status.run_ms + spec.deadline_after_ms
+            deadline_ms = job.runs.due_ms + spec.deadline_after_ms
         else:
             deadline_ms = rules.deadline_of(spec, now_ms, continues, self.deadline_ms(job))
         rules.track(self._store, job, deadline_ms)

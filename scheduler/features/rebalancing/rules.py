@@ -160,7 +160,7 @@ def check_source(store: StateStore, row: int, time_ms: int) -> Rejection | None:
     allocation, epoch = store.allocation_of(row), attempts.epoch[row]
     if job.spec.workload.kind != "service" or job.policy is RestartPolicy.NEVER:
         return "may-not-move", f"{allocation} would lose its progress"
-    if job.status.rolling_out:
+    if job.rollout.is_active:
         return "job-not-ready", f"{job.id} is being updated"
     if (found := migrations.check_source(store, allocation, epoch) or check_budget(store, job, row)) is not None:
         return found

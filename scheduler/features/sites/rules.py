@@ -9,7 +9,7 @@ from scheduler.features.sites.table import SiteTable
 from scheduler.model.commands import RemoveSite, SetNodeFacts, SetSite
 from scheduler.model.features.sites import NO_FACTS, NodeFacts, Site
 from scheduler.model.limits import SITES_MAX
-from scheduler.state.results import Result, SiteResult
+from scheduler.state.results import OutcomeResult, Result
 from scheduler.state.store import StateStore
 
 
@@ -30,7 +30,7 @@ def set_site(store: StateStore, index: int, command: SetSite) -> Result:
     sites.put(site)
     changes = reconsider(store, index, now_ms) if command.forecast is not None else []
     outcome = "created" if before is None else "unchanged" if site == before else "updated"
-    return SiteResult(index=index, outcome=outcome, changes=tuple(changes))
+    return OutcomeResult(index=index, outcome=outcome, changes=tuple(changes))
 
 
 def remove_site(store: StateStore, index: int, command: RemoveSite) -> Result:
@@ -40,7 +40,7 @@ def remove_site(store: StateStore, index: int, command: RemoveSite) -> Result:
         message = f"there is no site {command.name}"
         return Result(index=index, code="no-such-site", message=message, hint="see `skerry site ls`")
     sites.remove(command.name)
-    return SiteResult(index=index, outcome="removed", changes=tuple(reconsider(store, index, command.time_ms)))
+    return OutcomeResult(index=index, outcome="removed", changes=tuple(reconsider(store, index, command.time_ms)))
 
 
 def set_node_facts(store: StateStore, index: int, command: SetNodeFacts) -> Result:
@@ -53,4 +53,4 @@ def set_node_facts(store: StateStore, index: int, command: SetNodeFacts) -> Resu
     for node in command.nodes:
         old = NO_FACTS if command.clear else sites.facts(node)
         sites.set_facts(node, NodeFacts(new.site or old.site, new.price or old.price, new.power or old.power))
-    return SiteResult(index=index, outcome="updated")
+    return OutcomeResult(index=index, outcome="updated")

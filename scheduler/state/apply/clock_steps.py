@@ -79,7 +79,7 @@ def _skip_gap(store: StateStore, by_ms: int, now_ms: int) -> None:
     _move_expiring(store, lambda time_ms: min(time_ms + by_ms, now_ms))
     for number in sorted(store.jobs.rolling):
         job = store.jobs.by_number[number]
-        job.status = replace(job.status, resumed_ms=now_ms)
+        job.rollout = replace(job.rollout, resumed_ms=now_ms)
         store.jobs.save(job)
 
 
@@ -119,15 +119,12 @@ def _set_back(store: StateStore, by_ms: int, now_ms: int) -> None:
 
 def _set_job_back(store: StateStore, job: JobRecord, move: Callable[[int], int], forget_after_ms: int | None) -> None:
     """Move a job's timers. The periodic controller rewinds `cursor_ms` itself, and a gang restarts its own timer."""
-    before = job.status
-    job.status = replace(
-        before,
-        time_ms=move(before.time_ms),
-        resumed_ms=move(before.resumed_ms),
-        run_ms=move(before.run_ms),
-        recent_runs_ms=tuple(at for at in before.recent_runs_ms if forget_after_ms is None or at <= forget_after_ms),
-    )
-    if job.status != before:
+    recent_ms = tuple(at_ms for at_ms in job.runs.recent_ms if forget_after_ms is None or at_ms <= forget_after_ms)
+    status = replace(job.status, time_ms=move(job.status.time_ms))
+    rollout = replace(job.rollout, resumed_ms=move(job.rollout.resumed_ms))
+    runs = replace(job.runs, due_ms=move(job.runs.due_ms), recent_ms=recent_ms)
+    if (status, rollout, runs) != (job.status, job.rollout, job.runs):
+        job.status, job.rollout, job.runs = status, rollout, runs
         store.jobs.save(job)
     if len(job.pending):
         store.update_pending_many(job)

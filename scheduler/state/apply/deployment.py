@@ -33,7 +33,16 @@ from scheduler.state.pages import Int64s
 from scheduler.state.results import Change, JobResult, Result
 from scheduler.state.store import StateStore
 from scheduler.state.tables.allocations import IS_STOPPABLE, NONE, UNKNOWN_CODE
-from scheduler.state.tables.jobs import JobRecord, JobStatus, Revision, job_charge
+from scheduler.state.tables.jobs import (
+    NO_GANG_STATUS,
+    NO_ROLLOUT,
+    NO_RUNS,
+    JobRecord,
+    JobStatus,
+    Revision,
+    RolloutProgress,
+    job_charge,
+)
 from scheduler.state.tables.usage import NO_CHARGE, difference, encoded_bytes
 from scheduler.state.tables.volumes import claims_of
 from scheduler.state.ties import tie
@@ -68,9 +77,9 @@ def promote(store: StateStore, index: int, command: PromoteJob) -> JobResult:
             message=f"{name} is at version {job.version}, not {command.version}",
             hint="read the job again, and retry with its version",
         )
-    if not job.status.rolling_out or job.status.promoted:
+    if not job.rollout.is_active or job.rollout.promoted:
         return JobResult(index=index, job=name, version=job.version, outcome="unchanged")
-    job.status = replace(job.status, promoted=True, resumed_ms=command.time_ms)
+    job.rollout = replace(job.rollout, promoted=True, resumed_ms=command.time_ms)
     store.jobs.save(job)
     event: Change = ("roll", {"index": index, "job": job.id, "version": job.version, "phase": "promoted"})
     changes = (event, *advance(store, job, index, command.time_ms))
@@ -82,7 +91,7 @@ def canary_versions(store: StateStore, job: JobRecord) -> range | None:
 
     If the last stable revision was submitted again, the canaries are the attempts that it replaces.
     """
-    if not (job.status.rolling_out and job.spec.update.canary) or job.status.promoted:
+    if not (job.rollout.is_active and job.spec.update.canary) or job.rollout.promoted:
         return None
     stable = [each.spec for each in store.jobs.revisions.get(job.number) or () if each.stable]
     if stable and not job.status.restarted and runtime_spec(stable[-1]) == runtime_spec(job.spec):
@@ -105,7 +114,7 @@ def rollout_limits(job: JobRecord) -> dict[str, int]:
 def rollout_status(store: StateStore, job: JobRecord, now_ms: int) -> RolloutStatus:
     """Describe the progress of the job's rollout. A drain does not count as a rollout."""
     step = step_of(store, job, now_ms)
-    rolling_out = job.status.rolling_out and min(step.updated, step.ready) < job.desired
+    rolling_out = job.rollout.is_active and min(step.updated, step.ready) < job.desired
     phase = step.phase if rolling_out else Phase.DONE
     revision = all_revisions(store, job)[-1].version
     ready = min(step.ready + step.surge_ready, job.desired)
@@ -205,14 +214,14 @@ def step_of(store: StateStore, job: JobRecord, now_ms: int) -> Step:
     """Return the next step of the job's rollout, or of drains that affect it, at `now_ms`."""
     if job.stopped or not job.desired:
         return NO_STEP
-    began_ms = max(1, job.status.time_ms, job.status.resumed_ms) if job.status.rolling_out else 0
+    began_ms = max(1, job.status.time_ms, job.rollout.resumed_ms) if job.rollout.is_active else 0
     with store.jobs.guard(job, "reconciling its deployment"):
         update = scaled(job.spec, job.desired).update if job.is_system else job.spec.update
         step = next_step(
             update,
             _fleet(store, job),
             began_ms=began_ms,
-            promoted=job.status.promoted,
+            promoted=job.rollout.promoted,
             now_ms=now_ms,
             needed=job.spec.available_min,
         )
@@ -239,8 +248,8 @@ def rollout_due(
         if step.stop and (started_ms := int(_fleet(store, job).since_ms.max(initial=0))) > now_ms:
             now_ms = started_ms  # this clock is behind the one that recorded the start
             step = step_of(store, job, now_ms)
-        ends = step.phase is Phase.DONE and job.status.rolling_out
-        acts = step.stop or ends or step.surge != job.status.surge
+        ends = step.phase is Phase.DONE and job.rollout.is_active
+        acts = step.stop or ends or step.surge != job.rollout.surge
         if acts or (step.phase is Phase.STALLED and _may_roll_back(store, job)):
             found.append(RolloutTarget(job.id, job.version))
         if step.due_ms is not None:
@@ -268,12 +277,12 @@ def advance(store: StateStore, job: JobRecord, index: int, time_ms: int) -> list
     if step.phase is Phase.STALLED and _may_roll_back(store, job):
         return _roll_back(store, job, index, time_ms)
     stable_events: list[Change] = []
-    resized = step.surge != job.status.surge
+    resized = step.surge != job.rollout.surge
     stop = np.array(step.stop, dtype=np.int64)
     surplus = np.arange(job.replicas + step.surge, job.wanted)
     dropped = surplus[~np.isin(surplus, stop)].tolist() if len(surplus) else []
     if step.resumes and (step.stop or resized):
-        job.status = replace(job.status, resumed_ms=time_ms)
+        job.rollout = replace(job.rollout, resumed_ms=time_ms)
         store.jobs.save(job)
     if step.stop:
         store.attempts.note_cause(map(job.newest_row, step.moved), "its node was drained")
@@ -281,8 +290,8 @@ def advance(store: StateStore, job: JobRecord, index: int, time_ms: int) -> list
         store.update_pending_many(job, stop)  # an unknown attempt on a lost node may be replaced at once
     if resized:
         _set_surge(store, job, step.surge, index)
-    if step.phase is Phase.DONE and job.status.rolling_out:
-        job.status = replace(job.status, rolling_out=False)
+    if step.phase is Phase.DONE and job.rollout.is_active:
+        job.rollout = replace(job.rollout, is_active=False)
         stable_events = mark_stable(store, job, index, time_ms)
         store.jobs.save(job)
     elif not step.stop and not resized:
@@ -293,7 +302,7 @@ def advance(store: StateStore, job: JobRecord, index: int, time_ms: int) -> list
 def _set_surge(store: StateStore, job: JobRecord, surge: int, index: int) -> None:
     """Queue additional surge allocations, or stop those beyond `surge`."""
     before = job.wanted
-    job.status = replace(job.status, surge=surge)
+    job.rollout = replace(job.rollout, surge=surge)
     job.put(job.spec)
     store.jobs.save(job)
     store.order_stops(job, job.wanted, index)
@@ -323,13 +332,13 @@ def reconcile(
     is_periodic = job.spec.cron != NO_CRON or (before is not None and before.cron != NO_CRON)
     if job.is_system:
         follow_nodes(store, job, range(len(store.nodes)), index)
-    if job.status.surge > (surge_max := min(job.spec.update.surge_max, job.replicas)):
+    if job.rollout.surge > (surge_max := min(job.spec.update.surge_max, job.replicas)):
         _set_surge(store, job, surge_max, index)
     store.order_stops(job, job.wanted, index)
     if before is not None and before.priority != job.spec.priority:
         store.update_priority(job)
     if not in_place:
-        if job.status.rolling_out:
+        if job.rollout.is_active:
             changes = advance(store, job, index, time_ms)
         elif job.spec.cron == NO_CRON:  # otherwise the next periodic run uses the new specification
             store.order_stops(job, 0, index)
@@ -400,22 +409,27 @@ def revise(
     store.nominations.drop_all(job.number)
     job.put(spec)
     job.revision_start = job.version
-    before = job.status
     job.status = JobStatus(
-        time_ms,
-        rolled_back_from,
-        rolling_out,
-        promoted=rolled_back_from > 0,  # nobody is there to promote the canaries of an automatic rollback
-        run_ms=before.run_ms,
-        cursor_ms=0 if spec.cron == NO_CRON else max(before.cursor_ms, time_ms),
-        recent_runs_ms=before.recent_runs_ms,
-        stable=before.stable and not is_new,
-        created_ms=time_ms if job.stopped else before.created_ms or time_ms,
-        surge=0 if job.is_system else before.surge,
-        nodes=before.nodes if job.is_system else (),
-        awaited=awaited,
+        time_ms=time_ms,
+        created_ms=time_ms if job.stopped else job.status.created_ms or time_ms,
+        rolled_back_from=rolled_back_from,
         restarted=restarts,
+        stable=job.status.stable and not is_new,
+        awaited=awaited,
     )
+    rollout = RolloutProgress(
+        is_active=rolling_out,
+        promoted=rolled_back_from > 0,  # nobody is there to promote the canaries of an automatic rollback
+        surge=0 if job.is_system else job.rollout.surge,
+    )
+    cursor_ms = 0 if spec.cron == NO_CRON else max(job.runs.cursor_ms, time_ms)
+    runs = replace(job.runs, start_index=0, cursor_ms=cursor_ms)
+    # Most jobs use none of these structs, and share the defaults to save memory.
+    job.rollout = NO_ROLLOUT if rollout == NO_ROLLOUT else rollout
+    job.runs = NO_RUNS if runs == NO_RUNS else runs
+    job.gang_status = NO_GANG_STATUS
+    if not job.is_system:
+        job.system_slots = ()
     job.stopped = False
     if not restarts:
         _adopt(store, job)
@@ -455,7 +469,7 @@ def _fleet(store: StateStore, job: JobRecord) -> Fleet:
     if job.is_system:
         pinned = list(job.ordinal_on.values())
         return Fleet(old[pinned], leaving[pinned], since_ms[pinned])
-    return Fleet(old, leaving, since_ms, job.status.surge, _tied(store, job, leaving) if leaving.any() else None)
+    return Fleet(old, leaving, since_ms, job.rollout.surge, _tied(store, job, leaving) if leaving.any() else None)
 
 
 def _tied(store: StateStore, job: JobRecord, leaving: NDArray[np.bool_]) -> NDArray[np.bool_] | None:
@@ -577,8 +591,8 @@ def _event(job: JobRecord, index: int, phase: Phase, step: Step, back_to: int = 
         fields["moved"] = list(step.moved)
     if step.moved and step.tied:
         fields["tied"] = True
-    if job.status.surge:
-        fields["surge"] = job.status.surge
+    if job.rollout.surge:
+        fields["surge"] = job.rollout.surge
     if back_to:
         fields["back_to"] = back_to
     return "roll", fields

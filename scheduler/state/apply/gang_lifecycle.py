@@ -19,7 +19,7 @@ from scheduler.state.evaluations import due_ms
 from scheduler.state.results import Change
 from scheduler.state.store import StateStore
 from scheduler.state.tables.allocations import IS_STOPPABLE, NONE
-from scheduler.state.tables.jobs import JobRecord
+from scheduler.state.tables.jobs import GangStatus, JobRecord
 
 GangAction = Literal["start-timer", "clear-timer", "requeue", "fail"]
 
@@ -102,12 +102,12 @@ def next_gang_action(
         now_ms: Unix milliseconds.
         may_fit: Whether capacity is expected for these ordinals without stopping other members.
     """
-    since_ms = job.status.gang_incomplete_ms
+    since_ms = job.gang_status.incomplete_ms
     idle: GangAction | None = "clear-timer" if since_ms else None
     if job.stopped or job.quarantine or job.gang_failed or not (job.live or len(job.pending)):
         return idle
     rows = [row for row in job.newest[: job.replicas].tolist() if row != NONE]
-    if job.status.rolling_out or store.budgets.violation(rows):  # both promise to keep members available
+    if job.rollout.is_active or store.budgets.violation(rows):  # both promise to keep members available
         return idle
     if any(_failed_permanently(store, job, row) for row in rows):
         return "fail"
@@ -137,10 +137,9 @@ def _failed_permanently(store: StateStore, job: JobRecord, row: int) -> bool:
 
 def apply_gang_action(store: StateStore, job: JobRecord, action: GangAction, index: int, now_ms: int) -> list[Change]:
     """Carry out the result of `next_gang_action` and return its trace events."""
-    job.status = replace(
-        job.status,
-        gang_incomplete_ms=now_ms if action == "start-timer" else 0,
-        gang_failed_index=index if action == "fail" else job.status.gang_failed_index,
+    job.gang_status = GangStatus(
+        incomplete_ms=now_ms if action == "start-timer" else 0,
+        failed_index=index if action == "fail" else job.gang_status.failed_index,
     )
     store.jobs.save(job)
     if action in ("start-timer", "clear-timer"):

@@ -238,7 +238,8 @@ def stop(store: StateStore, index: int, command: StopJob) -> JobResult:
         store.nominations.drop_all(job.number)
         store.holds.release(job)
         # otherwise the leader would propose rollout steps forever
-        job.status = replace(job.status, rolling_out=False, surge=0, awaited=())
+        job.rollout = replace(job.rollout, is_active=False, surge=0)
+        job.status = replace(job.status, awaited=())
         job.pending.clear()
         store.jobs.update_queue(job)
         store.order_stops(job, 0, index)
@@ -278,8 +279,9 @@ def _put_version(
     if in_place:
         if job.spec.cron != spec.cron:
             deployment.archive_revision(store, job, index)
-            cursor_ms = max(job.status.cursor_ms, command.time_ms)  # earlier times of a new schedule were not missed
-            job.status = replace(job.status, time_ms=command.time_ms, cursor_ms=cursor_ms)
+            cursor_ms = max(job.runs.cursor_ms, command.time_ms)  # earlier times of a new schedule were not missed
+            job.runs = replace(job.runs, cursor_ms=cursor_ms)
+            job.status = replace(job.status, time_ms=command.time_ms)
         if job.status.awaited:
             job.status = replace(job.status, awaited=deployment.still_awaited(job, spec))
         job.version += 1
@@ -289,7 +291,7 @@ def _put_version(
     # the pending run may need this very change, so restart it with the new specification
     starts_run = run_is_pending and spec.cron != NO_CRON
     if starts_run:
-        job.status = replace(job.status, run_index=index)
+        job.runs = replace(job.runs, start_index=index)
     for feature in store.features:
         feature.job_changed(job, command.time_ms, continues=before if in_place else None, starts_run=starts_run)
     return deployment.reconcile(
@@ -329,7 +331,7 @@ def _accept(
             **({"stays_s": job.spec.shortest_toleration_s} if job.spec.shortest_toleration_s else {}),
             **({"grace_s": grace_s} if (grace_s := job.spec.workload.task.termination_grace_period_seconds) else {}),
             **({"overlap": job.spec.cron.overlap} if job.spec.cron != NO_CRON else {}),
-            **({"rolls": deployment.rollout_limits(job)} if job.status.rolling_out and not job.is_system else {}),
+            **({"rolls": deployment.rollout_limits(job)} if job.rollout.is_active and not job.is_system else {}),
             **({"available": True} if job.spec.is_available else {}),
             **({"priority": job.spec.priority} if job.spec.priority else {}),
             **({"estimate_ms": job.spec.estimate_ms} if job.spec.estimate_ms else {}),
@@ -433,20 +435,20 @@ def start_runs(store: StateStore, index: int, command: StartRuns) -> Result:
         job = store.jobs.get(run.job)
         if job is None or not _is_due(job, run):
             continue
-        job.status = replace(job.status, cursor_ms=run.due_ms)
-        if run.rewind or run.due_ms in job.status.recent_runs_ms:
+        job.runs = replace(job.runs, cursor_ms=run.due_ms)
+        if run.rewind or run.due_ms in job.runs.recent_ms:
             store.jobs.save(job)
             changes.append(_run_event(job, run, index, "schedule-rewound" if run.rewind else "run-left-out"))
         else:
             changes.append(_start_run(store, job, run, index, command.time_ms))
-            if job.status.run_index == index:
+            if job.runs.start_index == index:
                 changes += _job_accepted(store, index, job, command.time_ms)
     return Result(index=index, changes=tuple(changes))
 
 
 def _is_due(job: JobRecord, run: Run) -> bool:
     is_scheduled = job.spec.cron != NO_CRON and not job.stopped and not job.quarantine
-    cursor_ms = job.status.cursor_ms
+    cursor_ms = job.runs.cursor_ms
     moves = must_rewind(cursor_ms, run.due_ms) if run.rewind else run.due_ms > cursor_ms
     return is_scheduled and job.version == run.version and moves
 
@@ -461,11 +463,11 @@ def _has_pending(store: StateStore, job: JobRecord, now_ms: int) -> bool:
 def _start_run(store: StateStore, job: JobRecord, run: Run, index: int, now_ms: int) -> Change:
     is_running = job.live > len(store.attempts.abandoned(job.newest)) or _has_pending(store, job, now_ms)
     skips = is_running and job.spec.cron.overlap == "Forbid"
-    job.status = replace(
-        job.status,
-        run_ms=run.due_ms,
-        recent_runs_ms=(*job.status.recent_runs_ms, run.due_ms)[-RECENT_RUNS_KEPT:],
-        run_index=job.status.run_index if skips else index,
+    job.runs = replace(
+        job.runs,
+        due_ms=run.due_ms,
+        recent_ms=(*job.runs.recent_ms, run.due_ms)[-RECENT_RUNS_KEPT:],
+        start_index=job.runs.start_index if skips else index,
     )
     if not skips:
         for feature in store.features:

@@ -86,7 +86,7 @@ def check_source(store: StateStore, allocation: str, epoch: int) -> Rejection | 
     attempts, row = store.attempts, job.newest_row(ordinal)
     if row == NONE or attempts.epoch[row] != epoch or not attempts.is_ready(row):
         return "cannot-migrate", f"{allocation} cannot be migrated: it is not running and ready"
-    if job.status.rolling_out or ordinal >= job.replicas or not job.is_current(attempts.version[row], epoch):
+    if job.rollout.is_active or ordinal >= job.replicas or not job.is_current(attempts.version[row], epoch):
         return "migration-busy", f"{job.id} is being updated"
     if any(each.allocation.rpartition(".")[0] == job.id for each in store.migrations.active):
         return "migration-busy", f"an allocation of {job.id} is being migrated"

@@ -257,7 +257,7 @@ def check_job(store: StateStore, job: JobRecord, ordinal: int, placement: Placem
         return "already-placed", f"epoch {store.attempts.epoch[row]} of it is still live"
     if ordinal not in job.pending:
         return "not-wanted", "the allocation needs no attempt"
-    if job.is_system and store.nodes.slot_of.get(placement.node) != job.status.nodes[ordinal]:
+    if job.is_system and store.nodes.slot_of.get(placement.node) != job.system_slots[ordinal]:
         return "other-node", "this allocation of a system job belongs to another node"
     expected = next_attempt(job, store.attempts, ordinal)
     if placement.attempt != expected:

@@ -204,8 +204,8 @@ def starving(
 
 def _began_ms(job: JobRecord) -> int:
     """Return when the job was submitted or its current run was due."""
-    status = job.status
-    return status.run_ms if status.run_ms > status.time_ms else status.time_ms
+    due_ms, submitted_ms = job.runs.due_ms, job.status.time_ms
+    return due_ms if due_ms > submitted_ms else submitted_ms
 
 
 def _choose_nodes(

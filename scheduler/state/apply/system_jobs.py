@@ -1,8 +1,8 @@
 """Keep one allocation of each system job on every eligible node.
 
-Each allocation is pinned to a node (`JobStatus.nodes`). When a node loses its allocation, the ordinal becomes vacant,
-so the other nodes are not disturbed. A node that becomes eligible again while its copy is still live gets the same
-ordinal back. An allocation of a system job never has two live attempts, so a node never has two live copies.
+Each allocation is pinned to a node (`JobRecord.system_slots`). When a node loses its allocation, the ordinal becomes
+vacant, so the other nodes are not disturbed. A node that becomes eligible again while its copy is still live gets the
+same ordinal back. An allocation of a system job never has two live attempts, so a node never has two live copies.
 Vacant ordinals keep their ended attempts, so that attempt numbers are not reused.
 """
 
@@ -11,7 +11,6 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 import numpy as np
-from msgspec.structs import replace
 
 from scheduler.engine.rules import selectors
 from scheduler.engine.rules.taints import untolerated
@@ -39,9 +38,9 @@ def follow_changed_nodes(store: StateStore, index: int, *, attempts_only: bool) 
 
 def follow_nodes(store: StateStore, job: JobRecord, slots: Iterable[int], index: int) -> None:
     """Give the job an allocation on those of these nodes that should have one, and stop it on the others."""
-    nodes, terms, pins = store.nodes, job.spec.rules.node_terms, list(job.status.nodes)
+    nodes, terms, pins = store.nodes, job.spec.rules.node_terms, list(job.system_slots)
     affinity = selectors.required_node_affinity(terms, nodes.names, nodes.topology())
-    vacant = (each for each, slot in enumerate(job.status.nodes) if slot == NONE)
+    vacant = (each for each, slot in enumerate(job.system_slots) if slot == NONE)
     unused = (each for each in vacant if not store.is_live(job.newest_row(each)))
     changed = []
     for slot in slots:
@@ -55,7 +54,7 @@ def follow_nodes(store: StateStore, job: JobRecord, slots: Iterable[int], index:
         changed.append(ordinal)
     if not changed:
         return
-    job.status = replace(job.status, nodes=tuple(pins))
+    job.system_slots = tuple(pins)
     job.put(job.spec)
     store.jobs.save(job)
     store.jobs.unblock_events += 1

@@ -110,42 +110,60 @@ class Revision(Struct, frozen=True, gc=False, array_like=True):
 
 
 class JobStatus(Struct, frozen=True, gc=False, array_like=True):
-    """The status of a job's current revision: its rollout, periodic runs and gang state."""
+    """The status of a job's current revision. All times here and in the next three structs are Unix milliseconds."""
 
     time_ms: int = 0
-    """When the revision was submitted, in Unix milliseconds."""
+    """When the revision was submitted."""
+    created_ms: int = 0
+    """When the job was submitted for the first time, or again after it was stopped."""
     rolled_back_from: int = 0
     """The version that an automatic rollback replaced. 0 if a user submitted the revision."""
-    rolling_out: bool = False
+    restarted: bool = False
+    """The revision was created by `RestartJob`. It differs from the previous one at most in its pins."""
+    stable: bool = False
+    """All allocations of this revision were ready at once, so it is a target for automatic rollbacks."""
+    awaited: tuple[str, ...] = ()
+    """The dependencies that the job waits for. Nothing is placed until this is empty."""
+
+
+class RolloutProgress(Struct, frozen=True, gc=False, array_like=True):
+    """How far the replacement of a job's allocations has come."""
+
+    is_active: bool = False
     """Whether a rollout is in progress."""
     promoted: bool = False
     """Whether the rollout may continue past its canaries."""
-    run_index: int = 0
-    """The log index at which the last periodic run began, or 0."""
-    run_ms: int = 0
+    resumed_ms: int = 0
+    """When the rollout was last promoted, or went on with nothing to wait for. Its timeout counts from then."""
+    surge: int = 0
+    """How many allocations the job has in addition to its replicas, for a rollout or drain."""
+
+
+class PeriodicRuns(Struct, frozen=True, gc=False, array_like=True):
+    """How far the schedule of a periodic job has come."""
+
+    start_index: int = 0
+    """The log index at which the last run began, or 0."""
+    due_ms: int = 0
     """When the last run was due, even if it was skipped."""
     cursor_ms: int = 0
     """The schedule has been handled up to this time."""
-    recent_runs_ms: tuple[int, ...] = ()
-    """The last few values of `run_ms`. These times do not run again if the clock is set back."""
-    stable: bool = False
-    """All allocations of this revision were ready at once, so it is a target for automatic rollbacks."""
-    gang_incomplete_ms: int = 0
+    recent_ms: tuple[int, ...] = ()
+    """The last few values of `due_ms`. These times do not run again if the clock is set back."""
+
+
+class GangStatus(Struct, frozen=True, gc=False, array_like=True):
+    """Whether a gang lacks members."""
+
+    incomplete_ms: int = 0
     """When the gang was first seen holding capacity with members that could not be placed, or 0."""
-    gang_failed_index: int = 0
+    failed_index: int = 0
     """The log index at which the gang was stopped because a member failed permanently, or 0."""
-    surge: int = 0
-    """How many allocations the job has in addition to its replicas, for a rollout or drain."""
-    created_ms: int = 0
-    """When the job was submitted for the first time, or again after it was stopped."""
-    nodes: tuple[int, ...] = ()
-    """For a system job, the node slot of each ordinal, or -1 if the ordinal is vacant."""
-    awaited: tuple[str, ...] = ()
-    """The dependencies that the job waits for. Nothing is placed until this is empty."""
-    restarted: bool = False
-    """The revision was created by `RestartJob`. It differs from the previous one at most in its pins."""
-    resumed_ms: int = 0
-    """When the rollout was last promoted, or went on with nothing to wait for. Its deadline counts from then."""
+
+
+NO_ROLLOUT: Final = RolloutProgress()
+NO_RUNS: Final = PeriodicRuns()
+NO_GANG_STATUS: Final = GangStatus()
 
 
 class Delay(Struct, frozen=True, gc=False, array_like=True):
@@ -171,16 +189,26 @@ class JobRow(Struct, frozen=True, gc=False, array_like=True):
     status: JobStatus = JobStatus()
     timestamp_us: int = 0
     """The commit timestamp of the last change of `version` or `stopped`."""
+    rollout: RolloutProgress = NO_ROLLOUT
+    runs: PeriodicRuns = NO_RUNS
+    gang_status: GangStatus = NO_GANG_STATUS
+    system_slots: tuple[int, ...] = ()
 
     def as_version(self, job: str) -> JobVersion:
         """Return the part of the row that reads at a timestamp see."""
         return JobVersion(job, self.version, self.stopped, self.spec, self.timestamp_us)
 
 
-def _share_requests(row: JobRow) -> JobRow:
-    """Let loaded jobs share the IDs and outcomes of their requests, as the jobs of an atomic submission do."""
+def _share_values(row: JobRow) -> JobRow:
+    """Let loaded jobs share default structs, and the IDs and outcomes of requests, as they did before the snapshot."""
     requests = ((sys.intern(name), replace(first, outcome=sys.intern(first.outcome))) for name, first in row.requests)
-    return replace(row, requests=tuple(requests))
+    return replace(
+        row,
+        requests=tuple(requests),
+        rollout=NO_ROLLOUT if row.rollout == NO_ROLLOUT else row.rollout,
+        runs=NO_RUNS if row.runs == NO_RUNS else row.runs,
+        gang_status=NO_GANG_STATUS if row.gang_status == NO_GANG_STATUS else row.gang_status,
+    )
 
 
 _NOTHING: Final = Capacity(0, 0, 0)
@@ -203,6 +231,11 @@ class JobRecord(Struct, eq=False, gc=False):
     traceparent: str = ""
     """The trace context of that submission. It too is in neither snapshots nor the digest."""
     status: JobStatus = JobStatus()
+    rollout: RolloutProgress = NO_ROLLOUT
+    runs: PeriodicRuns = NO_RUNS
+    gang_status: GangStatus = NO_GANG_STATUS
+    system_slots: tuple[int, ...] = ()
+    """For a system job, the node slot of each ordinal, or -1 if the ordinal is vacant."""
     stopped: bool = False
     quarantine: str = ""
     """Why scheduling of the job is suspended; empty if it is not."""
@@ -274,8 +307,8 @@ class JobRecord(Struct, eq=False, gc=False):
             self.spec = spec
             self._derive()
         if self.is_system:
-            self.replicas = len(self.status.nodes)
-            self.ordinal_on = {slot: ordinal for ordinal, slot in enumerate(self.status.nodes) if slot != _NONE}
+            self.replicas = len(self.system_slots)
+            self.ordinal_on = {slot: ordinal for ordinal, slot in enumerate(self.system_slots) if slot != _NONE}
         missing = self.wanted - len(self.newest)
         if missing > 0:
             more = np.full(missing, _NONE, dtype=np.int64)
@@ -290,7 +323,7 @@ class JobRecord(Struct, eq=False, gc=False):
     @property
     def wanted(self) -> int:
         """The number of desired allocations: the replicas, followed by the surge allocations."""
-        return self.replicas + self.status.surge
+        return self.replicas + self.rollout.surge
 
     @property
     def desired(self) -> int:
@@ -304,7 +337,7 @@ class JobRecord(Struct, eq=False, gc=False):
 
     def wants(self, ordinal: int) -> bool:
         """Return whether an allocation is desired, rather than surplus or vacant."""
-        return ordinal < self.wanted and not (self.is_system and self.status.nodes[ordinal] == _NONE)
+        return ordinal < self.wanted and not (self.is_system and self.system_slots[ordinal] == _NONE)
 
     @property
     def needs_address(self) -> bool:
@@ -324,16 +357,16 @@ class JobRecord(Struct, eq=False, gc=False):
     @property
     def awaits_first_run(self) -> bool:
         """Whether the job is periodic and has not been due since it was submitted."""
-        return self.spec.cron != NO_CRON and self.status.run_index < self.submitted_index
+        return self.spec.cron != NO_CRON and self.runs.start_index < self.submitted_index
 
     @property
     def gang_failed(self) -> bool:
         """Whether the current run of a gang was stopped because a member failed permanently."""
-        return self.status.gang_failed_index > self.status.run_index
+        return self.gang_status.failed_index > self.runs.start_index
 
     def is_current(self, version: int, epoch: int) -> bool:
         """Return whether an attempt with this version and epoch belongs to the current revision and run."""
-        return version >= self.revision_start and epoch > self.status.run_index
+        return version >= self.revision_start and epoch > self.runs.start_index
 
     @property
     def feasibility_key(self) -> Hashable:
@@ -379,7 +412,7 @@ class JobTable:
     def __init__(self, usage: LimitUsage, on_saved: Callable[[JobRecord], None]) -> None:
         self._usage = usage
         self._on_saved = on_saved
-        self.rows: Objects[JobRow] = Objects(JobRow, _share_requests)
+        self.rows: Objects[JobRow] = Objects(JobRow, _share_values)
         """The replicated rows, by job number."""
         self.history = JobHistory(usage)
         self.by_id: dict[str, JobRecord] = {}
@@ -492,6 +525,10 @@ class JobTable:
             tuple(record.requests.items()),
             record.status,
             timestamp_us,
+            record.rollout,
+            record.runs,
+            record.gang_status,
+            record.system_slots,
         )
         self._update_indexes(record)
 
@@ -531,7 +568,7 @@ class JobTable:
         set_member(self.system, record.number, record.is_system and not record.stopped)
         for name in record.status.awaited:
             self.awaited_by.setdefault(name, {})[record.id] = None
-        set_member(self.rolling, record.number, record.status.rolling_out or record.status.surge > 0)
+        set_member(self.rolling, record.number, record.rollout.is_active or record.rollout.surge > 0)
         self.periodic.pop(record.number, None)
         if record.spec.cron != NO_CRON and not record.stopped and not record.quarantine:
             self.periodic_stamp += 1
@@ -554,7 +591,7 @@ class JobTable:
         rollback may return to them.
         """
         specs = [] if record.stopped else [record.spec]
-        for revision in reversed(self.revisions.get(record.number) or ()) if record.status.rolling_out else ():
+        for revision in reversed(self.revisions.get(record.number) or ()) if record.rollout.is_active else ():
             specs.append(revision.spec)
             if revision.stable:
                 break
@@ -644,6 +681,8 @@ class JobTable:
         record.submitted_index, record.stopped = row.submitted_index, row.stopped
         record.quarantine = self.quarantined.get(number, "")
         record.requests, record.status = dict(row.requests), row.status
+        record.rollout, record.runs = row.rollout, row.runs
+        record.gang_status, record.system_slots = row.gang_status, row.system_slots
         if record.is_system:
             record.put(row.spec)
         self.by_id[record.id] = self.by_number[number] = record

@@ -173,7 +173,7 @@ def apply_and_use(data: bytes) -> None:
     assert decode_result(encode_result(result)).code != "bad-command"
     assert world.schedule().code != "bad-command"
     for record in state.store.jobs:
-        assert next_ms(CronSchedule("* * * * *"), max(record.status.run_ms, record.status.time_ms))
+        assert next_ms(CronSchedule("* * * * *"), max(record.runs.due_ms, record.status.time_ms))
         msgspec.json.encode((result.changes, state.job(record.id), explain(state, record.id, world.now_ms)))
     for node in state.nodes():
         decode_frame(encode_frame(Frame("", 0, 0, Desired(1, 1, *state.desired_for(node.id)))))

@@ -143,11 +143,11 @@ def test_scheduled_time_that_ran_early_runs_again(error_ms: int) -> None:
     world.submit(job("cron", kind="batch", cron=CronSchedule("* * * * *")))
     world.set_clock(error_ms)
     world.apply(commands.StartRuns((commands.Run("default/cron", 1, world.now_ms),), world.now_ms))
-    status = world.store.jobs.by_id["default/cron"].status
-    assert status.recent_runs_ms
+    runs = world.store.jobs.by_id["default/cron"].runs
+    assert runs.recent_ms
     world.set_clock(-error_ms)
-    status = world.store.jobs.by_id["default/cron"].status
-    assert (status.run_ms, status.recent_runs_ms) == (NOW, ())
+    runs = world.store.jobs.by_id["default/cron"].runs
+    assert (runs.due_ms, runs.recent_ms) == (NOW, ())
 
 
 @pytest.mark.parametrize(("error_ms", "restarts"), [(STEP_MS - 1, False), (DAY, True)])
