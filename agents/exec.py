@@ -187,7 +187,7 @@ class ExecSession:
         return ExecReply(number, self._input.offset, stdout, stderr, status, self._error)
 
     def _advance(self, step: ExecStep) -> bool:
-        """Do what is possible of a step, and return whether it is complete."""
+        """Run a step as far as possible, and return whether it is complete."""
         if step.read is not None:
             has_ended = self._status is not None and self._is_drained()
             return has_ended or bool(self._error) or any(output.data for output in self._outputs)

@@ -83,7 +83,7 @@ def node_pids(configured: int = 0, root: str = "", proc: Path = Path("/proc"), s
 
     Args:
         configured: The operator's number, or 0.
-        root: The parent of the node's cgroups. Its limit and those of its ancestors count, such as a container's.
+        root: The parent of the node's cgroups. Its own and its ancestors' limits count, such as a container's.
     """
     files = [proc / "sys/kernel/pid_max", proc / "sys/kernel/threads-max"]
     parent = Path(root.strip("/"))

@@ -139,7 +139,7 @@ class MetricsTracker:
             del self._readiness[allocation]
 
     def forget_readiness(self) -> None:
-        """Forget all attempts. Those that ended while the sandboxer was disconnected have no event."""
+        """Forget all attempts. Attempts that ended while the sandboxer was disconnected have no event."""
         self._readiness.clear()
 
     def _is_steady(self, allocation: str, began_ns: int) -> bool:

@@ -263,7 +263,7 @@ class ProvisionalWork:
             self._submit(self._reconciler.plan())
 
     def _holders(self) -> dict[Key, Entry | Assignment | None]:
-        """Return the live and the admitted attempts, with None for those whose requests are unknown."""
+        """Return the live and the admitted attempts, with None for attempts whose requests are unknown."""
         reconciler = self._reconciler
         admitted = [key for key in self._entries if reconciler.is_undecided(key) and not reconciler.record(key)]
         return {key: self._entries.get(key) or reconciler.assignment(key) for key in (*reconciler.live(), *admitted)}

@@ -100,7 +100,7 @@ class Reconciler:
         self._records: dict[Key, AllocationStatus] = {}
         self._starting: dict[Key, None] = {}
         self._initializing: dict[Key, bool] = {}
-        """Adopted attempts that got only as far as their init containers, and whether one of those was running."""
+        """Adopted attempts that got only as far as their init containers, and whether an init container was running."""
         self._fenced: dict[Key, None] = {}
         self._exit_committed: dict[Key, int] = {}
         self._retained: dict[Key, AllocationStatus] = {}
@@ -110,7 +110,7 @@ class Reconciler:
         self._undecided: dict[Key, Assignment | None] = {}
         """The assignment is None after an agent restart, until the attempt's origin repeats it."""
         self._local_stops: dict[Key, None] = {}
-        """Stops without a committed order: those of a provisional session, and evictions."""
+        """Stops without a committed order: evictions, and stops from a provisional session."""
         self._unlisted: dict[Key, Assignment] = {}
         """The assignments of live attempts that the set does not assign."""
         self.must_wait: Callable[[Assignment], bool] = lambda _: False
@@ -239,7 +239,7 @@ class Reconciler:
         return (*resent, *reports, *self._resume_initializing(), *self.plan())
 
     def _resume_initializing(self) -> list[Action]:
-        """Let assigned attempts resume their init containers, and forget those that ended before the main process."""
+        """Let assigned attempts resume their init containers. Forget attempts that ended before the main process."""
         actions: list[Action] = []
         for key, running in list(self._initializing.items()):
             if key in self._assignments or self._undecided.get(key):
@@ -345,7 +345,7 @@ class Reconciler:
         return tuple(actions)
 
     def unknown(self) -> tuple[Key, ...]:
-        """Return running attempts that are in no set (rule 5), except those newer than the current set."""
+        """Return running attempts that are in no set (rule 5), except attempts newer than the current set."""
         if self._partial:
             return ()
         live = [*(key for key, record in self._records.items() if record.state != EXITED), *self._initializing]

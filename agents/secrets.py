@@ -1,6 +1,6 @@
 """The prestart hook that fetches secrets and config maps, and resolves variables and registry credentials.
 
-Values stay in memory. `agents.secret_files` later writes those of volumes to a tmpfs. No message here contains a value.
+Values stay in memory. `agents.secret_files` later writes volume values to a tmpfs. No message here contains a value.
 """
 
 from __future__ import annotations

@@ -32,7 +32,7 @@ _WHOAMI_HINT = "`skerry token whoami` shows what this token allows"
 
 
 class Scope(StrEnum):
-    """An access level. Each scope includes those listed before it. Only the bootstrap token has ADMIN."""
+    """An access level. Each scope includes the scopes listed before it. Only the bootstrap token has ADMIN."""
 
     PUBLIC = "public"
     READ = "read"
@@ -102,7 +102,7 @@ class Caller(Struct, frozen=True, kw_only=True):
         return not self.namespaces or namespace in self.namespaces
 
     def require(self, access: Access, namespace: str = "") -> None:
-        """Raise Forbidden unless the token satisfies `access`. `namespace` is that of the path."""
+        """Raise Forbidden unless the token satisfies `access`. `namespace` comes from the request path."""
         if _RANK[self.scope] < _RANK[access.scope]:
             needed = "the bootstrap token" if access.scope is Scope.ADMIN else f"scope {access.scope}"
             raise Forbidden(f"this request needs {needed}, but the token has scope {self.scope}", hint=_WHOAMI_HINT)

@@ -117,7 +117,7 @@ class ChaosEndpoint:
                 found = msgspec.structs.replace(found, state="paused" if record.paused else "starting")
             newest[record.allocation] = found
         known = {(record.allocation, record.epoch) for record in records}
-        for each in self._reconciler.running():  # the sandboxer does not know those that are still being prepared
+        for each in self._reconciler.running():  # the sandboxer does not know attempts that are being prepared
             if (each.allocation, each.epoch) not in known:
                 # The other nodes must know the address before the first packet, or that packet escapes their faults.
                 address = self._addresses.address_of((each.allocation, each.epoch))

@@ -165,7 +165,7 @@ class PacketFaults:
         if needs_shaper and self._shaper is None:
             self._shaper = await ShaperProcess.start()
         try:
-            # First, so that packets which no longer enter the queue cannot overtake those that are still in it.
+            # First, so that packets which no longer enter the queue cannot overtake the queued packets.
             if self._shaper is not None:
                 await self._shaper.configure([rule for fault in faults for rule in _shaper_rules(*fault)])
             await self._write_table(faults)

@@ -70,7 +70,7 @@ class _Held(NamedTuple):
     packet: int
     size: int
     path: tuple[str, ...]
-    """The link that holds the packet, and those that are still to come."""
+    """The link that holds the packet, and the links that are still to come."""
 
 
 class Shaper:

@@ -29,7 +29,7 @@ class Gpu(Struct, frozen=True, forbid_unknown_fields=True):
     """One GPU of a topology file."""
 
     devices: Annotated[tuple[Device, ...], Meta(max_length=4)] = ()
-    """Its device nodes."""
+    """The GPU's device nodes."""
     uuid: Annotated[str, Meta(pattern=r"^[A-Za-z0-9-]{0,96}\Z")] = ""
     numa_node: NumaNode = 0
     pcie_switch: str = ""

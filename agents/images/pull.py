@@ -210,7 +210,7 @@ class Puller:
 
     Args:
         reference: The image.
-        auths: The job's credentials. They override those of ``images.auth_file``.
+        auths: The job's credentials. They override the credentials in ``images.auth_file``.
         staging: The directory.
         settings: The agent's settings for images.
     """

@@ -82,7 +82,7 @@ class Image(Struct):
     uid_base: int = -1
     config: ImageConfig = ImageConfig()
     size_bytes: int = 0
-    """Its disk usage. Shared blobs count in full."""
+    """The image's disk usage. Shared blobs count in full."""
     names: list[tuple[str, str]] = []
     """(full name, scope) pairs."""
 

@@ -105,7 +105,7 @@ class NodeNetwork:
 
     @property
     def catalog(self) -> Catalog:
-        """The last committed catalog, combined with that of a fork if there is one."""
+        """The last committed catalog, combined with a fork's catalog if there is one."""
         return self._catalogs.current
 
     @property
@@ -242,7 +242,7 @@ class NodeNetwork:
         if address and IPv4Address(address) not in self._rules.node.subnet:
             raise NodeFault(f"the node's subnet has changed since it chose the address {address}")
         if address and policies_of(self.catalog, local, self.catalog.policies.values()):
-            # The rules let established flows pass, which must not include those of the address's previous owner.
+            # The rules let established flows pass, which must not include the flows of the address's previous owner.
             await asyncio.gather(*map(self._delete_flows, flows_of(address)))
         try:
             resolv_conf_path = self._resolv_conf(self._rules.node.gateway, workload.namespace)

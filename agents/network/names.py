@@ -25,7 +25,7 @@ RECORDS_MAX: Final = 500
 PORTS_SEARCHED_MAX: Final = 1024
 """How many pairs of an endpoint and a port one query for SRV records looks at."""
 _SOA: Final = f"ns.{DOMAIN}. hostmaster.{DOMAIN}. 1 7200 1800 86400 1"
-"""Its last number lets resolvers cache a missing name for only a second."""
+"""The last number of the SOA record lets resolvers cache a missing name for only a second."""
 
 
 class Records(NamedTuple):
@@ -184,7 +184,7 @@ class Zone:
 
 
 def _rank(endpoint: Endpoint) -> tuple[bool, bool, int]:
-    """Order the attempts of an allocation. The epoch comes last, because that of an old provisional one is high."""
+    """Order the attempts of an allocation. The epoch comes last, because even old provisional epochs are high."""
     return endpoint.ready, not endpoint.terminating, endpoint.epoch
 
 

@@ -46,7 +46,7 @@ class LocalWorkload(Struct, frozen=True):
     allocation: str
     epoch: int
     address: str
-    """Its own address, or "" on the host network."""
+    """The workload's own address, or "" on the host network."""
     ports: tuple[PortMapping, ...] = ()
     labels: tuple[tuple[str, str], ...] = ()
 
@@ -62,7 +62,7 @@ class LocalWorkload(Struct, frozen=True):
 
 
 def policies_of(catalog: Catalog, workload: LocalWorkload, selecting: Iterable[Policy]) -> list[Policy]:
-    """Return the rules of a workload's job file, and those of `selecting` that select the workload."""
+    """Return the rules of a workload's job file, and the rules of `selecting` that select the workload."""
     # The catalog lists a job's labels only once it has an endpoint.
     is_listed = workload.job in catalog.endpoints
     labels = (catalog.job(workload.job) if is_listed else JobEntry(workload.job, workload.labels)).all_labels()
@@ -225,7 +225,7 @@ class Enforcer:
             peers.is_truncated = True
 
     def _candidates(self, selection: _Selection) -> list[Collection[str]]:
-        """Return groups of few jobs that together include all those of a selection."""
+        """Return groups of few jobs that together include all jobs of a selection."""
         required = [(each.key, each.values) for each in selection.requirements if each.operator == "In"]
         if selection.namespace != ALL_NAMESPACES:
             required.append((NAMESPACE_NAME, (selection.namespace,)))

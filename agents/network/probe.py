@@ -79,13 +79,13 @@ def largest_passing(passes: Callable[[int], bool], failing: int, deadline_s: flo
 
 
 class _Pinger:
-    """Pings one peer. Every call blocks. Sizes are those of the inner IP packet."""
+    """Pings one peer. Every call blocks. Sizes refer to the inner IP packet."""
 
     def __init__(self, node: Node, peer: NodeSubnet, icmp: socket.socket, udp: socket.socket) -> None:
         self._node, self._peer, self._icmp, self._udp = node, peer, icmp, udp
         self._target = str(IPv4Network(peer.subnet)[GATEWAY_OFFSET])
         self._identifier = os.urandom(2)
-        """All pings share it, so that a stateful firewall also expects the replies to those that bypass it."""
+        """All pings share it, so that a stateful firewall also expects the replies to pings that bypass it."""
         self._reply_s = REPLY_S_MAX
         udp.setsockopt(socket.SOL_SOCKET, socket.SO_PRIORITY, TUNNEL_PRIORITY)  # or the node's rules drop its packets
         for each in (icmp, udp):

@@ -29,7 +29,7 @@ DEFAULT_ROUTE_PREFIX: Final = 8
 
 
 def workload_mtu(address: str, path_mtu: int) -> int:
-    """Return the MTU of the tunnel and the workloads. A `path_mtu` of 0 means that of the interface with `address`."""
+    """Return the MTU of the tunnel and the workloads. A `path_mtu` of 0 uses the MTU of `address`'s interface."""
     if not path_mtu:
         with contextlib.closing(Netlink()) as netlink:
             index = _interface_with(netlink, address)

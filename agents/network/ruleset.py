@@ -39,7 +39,7 @@ pass for its node by calling a host port, at any address of another node.
 STALE_FLOWS_MAX: Final = 1024
 """For each namespace."""
 TUNNEL_PRIORITY: Final = 0x534B << 16
-"""Tells the tunnel's packets from those that a workload on the host network writes to a UDP socket.
+"""Tells the tunnel's packets from packets that a workload on the host network writes to a UDP socket.
 
 The outer packet inherits it, and no unprivileged socket can set it. A mark would turn off the tunnel's route cache.
 """
@@ -312,7 +312,7 @@ def _removed_flows(flow: Flow) -> list[ConntrackFilter]:
 
 
 def flows_of(address: str) -> list[ConntrackFilter]:
-    """Return the filters for the flows from and to an address, including those that were translated to it."""
+    """Return the filters for the flows from and to an address, including flows that were translated to it."""
     return [("--orig-src", address), ("--reply-src", address)]
 
 

@@ -1,4 +1,4 @@
-"""An nftables table that remembers its changes, so that a transaction needs to hold only those. No I/O."""
+"""An nftables table that remembers its changes, so that a transaction needs to hold only the changes. No I/O."""
 
 from __future__ import annotations
 

@@ -184,7 +184,7 @@ class Sandboxer:
         self._handler.attach(self._runtime, self._finish)
         self._server.listen(self._handler.handle, self._handler.on_disconnect)
         self._runtime.start()
-        self._runtime.reap_orphans()  # those of the smoke run
+        self._runtime.reap_orphans()  # left by the smoke run
         syscalls.set_name("skerry-sandbox")
         _log(f"ready; isolation: {self._isolation.level} {self._isolation.reason}".rstrip())
         if ready >= 0:

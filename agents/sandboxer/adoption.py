@@ -42,7 +42,7 @@ class AdoptedProcesses:
     init_pid: int = 0
     init_pidfd: int = -1
     network: dict[str, Any] | None = None
-    """Its address, if it uses bridge networking."""
+    """The attempt's address, if it uses bridge networking."""
 
 
 @dataclass(slots=True)

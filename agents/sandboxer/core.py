@@ -90,7 +90,7 @@ class Attempt:
 
     @property
     def migration(self) -> str:
-        """Its state in a live migration, or ""."""
+        """The attempt's state in a live migration, or ""."""
         return self.health.migration if self.health else ""
 
 

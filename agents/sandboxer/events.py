@@ -80,7 +80,7 @@ class Health:
     failure: str = ""
     """The last failure of any probe."""
     migration: str = ""
-    """Its state in a live migration, or "". The sandboxer sets it, and ignores probes meanwhile."""
+    """The attempt's state in a live migration, or "". The sandboxer sets it, and ignores probes meanwhile."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,4 +1,4 @@
-"""Tell the errors that a node causes from those that a job causes, while an attempt is being started."""
+"""Distinguish errors caused by the node from errors caused by the job, while an attempt is being started."""
 
 from __future__ import annotations
 

@@ -404,7 +404,7 @@ class Runtime:
             self._notify(events.Reject(caller, events.MIGRATION_FAILED, "another step is in progress", "retry", True))
         elif action == migration.RESUME and not state and not self._handles[key].adopted:
             # An adopted workload may be paused without a record of it: the journal may have been deleted, or the last
-            # sandboxer died before writing to it. Only the driver can tell, and it accepts one that runs already.
+            # sandboxer died before writing to it. Only the driver can tell, and it accepts a running workload.
             self._notify(events.Reply(caller, {"paused_ms": 0}))
         elif state not in allowed or not isinstance(driver, migration.Migratable):
             message = f"cannot {action} a workload that is {state or 'running'}"

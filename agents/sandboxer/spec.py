@@ -142,7 +142,7 @@ class Mount:
 
 @dataclass(frozen=True, slots=True)
 class User:
-    """IDs inside the workload's user namespace. Add the node's ``uid_base`` to get those on the host."""
+    """IDs inside the workload's user namespace. Add the node's ``uid_base`` to get the host's IDs."""
 
     uid: int = 0
     gid: int = 0
@@ -184,7 +184,7 @@ class Spec:
     rootfs: str = ""
     """The directory of the unpacked image. ``process`` cannot use one, and ``wasm`` does not need one."""
     cpus: tuple[int, ...] = ()
-    """Its exclusive CPUs."""
+    """The workload's exclusive CPUs."""
     io: tuple[int, ...] = ()
     """Empty, or the limits per disk and second: bytes read, bytes written, reads, writes."""
     devices: tuple[str, ...] = ()

@@ -35,8 +35,8 @@ def variables(
 ) -> dict[str, str]:
     """Return the variables that describe a request, apart from its body's length (section 4.1).
 
-    `path` is the decoded path, by default that of `target`. Headers with ``_`` in their names are left out, because
-    they could pose as those with ``-``. So is ``Proxy`` (CVE-2016-5385).
+    `path` is the decoded path, by default the path of `target`. Headers with ``_`` in their names are left out, because
+    they could pose as headers with ``-``. So is ``Proxy`` (CVE-2016-5385).
     """
     raw_path, _, query = target.partition("?")
     env = {

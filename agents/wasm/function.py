@@ -183,7 +183,7 @@ class FunctionServer(socketserver.ThreadingTCPServer):
         super().__init__(("", function.port), _Handler)
 
     def invoke(self, request: Mapping[str, str], body: bytes) -> cgi.Response:
-        """Run an instance. The job's variables take precedence over those of `request`."""
+        """Run an instance. The job's variables take precedence over the variables of `request`."""
         began_s, env = time.monotonic(), {**request, **self._env, "CONTENT_LENGTH": str(len(body))}
         try:
             with self.instances.take() as (instance, start):
@@ -206,7 +206,7 @@ class FunctionServer(socketserver.ThreadingTCPServer):
             self.slots.acquire()
 
     def process_request(self, request: Any, client_address: Any) -> None:
-        """Serve a connection in a thread. Those above the limit are closed."""
+        """Serve a connection in a thread. Connections above the limit are closed."""
         if not self._connections.acquire(blocking=False):
             self.shutdown_request(request)
             return

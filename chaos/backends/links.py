@@ -47,7 +47,7 @@ class LinkMatrix:
         self.pairs = tuple(sorted(self.dialled | {(b, a) for a, b in self.dialled}))
 
     def existing(self, pairs: Iterable[Pair]) -> list[Pair]:
-        """Return those of `pairs` that are links, sorted. For example, agents have no links to each other."""
+        """Return the `pairs` that are links, sorted. For example, agents have no links to each other."""
         return sorted(set(pairs).intersection(self.pairs))
 
 
@@ -106,7 +106,7 @@ class ProxyLinks:
         return self._matrix
 
     async def active(self) -> dict[Pair, LinkFault]:
-        """Return the combined impairment of each impaired link, whoever injected it."""
+        """Return the combined impairment of each impaired link, from any injector."""
         proxies = await self._client.describe()
         found: dict[Pair, LinkFault] = {}
         for name, proxy in proxies.items():

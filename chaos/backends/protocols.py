@@ -152,7 +152,7 @@ class LiveLinks(Links, Protocol):
     """The links of a live cluster, on which other clients may inject faults too."""
 
     async def active(self) -> dict[Pair, LinkFault]:
-        """Return the combined impairment of each impaired link, whoever injected it."""
+        """Return the combined impairment of each impaired link, from any injector."""
         ...
 
 
@@ -252,11 +252,11 @@ class Workloads(Protocol):
         ...
 
     async def active(self) -> list[WorkloadFault]:
-        """Return the faults that are in effect, whoever injected them."""
+        """Return the faults that are in effect, from any injector."""
         ...
 
     async def heal_all(self) -> list[str]:
-        """Undo every fault, whoever injected it. Return the actions taken."""
+        """Undo every fault, from any injector. Return the actions taken."""
         ...
 
     async def run(
@@ -286,7 +286,7 @@ class Workloads(Protocol):
 
 
 class Simulator(Protocol):
-    """The faults that only a simulation can inject: those of machines, clocks, disks, leaders and members."""
+    """The faults that only a simulation can inject: machine, clock, disk, leader and member faults."""
 
     def inject(self, id: str, fault: Fault) -> None:
         """Inject a fault and trace it."""

@@ -291,7 +291,7 @@ class AgentWorkloads:
         return [f"{fault.kind} of {' and '.join(fault.allocations) or 'workloads'}" for fault in faults.values()]
 
     async def _listed(self) -> list[tuple[_Agent, str, wire.LeasedFault]]:
-        """Return the faults of the agents that respond. Those of the others end with their leases."""
+        """Return the faults of the agents that respond. The faults of other agents end with their leases."""
 
         async def faults_of(agent: _Agent) -> list[tuple[_Agent, str, wire.LeasedFault]]:
             await agent.refresh()

@@ -1,6 +1,6 @@
 """Checkers for how agents stop workloads and report on them: signals, deadlines, exit statuses and report order.
 
-Most of them compare the sandboxer's events with those of the simulated kernel, so they only apply to simulated runs.
+Most checks compare the events of the sandboxer and of the simulated kernel, so they only apply to simulated runs.
 """
 
 from __future__ import annotations

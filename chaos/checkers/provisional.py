@@ -102,7 +102,7 @@ def _rivals(trace: Trace) -> Iterator[tuple[Event, list[Event], list[Event]]]:
         committed += [each for each in rollbacks if each.text("job") == job and base < each.number("index") < index]
         others = [each for each in applied.get(job, ()) if each.text("origin") != origin]
         shared = [at for at, each in enumerate(others) if each.text("request_id") in own.get(fork, ())]
-        # One merge applies many edits, so those after a shared submission may have its index.
+        # One merge applies many edits, so the edits after a shared submission may have its index.
         unseen = others[shared[-1] + 1 :] if shared and others[shared[-1]].number("index") == base > fork[2] else None
         others = [each for each in others if each.number("index") > base] if unseen is None else unseen
         yield event, committed, others

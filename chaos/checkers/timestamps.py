@@ -98,7 +98,7 @@ def external_consistency(trace: Trace) -> Finding:
 
 
 def _report_early(verdict: Verdict, trace: Trace, early: list[tuple[Event, float]]) -> None:
-    """Report writes that were acknowledged before their timestamps. Those that a later read missed come first."""
+    """Report writes that were acknowledged before their timestamps. Writes that a later read missed come first."""
     reads: dict[str, list[Event]] = {}
     for read in trace.kind("version"):
         reads.setdefault(read.text("job"), []).append(read)

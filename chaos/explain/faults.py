@@ -92,12 +92,12 @@ class DescribedFault(Struct, frozen=True):
 
     @property
     def began(self) -> Event:
-        """Its first `fault` event."""
+        """The fault's first `fault` event."""
         return self.intervals[0].fault
 
     @property
     def healed(self) -> Event | None:
-        """Its last `heal` event, or None if a part of it was not healed."""
+        """The fault's last `heal` event, or None if a part of it was not healed."""
         heals = [each.heal for each in self.intervals if each.heal is not None]
         return max(heals, key=lambda heal: heal.hlc) if len(heals) == len(self.intervals) else None
 

@@ -47,7 +47,7 @@ def workload_links(kind: str, groups: Sequence[Sequence[str]], agents: Sequence[
     if kind != "ring" and len(groups) == 1:
         allocations = [name for name in groups[0] if is_allocation(name)]
         nodes = [name for name in groups[0] if not is_allocation(name)]
-        # The links to the agents already cover those between two targets.
+        # The links to the agents already cover the links between two targets.
         pairs = [pair for name in allocations for pair in affected_links(kind, [[name]], (), agents)]
         pairs += affected_links(kind, [nodes], (), agents)
     else:
@@ -72,7 +72,7 @@ def both_ways(left: Sequence[str], right: Sequence[str]) -> tuple[Pair, ...]:
 
 
 def _ring(order: Sequence[str]) -> tuple[Pair, ...]:
-    """Return all links except those between neighbours in the ring."""
+    """Return all links except the links between neighbours in the ring."""
     size = len(order)
     distances = {(a, b): abs(i - j) for i, a in enumerate(order) for j, b in enumerate(order) if a != b}
     return tuple(pair for pair, distance in distances.items() if distance not in (1, size - 1))

@@ -17,7 +17,7 @@ from chaos.faults.parameters import Value
 
 BACKENDS: Final = ("sim", "proxy", "netns")
 WORKLOAD_BACKENDS: Final = ("proxy", "netns")
-"""The backends that run real workloads. Agents apply faults to those, so both support the same ones."""
+"""The backends that run real workloads. Agents apply the faults, so both backends support the same ones."""
 _SIM: Final = ("sim",)
 
 Group = Literal["network", "process", "machine", "clock", "disk", "leaders", "members"]

@@ -155,7 +155,7 @@ class Campaign:
         self._interrupted = Interruption()
 
     def run_seeds(self, seeds: Iterable[int], *, twice: Iterable[int] = (), again: Rerun | None = None) -> Report:
-        """Run all seeds. Those in `twice` are also rerun by `again`, and their digests are compared."""
+        """Run all seeds. The seeds in `twice` are also rerun by `again`, and their digests are compared."""
         start, sample = time.perf_counter(), frozenset(twice)
         compared = None
         self._last_progress_s = start

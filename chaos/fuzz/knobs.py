@@ -69,7 +69,7 @@ def draw_knobs(seed: int) -> dict[Knob, float]:
 
 @contextmanager
 def override_knobs(seed: int, *more: Knob) -> Iterator[None]:
-    """Override the seed's knobs and those in `more` inside the context."""
+    """Override the seed's knobs and the knobs in `more` inside the context."""
     before = []
     try:
         for knob, value in (draw_knobs(seed) | {knob: knob.values[0] for knob in more}).items():

@@ -136,7 +136,7 @@ class _Search:
         return base + done, mask >> done, used
 
     def _choices(self, base: int, mask: int, used: int) -> list[int]:
-        """Return the operations that may come next, best last: those invoked before any remaining one returned."""
+        """Return the operations that may come next, best last: all that began before any remaining one returned."""
         called, returned = self._called, self._returned
         deadline, found, at = float("inf"), [], base
         while at < len(called) and called[at] <= deadline:

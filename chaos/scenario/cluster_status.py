@@ -18,7 +18,7 @@ REQUEST_TIMEOUT_S = 3.0
 POLL_S = 0.1
 LEADER_TIMEOUT_S = 0.5
 LEADER_GRACE_S = 0.1
-"""How long to wait for the other replicas once one has said who leads, or that it does not know."""
+"""How long to wait for the other replicas once one has named the leader, or reported that it knows none."""
 
 _RESPONSIVE_ROLES = ("leader", "follower", "candidate", "pre-candidate")
 
@@ -75,7 +75,7 @@ class StatusReader:
     async def known_roles(self, *, refresh_leader: bool) -> Roles:
         """Return the roles without the wait for unreachable peers that `roles` has during a fault.
 
-        The agents are those that `roles` last saw. The leader is the one that most replicas follow or, if they follow
+        The agents come from the last call of `roles`. The leader is the replica most replicas follow or, if they follow
         none, the last one seen.
         """
         known = self._known or await self.roles()

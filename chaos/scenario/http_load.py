@@ -60,7 +60,7 @@ class HttpLoadGenerator:
         return f"the service of load.http did not answer within {READY_TIMEOUT_S:g} s before the first fault: {last}"
 
     async def run(self, stop: asyncio.Event) -> None:
-        """Send requests until `stop` is set, then wait for those in flight."""
+        """Send requests until `stop` is set, then wait for the requests in flight."""
         clock, period_s = asyncio.get_running_loop().time, 1 / self._load.per_second
         due, in_flight = clock(), set[asyncio.Task[None]]()
         async with asyncio.TaskGroup() as requests:

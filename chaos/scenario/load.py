@@ -76,7 +76,7 @@ class LoadGenerator:
         return float(max(job["terminationGracePeriodSeconds"] for job in self._jobs.values()))
 
     async def run(self, stop: asyncio.Event, sides: Mapping[str, Sequence[str]] | None = None) -> None:
-        """Send requests until `stop` is set, then wait for those in flight.
+        """Send requests until `stop` is set, then wait for the requests in flight.
 
         Args:
             stop: Ends the load.

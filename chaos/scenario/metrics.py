@@ -171,7 +171,7 @@ def _write_metrics(trace: Trace, run: str, side: str | None) -> dict[str, int | 
     first_attempts = [write for write in attempts if not write.is_retry]
     acks = [write.ended for write in first_attempts if write.ended and write.acknowledged]
     sent, provisional = len(first_attempts), sum(map(is_provisional_ack, acks))
-    # Another side's replica may acknowledge a retry, but the latency is that of the side that sent the write.
+    # Another side's replica may acknowledge a retry, but the latency counts for the side that sent the write.
     own = {write.sent for write in first_attempts}
     completed = [write for write in measured_writes(trace, run) if write.acknowledged and write.first in own]
     longest_ms = max((outage.duration_ms for outage in outages_of(trace, attempts)), default=0)

@@ -281,7 +281,7 @@ def _resolve_sides(selectors: Mapping[str, str], roles: Roles, rng: Random) -> d
 def _check_budgets(
     budget: Mapping[str, int], measured: Mapping[str, int | None], recoveries: Mapping[str, Recovery | None]
 ) -> tuple[list[str], list[str]]:
-    """Return the budgets that were missed, and those that could not be checked."""
+    """Return the budgets that were missed, and the budgets that could not be checked."""
     failed, inconclusive = [], []
     for name, limit in budget.items():
         value, recovered = measured.get(name), recoveries.get(name)

@@ -10,7 +10,7 @@ A selector is one or more of these parts, joined by ``+``:
 - ``job:[NAMESPACE:]NAME[/INDEX or /ROLE][/any or /minority][@NODE]``: allocations. The seed chooses ``any`` (one of
   them) and ``minority`` (the largest minority). Beside such a part, ``rest`` means the other allocations.
 
-Followers that are chosen at the same time are distinct, and those with the fewest active faults are chosen first.
+Followers that are chosen at the same time are distinct, and followers with the fewest active faults are chosen first.
 """
 
 from __future__ import annotations
@@ -149,7 +149,7 @@ def needs_leader(selector: str) -> bool:
 
 
 def singled_out(selectors: Iterable[str], roles: Roles) -> list[str]:
-    """Return what these selectors name or put in the minority. No ``follower`` or ``any`` should pick those."""
+    """Return the members that the selectors name or put in the minority. ``follower`` and ``any`` avoid them."""
     parts = [part for selector in selectors for part in selector.split("+")]
     fixed = [part for part in parts if part == "minority" or (part.startswith("replica:") and part != "replica:*")]
     fixed += [each.text for each in job_selectors(parts) if (each.index or each.role) and not each.sample]
@@ -166,7 +166,7 @@ def resolve(
         roles: The current roles.
         rng: Chooses among equivalent nodes.
         taken: Nodes matched by the fault's other selectors, which ``rest`` excludes.
-        picked: Followers and allocations that must not be chosen. Those that this call chooses are appended.
+        picked: Followers and allocations that must not be chosen. This call appends its choices.
 
     Raises:
         SelectorUnresolved: No node matches.

@@ -57,7 +57,7 @@ def check_settings(settings: Mapping[str, Value], processes: Sequence[str], sour
 
 
 def settings_of(process: str, settings: Mapping[str, Value]) -> dict[str, str]:
-    """Return the settings of one process as text. Its own override those for all processes."""
+    """Return the settings of one process as text. Per-process settings override the shared settings."""
     shared = {key: value for key, value in settings.items() if ":" not in key}
     own = {key.partition(":")[2]: value for key, value in settings.items() if key.startswith(f"{process}:")}
     return {key: as_text(value) for key, value in (shared | own).items()}

@@ -140,7 +140,7 @@ class SimCluster:
         )
 
     def views(self, names: Iterable[str]) -> list[RunningReplica]:
-        """Return views of those named replicas that are running."""
+        """Return views of the named replicas that are running."""
         wanted = set(names)
         return [RunningReplica(name, replica) for name, replica in self._running() if name in wanted]
 

@@ -178,7 +178,7 @@ class Injector:
         self._emit("heal", id, fault)
 
     def heal_all(self, keep: Iterable[str] = ()) -> None:
-        """Heal all active faults, except those that affect only machines in `keep`."""
+        """Heal all active faults, except faults that affect only machines in `keep`."""
         kept = set(keep)
         for id, fault in list(self._active.items()):
             if not fault.nodes or not kept.issuperset((*fault.nodes, *fault.others)):

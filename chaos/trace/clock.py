@@ -12,7 +12,7 @@ class RunClock(Struct, frozen=True):
     """Where a run begins in a trace. The story and the report both count time from `zero`.
 
     Attributes:
-        first: The run's first event. What precedes it belongs to the cluster's past.
+        first: The run's first event. Earlier events belong to the cluster's past.
         zero: The scenario's ``t = "0s"``. A run that never got that far counts from `first`.
     """
 

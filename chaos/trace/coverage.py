@@ -1,6 +1,6 @@
 """Coverage points ("sometimes" assertions): count how often a run reached situations that tend to expose bugs.
 
-A clean fuzzing campaign says nothing about a situation that it never reached, so reports list those.
+A clean fuzzing campaign says nothing about a situation that it never reached, so reports list such situations.
 """
 
 from __future__ import annotations

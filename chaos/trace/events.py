@@ -158,7 +158,7 @@ class IncarnationInfo:
         self.dropped = 0
         """Number of events that it reported as dropped."""
         self.contiguous = False
-        """Its events are numbered 1..n without gaps or duplicates."""
+        """The incarnation's events are numbered 1..n without gaps or duplicates."""
         self.gap = False
         """Events are missing before its last one, whether reported or not."""
         self.next_hlc: int | None = None
@@ -166,7 +166,7 @@ class IncarnationInfo:
         self.killed_hlc: int | None = None
         """Time at which a fault killed it."""
         self.lossless = False
-        """Its events were stored outside the process, so a crash lost none of them."""
+        """The incarnation's events were stored outside the process, so a crash lost none of them."""
 
     @property
     def cut_short(self) -> bool:

@@ -26,7 +26,7 @@ Pair = tuple[str, str]
 Group = tuple[str, ...]
 
 TOXIC_SLACK_MS = 250
-"""How far a toxic's events may lie outside those of the nemesis that added it. They come from different processes."""
+"""How far a toxic's events may lie outside the events of the nemesis that added it, which is another process."""
 
 
 class LinkState(Struct, frozen=True, omit_defaults=True):

@@ -92,7 +92,7 @@ def load_note(trace: Trace, run: str, text: str) -> Event | None:
 
 
 def measured_writes(trace: Trace, run: str = "", since_s: float = 0) -> list[Write]:
-    """Return the attempts that a summary covers: those of one run's load, or else those since a Unix time.
+    """Return the attempts that a summary covers: one run's load, or else all attempts since a Unix time.
 
     If there was any load, other writes are left out. Most of them set up a run or clean up after it.
     """

@@ -73,5 +73,5 @@ def _write(path: Path, name: str, cases: Sequence[_Case], seconds: float) -> Non
 
 
 def _text(text: str) -> str:
-    """Replace the characters that XML forbids even when escaped, such as those of a client's coloured errors."""
+    """Replace the characters that XML forbids even when escaped, such as the colour codes in a client's errors."""
     return _NOT_XML.sub("\ufffd", text)

@@ -77,7 +77,7 @@ def _changes(timeline: Timeline) -> list[Period]:
         lasted_ms = phase.until_ms - phase.since_ms
         members = member_phase(timeline.trace, phase)
         if found and found[-1].links == _impaired(phase) | _impaired(members):
-            if lasted_ms > longest_ms:  # routes follow a fault with a delay, so keep those that lasted longest
+            if lasted_ms > longest_ms:  # routes follow a fault with a delay, so keep the routes that lasted longest
                 found[-1], longest_ms = (
                     replace(found[-1], phase=replace(found[-1].phase, routes=phase.routes)),
                     lasted_ms,

@@ -292,7 +292,7 @@ def _bars(spans: Sequence[Span], x: Scale, top: float) -> list[Markup]:
 
 
 def _marks(spans: Sequence[Span], x: Scale, top: float) -> list[Markup]:
-    """Draw thin marks. Those that begin close together are merged, which bounds the size of a row."""
+    """Draw thin marks. Marks that begin close together are merged, which bounds the size of a row."""
     cells: dict[tuple[int, int], list[Span]] = {}
     for span in spans:
         cells.setdefault((span.track or 0, int(x(span.start) / MARK_WIDTH)), []).append(span)

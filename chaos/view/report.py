@@ -366,7 +366,7 @@ class Report:
         )
 
     def _availability(self) -> Markup:
-        """Draw who led, and when each side's writes were served."""
+        """Draw the leaders, and when each side's writes were served."""
         rows = []
         for name in self._trace.voters:
             spans = self._visible(

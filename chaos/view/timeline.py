@@ -169,7 +169,7 @@ class Timeline:
         return 0 if clock is None else min(1000 * (clock.zero.ms - self.trace.events[0].ms), AXIS_US_MAX)
 
     def lane(self, event: Event) -> int:
-        """Return the event's lane: that of its client if it has one, otherwise that of its node."""
+        """Return the event's lane: the client's lane if there is a client, otherwise the node's."""
         own = self.number[event.n]
         if event.k != "op" or self.lanes[own].kind != "client":
             return own

@@ -1,6 +1,6 @@
 """Parse quantities such as ``250m``, ``64Mi`` and ``1G``, and the durations and sizes used in configuration.
 
-The grammar is that of a Kubernetes resource quantity: a decimal number followed by a decimal suffix (m, k, M, G, T, P,
+The grammar follows Kubernetes resource quantities: a decimal number followed by a decimal suffix (m, k, M, G, T, P,
 E), a binary suffix (Ki, Mi, Gi, Ti, Pi, Ei) or an exponent such as ``e3``. Arithmetic is exact. A value that is not a
 whole number of the target unit is rejected, never rounded.
 """

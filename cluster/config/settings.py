@@ -172,11 +172,12 @@ class AgentSection(_Section, frozen=True):
         Literal["auto", "kvm", "tcg"], Meta(description="auto = KVM if a guest boots with it, otherwise TCG emulation")
     ] = "auto"
     network_mtu: Annotated[
-        int, Meta(ge=0, le=65_000, description="MTU of the path to other nodes; 0 = that of agent.address's interface")
+        int,
+        Meta(ge=0, le=65_000, description="MTU of the path to other nodes; 0 = read from agent.address's interface"),
     ] = 0
     dns_servers: Annotated[
         tuple[str, ...],
-        Meta(description="name servers for names outside the cluster; empty = those of /etc/resolv.conf", max_length=3),
+        Meta(description="name servers for names outside the cluster; empty = use /etc/resolv.conf", max_length=3),
     ] = ()
     open_firewall: Annotated[
         bool, Meta(description="accept workload traffic in the iptables FORWARD chain if its policy is to drop")

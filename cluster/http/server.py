@@ -520,7 +520,7 @@ def _responses(route: Route, schemas: Mapping[int, Any], statuses: Mapping[str, 
 
 
 def _errors(route: Route) -> list[type[SkerryError]]:
-    """Return the route's declared errors plus those that the server itself can raise."""
+    """Return the route's declared errors plus the errors that the server itself can raise."""
     errors: list[type[SkerryError]] = [*route.errors, BadRequest, SkerryError, TooManyRequests]
     if route.access.scope is not Scope.PUBLIC:
         errors += [Unauthorized, Forbidden, NoQuorum]  # a new token is looked up with a read barrier

@@ -66,7 +66,7 @@ class Tenants:
         self._now_ns = now_ns
         self._percent = time_percent
         self._accounts: dict[tuple[str, ...], _Account] = {}
-        """By namespaces, for at most `ACCOUNTS_MAX` tenants: those with the most recent requests."""
+        """By namespaces, for the `ACCOUNTS_MAX` tenants with the most recent requests."""
         self._writers: dict[tuple[str, ...], _Account] = {}
         """The accounts with current or recent writes."""
         self._slots = Counter[tuple[str, tuple[str, ...]]]()

@@ -76,7 +76,7 @@ def join_token(ca_pem: str, secret: str) -> str:
 
 
 def certificate_hosts(config: Config) -> tuple[str, ...]:
-    """Return the names that a replica's certificate needs: `security.hosts` and those of its own addresses."""
+    """Return the names that a replica's certificate needs: `security.hosts` and the names of its addresses."""
     replica = config.replica
     addresses = (replica.listen_api, replica.listen_links, replica.peers.get(replica.id, ""))
     hosts = (*config.security.hosts, *(address.rpartition(":")[0].strip("[]") for address in addresses))

@@ -2,7 +2,7 @@
 
 A full collection scans every tracked object, and each agent session has over 100. So objects that survive a
 collection are frozen in batches (`gc.freeze`), and later collections skip them. Reference counting still frees frozen
-objects. Only those that end up in an unreachable cycle stay, so code must not leave cycles behind when a connection
+objects. Only objects that end up in an unreachable cycle stay, so code must not leave cycles behind when a connection
 ends. As a safety net, everything is scanned once the heap has grown far beyond its expected size.
 
 The number of unfrozen objects is judged by the CPU time that scanning them takes. Python can only count them by listing

@@ -49,7 +49,7 @@ def configure(*, level: str = "info", form: str = "console", node: str = "", str
     if form == "json":
         processors += [structlog.processors.format_exc_info, structlog.processors.JSONRenderer()]
     else:
-        # Plain tracebacks: the pretty ones print local variables, and those can hold secrets.
+        # Plain tracebacks: the pretty ones print local variables, which can hold secrets.
         renderer = structlog.dev.ConsoleRenderer(
             colors=target.isatty(), exception_formatter=structlog.dev.plain_traceback
         )

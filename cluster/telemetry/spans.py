@@ -17,7 +17,7 @@ Starter = Callable[[str, str, Attributes | None, int | None, bool], "Span"]
 
 
 class Span:
-    """A span that is not recorded, and the interface of those that are. As a context manager, it ends on exit."""
+    """A span that is not recorded, and the interface of recorded spans. As a context manager, it ends on exit."""
 
     traceparent = ""
     """The context to hand to another process, or "" if the span is not recorded."""

@@ -20,7 +20,7 @@ HOPS_MAX = 8
 HOP_COST_MS = 10
 """Added for each link of a route, so that a detour must save at least this much of the round trip."""
 CHANGE_MS_MIN, CHANGE_SHARE_MIN = 5, 0.25
-"""A measurement replaces the reported delay only if it differs by more than both of these."""
+"""A measurement replaces the reported delay only if it differs by more than both thresholds."""
 _NO_LINK_MS = 1 << 40
 
 Path = tuple[str, ...]
@@ -34,7 +34,7 @@ Graph = dict[str, dict[str, int]]
 def compute_routes(topology: Topology, source: str, delays: Delays) -> dict[str, Path]:
     """Return the cheapest path of at most `HOPS_MAX` links from `source` to each replica that it can reach.
 
-    ``star`` uses only the links of `source`, and ``ring`` only those between neighbours in `ring_order`. ``mesh`` may
+    ``star`` uses only the links of `source`, and ``ring`` only links between neighbours in `ring_order`. ``mesh`` may
     use any link. Its routes form a minimum spanning tree plus each further link that is cheaper than a detour.
     """
     graph = working_links(source, delays)

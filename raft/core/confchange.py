@@ -168,7 +168,7 @@ def remove(configuration: Configuration, replica: str) -> Configuration:
 
 
 def _retired(before: Configuration, voters: dict[str, str], learners: dict[str, str]) -> tuple[str, ...]:
-    """Return the stores retired so far, plus those that the next configuration drops."""
+    """Return the stores retired so far, plus the stores that the next configuration drops."""
     kept = [*voters.values(), *learners.values()]
     dropped = [store for store in members(before).values() if store not in kept]
     return (*before.retired, *dropped)[-RETIRED_MAX:]

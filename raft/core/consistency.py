@@ -88,7 +88,7 @@ class ConsistencyChecker:
         """Resend the latest digest to peers whose digest is missing.
 
         While there is no majority, also compare at the current applied index. Writes are halted, so every replica
-        reaches it, including those that skipped the earlier index by restarting or installing a snapshot.
+        reaches it, including replicas that skipped the earlier index by restarting or installing a snapshot.
         """
         state, (index, digest) = self._state, self.newest
         self.retry_deadline_ns = NEVER_NS

@@ -51,7 +51,7 @@ class Elections:
             return
         if state.disk_is_hung():
             return  # it could not persist a new term or vote, and would only disrupt the election
-        # On a slow network the requests of several rounds are in flight at once. They must agree on who has priority.
+        # On a slow network the requests of several rounds are in flight at once. They must agree on the priorities.
         tiebreak = state.rng.below(TIEBREAK_RANGE)
         if state.leader is None and state.config.is_adaptive:
             tiebreak = self._ballot.tiebreak or tiebreak

@@ -46,7 +46,7 @@ class Send(Struct, frozen=True, gc=False):
 
 
 class Apply(Struct, frozen=True, gc=False):
-    """These entries are committed: apply them in order, once."""
+    """Apply committed entries, in order and exactly once."""
 
     entries: tuple[Entry, ...]
 

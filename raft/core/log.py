@@ -215,7 +215,7 @@ class _Write:
 class Unstable:
     """Track writes in flight, and so which entries and hard state have reached the local disk.
 
-    Invariant: `index` never covers an entry whose bytes on disk may differ from those in memory. Overwriting a suffix
+    Invariant: `index` never covers an entry whose bytes on disk and in memory may differ. Overwriting a suffix
     removes it from every write in flight. A late completion therefore cannot mark it durable, even if a later write
     brings back the same term and index (the ABA race: 5@2, then 5@3, then 5@2 again).
 

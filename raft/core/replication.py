@@ -120,7 +120,7 @@ class Replication:
     # -- proposals -----------------------------------------------------------------------------
 
     def propose(self, proposals: tuple[Proposal, ...], rejection_code: str = "") -> None:
-        """Append and replicate a batch of commands, rejecting those that exceed the size limits.
+        """Append and replicate a batch of commands, rejecting commands that exceed the size limits.
 
         If `rejection_code` is set, the whole batch is rejected with that code.
         """

@@ -48,7 +48,7 @@ class Replay:
         hard_state, entries: The values after the last intact frame.
         first: Index of the first of `entries`; 0 if leading segments are missing and no entry was read yet.
         base: The snapshot position after which the log was restarted, if any.
-        sequence, checksum: Those of the last intact frame; 0 before the first.
+        sequence, checksum: The values in the last intact frame; 0 before the first.
         live: The segment in which writing continues.
         spares: The empty segments after `live`, in order.
         numbers: Numbers of the segments that form the log.

@@ -33,7 +33,7 @@ class Salvage:
 
     Args:
         disk: Holds the corrupt store's files. `close` closes it.
-        damage: What is wrong with them.
+        damage: What is wrong with the store's files.
 
     Attributes:
         recovered, snapshots, diverged: As in `LogStore`.

@@ -114,7 +114,7 @@ def verdicts(view: ClusterView, request: PlacementRequest, used: ByResource) -> 
 
 
 def node_masks(view: ClusterView, request: PlacementRequest, used: ByResource) -> list[Mask]:
-    """Return one mask for each filter before `WORKLOAD_FILTERS`. The arguments are those of `verdicts`."""
+    """Return one mask for each filter before `WORKLOAD_FILTERS`. It takes the same arguments as `verdicts`."""
     passes: list[Mask] = [view.ready, view.present, *static_masks(view, request)]
     for name in filter_names(request)[len(passes) : _RESOURCES_END + len(request.extended)]:
         _, free = available_amounts(view, used, name)

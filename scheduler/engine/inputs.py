@@ -126,10 +126,10 @@ class PlacementRequest(Struct, frozen=True):
     gpu_thousandths: int = 0
     """Whole GPUs, or a share of one."""
     extended: Mapping[str, int] = {}
-    """Extended resources. Those that the view knows are in `need` too."""
+    """Extended resources. Resources that the view knows are in `need` too."""
     pool: str = ALL_POOLS
     profile: str = ""
-    """The job's own profile. Empty means that of its namespace or the cluster."""
+    """The job's own profile. Empty means the profile of its namespace or the cluster."""
     image: str = ""
     """The full name of its image, if it has one."""
     volumes: VolumeRule | None = None

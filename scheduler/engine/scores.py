@@ -21,7 +21,7 @@ UNIT: Final = 1 << 16
 AMOUNT_MAX: Final = resources.PRODUCT_MAX // UNIT
 """Larger nodes are scored as if they had this size."""
 FREE_WEIGHT: Final = 40
-"""The weight of free CPU, and that of free memory."""
+"""The weights of free CPU and of free memory."""
 JOB_SPREAD_WEIGHT: Final = 80
 NO_FIT: Final = -(1 << 29)
 """The total of an infeasible node. The sum of two still fits in 32 bits."""

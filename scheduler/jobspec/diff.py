@@ -112,7 +112,7 @@ def _diff(path: str, before: Any, after: Any, shown_before: Any, shown_after: An
 
 
 def _diff_pins(before: Pins, after: Pins) -> Iterator[FieldChange]:
-    """Compare what both revisions have pinned. A reference that only one of them has is a change of another field."""
+    """Compare the pins of two revisions. A reference that only one revision has is a change of another field."""
     old, new = _pinned(before), _pinned(after)
     for field, (identity, shown) in new.items():
         if field in old and old[field][0] != identity:

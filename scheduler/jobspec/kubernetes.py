@@ -100,7 +100,7 @@ def convert(documents: Iterable[Json]) -> Bundle:
         more = [f"and {len(refusals) - REFUSALS_SHOWN} more"] if len(refusals) > REFUSALS_SHOWN else []
         raise JobFileError(
             "\n  ".join(["Skerry cannot run this manifest as written:", *refusals[:REFUSALS_SHOWN], *more]),
-            hint="correct these fields, or remove those that make no difference to you; see docs/guides/kubernetes.md",
+            hint="correct these fields, or remove the fields that you do not need; see docs/guides/kubernetes.md",
             field="",
             refused=refusals[:REFUSALS_SHOWN],
         )

@@ -1,4 +1,4 @@
-"""Read the fields of a Kubernetes manifest, and classify those that `kubernetes` does not translate."""
+"""Read the fields of a Kubernetes manifest, and classify the fields that `kubernetes` does not translate."""
 
 from __future__ import annotations
 
@@ -118,7 +118,7 @@ class Fields:
         return value if isinstance(value, kind) else default
 
     def take(self, *keys: str) -> Json:
-        """Return those of `keys` that are set, unchanged. Job validation checks their contents."""
+        """Return the `keys` that are set, unchanged. Job validation checks their contents."""
         return {key: value for key in keys if (value := self.get(key, object, None)) is not None}
 
     def child(self, key: str) -> Fields:

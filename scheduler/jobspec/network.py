@@ -48,7 +48,7 @@ def resolve_network_rules(spec: JobSpec) -> tuple[NetworkRules | None, NetworkRu
 
 
 def resolve_network_policy(spec: NetworkPolicySpec) -> NetworkPolicySpec:
-    """Return the policy with its rules resolved like those of a job. Raises NetworkPolicyInvalid."""
+    """Return the policy with its rules resolved like a job's rules. Raises NetworkPolicyInvalid."""
     try:
         for position, requirement in enumerate(spec.selector.match_expressions):
             check_requirement(f"selector.matchExpressions[{position}]", requirement, of_nodes=False)

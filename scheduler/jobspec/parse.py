@@ -263,7 +263,7 @@ DEPTH_MAX: Final = 32
 _INTEGER_BITS_MAX: Final = 1024
 """Far above the limit of any field. Python refuses to format much larger integers, even for an error message."""
 _PLAIN: Final = ("null", "bool", "int", "float", "str", "seq")
-"""The YAML types accepted besides mappings: those that TOML and JSON also have."""
+"""The YAML types accepted besides mappings: the types that TOML and JSON also have."""
 _NOMAD_HCL: Final = re.compile(r'^job[ \t]+"[^"\n]*"[ \t]*\{', re.M)
 
 

@@ -438,7 +438,7 @@ def _group_extended(requests: Mapping[str, Any]) -> dict[str, Any]:
         if type(amount) is not int or not 1 <= amount <= UNITS_MAX:
             raise JobFileError(
                 f"{field}: {str(amount)[:_QUOTED_MAX]!r} is not a whole number from 1 to {UNITS_MAX}",
-                hint="extended resources are requested in whole units; omit those you do not need",
+                hint="extended resources are requested in whole units; omit the resources you do not need",
                 field=field,
             )
         extended[name] = amount

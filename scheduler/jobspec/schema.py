@@ -289,7 +289,7 @@ class JobSpec(Task, frozen=True, forbid_unknown_fields=True, kw_only=True, omit_
     placement: SitePreferences | None = None
     """Prefer nearer, cheaper or cleaner nodes, or wait for a cleaner hour."""
     scheduler_name: Name | None = field(default=None, name="schedulerName")
-    """The scheduling profile, such as `binpack`. Default: that of the namespace or the cluster."""
+    """The scheduling profile, such as `binpack`. Default: the namespace's profile, or else the cluster's."""
 
     @property
     def count(self) -> int:

@@ -282,7 +282,7 @@ class LeaseTable:
 class FlapDetector:
     """Detect nodes that are lost repeatedly, within the leadership term that began at `elected_ns`.
 
-    A returning node is empty, so it would attract new allocations and then lose those too. The flapping taint makes it
+    A returning node is empty, so it would attract new allocations and then lose them too. The flapping taint makes it
     the last choice instead. A new leader keeps existing taints and restarts their timers.
     """
 
@@ -296,5 +296,5 @@ class FlapDetector:
         return len(times) == FLAP_LOSSES and now_ns - times[0] < FLAP_WINDOW_NS
 
     def recovered(self, nodes: Iterable[str], now_ns: int) -> list[str]:
-        """Return those of `nodes` that no longer flap."""
+        """Return the `nodes` that no longer flap."""
         return [node for node in nodes if now_ns - self._lost_ns.get(node, [self._elected_ns])[-1] >= FLAP_WINDOW_NS]

@@ -147,9 +147,9 @@ class Assignment(Struct, frozen=True, gc=False, array_like=True):
     gpus: tuple[int, ...] = ()
     """The GPU devices assigned to it, exclusively or shared."""
     requests: Capacity = NO_CAPACITY
-    """Its resource requests, which determine its share under contention."""
+    """The attempt's resource requests, which determine its share under contention."""
     ports: tuple[PortMapping, ...] = ()
-    """Its ports, with the dynamic host ports filled in."""
+    """The attempt's ports, with the dynamic host ports filled in."""
     labels: tuple[tuple[str, str], ...] = ()
     """The labels from its job file, which network policies select."""
     traceparent: str = ""
@@ -161,13 +161,13 @@ class Assignment(Struct, frozen=True, gc=False, array_like=True):
     cpus: tuple[int, ...] = ()
     """The IDs of its exclusive CPUs."""
     priority: int = 0
-    """Its job's priority, which protects it from the OOM killer."""
+    """The job's priority, which protects the attempt from the OOM killer."""
     min_ready_ms: int = 0
-    """Its job's ``minReadySeconds``. Until it has been ready for this long, its usage counts as start-up work."""
+    """The job's ``minReadySeconds``. Until the attempt has been ready for this long, its usage counts as start-up."""
     volumes: tuple[AssignedVolume, ...] = ()
-    """Its local volumes. The assignment is sent again whenever these change."""
+    """The attempt's local volumes. The assignment is sent again whenever they change."""
     images: tuple[tuple[str, str], ...] = ()
-    """Its revision's `Pins.images`. For an empty digest, the agent must send a `DigestRequest` before it starts."""
+    """The revision's `Pins.images`. For an empty digest, the agent must send a `DigestRequest` before it starts."""
     is_update: bool = False
     """Whether its revision replaces an earlier one. A tag is then resolved by the registry, and not by the cache."""
 

@@ -161,7 +161,7 @@ class Endpoint(Struct, frozen=True, gc=False):
     allocation: str
     epoch: int
     address: str
-    """Its own address, or its node's on the host network. It is "" until the node has reported it."""
+    """The attempt's own address, or the node's on the host network. It is "" until the node has reported it."""
     node: str
     node_address: str
     ports: tuple[PortMapping, ...]
@@ -183,7 +183,7 @@ class Endpoint(Struct, frozen=True, gc=False):
 
     @property
     def hostname(self) -> str:
-        """Its DNS label under each service that selects it, such as ``redis-0``."""
+        """The endpoint's DNS label under each service that selects it, such as ``redis-0``."""
         return self.allocation.partition("/")[2].replace(".", "-")
 
 

@@ -258,7 +258,7 @@ class AllocationStatus(Struct, frozen=True, gc=False, array_like=True):
     probe_failure: str = ""
     """The last failure of one of its probes."""
     address: Ipv4Address = ""
-    """Its address in the node's subnet, if it has one."""
+    """The attempt's address in the node's subnet, if it has one."""
 
 
 class ReportStatus(Struct, frozen=True, gc=False, array_like=True, tag=5):
@@ -467,7 +467,7 @@ class PutObject(Struct, frozen=True, gc=False, array_like=True, tag=85):
     name: ObjectName
     keys: Annotated[tuple[DataKey, ...], Meta(max_length=KEYS_MAX)]
     payload: bytes
-    """The values, as `scheduler.encryption` encodes them. Those of a secret are already encrypted."""
+    """The values, as `scheduler.encryption` encodes them. A secret's values are already encrypted."""
     previous_index: Serial
     """Compare-and-set on the log index of the object's last change. 0 requires a new object."""
     time_ms: TimeMs
@@ -484,7 +484,7 @@ class RemoveObject(Struct, frozen=True, gc=False, array_like=True, tag=86):
 
 
 class ReencryptSecret(Struct, frozen=True, gc=False, array_like=True, tag=87):
-    """Replace the ciphertext of one version of a secret with that of the same values under another key."""
+    """Replace the ciphertext of one version of a secret with a ciphertext of the same values under another key."""
 
     namespace: Name
     name: ObjectName
@@ -664,7 +664,7 @@ class SetSite(Struct, frozen=True, array_like=True, tag=190):
     name: Name
     latency_ms: Latencies | None
     carbon: CarbonSeries | None
-    """Measurements to add. Those after `time_ms` are dropped."""
+    """Measurements to add. Measurements after `time_ms` are dropped."""
     forecast: CarbonSeries | None
     time_ms: TimeMs
 
@@ -680,7 +680,7 @@ NodeNames = Annotated[tuple[Annotated[str, Meta(max_length=253)], ...], Meta(min
 
 
 class SetNodeFacts(Struct, frozen=True, gc=False, array_like=True, tag=192):
-    """Set the site, price or power curve of nodes. Those that are None are kept, or with `clear` removed."""
+    """Set the site, price or power curve of nodes. Fields that are None are kept, or with `clear` removed."""
 
     nodes: NodeNames
     facts: NodeFacts
@@ -1021,7 +1021,7 @@ def _check_version(version: int) -> None:
 
 
 def namespace_of(command: Command) -> str:
-    """Return the namespace that a command is about, or "" if it has none. For several jobs, that of the first."""
+    """Return the namespace that a command is about, or "" if it has none. For several jobs, the first job's."""
     match command:
         case SubmitJob():
             return command.job.workload.namespace

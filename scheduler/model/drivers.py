@@ -53,11 +53,11 @@ class DriverInfo(Struct, frozen=True):
 
     isolation: Isolation
     security: float
-    """Its score for ``auto``, from 0 to 1. It is a judgement of the attack surface, not a measurement."""
+    """The driver's score for ``auto``, from 0 to 1: a judgement of the attack surface, not a measurement."""
     refuses: tuple[str, ...]
     """The keys of `FEATURES` that it does not support."""
     live_migration: str = "no"
-    """Its live migration method, for the matrix."""
+    """The driver's live migration method, for the matrix."""
     address: str = "on its own interface"
     """How a workload on the bridge network has its address, for the matrix."""
 

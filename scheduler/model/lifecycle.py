@@ -179,7 +179,7 @@ def job_state(
         replicas: Desired allocations.
         live: Attempts that hold capacity, including surplus ones.
         running: Desired allocations that are running.
-        waiting: Pending allocations, including those in backoff.
+        waiting: Pending allocations, including allocations in backoff.
         complete: Allocations that succeeded and will not restart.
         broken: Allocations that failed or were lost, and will not restart.
         unknown: Allocations on lost nodes, which may still be running.

@@ -3,8 +3,8 @@
 Whatever a token for one namespace can store is in `LIMITS`. The tables charge their rows to it through
 `scheduler.state.tables.usage`. Shares are not reservations: their sum may exceed the cluster's limit.
 
-Bytes are those of the MessagePack encoding, because all replicas must agree on them. A decoded job, service or route
-can take 25 times as much memory, which is why their shares are much smaller than that of config maps.
+Bytes are counted in the MessagePack encoding, because all replicas must agree on them. A decoded job, service or route
+can take 25 times as much memory, which is why their shares are much smaller than the share of config maps.
 
 These values decide which commands apply accepts. All replicas must therefore have the same ones.
 """
@@ -100,7 +100,7 @@ LIMITS: Final = {limit.name: limit for limit in (
     Limit("object-bytes", "bytes", 128 * MIB, 16 * MIB,
           "The keys and values of secrets and config maps.", _REMOVE_OBJECTS),
     Limit("old-object-bytes", "bytes", 64 * MIB, 8 * MIB,
-          "Replaced versions of secrets and config maps that revisions pin. Those that no job runs with make room.",
+          "Replaced versions of secrets and config maps that revisions pin. Unused versions are dropped to make room.",
           "restart or stop the jobs that still run with old values"),
     Limit("volumes", "count", 100_000, 2_000,
           "Local volumes.", "remove volumes with `skerry volume rm`"),

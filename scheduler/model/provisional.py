@@ -60,7 +60,7 @@ class ProvisionalAttempt(Struct, frozen=True, gc=False, array_like=True):
     started_ms: Count = 0
     ready_ms: Count = 0
     host_ports: tuple[PortNumber, ...] = ()
-    """Its dynamic host ports."""
+    """The attempt's dynamic host ports."""
     wanted: bool = True
     """False if the fork has stopped or outdated it."""
     exit: Exit | None = None

@@ -1,4 +1,4 @@
-"""Hide the values that may hold secrets, such as those of environment variables.
+"""Hide the values that may hold secrets, such as the values of environment variables.
 
 A string type is marked where it is declared: ``Annotated[str, SENSITIVE]``. `redacted` follows the types, so it finds
 the marks at any depth and in every struct that reuses a marked type. A test fails for any free-text field of a job or
@@ -54,7 +54,7 @@ def _struct_redactor(kind: type[Struct]) -> _Redact | None:
 def _redactor(info: inspect.Type) -> _Redact | None:
     """Return the function that redacts values of a type, or None if they have nothing to hide.
 
-    The function leaves values of other types alone, so that those of a union's members can be applied in turn.
+    The function leaves values of other types alone, so that the functions of a union's members can be applied in turn.
     """
     match info:
         case inspect.Metadata(extra={"redact": hide}):

@@ -238,7 +238,7 @@ class RouteSpec(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     rate_limits: Annotated[tuple[RateLimit, ...], Meta(max_length=8)] = ()
     """Limits that a request must all pass."""
     priority: Priority = "normal"
-    """An overloaded gateway rejects requests of `low` routes first, and those of `high` routes last."""
+    """An overloaded gateway rejects requests of `low` routes first, and requests of `high` routes last."""
     queue: Queue = Queue()
     """Holds requests while no backend has a ready endpoint."""
     body_bytes_max: Annotated[int, Meta(ge=0, le=1 << 50)] = 1 << 30

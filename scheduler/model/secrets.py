@@ -100,7 +100,7 @@ def unmet(namespace: str, needs: list[Need], keys: Collection[str] | None) -> st
 
 
 def expansion_order(env: Mapping[str, str | EnvSource]) -> list[str]:
-    """Order variables so that each follows those that it refers to as ``$(NAME)``. Self-references do not count.
+    """Order variables so that each follows any that it refers to as ``$(NAME)``. Self-references do not count.
 
     Raises:
         graphlib.CycleError: Variables refer to each other.

@@ -67,7 +67,7 @@ class Reference(_Fields, frozen=True):
     """A secret or config map in the job's namespace."""
 
     name: ObjectName
-    """Its name."""
+    """The name of the secret or config map."""
     optional: bool = False
     """Start the workload even if it does not exist."""
 
@@ -120,7 +120,7 @@ class Capabilities(_Fields, frozen=True):
     drop: Annotated[tuple[Annotated[str, Meta(max_length=32)], ...], Meta(max_length=64)] = ()
     """Capabilities to remove from the default set, such as `NET_RAW` or `ALL`."""
     add: Annotated[tuple[Annotated[str, Meta(max_length=32)], ...], Meta(max_length=64)] = ()
-    """Capabilities to keep despite `drop`. Only those of the default set are allowed."""
+    """Capabilities to keep despite `drop`. Only capabilities in the default set are allowed."""
 
 
 class SecurityContext(_Fields, frozen=True):
@@ -396,7 +396,7 @@ class Task(Container, frozen=True, kw_only=True, omit_defaults=True):
     runtime_class_name: Literal["process", "oci", "gvisor", "wasm", "microvm", "auto"] | None = field(
         default=None, name="runtimeClassName"
     )
-    """The driver that runs the job's containers. Default: `oci` for those with an image, otherwise `process`."""
+    """The driver that runs the job's containers. Default: `oci` for containers with an image, otherwise `process`."""
     security_weight: Annotated[float, Meta(ge=0, le=1)] | None = None
     """With `runtimeClassName: auto`, the weight of security against performance, from 0 to 1. Default: 0.5."""
     termination_grace_period_seconds: Seconds = field(default=5, name="terminationGracePeriodSeconds")

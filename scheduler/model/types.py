@@ -507,11 +507,11 @@ class ResolvedJob(Struct, frozen=True, gc=False, array_like=True):
     pool: str = DEFAULT_POOL
     """The node pool, or `ALL_POOLS`."""
     profile: str = ""
-    """The scheduling profile. Empty selects that of the namespace or the cluster."""
+    """The scheduling profile. Empty selects the profile of the namespace or the cluster."""
     available_min: Annotated[int, Meta(ge=0, le=REPLICAS_MAX)] = 0
     """The disruption budget: how many allocations preemption and drains must leave available."""
     ingress: NetworkRules | None = None
-    """Who may connect, with every namespace filled in. None means everyone."""
+    """The allowed sources of connections, with every namespace filled in. None allows all."""
     proportions: Proportions = Proportions()
     """What `rollout.scaled` computes `update` and `available_min` from."""
     depends_on: Annotated[tuple[str, ...], Meta(max_length=DEPENDENCIES_MAX)] = ()
@@ -534,7 +534,7 @@ class ResolvedJob(Struct, frozen=True, gc=False, array_like=True):
 
     @property
     def full_kind(self) -> str:
-        """Its kind, such as ``periodic batch job``. A job that is in use cannot be replaced by one of another."""
+        """The job's kind, such as ``periodic batch job``. A job that is in use cannot change its kind."""
         kind = f"{'periodic ' * (self.cron != NO_CRON)}{self.workload.kind} job"
         return f"{self.kubernetes_kind} ({kind})" if self.kubernetes_kind else kind
 

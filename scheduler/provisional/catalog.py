@@ -32,7 +32,7 @@ class ForkFeed(CatalogFeed):
         self._base = Catalog()
         """The committed catalog when the fork was made or loaded."""
         self._seen: dict[tuple[str, int], Endpoint] = {}
-        """The endpoints that a receiver may have from elsewhere: those of the base, and those of the loaded fork."""
+        """The endpoints that a receiver may have from elsewhere: from the base, or from the loaded fork."""
         self._overlay = (0, CatalogUpdate(0, 0))
 
     def advance(self, entries: int) -> bool:

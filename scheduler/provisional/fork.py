@@ -206,7 +206,7 @@ class Fork:
     def _add_edit(self, entry: Entry, job: JobRecord, action: Action, request_id: str, digest: bytes) -> Change:
         self.ledger.changed.setdefault(job.id, True)
         edits, vector = self.ledger.edits.setdefault(job.id, []), self.state.store.merges.vectors.get(job.id)
-        # An edit is later than those that the replica knows of, even if its clock is behind.
+        # An edit is later than the edits that the replica knows of, even if its clock is behind.
         hlc = max(entry.hlc, edits[-1].hlc + 1 if edits else 0, vector.winner.hlc + 1 if vector else 0)
         tokens = [entry.token]
         if not digest:  # an automatic rollback follows from all the edits before it

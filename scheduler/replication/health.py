@@ -287,7 +287,7 @@ class NodePresence:
     """Track which nodes have a session with any replica.
 
     This knowledge is local and never committed. A node without a session for `ABSENT_S` is absent: it gets no new
-    allocations, but those it has are left alone. Replicas exchange their session lists, so only one of each pair polls.
+    allocations, but keeps its current ones. Replicas exchange their session lists, so only one of each pair polls.
 
     Args:
         health: Queries the other replicas.

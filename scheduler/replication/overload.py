@@ -51,7 +51,7 @@ class SubmissionLimiter:
         """Hold a slot for one submission. Raises Overloaded, in which case the submission has no effect.
 
         Args:
-            namespaces: Those that the caller's token is limited to, if any.
+            namespaces: The namespaces that the caller's token is limited to, if any.
         """
         if why := self._overload(namespaces):
             self.rejected += 1

@@ -65,7 +65,7 @@ class Replicas:
     ) -> Rpc[RequestT, ResponseT]:
         """Serve `method` with `handler`, and return the means to call it on any replica.
 
-        The two types repeat those of `handler` for msgspec. They are `Any` here because a union is not a `type`.
+        The two types repeat the types of `handler` for msgspec. They are `Any` here because a union is not a `type`.
         """
         assert method not in self._rpcs, f"{method} has a handler already"
         if is_frequent:

@@ -1,4 +1,4 @@
-"""Who may use the link port, and the replica's side of enrolment and certificate renewal.
+"""Access control for the link port, and the replica's side of enrolment and certificate renewal.
 
 `LINK_ROUTES` lists the roles that may open each path. RPCs and Raft messages travel only on `LINK_PATH`, and every RPC
 also requires that its sender is a member.
@@ -111,7 +111,7 @@ class CertificateIssuer:
     """Signs certificates for machines that enrol or renew.
 
     Args:
-        members: Returns the IDs of the current replicas, without those that were added but have never connected.
+        members: Returns the IDs of the current replicas, without replicas that were added but have never connected.
         wall_ms: Returns Unix time in milliseconds.
     """
 

@@ -36,7 +36,7 @@ SWITCH_INTERVAL_S = 0.0005
 
 
 def load_profiles(log: Logger) -> Mapping[str, Profile]:
-    """Return the built-in scheduling profiles and those of installed plugins.
+    """Return the built-in scheduling profiles and the profiles of installed plugins.
 
     A package declares plugins under ``[project.entry-points."skerry.profiles"]``. One that fails to load is skipped.
     """

@@ -198,7 +198,7 @@ class SessionRegistry:
         return dict(islice(waiting, PROGRESS_ENTRIES_MAX))
 
     def _progress(self, session: AgentSession) -> list[tuple[str, str]]:
-        """Return a node's progress messages, except those about allocations that are not on it."""
+        """Return a node's progress messages, except messages about allocations that are not on it."""
         store = self._state.store
         slot = store.nodes.slot_of.get(session.node)
         own = set() if slot is None else set(map(store.allocation_of, store.nodes.rows[slot]))

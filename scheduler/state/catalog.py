@@ -71,7 +71,7 @@ class _Part:
 
     @cached_property
     def pages(self) -> list[CatalogUpdate]:
-        """Its pages, with lists that are already in MessagePack."""
+        """The pages of this part, with lists that are already in MessagePack."""
         pages = []
         for page in paginate(self._update, PAGE_BYTES_MAX):
             lists: dict[str, Any] = {name: Raw(msgspec.msgpack.encode(getattr(page, name))) for name in LISTS}
@@ -130,7 +130,7 @@ class CatalogFeed:
         self._store: StateStore | None = None
         self._deltas: deque[_Delta] = deque(maxlen=DELTAS_KEPT)
         self._changes: CatalogChanges | None = None
-        """Those after `sealed_version`. None while a new store's catalog is built, which no delta leads to."""
+        """The changes after `sealed_version`. None while a new store's catalog is built, which no delta leads to."""
         self._has_changed = False
         self._index = 0
         """The log index of `version`."""
@@ -166,7 +166,7 @@ class CatalogFeed:
         if not sealed or self.needs_full(cursor):
             self.refresh()
         if self.needs_full(cursor):
-            # another replica may have sent the same content with a higher index than that of our last change
+            # another replica may have sent the same content with a higher index than our last change
             deltas, since, index = self._whole(), 0, self._state.index
         elif deltas := self._after(cursor.version, sealed=sealed):
             since, index = cursor.index, deltas[-1].index
@@ -191,7 +191,7 @@ class CatalogFeed:
         return deltas
 
     def _whole(self) -> list[_Delta]:
-        """Return an earlier full catalog and the deltas since, as long as those are small in comparison."""
+        """Return an earlier full catalog and the deltas since, as long as the deltas are small in comparison."""
         if self._full is not None and self._reaches(self._full.version):
             later = self._after(self._full.version)
             if sum(each.size for each in later) <= self._full.size // 8:

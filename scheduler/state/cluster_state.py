@@ -62,7 +62,7 @@ _ATTEMPTS_ONLY: Final = (
 
 
 class ClusterState(ABC):
-    """The replicated state. `index` and `term` are those of the last applied entry.
+    """The replicated state. `index` and `term` identify the last applied entry.
 
     Args:
         profiles: The scoring profiles available on this replica. They do not affect `apply`.

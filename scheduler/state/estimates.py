@@ -1,4 +1,4 @@
-"""What attempts use, and when they are expected to free it according to the estimated run times of their jobs."""
+"""The resources that attempts use, and when the jobs' estimated run times say that they will be free."""
 
 from __future__ import annotations
 

@@ -40,7 +40,7 @@ def split_due(job: JobRecord, attempts: AttemptTable, ordinals: Int64s) -> tuple
     """Evaluate the common cases of `due_ms` for many allocations at once.
 
     Returns:
-        The ordinals that are due now, and those for which `due_ms` must be called. All others are never due.
+        The ordinals that are due now, and the ordinals for which `due_ms` must be called. All others are never due.
     """
     if _places_nothing(job):
         return ordinals[:0], ordinals[:0]

@@ -127,5 +127,5 @@ class FeatureState:
         return ""
 
     def explain_load_score(self, pool: str, score: int | None) -> str:
-        """Describe a node's entry in `ClusterView.load_scores`, if this feature computes those. Else return ""."""
+        """Describe a node's entry in `ClusterView.load_scores`, if this feature computes the scores. Else return ""."""
         return ""

@@ -239,7 +239,7 @@ class Column:
     def __init__(self) -> None:
         self._pages: list[Int64s] = []
         self._cells: list[memoryview] = []
-        """Memory views of the pages, three times faster for single rows. Those of frozen pages are read-only."""
+        """Memory views of the pages, three times faster for single rows. Views of frozen pages are read-only."""
         self._frozen: list[Page | None] = []
 
     def grow(self, rows: int) -> None:

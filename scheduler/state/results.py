@@ -260,7 +260,7 @@ _tagged = msgspec.msgpack.Decoder(tuple[str, msgspec.Raw])
 
 
 def encode_result(result: Any) -> bytes:
-    """Encode a `Result` for a caller on another replica, without its changes: each replica derives those itself."""
+    """Encode a `Result` for a caller on another replica, without its changes: each replica derives its own."""
     assert isinstance(result, Result), "only commands have results that are forwarded"
     return msgspec.msgpack.encode((type(result).__name__, result.for_caller()))
 

@@ -275,7 +275,7 @@ class FrozenState:
 
 
 def _page_objects(page: Page, written: dict[bytes, None]) -> Iterator[object]:
-    """Yield a page after those of its shared values whose digests are not in `written`, and add these."""
+    """Yield a page, preceded by each shared value whose digest is not yet in `written`. Add the digests."""
     batch, size = list[bytes](), 0
     for part in page.parts():
         if isinstance(part, SharedValue) and part.digest not in written:

@@ -180,7 +180,7 @@ class StateStore:
 
         An `adopted` attempt keeps its epoch and host ports, and does not wait for a predecessor that is stopping.
         With `behind`, the allocation's newest attempt stays the newest until `promote`.
-        `cpus` are the node's free CPUs without those that nominations need. The default is all free CPUs.
+        `cpus` are the node's free CPUs without the CPUs that nominations need. The default is all free CPUs.
         """
         attempts = self.attempts
         before = job.newest_row(ordinal)
@@ -247,7 +247,7 @@ class StateStore:
         return row
 
     def _choose_driver(self, job: JobRecord, slot: int, source: int) -> str:
-        """Return a new attempt's driver: if the node has it, that of the migrating row `source` or of the revision."""
+        """Return a new attempt's driver. Prefer the migrating row `source`'s or the revision's, if the node has it."""
         task = job.spec.workload.task
         if task.runtime_class_name != AUTO:
             return driver_of(task, task)

@@ -133,7 +133,7 @@ class UsageFeed:
         self._rpc = replicas.add_rpc("usage", Selection, Page, self._page, is_frequent=True)
 
     async def read_all(self, selection: Selection, on_page: Callable[[Page], None]) -> list[str]:
-        """Read from all replicas at once. Return those whose answer is missing or incomplete."""
+        """Read from all replicas at once. Return the replicas whose answer is missing or incomplete."""
         asked = (self._replicas.node, *self._replicas.others())
         complete = await asyncio.gather(*(self.read(replica, selection, on_page) for replica in asked))
         return [replica for replica, is_complete in zip(asked, complete, strict=True) if not is_complete]

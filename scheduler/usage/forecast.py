@@ -158,7 +158,7 @@ def forecast(
 
 
 def floor_of(load: _Series) -> float:
-    """Return what is added to a load before its logarithm is taken."""
+    """Return the offset that is added to a load before its logarithm is taken."""
     return _FLOOR * float(np.nanmean(load)) or 1.0
 
 

@@ -30,7 +30,7 @@ FORECAST_JOBS_MAX: Final = 64
 
 
 class Load(Struct, frozen=True, gc=False):
-    """An allocation's expected use. `variance` is that of the estimate `cpu_millicores`, not of single samples."""
+    """An allocation's expected use. `variance` describes the estimate `cpu_millicores`, not single samples."""
 
     cpu_millicores: float
     memory_bytes: int = 0
@@ -45,7 +45,7 @@ class NodeLoad(NamedTuple):
     variance: float
     memory_bytes: int
     allocations: int
-    """Without those of system jobs."""
+    """Excludes system jobs."""
 
 
 class Loads(Struct, frozen=True):
@@ -56,7 +56,7 @@ class Loads(Struct, frozen=True):
     allocations: Mapping[str, Load] = {}
     """The allocations with a recent sample that have been observed for half a window."""
     totals: Mapping[str, NodeLoad] = {}
-    """Sums by node that were computed ahead. Planning computes those that are missing."""
+    """Sums by node that were computed ahead. Planning computes the missing sums."""
 
 
 class _Average(Struct, gc=False):
@@ -163,7 +163,7 @@ class LoadTracker:
                 yield predictor, fit
 
     def fit(self, now_ms: int) -> None:
-        """Compute the forecasts that are due. An event loop should run those of `fits_due` in a thread instead."""
+        """Compute the forecasts that are due. An event loop should run the fits of `fits_due` in a thread instead."""
         for predictor, fit in self.fits_due(now_ms):
             predictor.forecast = fit()
 

@@ -52,7 +52,7 @@ class LoadMeter:
         self._sampled_s = {pool: at_s for pool, at_s in self._sampled_s.items() if pool in self._trackers}
 
     async def measure(self, watcher: object, pools: Sequence[str], interval_s: float) -> None:
-        """Watch these pools, and sample those without a recent sample. The caller returns every `interval_s`."""
+        """Watch these pools, and sample each pool without a recent sample. The caller returns every `interval_s`."""
         self.watch(watcher, pools)
         async with self._sampling:
             now_s = asyncio.get_running_loop().time()

@@ -343,7 +343,7 @@ def note_provisional(response: ProvisionalRead | JobDetail) -> None:
 def print_allocations(
     target: Target, attempts: Sequence[Attempt], hide: Collection[str] = (), provisional_epoch: int | None = None
 ) -> None:
-    """Print a table of the allocations' latest attempts. Those from `provisional_epoch` on are marked."""
+    """Print a table of the allocations' latest attempts. Attempts from `provisional_epoch` on are marked."""
     wide: tuple[str, ...] = ("attempt", "epoch", "pid")
     network = {"address": "address", "host ports": "ports"}
     columns = ("allocation", "node", "state", "ready", "restarts", "age", "driver", "last exit", *network, *wide)

@@ -395,7 +395,7 @@ def job() -> None:
 def list_jobs(target: Target, namespace: str, state: str | None) -> int:
     """List jobs.
 
-    READY counts ready allocations; for a batch job, it counts those that are done. RESTARTS counts the attempts that
+    READY counts ready allocations; for a batch job, it counts completed ones. RESTARTS counts the attempts that
     were replaced after they exited or were lost, since the job last changed.
 
     \b

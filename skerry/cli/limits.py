@@ -1,4 +1,4 @@
-"""``skerry job show --limits``: compare a job's limits with those in its processes' cgroups."""
+"""``skerry job show --limits``: compare a job's limits with the limits in its processes' cgroups."""
 
 from __future__ import annotations
 
@@ -79,7 +79,7 @@ def _quota_v2(file: Path) -> int | None:
 
 
 class CheckedLimits(KernelLimits, frozen=True):
-    """A process's cgroup limits, and whether they are those of its job."""
+    """A process's cgroup limits, and whether they match the job's limits."""
 
     equals_spec: bool
 
@@ -100,7 +100,7 @@ def check_limits(job: JobDetail) -> dict[str, CheckedLimits]:
 
 
 def print_limits(job: JobDetail, checked: Iterable[CheckedLimits]) -> None:
-    """Print the job's limits and those that `check_limits` found."""
+    """Print the job's limits and the cgroup limits that `check_limits` found."""
     names = job.limits.__struct_fields__
     rows = [["the job file", *(limit or "no limit" for limit in astuple(job.limits)), ""]]
     for kernel in checked:

@@ -188,7 +188,7 @@ def exec_command(
     """Run COMMAND in an allocation, or in the first ready allocation of a job.
 
     The command has the workload's files, network, user, environment and resource limits. It is killed when this client
-    exits. The exit code is that of the command, or 128 plus the number of the signal that killed it.
+    exits. The exit code is the command's, or 128 plus the number of the signal that killed it.
 
     \b
     Examples:
@@ -216,7 +216,7 @@ def exec_command(
 
 
 async def _print_output(session: ExecSession) -> int:
-    """Copy the command's output and return its exit code, or that of a signal which ends this process first."""
+    """Copy the command's output and return its exit code, or the code of a signal that ends this process first."""
     loop, task = asyncio.get_running_loop(), asyncio.current_task()
     assert task is not None, "a coroutine runs in a task"
     received: list[int] = []

@@ -81,7 +81,7 @@ def format_age(since_ms: int | None, now_ms: float | None = None) -> str | None:
 
 
 def print_table(columns: Sequence[str], rows: Sequence[Sequence[Any]], *, hide: Collection[str] = ()) -> None:
-    """Print aligned columns, except those named in `hide`. On a terminal, long cells wrap and are never cut off."""
+    """Print aligned columns, except the columns in `hide`. On a terminal, long cells wrap and are never cut off."""
     shown = [number for number, column in enumerate(columns) if column not in hide]
     header = [columns[number].upper() for number in shown]
     cells = [[_cell(row[number]) for number in shown] for row in rows]

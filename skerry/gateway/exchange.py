@@ -206,7 +206,7 @@ class Exchange:
             self._client_error = error
             self.upstream.close()
         except OSError:
-            return  # whoever reads the response gets the same error
+            return  # the task that reads the response gets the same error
 
     def _wait_for(self, *, client: bool) -> None:
         self._awaits_client = client

@@ -76,7 +76,7 @@ class _Module:
         self.size = 0
         self.digest = b""
         self.version: tuple[int, int] | None = None
-        """That of the config map, with its time."""
+        """The version and the time of the config map."""
         self.tried = asyncio.Event()
         self.loading: asyncio.Task[None] | None = None
 

@@ -16,7 +16,7 @@ OTHER_TENANTS: Final = "*"
 ADMITTED_PERCENT: Final[dict[Priority, int]] = {"low": 50, "normal": 90, "high": 100}
 """A request is admitted while less than this percentage of the gateway's capacity is in use."""
 OWN_SURCHARGE: Final = 0.25
-"""A route's own requests count this much extra against it, so one route fills at most 80% of what is left to it."""
+"""A route's own requests count this much extra against it, so one route fills at most 80% of its headroom."""
 NAMESPACE_SURCHARGE: Final = 0.2
 """The same for all routes of a namespace together. It is lower, so that one route leaves its siblings some room."""
 _ROUNDING: Final = 1e-9

@@ -205,7 +205,7 @@ def read_request(
 
 
 def with_headers(request: Incoming, headers: Headers) -> Incoming:
-    """Return a request in which `headers` replace those of the same names. An empty value only removes a header.
+    """Return a request in which `headers` replace the headers of the same names. An empty value only removes a header.
 
     Raises:
         ValueError: One of them belongs to the gateway, or the head gets too large.

@@ -64,7 +64,7 @@ class Proxy:
 
     Args:
         requests_max: The most requests in progress, including queued ones but not open WebSockets.
-        websockets_max: The most WebSockets. They are shed like requests, so that they leave connections for those.
+        websockets_max: The most WebSockets. They are shed like requests, to leave connections for ordinary requests.
         trusted: The networks of proxies whose forwarding headers are believed.
 
     Attributes:

@@ -84,7 +84,7 @@ Post = Callable[[str, str, Mail], None]
 
 
 class _LongestTimeout:
-    """Their timeouts are counted in ticks, by `Node.tick`; ours never comes first."""
+    """The peer implementation counts timeouts in ticks, by `Node.tick`. Our own timeout never expires first."""
 
     def below(self, bound: int) -> int:
         return bound - 1

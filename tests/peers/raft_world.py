@@ -270,7 +270,7 @@ class World:
 
 
 def _observed(configuration: Configuration) -> Configuration:
-    """Their learners stay learners until somebody promotes them, and who was removed is heard and may come back."""
+    """In the peer implementation, learners are not promoted automatically, and a removed replica may come back."""
     return replace(configuration, observers=tuple(sorted(configuration.learners)), retired=())
 
 

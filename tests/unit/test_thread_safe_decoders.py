@@ -23,7 +23,7 @@ IN_THREADS = sorted(
     )
 )
 CONVERT_KNOWN_TYPES = ("scheduler/state/sharing.py",)
-"""These convert only to row types, for which the replica's own store has made a decoder on the main thread."""
+"""Modules that convert only to row types, for which the replica's own store has made a decoder on the main thread."""
 
 
 @pytest.mark.parametrize("name", IN_THREADS)

@@ -51,7 +51,7 @@ class Limits:
     cpu_request_millicores: int = 0
     """Not a limit. It determines the cgroup's CPU share under contention."""
     cpus: tuple[int, ...] = ()
-    """Its exclusive CPUs. They replace the CPU limit, whose quota could only add throttling."""
+    """The workload's exclusive CPUs. They replace the CPU limit, whose quota could only add throttling."""
     io: tuple[int, ...] = ()
     """Empty, or the limits per disk and second: bytes read, bytes written, reads, writes."""
     denied_devices: tuple[str, ...] = ()

@@ -48,13 +48,13 @@ class SpawnConfig:
     """Start the main process but not the command, because the state arrives by migration. See `migration`."""
     own_network: bool = False
     veth: network.VethConfig | None = None
-    """Its connection to the bridge, or None for loopback only."""
+    """The workload's connection to the bridge, or None for loopback only."""
     memory_request_bytes: int = 0
-    """Its memory request, or 0 if it has none."""
+    """The workload's memory request, or 0 if it has none."""
     address_space_bytes: int = 0
     """RLIMIT_AS, used when no cgroup limits memory. 0 means unlimited."""
     address: str = ""
-    """Its IP address on the bridge, or ""."""
+    """The workload's IP address on the bridge, or ""."""
     uid_base: int = 0
     """The host UID of root in its user namespace, or 0 if it has none."""
     user: User = ROOT

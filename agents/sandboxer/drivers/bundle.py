@@ -51,7 +51,7 @@ def write(config: SpawnConfig, init_pid: int) -> None:
 def prepare(config: SpawnConfig, *, bind_all: bool = False, keep_sources: bool = False) -> list[tuple[str, str]]:
     """Mount the bundle's tmpfs and `ROOTFS`, and return the (source, target) mounts that the runtime must make.
 
-    With `bind_all`, those are all of the workload's mounts, and their mount points exist. With `keep_sources`, each
+    With `bind_all`, the result has every mount of the workload, and their mount points exist. With `keep_sources`, each
     is also mounted at its `source_path`. Raises OSError.
     """
     layers = _open_layers(config)

@@ -161,7 +161,7 @@ class Checkpointer:
             raise
 
     def _disconnect(self) -> None:
-        """Keep new connections away from the paused sandbox, and close those that it has."""
+        """Keep new connections away from the paused sandbox, and close its open connections."""
         if (veth := self._config.veth) is not None:
             with socket.socket(socket.AF_PACKET, socket.SOCK_DGRAM) as sock:
                 sock.bind((network.WORKLOAD_INTERFACE, 0))

@@ -46,7 +46,7 @@ class MigrationStep:
     directory: str
     """The workload's `SpawnConfig.directory`."""
     pid: int
-    """Its main process."""
+    """The workload's main process."""
     stream: int = -1
     """A blocking, connected Unix stream socket that carries data in one direction only. -1 for `RESUME`."""
 

@@ -65,7 +65,7 @@ class Instance:
         self.gate = -1
 
     def abort(self) -> None:
-        """Kill the processes. Those that were not handed over yet exit when their gate closes."""
+        """Kill the processes. Processes that were not handed over yet exit when their gate closes."""
         for pidfd in (self.pidfd, self.init_pidfd):
             if pidfd >= 0:
                 syscalls.LINUX.signal(pidfd, signal.SIGKILL)

@@ -61,7 +61,7 @@ def enter(
         data_dir: The agent's data directory. It is hidden if a system directory or a mount contains it.
         etc: The contents of generated files, by their name under ``/etc``.
         volumes: The workload's mounts.
-        devices: Further device nodes, such as those of its GPUs.
+        devices: Further device nodes, such as the nodes of the workload's GPUs.
 
     Raises:
         OSError: A mount failed. For one of `volumes`, the message names its target.

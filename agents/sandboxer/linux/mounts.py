@@ -27,7 +27,7 @@ def belongs_to_agent(real_path: str, data_dir: str) -> bool:
 
 
 def in_order(mounts: Iterable[Mount]) -> list[Mount]:
-    """Sort mounts so that each follows those that it is nested in. Of two with one target, the later is on top."""
+    """Sort mounts so that parents precede nested mounts. Of two mounts with one target, the later is on top."""
     return sorted(mounts, key=lambda mount: os.path.normpath(mount.target).count("/"))
 
 

@@ -50,7 +50,7 @@ class Interface:
 
 @dataclass(frozen=True, slots=True)
 class Route:
-    """One IPv4 route as the kernel lists it. `index` is that of its interface, or 0."""
+    """One IPv4 route as the kernel lists it. `index` is the interface index, or 0."""
 
     destination: IPv4Network
     index: int

@@ -166,7 +166,7 @@ class Bridge:
                         netlink.add_route(index, address)
 
     def remove_veths(self, used: set[str]) -> None:
-        """Remove this node's veth interfaces, except those named in `used`."""
+        """Remove this node's veth interfaces, except the interfaces named in `used`."""
         with contextlib.closing(Netlink()) as netlink:
             for item in netlink.interfaces():
                 if item.name.startswith(f"{self.name}-") and item.name not in used:

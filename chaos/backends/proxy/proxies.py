@@ -359,7 +359,7 @@ class Registry:
         return proxy
 
     async def populate(self, body: Any) -> list[Proxy]:
-        """Create or replace the listed proxies. If one fails, delete those that this call created.
+        """Create or replace the listed proxies. If one fails, delete the proxies that this call created.
 
         A proxy whose addresses are unchanged keeps its toxics and connections.
         """

@@ -486,7 +486,7 @@ class StateMachineSafety(Rule):
         self._applied: dict[int, tuple[str, Event]] = {}
 
     def on_apply(self, event: Event) -> None:
-        """Compare the applied prefix with those of other replicas."""
+        """Compare the applied prefix with the prefixes of other replicas."""
         self._compare(event)
 
     def on_disk(self, event: Event) -> None:

@@ -32,7 +32,7 @@ class ConfigurationAgreement(ConfigurationRule):
         """Each commit, with the configuration that its replica was using."""
 
     def on_commit(self, event: Event) -> None:
-        """Compare the replica's configuration with those of other replicas once it is committed."""
+        """Compare a committed configuration with the configurations of other replicas."""
         config, incarnation = self._configs.of(event), (event.n, event.inc)
         if incarnation in self._pending:
             self._installed.append((self._pending.pop(incarnation), config))

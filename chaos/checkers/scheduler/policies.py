@@ -163,7 +163,7 @@ class RunningAllocations:
             del job_allocations[allocation]
 
     def _stop(self, allocations: list[str]) -> list[str]:
-        """Mark the allocations as stopped and return those that were running."""
+        """Mark the allocations as stopped and return the allocations that were running."""
         self._stopped.update({name: self._placed.get(name, 0) for name in allocations})
         return [name for name in allocations if self.running.get(_job(name), {}).pop(name, None) is not None]
 
@@ -440,7 +440,7 @@ class TolerationSeconds(Rule):
 def gang_atomicity(trace: Trace) -> Finding:
     """Check that no committed plan leaves a gang partly placed.
 
-    A member that exited may be replaced alone. Members stopped by a requeue must return together, except those whose
+    A member that exited may be replaced alone. Members stopped by a requeue must return together, except members whose
     node was lost in the meantime.
     """
     verdict = Verdict("gang-atomicity")

@@ -22,7 +22,7 @@ class OneOwnerPerShard(Rule):
         self._owners: dict[tuple[int, str], Event] = {}
 
     def on_shard(self, event: Event) -> None:
-        """Compare the epoch's owners with those seen by other replicas."""
+        """Compare the epoch's owners with the owners seen by other replicas."""
         epoch = event.number("epoch")
         first = self._epochs.setdefault(epoch, event)
         self.verdict.checked += first is not event
@@ -54,7 +54,7 @@ class MinimalShardMovement(Rule):
         self._compared: set[int] = set()
 
     def on_shard(self, event: Event) -> None:
-        """Compare the probe keys' owners with those in the adjacent epochs."""
+        """Compare the probe keys' owners with their owners in the adjacent epochs."""
         epoch = event.number("epoch")
         self._epochs.setdefault(epoch, event)
         for later in (epoch, epoch + 1):

@@ -71,7 +71,7 @@ class Clients:
         return len(self.unknown)
 
     def job_files(self) -> dict[str, dict[str, Any]]:
-        """Return the last acknowledged job file of each job, omitting stopped jobs and those with unknown writes."""
+        """Return the last acknowledged job file of each job, omitting stopped jobs and jobs with unknown writes."""
         calls = {call.request: call for call in self._calls}
         last: dict[str, tuple[int, str]] = {}
         for request, (job, _, index) in self.acknowledged.items():

@@ -81,7 +81,7 @@ SCALED_PERCENT: Final = 25
 DEVICES: Final = (None, None, None, ("gpu", "0.5"), ("gpu", "1"), (FPGA, 1))
 """Device requests to draw from, in clusters that have devices."""
 DEFRAG_PERCENT: Final = 30
-"""Percentage of seeds with a defragmentation case, among those with GPUs on several nodes."""
+"""Percentage of seeds with a defragmentation case, among the seeds with GPUs on several nodes."""
 DEFRAG_MOVABLE_JOB: Final = "movable"
 DEFRAG_BLOCKED_JOB: Final = "cramped"
 TEAM_PERCENT: Final = 40
@@ -323,7 +323,7 @@ def _add_deadlines(rng: Random, calls: list[Call]) -> None:
 
 
 def _add_estimates(rng: Random, calls: list[Call]) -> None:
-    """Give some batch jobs an estimate, which may be too low, and most of those a deadline."""
+    """Give some batch jobs an estimate, which may be too low, and most of these jobs a deadline."""
     for call in calls:
         if call.job.get("kind") == "batch" and rng.randrange(100) < ESTIMATE_PERCENT:
             call.job["estimated_run_time"] = rng.choice(("1s", "4s"))

@@ -188,7 +188,7 @@ def _format_tasks(waiting: list[str]) -> str:
 
 
 class SimLoop(asyncio.BaseEventLoop):
-    """The event loop of one simulation. It skips the callbacks of dead processes and defers those of paused ones.
+    """The event loop of one simulation. Callbacks of dead processes are skipped, and of paused ones deferred.
 
     Args:
         policy: How to order ready callbacks.

@@ -73,7 +73,7 @@ class Pipe:
         self.route = route
         self.in_flight: deque[SimHandle] = deque()
         self.waiting: deque[tuple[int, Any]] = deque()
-        """Segments awaiting retransmission, and those queued behind them."""
+        """Segments awaiting retransmission, and the segments queued behind them."""
         self.last_ns = 0
         self._rto_ns = RTO_FIRST_NS
         self._retries = 0

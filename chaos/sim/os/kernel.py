@@ -252,7 +252,7 @@ class Workload:
     env: Mapping[str, str] = field(default_factory=dict)
     paused: bool = False
     counter: int = 0
-    """Its memory state: how often it has written to the external store."""
+    """The workload's memory state: how often it has written to the external store."""
 
 
 class Kernel:
@@ -402,7 +402,7 @@ class Kernel:
             self.timers.after(TICK_NS, lambda: self._reuse_pid(process.pid))
 
     def orphan(self, parent: object) -> None:
-        """Reparent the children of a dead process to init, and kill those that set `PR_SET_PDEATHSIG`."""
+        """Reparent the children of a dead process to init, and kill the children that set `PR_SET_PDEATHSIG`."""
         for process in self.children(parent):
             process.parent = None
             if not process.alive:

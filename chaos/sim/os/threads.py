@@ -51,7 +51,7 @@ class DiskLatency:
         return WAKE_NS[0] + int(self.random() * (WAKE_NS[1] - WAKE_NS[0]))
 
     def hang(self) -> None:
-        """Block all work items, including those in progress."""
+        """Block all work items, including items in progress."""
         self.hung = True
 
     def unhang(self) -> None:

@@ -63,7 +63,7 @@ class CpuPool(Struct, frozen=True, gc=False):
 
         The policy `none` fills the NUMA nodes in order. The others use as few as possible: they empty the NUMA node
         with most free CPUs until one can hold the rest, and then take the tightest fit. A request that fits in one NUMA
-        node prefers those in `near`.
+        node prefers the NUMA nodes in `near`.
         """
         left, rest = list(self.free), count
         while rest:

@@ -187,7 +187,7 @@ class WorkloadIndex:
         self._counters_by_job: dict[str, list[tuple[DomainCounter, int]]] = {}
         """Job -> (counter, weight) for each counter that its workloads count in."""
         self._active: dict[str, None] = {}
-        """The jobs that a new counter must look at: those with workloads of any kind, or in `_counters_by_job`."""
+        """The jobs that a new counter must look at: jobs with workloads of any kind, or in `_counters_by_job`."""
         self._counters_by_key: dict[Hashable, list[DomainCounter]] = {}
         """Index key -> the counters restricted to it. Unrestricted counters are under None."""
         self._assumed: ExtraWorkloads | None = None

@@ -109,7 +109,7 @@ def best_connected(gpus: Gpus, idle: Sequence[int], count: int, near: Collection
 
     The best set has most pairs joined by NVLink, then most that share a PCIe switch, then most that share a NUMA node.
     Ties go to the set with most GPUs in the NUMA nodes `near`, and then to the one that leaves the best connected rest.
-    If there are more than `_SETS_MAX` sets, only those that grow greedily from each GPU are compared.
+    If there are more than `_SETS_MAX` sets, only the sets that grow greedily from each GPU are compared.
     """
     weights = link_weights(gpus)[np.ix_(idle, idle)]
     if comb(len(idle), count) <= _SETS_MAX:

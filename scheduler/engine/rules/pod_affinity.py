@@ -172,7 +172,7 @@ def preference_score(new: IncomingWorkload, context: AffinityContext) -> Int64s:
 
 
 def _on_nodes(keys: Collection[str], topology: Topology) -> list[str]:
-    """Return the topology keys that some node has. Other jobs can invent any number, and those have no effect."""
+    """Return the topology keys that some node has. Other jobs can invent any number, which have no effect."""
     fewer, more = sorted((keys, topology.by_key), key=len)
     return [key for key in fewer if key in more]
 

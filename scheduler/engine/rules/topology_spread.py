@@ -1,6 +1,6 @@
 """Kubernetes' topology spread constraints: hard ones filter nodes, soft ones score them.
 
-The skew of a domain is its number of matching workloads, including the incoming one, minus that of the emptiest domain.
+The skew of a domain is its number of matching workloads, with the incoming one, minus the emptiest domain's number.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """The load histories of predictive jobs. Every replica keeps a copy, so that a new leader can forecast at once.
 
 Histories are measurements, which stay out of the Raft log. Instead, the leader asks each replica for the checksums of
-its copies, and exchanges those that differ in its next request. Merging takes the union of the steps, so order and
+its copies, and exchanges the copies that differ in its next request. Merging takes the union of the steps, so order and
 repetition do not matter.
 """
 

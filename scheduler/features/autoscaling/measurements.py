@@ -100,7 +100,7 @@ class Measurements:
         return _without("no report from gateway", [name for name in known if name not in self._reports])
 
     def usage(self, attempts: Iterable[Attempt]) -> tuple[float, float]:
-        """Return the total (cores, bytes) of those attempts that were measured."""
+        """Return the total (cores, bytes) of the attempts that were measured."""
         cores = memory_bytes = 0.0
         for samples in filter(None, map(self._samples.get, attempts)):
             cores += sum(each[1] for each in samples) / len(samples) / 1000

@@ -58,7 +58,7 @@ def add_gateway(store: StateStore, index: int, command: AddGateway) -> Result:
             index=index,
             code="too-many-gateways",
             message=f"the cluster knows {GATEWAYS_MAX} gateways already",
-            hint="remove those that are gone with `skerry service forget-gateway`",
+            hint="remove the gateways that are gone with `skerry service forget-gateway`",
         )
     gateways.put(GatewayRow(command.name, index))
     return Result(index=index, changes=(("gateway", {"do": "add", "index": index, "gateway": command.name}),))

@@ -1,4 +1,4 @@
-"""Decide which job with a deadline books which capacity. Nothing in this module changes the state.
+"""Decide which job with a deadline gets which capacity. Nothing in this module changes the state.
 
 Jobs are booked on a `Timeline` one after another, each at the earliest time that delays no job before it. The order is
 by priority and then earliest deadline first (EDF). Rebooking starts from an empty timeline and has three refinements:

@@ -67,7 +67,7 @@ class DeadlineHooks(DeadlineTable):
             after_ms = job.spec.deadline_after_ms
             self.set_deadline(job, move(deadline.at_ms - after_ms) + after_ms if after_ms else deadline.at_ms)
             if number in self.bookings and self.outcome(job) is None:
-                self.put_booking(job, Booking())  # the next forecast books the job again
+                self.put_booking(job, Booking())  # the next forecast makes a new booking
 
     def needs_refresh(self, now_ms: int) -> bool:
         """Return whether the bookings are outdated."""

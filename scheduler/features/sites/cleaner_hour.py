@@ -29,7 +29,7 @@ SITES_COMPARED_MAX: Final = 16
 TRIES_MAX: Final = 8
 """How many of the cleanest hours are checked for free capacity."""
 RECONSIDERED_MAX: Final = 32
-"""A new forecast makes this many delayed jobs choose again, those that are due first."""
+"""A new forecast makes this many delayed jobs choose again, earliest due first."""
 _FIND_SITES: Final = Cost(fixed=200)
 """Finding the sites that a job may use. An item is a node."""
 _AVERAGE_RUN: Final = Cost(fixed=10)

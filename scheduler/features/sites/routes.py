@@ -24,7 +24,7 @@ class SetSiteRequest(Struct, frozen=True, forbid_unknown_fields=True):
     latency_ms: Latencies | None = None
     """Replaces the round-trip times."""
     carbon: CarbonSeries | None = None
-    """Adds measurements. Only those of the last seven days are kept."""
+    """Adds measurements. Only the last seven days are kept."""
     forecast: CarbonSeries | None = None
     """Replaces the published forecast. An empty series removes it."""
 

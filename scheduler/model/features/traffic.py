@@ -25,7 +25,7 @@ class ServiceTraffic(Struct, frozen=True, kw_only=True, omit_defaults=True):
     service: Annotated[str, Meta(max_length=127)]
     """``namespace/name``."""
     requests: _Count = 0
-    """Requests that arrived, including those that were queued or shed, but not retries."""
+    """Requests that arrived, including queued and shed requests, but not retries."""
     errors: _Count = 0
     """Requests that ended with a 5xx status."""
     concurrency: Annotated[float, Meta(ge=0, le=1e9)] = 0.0

@@ -107,7 +107,7 @@ class Explanation(ProvisionalRead, frozen=True, kw_only=True):
     reason: str
     """A one-line summary."""
     counts: dict[str, int]
-    """The fields of `AllocationCounts`, the numbers of `nodes` and of those that `fit`, and the others by filter."""
+    """The fields of `AllocationCounts`, the numbers of `nodes` and of nodes that `fit`, and the others by filter."""
     nodes: list[NodeVerdict]
     """At most 100 nodes, preferably ones that do not fit."""
     nearest: NearestNode | None

@@ -183,11 +183,11 @@ class DisruptionStatus(Struct, frozen=True):
 class JobDetail(Task, frozen=True, kw_only=True, tag_field="v", tag=1):
     """A job with the first page of its allocations.
 
-    It has the fields of `JobSummary`, and those of the job's task except `env`. A read-only token gets sensitive values
+    It has the fields of `JobSummary` and of the job's task except `env`. A read-only token gets sensitive values
     as `(hidden)`.
     """
 
-    # A struct can inherit fields from only one class, so those of `JobSummary` and `ProvisionalRead` are repeated.
+    # A struct can inherit fields from only one class, so the fields of `JobSummary` and `ProvisionalRead` are repeated.
     job: str
     version: int
     kind: str
@@ -216,7 +216,7 @@ class JobDetail(Task, frozen=True, kw_only=True, tag_field="v", tag=1):
     placement: SitePreferences | None = None
     ports: list[JobPort]
     ingress: tuple[NetworkRule, ...] | None = None
-    """Who may connect. None means everyone."""
+    """The allowed sources of connections. None allows all."""
     egress: tuple[NetworkRule, ...] | None = None
     """What the job may connect to. None means everything."""
     subdomain: str | None = None

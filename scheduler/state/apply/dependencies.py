@@ -1,6 +1,6 @@
 """Hold back a job until the jobs in its `depends_on` are ready or complete.
 
-Dependencies gate only the start of a job that is new or was stopped. `JobStatus.awaited` lists those that it still
+Dependencies gate only the start of a job that is new or was stopped. `JobStatus.awaited` lists the jobs that it still
 waits for, and stays empty from then on. A completed batch job leaves the list at once, because it may be garbage
 collected before the others are ready.
 """

@@ -300,7 +300,7 @@ def advance(store: StateStore, job: JobRecord, index: int, time_ms: int) -> list
 
 
 def _set_surge(store: StateStore, job: JobRecord, surge: int, index: int) -> None:
-    """Queue additional surge allocations, or stop those beyond `surge`."""
+    """Queue additional surge allocations, or stop the allocations beyond `surge`."""
     before = job.wanted
     job.rollout = replace(job.rollout, surge=surge)
     job.put(job.spec)
@@ -493,7 +493,7 @@ def rollback_target(store: StateStore, job: JobRecord) -> Revision | None:
     """Return the newest stable revision that differs from the current one. After a restart, it need not differ.
 
     If no revision ever became stable, return the newest that is still ready: it has outlasted the stalled rollout.
-    Revisions of another kind of job are left out. So are those that could not run with the job's current replicas,
+    Revisions of another kind of job are left out. So are revisions that could not run with the job's current replicas,
     whose host ports are taken, whose isolation is too weak or that would exceed a limit.
     """
     revisions = [

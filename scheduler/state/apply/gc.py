@@ -27,7 +27,7 @@ def gc_due(store: StateStore, now_ms: int, kept_ms: int = FINISHED_KEPT_MS) -> C
 def collect(store: StateStore, index: int, command: Collect) -> CollectResult:
     """Garbage collect finished jobs with their attempts and request ids. Finished jobs hold no capacity.
 
-    The jobs disappear at once. Later commands free those of their rows that exceed the limit.
+    The jobs disappear at once. Later commands free the rows that exceed the limit.
     """
     jobs = _garbage(store, command)
     changes = remove_jobs(store, index, jobs)
@@ -48,7 +48,7 @@ def remove_jobs(store: StateStore, index: int, jobs: list[JobRecord]) -> list[Ch
 
 
 def _garbage(store: StateStore, command: Collect) -> list[JobRecord]:
-    """Return the jobs that the command collects: the expired ones, and then those beyond `keep_max`."""
+    """Return the jobs that the command collects: expired jobs, and then the jobs beyond `keep_max`."""
     since_ms = store.jobs.finished
     finished = [store.jobs.by_number[number] for number in since_ms]
     expired = list(takewhile(lambda job: since_ms[job.number] < command.finished_before_ms, finished))

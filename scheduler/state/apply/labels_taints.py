@@ -58,7 +58,7 @@ def evict(store: StateStore, slot: int, index: int) -> list[str]:
 
 
 def _stop(store: StateStore, slot: int, rows: list[int], index: int) -> list[str]:
-    """Stop attempts so that they are replaced. Return the allocation ids of those that were not stopping already."""
+    """Stop attempts so that they are replaced. Return the IDs of the allocations that were not stopping already."""
     entry = store.nodes.entries[slot]
     evicted = [store.allocation_of(row) for row in rows if not store.attempts.stop_index[row]]
     store.attempts.note_cause(rows, f"its node was tainted {', '.join(map(format_taint, _no_execute_taints(entry)))}")

@@ -36,7 +36,7 @@ def same_file(first: ResolvedJob, second: ResolvedJob) -> bool:
 def with_pins(store: StateStore, job: JobRecord | None, spec: ResolvedJob) -> ResolvedJob:
     """Return a submitted specification with its pins.
 
-    A rollback brings its own. A change that restarts nothing keeps those of the job. Any other takes current values.
+    A rollback has its own pins. A change that restarts nothing keeps the job's. Others pin the current values.
     """
     if spec.pins != NO_PINS:
         return spec

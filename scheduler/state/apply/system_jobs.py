@@ -37,7 +37,7 @@ def follow_changed_nodes(store: StateStore, index: int, *, attempts_only: bool) 
 
 
 def follow_nodes(store: StateStore, job: JobRecord, slots: Iterable[int], index: int) -> None:
-    """Give the job an allocation on those of these nodes that should have one, and stop it on the others."""
+    """Give the job an allocation on each given node that should have one, and stop it on the other given nodes."""
     nodes, terms, pins = store.nodes, job.spec.rules.node_terms, list(job.system_slots)
     affinity = selectors.required_node_affinity(terms, nodes.names, nodes.topology())
     vacant = (each for each, slot in enumerate(job.system_slots) if slot == NONE)

@@ -16,7 +16,7 @@ from scheduler.state.tables.volumes import VolumeRow, claims_of, unknown_key
 
 
 def report_volumes(store: StateStore, index: int, command: ReportVolumes) -> Result:
-    """Apply part of a node's inventory. That of an earlier incarnation is ignored."""
+    """Apply part of a node's inventory. An earlier incarnation's inventory is ignored."""
     entry = store.nodes.entry(command.node)
     if entry is None or entry.incarnation != command.incarnation:
         return Result(index=index)

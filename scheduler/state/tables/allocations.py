@@ -227,7 +227,7 @@ class AttemptTable:
         self.stop_index.scatter(rows, index)
 
     def note_cause(self, rows: Iterable[int], cause: str) -> None:
-        """Record why attempts are about to be stopped. Those already stopping keep their first cause."""
+        """Record why attempts are about to be stopped. Attempts that are already stopping keep their first cause."""
         self.causes.update((row, cause) for row in rows if not self.stop_index[row])
 
     def need(self, row: int) -> Capacity:
@@ -297,7 +297,7 @@ class AttemptTable:
             self._free(row)
 
     def drop_ended(self, newest: Int64s) -> NDArray[np.bool_]:
-        """Drop those of these chains that contain no live attempt, and return which they are."""
+        """Drop each of the given chains that contains no live attempt, and return a mask of the dropped chains."""
         ended, levels = np.ones(len(newest), dtype=np.bool_), []
         chains, rows = np.arange(len(newest)), newest
         while len(rows):
@@ -457,7 +457,7 @@ class Failures:
     def penalties(self, job: JobRecord, ordinal: int) -> Mapping[int, int]:
         """Return penalties by node slot for the allocation's next attempt. The lowest wins; absent means zero.
 
-        Each of the allocation's own failures outweighs those of its job, which outweigh those of other jobs.
+        Each of the allocation's own failures outweighs its job's failures, which outweigh other jobs' failures.
         """
         attempts, row = self._attempts, job.newest_row(ordinal)
         found = {slot: 1 for slot, _ in self.suspects.items()} if self.suspects else {}

@@ -31,7 +31,7 @@ class PastVersion(Struct, frozen=True, gc=False, array_like=True):
     """A job version that was replaced or removed at `until_us`."""
 
     serial: int
-    """Its position among all versions that were ever added."""
+    """The version's position among all versions that were ever added."""
     version: JobVersion
     until_us: int
     horizon_us: int

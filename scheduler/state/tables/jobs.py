@@ -217,7 +217,7 @@ _NOTHING: Final = Capacity(0, 0, 0)
 class JobRecord(Struct, eq=False, gc=False):
     """A job in memory: its `JobRow`, plus data derived from that row and from its attempts.
 
-    There may be 100,000 of these, so Python's garbage collector does not track them.
+    There may be 100,000 records, so Python's garbage collector does not track them.
     """
 
     number: int
@@ -251,7 +251,7 @@ class JobRecord(Struct, eq=False, gc=False):
     namespace: str = ""
     name: str = ""
     replicas: int = 0
-    """The number of ordinals before the surge allocations. Those of a system job may be vacant: see `desired`."""
+    """The number of ordinals before the surge allocations. A system job's ordinals may be vacant: see `desired`."""
     is_system: bool = False
     ordinal_on: dict[int, int] = {}
     """For a system job, the ordinal by node slot."""
@@ -458,7 +458,7 @@ class JobTable:
         self.pinned = PinCounts()
         """The versions of secrets and config maps that any retained revision pins."""
         self.released: list[int] = []
-        """Those that left `pinned` during the current command. `ClusterState.apply` then deletes their values."""
+        """The object versions that left `pinned` in the current command. `ClusterState.apply` deletes their values."""
         self.needed = PinCounts()
         """The versions that `active_specs` pin."""
         self.finished: dict[int, int] = {}

@@ -130,7 +130,7 @@ class NamespaceTable:
         Args:
             namespace: The namespace.
             each: The usage of one allocation.
-            used: Returns a namespace's usage. Defaults to that of its live attempts.
+            used: Returns a namespace's usage. Defaults to the usage of its live attempts.
         """
         row = self.named.get(namespace)
         if row is None or not row.quota:
@@ -216,7 +216,7 @@ def set_namespace(table: NamespaceTable, index: int, command: SetNamespace) -> N
             namespace=namespace,
             code="bad-quota",
             message=f"that would be {len(quota)} quotas",
-            hint=f"{QUOTAS_MAX} are allowed; remove those that are not needed",
+            hint=f"{QUOTAS_MAX} are allowed; remove the quotas that are not needed",
         )
     minimum = command.minimum_isolation or basis.minimum_isolation
     row = NamespaceRow(namespace, in_order(quota), command.weight or basis.weight, minimum, shares)

@@ -272,7 +272,7 @@ class Registration(Struct, frozen=True):
     """Whether the node has a bridge network. Without one, workloads use the host network by default."""
     cpus: Cpus = NO_CPUS
     subnet: str = ""
-    """Its part of the cluster's range. It gets one when it first has a bridge, and keeps it until it is removed."""
+    """The node's part of the cluster's range, from when the node first has a bridge until it is removed."""
 
     @property
     def is_schedulable(self) -> bool:
@@ -389,7 +389,7 @@ class NodeTable:
         self.allocatable = [Column() for _ in _SIZES]
         """Allocatable capacity: the physical capacity times the pool's overcommit factors."""
         self.allocated = [self.table.columns[name] for name in _USED]
-        """Allocated amounts. Those of extended resources are derived."""
+        """Allocated amounts. The amounts of extended resources are derived."""
 
     def __len__(self) -> int:
         return len(self.names)

@@ -23,7 +23,7 @@ _REBUILD_SHARE: Final = 8
 
 
 class PendingAllocations(Struct, eq=False, gc=False):
-    """The ordinals of one job that need a placement: ready ones and those in backoff.
+    """The ordinals of one job that need a placement: ready or in backoff.
 
     `promote` uses the caller's clock, so replicas may disagree on which are ready, but not on which are pending.
     """

@@ -1,7 +1,7 @@
 """The table of secrets and config maps, and the commands that change it. Nothing here decrypts.
 
 A version that a put replaces is kept as an *old version* for as long as a retained revision pins it. Old versions have
-a limit of their own. If they shared that of the current ones, a namespace that is full could not correct a value.
+a limit of their own. If they shared the current versions' limit, a namespace that is full could not correct a value.
 """
 
 from __future__ import annotations

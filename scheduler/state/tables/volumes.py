@@ -31,7 +31,7 @@ REMOVALS_MAX: Final = 256
 Claims = dict[str, bool]
 """By volume ID, ``namespace/name``: whether the allocation writes to it."""
 USERS_CHECKED = 4
-"""How many earlier users of a volume a placement examines, to drop those that have ended."""
+"""How many earlier users of a volume a placement examines, to drop users that have ended."""
 
 
 class VolumeUser(Struct, frozen=True, array_like=True):

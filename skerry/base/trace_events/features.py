@@ -50,7 +50,7 @@ class AutoscaleInput(Declaration, frozen=True, tag="autoscale-input"):
 
 
 class Gateway(Applied, frozen=True, tag="gateway"):
-    """A gateway was added to those that report traffic, or removed."""
+    """A gateway was added to the gateways that report traffic, or removed."""
 
     do: str
     gateway: str

@@ -274,7 +274,7 @@ def list_api_tokens(target: Target) -> int:
 @click.argument("id_", metavar="ID")
 @target_options
 def revoke_api_token(target: Target, id_: str) -> int:
-    """Revoke an API token and those that were created with it. Their open streams and sessions end.
+    """Revoke an API token and the tokens that were created with it. Their open streams and sessions end.
 
     \b
     Examples:

@@ -65,7 +65,7 @@ def list_sites(target: Target) -> int:
 @click.option("--price", type=float, help="The price of one node for an hour.")
 @click.option("--reserved", is_flag=True, help="The price is paid even while the node is unused. Default: on demand.")
 @click.option("--watts", metavar="IDLE,...,FULL", help="The power draw at evenly spaced CPU loads.")
-@click.option("--clear", is_flag=True, help="Remove what is not given. By default it is kept.")
+@click.option("--clear", is_flag=True, help="Remove the attributes that are not given, instead of keeping them.")
 @target_options
 def assign(
     target: Target,
@@ -143,7 +143,7 @@ def load_latency(target: Target, file: Path, names: tuple[str, ...]) -> int:
 def load_carbon(target: Target, name: str, file: Path, column: str | None, forecast: bool) -> int:
     """Load a site's carbon intensity from a CSV file with times in the column utc.
 
-    Measurements are added to those of the last seven days. The latest one is stale after six hours.
+    Measurements are added to the data of the last seven days. The latest one is stale after six hours.
 
     \b
     Examples:

@@ -308,7 +308,7 @@ def sweep_scenario(scenario: str, vary: str, seeds: int, metrics: tuple[str, ...
       skerry chaos sweep leader-killed --vary raft.election_timeout_ms=150,600 --metric elect_ms
 
     It prints the medians, and writes sweep.html, sweep.csv, sweep.json and a directory for each run. The exit code is
-    that of the worst run, as in `chaos run`.
+    the worst run's, as in `chaos run`.
     """
     from skerry.lab.experiments.sweep import (
         DEFAULT_METRICS,
@@ -483,7 +483,7 @@ def _workload_backends(spec: FaultSpec) -> tuple[str, ...]:
 
 
 def fault_options(command: Callable[..., Any]) -> Callable[..., Any]:
-    """Add an option for each fault parameter. Those that only simulated faults take are hidden."""
+    """Add an option for each fault parameter. Parameters that only simulated faults take are hidden."""
     live = {name for spec in FAULTS.values() if spec.backends != ("sim",) for name in spec.parameters}
     for name, parameter in reversed(PARAMETERS.items()):
         if name == "role":  # only the simulator's add-member takes it, and --role defines a probe

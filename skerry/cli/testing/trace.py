@@ -34,7 +34,7 @@ def trace() -> None:
 
 
 def _read(directory: Path) -> Trace:
-    """Read a trace, and warn on standard error about what is missing from it."""
+    """Read a trace, and warn on standard error about missing events."""
     from chaos.errors import TraceUnreadable
     from chaos.trace.reader import damage, read_trace
 

@@ -334,7 +334,7 @@ def _credentials(directory: Path, layout: ClusterLayout, name: str) -> dict[str,
 
 
 def _settings_for(extra: dict[str, str], process: str) -> dict[str, str]:
-    """Select the extra settings for one process. Its own override those for all processes."""
+    """Select the extra settings for one process. Per-process settings override the shared settings."""
     own = {key.partition(":")[2]: value for key, value in extra.items() if key.startswith(f"{process}:")}
     return {key: value for key, value in extra.items() if ":" not in key} | own
 

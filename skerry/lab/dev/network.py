@@ -30,7 +30,7 @@ from skerry.lab.dev.layout import UPLINK, ClusterLayout
 SUBNETS: Final = tuple(IPv4Network("198.19.0.0/16").subnets(new_prefix=24))
 """From the range that RFC 2544 reserves for tests."""
 RANGES: Final = ("10.192.0.0/10", "172.24.0.0/13")
-"""Each cluster takes a /16 of these. The second is for machines that route all of 10.0.0.0/8, as to a VPN."""
+"""Each cluster takes a /16 of one range. The second is for machines that route all of 10.0.0.0/8, as to a VPN."""
 CHECK_INTERVAL_S: Final = 1.0
 
 

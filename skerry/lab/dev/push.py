@@ -175,7 +175,7 @@ def _copy(location: str, target: ImageReference, work: Path) -> str:
     """Copy an image to the registry and return its digest."""
     options = ["--quiet", "--authfile=auth.json", "--dest-tls-verify=false", "--digestfile=digest"]
     command = ["skopeo", "--insecure-policy", "--tmpdir=.", "copy", *options, location, f"docker://{target}"]
-    _run(command, work, "the registry's log is logs/registry.log in the cluster's directory, or that of its container")
+    _run(command, work, "the registry's log is logs/registry.log in the cluster's directory, or its container's log")
     return (work / "digest").read_text().strip()
 
 

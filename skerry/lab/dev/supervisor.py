@@ -193,7 +193,7 @@ class Supervisor:
                 await self._network.connect()
                 self._network.hub.enter()
             if self._nodes:
-                await self._remove_nodes()  # those of a killed cluster are in namespaces that nobody reaches
+                await self._remove_nodes()  # a killed cluster's nodes are in unreachable namespaces
                 await self._nodes.connect()
             if taken := taken_ports(self._layout):
                 raise DevError(

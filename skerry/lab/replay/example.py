@@ -65,7 +65,7 @@ weights = { latency = 100 }
 
 
 def write_example(directory: Path) -> tuple[Path, list[Path]]:
-    """Write the example's files, keeping those that exist. Return the description and the workloads.
+    """Write the example's files, keeping existing files. Return the description and the workloads.
 
     Raises:
         OSError: A file cannot be written.

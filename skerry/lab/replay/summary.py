@@ -1,4 +1,4 @@
-"""Reduce a replay to figures, and compare them with those of a baseline."""
+"""Reduce a replay to figures, and compare them with a baseline's figures."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ def mean(samples: Sequence[Sample], level: str) -> float:
 
 
 def _on_time_percent(replay: Replay) -> float:
-    """Return the share of admitted jobs that met their deadline. Those that still have time do not count."""
+    """Return the share of admitted jobs that met their deadline. Jobs that still have time do not count."""
     met = []
     for each in replay.outcomes.values():
         if each.arrival.job.deadline_s is not None and not each.refusal:

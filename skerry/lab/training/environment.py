@@ -38,7 +38,7 @@ class ClusterEnv(gymnasium.Env[Floats, np.int64]):
 
     - `latency` is the mean slowdown: ``1 / (1 - load)`` of the node, as in an M/M/1 queue, weighted by CPU use and at
       most `SLOWDOWN_MAX`. A pending job counts with that maximum.
-    - `cost` is the price of the interval relative to that of all nodes. Without prices, it is the share of nodes on.
+    - `cost` is the interval's price relative to the price of all nodes. Without prices, it is the share of nodes on.
 
     Example:
         >>> env = ClusterEnv(description, [monday, tuesday])

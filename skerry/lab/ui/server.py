@@ -286,7 +286,7 @@ class Dashboard(_Pages):
         return read
 
     async def _list_jobs(self, request: web.Request) -> Any:
-        """List the jobs. `provisional` has those that replicas without a quorum have changed, with the `replica`."""
+        """List the jobs. `provisional` has the jobs that replicas without a quorum have changed, with the `replica`."""
         listed = await self._read("/v1/jobs")(request)
         answers = await self._monitor.provisional(_stale_read("/v1/jobs", request))
         rows = [job | {"replica": each["replica"]} for each in answers for job in each["jobs"] if "provisional" in job]
@@ -336,7 +336,7 @@ class Dashboard(_Pages):
             self._monitor.invalidate()
 
     async def _heal(self, request: web.Request) -> Any:
-        """Heal one fault, or else all faults, including those of other clients."""
+        """Heal one fault, or else all faults, including the faults of other clients."""
         id = (await _body(request, _Heal)).id
         self._check_no_live_run()
         try:

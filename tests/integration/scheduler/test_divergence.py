@@ -37,7 +37,7 @@ def cluster_in(directory: Path) -> ReplicaCluster:
 
 
 async def go_wrong(cluster: ReplicaCluster, *names: str, via: str) -> None:
-    """These replicas apply the next submission by chance, and nothing else."""
+    """Make the named replicas apply the next submission nondeterministically."""
     for name in names:
         (cluster.directory / name / "odd").touch()
     await cluster.submit("coin", via=via)

@@ -87,7 +87,7 @@ def test_no_state_of_a_scope_breaks_an_invariant(name: str) -> None:
 @pytest.mark.parametrize("name", [*BEGUN, DEFAULT_SCOPE] if EXHAUSTIVE else [*BEGUN])
 @pytest.mark.soak
 def test_no_state_of_a_large_scope_breaks_an_invariant(name: str) -> None:
-    """Their first levels; in a soak all of them, more than a million states in one."""
+    """Check the first levels of each scope. A soak checks all levels, over a million states in one scope."""
     least, reached = BEGUN.get(name, (1_000_000, {OVERWRITTEN: 100, REELECTED: 1_000, LOST: 10_000}))
     report = explore(name, SCOPES[name], 5_000_000 if EXHAUSTIVE else least)
     _is_sound(report)

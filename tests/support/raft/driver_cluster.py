@@ -85,7 +85,7 @@ class Memory:
 
 
 class FrozenMemory:
-    """Its state at one index; `gate` of the machine holds its writing up."""
+    """The state machine's state at one index. The machine's `gate` delays writing it."""
 
     def __init__(self, machine: Memory, entries: list[Entry]) -> None:
         self._machine = machine

@@ -18,7 +18,7 @@ from typing import Any, Final
 from agents.sandboxer.drivers import migration
 
 QMP_SOCKET: Final = "qmp"
-"""Its name in the workload's directory."""
+"""The name of QEMU's control socket in the workload's directory."""
 QMP_TIMEOUT_S: Final = 60.0
 MESSAGE_BYTES_MAX: Final = 64 << 10
 POLL_S: Final = 0.05

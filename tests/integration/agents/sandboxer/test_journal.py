@@ -17,7 +17,7 @@ ATTEMPTS = 5000
 
 
 def attempt(number: int) -> list[journal_file.Record]:
-    """One that ran, and is forgotten but for every thousandth."""
+    """Return the records of an attempt that ran. All but every thousandth attempt are then forgotten."""
     card = meta_to_record(AttemptMeta(f"default/w.{number % 7}", number, 1, "default/w", 5000, "keep", "00ff"))
     key = {"a": card["a"], "e": number}
     ended = {"code": 0, "signal": None, "reason": "exited", "status_known": True, "detail": ""}

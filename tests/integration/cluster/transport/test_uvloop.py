@@ -31,7 +31,7 @@ SCENARIOS = [
 
 
 WAITING = ("test_hanging_dials_during_a_cut", "test_a_connection_that_hangs")
-"""These wait for seconds, so CI runs them only on asyncio's loop."""
+"""Scenarios that wait for seconds. CI runs them only on asyncio's loop."""
 IN_CI = [scenario for scenario in SCENARIOS if not scenario.__name__.startswith(WAITING)]
 
 

@@ -145,7 +145,7 @@ def test_reinvited_initial_replica_joins_without_join_setting() -> None:
 
 
 def test_removal_commit_is_resent_to_removed_replica() -> None:
-    """Its answers no longer count for anything, but say what it lacks."""
+    """The removed replica's responses no longer count for a quorum, but show which entries it lacks."""
     table = ManualCluster(may_bootstrap=False)
     table.elect("n1")
     table.step("n1", ChangeMembers(table.now, 7, RemoveMember("n3")))

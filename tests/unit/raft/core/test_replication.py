@@ -192,7 +192,7 @@ def test_a_lost_probe_is_repeated_without_its_entries() -> None:
 
 
 def test_stalled_follower_is_probed_with_one_entry_per_heartbeat() -> None:
-    """Its disk is full, and it answers as if only heartbeats had come: the window must not go round and round."""
+    """A follower with a full disk responds as if only heartbeats had come. The window must not be resent forever."""
     table = ManualCluster(max_message_bytes=100)
     table.elect("n1")
     table.propose("n1", *[b"x" * 90] * 30)

@@ -56,7 +56,7 @@ class Queue:
 
 
 def large(name: str, **fields: object) -> ResolvedJob:
-    """One that a node of 1,000 millicores has no room for."""
+    """Return a job that does not fit on a node of 1,000 millicores."""
     return job(name, cpu_millicores=3000, **fields)
 
 

@@ -16,7 +16,7 @@ def filled(indexes: range, changes_max: int = 100) -> EventBroker:
 
 
 def indexes(changelog: EventBroker, index: int, limit: int) -> list[int]:
-    """Those of the lines after `index`; what is said of them beside the lines has to be true."""
+    """Return the indexes of the lines after `index`, and check the summary that comes with the lines."""
     last, count, data = changelog.after(index, limit)
     found = [json.loads(line)["index"] for line in data.splitlines()]
     assert (last, count) == (found[-1] if found else index, len(found))

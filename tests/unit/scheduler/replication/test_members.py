@@ -16,7 +16,7 @@ from skerry.base.errors import SkerryError
 
 
 class Replica:
-    """One that knows who leads, and hands over when it is asked to."""
+    """A fake replica that knows the leader, and transfers leadership on request."""
 
     def __init__(self, node: str, leader: str, peers: Any) -> None:
         self.leader = leader

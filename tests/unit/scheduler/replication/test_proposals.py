@@ -107,7 +107,7 @@ async def test_a_follower_forwards_and_hands_back_the_result() -> None:
 
 
 async def test_request_from_an_earlier_term_is_rejected() -> None:
-    """Its caller has asked again by then, and perhaps for the opposite since."""
+    """The caller has retried by then, and may since have requested the opposite."""
     wire, leading, following = Wire(), Replica("n1"), Replica("n1")
     make("n1", leading, wire)
     serve, late = wire.reached["n1"], list[tuple[str, bytes]]()
