@@ -1,7 +1,8 @@
 """The hooks through which the core's rules reach the optional features, without importing them.
 
-The core calls each hook on every entry of `StateStore.features`, in the order of `scheduler.features.registry`. Hooks
-run inside apply, so they must be deterministic, and should return at once for jobs that do not use the feature.
+The core calls each hook on every entry of `StateStore.features`, in the order of `scheduler.features.registry`. Most
+hooks run inside apply, so they must be deterministic, and should return at once for jobs that do not use the feature.
+`scheduler/features/DESIGN.md` says when each is called.
 """
 
 from __future__ import annotations
@@ -30,10 +31,6 @@ class FeatureState:
     def sections(self) -> dict[str, Section]:
         """Return the replicated sections by name. The names must be unique in the store."""
         return {}
-
-    def move_policy(self, requester: str) -> MovePolicy | None:
-        """Return the rules for the moves that this feature queues under the name `requester`, if it does."""
-        return None
 
     def rebuild(self) -> None:
         """Rebuild derived data after loading. The core's tables are complete by then."""
@@ -90,6 +87,10 @@ class FeatureState:
     def refresh(self, index: int, now_ms: int) -> Iterable[Change]:
         """Update the holds that depend on the time, when `Reserve` is applied. Return trace events."""
         return ()
+
+    def move_policy(self, requester: str) -> MovePolicy | None:
+        """Return the rules for the moves that this feature queues under the name `requester`, if it does."""
+        return None
 
     def scorer(self, now_ms: int) -> Scorer | None:
         """Return the scores to add to placement at a Unix time, or at 0 if the caller has no clock.

@@ -320,6 +320,19 @@ def test_job_can_be_delayed_until_its_latest_safe_start():
     assert placed(world) == ["flexible.0"]
 
 
+def test_charge_follows_scaling_survives_a_snapshot_and_ends_with_the_job():
+    world = World("a1", cpu=4000)
+    world.submit(batch("report", 10, 600))
+    assert not world.apply(commands.ScaleJob("default", "report", 3, "scale", world.now_ms)).code
+    for state in (world.state, restored(world)):
+        assert state.store.usage.by_namespace["default"]["deadline-replicas"] == 3
+    store = world.state.store
+    world.apply(commands.StopJob("default", "report", "stop", world.now_ms))
+    store.remove_jobs([store.jobs.by_id["default/report"]])
+    table = store.feature(DeadlineTable)
+    assert (len(table.deadlines), len(table.bookings), len(store.holds.due_ms)) == (0, 0, 0)
+
+
 def test_delay_ends_when_its_booking_keeps_a_service_off_an_idle_node():
     world = World("a1", cpu=1000)
     world.submit(batch("flexible", 10, 900))
