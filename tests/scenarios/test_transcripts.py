@@ -42,7 +42,7 @@ def test_every_rule_is_shown_by_a_transcript() -> None:
 def test_changed_output_fails_until_rewritten(tmp_path: Path) -> None:
     path = tmp_path / "one.txt"
     path.write_text("# Nothing.\nmembers 3\nshow n1\n----\nn1 leader\n")
-    with pytest.raises(AssertionError, match="says something else"):
+    with pytest.raises(AssertionError, match="differs from the actual output"):
         check(path, rewrite=False)
     check(path, rewrite=True)
     assert path.read_text().endswith("----\nn1 follower, term 1, log 1@1 |\n")

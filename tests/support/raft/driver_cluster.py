@@ -25,7 +25,7 @@ TIMEOUT_S = 20.0
 
 
 class HangingFile:
-    """A file whose sync waits at its disk's gate."""
+    """A file whose `sync` blocks until its disk's `gate` is set."""
 
     def __init__(self, disk: HangingDisk, file: FaultyFile) -> None:
         self._disk = disk
@@ -40,7 +40,7 @@ class HangingFile:
 
 
 class HangingDisk:
-    """A disk that can be told to hang: while `gate` is not set, no sync of files opened here returns."""
+    """A disk that can hang: while `gate` is clear, `sync` blocks on every file opened through this disk."""
 
     def __init__(self, disk: FaultyDisk) -> None:
         self.disk = disk
@@ -55,7 +55,7 @@ class HangingDisk:
 
 
 class Memory:
-    """A state machine that keeps what it is given; commands answer their own data."""
+    """A state machine that stores its entries. The result of a command is the command's data."""
 
     def __init__(self) -> None:
         self.entries: list[Entry] = []
@@ -80,12 +80,12 @@ class Memory:
 
     def restore(self, index: int, term: int, chunks: Iterable[bytes]) -> None:
         self.entries = msgspec.msgpack.decode(b"".join(chunks), type=list[Entry])
-        assert self.entries[-1].index == index, "the state is the one that was asked for"
+        assert self.entries[-1].index == index, "the state is not at the requested index"
         self.restored += 1
 
 
 class FrozenMemory:
-    """The state machine's state at one index. The machine's `gate` delays writing it."""
+    """The state at one index. Writing it blocks while the state machine's `gate` is clear."""
 
     def __init__(self, machine: Memory, entries: list[Entry]) -> None:
         self._machine = machine
@@ -106,7 +106,7 @@ class FrozenMemory:
 
 
 class Recorder:
-    """An observer that keeps events."""
+    """An observer that records events."""
 
     def __init__(self) -> None:
         self.events: list[tuple[str, dict[str, Any]]] = []
@@ -119,7 +119,7 @@ class Recorder:
 
 
 class Replica:
-    """One driver with everything around it."""
+    """One driver with its store, transport and state machine."""
 
     def __init__(self, cluster: DriverCluster, name: str, disk: HangingDisk) -> None:
         self.name = name
@@ -158,7 +158,7 @@ class _Transport:
 
 
 class DriverCluster:
-    """Use as an async context manager."""
+    """A cluster of drivers. Use it as an async context manager."""
 
     def __init__(self, *names: str, capacity_bytes: int | None = None, config: dict[str, int] | None = None) -> None:
         self.names = names or ("n1", "n2", "n3")
@@ -190,7 +190,7 @@ class DriverCluster:
         await asyncio.gather(replica.running, return_exceptions=True)
 
     async def lose_power(self, name: str) -> None:
-        """The power of one replica goes; `start` brings it back with what its disk kept."""
+        """Cut the power of one replica. `start` restarts the replica from its disk."""
         replica = self.replicas.pop(name)
         replica.disk.crash()
         self.disks[name] = HangingDisk(replica.disk.disk.reopen())
@@ -210,17 +210,17 @@ class DriverCluster:
         self.cuts.clear()
 
     async def until(self, condition: Callable[[], bool], what: str) -> None:
-        """Wait until `condition` holds; a driver that ended meanwhile is an error."""
+        """Wait until `condition` holds. Fail if a driver stops in the meantime."""
         async with asyncio.timeout(TIMEOUT_S):
             while not condition():
                 for replica in list(self.replicas.values()):
                     if replica.running.done():
                         replica.running.result()
-                        raise AssertionError(f"{replica.name} ended while waiting for: {what}")
+                        raise AssertionError(f"{replica.name} stopped while waiting for: {what}")
                 await asyncio.sleep(0.002)
 
     def leading(self, *, among: Sequence[str] | None = None) -> Replica | None:
-        """The leader of the highest term that has committed in it."""
+        """Return the leader with the highest term, once it has committed an entry in that term."""
         found = [
             replica
             for replica in self.replicas.values()
@@ -241,7 +241,10 @@ class DriverCluster:
         return [replica for replica in self.replicas.values() if replica is not leader]
 
     async def replicating_followers(self, leader: Replica) -> list[Replica]:
-        """The followers, once each holds the leader's log on its disk; until then it is sent one message at a time."""
+        """Return the followers once each has the leader's log on disk.
+
+        Until then the leader probes them one message at a time.
+        """
         followers = self.followers(leader)
         last = leader.driver.core.last_index
         await self.until(lambda: all(one.driver.core.durable_index >= last for one in followers), "followers in step")

@@ -12,10 +12,11 @@ from typing import Any
 
 from chaos.sim.os.disk import FaultyDisk
 from raft.core.core import Core
-from raft.core.events import Event, Persist, Proposal, Proposed, ReadRequested, Role, Send, Tick, TransferLeadership
+from raft.core.events import Event, Proposal, Proposed, ReadRequested, Role, Send, Tick, TransferLeadership
 from raft.node.workers import Batch
 from raft.storage.log_store import LogStore
 from tests.support.raft.invariants import DiskView, Invariants
+from tests.support.raft.stepped_replica import SteppedReplica
 
 MS = 1_000_000
 FAULTS = (
@@ -25,7 +26,7 @@ FAULTS = (
 
 
 class SeededRng:
-    """`spread` 1 is uniform; a smaller one makes election timeouts nearly equal, so that votes are contested."""
+    """A seeded RNG. A `spread` below 1 makes election timeouts nearly equal, which causes split votes."""
 
     def __init__(self, random: Random, spread: float = 1.0) -> None:
         self._random = random
@@ -39,14 +40,14 @@ class SeededRng:
 
 
 class StoppedClock:
-    """Nothing is measured."""
+    """A clock that always returns 0."""
 
     def now_ns(self) -> int:
         return 0
 
 
 class Node:
-    """One replica: its disk outlives it, everything else ends with the process."""
+    """One replica. Its disk survives a crash, and `start` resets the state of its process."""
 
     def __init__(self, name: str, disk: FaultyDisk) -> None:
         self.name = name
@@ -67,22 +68,20 @@ class Node:
         self.drift_ppm = 0
 
     def clock_ns(self, true_ns: int) -> int:
-        """What its clock shows then."""
+        """Convert true time to the time on this replica's clock."""
         return true_ns + true_ns * self.drift_ppm // 1_000_000
 
     def true_ns(self, clock_ns: int) -> int:
-        """When its clock shows that, or has just shown it."""
+        """Convert a time on this replica's clock to true time, rounding up."""
         return -(-clock_ns * 1_000_000 // (1_000_000 + self.drift_ppm))
 
-    def start(self, store: LogStore, core: Core) -> None:
+    def start(self, store: LogStore, core: Core, send: Callable[[Send], None]) -> None:
         self.store, self.core = store, core
+        self.replica = SteppedReplica(core, store, send)
         self.incarnation += 1
         self.up, self.doomed, self.lost = True, False, False
         self.paused_until = self.tick_at = 0
-        self.persists: list[Persist] = []
         self.batch: Batch | None = None
-        self.issued = self.durable = 0
-        self.held: deque[tuple[int, Send]] = deque()
         self.proposals: dict[int, bytes] = {}
         self.waiting: dict[tuple[int, int], bytes] = {}
         self.reads: dict[int, int] = {}
@@ -96,7 +95,7 @@ class Node:
 
 
 class _Parts:
-    """What the parts use of the world."""
+    """The attributes of `World` that its mixins use."""
 
     random: Random
     sometimes: Counter[str]
@@ -107,7 +106,7 @@ class _Parts:
     nodes: dict[str, Node]
     _cut: dict[tuple[str, str], bool]
     _calls: int
-    _index: Callable[..., None]
+    _schedule: Callable[..., None]
     _step: Callable[[Node, Event], None]
     _start: Callable[[Node], None]
     _on_crash: Callable[[Node, int], None]
@@ -115,17 +114,17 @@ class _Parts:
 
 
 class Clients(_Parts):
-    """Proposals and reads, mostly at whoever believes to lead."""
+    """Send proposals and reads, mostly to replicas in the leader role."""
 
     def _on_client(self) -> None:
         random = self.random
-        self._index(random.randrange(1, 30) * MS, "client")
+        self._schedule(random.randrange(1, 30) * MS, "client")
         leaders = [node for node in self.nodes.values() if node.up and node.core.role is Role.LEADER]
         if random.random() < 0.03:
             leaders = [node for node in self.nodes.values() if node.up]
         if not leaders:
             return
-        if len(leaders) > 1:  # one of them may have been deposed without knowing it
+        if len(leaders) > 1:  # one of the leaders is deposed and does not know it yet
             for node in leaders:
                 if node.up and node.paused_until <= self.now:
                     self._read(node)
@@ -150,15 +149,15 @@ class Clients(_Parts):
 
 
 class Faults(_Parts):
-    """Crashes, partitions, one-way cuts, slow disks and pauses, more often of the leader than of others."""
+    """Inject crashes, partitions, one-way cuts, slow disks and pauses, most often on the leader."""
 
     def _on_nemesis(self) -> None:
         if not self.chaotic:
             return
         random = self.random
-        self._index(random.randrange(20, 300) * MS, "nemesis")
+        self._schedule(random.randrange(20, 300) * MS, "nemesis")
         node = self.nodes[random.choice(self.names)]
-        leading = [each for each in self.nodes.values() if each.up and each.core.role is Role.LEADER]
+        leading = [peer for peer in self.nodes.values() if peer.up and peer.core.role is Role.LEADER]
         if leading and random.random() < 0.5:
             node = random.choice(leading)
         fault = random.choice(FAULTS)
@@ -166,7 +165,7 @@ class Faults(_Parts):
 
     def _crash_fault(self, node: Node) -> None:
         if self.random.random() < 0.6:
-            node.doomed = True  # dies during its next write
+            node.doomed = True  # crashes during its next write
         elif node.up:
             self._on_crash(node, node.incarnation)
 
@@ -177,10 +176,10 @@ class Faults(_Parts):
                 self._needless_fault(node)
 
     def _wipe_fault(self, node: Node) -> None:
-        """A disk is lost, or rots in the middle of its log, or is back empty before anybody noticed.
+        """Replace the replica's disk with an empty one, or corrupt the middle of its log.
 
-        Only while the others are voters with the stores they have: a second one of three would be more than the
-        cluster promises to survive.
+        The fault is skipped if a majority of the stores would not survive it, because Raft promises nothing in that
+        case.
         """
         if self._missing() >= (len(self.names) - 1) // 2:
             return
@@ -195,10 +194,10 @@ class Faults(_Parts):
             node.disk = FaultyDisk(random, torn=node.disk.torn)
             node.view, node.cut_short = DiskView(), None
             self.sometimes["disk lost"] += 1
-        self._index(random.choice((1, 50, 400)) * MS, "restart", node)
+        self._schedule(random.choice((1, 50, 400)) * MS, "restart", node)
 
     def _missing(self) -> int:
-        """How many replicas have lost their store, and are no voters again in what is committed."""
+        """Count the replicas that lost their store and are not yet voters again in the committed configuration."""
         configuration = self.invariants.configuration
         if configuration is None or configuration.outgoing:
             return len(self.names)
@@ -220,14 +219,14 @@ class Faults(_Parts):
         self._cut.clear()
 
     def _needless_fault(self, node: Node) -> None:
-        """A leader may send a snapshot whenever it likes: also to a follower that has the log, or just restarted."""
+        """Make the leader send a snapshot that the follower may not need. Raft allows this at any time."""
         for leader in self.nodes.values():
             if leader.up and leader.core.snapshot is not None and node.name in leader.core.progress:
                 leader.core._replication.snapshot_sender.begin(node.name, leader.core.progress[node.name])
                 self._step(leader, Tick(self.now))
 
     def _hand_over_fault(self, node: Node) -> None:
-        """An operator, or an order to stop, makes a replica hand its leadership over, if it has any."""
+        """Request a leadership transfer, as an operator or a graceful shutdown does."""
         if node.up and node.paused_until <= self.now:
             self._calls += 1
             to = self.random.choice((None, None, *self.names))
@@ -238,11 +237,11 @@ class Faults(_Parts):
 
     def _pause_fault(self, node: Node) -> None:
         node.paused_until = self.now + self.random.randrange(20, 900) * MS
-        self._index(node.paused_until - self.now, "resumed", node, node.incarnation)
+        self._schedule(node.paused_until - self.now, "resumed", node, node.incarnation)
 
-    def _on_resumed(self, node: Node, life: int) -> None:
-        """A question comes first, before all the messages that would tell an old leader what it missed."""
-        if node.up and node.incarnation == life and node.paused_until <= self.now:
+    def _on_resumed(self, node: Node, incarnation: int) -> None:
+        """Send a read to a resumed leader before it receives the messages that would depose it."""
+        if node.up and node.incarnation == incarnation and node.paused_until <= self.now:
             self.sometimes["process resumed after a pause"] += 1
             if node.core.role is Role.LEADER:
                 self._read(node)

@@ -39,7 +39,7 @@ class Violation(Exception):
 
 
 class DiskView:
-    """What a replica's disk durably holds: the hard state, and the terms from `base` (0: the whole log) on."""
+    """The durable contents of a disk: the hard state, and the entries' terms from index `base` on."""
 
     def __init__(self) -> None:
         self.hard_state = HardState(0, None)
@@ -57,7 +57,7 @@ class DiskView:
             self.base, self.terms = base.index, [base.term]
         if entries:
             offset = entries[0].index - self.base
-            assert 0 < offset <= len(self.terms), "a gap on disk"
+            assert 0 < offset <= len(self.terms), "the write leaves a gap on disk"
             del self.terms[offset:]
             self.terms += [entry.term for entry in entries]
 
@@ -65,33 +65,33 @@ class DiskView:
         return self.hard_state, self.base, list(self.terms)
 
     def copy(self) -> DiskView:
-        twin = DiskView()
-        twin.hard_state, twin.base, twin.terms = self.content()
-        return twin
+        copy = DiskView()
+        copy.hard_state, copy.base, copy.terms = self.content()
+        return copy
 
     def replace(self, other: DiskView) -> None:
         self.hard_state, self.base, self.terms = other.hard_state, other.base, other.terms
 
     def is_part_of(self, other: DiskView) -> bool:
-        """The same but for entries at the front."""
+        """Return whether this view equals `other`, apart from compacted entries."""
         if self.hard_state != other.hard_state or self.base < other.base:
             return False
         return self.terms == other.terms[self.base - other.base :] and self.last_index == other.last_index
 
     def is_only(self, snapshot: Snapshot, other: DiskView) -> bool:
-        """Nothing but a snapshot that `other` does not hold."""
+        """Return whether this view holds only `snapshot`, and `other` lacks the snapshot's last entry."""
         raised = HardState(snapshot.term, None) if other.hard_state.term < snapshot.term else other.hard_state
-        return self.content() == (raised, snapshot.index, [snapshot.term]) and not other.is_valid(
+        return self.content() == (raised, snapshot.index, [snapshot.term]) and not other.has_entry(
             snapshot.index, snapshot.term
         )
 
-    def is_valid(self, index: int, term: int) -> bool:
-        """Whether the entry, or a snapshot that stands for it, is on this disk."""
+    def has_entry(self, index: int, term: int) -> bool:
+        """Return whether the entry, or a snapshot that covers it, is on this disk."""
         return index < self.base or (index <= self.last_index and self.terms[index - self.base] == term)
 
 
 class Invariants:
-    """Checks after every step, against the history of the whole run."""
+    """Check every step against the history of the whole run."""
 
     def __init__(self, sometimes: Counter[str]) -> None:
         self.sometimes = sometimes
@@ -105,20 +105,20 @@ class Invariants:
         self.promises: dict[tuple[str, int], str] = {}
         self.configurations: dict[int, bytes] = {}
         self.states: dict[int, int] = {0: 0}
-        self._office: dict[str, tuple[int, int, int]] = {}
+        self._leader_log_end: dict[str, tuple[int, int, int]] = {}
         self._commit_index: dict[str, int] = {}
         self._applied: dict[str, int] = {}
         self._term: dict[str, int] = {}
 
     def restarted(self, node: str, store: str, core: Core) -> None:
-        """A process began: what it recovered must not be behind what its store promised."""
+        """Check that a restarted replica recovered at least the highest term that it sent."""
         if core.term < self._term.get(store, 0):
-            raise Violation("term-persistence", f"{node} spoke of term {self._term[store]}, recovered {core.term}")
-        self._office.pop(node, None)
+            raise Violation("term-persistence", f"{node} sent term {self._term[store]}, but recovered term {core.term}")
+        self._leader_log_end.pop(node, None)
         self._commit_index[node] = self._applied[node] = core.commit_index
 
     def nothing_was_founded(self) -> None:
-        """Entry 1 is on no disk, and so was offered to nobody: another one may be written in its place."""
+        """Forget entry 1. It reached no disk and was never sent, so a different entry 1 may be written."""
         self.prefix.pop((1, 1), None)
 
     # -- per effect ----------------------------------------------------------------------------
@@ -127,19 +127,19 @@ class Invariants:
         first = self.leaders.setdefault(term, node)
         if first != node:
             raise Violation("election-safety", f"{first} and {node} both lead term {term}")
-        self._timeout_now(node, cores[node])
-        self._finish_incoming(node, cores[node])
+        self._check_election_quorum(node, cores[node])
+        self._check_leader_completeness(node, cores[node])
 
-    def _timeout_now(self, node: str, core: Core) -> None:
-        """A majority of the voters, each by the store that counts, has this vote on disk; of the old ones, too (§6)."""
+    def _check_election_quorum(self, node: str, core: Core) -> None:
+        """Check that a majority of the voters' stores voted for the leader, in both halves if joint (§6)."""
         configuration, own = self._latest(core, core.last_index), core.config.store_id
         assert configuration is not None, "a leader has a configuration"
         for voters in (configuration.voters, configuration.outgoing):
             granted = [store for store in voters.values() if self.promises.get((store, core.term)) == node]
             if voters and 2 * len({*granted, own} & {*voters.values()}) <= len(voters):
-                raise Violation("elected-by-quorum", f"{node} leads term {core.term} by votes of {granted} alone")
+                raise Violation("elected-by-quorum", f"{node} leads term {core.term} with votes from only {granted}")
 
-    def _finish_incoming(self, node: str, core: Core) -> None:
+    def _check_leader_completeness(self, node: str, core: Core) -> None:
         last = max([index for term, index in self.commit_of.items() if term < core.term], default=0)
         if not last:
             return
@@ -149,7 +149,7 @@ class Invariants:
             raise Violation("leader-completeness", f"{node} leads term {core.term} without committed entry {last}")
 
     def entered(self, node: str, core: Core, entries: tuple[Entry, ...]) -> None:
-        """Log Matching, on every entry that entered a log, by prefix hash."""
+        """Check Log Matching by prefix hash for every entry that is appended to a log."""
         for entry in entries:
             key = (entry.term, entry.index)
             prefix = core.log.hash_at(entry.index)
@@ -159,7 +159,11 @@ class Invariants:
     def commit_rose(
         self, node: str, core: Core, rise: Committed, upto: int, cores: dict[str, Core], disks: dict[str, DiskView]
     ) -> None:
-        """`upto` is where the log ended when it was decided: a later entry of the same step had no say."""
+        """Check a new commit index.
+
+        `upto` is the last log index at the time of the decision, which excludes entries that were appended later in the
+        same step.
+        """
         first, last = rise.first, rise.last
         if first != self._commit_index[node] + 1:
             raise Violation("commit-monotonic", f"{node} committed {first} after {self._commit_index[node]}")
@@ -169,7 +173,7 @@ class Invariants:
                 self.configurations[index] = core.log.entry(index).data
             told = (core.log.term_at(index), core.log.hash_at(index))
             if self.committed.setdefault(index, told) != told:
-                raise Violation("state-machine-safety", f"{node} committed another entry {index}")
+                raise Violation("state-machine-safety", f"{node} committed a different entry at index {index}")
         if last <= self.commit_max:
             return
         self.commit_max = self.commit_of[core.term] = last
@@ -177,23 +181,26 @@ class Invariants:
         self.configuration = self._latest(core, last) or self.configuration
         if core.role is Role.LEADER and term != core.term:
             raise Violation("commit-own-term", f"{node} counted entry {last} of term {term} in term {core.term}")
-        self._by_quorum(node, core, upto, last, disks)
+        self._check_commit_quorum(node, core, upto, last, disks)
         for peer, other in cores.items():
             if other.role is Role.LEADER and other.term > core.term:
-                self._finish_incoming(peer, other)
+                self._check_leader_completeness(peer, other)
 
     def refresh_configuration(self, node: str, core: Core) -> None:
-        """The configuration that counts is the latest one in the log, committed or not (§6)."""
+        """Check that the active configuration is the latest one in the log, committed or not (§6)."""
         if core.configuration != self._latest(core, core.last_index):
-            raise Violation("configuration-of-the-log", f"{node} goes by {core.configuration}, which its log has not")
+            raise Violation(
+                "configuration-of-the-log",
+                f"{node} uses {core.configuration}, which is not the latest configuration in its log",
+            )
 
-    def _by_quorum(self, node: str, core: Core, upto: int, last: int, disks: dict[str, DiskView]) -> None:
-        """A majority of the voters has it on disk; while joint, one of the old voters too (§6), counted one by one."""
+    def _check_commit_quorum(self, node: str, core: Core, upto: int, last: int, disks: dict[str, DiskView]) -> None:
+        """Check that a majority of the voters has the entry on disk, in both halves if joint (§6)."""
         configuration, term = self._latest(core, upto), core.log.term_at(last)
         if core.role is not Role.LEADER or configuration is None:
-            return  # a follower is told, and may have heard of a newer configuration since
+            return  # a follower learns the commit index from the leader, and may have a newer configuration by then
         for voters in (configuration.voters, configuration.outgoing):
-            holders = [name for name, store in voters.items() if store in disks and disks[store].is_valid(last, term)]
+            holders = [name for name, store in voters.items() if store in disks and disks[store].has_entry(last, term)]
             if voters and 2 * len(holders) <= len(voters):
                 raise Violation(
                     "commit-by-quorum", f"{node} committed {last}@{term}, durable only on {holders} of {list(voters)}"
@@ -209,21 +216,21 @@ class Invariants:
         self._applied[node] = entries[-1].index
 
     def released(self, node: str, store: str, to: str, message: Message, core: Core, disk: DiskView) -> None:
-        """A message leaves: whatever it promises must be on disk by now."""
+        """Check that the state that an outgoing message promises is on disk."""
         if not isinstance(message, Append | AppendReply | VoteReply | VoteRequest | SnapshotChunk | SnapshotReply):
             return
         promised_term = message.term
         if isinstance(message, VoteRequest | VoteReply) and message.pre:
             promised_term = 0
         if promised_term > disk.hard_state.term:
-            raise Violation("term-persistence", f"{node} speaks of term {promised_term}, on disk is {disk.hard_state}")
+            raise Violation("term-persistence", f"{node} sent term {promised_term}, but its disk has {disk.hard_state}")
         self._term[store] = max(self._term.get(store, 0), promised_term)
         if isinstance(message, AppendReply) and message.accepted:
             known = message.term == core.term and core.log.base_index <= message.match_index <= core.last_index
             term = core.log.term_at(message.match_index) if known else None
-            # Of an earlier term than the disk's: an elected leader has overwritten it, in the write that it waited for.
+            # If the disk has a later term, a new leader may have overwritten the entry in the same merged write.
             missing = message.term >= disk.hard_state.term and message.match_index > disk.last_index
-            if missing or (known and not disk.is_valid(message.match_index, term or 0)):
+            if missing or (known and not disk.has_entry(message.match_index, term or 0)):
                 raise Violation(
                     "acknowledged-durably", f"{node} acknowledged {message.match_index} before it was on disk"
                 )
@@ -232,14 +239,14 @@ class Invariants:
         if isinstance(message, VoteRequest) and not message.pre:
             self._check_vote(node, store, message.term, node, disk)
         if isinstance(message, VoteRequest):
-            self._may_stand(node, store, core)
+            self._check_voter_eligibility(node, store, core)
 
-    def _may_stand(self, node: str, store: str, core: Core) -> None:
-        """Only a voter stands for election; whose vote counts is for the candidate's log to say (see `_chosen`)."""
+    def _check_voter_eligibility(self, node: str, store: str, core: Core) -> None:
+        """Check that a candidate is a voter in the latest configuration of its own log."""
         configuration = self._latest(core, core.last_index)
         named = configuration and store in (*configuration.voters.values(), *configuration.outgoing.values())
         if not named:
-            raise Violation("voter-eligibility", f"{node} stands for election with store {store}, which is no voter")
+            raise Violation("voter-eligibility", f"{node} is a candidate with store {store}, which is not a voter")
 
     def _check_vote(self, node: str, store: str, term: int, candidate: str, disk: DiskView) -> None:
         if self.promises.setdefault((store, term), candidate) != candidate:
@@ -250,7 +257,7 @@ class Invariants:
     # -- snapshots -----------------------------------------------------------------------------
 
     def stands_for(self, node: str, core: Core, snapshot: Snapshot) -> None:
-        """A snapshot is used: it is of what was committed, to the bit, and says who voted there."""
+        """Check that a snapshot matches the committed log and has the configuration at its index."""
         base = snapshot.header.base
         if self.committed.get(base.index) != (base.term, base.prefix_hash):
             raise Violation("snapshot-prefix", f"{node} uses {base}, not {self.committed.get(base.index)}")
@@ -262,21 +269,23 @@ class Invariants:
             raise Violation("snapshot-prefix", f"{node} has neither log nor snapshot of {base.index}")
 
     def installing(self, node: str, snapshot: Snapshot, disk: DiskView) -> None:
-        """A log is given up: nothing committed beyond the snapshot may go with it, nor may time go back."""
+        """Check that installing a snapshot neither discards a committed entry nor lowers the commit index."""
         if snapshot.index <= self._commit_index[node]:
             raise Violation("commit-monotonic", f"{node} goes back from {self._commit_index[node]} to {snapshot.index}")
         for index in range(snapshot.index, disk.last_index + 1):
-            if index > disk.base and index in self.committed and disk.is_valid(index, self.committed[index][0]):
-                raise Violation("commit-durability", f"{node} gives committed entry {index} up for {snapshot.index}")
+            if index > disk.base and index in self.committed and disk.has_entry(index, self.committed[index][0]):
+                raise Violation(
+                    "commit-durability", f"{node} discards committed entry {index} for snapshot {snapshot.index}"
+                )
         self._commit_index[node] = self._applied[node] = snapshot.index
 
     def state_is(self, node: str, index: int, digest: int) -> None:
-        """Applied or restored, the state at an index is the same everywhere."""
+        """Check that every replica has the same state at an index, whether applied or restored."""
         if self.states.setdefault(index, digest) != digest:
-            raise Violation("state-machine-safety", f"{node} has another state at {index}")
+            raise Violation("state-machine-safety", f"{node} has a different state at index {index}")
 
     def _latest(self, core: Core, upto: int) -> Configuration | None:
-        """The last configuration up to `upto`, looked for in the log itself, and in what was committed before it."""
+        """Return the last configuration up to index `upto`, from the log or from the compacted committed entries."""
         log = core.log
         for index in range(upto, log.base_index, -1):
             entry = log.entry(index)
@@ -288,18 +297,18 @@ class Invariants:
     # -- per step ------------------------------------------------------------------------------
 
     def stepped(self, node: str, core: Core) -> None:
-        """Leader Append-Only, and a commit index that agrees with what was announced."""
+        """Check Leader Append-Only, and that the commit index matches the `Committed` effects."""
         if core.commit_index != self._commit_index[node]:
             raise Violation("commit-monotonic", f"{node}: {core.commit_index} after {self._commit_index[node]}")
         if core.leader is not None and self.leaders.get(core.term, core.leader) != core.leader:
             raise Violation("election-safety", f"{node} follows {core.leader} in the term of {self.leaders[core.term]}")
         if core.role is not Role.LEADER:
-            self._office.pop(node, None)
+            self._leader_log_end.pop(node, None)
             return
-        term, last, prefix = self._office.get(node, (core.term, 0, 0))
+        term, last, prefix = self._leader_log_end.get(node, (core.term, 0, 0))
         if last and term == core.term and (core.last_index < last or core.log.hash_at(last) != prefix):
             raise Violation("leader-append-only", f"{node} changed its log up to {last} in term {term}")
-        self._office[node] = (core.term, core.last_index, core.log.hash_at(core.last_index))
+        self._leader_log_end[node] = (core.term, core.last_index, core.log.hash_at(core.last_index))
 
     # -- clients -------------------------------------------------------------------------------
 
@@ -311,9 +320,9 @@ class Invariants:
             raise Violation("read-linearizable", f"{node} read at {index}, {acked_before} was acknowledged before")
 
     def survived(self, node: str, core: Core, acked: dict[int, bytes]) -> None:
-        """At the end: every acknowledged entry is in this log."""
+        """Check at the end of a run that this log has every acknowledged entry."""
         for index, data in acked.items():
             if index <= core.log.base_index:
-                continue  # its state is compared with that of who applied it
+                continue  # compacted; `state_is` compares the state instead
             if index > core.last_index or core.log.entry(index).data != data:
                 raise Violation("acknowledged-never-lost", f"{node} lost acknowledged entry {index}")

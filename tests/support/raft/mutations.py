@@ -24,6 +24,7 @@ from raft.core.snapshots import snapshot_header
 from raft.core.state import State
 from raft.messages import Configuration, Entry, SnapshotChunk, SnapshotHeader
 from raft.node.state_machine import Snapshotter
+from raft.node.workers import WriteQueue
 from raft.storage.segments import segment_name
 from raft.storage.snapshots import SnapshotStore
 
@@ -48,7 +49,7 @@ wiped_replica_keeps_its_id = from_registry("wiped-replica-votes")
 
 
 def own_write_counted_at_once(patch: pytest.MonkeyPatch) -> None:
-    """The leader counts its own copy when it is in memory."""
+    """The leader counts its own copy of an entry before the copy is durable."""
     original = Unstable.begin
 
     def begin(self: Unstable, last_index: int, with_hard_state: bool, now_ns: int) -> int:
@@ -58,8 +59,19 @@ def own_write_counted_at_once(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Unstable, "begin", begin)
 
 
+def write_queue_holds_nothing(patch: pytest.MonkeyPatch) -> None:
+    """The write queue sends every message at once."""
+    patch.setattr(WriteQueue, "hold", lambda self, effect: False)
+
+
+def write_queue_releases_early(patch: pytest.MonkeyPatch) -> None:
+    """The write queue treats the completion of one write as the completion of all queued writes."""
+    original = WriteQueue.written
+    patch.setattr(WriteQueue, "written", lambda self, write: original(self, self._issued))
+
+
 def overwritten_suffix_still_counts(patch: pytest.MonkeyPatch) -> None:
-    """The ABA race: the completion of an overwritten write counts for what replaced it."""
+    """The ABA race: the completion of an overwritten write counts for the entries that replaced it."""
 
     def completed(self: Unstable, number: int, last_term: int, last_index: int, log: Log) -> None:
         while self._inflight and self._inflight[0].number <= number:
@@ -72,7 +84,7 @@ def overwritten_suffix_still_counts(patch: pytest.MonkeyPatch) -> None:
 
 
 def no_log_matching_check(patch: pytest.MonkeyPatch) -> None:
-    """Entries are taken without comparing the one before them."""
+    """A follower appends entries without checking the term of the previous entry."""
 
     def matches(self: Log, index: int, term: int) -> bool:
         return index <= self.last_index
@@ -81,7 +93,7 @@ def no_log_matching_check(patch: pytest.MonkeyPatch) -> None:
 
 
 def truncation_by_any_message(patch: pytest.MonkeyPatch) -> None:
-    """A follower cuts its log at every Append, even at an old and short one."""
+    """A follower truncates its log at every Append, even a stale one."""
 
     def take(state: State, entries: tuple[Entry, ...]) -> None:
         first = entries[0].index
@@ -93,12 +105,12 @@ def truncation_by_any_message(patch: pytest.MonkeyPatch) -> None:
 
 
 def votes_for_a_shorter_log(patch: pytest.MonkeyPatch) -> None:
-    """§5.4.1 is left out: anyone's candidacy is good enough."""
+    """Voters skip the election restriction of §5.4.1."""
     patch.setattr(Elections, "_is_up_to_date", lambda self, last_term, last_index: True)
 
 
 def read_without_a_round(patch: pytest.MonkeyPatch) -> None:
-    """A leader answers reads without asking whether it still leads."""
+    """A leader answers reads without confirming its leadership."""
     original = Reads._release
 
     def release(self: Reads) -> None:
@@ -110,17 +122,17 @@ def read_without_a_round(patch: pytest.MonkeyPatch) -> None:
 
 
 def read_before_the_own_term_commits(patch: pytest.MonkeyPatch) -> None:
-    """A new leader reads at its commit index before it can know what was committed."""
+    """A new leader answers reads before it has committed an entry in its own term."""
     patch.setattr(Reads, "_committed_in_term", lambda self: True)
 
 
 def rejections_ignored(patch: pytest.MonkeyPatch) -> None:
-    """A leader never backs up to where a follower's log agrees with its own."""
+    """A leader ignores rejections, so it never finds the last entry that matches a follower's log."""
     patch.setattr(Progress, "is_stale_rejection", lambda self, prev_index: True)
 
 
 def entries_applied_twice(patch: pytest.MonkeyPatch) -> None:
-    """A leader's commit hands the last entry out again."""
+    """A leader applies the last committed entry again when the commit index rises."""
     original = Replication.advance_commit
 
     def advance_commit(self: Replication) -> None:
@@ -133,7 +145,7 @@ def entries_applied_twice(patch: pytest.MonkeyPatch) -> None:
 
 
 def joint_quorum_counted_as_a_union(patch: pytest.MonkeyPatch) -> None:
-    """While a configuration is joint, a majority of everybody in it is thought to be enough."""
+    """A joint configuration needs only a majority of the union of its halves."""
 
     def union(halves: Halves) -> Halves:
         return (tuple(dict.fromkeys(voter for half in halves for voter in half)),)
@@ -149,7 +161,7 @@ def _with(function: Callable[..., Any], change: Callable[[Halves], Halves], halv
 
 
 def learner_counted(patch: pytest.MonkeyPatch) -> None:
-    """A learner is one of those of whom a majority is needed."""
+    """Learners count toward the quorum."""
 
     def counted(configuration: Configuration) -> Halves:
         learners = tuple(configuration.learners.values())
@@ -159,7 +171,7 @@ def learner_counted(patch: pytest.MonkeyPatch) -> None:
 
 
 def sync_left_out(patch: pytest.MonkeyPatch) -> None:
-    """The disk answers before anything is safe."""
+    """The disk reports a sync before the data is durable."""
     from chaos.sim.os.disk import FaultyDisk
 
     original = FaultyDisk.__init__
@@ -181,12 +193,12 @@ def _header(patch: pytest.MonkeyPatch, **changed: Any) -> None:
 
 
 def snapshot_without_its_hash(patch: pytest.MonkeyPatch) -> None:
-    """A snapshot forgets the prefix hash of the log it stands for."""
+    """A snapshot omits the prefix hash of the log that it covers."""
     _header(patch, base=lambda header: replace(header.base, prefix_hash=HASH_START))
 
 
 def log_cut_before_the_snapshot_is_durable(patch: pytest.MonkeyPatch) -> None:
-    """The log's segments go as soon as a snapshot of them is begun."""
+    """Log segments are deleted as soon as a snapshot of them starts."""
     original = Snapshotter.maybe_snapshot
 
     def consider(self: Snapshotter) -> None:
@@ -201,7 +213,7 @@ def log_cut_before_the_snapshot_is_durable(patch: pytest.MonkeyPatch) -> None:
 
 
 def _without_assertions(patch: pytest.MonkeyPatch) -> None:
-    """Whatever the rules said, `State.replace_log` does it."""
+    """Bypass the preconditions of `State.replace_log`."""
     original = State.replace_log
 
     def replace_log(self: State, snapshot: Any) -> None:
@@ -214,13 +226,13 @@ def _without_assertions(patch: pytest.MonkeyPatch) -> None:
 
 
 def old_snapshot_installed(patch: pytest.MonkeyPatch) -> None:
-    """A snapshot is installed however far the replica got meanwhile."""
+    """A snapshot is installed even if the replica has already committed past it."""
     _without_assertions(patch)
     patch.setattr("raft.core.follower._commit_if_present", lambda state, index, term: False)
 
 
 def chunk_at_wrong_offset(patch: pytest.MonkeyPatch) -> None:
-    """A piece that came twice is taken for the next one."""
+    """A duplicate chunk is written as the next chunk."""
     original = SnapshotStore.write_chunk
 
     def take(self: SnapshotStore, chunk: SnapshotChunk) -> Any:
@@ -233,7 +245,7 @@ def chunk_at_wrong_offset(patch: pytest.MonkeyPatch) -> None:
 
 
 def chunk_from_deposed_leader(patch: pytest.MonkeyPatch) -> None:
-    """Whoever sends a piece of a snapshot is followed, in whatever term it says."""
+    """A replica follows the sender of any snapshot chunk, whatever the term."""
 
     def on_chunk(state: State, sender: str, chunk: SnapshotChunk) -> None:
         state.become(Role.FOLLOWER, sender, "it sends a snapshot")
@@ -242,12 +254,14 @@ def chunk_from_deposed_leader(patch: pytest.MonkeyPatch) -> None:
     patch.setattr("raft.core.core.on_chunk", on_chunk)
 
 
-#: Bug → invariants that may name it, whichever is broken first.
+#: For each mutation, the invariants that may catch it.
 MUTATIONS: dict[Callable[[pytest.MonkeyPatch], None], tuple[str, ...]] = {
     double_vote: ("one-vote", "election-safety", "vote-persistence"),
     vote_not_persisted: ("one-vote", "election-safety", "vote-persistence", "disk-durability"),
     commit_of_an_earlier_term: ("commit-own-term", "leader-completeness", "state-machine-safety"),
     acknowledgement_before_the_write: ("acknowledged-durably", "term-persistence", "vote-persistence"),
+    write_queue_holds_nothing: ("acknowledged-durably", "term-persistence", "vote-persistence"),
+    write_queue_releases_early: ("acknowledged-durably", "term-persistence", "vote-persistence"),
     own_write_counted_at_once: ("commit-by-quorum", "acknowledged-durably"),
     overwritten_suffix_still_counts: ("commit-by-quorum", "acknowledged-durably"),
     no_log_matching_check: ("log-matching", "commit-by-quorum", "acknowledged-durably"),

@@ -33,15 +33,15 @@ SEGMENT_BYTES = 8192
 
 
 class LostWrite(AssertionError):
-    """An acknowledged write is gone."""
+    """An acknowledged write was lost."""
 
 
 class Stuck(AssertionError):
-    """What should have happened did not."""
+    """The cluster did not reach the expected state in time."""
 
 
 class Answer:
-    """A proposal's waiter: tells the cluster what was acknowledged."""
+    """A proposal's waiter, which records acknowledgements in the cluster."""
 
     def __init__(self, cluster: PowerCluster, data: bytes) -> None:
         self.cluster = cluster
@@ -54,7 +54,7 @@ class Answer:
         self.cluster.acknowledged[result.index] = self.data
 
     def set_exception(self, exception: BaseException, /) -> None:
-        assert isinstance(exception, SkerryError), "a proposal fails in a way that was foreseen"
+        assert isinstance(exception, SkerryError), "a proposal failed with an unexpected error"
 
 
 class Silent:
@@ -63,7 +63,10 @@ class Silent:
 
 
 class Replica:
-    """One replica over its disk; `incarnation` grows with every start, what is scheduled for an older one is void."""
+    """One replica and its disk.
+
+    Each start increments `incarnation`, which cancels events scheduled for an earlier one.
+    """
 
     def __init__(self, cluster: PowerCluster, name: str, disk: FaultyDisk) -> None:
         self.cluster = cluster
@@ -88,8 +91,8 @@ class Replica:
             self.turns = self._turns(rng)
         except (StoreError, PowerLost):
             if self.cluster.outage or self.disk.operations < self.cluster.power_fails_at:
-                raise  # the power is back, the store itself is at fault
-            self.cluster.power_went(self)  # while the store was opened
+                raise  # the power is on, so the store itself failed
+            self.cluster.on_power_loss(self)  # while the store was opened
             return
         self.up = True
         self.do(self.turns.tick)
@@ -128,12 +131,12 @@ class Replica:
         self.later(max(1, min(10 * MS, self.turns.deadline_ns - self.cluster.time_ns)), self.beat)
 
     def do(self, work: Callable[[], None]) -> None:
-        """One turn, as the driver gives it; the write it leads to takes up to 3 ms."""
+        """Run one iteration of the driver's loop. A resulting write takes up to 3 ms."""
         try:
             work()
             self.turns.apply_committed(self.cluster.time_ns)
         except PowerLost:  # while a snapshot was read back
-            self.cluster.power_went(self)
+            self.cluster.on_power_loss(self)
             return
         batch = self.turns.next_batch()
         if batch is not None:
@@ -142,10 +145,10 @@ class Replica:
             self.later(self.cluster.random.randrange(1, 3 * MS), partial(self.carry, job))
 
     def carry(self, job: Job) -> None:
-        """What a snapshot thread does, at one moment."""
+        """Run a snapshot thread's job in a single instant."""
         job.run(self.cluster)
         if isinstance(job.error, PowerLost):
-            self.cluster.power_went(self)
+            self.cluster.on_power_loss(self)
             return
         self.do(lambda: self.turns.job_done(job))
 
@@ -153,7 +156,7 @@ class Replica:
         try:
             size = self.store.append(batch.hard_state, batch.entries, batch.base)
         except StoreError:
-            self.cluster.power_went(self)
+            self.cluster.on_power_loss(self)
             return
         written = WriteResult(batch.write, self.store.last_term, self.store.last_index, size, 0, None)
         self.do(lambda: self.turns.on_written(written))
@@ -174,12 +177,12 @@ class Replica:
 
     def restore(self, index: int, term: int, chunks: Iterable[bytes]) -> None:
         self.applied = msgspec.msgpack.decode(b"".join(chunks), type=list[Entry])
-        assert len(self.applied) == index, "the state is the one of that index"
+        assert len(self.applied) == index, "the state is not at the requested index"
         self.cluster.restored += 1
 
 
 class Frozen:
-    """All that was applied."""
+    """A frozen copy of the applied entries."""
 
     def __init__(self, applied: list[Entry]) -> None:
         self._applied = applied
@@ -222,7 +225,7 @@ class PowerCluster:
         return self.time_ns
 
     def send(self, sender: str, to: str, message: Message) -> None:
-        if self.random.randrange(50):  # the others are lost
+        if self.random.randrange(50):  # drop 1 message in 50
             self.at(self.random.randrange(1, 2 * MS), lambda: self._deliver(sender, to, message))
 
     def run(self, until: Callable[[], bool], what: str, *, limit_ms: int = 20_000) -> None:
@@ -234,14 +237,14 @@ class PowerCluster:
             work()
 
     def lose_power_after(self, name: str, operations: int, *, everywhere: bool) -> None:
-        """The power of one replica goes in the middle of its n-th disk operation from now."""
+        """Cut the power of one replica during its n-th disk operation from now."""
         replica = self.replicas[name]
         self.power_fails_at = replica.disk.operations + operations
         self.node_mask = everywhere
         self.outage, self.loaded = False, True
         replica.disk.crash_at(operations)
 
-    def power_went(self, struck: Replica) -> None:
+    def on_power_loss(self, struck: Replica) -> None:
         self.outage = True
         for replica in self.replicas.values():
             if replica is struck or self.node_mask:
@@ -252,7 +255,7 @@ class PowerCluster:
                 replica.start_later(self.random.randrange(1, 300) * MS)
 
     def settled(self) -> bool:
-        """The load has ended and all have applied everything their leader has, of its own term too."""
+        """Return whether the load has ended and every replica has applied the leader's log, up to the current term."""
         self.loaded = False
         replicas = list(self.replicas.values())
         leaders = [replica for replica in replicas if replica.up and replica.core.role is Role.LEADER]
@@ -262,11 +265,11 @@ class PowerCluster:
         return core.log.last_term == core.term and all(len(one.applied) == core.last_index for one in replicas)
 
     def check(self) -> None:
-        """Raises LostWrite unless every replica has applied every acknowledged write at its index."""
+        """Raise `LostWrite` unless every replica has applied every acknowledged write at its index."""
         for replica in self.replicas.values():
             for index, data in self.acknowledged.items():
                 if index > len(replica.applied) or replica.applied[index - 1].data != data:
-                    raise LostWrite(f"{replica.name} has not what was acknowledged at index {index}")
+                    raise LostWrite(f"{replica.name} lacks the write that was acknowledged at index {index}")
 
     def _deliver(self, sender: str, to: str, message: Message) -> None:
         replica = self.replicas[to]
@@ -275,7 +278,7 @@ class PowerCluster:
             replica.do(replica.turns.turn)
 
     def _load(self) -> None:
-        """Every 0–4 ms a batch of 1–4 writes to whoever leads."""
+        """Send a batch of 1–4 writes to the leader every 0–4 ms."""
         for replica in self.replicas.values():
             if self.loaded and replica.up and replica.core.role is Role.LEADER:
                 for _ in range(self.random.randrange(1, 5)):

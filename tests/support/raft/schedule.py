@@ -1,13 +1,13 @@
 """Run one seeded random schedule of Raft cores and real segment logs, with network and disk faults.
 
-It uses virtual time, one RNG and no threads, so a seed always gives the same run. Disk writes follow the driver's
-rules: one write is in flight, and later ones are merged. Messages that promise durability are held until the write
-completes, and are released after `Persisted`.
+It uses virtual time, one RNG and no threads, so a seed always gives the same run. Disk writes go through the
+production write queue: one write is in flight, later ones are merged, and messages that promise durability are held.
 """
 
 from __future__ import annotations
 
 from collections import Counter
+from functools import partial
 from heapq import heappop, heappush
 from random import Random
 from zlib import crc32
@@ -42,7 +42,6 @@ from raft.core.events import (
 from raft.core.state import CoreConfig, Recovered
 from raft.errors import StoreCorrupt, StoreError
 from raft.messages import Append, AppendReply, Message, SnapshotChunk, SnapshotReply, VoteReply, VoteRequest
-from raft.node.workers import merge
 from raft.storage.log_store import LogStore
 from tests.support.raft.faults import MS, Clients, Faults, Node, SeededRng
 from tests.support.raft.invariants import DiskView, Invariants, Violation
@@ -53,7 +52,7 @@ SEGMENT_BYTES = 6 << 10
 
 
 class World(Clients, Faults, Snapshots):
-    """A cluster under one seed.  `run` raises `Violation`, and returns a checksum of all that happened."""
+    """The cluster of one seed. `run` returns a checksum of all steps, or raises `Violation`."""
 
     def __init__(self, seed: int, sometimes: Counter[str] | None = None) -> None:
         self.random = random = Random(seed)
@@ -97,14 +96,14 @@ class World(Clients, Faults, Snapshots):
     # -- running -------------------------------------------------------------------------------
 
     def run(self, chaos_ns: int = 3_000 * MS) -> int:
-        self._index(self.random.randrange(40, 300) * MS, "nemesis")
-        self._index(20 * MS, "client")
+        self._schedule(self.random.randrange(40, 300) * MS, "nemesis")
+        self._schedule(20 * MS, "client")
         self._run_until(lambda: self.now >= chaos_ns, 2 * chaos_ns)
         self._heal_everything()
         self._run_until(self._settled, self.now + 30_000 * MS)
         if not self._settled():
             roles = {name: (str(core.role), core.term, core.commit_index) for name, core in self.cores.items()}
-            raise Violation("liveness", f"healed, and not settled after 30 s: {roles}")
+            raise Violation("liveness", f"the cluster did not converge within 30 s of the last fault: {roles}")
         for name, core in self.cores.items():
             self.invariants.survived(name, core, self.acked)
             self.invariants.state_is(name, core.commit_index, self.nodes[name].machine.digest)
@@ -117,12 +116,12 @@ class World(Clients, Faults, Snapshots):
             self.now, _, kind, arguments = heappop(queue)
             getattr(self, f"_on_{kind}")(*arguments)
 
-    def _index(self, delay: int, kind: str, *arguments: object) -> None:
+    def _schedule(self, delay: int, kind: str, *arguments: object) -> None:
         self._order += 1
         heappush(self._queue, (self.now + delay, self._order, kind, arguments))
 
     def _settled(self) -> bool:
-        """Everyone is up, formed, and has applied the same log to its end, newest acknowledgement included."""
+        """Return whether every replica is a voter and has committed the same log, including a new entry."""
         ends = [(core.commit_index, core.last_index, core.log.hash_at(core.last_index)) for core in self.cores.values()]
         commit, last, _ = ends[0]
         voters = all(
@@ -142,7 +141,7 @@ class World(Clients, Faults, Snapshots):
             if not node.up:
                 self._start(node)
 
-    # -- a replica's life ----------------------------------------------------------------------
+    # -- start and crash -----------------------------------------------------------------------
 
     def _start(self, node: Node) -> None:
         rng = self._rng
@@ -176,16 +175,16 @@ class World(Clients, Faults, Snapshots):
             **self._shape,
         )
         core = Core(config, recovered, rng, node.clock_ns(self.now))
-        node.start(store, core)
+        node.start(store, core, partial(self._transmit, node))
         self.cores[node.name] = core
         self.invariants.restarted(node.name, store.store_id, core)
-        if not any(each.view.last_index or each.cut_short for each in self.nodes.values()):
+        if not any(peer.view.last_index or peer.cut_short for peer in self.nodes.values()):
             self.invariants.nothing_was_founded()
         self._start_snapshots(node, config)
         self._arm(node)
 
     def _recover_view(self, node: Node, recovered: Recovered) -> None:
-        """Exactly what was durable must be there; a frame that was cut short may be there whole, or not at all."""
+        """Check that exactly the durable writes were recovered. An interrupted frame is either complete or absent."""
         found, allowed = DiskView(), [node.view]
         found.written(recovered.hard_state, recovered.entries, recovered.base)
         if node.cut_short is not None:
@@ -202,7 +201,7 @@ class World(Clients, Faults, Snapshots):
         node.view.replace(found)
 
     def _crash(self, node: Node) -> None:
-        """The process ends: power lost before, in the middle of or after the write in flight, or a mere kill."""
+        """End the process by a kill, or by a power loss before, during or after the write in flight."""
         node.up = False
         del self.cores[node.name]
         how = node.crashes or self.random.choice(("power", "middle", "after", "kill"))
@@ -234,13 +233,10 @@ class World(Clients, Faults, Snapshots):
         end_before = node.configured_upto = core.last_index
         if node.drift_ppm:
             event = replace(event, now_ns=node.clock_ns(event.now_ns))
-        effects = core.step(event)
+        node.replica.step(event, lambda effect: self._execute(node, effect, end_before))
         self.steps += 1
-        for effect in effects:
-            self._execute(node, effect, end_before)
         self.invariants.stepped(name, core)
-        if node.batch is None and node.persists:
-            self._begin_write(node)
+        self._begin_write(node)
         self._after_step(node)
         self._arm(node)
         self.checksum = crc32(b"%d %d %d %d" % (self.now, core.term, core.last_index, core.commit_index), self.checksum)
@@ -248,14 +244,7 @@ class World(Clients, Faults, Snapshots):
     def _execute(self, node: Node, effect: Effect, end_before: int) -> None:
         invariants, name, core = self.invariants, node.name, node.core
         match effect:
-            case Send():
-                if effect.after_persist and node.durable < node.issued:
-                    node.held.append((node.issued, effect))
-                else:
-                    self._transmit(node, effect)
             case Persist():
-                node.issued = effect.write
-                node.persists.append(effect)
                 invariants.entered(name, core, effect.entries)
                 if effect.entries and effect.base is None and effect.entries[0].index <= end_before:
                     self.sometimes["entries overwritten"] += 1
@@ -314,7 +303,7 @@ class World(Clients, Faults, Snapshots):
             self.sometimes["leader stepped down for its slow disk"] += 1
 
     def _reconfigured(self, node: Node, effect: Reconfigured) -> None:
-        """Where the cluster is on a replica's way back, and whether it fell back."""
+        """Count the stages of a wiped replica's return to the voters, and configuration rollbacks."""
         node.configured_upto = effect.index
         configuration, store = effect.configuration, node.store.store_id
         if configuration is None:
@@ -338,7 +327,7 @@ class World(Clients, Faults, Snapshots):
         for entry in effect.entries:
             data = node.waiting.pop((entry.term, entry.index), None)
             if data is not None:
-                assert data == entry.data, "a proposal was acknowledged for another's entry"
+                assert data == entry.data, "a proposal was acknowledged for a different entry"
                 self.acked[entry.index] = data
                 self.invariants.acknowledged(entry.index)
                 self.sometimes["write acknowledged"] += 1
@@ -346,31 +335,30 @@ class World(Clients, Faults, Snapshots):
     # -- disk ----------------------------------------------------------------------------------
 
     def _begin_write(self, node: Node) -> None:
-        node.batch, node.persists = merge(node.persists), []
+        batch = node.replica.write_queue.begin()
+        if batch is None:
+            return
+        node.batch = batch
         if self.now < node.slow_until:
             delay = self.random.randrange(10, 400) * MS
         else:
             delay = self.random.randrange(100_000, 3 * MS)
-        self._index(delay, "written", node, node.incarnation)
+        self._schedule(delay, "written", node, node.incarnation)
         if node.doomed:
-            self._index(self.random.randrange(delay), "crash", node, node.incarnation)
+            self._schedule(self.random.randrange(delay), "crash", node, node.incarnation)
 
-    def _on_written(self, node: Node, life: int) -> None:
-        if node.incarnation != life or not node.up:
+    def _on_written(self, node: Node, incarnation: int) -> None:
+        if node.incarnation != incarnation or not node.up:
             return
         if node.paused_until > self.now:
-            self._index(node.paused_until - self.now, "written", node, life)
+            self._schedule(node.paused_until - self.now, "written", node, incarnation)
             return
         batch, node.batch = node.batch, None
-        assert batch is not None, "one write in flight"
+        assert batch is not None, "no write is in flight"
         node.store.append(batch.hard_state, batch.entries, batch.base)
         node.view.written(batch.hard_state, batch.entries, batch.base)
-        node.durable = batch.write
-        self._step(node, Persisted(self.now, batch.write, node.store.last_term, node.store.last_index))
-        while node.held and node.held[0][0] <= node.durable:
-            self._transmit(node, node.held.popleft()[1])
-        if node.batch is None and node.persists:
-            self._begin_write(node)
+        persisted = Persisted(self.now, batch.write, node.store.last_term, node.store.last_index)
+        node.replica.finish_write(persisted, partial(self._step, node))
 
     # -- network -------------------------------------------------------------------------------
 
@@ -393,26 +381,26 @@ class World(Clients, Faults, Snapshots):
             if random.random() < self._late:
                 delay += random.randrange(250 * MS)
                 self.sometimes["message late"] += 1
-            self._index(delay, "message", node.name, node.store.store_id, effect.to, effect.message)
+            self._schedule(delay, "message", node.name, node.store.store_id, effect.to, effect.message)
 
     def _vote_left(self, voter: Node) -> None:
-        """The moment at which a forgotten vote would be worst: the voter dies and is back at once."""
+        """Sometimes crash and restart a voter right after its vote, when losing the vote would be most harmful."""
         if self.chaotic and self.random.random() < self._crashing_voters:
             self.sometimes["voter crashed right after its vote"] += 1
-            self._index(0, "crash", voter, voter.incarnation)
-            self._index(self.random.randrange(50_000, 2 * MS), "restart", voter)
+            self._schedule(0, "crash", voter, voter.incarnation)
+            self._schedule(self.random.randrange(50_000, 2 * MS), "restart", voter)
 
-    def _on_crash(self, node: Node, life: int) -> None:
-        if self.chaotic and node.up and node.incarnation == life:
+    def _on_crash(self, node: Node, incarnation: int) -> None:
+        if self.chaotic and node.up and node.incarnation == incarnation:
             self._crash(node)
-            self._index(self.random.randrange(50_000, 300 * MS), "restart", node)
+            self._schedule(self.random.randrange(50_000, 300 * MS), "restart", node)
 
     def _on_message(self, sender: str, store: str, to: str, message: Message) -> None:
         node = self.nodes[to]
         if not node.up:
             return
         if node.paused_until > self.now:
-            self._index(node.paused_until - self.now, "message", sender, store, to, message)
+            self._schedule(node.paused_until - self.now, "message", sender, store, to, message)
             return
         if isinstance(message, AppendReply) and not message.accepted and message.hint_term:
             self.sometimes["conflicting logs backed up"] += 1
@@ -433,14 +421,14 @@ class World(Clients, Faults, Snapshots):
         if node.tick_at <= self.now or deadline < node.tick_at:
             node.tick_at = deadline
             if deadline < self.now + 60_000 * MS:
-                self._index(deadline - self.now, "tick", node, node.incarnation)
+                self._schedule(deadline - self.now, "tick", node, node.incarnation)
 
-    def _on_tick(self, node: Node, life: int) -> None:
-        if node.incarnation != life or not node.up or self.now < node.tick_at:
+    def _on_tick(self, node: Node, incarnation: int) -> None:
+        if node.incarnation != incarnation or not node.up or self.now < node.tick_at:
             return
         if node.paused_until > self.now:
             node.tick_at = node.paused_until
-            self._index(node.paused_until - self.now, "tick", node, life)
+            self._schedule(node.paused_until - self.now, "tick", node, incarnation)
             return
         if node.clock_ns(self.now) >= node.core.next_deadline_ns():
             self._step(node, Tick(self.now))

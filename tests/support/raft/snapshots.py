@@ -34,7 +34,7 @@ class Ledger:
 
     def apply(self, entries: Sequence[Entry]) -> list[None]:
         for entry in entries:
-            assert entry.index == self.index + 1, "entries come in order"
+            assert entry.index == self.index + 1, "entries are applied out of order"
             self.index, self.digest = (
                 entry.index,
                 crc32(b"%d %d %b" % (entry.term, entry.kind, entry.data), self.digest),
@@ -46,11 +46,11 @@ class Ledger:
 
     def restore(self, index: int, term: int, chunks: Iterable[bytes]) -> None:
         _, self.index, self.digest, _ = msgspec.msgpack.decode(b"".join(chunks), type=tuple[str, int, int, bytes])
-        assert self.index == index, "a snapshot of another index"
+        assert self.index == index, "the snapshot is of a different index"
 
 
 class FrozenLedger:
-    """Different bytes on every replica, of a length that depends on the state."""
+    """A frozen ledger. Its bytes differ between replicas, and their length depends on the state."""
 
     def __init__(self, name: str, index: int, digest: int) -> None:
         self._digest = digest
@@ -78,37 +78,37 @@ class Applied:
 
 
 class SnapshotterEnv:
-    """Transport, report and clock of one replica's snapshotter."""
+    """The transport, tracer and clock of one replica's snapshotter."""
 
     def __init__(self, world: Snapshots, node: Node) -> None:
-        self._view = world
+        self._world = world
         self._node = node
 
     def send(self, to: str, message: Message) -> None:
-        self._view._transmit(self._node, Send(to, message, False))
+        self._world._transmit(self._node, Send(to, message, False))
 
     def now_ns(self) -> int:
-        return self._view.now
+        return self._world.now
 
     def note(self, text: str) -> None:
         raise Violation("snapshot-intact", f"{self._node.name}: {text}, though nothing was damaged")
 
     def snapshot(self, operation: str, snapshot: Snapshot, took_ns: int) -> None:
-        self._view.sometimes[operation] += 1
+        self._world.sometimes[operation] += 1
 
     def installed(self, effect: object) -> None:
         pass
 
 
 class Snapshots:
-    """What a world does with snapshots."""
+    """The part of `World` that takes, sends and restores snapshots."""
 
     random: Random
     sometimes: Counter[str]
     invariants: Invariants
     now: int
     chaotic: bool
-    _index: Callable[..., None]
+    _schedule: Callable[..., None]
     _step: Callable[[Node, Event], None]
     _transmit: Callable[[Node, Send], None]
 
@@ -122,17 +122,17 @@ class Snapshots:
 
     def _start_snapshots(self, node: Node, config: CoreConfig) -> None:
         node.machine, node.applied = Ledger(node.name), Applied()
-        office: Any = SnapshotterEnv(self, node)
+        env: Any = SnapshotterEnv(self, node)
         node.snapshots = Snapshotter(
             core=node.core,
             config=config,
             store=node.store,
-            transport=office,
-            clock=office,
+            transport=env,
+            clock=env,
             machine=node.machine,
             applier=node.applied,  # type: ignore[arg-type]  the part of it that is used
             counters=Counters(),
-            tracer=office,
+            tracer=env,
             step=lambda event: self._step(node, event),
         )
         node.lanes = {name: deque() for name in JobQueue}
@@ -163,15 +163,15 @@ class Snapshots:
         if self.chaotic and effect.chunk.offset and self.random.random() < 0.1:
             self.sometimes["receiver crashed between two pieces"] += 1
             node.crashes = self.random.choice(("kill", "kill", "power"))
-            self._index(self.random.randrange(4 * MS), "crash", node, node.incarnation)
+            self._schedule(self.random.randrange(4 * MS), "crash", node, node.incarnation)
         node.snapshots.write_chunk(effect)
 
     def _chunk_left(self, node: Node, effect: Send) -> None:
-        """Pieces come again more often than other messages: soon, or in another term."""
+        """Duplicate chunks more often than other messages, either soon or late enough to arrive in another term."""
         if self.chaotic and self.random.random() < 0.2:
             delay = self.random.choice((25, 25, 500)) * MS
             late = self.random.randrange(delay)
-            self._index(late, "message", node.name, node.store.store_id, effect.to, effect.message)
+            self._schedule(late, "message", node.name, node.store.store_id, effect.to, effect.message)
 
     def _snapshot_reply(self, node: Node, sender: str, reply: SnapshotReply) -> None:
         progress = node.core.progress.get(sender)
@@ -203,16 +203,16 @@ class Snapshots:
     def _begin_job(self, node: Node, job: Job) -> None:
         slow = 10 if self.now < node.slow_until else 1
         delay = slow * self.random.randrange(50_000, 6 * MS)
-        self._index(delay, "job", node, node.incarnation, job.queue)
+        self._schedule(delay, "job", node, node.incarnation, job.queue)
         if self.chaotic and self.random.random() < 0.01:
             node.crashes = "in a job"
-            self._index(self.random.randrange(delay), "crash", node, node.incarnation)
+            self._schedule(self.random.randrange(delay), "crash", node, node.incarnation)
 
-    def _on_job(self, node: Node, life: int, name: JobQueue) -> None:
-        if node.incarnation != life or not node.up:
+    def _on_job(self, node: Node, incarnation: int, name: JobQueue) -> None:
+        if node.incarnation != incarnation or not node.up:
             return
         if node.paused_until > self.now:
-            self._index(node.paused_until - self.now, "job", node, life, name)
+            self._schedule(node.paused_until - self.now, "job", node, incarnation, name)
             return
         lane = node.lanes[name]
         job = lane[0]
@@ -221,7 +221,7 @@ class Snapshots:
         if node.store.snapshots.resumed > resumed:
             self.sometimes["receiver found a part after its restart"] += 1
         if job.result == (0, None) and node.store.snapshots._incoming is None:
-            raise Violation("snapshot-intact", f"{node.name} put a snapshot together that does not fit")
+            raise Violation("snapshot-intact", f"{node.name} assembled a corrupt snapshot from its chunks")
         job.callback(job)
         lane.popleft()
         if lane:
@@ -229,7 +229,7 @@ class Snapshots:
         self._start_jobs(node)
 
     def _crash_in_a_job(self, node: Node) -> None:
-        """The power goes in the middle of what a snapshot thread does."""
+        """Cut the power during a snapshot thread's job."""
         working = [lane[0] for lane in node.lanes.values() if lane]
         if not working:
             return

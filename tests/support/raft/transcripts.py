@@ -15,7 +15,7 @@ _RULE = "----"
 
 @dataclass
 class Block:
-    """One exchange: the lines before the rule, and what must follow it."""
+    """The commands and comments before a `----` line, and the expected output after it."""
 
     line: int
     before: list[str] = field(default_factory=list)
@@ -27,7 +27,7 @@ class Block:
 
 
 def parse(text: str) -> list[Block]:
-    """The blocks of a transcript; the last may be comments alone."""
+    """Return the blocks of a transcript. The last block may have only comments."""
     blocks, block, in_output = [], Block(1), False
     for number, line in enumerate(text.splitlines(), 1):
         if in_output:
@@ -48,7 +48,7 @@ def parse(text: str) -> list[Block]:
 
 
 def play(text: str) -> str:
-    """The transcript with the output that its commands have now."""
+    """Run a transcript's commands and return the transcript with their actual output."""
     stage, told = TranscriptEnv(), []
     for block in parse(text):
         told += block.before
@@ -65,12 +65,12 @@ def play(text: str) -> str:
 
 
 def check(path: Path, *, rewrite: bool) -> None:
-    """Compare a file with what its commands say now, or write that down."""
+    """Compare a transcript file with its actual output, or update the file if `rewrite` is set."""
     text = path.read_text()
     played = play(text)
     if rewrite and played != text:
         path.write_text(played)
         return
     assert played.splitlines() == text.splitlines(), (
-        f"{path.name} says something else; --rewrite accepts what is said now"
+        f"{path.name} differs from the actual output; --rewrite updates the file"
     )

@@ -61,8 +61,8 @@ def test_only_the_first_initial_voter_bootstraps() -> None:
         table.tick("n3")
         table.take(lambda sender, to, message: to == "n1")
         table.deliver()
-    assert not table.writes["n2"]
-    assert not table.writes["n3"]
+    assert not table.replicas["n2"].pending_writes
+    assert not table.replicas["n3"].pending_writes
 
 
 def test_an_empty_replica_never_votes_and_takes_no_entries() -> None:
@@ -127,7 +127,7 @@ def test_response_to_a_previous_store_does_not_trigger_bootstrap() -> None:
 
 def test_wiped_first_voter_does_not_bootstrap_again() -> None:
     table = ManualCluster(logs={"n1": None})
-    table.cores["n1"] = Core(
+    table.replicas["n1"].core = Core(
         CoreConfig(id="n1", store_id="e" * 32, peers=table.names), Recovered(HardState(0, None), ()), FixedRng(1), 0
     )
     for _ in range(10):

@@ -79,7 +79,7 @@ def test_equal_digests_change_nothing() -> None:
     table.settle()
     assert not told(table, Diverged)
     assert not told(table, Split)
-    assert [core.digest for core in table.cores.values()] == [(16, A)] * 3
+    assert [core.digest for core in table.cores] == [(16, A)] * 3
 
 
 def test_only_the_minority_replica_marks_itself_diverged() -> None:
@@ -120,7 +120,7 @@ def test_three_different_digests_halt_writes_and_discard_no_state() -> None:
     table = led()
     digested(table, n1=A, n2=B, n3=C)
     table.settle()
-    assert all(core.split for core in table.cores.values())
+    assert all(core.split for core in table.cores)
     assert not told(table, Diverged)
     assert table.seen("n1", Split)[-1].digests == (("n1", A), ("n2", B), ("n3", C))
 
@@ -131,10 +131,10 @@ def test_a_later_index_with_a_majority_overrules_an_earlier_one_without() -> Non
     table.settle()
     digested(table, 32, n1=C, n2=C, n3=C)
     table.settle()
-    assert not any(core.split for core in table.cores.values())
+    assert not any(core.split for core in table.cores)
     digested(table, 16, n3=C)
     table.settle()
-    assert not any(core.split for core in table.cores.values()), "an old index halts nothing"
+    assert not any(core.split for core in table.cores), "an old index halts nothing"
 
 
 def test_single_later_digest_does_not_resume_writes() -> None:

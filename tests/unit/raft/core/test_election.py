@@ -58,12 +58,12 @@ def test_implausible_terms_neither_exhaust_the_range_nor_cut_off_the_receiver() 
     table, last = ManualCluster(), (1 << 62) - 1
     for message in (VoteRequest(last, 1, 1, False, False), *[VoteReply(last, granted=False, pre=False)] * 3):
         table.receive("n2", "n1", message)
-    assert table.cores["n1"].term == 1 + 3 * TERM_STEP_MAX
+    assert table["n1"].term == 1 + 3 * TERM_STEP_MAX
     for _ in range(4):
         table.now += 2 * T
         table.tick("n2")
         table.settle(("n1", "n2"))
-    assert table.cores["n1"].leader == "n2"
+    assert table["n1"].leader == "n2"
 
 
 def test_a_vote_survives_a_restart() -> None:

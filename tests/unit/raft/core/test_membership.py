@@ -26,6 +26,7 @@ from raft.messages import (
 )
 from skerry.base.errors import ProtocolViolation
 from tests.support.raft.manual_cluster import MS, ManualCluster, T, first_entry, store_of
+from tests.support.raft.stepped_replica import MemoryStore
 
 A, B, C, D = (store_of(name) for name in ("n1", "n2", "n3", "n4"))
 FOUNDED = Configuration("c" * 32, 1, {"n1": A, "n2": B, "n3": C})
@@ -46,7 +47,7 @@ def formed(*later: Configuration, names: tuple[str, ...] = ("n1", "n2", "n3")) -
     for name in names:
         if name == "n3" and later:
             table.wipe(name, D)
-        table.disk[name], table.hard[name] = log, HardState(1, None)
+        table.disks[name] = MemoryStore(HardState(1, None), log)
         table.start(name)
     return table
 

@@ -255,7 +255,7 @@ def test_only_the_conflicting_suffix_is_replaced() -> None:
     entries = tuple(Entry(term, index, COMMAND, b"%d.%d" % (term, index)) for index, term in ((2, 2), (3, 3)))
     table.receive("n1", "n2", Append(3, 1, 1, 0, 0, entries))
     assert table.terms("n2") == [1, 2, 3]
-    persisted = table.writes["n2"][-1].entries
+    persisted = table.replicas["n2"].pending_writes[-1].entries
     assert [(entry.term, entry.index) for entry in persisted] == [(3, 3)]
 
 

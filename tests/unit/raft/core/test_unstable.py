@@ -208,7 +208,7 @@ def test_a_sole_voter_stays_though_its_write_hangs_also_with_learners() -> None:
     alone = Configuration("c" * 32, 1, {"n1": store_of("n1")}, {"n2": store_of("n2")}, observers=("n2",))
     table = ManualCluster(("n1", "n2"))
     for name in table.names:
-        table.disk[name] = (Entry(1, 1, CONFIGURATION, encode_configuration(alone)),)
+        table.disks[name].entries = (Entry(1, 1, CONFIGURATION, encode_configuration(alone)),)
         table.start(name)
     table.elect("n1")
     table.propose("n1", b"a")
