@@ -1,6 +1,6 @@
-"""Questions to the placement rules with their answers, in the form that `python -m tests.conformance` reads.
+"""Placement test cases with expected results, in the format that `python -m tests.conformance` reads.
 
-Worked out by hand from the rules as Kubernetes documents them; at least one for each rule.
+The results are derived by hand from the Kubernetes documentation. Each rule has at least one case.
 """
 
 from __future__ import annotations
@@ -204,7 +204,7 @@ RIVALS = [on("a1", labels=WEB), on("b1", labels={"app": "db"})]
 RACKED = [node("x1", {"zone": "a", "rack": "1"}), node("x2", {"zone": "a"}), node("y1", {"zone": "b", "rack": "2"})]
 BY_RACK = {"topologyKey": "rack", "maxSkew": 5, "labelSelector": APP, "whenUnsatisfiable": "DoNotSchedule"}
 BETWEEN = [
-    # Only nodes that are in a domain of every constraint count, so zone a has nothing yet.
+    # Only nodes that are in a domain of every constraint count, so zone a has no pods yet.
     filtered(
         "podtopologyspread",
         {"labels": WEB, "topologySpread": [{**EVENLY, "whenUnsatisfiable": "DoNotSchedule"}, BY_RACK]},
@@ -247,7 +247,7 @@ BETWEEN = [
         [None, None],
         existing=[on("a1", labels=WEB)],
     ),
-    # ln(4) = 1.386: 2 in zone a, 1 in b: 2.77 and 1.38, cut to 2 and 1
+    # ln(4) = 1.386. Two pods in zone a and one in b give 2.77 and 1.38, truncated to 2 and 1.
     scored(
         "podtopologyspread",
         {"labels": WEB, "topologySpread": [{**EVENLY, "whenUnsatisfiable": "ScheduleAnyway"}]},
@@ -275,7 +275,7 @@ BETWEEN = [
         [NO, NO, None, None],
         existing=[on("a1", labels=WEB, namespace="y")],
     ),
-    # 29 of 100 are 28.999…
+    # In floating point, 29 / 100 * 100 is 28.999…
     scored(
         "interpodaffinity",
         {
@@ -350,7 +350,7 @@ PREEMPTION = [
         existing=FULL,
         args=BY_FIT,
     ),
-    # where it fits beside what runs nobody is displaced
+    # No pod is preempted if the incoming pod fits beside the running pods.
     case(
         "preemption",
         "dry_run",
@@ -379,7 +379,7 @@ PREEMPTION = [
         {"nominated": "n1", "victims": ["young"]},
         existing=[held("n1", "young", 500, 0, startTimeNs=9), held("n1", "old", 500, 0, startTimeNs=1)],
     ),
-    # what has not started yet started last
+    # A pod that has not started counts as the most recently started.
     case(
         "preemption",
         "select",

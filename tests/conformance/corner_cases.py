@@ -1,6 +1,6 @@
-"""More questions to the placement rules: what is easily got wrong, a rule or a part of one each.
+"""Placement test cases for details that are easy to get wrong, one rule or part of a rule per case.
 
-Worked out by hand from the rules as Kubernetes documents them, like those of `placement_cases`.
+As in `placement_cases`, the results are derived by hand from the Kubernetes documentation.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ def near(*terms: tuple[dict[str, Any], str]) -> dict[str, Any]:
 
 
 AMOUNTS = [
-    # who needs nothing of it may go to a node that is over
+    # A pod that requests none of a resource fits on a node that is overcommitted in that resource.
     filtered(
         "noderesources.fit",
         {"containers": asks(cpu=0, memory=1)},
@@ -49,7 +49,7 @@ AMOUNTS = [
     ),
 ]
 SPREADING = [
-    # pods in another namespace do not count
+    # Pods in another namespace do not count.
     filtered(
         "podtopologyspread",
         evenly(),
@@ -59,7 +59,7 @@ SPREADING = [
     ),
 ]
 NEIGHBOURS = [
-    # somebody is there already, though in no rack: the newcomer is not the first of its kind
+    # A matching pod exists, although in no rack, so the exception for the first pod of a group does not apply.
     filtered(
         "interpodaffinity",
         {"labels": WEB, "affinity": near((APP, "zone"), (APP, "rack"))},
@@ -67,7 +67,7 @@ NEIGHBOURS = [
         [NEVER] * 3,
         existing=[on("x2", labels=WEB)],
     ),
-    # one workload has to be all that is asked for, not one for each term
+    # A single pod must match all terms. One pod for each term is not enough.
     filtered(
         "interpodaffinity",
         {"affinity": near((APP, "zone"), (is_in("tier", "front"), "zone"))},
@@ -94,7 +94,7 @@ NEIGHBOURS = [
 
 
 def chosen(where: str, existing: list[dict[str, Any]], cpu: int = 900, **more: Any) -> dict[str, Any]:
-    """Which of two nodes a newcomer preempts on that needs most of one."""
+    """Return a case in which a pod that needs most of a node must preempt on one of two nodes."""
     wanted = {**PREEMPTING, "containers": asks(cpu=cpu)}
     return case(
         "preemption", "select", wanted, HOLDING, {"any_of_nodes": [where]}, existing=existing, args=BY_FIT, **more
@@ -102,7 +102,7 @@ def chosen(where: str, existing: list[dict[str, Any]], cpu: int = 900, **more: A
 
 
 CHOICES = [
-    # of the most important victims those that started last, whoever else has to go
+    # Only the start times of the highest-priority victims are compared, and the latest wins.
     chosen(
         "n1",
         [

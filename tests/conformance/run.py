@@ -80,7 +80,7 @@ def _run(case: Case, unknown_fields: list[str]) -> tuple[Any, Any]:
             return "rejected", "rejected"
         return "rejected", "admitted"
     if not case.expect:
-        raise ValueError("the case expects nothing")
+        raise ValueError("the case has no expected result")
     try:
         cluster = Cluster(case)
     except JobFileError as error:

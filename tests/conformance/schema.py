@@ -16,7 +16,7 @@ from skerry.errors import UsageError
 
 
 class Expression(Struct):
-    """One requirement."""
+    """One selector requirement."""
 
     key: str
     operator: str
@@ -38,14 +38,14 @@ class Term(Struct, rename="camel"):
 
 
 class WeightedTerm(Struct):
-    """A preferred one."""
+    """A preferred term of node affinity."""
 
     weight: int
     term: Term
 
 
 class Terms(Struct):
-    """A list that may be empty, unlike none."""
+    """A list of terms. An empty list differs from a missing one."""
 
     terms: list[Term] = []
 
@@ -57,7 +57,7 @@ class NodeAffinity(Struct):
     preferred: list[WeightedTerm] = []
 
     def required_terms(self) -> list[Term] | None:
-        """The terms of which one has to hold, None when nothing is required."""
+        """Return the terms of which one must match, or None if there is no required affinity."""
         return self.required.terms if isinstance(self.required, Terms) else self.required
 
 
@@ -71,21 +71,21 @@ class PodTerm(Struct, rename="camel"):
 
 
 class WeightedPodTerm(Struct):
-    """A preferred one."""
+    """A preferred term of inter-pod affinity."""
 
     weight: int
     term: PodTerm
 
 
 class PodAffinity(Struct):
-    """Towards other pods, or away from them."""
+    """Inter-pod affinity or anti-affinity."""
 
     required: list[PodTerm] = []
     preferred: list[WeightedPodTerm] = []
 
 
 class Affinity(Struct, rename="camel"):
-    """All three kinds."""
+    """Node affinity, pod affinity and pod anti-affinity."""
 
     node: NodeAffinity = field(default_factory=NodeAffinity)
     pod: PodAffinity = field(default_factory=PodAffinity)
@@ -113,7 +113,7 @@ class PortUse(Struct, rename="camel"):
 
 
 class Container(Struct, rename="camel"):
-    """What one container asks for."""
+    """One container's requests."""
 
     requests: dict[str, int] = {}
     image: str = ""
@@ -139,7 +139,7 @@ class TaintRow(Struct):
 
 
 class Pod(Struct, rename="camel"):
-    """The incoming one, or one that is there."""
+    """The incoming pod or an existing pod."""
 
     name: str = ""
     namespace: str = ""
@@ -153,7 +153,7 @@ class Pod(Struct, rename="camel"):
     priority: int = 0
     preemption_policy: Literal["", "PreemptLowerPriority", "Never"] = ""
     start_time_ns: int | None = None
-    """None: not started, so later than all that are."""
+    """None if the pod has not started, which sorts after all started pods."""
 
 
 class Node(Struct):
@@ -174,14 +174,14 @@ class NamespaceRow(Struct):
 
 
 class Service(Struct):
-    """A service; pods it selects are spread by default."""
+    """A service. The pods that it selects are spread by default."""
 
     selector: dict[str, str] = {}
     namespace: str | None = None
 
 
 class Settings(Struct, rename="camel"):
-    """How the rule is configured."""
+    """The plugin's configuration."""
 
     hard_pod_affinity_weight: int = 1
     namespace_selector_enabled: bool = True
@@ -192,7 +192,7 @@ class Settings(Struct, rename="camel"):
 
 
 class Case(Struct, kw_only=True, rename="camel"):
-    """One question and its answer; where it is from is not looked at."""
+    """One test case with its expected result. Its origin is ignored."""
 
     id: str
     source: Any = None
@@ -220,17 +220,17 @@ class _File(Struct):
 
 
 def read_cases(data: bytes) -> list[dict[str, Any]]:
-    """The cases of a file, each with an id; raises UsageError for anything else."""
+    """Return the cases of a file, each with an ID. Raise `UsageError` if the file has another format."""
     try:
         rows = msgspec.json.decode(data, type=_File).cases
         msgspec.convert(rows, list[_Row])
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-        raise UsageError(f"this is no file of cases: {error}", hint='it has to be {"cases": [{"id": …}, …]}') from None
+        raise UsageError(f"not a file of test cases: {error}", hint='it has to be {"cases": [{"id": …}, …]}') from None
     return rows
 
 
 def read_case(row: dict[str, Any]) -> tuple[Case, list[str]]:
-    """One case, and the fields of it that are not known; raises msgspec.ValidationError when it is none."""
+    """Return one case and its unknown fields. Raise `msgspec.ValidationError` if the case is malformed."""
     kept = {name: row[name] for name in ("expect", "expect_error") if row.get(name) is not None}
     plain = {**_plain(row), **kept}
     case = msgspec.convert(plain, Case)
@@ -238,7 +238,7 @@ def read_case(row: dict[str, Any]) -> tuple[Case, list[str]]:
 
 
 def _unknown(given: Any, known: Any, path: str = "") -> Iterator[str]:
-    """Paths of the fields that are given and were not read."""
+    """Return the paths of the fields that are present but were not decoded."""
     if isinstance(given, dict):
         for name, value in given.items():
             if name in known:
@@ -251,7 +251,7 @@ def _unknown(given: Any, known: Any, path: str = "") -> Iterator[str]:
 
 
 def _plain(value: Any) -> Any:
-    """Without what is null, and whole numbers as such however they are written: 1e3 is 1000."""
+    """Drop nulls, and convert whole numbers such as 1e3 to integers."""
     if isinstance(value, dict):
         return {name: _plain(inner) for name, inner in value.items() if inner is not None}
     if isinstance(value, float) and value.is_integer():

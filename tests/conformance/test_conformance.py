@@ -1,4 +1,4 @@
-"""The placement rules give kube-scheduler's answers, and would be caught if they did not."""
+"""The placement rules agree with kube-scheduler, and the cases detect a broken rule."""
 
 from __future__ import annotations
 

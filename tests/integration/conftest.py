@@ -43,7 +43,7 @@ def driver() -> str:
 
 @pytest.fixture
 async def make_rig(tmp_path: Path, other_cgroups: Decoys, driver: str) -> AsyncIterator[Callable[..., Rig]]:
-    """Makes sandboxers that are removed with everything of theirs at the end."""
+    """Return a factory of sandboxers, which are removed with all their resources after the test."""
     made: list[Rig] = []
 
     def make(cgroups: str = "auto", numbers: str = "") -> Rig:
@@ -58,7 +58,7 @@ async def make_rig(tmp_path: Path, other_cgroups: Decoys, driver: str) -> AsyncI
 
 @pytest.fixture
 async def rig(make_rig: Callable[..., Rig]) -> Rig:
-    """A sandboxer with a client that is connected."""
+    """A sandboxer with a connected client."""
     rig = make_rig()
     await rig.connect()
     return rig

@@ -38,7 +38,7 @@ def main(directory: Path) -> None:
 
 
 def inside(directory: Path) -> NoReturn:
-    """Process 1 of a PID namespace that belongs to the new user namespace, as in a container; all ends with it."""
+    """Run as PID 1 of a PID namespace in the new user namespace, as in a container. Its exit ends all processes."""
     status = 1
     try:
         syscalls.unshare(syscalls.CLONE_NEWNS)

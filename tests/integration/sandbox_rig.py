@@ -35,7 +35,7 @@ BOOT_DEADLINE_S = 200.0
 CLUSTER = "rig"
 PROJECT = str(Path(__file__).resolve().parents[2])
 VISIBLE = [Mount(path, path, read_only=True, optional=True) for path in (PROJECT, sys.prefix)]
-"""What every workload of a rig sees of the host. The `shared` fixture adds its directory."""
+"""The host paths that every workload of a rig can see. The `shared` fixture adds its directory."""
 
 
 def assignment(
@@ -181,13 +181,13 @@ class Rig:
         return self.client
 
     async def renew(self, lease_s: float, registration: int = 0) -> int:
-        """A lease that lasts `lease_s` from now; returns its deadline."""
+        """Renew the lease for `lease_s` from now, and return its deadline."""
         deadline_ns = time.clock_gettime_ns(time.CLOCK_BOOTTIME) + int(lease_s * 1e9)
         await self.client.renew(deadline_ns, registration)
         return deadline_ns
 
     async def event(self, kind: str, allocation: str, epoch: int | None = None) -> WorkloadRecord:
-        """The next event of this kind about this allocation."""
+        """Wait for the next event of this kind for this allocation."""
         async with asyncio.timeout(BOOT_DEADLINE_S if self.driver == "microvm" else DEADLINE_S):
             async for event in self._events:
                 record = event.record
@@ -202,14 +202,14 @@ class Rig:
         return None
 
     async def exited(self, allocation: str, epoch: int = 1) -> WorkloadRecord:
-        """The record once it has exited, whether or not its event is past."""
+        """Return the attempt's record once it has exited, even if its exit event was already consumed."""
         record = await self.record(allocation, epoch)
         if record is not None and record.state == "exited":
             return record
         return await self.event("exited", allocation, epoch)
 
     async def kill_sandboxer(self) -> None:
-        """SIGKILL it, and wait until it and its journal child are gone."""
+        """Kill the sandboxer with SIGKILL, and wait until both it and its journal process are gone."""
         pid = self.client.hello.pid
         journal = [child for child in children(pid) if command_name(child) == "skerry-journal"]
         pidfd = os.pidfd_open(pid)
@@ -245,7 +245,7 @@ def command_name(pid: int) -> str:
 
 
 class Decoys:
-    """Cgroups of somebody else, with a process in them; a sandboxer must not touch any."""
+    """Unrelated cgroups that contain a process. A sandboxer must not touch them."""
 
     LIMITS = (("memory.limit_in_bytes", "134217728"), ("pids.max", "77"), ("cpu.cfs_quota_us", "50000"))
 
@@ -264,7 +264,7 @@ class Decoys:
         self.before = self.state()
 
     def state(self) -> dict[str, list[str]]:
-        """Every decoy's limits and members, and the names beside them that concurrent tests do not create."""
+        """Return each decoy's limits and members, and the sibling cgroups that concurrent tests do not create."""
         state = {}
         for path in self.paths:
             files = [f"{path}/{file}" for file, _ in self.LIMITS if os.path.exists(f"{path}/{file}")]
@@ -287,7 +287,7 @@ class Decoys:
 
 
 def guarded() -> Iterator[Decoys]:
-    """Decoys around a test."""
+    """Create decoys for a test, and check afterwards that they are unchanged."""
     decoys = Decoys()
     try:
         yield decoys

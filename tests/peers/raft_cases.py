@@ -33,16 +33,16 @@ def _halves(case: Case) -> tuple[tuple[str, ...], ...]:
 
 
 def _ids(case: Case) -> list[str]:
-    """The values of a case belong to the voters in order of first mention, smallest id first in each set."""
+    """Return the voters in the order of a case's values: by first mention, with the smallest ID first in each set."""
     return list(dict.fromkeys(voter for half in _halves(case) for voter in half))
 
 
 def quorum_case(case: Case) -> str:
-    """What our functions say to one case, in its words."""
+    """Return Skerry's result for one case, in the peer's terms."""
     halves = _halves(case)
     if case["cmd"] == "committed":
         if not halves:
-            return NEVER  # our functions take no empty sets: the configuration's rules exclude them
+            return NEVER  # Skerry's functions do not accept empty sets, which no valid configuration has
         reached = {voter: int(value) for voter, value in zip(_ids(case), case["idx"], strict=True) if value != "_"}
         return str(jointly_agreed(halves, reached))
     if case["cmd"] != "vote":
@@ -55,7 +55,7 @@ def quorum_case(case: Case) -> str:
 
 
 def quorum_cases(cases: list[Case]) -> tuple[list[Case], list[Case]]:
-    """Each decision on its own."""
+    """Run each quorum case independently."""
     results = []
     for case in cases:
         try:
@@ -67,14 +67,14 @@ def quorum_cases(cases: list[Case]) -> tuple[list[Case], list[Case]]:
 
 
 def judged(cases: Any) -> tuple[list[Case], list[Case]]:
-    """Results and differences on purpose, by the form that the cases have."""
+    """Detect the kind of the cases, run them, and return the results and the deliberate differences."""
     if isinstance(cases, dict):
         return interaction_cases(cases)
     return confchange_cases(cases) if cases and "steps" in cases[0] else quorum_cases(cases)
 
 
 def main(path: Path) -> int:
-    """Judge one file; returns the exit code."""
+    """Run the cases of one file and return the exit code."""
     results, differs = judged(json.loads(path.read_text())["cases"])
     failed = [case for case in results if not case["ok"]]
     report = {"v": 1, "passed": len(results) - len(failed), "failed": len(failed), "cases": results, "differs": differs}
@@ -89,5 +89,5 @@ if __name__ == "__main__":
     try:
         sys.exit(main(Path(sys.argv[1])))
     except (OSError, ValueError, KeyError, TypeError) as error:
-        sys.stderr.write(f"error: {sys.argv[1]} is no file of cases: {type(error).__name__}: {error}\n")
+        sys.stderr.write(f"error: {sys.argv[1]} is not a file of test cases: {type(error).__name__}: {error}\n")
         sys.exit(2)

@@ -20,7 +20,7 @@ Case = dict[str, Any]
 NOBODY = Configuration("c" * 32, 1, {})
 
 
-THEIR_WORDS = {
+PEER_ERRORS = {
     "the configuration is already joint": "config is already joint",
     "the configuration is not joint": "can't leave a non-joint config",
     "the joint configuration must end before the next change": "can't apply simple config change in joint config",
@@ -31,19 +31,20 @@ THEIR_WORDS = {
 
 
 def store_of(name: str) -> str:
-    """The store of replica `name` (n3), which always has the same."""
+    """Return the fixed store ID of a replica such as n3."""
     return f"{int(name[1:]):032x}"
 
 
 def number_of(name: str | None) -> int:
-    """n3 → 3, nobody → 0."""
+    """Return the peer's ID for a replica: 3 for n3, and 0 for None."""
     return int(name[1:]) if name else 0
 
 
 def target(configuration: Configuration, changes: list[str]) -> tuple[dict[str, str], dict[str, str]]:
-    """The voters and learners that changes ask for, one after the other.
+    """Apply the changes in order, and return the resulting voters and learners.
 
-    v2: a voter, l3: a learner, r1: removed, u1: news of it that concern no configuration; 0 is nobody.
+    `v2` makes node 2 a voter, `l3` makes node 3 a learner and `r1` removes node 1. An update such as `u1` and any
+    change to node 0 have no effect.
     """
     voters, learners = dict(configuration.voters), dict(configuration.learners)
     for change in changes:
@@ -60,7 +61,7 @@ def target(configuration: Configuration, changes: list[str]) -> tuple[dict[str, 
 
 
 def describe_configuration(configuration: Configuration) -> str:
-    """A configuration in their words."""
+    """Format a configuration as the peer prints it."""
 
     def listed(names: list[str]) -> str:
         return "(" + " ".join(map(str, sorted(map(number_of, names)))) + ")"
@@ -77,7 +78,7 @@ def describe_configuration(configuration: Configuration) -> str:
 
 
 def _change(configuration: Configuration, step: Case) -> Configuration:
-    """Raises Impossible."""
+    """Apply one step to the configuration, or raise `InvalidChange`."""
     if step["cmd"] == "leave-joint":
         return leave_joint(configuration)
     voters, learners = target(configuration, step["changes"])
@@ -88,7 +89,7 @@ def _change(configuration: Configuration, step: Case) -> Configuration:
     raise InvalidChange(f"there is no command {step['cmd']!r}")
 
 
-def _progress_told(configuration: Configuration, progress: dict[str, Progress]) -> list[str]:
+def _describe_progress(configuration: Configuration, progress: dict[str, Progress]) -> list[str]:
     def told(name: str, one: Progress) -> str:
         learns = member_role(configuration, name, one.store) is MemberRole.LEARNER
         pace = f"State{one.state.capitalize()}"
@@ -98,7 +99,7 @@ def _progress_told(configuration: Configuration, progress: dict[str, Progress]) 
 
 
 def confchange_cases(files: list[Case]) -> tuple[list[Case], list[Case]]:
-    """Each step's configuration, and what a leader then knows of everybody; its log grows by an entry a step."""
+    """Compare the configuration and the leader's progress records after each step. Each step adds one log entry."""
     results = []
     for file in files:
         configuration, progress = NOBODY, dict[str, Progress]()
@@ -106,13 +107,13 @@ def confchange_cases(files: list[Case]) -> tuple[list[Case], list[Case]]:
             try:
                 configuration = _change(configuration, step)
                 removed = [f"n{int(change[1:])}" for change in step.get("changes", []) if change[0] == "r"]
-                kept = {  # theirs forgets whom it removes, though a later change of the same step takes them in again
+                kept = {  # the peer resets a removed member's progress, even if the same step adds the member again
                     name: one for name, one in progress.items() if name not in removed or name in configuration.outgoing
                 }
                 progress = track_members(kept, members(configuration), max(last_index, 1), 0)
-                got = [describe_configuration(configuration), *_progress_told(configuration, progress)]
+                got = [describe_configuration(configuration), *_describe_progress(configuration, progress)]
             except InvalidChange as refusal:
-                got = [THEIR_WORDS.get(str(refusal), str(refusal))]
+                got = [PEER_ERRORS.get(str(refusal), str(refusal))]
             except Exception as error:
                 got = [f"{type(error).__name__}: {error}"]
             key, want = f"{file['file']}:{step['line']}", step["expect"]

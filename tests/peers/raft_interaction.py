@@ -17,16 +17,16 @@ Differences = dict[str, dict[str, tuple[Any, Any]]]
 """Node → field → (expected, got)."""
 
 COUNTS_AT_ONCE = (
-    "a configuration counts here as soon as it is in the log (§6), there once it is applied; "
-    "and a joint one is left when all new voters have it on disk"
+    "a configuration takes effect in Skerry as soon as it is in the log (§6), and in the peer once it is applied; "
+    "Skerry leaves a joint configuration when all new voters have it on disk"
 )
 STEPS_DOWN = "a leader that the committed configuration leaves out steps down (dissertation §4.2.2)"
 SNAPSHOT_AT_ONCE = "a follower whose next entry is compacted gets the snapshot without being probed first"
-PACE = "the case rests on when theirs sends, writes and applies, which is no part of the protocol"
+PACE = "the case depends on when the peer sends, writes and applies, which is not part of the protocol"
 
 
 def interaction_cases(tiers: dict[str, dict[str, list[Case]]]) -> tuple[list[Case], list[Case]]:
-    """Each command after which something is known of a replica is one case; progress counts outside of `portable`."""
+    """Treat each command with an expected state as one case. Progress is not compared in the `portable` tier."""
     results: list[Case] = []
     differs: list[Case] = []
     for tier, files in tiers.items():
@@ -41,73 +41,82 @@ def _play(name: str, steps: list[Case], portable: bool, results: list[Case], dif
         key, expected = f"{name}:{step.get('line')}", step.get("state", {})
         try:
             world.do(step)
-            got, differences = _compared(world, expected, portable)
+            got, differences = _compare(world, expected, portable)
         except Exception as error:
             problem = f"{type(error).__name__}: {error}"
             results.append({"id": key, "ok": False, "expected": expected, "got": problem})
             continue
         reason = _reason(world, differences)
-        if differences and (reason or (not portable and _is_pace(differences))):
+        if differences and (reason or (not portable and _is_timing_only(differences))):
             differs.append({"case": key, "reason": reason or PACE})
         elif expected:
             results.append({"id": key, "ok": not differences, "expected": expected, "got": got})
 
 
-def _compared(world: World, expected: Case, portable: bool) -> tuple[Case, Differences]:
-    """What was told of the fields that a case expects, and where that is something else."""
+def _compare(world: World, expected: Case, portable: bool) -> tuple[Case, Differences]:
+    """Return the actual values of the fields that a case expects, and the differences."""
     got: Case = {}
     differences: Differences = {}
     for number, fields in expected.items():
-        told = world.node(number).known
-        got[number] = {field: told.get(field) for field in fields}
+        reported = world.node(number).known
+        got[number] = {field: reported.get(field) for field in fields}
         wanted = {field: value for field, value in fields.items() if not (portable and field == "progress")}
-        if "progress" in wanted:  # how full a window is, is told in their words only
+        if "progress" in wanted:  # only the peer reports how full the in-flight window is
             wanted["progress"] = {
                 peer: {field: one[field] for field in ("state", "match", "next")}
                 for peer, one in wanted["progress"].items()
             }
-        unlike = {field: (value, told.get(field)) for field, value in wanted.items() if told.get(field) != value}
-        if unlike:
-            differences[number] = unlike
+        mismatches = {
+            field: (value, reported.get(field)) for field, value in wanted.items() if reported.get(field) != value
+        }
+        if mismatches:
+            differences[number] = mismatches
     return got, differences
 
 
 def _reason(world: World, differences: Differences) -> str:
-    """Why this is so on purpose; "" when nothing shows that it is."""
-    fields = {field for unlike in differences.values() for field in unlike}
+    """Return the reason why the differences are deliberate, or "" if the state shows none."""
+    fields = {field for mismatches in differences.values() for field in mismatches}
     nodes = {number: world.node(number) for number in differences}
-    leavers = [unlike["role"] for number, unlike in differences.items() if "role" in unlike and _is_out(nodes[number])]
+    leavers = [
+        mismatches["role"]
+        for number, mismatches in differences.items()
+        if "role" in mismatches and _is_removed_leader(nodes[number])
+    ]
     if leavers and fields <= {"role", "lead", "config", "commit", "voter", "log", "progress"}:
         return STEPS_DOWN if ("leader", "follower") in leavers else COUNTS_AT_ONCE
     rest = set[str]()
-    for number, unlike in differences.items():  # who joins hears of the leader as soon as that counts
-        rest |= unlike.keys() - ({"term", "lead"} if _joins(world, number) else set())
-    if rest <= {"config", "commit", "voter"} and _on_the_same_way(world, differences):
+    for number, mismatches in differences.items():  # a new member hears from the leader as soon as it is added
+        rest |= mismatches.keys() - ({"term", "lead"} if _joins(world, number) else set())
+    if rest <= {"config", "commit", "voter"} and _configurations_match_history(world, differences):
         return COUNTS_AT_ONCE
     if fields <= {"config", "commit", "progress"} and any(node.restored for node in world.nodes.values()):
         return SNAPSHOT_AT_ONCE
     return ""
 
 
-def _is_pace(differences: Differences) -> bool:
-    return all(unlike.keys() <= {"commit", "config", "log", "progress"} for unlike in differences.values())
+def _is_timing_only(differences: Differences) -> bool:
+    return all(mismatches.keys() <= {"commit", "config", "log", "progress"} for mismatches in differences.values())
 
 
-def _is_out(node: Node) -> bool:
-    """Whether the replica led, or leads, to a configuration without itself."""
+def _is_removed_leader(node: Node) -> bool:
+    """Return whether the replica is or was a leader, and is no longer a voter."""
     return not node.core.is_voter and node.inherited > 0
 
 
 def _joins(world: World, number: str) -> bool:
-    """Whether this replica was none of the first members, and was taken in."""
-    way = [f"n{number}" in members(each) for node in world.nodes.values() for each in node.configurations]
-    return any(way) and not way[0]
+    """Return whether the replica was added after the initial configuration."""
+    history = [f"n{number}" in members(config) for node in world.nodes.values() for config in node.configurations]
+    return any(history) and not history[0]
 
 
-def _on_the_same_way(world: World, differences: Differences) -> bool:
-    """Whether configurations were changed, and each that is expected is one that ours had, has or comes to next."""
-    way = [each for node in world.nodes.values() for each in node.configurations]
-    told = [describe_configuration(each) for each in [*way, *(leave_joint(each) for each in way if each.outgoing)]]
+def _configurations_match_history(world: World, differences: Differences) -> bool:
+    """Return whether membership changed, and each expected configuration is a past, current or next one in Skerry."""
+    history = [config for node in world.nodes.values() for config in node.configurations]
+    reported = [
+        describe_configuration(config)
+        for config in [*history, *(leave_joint(config) for config in history if config.outgoing)]
+    ]
     return bool(world.changes) and all(
-        unlike["config"][0] in told for unlike in differences.values() if "config" in unlike
+        mismatches["config"][0] in reported for mismatches in differences.values() if "config" in mismatches
     )

@@ -63,14 +63,14 @@ ELECTION_TICKS = 3
 T = 3_000_000_000
 BEAT = T // 1000
 ROUND = T - 8 * BEAT
-"""So far a leader's clock goes when theirs looks for its majority: who was not heard since the last time is too old."""
+"""How far a leader's clock advances at the peer's quorum check, so that responses before the previous check expire."""
 NAMES = tuple(sorted(f"n{number}" for number in range(1, 100)))
 
 Files = dict[SnapshotId, Snapshot]
 
 
 class ForwardedRequest(Struct):
-    """What only a leader does, by the name that theirs has for it; `to` is whom it is passed on to."""
+    """A request that only a leader handles. `kind` is the peer's message type, and `to` is the destination."""
 
     kind: str
     run: Callable[[Node], None]
@@ -78,13 +78,13 @@ class ForwardedRequest(Struct):
 
 
 Mail = Message | ForwardedRequest | Persisted | ApplyDone
-"""What is on its way: also what a replica's own storage threads tell it."""
+"""Anything in the message queue, including completions from a replica's own storage threads."""
 
 Post = Callable[[str, str, Mail], None]
 
 
 class _LongestTimeout:
-    """The peer implementation counts timeouts in ticks, by `Node.tick`. Our own timeout never expires first."""
+    """An RNG that picks the longest timeout, so that the peer's tick count in `Node.tick` always expires first."""
 
     def below(self, bound: int) -> int:
         return bound - 1
@@ -96,17 +96,21 @@ class _LongestTimeout:
 class Node:
     """One replica.
 
-    `pre_vote`, `check_quorum`: theirs have neither unless they are told to; ours always have both.  `forgets`: theirs
-    forget no leader while their reads rest on stickiness.  `restored`: it got a snapshot.  `stored`: the log on its
-    disk, without what was compacted.  `configurations`: those that counted here, oldest first.  `inherited`: the end of
-    the log that it began to lead with.
+    Attributes:
+        pre_vote: Whether the case enables pre-vote. Skerry's core always uses it.
+        check_quorum: Whether the case enables check-quorum. Skerry's core always uses it.
+        forgets: Whether `forget-leader` has an effect. The peer ignores it if reads are lease-based.
+        restored: Whether the replica has restored a snapshot.
+        stored: The log on disk, without compacted entries.
+        configurations: Every configuration that has been active on this replica, oldest first.
+        inherited: The last log index at the time when the replica became the leader.
     """
 
     def __init__(self, name: str, options: dict[str, Any], snapshot: Snapshot | None, files: Files, post: Post) -> None:
         self.name = name
         self.pre_vote = options.get("prevote") == "true"
         self.check_quorum = options.get("checkquorum") == "true"
-        self._writes_aside = options.get("async-storage-writes") == "true"
+        self._async_writes = options.get("async-storage-writes") == "true"
         self.forgets = options.get("read-only") != "lease-based"
         self.changes_checked = options.get("disable-conf-change-validation") != "true"
         self.restored = False
@@ -115,8 +119,8 @@ class Node:
         self.configurations: list[Configuration] = []
         self.now = 0
         self.timeout_ticks = 2 * ELECTION_TICKS - 1
-        self.told: dict[str, Any] = {"role": "follower", "term": 0, "config": "voters=()"}
-        self._office = (Role.FOLLOWER, 0)
+        self.reported: dict[str, Any] = {"role": "follower", "term": 0, "config": "voters=()"}
+        self._role_and_term = (Role.FOLLOWER, 0)
         self.ready: list[Effect | ForwardedRequest] = []
         self.writes: deque[tuple[list[Persist], list[Send]]] = deque()
         self.stored: list[Entry] = []
@@ -140,8 +144,8 @@ class Node:
         self.core = Core(config, recovered, _LongestTimeout(), 0)
         self._deadline_ns = self.core._state.election_deadline_ns = 2 * T
         self._applied = decode_configuration(snapshot.header.configuration) if snapshot else None
-        self._ready_told = self._hard_state(), self._soft_state()
-        if snapshot is None:  # theirs takes a log from anyone; ours is told that it was named
+        self._last_ready_state = self._hard_state(), self._soft_state()
+        if snapshot is None:  # the peer accepts entries from any leader, but Skerry's core must be admitted first
             self.step(Received(0, "n1" if name != "n1" else "n2", Admission(store_of(name)), store_of("n1")))
         else:
             self.configurations.append(decode_configuration(snapshot.header.configuration))
@@ -150,17 +154,17 @@ class Node:
     # -- steps ---------------------------------------------------------------------------------
 
     def step(self, event: Event) -> None:
-        """Let the core decide; what it wants done waits for the next `Ready`.
+        """Step the core, and queue its effects for the next `Ready`.
 
-        Ours stands at once where it knows that waiting helps nobody; theirs waits for its ticks.  Followers are told at
-        once there what is committed of their log; here by the next message, which is a heartbeat at the latest.
+        Two differences are evened out here. Skerry campaigns at once when waiting is pointless, but the peer waits for
+        its ticks. The peer sends a new commit index at once, but Skerry sends it with the next append or heartbeat.
         """
         effects = self.core.step(event)
-        for peer, one in self.core.progress.items():
-            if one.commit_sent < min(
-                self.core.commit_index, one.match if one.state is ProgressState.PROBE else one.next - 1
+        for peer, progress in self.core.progress.items():
+            if progress.commit_sent < min(
+                self.core.commit_index, progress.match if progress.state is ProgressState.PROBE else progress.next - 1
             ):
-                self.core._replication._send_heartbeat(peer, one)
+                self.core._replication._send_heartbeat(peer, progress)
         effects += self.core._state.finish_step()
         effects.sort(key=lambda effect: isinstance(effect, Send) and isinstance(effect.message, TimeoutNow))
         if self.core._state.election_deadline_ns <= self.now:
@@ -168,8 +172,8 @@ class Node:
         self._deadline_ns = self.core._state.election_deadline_ns
         for effect in effects:
             if isinstance(effect, RoleChanged):
-                if (effect.role, effect.term) != self._office:
-                    self._office = effect.role, effect.term
+                if (effect.role, effect.term) != self._role_and_term:
+                    self._role_and_term = effect.role, effect.term
                     self.timeout_ticks = 2 * ELECTION_TICKS - 1
                     if effect.role is not Role.PRE_CANDIDATE:
                         self._deadline_ns = self.core._state.election_deadline_ns = self.now + 2 * T
@@ -177,33 +181,34 @@ class Node:
                         self.inherited = self.core.last_index - 1
                         self._ticks_led = 0
                         self.now += ROUND if self.check_quorum else 0
-                self.told |= {"role": str(effect.role), "term": effect.term}
+                self.reported |= {"role": str(effect.role), "term": effect.term}
             elif isinstance(effect, Reconfigured):
                 self.configurations += [effect.configuration] if effect.configuration else []
             elif isinstance(effect, Restore):
                 self.restored = True
                 self._configured(decode_configuration(effect.snapshot.header.configuration))
-            elif isinstance(effect, TakeChunk):  # the files are everybody's, so a transfer takes no time
+            elif isinstance(effect, TakeChunk):  # all replicas share `_files`, so a transfer is instantaneous
                 self.step(SnapshotReceived(self.now, self._files[effect.chunk.snapshot]))
             elif isinstance(effect, Persist | Send | SendChunk | Apply):
                 self.ready.append(effect)
 
     def ask(self, request: ForwardedRequest) -> None:
-        """Do it, or pass it on to the leader; where none is known it is lost."""
+        """Handle the request or forward it to the leader. Drop it if no leader is known."""
         if self.core.role is Role.LEADER:
             request.run(self)
         elif self.core.leader is not None:
             self.ready.append(replace(request, to=self.core.leader))
 
     def propose(self, data: bytes) -> None:
-        """Take in a command."""
+        """Propose a command."""
         self.step(Proposed(self.now, (Proposal(1, data),)))
 
     def receive(self, sender: str, message: Mail) -> None:
-        """Step one message.
+        """Deliver one message.
 
-        Without check-quorum their voters do not stick to a leader, and with it they say nothing to whom they ignore.
-        Who is behind in terms hears so from them only for a trial, or as a leader with check-quorum or pre-vote.
+        Without check-quorum, the peer has no leader stickiness. With it, a sticky voter does not reply. The peer
+        answers a message with a stale term only if it is a pre-vote, or an append while check-quorum or pre-vote is
+        enabled.
         """
         if isinstance(message, ForwardedRequest):
             self.ask(message)
@@ -211,7 +216,7 @@ class Node:
         if isinstance(message, Persisted | ApplyDone):
             self.step(replace(message, now_ns=self.now))
             return
-        if isinstance(message, TimeoutNow) and self._changes_later:
+        if isinstance(message, TimeoutNow) and self._has_unapplied_configuration:
             return
         silent = message.term < self.core.term and isinstance(message, Append | VoteRequest | SnapshotChunk)
         if isinstance(message, Append):
@@ -227,53 +232,53 @@ class Node:
             del self.ready[before:]
 
     def campaign(self, *, alone: bool = False) -> None:
-        """Stand for election now.  Without pre-vote nobody is asked first, as if everybody had said yes.
+        """Start an election now. If pre-vote is disabled, simulate a pre-vote that every replica grants.
 
-        A sole voter of theirs asks itself, and is `alone` only when it has answered.
+        In the peer, a sole voter sends a pre-vote to itself. `alone` is true once that pre-vote has been answered.
         """
         core = self.core
         if (
             core.role is Role.LEADER
             or not core.is_voter
-            or self._changes_later
+            or self._has_unapplied_configuration
             or (alone and core.role is Role.CANDIDATE)
         ):
             return
         if self.pre_vote and core._state.halves == ((store_of(self.name),),) and not alone:
-            self.told |= {"role": "pre-candidate", "term": core.term}
+            self.reported |= {"role": "pre-candidate", "term": core.term}
             self.ready.append(ForwardedRequest("MsgPreVoteResp", lambda node: node.campaign(alone=True), self.name))
             return
         core._elections.timeout()
         self.step(Tick(self.now))
         if not self.pre_vote and core.role is Role.PRE_CANDIDATE:
-            self.ready = [each for each in self.ready if not _is_trial(each)]
+            self.ready = [effect for effect in self.ready if not _is_pre_vote(effect)]
             for peer in core._state.peers:
                 if core.role is Role.PRE_CANDIDATE:
                     yes = VoteReply(core.term + 1, granted=True, pre=True)
                     self.step(Received(self.now, peer, yes, store_of(peer)))
 
     @property
-    def _changes_later(self) -> bool:
-        """Whether a committed configuration is not applied: it does not count yet there, so nobody stands meanwhile."""
+    def _has_unapplied_configuration(self) -> bool:
+        """Whether a committed configuration is not applied yet. The peer does not campaign in that state."""
         unapplied = self.core.log.slice(self.core.applied_index + 1, self.core.commit_index)
         return any(entry.kind == CONFIGURATION for entry in unapplied)
 
     def unreachable(self, peer: str) -> None:
-        """A message to `peer` could not be sent; ours finds that out by the next heartbeat."""
-        one = self.core.progress.get(peer)
-        if one is not None and one.state is ProgressState.REPLICATE:
-            one.become_probe(one.match + 1, one.next)
+        """Report a failed send to `peer`. Skerry itself would detect the failure at the next heartbeat."""
+        progress = self.core.progress.get(peer)
+        if progress is not None and progress.state is ProgressState.REPLICATE:
+            progress.become_probe(progress.match + 1, progress.next)
 
     def transfer_leadership(self, successor: str) -> None:
-        """Let another replica lead.
+        """Transfer leadership to `successor`, replacing any transfer to another replica.
 
-        Theirs asks a successor at once what it lacks, where ours waits for a heartbeat; the last one named counts.
+        The peer probes the successor at once, whereas Skerry would wait for the next heartbeat.
         """
         core, transfer = self.core, self.core._transfer
         if core.configuration is None or successor not in core.configuration.voters:
             return
         if transfer.in_progress and transfer._targets != (successor,):
-            self._keep_office()
+            self._abort_transfer()
         self.step(TransferLeadership(self.now, 1, successor))
         if not transfer.in_progress:
             return
@@ -282,16 +287,16 @@ class Node:
             core._replication._send_heartbeat(successor, core.progress[successor])
             self.step(Tick(self.now))
 
-    def _keep_office(self) -> None:
-        """A hand-over is given up."""
+    def _abort_transfer(self) -> None:
+        """Abort the leadership transfer."""
         self.core._transfer.deadline_ns = self.now
         self.step(Tick(self.now))
 
     def tick(self) -> None:
-        """One of their ticks: a heartbeat of a leader, a third of an election timeout for the others.
+        """Run one of the peer's ticks: a heartbeat interval on a leader, otherwise a third of an election timeout.
 
-        Theirs looks for its majority at the end of a whole timeout, and only with check-quorum.  A write pending until
-        `process_ready` is no sign of a slow disk.
+        The peer checks its quorum once per election timeout, and only with check-quorum. Writes that wait for
+        `process_ready` must not make the disk look slow.
         """
         leads = self.core.role is Role.LEADER
         if leads:
@@ -299,43 +304,45 @@ class Node:
             self.now += BEAT if self._ticks_led % ELECTION_TICKS or not self.check_quorum else ROUND
         else:
             self.now += T // ELECTION_TICKS
-        self.core._state.now_ns = self.now  # what is asked of the core between its steps depends on the time
+        self.core._state.now_ns = self.now  # calls into the core between steps depend on the time
         for write in self.core._state.unstable._inflight:
             write.started_ns = self.now
         self.core._state.unstable._refresh()
         if leads:
             self.step(Tick(self.now))
             if self.core._transfer.in_progress and self._ticks_led % ELECTION_TICKS == 0:
-                self._keep_office()
+                self._abort_transfer()
             return
         armed = self.core._state.election_deadline_ns - 2 * T
         if self.now - armed >= self.timeout_ticks * (T // ELECTION_TICKS):
             self.campaign()
 
-    # -- what a step wanted --------------------------------------------------------------------
+    # -- effects -------------------------------------------------------------------------------
 
     @property
     def has_ready(self) -> bool:
-        """Whether there is anything to do or to say."""
-        return bool(self.ready) or self._ready_told != (self._hard_state(), self._soft_state())
+        """Whether there are queued effects or unreported state changes."""
+        return bool(self.ready) or self._last_ready_state != (self._hard_state(), self._soft_state())
 
     def process_ready(self) -> None:
-        """Tell what changed, write, send and apply."""
+        """Report state changes, then write, send and apply."""
         hard, soft = self._hard_state(), self._soft_state()
-        if hard != self._ready_told[0]:
-            self.told |= hard
-        if soft != self._ready_told[1]:
-            self.told |= soft
-        self._ready_told = hard, soft
+        if hard != self._last_ready_state[0]:
+            self.reported |= hard
+        if soft != self._last_ready_state[1]:
+            self.reported |= soft
+        self._last_ready_state = hard, soft
         effects, self.ready = self.ready, []
         writes: list[Persist] = []
         held: list[Send] = []
         for effect in effects:
             if isinstance(effect, Persist):
                 writes.append(effect)
-            elif isinstance(effect, Send) and _waits(effect):
+            elif isinstance(effect, Send) and _waits_for_write(effect):
                 held.append(effect)
-            elif isinstance(effect, Send) and isinstance(effect.message, RaftMessage):  # nobody founds or joins here
+            elif isinstance(effect, Send) and isinstance(
+                effect.message, RaftMessage
+            ):  # skip bootstrap and join messages
                 self._post(self.name, effect.to, effect.message)
             elif isinstance(effect, SendChunk):
                 self._post(self.name, effect.to, SnapshotChunk(effect.term, effect.snapshot, effect.offset, b""))
@@ -347,14 +354,14 @@ class Node:
                 self.applying.append(effect.entries)
         if writes or held:
             self.writes.append((writes, held))
-        if not self._writes_aside:
+        if not self._async_writes:
             while self.writes:
                 self.write()
             while self.applying:
                 self.apply()
 
     def write(self) -> None:
-        """The oldest write in flight is done, and what waited for it leaves."""
+        """Complete the oldest pending write and send its held messages."""
         writes, held = self.writes.popleft()
         for send in held:
             self._post(self.name, send.to, send.message)
@@ -370,7 +377,7 @@ class Node:
             self._done(Persisted(self.now, writes[-1].write, *self._end))
 
     def apply(self) -> None:
-        """The oldest committed entries are applied; a configuration among them is told now."""
+        """Apply the oldest batch of committed entries, and report any configuration in it."""
         entries = self.applying.popleft()
         for entry in entries:
             if entry.kind == CONFIGURATION:
@@ -379,16 +386,16 @@ class Node:
             self._done(ApplyDone(self.now, entries[-1].index))
 
     def _done(self, event: Persisted | ApplyDone) -> None:
-        if self._writes_aside:
+        if self._async_writes:
             self._post(self.name, self.name, event)
         else:
             self.step(event)
 
     def _configured(self, configuration: Configuration) -> None:
         self._applied = configuration
-        self.told["config"] = describe_configuration(configuration)
+        self.reported["config"] = describe_configuration(configuration)
 
-    # -- words ---------------------------------------------------------------------------------
+    # -- reported state ------------------------------------------------------------------------
 
     def _hard_state(self) -> dict[str, Any]:
         core = self.core
@@ -399,23 +406,23 @@ class Node:
 
     @property
     def state(self) -> dict[str, Any]:
-        """What `raft-state` says."""
+        """The output of `raft-state`."""
         votes = member_role(self._applied, self.name, store_of(self.name)) is MemberRole.VOTER
         return self._soft_state() | {"term": self.core.term, "voter": votes}
 
     @property
     def known(self) -> dict[str, Any]:
-        """What was told last, and what is so now where nothing was told yet."""
+        """The last reported value of each field, or the current value if none was reported."""
         config = describe_configuration(self._applied or NOBODY)
-        return self._hard_state() | self.state | {"config": config} | self.told
+        return self._hard_state() | self.state | {"config": config} | self.reported
 
 
-def _is_trial(effect: Effect) -> bool:
+def _is_pre_vote(effect: Effect) -> bool:
     return isinstance(effect, Send) and isinstance(effect.message, VoteRequest) and effect.message.pre
 
 
-def _waits(effect: Send) -> bool:
-    """Whether theirs sends this when its write is done: answers, but not those to heartbeats, nor requests."""
+def _waits_for_write(effect: Send) -> bool:
+    """Return whether the peer holds this message for its write: true for responses, except those to heartbeats."""
     message = effect.message
     if isinstance(message, VoteRequest):
         return False

@@ -37,47 +37,47 @@ NODE_OPTIONS = (
     "voters", "learners", "index", "content", "inflight", "prevote", "checkquorum", "async-storage-writes", "read-only",
     "disable-conf-change-validation", "step-down-on-removal", "max-committed-size-per-ready",
 )  # fmt: skip
-"""The last two change nothing: ours always steps down, and how much is applied at a time is the replica's affair."""
+"""The last two have no effect: Skerry always steps down on removal, and chooses its own batch size for applying."""
 
 
 class Unknown(Exception):
-    """A command, or one of its arguments, that is not known here."""
+    """An unknown command or argument."""
 
 
 class World:
-    """What the commands of one case change."""
+    """The cluster of one case. Each `do_` method implements a command."""
 
     def __init__(self) -> None:
         self.nodes: dict[str, Node] = {}
-        self.row: list[tuple[str, str, Mail]] = []
+        self.queue: list[tuple[str, str, Mail]] = []
         self.files: dict[Any, Snapshot] = {}
         self._quiet = False
         self.changes: dict[tuple[int, int], list[str]] = {}
-        """Changes of the configuration that were begun: term and index → kind of entry, and what was asked for."""
+        """The entry type and requested changes of each proposed configuration change, by term and index."""
 
     def do(self, step: Case) -> None:
-        """Carry one command out.  Raises Unknown."""
+        """Run one command, or raise `Unknown`."""
         command: Callable[[list[str], Case, list[str]], None] | None
         command = getattr(self, f"do_{step['cmd'].replace('-', '_')}", None)
         if command is None:
             raise Unknown(f"there is no command {step['cmd']!r}")
         options = {key: value if isinstance(value, list) else [value] for key, value in step.get("kv", {}).items()}
-        before = {name: dict(node.told) for name, node in self.nodes.items()}
+        before = {name: dict(node.reported) for name, node in self.nodes.items()}
         command(step.get("args", []), options, step.get("input", []))
         if self._quiet or options.get("log-level") == ["none"]:
             for name, node in self.nodes.items():
-                node.told = before.get(name, {})
+                node.reported = before.get(name, {})
 
     def node(self, number: str) -> Node:
-        """Raises Unknown."""
+        """Return the node with this number, or raise `Unknown`."""
         if f"n{number}" not in self.nodes:
             raise Unknown(f"there is no node {number}")
         return self.nodes[f"n{number}"]
 
-    # -- the cast ------------------------------------------------------------------------------
+    # -- setup ---------------------------------------------------------------------------------
 
     def do_add_nodes(self, args: list[str], options: Case, _: list[str]) -> None:
-        """So many more; with `voters` or `learners` they begin with a snapshot at `index`, else with nothing."""
+        """Add nodes. With `voters` or `learners` they start from a snapshot at `index`, and otherwise empty."""
         if unknown := [key for key in options if key not in NODE_OPTIONS]:
             raise Unknown(f"nodes have no option {unknown[0]!r}")
         voters, learners = (
@@ -96,13 +96,13 @@ class World:
             self.nodes[name] = Node(name, single, snapshot, self.files, self._post)
 
     def _post(self, sender: str, to: str, message: Mail) -> None:
-        self.row.append((sender, to, message))
+        self.queue.append((sender, to, message))
 
     def do_log_level(self, args: list[str], *_: object) -> None:
-        """At `none` nothing is told."""
+        """Set the log level. At `none`, no state changes are reported."""
         self._quiet = args[0].lower() == "none"
 
-    # -- moving --------------------------------------------------------------------------------
+    # -- processing ----------------------------------------------------------------------------
 
     def do_process_ready(self, args: list[str], *_: object) -> None:
         for number in args:
@@ -112,20 +112,22 @@ class World:
         node.process_ready()
 
     def do_deliver_msgs(self, args: list[str], options: Case, _: list[str]) -> None:
-        """To those named, or lost for those under `drop`; `type` chooses."""
+        """Deliver messages to the named nodes, and drop those for the nodes in `drop`. `type` filters the messages."""
         kinds = [name.lower() for name in options.get("type", [])]
         for number in args:
             self._deliver(f"n{number}", kinds)
         for number in options.get("drop", []):
-            self._taken(f"n{number}", kinds)
+            self._take_messages(f"n{number}", kinds)
 
-    def _taken(self, name: str, kinds: list[str]) -> list[tuple[str, str, Mail]]:
-        taken = [each for each in self.row if each[1] == name and (not kinds or kind_of(each[2]).lower() in kinds)]
-        self.row = [each for each in self.row if not any(each is one for one in taken)]
+    def _take_messages(self, name: str, kinds: list[str]) -> list[tuple[str, str, Mail]]:
+        taken = [
+            queued for queued in self.queue if queued[1] == name and (not kinds or kind_of(queued[2]).lower() in kinds)
+        ]
+        self.queue = [queued for queued in self.queue if not any(queued is one for one in taken)]
         return taken
 
     def _deliver(self, name: str, kinds: list[str]) -> bool:
-        taken = self._taken(name, kinds)
+        taken = self._take_messages(name, kinds)
         for sender, _, message in taken:
             self.node(name[1:]).receive(sender, message)
         return bool(taken)
@@ -150,7 +152,7 @@ class World:
                     moved = True
             if not moved:
                 return
-        raise Unknown("nothing comes to rest")
+        raise Unknown(f"the cluster is still busy after {ROUNDS_MAX} rounds")
 
     def do_process_append_thread(self, args: list[str], *_: object) -> None:
         for number in args:
@@ -189,7 +191,7 @@ class World:
         self.node(args[0]).ask(ForwardedRequest("MsgProp", lambda node: self._write(node, changes, single, transition)))
 
     def _write(self, node: Node, changes: list[str], single: bool, transition: str) -> None:
-        """Theirs puts an empty entry where a change is not possible now, and nothing while it hands over."""
+        """Propose a change as the peer does: an invalid one becomes an empty entry, and a transfer drops it."""
         core, configuration = node.core, node.core.configuration
         if core._transfer.in_progress:
             return
@@ -219,7 +221,7 @@ class World:
             node.step(Tick(node.now))
 
     def do_report_unreachable(self, args: list[str], *_: object) -> None:
-        """The first could not reach the second."""
+        """Report that the first node could not reach the second."""
         self.node(args[0]).unreachable(f"n{args[1]}")
 
     # -- snapshots -----------------------------------------------------------------------------
@@ -240,20 +242,20 @@ class World:
         self.files[snapshot.id] = snapshot
         return snapshot
 
-    # -- looks ---------------------------------------------------------------------------------
+    # -- queries -------------------------------------------------------------------------------
 
     def do_raft_state(self, *_: object) -> None:
         for node in self.nodes.values():
-            node.told |= node.state
+            node.reported |= node.state
 
     def do_raft_log(self, args: list[str], *_: object) -> None:
         node = self.node(args[0])
-        node.told["log"] = [
-            [entry.term, entry.index, *self._entry_told(entry.term, entry.index, entry.kind, entry.data)]
+        node.reported["log"] = [
+            [entry.term, entry.index, *self._describe_entry(entry.term, entry.index, entry.kind, entry.data)]
             for entry in node.stored
         ]
 
-    def _entry_told(self, term: int, index: int, kind: int, data: bytes) -> list[Any]:
+    def _describe_entry(self, term: int, index: int, kind: int, data: bytes) -> list[Any]:
         if kind == CONFIGURATION:
             return self.changes.get((term, index), ["EntryConfChangeV2", ""])
         return ["EntryNormal", f'"{data.decode()}"']
@@ -266,16 +268,20 @@ class World:
             str(number_of(name)): {"state": one.state.capitalize(), "match": one.match, "next": one.next}
             for name, one in core.progress.items()
         }
-        node.told["progress"] = {str(number_of(node.name)): own, **others} if core.role is Role.LEADER else {}
+        node.reported["progress"] = {str(number_of(node.name)): own, **others} if core.role is Role.LEADER else {}
 
 
 def _observed(configuration: Configuration) -> Configuration:
-    """In the peer implementation, learners are not promoted automatically, and a removed replica may come back."""
+    """Match the peer, which never promotes learners automatically and lets removed members return."""
     return replace(configuration, observers=tuple(sorted(configuration.learners)), retired=())
 
 
 def _changed(configuration: Configuration, changes: list[str], single: bool, transition: str) -> Configuration:
-    """Theirs is joint when several change, or when it is asked for; it is left by itself unless that is to wait."""
+    """Apply the changes as the peer does.
+
+    It enters a joint configuration for several changes or on request, and leaves it automatically unless the transition
+    is explicit.
+    """
     if not changes:
         return leave_joint(configuration)
     voters, learners = target(configuration, changes)
@@ -285,7 +291,7 @@ def _changed(configuration: Configuration, changes: list[str], single: bool, tra
 
 
 def kind_of(message: Mail) -> str:
-    """The name of their message that does what this one does."""
+    """Return the peer's name for the equivalent message type."""
     match message:
         case Append(entries=entries):
             return "MsgApp" if entries else "MsgHeartbeat"

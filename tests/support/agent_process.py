@@ -26,7 +26,7 @@ sys.exit(main_agent(loaded))
 
 
 class AgentProcess:
-    """Start, kill and end the agent of one directory; `log` is what it wrote."""
+    """The agent process of one directory. `log` holds its output."""
 
     def __init__(
         self, directory: Path, node: str, cluster: str, replicas: list[str], *, token: str = TOKEN, **agent: object
@@ -64,7 +64,7 @@ class AgentProcess:
             )
 
     async def end(self, number: int = signal.SIGTERM) -> int:
-        """Send a signal and wait for the exit; returns the exit code."""
+        """Send a signal, wait for the process to exit and return its exit code."""
         assert self.process is not None
         self.process.send_signal(number)
         return await self.wait()
@@ -74,7 +74,7 @@ class AgentProcess:
         return await asyncio.to_thread(self.process.wait, 20)
 
     async def clean_up(self) -> None:
-        """Leave nothing behind, however the test went."""
+        """Remove the agent's processes and other resources, even after a failed test."""
         if self.process is not None and self.process.poll() is None:
             await self.end(signal.SIGKILL)
         if (self.directory / "sandboxer.sock").exists():

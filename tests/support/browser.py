@@ -105,10 +105,12 @@ def _without_netlink() -> seccomp.Filter:
 
 @contextlib.contextmanager
 def chromium() -> Iterator[str]:
-    """A running browser; yields the base address of its debugging port.  Its processes and files end with the block."""
+    """Run a browser and yield the base URL of its debugging port. Remove its processes and files afterwards."""
     program = find_chromium()
     assert program is not None, "no Chromium on this machine"
-    with tempfile.TemporaryDirectory(prefix="skerry-", ignore_cleanup_errors=True) as home:  # short: it holds sockets
+    with tempfile.TemporaryDirectory(
+        prefix="skerry-", ignore_cleanup_errors=True
+    ) as home:  # short enough for socket paths
         arguments = [
             "--headless=new", "--no-sandbox", "--disable-gpu", "--no-first-run", "--disable-extensions",
             "--hide-scrollbars", "--disable-dev-shm-usage", "--disable-background-networking", "--no-proxy-server",

@@ -20,7 +20,7 @@ def sample(cases: Iterable[Any], in_ci: Collection[Any]) -> list[Any]:
     """Return `cases` for a `parametrize` with one argument. Those that are not in `in_ci` are marked `soak`."""
     cases = list(cases)
     unknown = [case for case in in_ci if case not in cases]
-    assert not unknown, f"these are not among the cases: {unknown}"
+    assert not unknown, f"unknown cases: {unknown}"
     return [case if case in in_ci else pytest.param(case, marks=pytest.mark.soak) for case in cases]
 
 

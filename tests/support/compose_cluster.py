@@ -22,14 +22,14 @@ HIERARCHY = "pids"
 
 
 def compose_command() -> list[str]:
-    """The Compose of this machine: the plugin where present, else the older program."""
+    """Return the Compose command: the Docker plugin if it is installed, otherwise ``docker-compose``."""
     if subprocess.run(["docker", "compose", "version"], capture_output=True).returncode == 0:
         return ["docker", "compose"]
     return ["docker-compose"]
 
 
 def why_no_docker() -> str:
-    """Why containers cannot be used here; "" if they can."""
+    """Return the reason why containers cannot be used on this machine, or "" if they can."""
     if shutil.which("docker") is None:
         return "needs docker"
     if subprocess.run(["docker", "info"], capture_output=True, timeout=30).returncode != 0:
@@ -40,7 +40,7 @@ def why_no_docker() -> str:
 
 
 class ComposeCluster:
-    """One project of docker-compose.yml, under a name and on ports of its own."""
+    """A Compose project of docker-compose.yml, with a unique name and unique ports."""
 
     def __init__(self) -> None:
         self.project = f"skerry-test-{uuid.uuid4().hex[:8]}"
@@ -52,7 +52,7 @@ class ComposeCluster:
         self._containers: dict[str, str] = {}
 
     def command(self, *arguments: str, code: int | None = 0, timeout_s: float = COMMAND_S) -> str:
-        """Run one command in the repository; its exit code must be `code` (None: any)."""
+        """Run a command in the repository and check that it exits with `code`. None accepts any exit code."""
         ran = subprocess.run(
             arguments, capture_output=True, text=True, timeout=timeout_s, env=self.environment, cwd=ROOT
         )
@@ -76,7 +76,7 @@ class ComposeCluster:
     def cli(self, *arguments: str, code: int | None = 0) -> str:
         """Run ``skerry …`` in the service `cli`.
 
-        As ``docker-compose exec -T cli skerry …`` does, without that program's own second of starting.
+        This is equivalent to ``docker-compose exec -T cli skerry …``, but saves the second that Compose takes to start.
         """
         return self.command("docker", "exec", self.container("cli"), "skerry", *arguments, code=code)
 
@@ -87,7 +87,7 @@ class ComposeCluster:
         return answer
 
     def container(self, service: str) -> str:
-        """The container id of a service."""
+        """Return the container ID of a service."""
         if not self._containers:
             form = '{{.Label "com.docker.compose.service"}} {{.ID}}'
             label = f"label=com.docker.compose.project={self.project}"
@@ -100,25 +100,25 @@ class ComposeCluster:
         self._containers = {}
 
     def health(self) -> dict[str, str]:
-        """Service → what Docker says of its health."""
+        """Return Docker's health status for each service."""
         wanted = [service for service in SERVICES if service not in ("cli", "ui", "gateway", "registry")]
         ids = [self.container(service) for service in wanted]
         said = self.command("docker", "inspect", "--format", "{{.State.Health.Status}}", *ids).split()
         return dict(zip(wanted, said, strict=True))
 
     def address(self, service: str) -> str:
-        """Where the API of a replica is reached from this machine."""
+        """Return the address at which this machine reaches a replica's API."""
         return self.command("docker", "port", self.container(service), "7200").split()[0]
 
     def anonymous_volumes(self) -> list[str]:
-        """The volumes of the project's containers that do not carry its name, and that `left` therefore misses."""
+        """Return the containers' volumes that lack the project's name, which `left` does not find."""
         label = f"label=com.docker.compose.project={self.project}"
         ids = self.command("docker", "ps", "--all", "--quiet", "--filter", label).split()
         names = self.command("docker", "inspect", "--format", "{{range .Mounts}}{{.Name}} {{end}}", *ids).split()
         return [name for name in names if not name.startswith(self.project)]
 
     def left(self) -> list[str]:
-        """What Docker still has of the project."""
+        """Return the project's remaining Docker resources."""
         label = ("--filter", f"label=com.docker.compose.project={self.project}", "--quiet")
         found = self.command("docker", "ps", "--all", *label).split()
         found += self.command("docker", "volume", "ls", *label).split()
@@ -126,18 +126,18 @@ class ComposeCluster:
 
 
 def cgroups_of(container: str) -> list[Path]:
-    """This machine's cgroup directories of a container, and below."""
+    """Return the host's cgroup directories of a container, including nested ones."""
     return [Path(path) for path, _, _ in os.walk("/sys/fs/cgroup") if container in path]
 
 
 def membership(pid: int) -> dict[str, str]:
-    """Controller → cgroup of a process, as this machine sees it ("" is v2)."""
+    """Return a process's cgroup for each controller, as the host sees it. The key "" is cgroup v2."""
     rows = (line.split(":", 2) for line in Path(f"/proc/{pid}/cgroup").read_text().splitlines())
     return {controller: path for _, controllers, path in rows for controller in controllers.split(",")}
 
 
 def processes_in(container: str, part: str) -> list[int]:
-    """Processes of this machine whose cgroup lies in the container's and names `part`."""
+    """Return the host's processes that are in a cgroup below the container's whose path contains `part`."""
     found = []
     for entry in Path("/proc").iterdir():
         if entry.name.isdigit():
@@ -151,7 +151,7 @@ def processes_in(container: str, part: str) -> list[int]:
 
 
 def limits_of(pid: int) -> tuple[str, int, int]:
-    """(CPU quota and period, memory bytes, processes) that the kernel enforces on a process."""
+    """Return the limits that the kernel enforces on a process: CPU quota and period, memory bytes and PIDs."""
     groups = membership(pid)
     if "memory" in groups:
         cpu, memory, pids = (f"/sys/fs/cgroup/{name}{groups[name]}" for name in ("cpu", "memory", "pids"))

@@ -20,7 +20,10 @@ RESOURCES = {"cpu_millicores": 1000, "memory_bytes": 1 << 30}
 
 
 class FakeCluster:
-    """Plays the API, links, processes and tracer. `documents` are served by path; `requests` logs every request."""
+    """A fake of the API, links, processes and tracer.
+
+    `documents` are served by path, and `requests` logs each request.
+    """
 
     replicas = ("n1", "n2", "n3")
     token = API_TOKEN

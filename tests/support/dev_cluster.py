@@ -25,7 +25,7 @@ class Cluster:
         self.environment = clean | {"SKERRY_DIR": str(directory), "SSL_CERT_FILE": os.devnull}
 
     def run(self, *arguments: str, stdin: str | None = None) -> subprocess.CompletedProcess[str]:
-        """Run one command to its end. After ``dev stop``, check the cluster's trace against the declarations."""
+        """Run one command. After ``dev stop``, check the cluster's trace against the declarations."""
         ran = subprocess.run(
             [sys.executable, "-m", "skerry", *arguments],
             capture_output=True, text=True, timeout=COMMAND_S, env=self.environment, input=stdin,
@@ -36,7 +36,7 @@ class Cluster:
         return ran
 
     def json(self, *arguments: str, code: int = 0) -> dict[str, Any]:
-        """Run one command with ``-o json``; its exit code must be `code`."""
+        """Run one command with ``-o json`` and check that it exits with `code`."""
         ran = self.run(*arguments, "-o", "json")
         assert ran.returncode == code, f"{arguments}: exit {ran.returncode}\n{ran.stdout}\n{ran.stderr}"
         answer: dict[str, Any] = json.loads(ran.stdout)

@@ -43,7 +43,7 @@ class Refused(Exception):
 
 
 class FakeAgent:
-    """One node.  `desired` and `stops` are what the replica sent last, by (allocation, epoch)."""
+    """One node's agent. `desired` and `stops` hold the replica's latest instructions, by (allocation, epoch)."""
 
     def __init__(self, node: str, *, cpu: int = 1000, memory: int = 1 << 30, pids: int = 10_000) -> None:
         self.node = node
@@ -69,7 +69,7 @@ class FakeAgent:
         self._reader: asyncio.Task[None] | None = None
 
     async def connect(self, port: int, token: str, **changes: Any) -> SessionAccepted:
-        """Dial, say hello, wait to be accepted; raises Refused. The node's token is derived from the link `token`."""
+        """Connect and complete the handshake, or raise `Refused`. The node's token is derived from the link `token`."""
         token = node_token(token, changes.get("node", self.node) if changes.get("node", "").isalnum() else self.node)
         self._http = self._http or aiohttp.ClientSession()
         self._ws = await self._http.ws_connect(
@@ -123,7 +123,7 @@ class FakeAgent:
         await self.send(Heartbeat(number, {}, (5_000, 6_000)))
 
     async def renew(self, number: int) -> None:
-        """Beat until it is confirmed: what a replica cannot confirm it answers with silence."""
+        """Send heartbeats until one is confirmed. A replica does not reply to a heartbeat that it cannot confirm."""
         async with asyncio.timeout(60):
             while self.confirmed < number:
                 await self.beat(number)
@@ -131,14 +131,14 @@ class FakeAgent:
                     await self.wait(lambda agent: agent.confirmed >= number, 2.0)
 
     async def wait(self, probe: Any, timeout_s: float = 30.0) -> Any:
-        """Wait until `probe(self)` says something true."""
+        """Wait until `probe(self)` returns a true value."""
         async with asyncio.timeout(timeout_s), self._news:
             while not (found := probe(self)):
                 await self._news.wait()
             return found
 
     async def report(self, key: tuple[str, int], state: str, exit_code: int | None = None) -> None:
-        """Report and wait until it is committed."""
+        """Send a report and wait until it is committed."""
         self._sequence += 1
         end = None if state == "running" else Exit(exit_code, None, "exited", exit_code is not None)
         report = AllocationStatus(key[0], key[1], self._sequence, state, 4242, "cg/" + key[0], end)

@@ -38,7 +38,7 @@ TOKEN = "a-link-token"
 
 
 class FakeReplica:
-    """One listening replica.  Switches: `confirms`, `commits`, `refusal`, `garbage`."""
+    """One listening replica. Tests set `confirms`, `commits`, `refusal` and `garbage` to change its behaviour."""
 
     def __init__(self, name: str = "n1", cluster_id: str = "cluster-1") -> None:
         self.name = name
@@ -58,7 +58,7 @@ class FakeReplica:
         self.pushes_on_hello = True
         self.mute = False
         self.beaten_ns: list[int] = []
-        """When each of `beats` arrived."""
+        """The arrival time of each heartbeat in `beats`."""
         self.lease_ms = 0
         self.registration = 0
         self.unsure: tuple[tuple[str, int], ...] = ()
@@ -94,7 +94,7 @@ class FakeReplica:
             self._runner = None
 
     async def push(self) -> None:
-        """Send the present set."""
+        """Send the current desired set."""
         self.index += 1
         sets = tuple(self.assignments), tuple(self.stops)
         await self.say(Desired(0, self.index, *sets, self.registration, self.unsure))
@@ -116,13 +116,13 @@ class FakeReplica:
         return next(reply for reply in self.replies if reply.id == wanted)
 
     async def until(self, holds: Callable[[], Any]) -> Any:
-        """Wait until `holds()` is true; fails after `WAIT_S`."""
+        """Wait until `holds()` is true. Fail after `WAIT_S`."""
         async with asyncio.timeout(WAIT_S), self._news:
             await self._news.wait_for(holds)
         return holds()
 
     def reports(self, allocation: str | None = None) -> list[Any]:
-        """Every report heard, repeated ones once."""
+        """The received reports, without duplicates."""
         found = {}
         for status in self.statuses:
             for report in status.reports:
@@ -131,7 +131,7 @@ class FakeReplica:
         return list(found.values())
 
     def state(self, allocation: str, epoch: int) -> str | None:
-        """The last state heard of an attempt."""
+        """Return the last reported state of an attempt."""
         states = [report.state for report in self.reports(allocation) if report.epoch == epoch]
         return states[-1] if states else None
 

@@ -14,7 +14,7 @@ from scheduler.model.types import Exit
 
 
 class MemorySandboxer:
-    """What outlives connections: records, fences and the sequence."""
+    """The sandboxer state that outlives a connection: records, fences and the sequence number."""
 
     def __init__(self, incarnation: str = "s1") -> None:
         self.incarnation = incarnation
@@ -116,7 +116,7 @@ class MemoryClient:
     async def events(self) -> AsyncIterator[WorkloadEvent]:
         while (event := await self._events.get()) is not None:
             yield event
-        raise SandboxerGone("the test took it away")
+        raise SandboxerGone("the test closed the connection")
 
     async def close(self) -> None:
         if self in self._sandboxer_incarnation.clients:

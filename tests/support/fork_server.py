@@ -52,7 +52,7 @@ class ForkedProcess:
 
     @property
     def returncode(self) -> int | None:
-        """The exit code, minus the number of the signal that killed it, or None while it runs."""
+        """The exit code, the negated number of the signal that killed the process, or None while the process runs."""
         if self._returncode is None:
             with contextlib.suppress(BlockingIOError):
                 self._returncode = int(self._status.recv(32))

@@ -28,7 +28,7 @@ from scheduler.state import snapshot
 from scheduler.state.tables import jobs, namespaces, nodes, reservations, sessions_locks
 
 _FIELDS = re.compile(r" \| (?=\w+: )")
-"""Between them; types have such strokes, too."""
+"""The separator between fields. A plain `|` also occurs inside union types."""
 FILE = Path(__file__).with_suffix(".txt")
 COMMANDS = f"commands, version {commands.VERSION}"
 ROOTS: dict[str, tuple[Any, ...]] = {
@@ -52,7 +52,7 @@ ROOTS: dict[str, tuple[Any, ...]] = {
 
 
 def today() -> str:
-    """The text of this program."""
+    """Return the description of the current formats."""
     lines = []
     for title, roots in ROOTS.items():
         found = dict.fromkeys(each for root in roots for each in _structs(inspect.type_info(root)))
@@ -61,7 +61,7 @@ def today() -> str:
 
 
 def broken(before: str, now: str) -> list[str]:
-    """What an upgrade from one text to the other would break, one sentence each."""
+    """Return one sentence for each incompatibility between two format descriptions."""
     old, new = _parsed(before), _parsed(now)
     found = []
     for name, fields in old.items():
@@ -99,7 +99,7 @@ def _line(kind: type[Struct]) -> str:
 
 
 def _parsed(text: str) -> dict[str, list[str]]:
-    """By the first word of a section and the type's name: the fields."""
+    """Return the fields of each type, keyed by the first word of its section and its name."""
     found, section = {}, ""
     for line in text.splitlines():
         if line.startswith("# "):

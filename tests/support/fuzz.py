@@ -18,7 +18,7 @@ NUMBERS = (0, 1, 2, 7, 100, 1_000, 65_535, 1 << 31, 1 << 61)
 
 
 def random_value(kind: Any, random: Random, depth: int = 0) -> Any:
-    """A value of a msgspec type as plain data, mostly within its limits."""
+    """Return a random value of a msgspec type as plain data, usually within the type's limits."""
     match kind:
         case types.IntType(ge=least, le=most):
             fitting = [each for each in NUMBERS if (least or 0) <= each <= (most if most is not None else 1 << 62)]
@@ -61,13 +61,13 @@ _inspected = cache(types.type_info)
 
 
 def example(kind: Any, random: Random, *, json: bool = False) -> bytes:
-    """Encoded data of a type."""
+    """Return the encoding of a random value of a type."""
     value = random_value(_inspected(kind), random)
     return (msgspec.json if json else msgspec.msgpack).encode(value)
 
 
 def spoiled(data: bytes, random: Random) -> bytes:
-    """The same with up to four accidents: flipped, cut, doubled, swapped, grown or foreign bytes; long lengths."""
+    """Corrupt the data up to four times: flip, cut, duplicate, swap or insert bytes, or inflate a length."""
     for _ in range(random.randrange(5)):
         at, end = sorted((random.randrange(len(data) + 1), random.randrange(len(data) + 1)))
         match random.randrange(8):

@@ -29,7 +29,7 @@ from scheduler.model.types import DEPENDENCIES_MAX, PORTS_MAX, REPLICAS_MAX
 
 NAMESPACE = "noisy"
 NEED_A_PARTITION = ("merge-bytes", "provisional-edits", "provisional-bytes")
-"""The limits that only a replica without a quorum adds to."""
+"""The limits whose usage grows only on a replica without a quorum."""
 RETRIED = ("overloaded", "too-many-requests", "no-quorum", "outcome-unknown", "not-leader")
 LARGE_JOBS = 3
 LARGE_OBJECT_BYTES = 500_000
@@ -63,7 +63,7 @@ class Api:
             return response.status, await response.read()
 
     async def call(self, method: str, path: str, body: object = None) -> Document:
-        """Return the response. That of an error has a ``code``."""
+        """Return the response. An error response has a ``code``."""
         document: Document = msgspec.json.decode((await self.raw(method, path, body))[1])
         self.codes[document.get("code", "ok")] += 1
         return document
@@ -168,9 +168,9 @@ class HostileTenant:
         return "code" not in await self._patiently(method, path, body)
 
     async def _count_then_bytes(self, store: Callable[[int, int], Awaitable[bool]], *sizes: int) -> list[int]:
-        """Store objects of size 0 until there are too many, and then replace them with the largest that still fit.
+        """Store empty objects up to the count limit, and then replace them with the largest objects that still fit.
 
-        Returns the numbers of the replaced ones, largest first.
+        Returns the numbers of the replaced objects, largest first.
         """
         stored, replaced = list[int](), list[int]()
 

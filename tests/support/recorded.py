@@ -23,32 +23,32 @@ EVERY = 30
 
 
 class History(Struct, frozen=True):
-    """Encoded commands from index 1 on, and the first digits of the digest after every thirtieth and the last."""
+    """Encoded commands from index 1 on, and a digest prefix after every 30th command and after the last."""
 
     log: tuple[bytes, ...]
     digests: tuple[str, ...]
 
 
 class Recorded(Struct, frozen=True):
-    """All histories, and the format that their digests are of."""
+    """All histories, and the snapshot format of their digests."""
 
     format: int
     histories: tuple[History, ...]
 
 
 def read() -> Recorded:
-    """What is kept."""
+    """Load the recorded histories."""
     return msgspec.msgpack.decode(lzma.decompress(FILE.read_bytes()), type=Recorded)
 
 
 def write(logs: Sequence[Sequence[bytes]]) -> None:
-    """Keep these logs, with what this program makes of them."""
+    """Save these logs with the digests that the current code produces."""
     histories = tuple(History(tuple(log), tuple(digests(log))) for log in logs)
     FILE.write_bytes(lzma.compress(msgspec.msgpack.encode(Recorded(FORMAT, histories)), preset=9))
 
 
 def digests(log: Sequence[bytes]) -> Iterator[str]:
-    """What this program makes of the commands."""
+    """Apply the commands and return the state digests."""
     state = FSM()
     for index, data in enumerate(log, start=1):
         state.apply(index, 1, data)
@@ -58,5 +58,5 @@ def digests(log: Sequence[bytes]) -> Iterator[str]:
 
 if __name__ == "__main__":
     kept = read()
-    assert kept.format != FORMAT, "of one format digests never change: see scheduler/DESIGN.md, Upgrades"
+    assert kept.format != FORMAT, "digests must not change within a format: see Upgrades in scheduler/DESIGN.md"
     write([history.log for history in kept.histories])

@@ -51,7 +51,7 @@ class Relay:
                 self._pump(number, upstream_reader, writer, False),
             )
         except asyncio.CancelledError:
-            return  # stop() ends it; streams log a cancelled acceptor as an error
+            return  # cancelled by stop(); asyncio streams would log a cancelled handler as an error
 
     async def _pump(
         self, number: int, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, forward: bool
@@ -60,7 +60,7 @@ class Relay:
             while data := await reader.read(65536):
                 await self._flowing.wait()
                 if self.forward_cut if forward else self.backward_cut:
-                    self._doomed.add(number)  # bytes are lost: this connection can never be right again
+                    self._doomed.add(number)  # bytes were dropped, so this connection's stream is broken for good
                 if number in self._doomed:
                     self.forward_bytes_swallowed += len(data) if forward else 0
                     continue
@@ -82,7 +82,7 @@ class Relay:
         self.forward_cut, self.backward_cut = forward, backward
 
     def heal(self, *, end_connections: bool = True) -> None:
-        """Let new connections through; old ones get EOF (as Toxiproxy does) or hang for ever."""
+        """Forward new connections. Broken connections either get EOF, as with Toxiproxy, or hang forever."""
         self.forward_cut = self.backward_cut = False
         if end_connections:
             for writer in self._writers:

@@ -35,9 +35,10 @@ _kept: list[socket.socket] = []
 
 
 def free_ports(count: int) -> list[int]:
-    """Ports as the kernel gives them; it gives them to nobody else while these tests run.
+    """Reserve free ports for the rest of the test run.
 
-    A process that is told to may listen there, since these sockets do not; but no connection gets one for its own end.
+    The reserving sockets do not listen, so a process can still listen on these ports. The kernel does not use them as
+    ephemeral ports for outgoing connections.
     """
     sockets = [socket.socket() for _ in range(count)]
     for one in sockets:
@@ -48,9 +49,9 @@ def free_ports(count: int) -> list[int]:
 
 
 class ReplicaProcess:
-    """One replica as a process of its own; stopped, killed and started at will.
+    """One replica process that a test can stop, kill and restart.
 
-    `before`: lines of Python that the process runs first.
+    `before` holds lines of Python that the process runs first.
     """
 
     before = ""
@@ -88,7 +89,7 @@ class ReplicaProcess:
         await self.process.wait()
 
     async def stop(self, timeout_s: float = 5.0) -> int:
-        """SIGTERM; returns the exit code."""
+        """Send SIGTERM and return the exit code."""
         assert self.process is not None
         if self.process.returncode is None:
             self.process.send_signal(signal.SIGTERM)
@@ -116,7 +117,7 @@ class ProblemResponse(Exception):
 
 
 class ReplicaCluster:
-    """Replicas n1 … nN over one directory; `links` may say that i reaches j at another port."""
+    """Replicas n1 … nN in one directory. `links` overrides the port at which one replica reaches another."""
 
     def __init__(
         self,
@@ -177,7 +178,7 @@ class ReplicaCluster:
             await self.replicas[name].start()
 
     async def formed(self, timeout_s: float = 60.0) -> str:
-        """Wait until a leader serves; returns its id."""
+        """Wait until a leader serves requests, and return its ID."""
         return str(await self.until(self._leader, timeout_s))
 
     async def _leader(self) -> str | None:
@@ -191,7 +192,7 @@ class ReplicaCluster:
         return None
 
     async def whole(self, timeout_s: float = 60.0) -> str:
-        """Wait until all replicas follow one leader; returns its id."""
+        """Wait until all replicas follow one leader, and return its ID."""
 
         async def probe() -> str | None:
             leader = await self._leader()
@@ -221,7 +222,10 @@ class ReplicaCluster:
     async def call(
         self, method: str, path: str, body: Any = None, *, via: str, token: str | None = None, timeout_s: float = 15.0
     ) -> dict[str, Any]:
-        """One API call; raises ProblemResponse for an error response, or an aiohttp error if unreachable."""
+        """Call the API once.
+
+        Raise `ProblemResponse` for an error response, or an aiohttp error if it is unreachable.
+        """
         assert self.http is not None
         headers = {"Authorization": f"Bearer {self.api_token if token is None else token}"}
         async with self.http.request(

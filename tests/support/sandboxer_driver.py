@@ -42,7 +42,7 @@ def spec(
 
 
 class Driver:
-    """Steps a core, answers for the journal on demand, and keeps all effects."""
+    """Step a sandboxer core, complete its journal writes on demand, and record all effects."""
 
     def __init__(self, memory: events.RecoveredState | None = None, *, durable: bool = True) -> None:
         self.core = SandboxCore(memory or events.RecoveredState({}, ()), 0)

@@ -40,7 +40,7 @@ STOPPED = Exit(code=None, signal=15, reason="stopped", status_known=True)
 
 
 def job(name: str = "web", **changes: Any) -> ResolvedJob:
-    """A job of 1 × (100m, 64Mi, 10 pids); `changes` by field name, `ports` and `udp` as numbers."""
+    """Return a job of 1 × (100m, 64Mi, 10 PIDs). `changes` overrides fields; `ports` and `udp` are port numbers."""
     ports, udp = changes.pop("ports", ()), changes.pop("udp", ())
     kind = changes.pop("kind", "service")
     workload = Workload(
@@ -70,7 +70,7 @@ def job(name: str = "web", **changes: Any) -> ResolvedJob:
 
 
 class World:
-    """One state, its index and a clock that the test moves."""
+    """A scheduler state, its log index and a clock that the test advances."""
 
     def __init__(
         self,
@@ -128,7 +128,7 @@ class World:
         return self.apply(commands.StopJob("default", name, request or f"r{self._request}", self.now_ms))
 
     def lose(self, *nodes: str) -> LossResult:
-        """Declare nodes lost, as the leader of this moment would."""
+        """Declare nodes lost, as the current leader would."""
         losses = []
         for node in nodes:
             entry = self.state.registration(node)
@@ -149,7 +149,7 @@ class World:
         return self.plan(*make_plan(self.state, self.now_ms, **options).placements)
 
     def at(self, allocation: str, node: str, **changes: Any) -> commands.Placement:
-        """A placement that is right in everything not said."""
+        """Return a placement with valid defaults for the fields that are not given."""
         name = allocation.rpartition(".")[0]
         shown = self.state.allocation(allocation)
         entry = self.state.registration(node)
@@ -211,7 +211,7 @@ class World:
 
 
 def fits_on(state: FSM, job: str, slot: int, without: Collection[int], count: int = 1) -> bool:
-    """Whether a node would have processors, ports and GPUs for so many more of a job if these attempts were gone."""
+    """Return whether a node has CPU, ports and GPUs for more allocations of a job once these attempts are gone."""
     store, wanted = state.store, state.store.jobs.by_id[job]
     offered = store.nodes.entries[slot].capacity.cpu_millicores * store.pools.overcommit("default").cpu_percent // 100
     free = offered - store.nodes.used(slot).cpu_millicores

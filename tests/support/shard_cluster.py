@@ -30,7 +30,7 @@ CATCH_UP_S = 0.3
 
 
 class SimReplica:
-    """One replica: a state, a placing side, and an owner keeper while it leads."""
+    """One replica: its state, its placement workers and, while it is the leader, a shard controller."""
 
     def __init__(self, cluster: ShardCluster, name: str) -> None:
         self.cluster = cluster
@@ -40,7 +40,7 @@ class SimReplica:
         self.reset()
 
     def reset(self) -> None:
-        """An empty memory."""
+        """Discard the replica's in-memory state."""
         self.state = FSM()
         self.applied = asyncio.Event()
         self.scheduling = SchedulingService(
@@ -49,7 +49,7 @@ class SimReplica:
         )  # fmt: skip
         self.tasks: list[asyncio.Task[None]] = []
 
-    # What placing and the keeper ask of consensus, proposals and roster.
+    # The consensus, proposal and roster interfaces that the workers and the shard controller use.
 
     @property
     def leader(self) -> str | None:
@@ -70,7 +70,7 @@ class SimReplica:
     async def sessions(self, *, known: Collection[str], timeout_s: float) -> dict[str, Collection[str]]:
         return {self.cluster.leader or self.name: self.cluster.sessions}
 
-    # Running.
+    # Lifecycle.
 
     def start(self) -> None:
         self.up = True
@@ -99,7 +99,7 @@ class SimReplica:
         self.reset()
 
     async def _apply(self) -> None:
-        """Apply what was appended, a few milliseconds late."""
+        """Apply new log entries after a delay of a few milliseconds."""
         while True:
             if self.state.index == len(self.cluster.entries):
                 await self.cluster.grown.wait()
@@ -113,7 +113,7 @@ class SimReplica:
 
 
 class ShardCluster:
-    """Replicas n1 … nN over one log, and the nodes that they place on."""
+    """Replicas n1 … nN with one shared log, and their nodes."""
 
     def __init__(self, replicas: int, nodes: int, seed: int) -> None:
         self.rng = SeededRng(seed)
@@ -127,7 +127,7 @@ class ShardCluster:
         self.sessions = dict.fromkeys(self.nodes, (0, 0))
         self.oracle = FSM()
         self.changes: list[tuple[float, str, dict[str, Any]]] = []
-        """(virtual seconds, kind, fields) of every change, as the log has it."""
+        """(virtual seconds, kind, fields) of every change, in log order."""
         self.replicas = {name: SimReplica(self, name) for name in self.names}
         for node in self.nodes:
             self.append(commands.encode(
@@ -144,7 +144,7 @@ class ShardCluster:
         await asyncio.sleep(self.rng.below(HOP_MS_MAX * 1000) / 1e6)
 
     def append(self, data: bytes) -> Any:
-        """The log decides: apply to the oracle, keep its answer, wake the replicas."""
+        """Append a command: apply it to the oracle, record the result and wake the replicas."""
         result = self.oracle.apply(len(self.entries) + 1, 1, data)
         self.entries.append(data)
         self.results.append(result)
@@ -154,7 +154,7 @@ class ShardCluster:
         return result
 
     def saw(self, name: str, result: Any) -> None:
-        assert result == self.results[result.index - 1], f"{name} got another answer at {result.index}"
+        assert result == self.results[result.index - 1], f"{name} got a different result at index {result.index}"
 
     async def propose(self, sender: SimReplica, command: commands.Command | bytes) -> Applied:
         data = command if isinstance(command, bytes) else commands.encode(command)
@@ -165,7 +165,7 @@ class ShardCluster:
         done = asyncio.get_running_loop().create_future()
         asyncio.get_running_loop().call_later(
             self.rng.below(HOP_MS_MAX * 1000) / 1e6, self._arrive, to, data, done
-        )  # goes on also when the sender dies meanwhile
+        )  # continues even if the sender is killed
         result = await done
         await self.hop()
         if sender.name == to:
@@ -181,7 +181,7 @@ class ShardCluster:
             done.set_exception(OutcomeUnknown(f"{to} is gone"))
 
     def following(self) -> list[str]:
-        """The other replicas that are up and have caught up."""
+        """Return the followers that are up and have caught up."""
         now_s = self.now_s()
         others = [replica for replica in self.replicas.values() if replica.up and replica.name != self.leader]
         return [replica.name for replica in others if now_s - replica.started_s > CATCH_UP_S]
@@ -198,7 +198,7 @@ class ShardCluster:
                 replica.scheduling.leader_changed()
 
     async def kill(self, name: str) -> None:
-        """Kill a replica; another one leads shortly after if it led."""
+        """Kill a replica. If it was the leader, another replica takes over shortly afterwards."""
         led = self.leader == name
         if led:
             self.leader = None
@@ -218,7 +218,7 @@ class ShardCluster:
         ]  # fmt: skip
 
     def owners(self) -> dict[str, str | None]:
-        """Node to owner, as committed."""
+        """Return the committed owner of each node."""
         shards = self.oracle.store.shards
         return {node: shards.owner(node) for node in self.nodes}
 

@@ -10,7 +10,7 @@ from tests.support.api_calls import as_json
 
 
 def whole(state: FSM) -> dict[str, Any]:
-    """Everything that a caller could see of a state; of queues only their members, since their order is not kept."""
+    """Return all observable parts of a state. Queues are compared by membership, because snapshots omit their order."""
     store = state.store
     jobs, nodes, attempts = store.jobs, store.nodes, store.attempts
     return {
@@ -45,7 +45,7 @@ def whole(state: FSM) -> dict[str, Any]:
 def _shown(state: FSM, job: str) -> Any:
     shown = as_json(state.job(job))
     assert shown is not None
-    del shown["counts"]["backing_off"]  # whether a back-off is over, only a replica's own clock says
+    del shown["counts"]["backing_off"]  # depends on the replica's own clock
     return shown
 
 

@@ -25,7 +25,7 @@ DEADLINE_S = 8.0
 
 
 class Member:
-    """One replica's links, with everything it heard."""
+    """One replica's transport, and the messages that it received."""
 
     def __init__(self, node: str, *, store_id: str = "", cluster: str = "bed") -> None:
         self.node = node
@@ -50,7 +50,7 @@ class Member:
         self._task: asyncio.Task[None] | None = None
 
     async def listen_first(self) -> None:
-        """Take a port before addresses are handed out."""
+        """Bind a port before the peers' addresses are configured."""
         self.listener = await listen(self._handle, f"127.0.0.1:{self.port}", key="replica.listen_links")
         self.port = self.listener.port
 
@@ -108,7 +108,7 @@ class Member:
         self.tracer.close()
 
     def indexes(self, sender: str) -> list[int]:
-        """prev_index of every Append heard from `sender`."""
+        """Return the `prev_index` of every Append received from `sender`."""
         return [m.prev_index for s, m in self.heard if s == sender and isinstance(m, Append)]
 
 
@@ -122,7 +122,7 @@ def reply(number: int) -> AppendReply:
 
 @asynccontextmanager
 async def pair(*, relayed: bool = False, **overrides: Any) -> AsyncIterator[tuple[Member, Member, dict[str, Relay]]]:
-    """n1 and n2; with `relayed`, each dials the other through the relay named ``n1~n2`` or ``n2~n1``."""
+    """Connect n1 and n2. With `relayed`, each dials the other through the relay ``n1~n2`` or ``n2~n1``."""
     one, two = Member("n1"), Member("n2")
     for name, value in overrides.items():
         setattr(one, name, value)

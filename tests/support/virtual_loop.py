@@ -11,7 +11,7 @@ T = TypeVar("T")
 
 
 class _Instant(selectors.SelectSelector):
-    """Never waits; tells the loop how long it would have."""
+    """A selector that never blocks, and advances the loop's clock by the timeout instead."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -20,13 +20,13 @@ class _Instant(selectors.SelectSelector):
     def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
         ready = super().select(0)
         if not ready:
-            assert timeout is not None, "everything waits and nothing will ever happen"
+            assert timeout is not None, "deadlock: every task is blocked and no timer is set"
             self.now_s += max(timeout, 0.0)
         return ready
 
 
 class VirtualLoop(asyncio.SelectorEventLoop):
-    """Seconds on its clock are virtual and start at 0."""
+    """An event loop whose clock is virtual and starts at 0."""
 
     def __init__(self) -> None:
         self._instant = _Instant()
@@ -37,6 +37,6 @@ class VirtualLoop(asyncio.SelectorEventLoop):
 
 
 def run_virtually(main: Coroutine[Any, Any, T]) -> T:
-    """Run `main` to its end in virtual time."""
+    """Run `main` to completion in virtual time."""
     with asyncio.Runner(loop_factory=VirtualLoop) as runner:
         return runner.run(main)

@@ -98,7 +98,7 @@ class Client:
 def wait(condition: Any, what: str) -> None:
     deadline = time.monotonic() + 20 * SLOW
     while not condition():
-        assert time.monotonic() < deadline, f"not in time: {what}"
+        assert time.monotonic() < deadline, f"timed out: {what}"
         time.sleep(0.02)
 
 
@@ -112,12 +112,12 @@ def alive(pid: int) -> bool:
 
 
 class Conformance(unittest.TestCase):
-    """All cases share one sandboxer; one that ends it gets a new one in its place."""
+    """The conformance cases, which share one sandboxer. A case that stops the sandboxer starts a new one."""
 
     node: str
     directory: Path
     shared: Path
-    """Open to workloads, who may not enter `directory`."""
+    """A directory that workloads can access, unlike `directory`."""
     client: Client
 
     @classmethod
@@ -179,7 +179,7 @@ class Conformance(unittest.TestCase):
     def test_isolation_is_full(self) -> None:
         level, _, network = self.client.hello["isolation"].rpartition(" ")
         assert level == f"cgroup-{KIND} + pid,mount,uts,ipc,user namespaces + seccomp + network"
-        # The virtual machine's kernel has no bridge module loaded: that is said, and the rest is whole.
+        # The virtual machine has no bridge module. The sandboxer reports that, and everything else works.
         why = self.client.hello["isolation_why"]
         assert (network, why) == ("bridge", "") or (network == "host" and why.startswith("no bridge network ("))
 

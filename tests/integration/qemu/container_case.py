@@ -30,7 +30,7 @@ def call(result: int, what: str) -> None:
 
 
 def attempt() -> str:
-    """What kind of cgroups an agent gets here, or why none."""
+    """Return the kind of cgroups that an agent gets here, or the reason why it gets none."""
     try:
         backend, _ = detect.choose("v2", TREE, "/tmp")
     except CgroupError as error:
@@ -45,7 +45,7 @@ def attempt() -> str:
 
 
 def outside() -> int:
-    """Make the container: a group with the controllers, namespaces, a read-only mount; then look from within."""
+    """Create the container's cgroup, namespaces and read-only mount, and run the checks inside it."""
     group = CGROUPS / "engine" / "c1"
     group.mkdir(parents=True)
     for parent in (CGROUPS, CGROUPS / "engine"):

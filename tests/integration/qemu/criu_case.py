@@ -35,7 +35,7 @@ STATUS = ("Uid", "Gid", "Groups", "CapInh", "CapPrm", "CapEff", "CapBnd", "CapAm
 def wait(condition: Callable[[], object], what: str) -> None:
     deadline = time.monotonic() + 300
     while not condition():
-        assert time.monotonic() < deadline, f"not in time: {what}"
+        assert time.monotonic() < deadline, f"timed out: {what}"
         time.sleep(0.3)
 
 

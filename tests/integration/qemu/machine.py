@@ -48,7 +48,7 @@ LEFT_OUT = (
 CPU = "Nehalem"
 """Emulating newer features, such as AVX and five-level paging, only costs time."""
 RECIPE = 6
-"""Raise when the base image is made differently."""
+"""Increment this whenever the way of building the base image changes."""
 
 INIT = """#!/bin/sh
 export PATH=/bin:/sbin:/usr/bin
@@ -82,14 +82,14 @@ def run(command: list[str], **more: Any) -> str:
 
 
 def kernel() -> Path:
-    """The kernel image of the newest Debian cloud kernel; fetched once."""
+    """Return the image of the newest Debian cloud kernel. It is downloaded once."""
     kept = sorted(cache().glob("vmlinuz-*"), key=lambda path: path.stat().st_mtime)
     if kept and (cache() / "overlay.ko").exists():
         return kept[-1]
     depends = run(["apt-cache", "depends", KERNEL_PACKAGE])
     found = re.search(r"Depends: (linux-image-\S+)", depends)
     if found is None:
-        raise RuntimeError(f"apt knows no {KERNEL_PACKAGE}: run apt-get update")
+        raise RuntimeError(f"apt cannot find {KERNEL_PACKAGE}: run apt-get update")
     with tempfile.TemporaryDirectory(dir=cache()) as directory:
         run(["apt-get", "-o", "APT::Sandbox::User=root", "download", found[1]], cwd=directory)
         [package] = Path(directory).glob("*.deb")
@@ -114,7 +114,7 @@ def archive(directory: Path, target: Path) -> None:
 
 
 def base_image() -> Path:
-    """Busybox, runc, Python and its standard library; built once for each version of them."""
+    """Return an image with BusyBox, runc and Python. It is built once for each combination of their versions."""
     digest = hashlib.sha256(repr((RECIPE, INIT, APPLETS)).encode())
     for file in (PYTHON, BUSYBOX, RUNC, cache() / "overlay.ko"):
         digest.update(file.read_bytes())
@@ -145,18 +145,18 @@ def base_image() -> Path:
 
 
 def compile_all(directory: Path) -> None:
-    """Compile beforehand: the emulated processor takes seconds for it, at every start."""
+    """Precompile the bytecode, which would take the emulated CPU seconds at every start."""
     run([str(PYTHON), "-m", "compileall", "-q", "--invalidation-mode", "unchecked-hash", str(directory)])
 
 
 def libraries(files: Iterable[Path]) -> list[Path]:
-    """Shared libraries that programs need, as the loader names them."""
+    """Return the shared libraries that the programs need, under the loader's names."""
     listed = run(["ldd", *map(str, files)])
     return sorted({Path(path) for path in re.findall(r"(/\S+) \(0x", listed)})
 
 
 def overlay(target: Path) -> None:
-    """Our own code: the sandboxer and the container's preparation as they are now, and the suite."""
+    """Pack the current sandboxer, the container setup and the test suite."""
     here = Path(__file__).resolve()
     with tempfile.TemporaryDirectory() as directory:
         place = Path(directory, "skerry")
@@ -175,10 +175,9 @@ def overlay(target: Path) -> None:
 
 
 def boot(deadline_s: float, say: Any = None, *, images: bool = True) -> tuple[dict[str, Any] | None, str]:
-    """Boot, run the suite, power off. Without `images`, the suite skips its slowest case, which uses runc.
+    """Boot, run the suite and power off. Without `images`, the suite skips its slowest case, which uses runc.
 
-    Returns:
-        (its summary or None, everything the console said).
+    Returns the suite's summary, or None if it printed none, and the console output.
     """
     image, initial = kernel(), base_image()
     with tempfile.TemporaryDirectory() as directory:
@@ -225,7 +224,7 @@ def listen(machine: subprocess.Popen[bytes], deadline: float, say: Any) -> tuple
 
 
 def missing_tools() -> list[str]:
-    """Packages to install first."""
+    """Return the required packages that are not installed."""
     programs = {"qemu-system-x86_64": PACKAGES[0], "cpio": PACKAGES[2], str(RUNC): "runc"}
     missing = [package for program, package in programs.items() if shutil.which(program) is None]
     missing += [PACKAGES[1]] if not BUSYBOX.exists() else []

@@ -36,11 +36,11 @@ class Operated(World):
     """Somebody removes replicas, takes them in again, and has them learn or vote."""
 
     def run(self, chaos_ns: int = 3_000 * MS) -> int:
-        self._index(50 * MS, "operator")
+        self._schedule(50 * MS, "operator")
         return super().run(chaos_ns)
 
     def _on_operator(self) -> None:
-        self._index(60 * MS, "operator")
+        self._schedule(60 * MS, "operator")
         able = [node for node in self.nodes.values() if node.up and node.paused_until <= self.now]
         leaders = [node for node in able if node.core.role is Role.LEADER]
         if not leaders:
@@ -82,7 +82,7 @@ class Operated(World):
             node.lost = True
             node.disk = FaultyDisk(self.random, torn=node.disk.torn)
             node.view, node.cut_short = DiskView(), None
-            self._index(20 * MS, "restart", node)
+            self._schedule(20 * MS, "restart", node)
 
     def _missing(self) -> int:
         """While a change is under way nobody else may be lost: fewer voters survive less."""

@@ -32,13 +32,13 @@ def two_way(left: str, right: str) -> frozenset[Pair]:
 
 
 async def is_cut(network: ProbedNetwork, links: Set[Pair]) -> None:
-    """Nothing crosses the links. All others, including their reverse, deliver more than fits TCP's first window."""
+    """Check that the links deliver nothing, and that all other links deliver more than TCP's first window."""
     sent = network.send(links)
     await network.delays(LINKS - links)
     await network.delays({link[::-1] for link in links} - links, size=200_000)
     await asyncio.sleep(SILENCE_S)
     assert [link for link, message in sent.items() if message in network.arrived_s] == [], "crossed a cut link"
-    assert network.broken() == set(), "a cut is silent"
+    assert network.broken() == set(), "a cut must not close connections"
 
 
 async def takes(low_s: float, high_s: float, size: int, network: ProbedNetwork, links: Set[Pair]) -> None:

@@ -12,7 +12,7 @@ COPIES = ("", "x")
 
 
 def busy_plan(seed: int, transport: Transport) -> Plan:
-    """The plan; the further jobs are those of the seed under another name, a little later."""
+    """Return the seed's plan with a renamed copy of each job, submitted slightly later."""
     plan = draw_plan(seed, transport, available=False)
     calls = [_copy(call, prefix, later) for later, prefix in enumerate(COPIES) for call in plan.load]
     return replace(plan, load=tuple(sorted(calls, key=lambda call: (call.at_ms, call.request))))

@@ -63,7 +63,7 @@ class SimCluster:
         self._requests = 0
 
     def call(self, method: str, target: str, **body: Any) -> Any:
-        """One call of the API, asked until it succeeds."""
+        """Call the API, and retry until the call succeeds."""
         found: list[Any] = []
 
         async def ask(machine: Any) -> None:
@@ -89,7 +89,7 @@ class SimCluster:
         return found[0]
 
     def post(self, path: str, **body: Any) -> None:
-        """One request without a `request_id`, which must succeed."""
+        """Send one request without a `request_id`. It must succeed."""
 
         async def send(machine: Any) -> None:
             async with machine.network.client(reuse=False) as client:
@@ -108,20 +108,20 @@ class SimCluster:
         return self.call("GET", f"/v1/jobs/default/{name}")["allocations"]
 
     def until(self, holds: Callable[[], Any], seconds: float = 40.0) -> Any:
-        """Let time pass until something holds."""
+        """Advance time until a condition holds."""
         for _ in range(int(seconds * 10)):
             found = holds()
             if found:
                 return found
             self.world.run_for(0.1)
-        raise AssertionError("it never held")
+        raise AssertionError("the condition did not hold in time")
 
     def running(self) -> list[tuple[str, int, str]]:
-        """(allocation, epoch, node) of every process that really runs."""
+        """Return (allocation, epoch, node) of every process that is actually running."""
         return sorted((*key, name) for name, node in self.nodes.items() for key in node.running())
 
     def effects(self) -> list[dict[str, Any]]:
-        """What the store said."""
+        """Return the effects that the state store emitted."""
         return [fields for _, fields in events_of(self.world, "effect")]
 
     def isolate(self, name: str) -> None:
@@ -153,7 +153,7 @@ async def _replica(machine: Any) -> None:
 
 @contextmanager
 def quiet() -> Any:
-    """Nothing is logged: a simulated cluster says in seconds what a real one says in hours."""
+    """Disable logging, because a simulated cluster produces hours of logs in seconds."""
     before = structlog.get_config()
     structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.CRITICAL))
     try:

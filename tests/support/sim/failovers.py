@@ -22,19 +22,19 @@ from skerry.base.errors import SkerryError
 from tests.support.sim.cluster import REPLICAS, config_of
 
 JITTER = 0.2
-"""Of every packet's way: evenly from a fifth less to a fifth more."""
+"""The one-way latency of a packet, which varies uniformly by ±20 %."""
 PAUSE_S = 0.02
 
 
 class Failover(Struct, frozen=True):
-    """From the kill to the next leader, and from there to the next acknowledged write, in milliseconds."""
+    """The milliseconds from the kill to the next leader, and from then to the next acknowledged write."""
 
     elected_ms: float
     acknowledged_ms: float
 
 
 class FailoverCluster:
-    """Call `run_for` of its world, a context manager, to let time pass."""
+    """A context manager for the cluster. Advance time with `world.run_for`."""
 
     def __init__(self, round_trip_ms: float, seed: int, raft: RaftSection | None = None) -> None:
         self._raft = raft or RaftSection()
@@ -42,7 +42,7 @@ class FailoverCluster:
         self.world = World(seed, policy="random", latency_ns=(int(way_ns * (1 - JITTER)), int(way_ns * (1 + JITTER))))
         self.live: dict[str, Replica] = {}
         self.led: list[tuple[int, str]] = []
-        """(true time, replica) of every election that was won."""
+        """(true time, replica) of every successful election."""
         self.acknowledged: list[int] = []
         """True times of acknowledged writes."""
         self.writing = False
@@ -50,14 +50,14 @@ class FailoverCluster:
         self._processes: dict[str, SimProcess] = {}
 
     def start(self, *names: str) -> None:
-        """Start these, or the three at once."""
+        """Start the named replicas, or all three."""
         for name in names or REPLICAS:
             host = self.world.hosts.get(name) or self.world.host(name)
             host.power_on()
             self._processes[name] = host.spawn("replica", self._main)
 
     def kill(self, *names: str) -> None:
-        """SIGKILL, at the same moment."""
+        """Send SIGKILL to the replicas at the same instant."""
         for name in names:
             self._processes[name].crash()
 
@@ -84,7 +84,7 @@ class FailoverCluster:
                 self.acknowledged.append(self.world.now_ns)
 
     def fail_over(self, *, power: bool) -> Failover:
-        """Take the leader away while everybody writes."""
+        """Kill the leader while all clients are writing, and measure the failover."""
         self.writing = True
         self.world.run_for(0.5)
         killed_ns, leader = self.world.now_ns, self.led[-1][1]
@@ -94,19 +94,19 @@ class FailoverCluster:
             self.kill(leader)
         while self.led[-1][0] < killed_ns or self.acknowledged[-1] < self.led[-1][0]:
             self.world.run_for(0.05)
-            assert self.world.now_ns - killed_ns < 30_000 * MS, "nobody took over"
+            assert self.world.now_ns - killed_ns < 30_000 * MS, "no new leader within 30 s"
         [elected_ns] = [at for at, _ in self.led if at > killed_ns]
         acknowledged_ns = min(at for at in self.acknowledged if at >= elected_ns)
         return Failover((elected_ns - killed_ns) / MS, (acknowledged_ns - elected_ns) / MS)
 
 
 def failovers(round_trip_ms: float, seeds: range, *, power: bool = False) -> list[Failover]:
-    """One in a fresh cluster for each seed."""
+    """Measure one failover in a new cluster for each seed."""
     found = []
     for seed in seeds:
         trio = FailoverCluster(round_trip_ms, seed)
         with trio.world:
             trio.start()
-            trio.world.run_for(2.0 + 0.01 * seed)  # so that heartbeats are of any age
+            trio.world.run_for(2.0 + 0.01 * seed)  # vary the time since the last heartbeat
             found.append(trio.fail_over(power=power))
     return found

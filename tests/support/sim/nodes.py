@@ -59,7 +59,7 @@ def settings_for(name: str, *replicas: str, **changes: Any) -> AgentSettings:
 
 
 class SimNodeRig:
-    """One node in one world; `drive` runs a test's coroutine as a process of the machine."""
+    """One simulated node. `drive` runs a test's coroutine as a process on the node."""
 
     def __init__(self, world: World, *, traits: KernelFeatures | None = None, name: str = "a1") -> None:
         self.world = world
@@ -70,7 +70,7 @@ class SimNodeRig:
         self._drivers = 0
 
     def drive(self, work: Callable[[SandboxClient], Awaitable[Any]], *, seconds: float = 60.0) -> Any:
-        """Run `work` with a connection to the sandboxer, which is started if it does not run."""
+        """Run `work` with a connection to the sandboxer. Start the sandboxer first if necessary."""
         result: list[Any] = []
 
         async def main(machine: Any) -> None:
@@ -86,20 +86,20 @@ class SimNodeRig:
             await asyncio.wait_for(process.exited, seconds)
 
         self.world.run(ended())
-        assert result, "the driver did not come to its end"
+        assert result, "the test's coroutine did not finish"
         return result[0]
 
     def in_order(self, kind: str) -> list[dict[str, Any]]:
-        """Fields of all events of this kind, as a trace's reader orders them."""
+        """Return the fields of all events of this kind, in trace order."""
         return [fields for _, fields in events_of(self.world, kind)]
 
     def runs(self, do: str) -> list[dict[str, Any]]:
-        """Fields of all `run` events that say this, in order."""
+        """Return the fields of all matching `run` events, in order."""
         return [fields for fields in self.in_order("run") if fields["do"] == do]
 
 
 def events_of(world: World, kind: str) -> list[tuple[int, dict[str, Any]]]:
-    """(milliseconds, fields) of all events of this kind, as a trace's reader orders them."""
+    """Return (milliseconds, fields) of all events of this kind, in trace order."""
     found = [
         (record[3], *life, record[0], record[5])
         for life, records in world.recording.records_by_process.items()
@@ -110,7 +110,7 @@ def events_of(world: World, kind: str) -> list[tuple[int, dict[str, Any]]]:
 
 
 def truth_spans(world: World) -> list[tuple[str, int, int, int]]:
-    """(allocation, epoch, begin, end in ms) of every program that ran, by its kernel's word."""
+    """Return (allocation, epoch, start ms, end ms) of every workload, as the simulated kernel recorded it."""
     spans: dict[tuple[str, int, int], list[int]] = {}
     events = events_of(world, "run")
     for ms, fields in events:
@@ -121,7 +121,7 @@ def truth_spans(world: World) -> list[tuple[str, int, int, int]]:
 
 
 def trace_of(host: SimHost, name: str) -> Tracer:
-    """The trace of a process that does nothing else."""
+    """Return the tracer of an otherwise idle process."""
     return host.spawn(name, _idle).machine.tracer(name, "sim", roll_bytes=0, heartbeat_sample=0, meta={})
 
 
@@ -130,7 +130,7 @@ async def _idle(machine: Any) -> None:
 
 
 async def until_exit(client: SandboxClient, allocation: str, epoch: int) -> WorkloadRecord:
-    """The record of an attempt that has exited."""
+    """Wait for an attempt to exit, and return its record."""
     while True:
         for record in await client.list():
             if (record.allocation, record.epoch) == (allocation, epoch) and record.state == "exited":

@@ -18,19 +18,19 @@ PORT = 7000
 
 
 def unset(number: int) -> None:
-    """The connection does not stand yet."""
+    """A placeholder that fails until the connection is established."""
     raise AssertionError("not connected")
 
 
 class Side:
-    """One end as a test sees it: `heard` is (milliseconds, number), or (milliseconds, word for the end)."""
+    """One end of the connection. `heard` holds (milliseconds, message number or reason for closing)."""
 
     def __init__(self, world: World) -> None:
         self.world = world
         self.heard: list[tuple[float, Any]] = []
         self.send: Callable[[int], None] = unset
         self.abort: Callable[[int], None] = unset
-        """Break the connection; with 0 what was not sent yet is dropped, as by SO_LINGER."""
+        """Close the connection. A value of 0 discards unsent data, as SO_LINGER does."""
         self.reads = asyncio.Event()
         self.reads.set()
 
@@ -50,7 +50,7 @@ class Side:
 
 
 class Pair:
-    """`a` dials `b`, once; `processes` may be crashed, `hosts` powered off."""
+    """One connection from `a` to `b`. Tests may crash `processes` and power off `hosts`."""
 
     def __init__(self, world: World) -> None:
         self.world = world
@@ -64,7 +64,7 @@ class Pair:
         return self.hosts["b"]
 
     def start(self) -> None:
-        """The connection stands when this returns; nothing was sent."""
+        """Establish the connection without sending anything."""
         self.serve()
         self.processes["a"] = self.hosts["a"].spawn("dialer", self._dial)
         self.world.run_for(0.01)
@@ -82,7 +82,7 @@ class Pair:
         raise NotImplementedError
 
     def send(self, side: str, *numbers: int) -> None:
-        """Send in the process of that side."""
+        """Send from the process of the given side."""
         for number in numbers:
             self.processes[side].post(self.sides[side].send, number)
 

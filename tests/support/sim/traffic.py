@@ -26,7 +26,7 @@ CLIENTS = ("c1", "c2")
 
 
 def digest_of_traffic(seed: int, policy: Any, transport: str) -> dict[str, Any]:
-    """What clients saw, step by step, with faults under way."""
+    """Return a digest of the clients' observations, in order, while faults are injected."""
     seen: list[tuple[Any, ...]] = []
     with World(seed, policy=policy, loss=0.02) as world:
         server, client = (_http_server, _http_client) if transport == "http" else (_server, _client)
@@ -136,7 +136,7 @@ def _client(world: World, seen: list[tuple[Any, ...]]) -> Any:
 
 
 async def _crowd(ask: Any, seen: list[tuple[Any, ...]], world: World) -> None:
-    """Many at once, waited for through sets, some of them cancelled in the order of a set."""
+    """Run many tasks at once, wait for them through sets, and cancel some in set order."""
     number = 0
     while True:
         tasks = {asyncio.ensure_future(ask(number + each)) for each in range(8)}

@@ -18,7 +18,7 @@ REST = ["n2", "n3"]
 
 
 class ProcessTrace:
-    """One process's file."""
+    """The trace file of one process."""
 
     def __init__(self, maker: TraceBuilder, node: str, inc: str) -> None:
         self.maker, self.node, self.inc = maker, node, inc
@@ -42,7 +42,7 @@ class ProcessTrace:
 
 
 class TraceBuilder:
-    """Three replicas, one agent, a proxy and a client; `hash_of` chains like a real log."""
+    """A trace of three replicas, one agent, a proxy and a client. `hash_of` chains hashes as a real log does."""
 
     def __init__(self) -> None:
         self.ms = START_MS
@@ -64,7 +64,7 @@ class TraceBuilder:
         return life
 
     def _released(self, life: ProcessTrace) -> None:
-        """A replica begins with what its store holds."""
+        """Record the state that a replica recovers from its store at startup."""
         held = [line for line in self.lines("vote") if line["n"] == life.node]
         voted = max(held, key=lambda line: line["term"], default={"term": 0, "candidate": None})
         appended = [line["index"] for line in self.lines("append") if line["n"] == life.node]
@@ -101,7 +101,7 @@ class TraceBuilder:
         self.append_and_commit(voters)
 
     def append_and_commit(self, replicas: list[str], changes: list[tuple[str, Line]] | None = None) -> int:
-        """One entry becomes durable on `replicas`, is committed and applied by them; returns its index."""
+        """Persist, commit and apply one entry on `replicas`, and return its index."""
         index = len(self.hashes)
         text = f"{self.hashes[-1]}{self.term}{changes}".encode()
         self.hashes.append(f"{zlib.crc32(text):08x}{zlib.crc32(text[::-1]):08x}")
@@ -117,7 +117,7 @@ class TraceBuilder:
         return index
 
     def restart(self, node: str, inc: str, *, replay: list[Line]) -> None:
-        """A new life finds its whole log, commits and applies it again."""
+        """Start a new incarnation that recovers its whole log, and commits and applies it again."""
         self.start(node, inc)
         last = len(self.hashes) - 1
         mark = {"index": last, "ph": self.hashes[last], "marks": [[last, self.hashes[last]]]}
@@ -175,7 +175,7 @@ class TraceBuilder:
     # -- chaos ------------------------------------------------------------------------------
 
     def fault(self, id: str, kind: str, /, **args: Any) -> Line:
-        """A nemesis injects a fault whose target is n1."""
+        """Record a fault whose target is n1."""
         return self.emit("client", "fault", id=id, kind=kind, target="n1", args=args, by={"rule": "scenario"})
 
     def cut(self, source: str, target: str, forwarded: int = 1000) -> list[str]:
@@ -211,7 +211,7 @@ class TraceBuilder:
         return [line for line in found if kind in (None, line["k"]) and node in (None, line["n"])]
 
     def remove(self, unwanted: Callable[[Line], bool]) -> None:
-        """Remove events and renumber the rest, so that no gap shows."""
+        """Remove events, and renumber the rest to leave no gap."""
         for life in self.all:
             life.lines = [line for line in life.lines if not unwanted(line)]
             for number, line in enumerate(life.lines):
@@ -241,7 +241,7 @@ class TraceBuilder:
 
 
 def started_cluster() -> TraceBuilder:
-    """All processes have started, and n1 leads term 1."""
+    """Return a trace in which all processes have started and n1 leads term 1."""
     made = TraceBuilder()
     for number, node in enumerate((*ALL, "a1", "proxy", "client")):
         made.start(node, f"{number:08x}")
@@ -250,7 +250,7 @@ def started_cluster() -> TraceBuilder:
 
 
 def good_run() -> TraceBuilder:
-    """A run with an election, work, a cut leader, a new leader, a heal, a kill and a restart."""
+    """Return a run with an election, workloads, a partitioned leader, a new leader, a heal, a kill and a restart."""
     made = TraceBuilder()
     for number, node in enumerate((*ALL, "a1", "proxy", "client")):
         made.start(node, f"{number:08x}")
@@ -307,7 +307,7 @@ def good_run() -> TraceBuilder:
 
 
 def catch_up(made: TraceBuilder, node: str, like: list[str]) -> None:
-    """`node` receives what it missed, as one batch."""
+    """Deliver the entries that `node` missed in one batch."""
     known = max((line["index"] for line in made.lines("apply", node)), default=0)
     last = len(made.hashes) - 1
     marks = [[i, made.hashes[i]] for i in range(known + 1, last + 1)]

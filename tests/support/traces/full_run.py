@@ -11,7 +11,7 @@ MS_NS = 1_000_000
 
 
 def full_run() -> TraceBuilder:
-    """`good_run`, then leases, losses, shards, digests, reads, reports, kernel truth, tokens, garbage."""
+    """Return `good_run`, extended with leases, lost nodes, shards, digests, reads, reports, locks and collection."""
     made = good_run()
     _kernel_truth(made)
     read(made, "q1")
@@ -141,13 +141,13 @@ def timestamped(made: TraceBuilder) -> None:
 
 
 def transfer_leadership(made: TraceBuilder) -> None:
-    """Nobody follows the leader's word; that is allowed."""
+    """The leader sends TimeoutNow and the target does not campaign, which is allowed."""
     to = next(node for node in ALL if node != made.leader)
     made.emit(made.leader, "send", m=f"{made.leader}/h/1", to=to, type="timeout-now", term=made.term, bytes=9)
 
 
 def succeed(made: TraceBuilder) -> None:
-    """Whom the leader chooses takes over at once."""
+    """The target of a leadership transfer is elected at once."""
     told = {"type": "timeout-now", "term": made.term, "bytes": 9}
     to = next(node for node in ALL if node != made.leader)
     sent = made.emit(made.leader, "send", m=f"{made.leader}/h/2", to=to, **told)
@@ -189,7 +189,7 @@ def planned(made: TraceBuilder, do: str, allocation: str, **more: Any) -> None:
 
 
 def gang(made: TraceBuilder) -> None:
-    """Two allocations that one plan places."""
+    """One plan places two allocations."""
     fields = {"do": "submit", "job": "default/gang", "version": 1, "request_id": "r9", "outcome": "created"}
     made.append_and_commit(ALL, [("job", {**fields, "together": 2})])
     index = len(made.hashes)
@@ -209,7 +209,7 @@ def gang(made: TraceBuilder) -> None:
 
 
 def system_job(made: TraceBuilder) -> None:
-    """One copy of a system job."""
+    """One allocation of a system job is placed and released."""
     fields = {"do": "submit", "job": "default/daemon", "version": 1, "request_id": "r-daemon", "outcome": "created"}
     made.append_and_commit(ALL, [("job", {**fields, "system": True})])
     planned(made, "bind", "default/daemon.0")
@@ -217,7 +217,7 @@ def system_job(made: TraceBuilder) -> None:
 
 
 def displaced(made: TraceBuilder) -> None:
-    """One of two allocations has to go, and its job needs one."""
+    """One of a job's two allocations is displaced, and the job needs only one."""
     fields = {"do": "submit", "job": "default/two", "version": 1, "request_id": "r8", "outcome": "created"}
     made.append_and_commit(ALL, [("job", {**fields, "needed": 1})])
     for ordinal in range(2):
@@ -229,7 +229,7 @@ def displaced(made: TraceBuilder) -> None:
 
 
 def rolled(made: TraceBuilder) -> None:
-    """Of two allocations one is replaced, as a canary."""
+    """A canary replaces one of a job's two allocations."""
     fields = {"do": "submit", "job": "default/pair", "version": 1, "request_id": "r12", "outcome": "created"}
     terms = {"replicas": 2, "unavailable_max": 1, "ready_ms": 5_000, "canary": 1, "surge_max": 1}
     made.append_and_commit(ALL, [("job", {**fields, "surge": terms})])
@@ -243,7 +243,7 @@ def rolled(made: TraceBuilder) -> None:
 
 
 def timed_out(made: TraceBuilder) -> None:
-    """A batch that may run for two seconds, and takes longer."""
+    """A batch job exceeds its timeout of two seconds."""
     allocation = "default/slow.0"
     epoch = made.bind(ALL, allocation, "a1", 0)
     common = {"allocation": allocation, "attempt": 1, "epoch": epoch, "pid": 91}
@@ -259,7 +259,7 @@ def timed_out(made: TraceBuilder) -> None:
 
 
 def killed(made: TraceBuilder) -> None:
-    """A service that does not end by itself, and has two seconds for it."""
+    """A service does not exit within its grace period of two seconds, and is killed."""
     fields = {"do": "submit", "job": "default/deaf", "version": 1, "request_id": "r15", "outcome": "created"}
     made.append_and_commit(ALL, [("job", {**fields, "grace_s": 2})])
     epoch = made.bind(ALL, "default/deaf.0", "a1", 0)
@@ -277,7 +277,7 @@ def killed(made: TraceBuilder) -> None:
 
 
 def periodic_run(made: TraceBuilder) -> None:
-    """A batch that runs twice, the second time once the first run is over."""
+    """A periodic job runs twice. The second run starts after the first has ended."""
     fields = {"do": "submit", "job": "default/clock", "version": 1, "request_id": "r17", "outcome": "created"}
     made.append_and_commit(ALL, [("job", {**fields, "overlap": "Forbid"})])
     run = {"job": "default/clock", "version": 1, "phase": "run"}
@@ -310,7 +310,7 @@ def autoscaled(made: TraceBuilder) -> None:
 
 
 def migrated(made: TraceBuilder) -> None:
-    """A migration is aborted, and its source is resumed. Only the events of that decision are there."""
+    """A migration is aborted and its source is resumed. Only the events of that decision are included."""
     migration = {"id": 900, "allocation": "default/mover.0", "source_epoch": 800, "method": "checkpoint"}
     for phase in ("transferring", "aborting"):
         made.append_and_commit(ALL, [("migrate", {"do": phase, **migration})])
@@ -319,7 +319,7 @@ def migrated(made: TraceBuilder) -> None:
 
 
 def drained_live(made: TraceBuilder) -> None:
-    """A live drain moves one allocation. Only the events that its checker reads are there."""
+    """A live drain moves one allocation. Only the events that its checker reads are included."""
     migration = {"id": 950, "allocation": "default/mover.1", "source_epoch": 850, "source": "a8"}
     made.append_and_commit(ALL, [("live-drain", {"do": "began", "node": "a8"})])
     for phase, method in (("reserved", ""), ("succeeded", "checkpoint")):
@@ -349,7 +349,7 @@ def surplus_stopped(made: TraceBuilder) -> None:
 
 
 def evicted(made: TraceBuilder) -> None:
-    """A job that tolerates a taint for two seconds leaves after them."""
+    """A job that tolerates a taint for two seconds is evicted after that time."""
     fields = {"do": "submit", "job": "default/guest", "version": 1, "request_id": "r14", "outcome": "created"}
     made.append_and_commit(ALL, [("job", {**fields, "stays_s": 2})])
     marks = {"do": "marks", "node": "a1", "taints": ["leave:NoExecute"]}
@@ -364,9 +364,9 @@ def status(made: TraceBuilder, allocation: str, sequence: int) -> None:
 
 
 def lease(made: TraceBuilder, number: int, *, ahead_ms: int = 0, late_ms: int = 0) -> None:
-    """One renewal: received 2 ms before it is confirmed, sent a millisecond before that.
+    """One lease renewal, which is received 1 ms after it is sent and confirmed 2 ms later.
 
-    `ahead_ms`: how far the node's clock jumped until then; `late_ms`: how much longer than it may it counts.
+    `ahead_ms` is how far the node's clock has jumped. `late_ms` extends the node's deadline beyond what is allowed.
     """
     leader, common = made.leader, {"number": number, "lease_ms": LEASE_MS}
     made.emit(
@@ -381,7 +381,7 @@ def lease(made: TraceBuilder, number: int, *, ahead_ms: int = 0, late_ms: int = 
 
 
 def end_web(made: TraceBuilder) -> None:
-    """The last attempt of `good_run` ends as it was told to."""
+    """The last attempt of `good_run` exits after its stop request."""
     stop = next(line for line in made.lines("run", "a1") if line["do"] == "stop")
     common = {"allocation": stop["allocation"], "attempt": stop["attempt"], "epoch": stop["epoch"], "pid": 78}
     made.emit("a1", "run", do="ended", code=None, signal=15, **common)
@@ -405,7 +405,7 @@ def delivered(made: TraceBuilder) -> None:
 
 
 def begin(made: TraceBuilder, allocation: str, epoch: int) -> None:
-    """A workload that needs a lease, by the kernel and by its sandboxer."""
+    """A workload that needs a lease starts, as recorded by both the kernel and the sandboxer."""
     common = {"allocation": allocation, "attempt": 1, "epoch": epoch, "pid": 90}
     made.emit("a1", "run", do="began", **common)
     made.emit("a1", "run", do="start", on_disconnect="stop", **common)
@@ -421,7 +421,7 @@ def lose(made: TraceBuilder, number: int, silent_ms: int) -> None:
 
 
 def locked(made: TraceBuilder) -> None:
-    """Two programs have a lock, one after the other; the store behind it refuses what the first one says too late."""
+    """Two clients hold a lock in turn, and the protected store rejects a late write from the first."""
     tokens = {}
     for number, client in enumerate(("k1", "k2"), 1):
         common = {"client": client, "key": "lock/db"}
@@ -444,7 +444,7 @@ def locked(made: TraceBuilder) -> None:
 
 
 def abandoned(made: TraceBuilder) -> None:
-    """A session that nobody renews."""
+    """A session expires without a renewal."""
     opened = {"do": "open", "session": "s9", "ttl_ms": LEASE_MS, "client": "k9"}
     made.append_and_commit(ALL, [("session", opened)])
     made.ms += LEASE_MS
@@ -456,7 +456,7 @@ def collect(made: TraceBuilder, job: str, rows: int) -> None:
 
 
 def learned(made: TraceBuilder) -> None:
-    """A replica that has everything learns, and votes again."""
+    """An up-to-date replica becomes a learner and then a voter again."""
     stores = {node: f"{node:0>32}" for node in ALL}
     index, learner = len(made.hashes) - 1, ALL[-1]
     others = {node: store for node, store in stores.items() if node != learner}
@@ -466,7 +466,7 @@ def learned(made: TraceBuilder) -> None:
 
 
 def _kernel_truth(made: TraceBuilder) -> None:
-    """What the simulated kernel saw, a moment before the sandboxer told it."""
+    """Insert the simulated kernel's event before each start and exit that the sandboxer reports."""
     for line in made.lines("run", "a1"):
         common = {key: line[key] for key in ("allocation", "attempt", "epoch", "pid")}
         if line["do"] == "start":

@@ -51,7 +51,7 @@ MODELS: dict[str, Model] = {"register": Register(0), "lock": Lock(), "job": Job(
 
 
 def brute_force_check(operations: Sequence[Operation], model: Model) -> bool:
-    """Every order of every choice of unanswered calls; for a handful of calls."""
+    """Try every order with every subset of the unanswered calls. This is feasible only for a few calls."""
     sure = [o for o in operations if o.definite]
     maybe = [o for o in operations if not o.definite]
     for chosen in range(1 << len(maybe)):
@@ -75,7 +75,7 @@ def _serves(order: Sequence[Operation], model: Model) -> bool:
 def linearizable_history(
     rng: Random, kind: str, count: int, clients: int, *, keys: int = 1, unanswered: float = 0.0, values: int = 7
 ) -> list[Operation]:
-    """Clients that ask one copy: each call takes effect at a moment between its call and its return."""
+    """Generate a history against a single copy, where each operation takes effect between its call and return."""
     moments = []
     free = [0.0] * clients
     for number in range(count):
@@ -100,7 +100,7 @@ def linearizable_history(
 
 
 class _Copy:
-    """One copy of a thing, written without the models."""
+    """A single copy of an object, implemented independently of the checker's models."""
 
     def __init__(self, kind: str, rng: Random, values: int) -> None:
         self._kind, self._rng, self._values = kind, rng, values
@@ -150,7 +150,7 @@ class _Copy:
 
 
 def spoiled(rng: Random, kind: str, history: list[Operation]) -> list[Operation]:
-    """The same with one answer changed, or two calls' answers exchanged; it may still be an honest history."""
+    """Change one response, or swap the responses of two calls. The result may still be linearizable."""
     answered = [number for number, operation in enumerate(history) if operation.definite]
     if not answered:
         return history

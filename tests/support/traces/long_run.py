@@ -7,7 +7,7 @@ from tests.support.traces.builder import ALL, TraceBuilder
 
 
 def long_run(rounds: int) -> TraceBuilder:
-    """Submissions, placements, runs and exits, with the messages that carry them: about 60 events a round."""
+    """Return submissions, placements, runs and exits with their messages, about 60 events per round."""
     made = TraceBuilder()
     for number, node in enumerate((*ALL, "a1", "a2", "client")):
         made.start(node, f"{number:08x}")
@@ -35,7 +35,7 @@ def _messages(made: TraceBuilder, turn: int, count: int) -> None:
 
 
 def records(made: TraceBuilder) -> dict[Incarnation, list[Record]]:
-    """The run as a simulator's tracers keep it."""
+    """Return the run as the records of a simulator's tracers."""
     common = {"i", "t", "n", "inc", "lc", "hlc", "k"}
     return {
         (life.node, life.inc): [

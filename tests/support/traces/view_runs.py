@@ -72,7 +72,7 @@ def partitioned_run() -> Made:
 
 
 def long_run(size: int, *, replicas: int = 5, agents: int = 8, seed: int = 1) -> Trace:
-    """About `size` events, one every 1.2 ms: traffic, lost messages, elections, partitions, work, writes."""
+    """Return about `size` events, 1.2 ms apart: traffic, lost messages, elections, partitions, workloads and writes."""
     rng = random.Random(seed)
     names = [f"n{i + 1}" for i in range(replicas)]
     workers = [f"a{i + 1}" for i in range(agents)]
