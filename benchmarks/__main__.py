@@ -476,26 +476,6 @@ def peers(only: str, timeout: float, out: Path, docs: Path | None, output: str, 
 
 
 @bench.command()
-@click.option("--nomad", default="nomad", show_default=True, help="Nomad's executable.")
-@click.option("--runs", type=click.IntRange(1, 1000), default=30, show_default=True, help="Runs; the median counts.")
-@docs_option
-@output_option
-def cli(nomad: str, runs: int, docs: Path | None, output: str) -> int:
-    """Measure how long `skerry status` takes, next to `nomad status`."""
-    from benchmarks.cli import markdown_table, run_bench
-
-    if (path := shutil.which(nomad)) is None:
-        raise UsageError(f"{nomad} was not found", hint="install Nomad, or pass its path as --nomad")
-    signal.signal(signal.SIGTERM, signal.default_int_handler)  # as Ctrl-C: no process outlives this
-    result = run_bench(path, runs)
-    table = markdown_table(result)
-    if docs is not None:
-        rewrite_table(docs, "bench cli", table)
-    print_json(result) if output == "json" else print(table)
-    return 0
-
-
-@bench.command()
 @click.option("--runs", type=click.IntRange(1, 100), default=5, show_default=True, help="Runs; the median counts.")
 @click.option("--seconds", type=click.IntRange(1, 600), default=3, show_default=True, help="Length of one load.")
 @docs_option

@@ -14,6 +14,8 @@ from collections.abc import Callable, Iterable
 from typing import Final
 
 import msgspec
+from cryptography.exceptions import InvalidTag
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from scheduler.errors import SecretsKeyError
 from scheduler.model.secrets import SECRET, Kind, Values, describe
@@ -61,8 +63,6 @@ class Keyring:
         plain = msgspec.msgpack.encode(values, order="sorted")
         if kind != SECRET:
             return plain
-        from cryptography.hazmat.primitives.ciphers.aead import AESGCM  # slow to import
-
         key_id, key = next(iter(self._keys().items()))
         nonce = self._rng.token(NONCE_BYTES)
         return bytes.fromhex(key_id) + nonce + AESGCM(key).encrypt(nonce, plain, f"{namespace}/{name}".encode())
@@ -70,9 +70,6 @@ class Keyring:
     def decode(self, kind: Kind, namespace: str, name: str, payload: bytes) -> Values:
         """Inverse of `encode`."""
         if kind == SECRET:
-            from cryptography.exceptions import InvalidTag
-            from cryptography.hazmat.primitives.ciphers.aead import AESGCM
-
             key = self._keys().get(key_id_of(payload))
             if key is None:
                 raise self._lacks(namespace, name, payload)

@@ -5,18 +5,17 @@ from __future__ import annotations
 import gc
 import sys
 
+from skerry import startup
+
 
 def main() -> None:
     """Run the command line and exit with its exit code."""
     gc.set_threshold(20_000)  # at the default of 700, collections take a sixth of the import time
     try:
-        from skerry import startup
-
         if reason := startup.check_environment():
             print(f"skerry: {reason}", file=sys.stderr)
             sys.exit(70)
-        startup.block_rich()
-        from skerry.cli.main import run
+        from skerry.cli.main import run  # noqa: PLC0415  needs the packages that were just checked
     except KeyboardInterrupt:  # imports can be slow on a busy machine
         print("interrupted", file=sys.stderr)
         sys.exit(130)

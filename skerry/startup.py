@@ -1,4 +1,4 @@
-"""Check and prepare the Python environment before any command runs."""
+"""Check the Python environment before any command runs."""
 
 from __future__ import annotations
 
@@ -27,18 +27,3 @@ def check_environment() -> str | None:
                 "another installed distribution shadows it; install Skerry into an environment of its own"
             )
     return None
-
-
-def block_rich() -> None:
-    """Make ``import rich`` fail until `allow_rich` is called.
-
-    structlog imports rich and Pygments whenever they are installed, for tracebacks that Skerry does not use. That would
-    cost every daemon and command start-up time and memory.
-    """
-    sys.modules.setdefault("rich", None)  # type: ignore[arg-type]  # the documented way to block an import
-
-
-def allow_rich() -> None:
-    """Undo `block_rich`."""
-    if sys.modules.get("rich") is None:
-        sys.modules.pop("rich", None)

@@ -84,7 +84,7 @@ def discover(sys: Path = Path("/sys")) -> GpuTopology:
     """
     if not NVIDIA_DRIVER.exists():
         return GpuTopology()
-    import pynvml
+    import pynvml  # noqa: PLC0415  most nodes have no GPU, and need not hold it in memory
 
     try:
         pynvml.nvmlInit()

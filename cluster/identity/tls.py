@@ -1,4 +1,4 @@
-"""TLS 1.3 contexts for links, the API and clients. Only the standard library is used, so clients start quickly."""
+"""TLS 1.3 contexts for links, the API and clients."""
 
 from __future__ import annotations
 

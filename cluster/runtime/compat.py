@@ -7,6 +7,7 @@ so retry loops exit silently (CPython issue 102780). Importing `cluster` applies
 from __future__ import annotations
 
 import sys
+from asyncio import CancelledError, timeouts
 from types import TracebackType
 from typing import Any
 
@@ -15,7 +16,6 @@ def patch_asyncio_timeout() -> None:
     """Patch `asyncio.timeout` to ignore cancellations from before it was entered, as 3.11.3 does."""
     if sys.version_info >= (3, 11, 3):
         return
-    from asyncio import CancelledError, timeouts
 
     enter, leave = timeouts.Timeout.__aenter__, timeouts.Timeout.__aexit__
 

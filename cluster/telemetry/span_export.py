@@ -44,7 +44,7 @@ def exporting(service: str, instance: str) -> Iterator[None]:
     pipeline = None
     if names := exporter_names(os.environ):
         try:
-            from cluster.telemetry.otel import Pipeline
+            from cluster.telemetry.otel import Pipeline  # noqa: PLC0415  the otel extra is optional
 
             pipeline = Pipeline(service, instance, names)
         except ImportError as error:

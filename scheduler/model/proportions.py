@@ -1,7 +1,4 @@
-"""Turn a job's percentages, such as `maxSurge: 25%`, into counts for a number of replicas.
-
-This is separate from `rollout`, because every job command imports it, and NumPy would double their start-up time.
-"""
+"""Turn a job's percentages, such as `maxSurge: 25%`, into counts for a number of replicas."""
 
 from __future__ import annotations
 

@@ -6,6 +6,7 @@ from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
 import click
+from click.shell_completion import get_completion_class
 
 from skerry.base.errors import SkerryError
 from skerry.cli.common import call, find_target, namespaced_argument
@@ -32,8 +33,6 @@ def completion(context: click.Context, shell: str) -> None:
       eval "$(skerry completion zsh)"
       skerry completion fish | source
     """
-    from click.shell_completion import get_completion_class
-
     script = get_completion_class(shell)
     assert script is not None, "click supports all three"
     print(script(context.find_root().command, {}, "skerry", "_SKERRY_COMPLETE").source())

@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 import importlib
+import json
 import sys
-from typing import TYPE_CHECKING, Any
+import traceback
+from typing import Any
 
 import click
+from click.shell_completion import CompletionItem
 
-if TYPE_CHECKING:
-    from click.shell_completion import CompletionItem
+from skerry import errors
+from skerry.base.errors import SkerryError
+from skerry.cli.output import echo
 
 # Topic -> command name -> (module, attribute, one-line help). Loading lazily keeps `--help` fast.
 TOPICS = {
@@ -107,8 +111,6 @@ class LazyGroup(click.Group):
 
     def shell_complete(self, ctx: click.Context, incomplete: str) -> list[CompletionItem]:
         """Complete command names without importing the commands."""
-        from click.shell_completion import CompletionItem
-
         names = [CompletionItem(name, help=row[2]) for name, row in COMMANDS.items() if name.startswith(incomplete)]
         return names + click.Command.shell_complete(self, ctx, incomplete)
 
@@ -132,9 +134,6 @@ def root() -> None:
 
 def run(arguments: list[str], command: click.Command = root, name: str = "skerry") -> int:
     """Run the command line and return the exit code; see `skerry.errors`."""
-    from skerry import errors
-    from skerry.base.errors import SkerryError
-
     try:
         result: Any = command.main(args=arguments, prog_name=name, standalone_mode=False)
         return result if isinstance(result, int) else errors.OK
@@ -156,8 +155,6 @@ def run(arguments: list[str], command: click.Command = root, name: str = "skerry
         show_error(error, arguments)
         return errors.exit_code(error)
     except Exception:
-        import traceback
-
         traceback.print_exc()
         print("skerry: this is a bug in Skerry; please report the lines above", file=sys.stderr)
         return errors.BUG
@@ -165,15 +162,10 @@ def run(arguments: list[str], command: click.Command = root, name: str = "skerry
 
 def show_error(error: Any, arguments: list[str]) -> None:
     """Print an error to standard error and, with ``-o json``, also as a JSON object to standard output."""
-    from skerry.cli.output import echo
-    from skerry.errors import exit_code
-
     if wants_json(arguments):
-        import json
-
         problem = {"code": error.code, "message": error.message, "hint": error.hint}
         problem |= {"retryable": error.retryable, "outcome": error.outcome, **error.details}
-        print(json.dumps({"v": 1, "ok": False, "error": problem, "exit": exit_code(error)}, default=str))
+        print(json.dumps({"v": 1, "ok": False, "error": problem, "exit": errors.exit_code(error)}, default=str))
     echo(f"error: {error.message} [{error.code}]", file=sys.stderr)
     if error.hint:
         echo(f"hint: {error.hint}", file=sys.stderr)

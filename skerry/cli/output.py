@@ -11,20 +11,23 @@ import io
 import json
 import os
 import re
+import shutil
 import sys
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextvars import ContextVar
-from typing import IO, TYPE_CHECKING, Any
+from typing import IO, Any
 
 import click
 import msgspec
+from rich.cells import cell_len
+from rich.console import Console
+from rich.live import Live
+from rich.progress import Progress, SpinnerColumn, TextColumn, TimeElapsedColumn
+from rich.table import Column, Table
+from rich.text import Text
 
 from skerry.base.errors import SkerryError
-from skerry.startup import allow_rich
-
-if TYPE_CHECKING:
-    from rich.console import Console
 
 WATCH_INTERVAL_S = 1.0
 GAP = 2
@@ -118,14 +121,11 @@ def _colour(column: str, cell: str) -> str | None:
 def _print_wrapped(header: list[str], cells: list[list[str]]) -> None:
     """Print a table whose widest columns wrap. If even that does not fit, print each row as a block of fields."""
     console = _console(sys.stdout)
-    from rich.cells import cell_len
-    from rich.table import Column, Table
-    from rich.text import Text  # unlike a str, it is never read as markup
-
     columns = list(zip(header, *cells, strict=True))
     full = [max(map(cell_len, column)) for column in columns]
     least = [min(WORD_WIDTH_MAX, max(map(cell_len, " ".join(column).split()), default=0)) for column in columns]
     heading = "" if console.no_color else "bold"
+    # Unlike a str, a Text is never read as markup.
     rows = [[Text(cell, _colour(name, cell) or "") for name, cell in zip(header, row, strict=True)] for row in cells]
     for cap in range(console.width, 0, -1):
         widths = [max(low, min(high, cap)) for low, high in zip(least, full, strict=True)]
@@ -161,15 +161,10 @@ def is_terminal(stream: IO[str]) -> bool:
 
 
 def _width() -> int:
-    import shutil
-
     return shutil.get_terminal_size().columns
 
 
 def _console(stream: IO[str]) -> Console:
-    allow_rich()
-    from rich.console import Console
-
     return Console(file=stream, force_terminal=True, markup=False, emoji=False, highlight=False)
 
 
@@ -203,9 +198,6 @@ def watch(show: Callable[[], object], *, redraw: bool) -> None:
             last_frame, last_problem = frame, problem
         return
     console = _console(sys.stdout)
-    from rich.live import Live
-    from rich.text import Text
-
     with Live(console=console, auto_refresh=False, redirect_stdout=False) as live:
         for frame, problem in frames:
             live.update(Text(problem and f"{problem}\n") + Text.from_ansi(frame.rstrip("\n")), refresh=True)
@@ -243,8 +235,6 @@ def spinner(text: str, *, shown: bool = True) -> Iterator[None]:
         yield
         return
     console = _console(sys.stderr)
-    from rich.progress import Progress, SpinnerColumn, TextColumn, TimeElapsedColumn
-
     columns = (SpinnerColumn(), TimeElapsedColumn(), TextColumn("{task.description}", markup=False))
     with Progress(*columns, console=console, transient=True, redirect_stdout=False) as display:
         task = display.add_task(_cell(text))

@@ -139,7 +139,7 @@ def _delete_table(table: str) -> None:
 
 def _run(tool: str, *arguments: str) -> str:
     """Run a program, and return an error message or ""."""
-    import subprocess  # only at shutdown, to keep the sandboxer small
+    import subprocess  # noqa: PLC0415  only at shutdown, to keep the sandboxer small
 
     try:
         done = subprocess.run(  # noqa: S603 - a system tool with our own arguments

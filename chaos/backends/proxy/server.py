@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Any
 
 import structlog
+import uvloop
 from aiohttp import web
 from msgspec import Struct
 from prometheus_client import CollectorRegistry, generate_latest
@@ -355,7 +356,5 @@ def _stop_on_signals() -> asyncio.Event:
 
 def main_proxy(config: ProxyConfig) -> int:
     """Run the proxy on uvloop until a signal; returns the exit code."""
-    import uvloop  # imported lazily: reading traces and scenarios needs no event loop
-
     code: int = uvloop.run(run_proxy(config))
     return code

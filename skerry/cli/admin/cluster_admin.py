@@ -7,21 +7,23 @@ import re
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
 from cluster.config.loader import DEFAULT_ORIGIN, LoadedConfig
 from cluster.config.settings import ADDRESS_PATTERN, ID_PATTERN
+from cluster.identity.principal import Role
 from cluster.runtime.rng import SystemRng
+from raft.storage.salvage import Salvage
+from scheduler.server import restore as recovery
+from scheduler.server.restore import DirectoryOwner, RestoreResult, inspect
 from skerry.cli.admin.config import load_settings, settings_options
+from skerry.cli.admin.tls import with_identity
 from skerry.cli.common import Target, call, output_option, print_result, target_options, watch_option
 from skerry.cli.output import echo, print_json, print_table, progress, spinner, update_spinner
 from skerry.client.client import Client
 from skerry.errors import UsageError
-
-if TYPE_CHECKING:  # imported lazily, to keep `skerry member` fast
-    from scheduler.server.restore import DirectoryOwner, RestoreResult
 
 
 def data_dir_options(command: Callable[..., Any]) -> Callable[..., Any]:
@@ -49,8 +51,6 @@ def backup(target: Target, out: Path) -> int:
     Examples:
       skerry backup --out cluster.backup
     """
-    from scheduler.server.restore import inspect
-
     if out.exists():
         raise UsageError(f"{out} exists", hint="choose another file; backups are never overwritten")
     temporary = out.with_name(f"{out.name}.{os.getpid()}.part")  # unique, in case the command runs twice at once
@@ -94,8 +94,6 @@ def restore(
       skerry restore cluster.backup --config replica.toml
       skerry restore cluster.backup --id n1 --dir data --tls-dir tls
     """
-    from scheduler.server import restore as recovery
-
     loaded = _replica_settings(config, settings, id_, directory, tls_dir)
     owner = _owner(loaded)
     result = recovery.restore(file, Path(loaded.config.replica.data_dir), owner, SystemRng(), _wall_us())
@@ -142,9 +140,6 @@ def recover(
       skerry recover --config replica.toml
       skerry recover --id n1 --dir data --tls-dir tls
     """
-    from raft.storage.salvage import Salvage
-    from scheduler.server import restore as recovery
-
     loaded = _replica_settings(config, settings, id_, directory, tls_dir)
     owner, directory = _owner(loaded), Path(loaded.config.replica.data_dir)
     store, previous = recovery.open_survivor(directory, owner, SystemRng(), until_index, salvage=True)
@@ -190,16 +185,11 @@ def _replica_settings(
     config: Path | None, settings: tuple[str, ...], id_: str | None, directory: Path | None, tls_dir: str | None
 ) -> LoadedConfig:
     """Load the settings as `skerry replica` does, so that the cluster name may come from the certificate."""
-    from cluster.identity.principal import Role
-    from skerry.cli.admin.tls import with_identity
-
     named = {"replica.id": id_, "replica.data_dir": directory, "security.tls_dir": tls_dir}
     return with_identity(lambda: load_settings(config, settings, named), Role.REPLICA, None)
 
 
 def _owner(loaded: LoadedConfig) -> DirectoryOwner:
-    from scheduler.server.restore import DirectoryOwner
-
     loaded.require("replica.id", "replica.data_dir")
     return DirectoryOwner(loaded.config.replica.id, loaded.config.cluster.name, loaded.config.raft.segment_bytes)
 

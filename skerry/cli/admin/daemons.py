@@ -1,7 +1,13 @@
-"""The long-running commands: ``skerry replica``, ``skerry agent`` and ``skerry gateway``."""
+"""The long-running commands: ``skerry replica``, ``skerry agent`` and ``skerry gateway``.
+
+Each command imports its daemon when it runs. Mutations must be applied before that, and an agent should not hold a
+replica's modules in memory.
+"""
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 import ctypes
 import os
 import resource
@@ -13,10 +19,18 @@ from pathlib import Path
 from typing import Any
 
 import click
+import msgspec
+import uvloop
 
 from cluster.config.loader import LoadedConfig
+from cluster.identity.principal import Role
+from cluster.net.tcp import split_address
+from cluster.telemetry.log import configure
+from scheduler.model.features.traffic import GatewayName
 from skerry.cli.admin.config import load_settings, settings_options
+from skerry.cli.admin.tls import with_identity
 from skerry.cli.common import Target, target_options
+from skerry.cli.output import progress
 from skerry.errors import UsageError
 
 PR_SET_PDEATHSIG = 1
@@ -70,9 +84,6 @@ def load_daemon_settings(
     role: str, config: Path | None, settings: tuple[str, ...], named: dict[str, Any], identity: dict[str, Any]
 ) -> LoadedConfig:
     """Load the settings of a ``replica`` or ``node``, and enrol it if needed. `identity` holds `identity_options`."""
-    from cluster.identity.principal import Role
-    from skerry.cli.admin.tls import with_identity
-
     named["security.tls_dir"] = identity["tls_dir"]
     named["security.allow_clear_text"] = identity["allow_clear_text"] or None
     os.environ.pop("SKERRY_JOIN_TOKEN", None)  # child processes do not need it
@@ -81,8 +92,6 @@ def load_daemon_settings(
 
 def configure_logging(loaded: LoadedConfig) -> None:
     """Configure logging from the settings."""
-    from cluster.telemetry.log import configure
-
     configure(level=loaded.config.log.level, form=loaded.config.log.format)
 
 
@@ -175,15 +184,11 @@ def replica(
     configure_logging(loaded)
     raise_open_file_limit()
     apply_mutations(breaks, "replica")
-    if loaded.config.replica.join:
-        import asyncio
-
-        from skerry.cli.admin.join import join
-        from skerry.cli.output import progress
-
-        loaded = asyncio.run(join(loaded, progress))
     from scheduler.server.main import main_replica
+    from skerry.cli.admin.join import join
 
+    if loaded.config.replica.join:
+        loaded = asyncio.run(join(loaded, progress))
     return main_replica(loaded)
 
 
@@ -233,12 +238,8 @@ def agent(
 
 def _clean_up(loaded: LoadedConfig) -> int:
     """Stop a node's sandboxer and workloads. Raises DirectoryInUse while its agent runs."""
-    import asyncio
-    import contextlib
-
     from agents.data_dir import LockedDirectory
     from agents.sandboxer_client import SandboxerUnavailable
-    from skerry.cli.output import progress
     from skerry.lab.dev.detached import has_sandboxer, stop_sandboxer
 
     loaded.require("agent.data_dir")
@@ -315,14 +316,6 @@ def gateway(target: Target, parent_pid: int | None, **options: Any) -> int:
       skerry gateway --listen 127.0.0.1:8080
       skerry gateway --listen-tls :443 --tls-cert shop.pem --tls-key shop.key --listen-admin 127.0.0.1:7300
     """
-    import asyncio
-
-    import msgspec
-    import uvloop
-
-    from cluster.net.tcp import split_address
-    from cluster.telemetry.log import configure
-    from scheduler.model.features.traffic import GatewayName
     from skerry.gateway.server import Options, serve
 
     die_with(parent_pid)

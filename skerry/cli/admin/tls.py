@@ -18,6 +18,8 @@ from cluster.auth import Permission
 from cluster.config.loader import DEFAULT_ORIGIN, LoadedConfig
 from cluster.config.quantities import duration
 from cluster.config.settings import CERTIFICATE_LIFETIME_S, CLUSTER_PATTERN, ID_PATTERN, POOL_PATTERN, HostName
+from cluster.identity.certificates import Authority, Credentials, write_secret
+from cluster.identity.enrolment import CertificateRequest, certificate_hosts, enrol
 from cluster.identity.principal import Role, node_token
 from cluster.identity.tls import API_TOKEN, CA, CA_KEY, CERTIFICATE, SECRETS_KEY
 from scheduler.model.task import NAME_PATTERN
@@ -59,8 +61,6 @@ def init(replicas: tuple[str, ...], cluster: str, out: Path) -> int:
     Examples:
       skerry tls init --cluster prod n1=10.0.0.1,n1.example.com n2=10.0.0.2 n3=10.0.0.3
     """
-    from cluster.identity.certificates import Authority, write_secret
-
     _check(CLUSTER_PATTERN, cluster, "cluster name")
     hosts = dict(map(_parse_replica, replicas))
     if len(hosts) < len(replicas) or hosts.keys() & {API_TOKEN, SECRETS_KEY}:
@@ -364,8 +364,6 @@ def with_identity(load: Callable[[], LoadedConfig], role: Role, join_token: str 
     Raises:
         SkerryError: A setting is missing, or the enrolment failed.
     """
-    from cluster.identity.certificates import Credentials
-
     loaded = load()
     if join_token:
         loaded.require("security.tls_dir")
@@ -383,8 +381,6 @@ def with_identity(load: Callable[[], LoadedConfig], role: Role, join_token: str 
 
 
 def _enrol(loaded: LoadedConfig, role: Role, join_token: str) -> None:
-    from cluster.identity.enrolment import CertificateRequest, certificate_hosts, enrol
-
     config = loaded.config
     addresses: Sequence[str]
     if role is Role.NODE:

@@ -6,14 +6,20 @@ import hashlib
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from itertools import islice
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
+import msgspec
 
+from scheduler.model.features.learning import PolicyModel
 from skerry.cli.common import Target, call, output_option, print_result, target_options
 from skerry.cli.output import echo, print_json, print_note, print_table, progress
 from skerry.errors import UsageError
+from skerry.lab.replay.description import read_description
+from skerry.lab.replay.files import read_csv, read_model
+from skerry.lab.replay.workloads import read_workload
 
 if TYPE_CHECKING:
     from skerry.lab.training.environment import ClusterEnv
@@ -89,11 +95,6 @@ def evaluate(file: Path, episodes: Sequence[str], cluster: Path, allow_seen: boo
     Examples:
       skerry policy evaluate policy.json friday.csv,friday.swf --cluster cluster.toml
     """
-    import msgspec
-
-    from scheduler.model.features.learning import PolicyModel
-    from skerry.lab.replay.files import read_model
-
     model = read_model(file, PolicyModel)
     with _ml_extra():
         from skerry.lab.training import environment
@@ -146,10 +147,6 @@ def train_forecast(
     Examples:
       skerry policy train-forecast requests.csv --column requests --step 300
     """
-    from itertools import islice
-
-    from skerry.lab.replay.files import read_csv
-
     _check_output(out)
     load = [row.number(column) for row in islice(read_csv(file, (column,)), _VALUES_MAX + 1)]
     if not 100 <= len(load) <= _VALUES_MAX:
@@ -179,11 +176,6 @@ def deploy(target: Target, file: Path, pool: str, interval: int | None) -> int:
     Examples:
       skerry policy deploy policy.json
     """
-    import msgspec
-
-    from scheduler.model.features.learning import PolicyModel
-    from skerry.lab.replay.files import read_model
-
     model = msgspec.to_builtins(read_model(file, PolicyModel))
     response = call(target, lambda client: client.scheduler.deploy_policy(model, pool=pool, interval_seconds=interval))
     return print_result(target, response, "deployed in shadow mode; see `skerry policy show`")
@@ -244,8 +236,6 @@ def _environment(
     cluster: Path, episodes: Sequence[str], alpha: float, beta: float
 ) -> tuple[ClusterEnv, dict[str, Path]]:
     """Return the environment, and the workload files by their digests."""
-    from skerry.lab.replay.description import read_description
-    from skerry.lab.replay.workloads import read_workload
     from skerry.lab.training.environment import ClusterEnv
 
     groups = [[Path(name) for name in episode.split(",")] for episode in episodes]
@@ -262,8 +252,6 @@ def _check_output(file: Path) -> None:
 
 
 def _write(file: Path, model: Any) -> None:
-    import msgspec
-
     try:
         file.write_bytes(msgspec.json.encode(model) + b"\n")
     except OSError as error:

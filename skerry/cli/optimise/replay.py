@@ -6,18 +6,23 @@ import sys
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import click
+import structlog
 
+from scheduler.engine.inputs import Profile
+from scheduler.engine.profiles import BUILT_IN
+from scheduler.server.main import load_profiles
 from skerry.cli.common import output_option
 from skerry.cli.output import print_json, print_table, progress
 from skerry.errors import UsageError
-
-if TYPE_CHECKING:
-    from scheduler.engine.inputs import Profile
-    from skerry.lab.replay.policies import Policy
-    from skerry.lab.replay.summary import Result
+from skerry.lab.replay.description import POLICIES_MAX, read_description
+from skerry.lab.replay.example import write_example
+from skerry.lab.replay.policies import Policy
+from skerry.lab.replay.report import render
+from skerry.lab.replay.simulation import Replay
+from skerry.lab.replay.summary import Result, change_percent, comparison, summarise
+from skerry.lab.replay.workloads import read_workload
 
 _PATH = click.Path(path_type=Path)
 
@@ -49,13 +54,6 @@ def replay(
       skerry replay --example
       skerry replay jobs.swf.gz --cluster cluster.toml --policy spread --policy binpack
     """
-    from skerry.lab.replay.description import read_description
-    from skerry.lab.replay.example import write_example
-    from skerry.lab.replay.report import render
-    from skerry.lab.replay.simulation import Replay
-    from skerry.lab.replay.summary import summarise
-    from skerry.lab.replay.workloads import read_workload
-
     if example and not workloads and cluster is None:
         with _writing(directory := Path("replay-example")):
             cluster, workloads = write_example(directory)
@@ -93,10 +91,6 @@ def _writing(path: Path) -> Iterator[None]:
 
 def _select(defined: Sequence[Policy], names: Sequence[str]) -> tuple[list[Policy], Mapping[str, Profile]]:
     """Return the named policies and the available profiles. Plugins are loaded only if a policy needs one."""
-    from scheduler.engine.profiles import BUILT_IN
-    from skerry.lab.replay.description import POLICIES_MAX
-    from skerry.lab.replay.policies import Policy
-
     by_name = {policy.name: policy for policy in defined}
     wanted = dict.fromkeys(names or by_name or ("spread", "binpack"))
     policies = [by_name.get(name) or Policy(name=name, profile=name) for name in wanted]
@@ -104,10 +98,6 @@ def _select(defined: Sequence[Policy], names: Sequence[str]) -> tuple[list[Polic
         raise UsageError(f"{len(policies)} policies are too many", hint=f"compare at most {POLICIES_MAX} at a time")
     profiles = BUILT_IN
     if any(policy.profile not in BUILT_IN for policy in policies):
-        import structlog
-
-        from scheduler.server.main import load_profiles
-
         profiles = load_profiles(structlog.wrap_logger(structlog.PrintLogger(sys.stderr)))
     for policy in policies:
         if policy.profile not in profiles:
@@ -117,8 +107,6 @@ def _select(defined: Sequence[Policy], names: Sequence[str]) -> tuple[list[Polic
 
 
 def _show(results: Sequence[Result], output: str) -> None:
-    from skerry.lab.replay.summary import change_percent, comparison
-
     if output == "json":
         base = results[0].figures
         policies = [

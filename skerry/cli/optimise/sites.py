@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
+import msgspec
 
+from scheduler.model.features.sites import NodeFacts
+from scheduler.model.units import format_time
 from skerry.cli.common import Target, call, print_result, target_options
 from skerry.cli.output import echo, print_json, print_table
+from skerry.client.client import Client
 from skerry.errors import UsageError
-
-if TYPE_CHECKING:
-    from skerry.client.client import Client
+from skerry.lab.replay.description import read_carbon, read_latencies
 
 _FILE = click.Path(path_type=Path, dir_okay=False)
 
@@ -39,8 +41,6 @@ def list_sites(target: Target) -> int:
     Examples:
       skerry site ls
     """
-    from scheduler.model.units import format_time
-
     response = call(target, lambda client: client.sites.list())
     if target.output == "json":
         print_json(response)
@@ -84,10 +84,6 @@ def assign(
       skerry site assign a3 --watts 90,190,260
       skerry site assign a3 --clear
     """
-    import msgspec
-
-    from scheduler.model.features.sites import NodeFacts
-
     if (reserved and price is None) or not (name or watts or clear or price is not None):
         raise UsageError(
             "--reserved needs --price" if reserved else "give --site, --price, --watts or --clear",
@@ -120,8 +116,6 @@ def load_latency(target: Target, file: Path, names: tuple[str, ...]) -> int:
       skerry site latency examples/sites/latency.csv
       skerry site latency rtt.csv --site europe-west1 --site us-east1
     """
-    from skerry.lab.replay.description import read_latencies
-
     table = read_latencies(file)
     if missing := [name for name in names if name not in table]:
         raise UsageError(f"{file} has no row from {missing[0]}", hint="check the spelling of --site")
@@ -150,10 +144,6 @@ def load_carbon(target: Target, name: str, file: Path, column: str | None, forec
       skerry site carbon west grid.csv --column CISO
       skerry site carbon west tomorrow.csv --forecast
     """
-    import msgspec
-
-    from skerry.lab.replay.description import read_carbon
-
     series = msgspec.to_builtins(read_carbon(file, column or name))
     if not series["times_ms"]:
         raise UsageError(f"{file}: the column {column or name} is empty", hint="choose another with --column")

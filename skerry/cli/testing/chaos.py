@@ -8,13 +8,21 @@ import tempfile
 from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TextIO
+from typing import Any, TextIO
 
 import click
 import msgspec
 
+from chaos.backends.live import heal_everything, hold_fault
+from chaos.backends.proxy.server import ProxyConfig, main_proxy
 from chaos.faults.parameters import PARAMETERS, parse_seconds
 from chaos.faults.registry import BACKENDS, FAULTS, WORKLOAD_BACKENDS, FaultSpec, check_supported, find_fault
+from chaos.history.wording import COLUMNS, operation_rows
+from chaos.scenario.proof import Proof
+from chaos.scenario.results import RUNS, RunResult, new_run_directory, prepare_run_directory, worst_verdict
+from chaos.scenario.schema import Scenario, Step, builtin_scenarios, check_fault, check_steps_supported
+from chaos.scenario.selectors import check_role
+from cluster.telemetry.log import configure
 from skerry.cli.admin.daemons import break_option, die_with, die_with_option, raise_open_file_limit
 from skerry.cli.common import (
     check_listener,
@@ -27,12 +35,18 @@ from skerry.cli.common import (
 from skerry.cli.output import print_json, print_table, progress
 from skerry.client.discovery import DEV_DIRECTORY, read_cluster_info, token_from_environment
 from skerry.errors import FAILED, OK, UNKNOWN, NoProcessControl, UsageError
-
-if TYPE_CHECKING:
-    from chaos.scenario.proof import Proof
-    from chaos.scenario.results import RunResult
-    from chaos.scenario.schema import Scenario
-    from skerry.lab.experiments.runs import Experiment, Overrides, Runner
+from skerry.lab.dev.control import DevCluster, RemoteCluster, chaos_token_for, connect_remote
+from skerry.lab.experiments.runs import (
+    Experiment,
+    Overrides,
+    Runner,
+    dev_cluster,
+    prepare,
+    push_images,
+    run_with_cleanup,
+    spread,
+)
+from skerry.lab.experiments.sweep import DEFAULT_METRICS, check_metrics, prepare_sweep, run_sweep, table, write_sweep
 
 PROCESS_FAULTS = ("kill", "pause")
 TOKEN_LENGTH_MAX = 4096
@@ -80,8 +94,6 @@ def list_scenarios(output: str) -> int:
     Examples:
       skerry chaos ls
     """
-    from chaos.scenario.schema import builtin_scenarios
-
     rows = builtin_scenarios()
     if output == "json":
         fields = ("name", "lesson", "backends", "verdict")
@@ -172,8 +184,6 @@ class ExperimentOptions(msgspec.Struct, frozen=True):
 
     def overrides(self) -> Overrides:
         """Return what the options change in the scenario."""
-        from skerry.lab.experiments.runs import Overrides
-
         params, settings = _assignments("--param", self.params), _assignments("--set", self.settings)
         return Overrides(params, settings, self.breaks, self.job_files)
 
@@ -184,16 +194,12 @@ class ExperimentOptions(msgspec.Struct, frozen=True):
 
     def results_directory(self, label: str) -> Path:
         """Create and return `--out`, or a new directory under ``runs/``."""
-        from chaos.scenario.results import RUNS, new_run_directory, prepare_run_directory
-
         if self.out is not None:
             return prepare_run_directory(self.out)
         return new_run_directory(self.home / RUNS if read_cluster_info(self.home) else Path(RUNS), label)
 
     def runner(self, experiment: Experiment, say: Callable[[str], None]) -> Runner:
         """Choose the cluster for an experiment. Raise UsageError if the one that the user named cannot run it."""
-        from skerry.lab.experiments.runs import Runner, dev_cluster, push_images
-
         if self.images and self.backend == "sim":
             raise UsageError("the simulator does not run images", hint="pass --backend proxy, or leave --image out")
         if "-" in self.images:
@@ -258,9 +264,6 @@ def run_scenario(scenario: str, runs: int, verbose: bool, **shared: Any) -> int:
       skerry chaos run minority-leader
       skerry chaos run leader-killed --backend sim --runs 10
     """
-    from chaos.scenario.results import prepare_run_directory, worst_verdict
-    from skerry.lab.experiments.runs import prepare
-
     options = ExperimentOptions(**shared)
     experiment = prepare(scenario, options.overrides(), options.backend)
     runner = options.runner(experiment, progress)
@@ -310,15 +313,6 @@ def sweep_scenario(scenario: str, vary: str, seeds: int, metrics: tuple[str, ...
     It prints the medians, and writes sweep.html, sweep.csv, sweep.json and a directory for each run. The exit code is
     the worst run's, as in `chaos run`.
     """
-    from skerry.lab.experiments.sweep import (
-        DEFAULT_METRICS,
-        check_metrics,
-        prepare_sweep,
-        run_sweep,
-        table,
-        write_sweep,
-    )
-
     options = ExperimentOptions(**shared)
     experiments = prepare_sweep(scenario, vary, options.overrides(), options.backend)
     first = next(iter(experiments.values()))
@@ -337,9 +331,6 @@ def sweep_scenario(scenario: str, vary: str, seeds: int, metrics: tuple[str, ...
 
 def _summary(results: list[RunResult]) -> dict[str, Any]:
     """Summarize several runs: the worst verdict, each run's result, and the range of each metric."""
-    from chaos.scenario.results import worst_verdict
-    from skerry.lab.experiments.runs import spread
-
     return {
         "scenario": results[0].scenario,
         "verdict": worst_verdict(results),
@@ -382,16 +373,12 @@ def _remote_credentials(token: str | None, chaos_api: str | None) -> tuple[str, 
 async def _remote_cluster(
     address: str, token: str | None, chaos_api: str | None, trace_dir: Path, *, degraded: bool = False
 ) -> Any:
-    from skerry.lab.dev.control import connect_remote
-
     secret, chaos_api = _remote_credentials(token, chaos_api)
     addresses = [part.strip() for part in address.split(",") if part.strip()]
     return await connect_remote(addresses, token=secret, chaos_api=chaos_api, trace=trace_dir, degraded=degraded)
 
 
 def _print_result(result: RunResult, verbose: bool) -> None:
-    from chaos.history.wording import COLUMNS, operation_rows
-
     print(f"{result.scenario}: {result.verdict}")
     for reason in result.reasons:
         print(f"  {reason}")
@@ -539,12 +526,6 @@ def inject(
 
     Exits with 6 if a fault on workloads touched no packet or process, or was not in place throughout.
     """
-    from chaos.backends.live import hold_fault
-    from chaos.scenario.schema import Step, check_fault, check_steps_supported
-    from chaos.scenario.selectors import check_role
-    from skerry.lab.dev.control import DevCluster
-    from skerry.lab.experiments.runs import run_with_cleanup
-
     step = msgspec.convert({"t": "0s", "fault": find_fault(fault).name, **parameters}, Step)
     if not (duration_s := parse_seconds(duration, "--for")):
         raise UsageError("--for must be longer than zero")
@@ -593,9 +574,6 @@ def heal(address: str | None, token: str | None, chaos_api: str | None, director
     Examples:
       skerry chaos heal
     """
-    from chaos.backends.live import heal_everything
-    from skerry.lab.dev.control import DevCluster, RemoteCluster, chaos_token_for
-
     if chaos_api is not None:
         secret = token or token_from_environment()
         chaos_token = chaos_token_for(chaos_api, secret or "")
@@ -652,9 +630,6 @@ def proxy(
     Examples:
       skerry chaos proxy --listen 127.0.0.1:8474
     """
-    from chaos.backends.proxy.server import ProxyConfig, main_proxy
-    from cluster.telemetry.log import configure
-
     if token_file is not None:
         token = token_file.read(TOKEN_LENGTH_MAX).strip()
     if token:  # without one, the proxy itself insists on loopback

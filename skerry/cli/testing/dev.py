@@ -8,9 +8,15 @@ from pathlib import Path
 from typing import Any
 
 import click
+import uvloop
 from msgspec.structs import replace
 
+from chaos.backends.netns.namespaces import check_requirements, node_addresses
+from chaos.errors import NetnsUnavailable
 from chaos.explain.sentence import pluralise
+from cluster.config.loader import load
+from cluster.config.quantities import UnitError
+from scheduler.model.units import parse_cpu_millicores, parse_memory_bytes
 from skerry.cli.admin.daemons import break_option, die_with, die_with_option, mutations_by_role
 from skerry.cli.common import output_option
 from skerry.cli.output import print_json, progress, spinner
@@ -18,6 +24,8 @@ from skerry.client.discovery import DEV_DIRECTORY
 from skerry.errors import UsageError
 from skerry.lab.dev.detached import start_detached, stop_detached
 from skerry.lab.dev.layout import AGENTS_MAX, REPLICAS_MAX, ClusterLayout, load_or_make_layout
+from skerry.lab.dev.network import free_subnet
+from skerry.lab.dev.supervisor import Supervisor
 
 
 @click.group(invoke_without_command=True)
@@ -143,8 +151,6 @@ def dev(
     layout = replace(_load_layout(home, replicas, agents, agent_cpu, agent_memory), tls=tls)
     _check_names(extra, layout)
     if netns:
-        from chaos.backends.netns.namespaces import node_addresses
-
         layout = replace(layout, addresses=node_addresses([*layout.apis(), *layout.agents]))
     elif layout.addresses:
         raise UsageError(f"{home} holds the cluster of a run with --backend netns", hint="use another --dir")
@@ -166,10 +172,6 @@ def dev(
 
 
 def _agent_subnet(layout: ClusterLayout) -> str:
-    from chaos.backends.netns.namespaces import check_requirements
-    from chaos.errors import NetnsUnavailable
-    from skerry.lab.dev.network import free_subnet
-
     try:
         check_requirements()
     except NetnsUnavailable as error:
@@ -180,8 +182,6 @@ def _agent_subnet(layout: ClusterLayout) -> str:
 
 def _settings(settings: tuple[str, ...]) -> dict[str, str]:
     """Parse and validate ``--set`` options. A key keeps its ``NAME:`` prefix, if it has one."""
-    from cluster.config.loader import load
-
     extra: dict[str, str] = {}
     for setting in settings:
         key, equals, value = setting.partition("=")
@@ -203,9 +203,6 @@ def _check_names(extra: dict[str, str], layout: ClusterLayout) -> None:
 def _load_layout(
     directory: Path, replicas: int | None, agents: int | None, cpu: str | None, memory: str | None
 ) -> ClusterLayout:
-    from cluster.config.quantities import UnitError
-    from scheduler.model.units import parse_cpu_millicores, parse_memory_bytes
-
     try:
         cpu_millicores = None if cpu is None else parse_cpu_millicores(cpu)
         memory_bytes = None if memory is None else parse_memory_bytes(memory)
@@ -223,10 +220,6 @@ def _run(
     gateway_port: int | None,
     output: str,
 ) -> int:
-    import uvloop
-
-    from skerry.lab.dev.supervisor import Supervisor
-
     supervisor = Supervisor(directory, layout, extra, progress, mutations_by_role(breaks), ui_port, gateway_port)
     uvloop.run(supervisor.run(lambda info: _announce(info, output)))
     return 0

@@ -3,17 +3,18 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import click
 import msgspec
 
+from chaos.history.check import check_history
+from chaos.history.formats import read_history
+from chaos.history.jepsen import ModelName
+from chaos.history.wording import COLUMNS, operation_rows
+from chaos.view.junit import write_history_junit
 from skerry.cli.common import output_option
 from skerry.cli.output import print_json, print_note, print_table
 from skerry.errors import FAILED, OK, UNKNOWN, UsageError
-
-if TYPE_CHECKING:
-    from chaos.history.jepsen import ModelName
 
 
 @click.group()
@@ -50,11 +51,6 @@ def check(file: Path, model: ModelName, initial: str | None, junit: Path | None,
       skerry history check store/latest/history.edn --model register --initial 0
       skerry history check history.jsonl --model set --junit junit.xml
     """
-    from chaos.history.check import check_history
-    from chaos.history.formats import read_history
-    from chaos.history.wording import COLUMNS, operation_rows
-    from chaos.view.junit import write_history_junit
-
     if initial is not None and model != "register":
         raise UsageError(f"a {model} always starts empty", hint="omit --initial")
     try:

@@ -12,6 +12,7 @@ from skerry.cli.common import directory_option, output_option
 from skerry.cli.output import echo, print_json, progress
 from skerry.client.discovery import DEV_DIRECTORY
 from skerry.errors import OK
+from skerry.lab.dev.push import find_registry, push
 
 
 @click.group()
@@ -42,8 +43,6 @@ def push_image(source: str, name: str | None, directory: Path | None, output: st
       skerry image push ./layout --name myapp:dev
       docker save myapp:dev | docker-compose exec -T cli skerry image push -
     """
-    from skerry.lab.dev.push import find_registry, push
-
     is_remote = directory is None and bool(os.environ.get("SKERRY_ADDRESS"))
     pushed = push(find_registry(None if is_remote else directory or Path(DEV_DIRECTORY)), source, name)
     if output == "json":

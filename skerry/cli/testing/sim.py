@@ -5,17 +5,24 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
+import msgspec
 
+from chaos.errors import BreakUnknown
+from chaos.fuzz.campaign import Campaign, RunOptions, defer_interrupt, parse_faults
+from chaos.fuzz.determinism import SecondRun
+from chaos.fuzz.mutation_score import STARTS, markdown, score_mutations
+from chaos.fuzz.plan import plan_to_builtins
+from chaos.fuzz.report import Report, as_json, format_report
+from chaos.fuzz.run import runner
+from chaos.modelcheck.search import explore_scopes
+from chaos.modelcheck.state_space import DEFAULT_SCOPE, SCOPES
+from chaos.mutations import MUTATIONS, find_mutations
 from skerry.cli.common import output_option, prepare_trace_dir, rewrite_table
 from skerry.cli.output import print_json, print_table, progress
 from skerry.errors import FAILED, INTERRUPTED, OK, UNKNOWN, UsageError
-
-if TYPE_CHECKING:
-    from chaos.fuzz.campaign import RunOptions
-    from chaos.fuzz.report import Report
 
 SEEDS_DEFAULT = 20
 SEEDS_MAX = 10_000_000
@@ -102,8 +109,6 @@ def sim(
     """
     if ctx.invoked_subcommand is not None:
         return OK
-    from chaos.fuzz.campaign import RunOptions, parse_faults
-
     if seed is not None and seeds is not None:
         raise UsageError("give --seeds or --seed, not both", hint="use --from to set the first of --seeds")
     if seed is None and (out is not None or show_plan or faults is not None):
@@ -150,9 +155,6 @@ def breaks_command(names: tuple[str, ...], docs: Path | None, starts: int, outpu
     Examples:
       skerry sim breaks
     """
-    from chaos.errors import BreakUnknown
-    from chaos.mutations import MUTATIONS, find_mutations
-
     try:
         rows = find_mutations(names) if names else [each for _, each in sorted(MUTATIONS.items())]
     except BreakUnknown as error:
@@ -174,11 +176,6 @@ def _measure(names: list[str], docs: Path, starts: int, output: str) -> int:
 
     Fails if a mutation is missed, or if its seed also fails without it.
     """
-    import msgspec
-
-    from chaos.fuzz.mutation_score import STARTS, markdown, score_mutations
-    from chaos.fuzz.run import runner
-
     found = []
     for name in names:
         found += score_mutations([name], runner, progress, STARTS[:starts])
@@ -208,11 +205,6 @@ def exhaustive(scopes: tuple[str, ...], states: int, output: str) -> int:
     Examples:
       skerry sim exhaustive
     """
-    import msgspec
-
-    from chaos.modelcheck.search import explore_scopes
-    from chaos.modelcheck.state_space import DEFAULT_SCOPE, SCOPES
-
     if unknown := [name for name in scopes if name not in SCOPES]:
         raise UsageError(f"unknown scope {unknown[0]!r}", hint=f"use one of: {', '.join(SCOPES)}")
     found = explore_scopes(scopes or (DEFAULT_SCOPE,), states)
@@ -243,9 +235,6 @@ def digests(
     available: bool | None,
 ) -> int:
     """Print the trace digest of each seed, for the determinism check."""
-    from chaos.fuzz.campaign import Campaign, RunOptions, defer_interrupt, parse_faults
-    from chaos.fuzz.run import runner
-
     overrides = RunOptions(
         breaks=breaks,
         transport=transport,
@@ -268,10 +257,6 @@ def digests(
 def _run_campaign(
     overrides: RunOptions, seeds: range, sample: int, out: Path | None, *, fail_fast: bool, shrink: bool
 ) -> Report:
-    from chaos.fuzz.campaign import Campaign
-    from chaos.fuzz.determinism import SecondRun
-    from chaos.fuzz.run import runner
-
     compared = _sample_seeds(seeds, sample)
     with ExitStack() as stack:
         run = stack.enter_context(runner(overrides.breaks, out=out))
@@ -293,8 +278,6 @@ def _options(overrides: RunOptions) -> list[str]:
 
 
 def _print_report(report: Report, output: str) -> int:
-    from chaos.fuzz.report import as_json, format_report
-
     if output == "json":
         print_json(as_json(report))
     else:
@@ -307,8 +290,6 @@ def _print_report(report: Report, output: str) -> int:
 
 
 def _show_plan(overrides: RunOptions, seed: int, output: str) -> int:
-    from chaos.fuzz.plan import plan_to_builtins
-
     plan = overrides.apply(overrides.draw(seed))
     if output == "json":
         print_json({"plan": plan_to_builtins(plan)})

@@ -2,20 +2,28 @@
 
 from __future__ import annotations
 
+import asyncio
 import sys
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import click
 import msgspec
 
+from chaos.checkers.runner import check_trace
+from chaos.errors import TraceUnreadable
+from chaos.explain.diff import ComparedRun, diff_runs, format_diff
+from chaos.explain.headlines import headlines
+from chaos.explain.summary import explain_trace
+from chaos.scenario.results import TRACE_DIRECTORY, read_result
+from chaos.trace.clock import run_since_s
+from chaos.trace.events import Trace
+from chaos.trace.export import FORMATS
+from chaos.trace.reader import damage, read_trace, unexplained_truncations
+from chaos.view.page import view_directory
 from skerry.cli.common import REFS_SHOWN, Target, output_option, print_findings, target_options, verbose_option
 from skerry.cli.output import print_json, progress
+from skerry.client.trace_fetch import fetch_trace
 from skerry.errors import FAILED, OK, TraceTruncated, UsageError
-
-if TYPE_CHECKING:
-    from chaos.explain.diff import ComparedRun
-    from chaos.trace.events import Trace
 
 WARNINGS_SHOWN = 10
 
@@ -35,9 +43,6 @@ def trace() -> None:
 
 def _read(directory: Path) -> Trace:
     """Read a trace, and warn on standard error about missing events."""
-    from chaos.errors import TraceUnreadable
-    from chaos.trace.reader import damage, read_trace
-
     found = read_trace(directory)
     if not found.events:
         raise TraceUnreadable(f"the trace in {directory} has no events", hint="its files are empty or truncated")
@@ -64,9 +69,6 @@ def check(directory: Path, output: str, verbose: bool) -> int:
     Examples:
       skerry trace check skerry-dev/trace
     """
-    from chaos.checkers.runner import check_trace
-    from chaos.trace.reader import unexplained_truncations
-
     found = _read(directory)
     result = check_trace(found)
     if not result.violated and (truncated := unexplained_truncations(found)):
@@ -100,10 +102,6 @@ def fetch(target: Target, out: Path) -> int:
     Examples:
       skerry trace fetch --out out/trace
     """
-    import asyncio
-
-    from skerry.client.trace_fetch import fetch_trace
-
     found = asyncio.run(fetch_trace(target.addresses, token=target.token, out=out, connection=target.connection()))
     for url in found.unreachable:
         progress(f"{url} is unreachable; its files are missing unless another replica has them")
@@ -128,11 +126,6 @@ def explain(directory: Path, output: str, verbose: bool) -> int:
     Examples:
       skerry trace explain skerry-dev/trace
     """
-    from chaos.explain.headlines import headlines
-    from chaos.explain.summary import explain_trace
-    from chaos.scenario.results import TRACE_DIRECTORY, read_result
-    from chaos.trace.clock import run_since_s
-
     found = _read(directory)
     result = read_result(directory.parent if directory.name == TRACE_DIRECTORY else directory)
     run, started_s = ("", None) if result is None else (result.run, result.started_s)
@@ -164,8 +157,6 @@ def view(directory: Path, out: Path, output: str) -> int:
     Examples:
       skerry trace view skerry-dev/trace --out run.html
     """
-    from chaos.view.page import view_directory
-
     try:
         size_bytes = view_directory(directory, out, _read)
     except OSError as error:
@@ -191,8 +182,6 @@ def diff(a: Path, b: Path, output: str) -> int:
     Examples:
       skerry trace diff runs/first runs/second
     """
-    from chaos.explain.diff import diff_runs, format_diff
-
     found = diff_runs(_compared(a), _compared(b))
     if output == "json":
         print_json(msgspec.to_builtins(found))
@@ -202,10 +191,6 @@ def diff(a: Path, b: Path, output: str) -> int:
 
 
 def _compared(directory: Path) -> ComparedRun:
-    from chaos.explain.diff import ComparedRun
-    from chaos.scenario.results import TRACE_DIRECTORY, read_result
-    from chaos.trace.clock import run_since_s
-
     found = _read(directory)
     result = read_result(directory.parent if directory.name == TRACE_DIRECTORY else directory)
     if result is None:
@@ -232,8 +217,6 @@ def export(directory: Path, format_: str, out: Path | None) -> int:
     Examples:
       skerry trace export skerry-dev/trace --format perfetto --out run.json
     """
-    from chaos.trace.export import FORMATS
-
     found = _read(directory)
     if out is None:
         FORMATS[format_](found, sys.stdout)

@@ -12,6 +12,8 @@ from urllib.parse import urlsplit
 
 import click
 
+from chaos.scenario.results import RUNS
+from cluster.telemetry.log import configure
 from skerry.cli.admin.daemons import die_with, die_with_option
 from skerry.cli.common import check_listener, directory_option, output_option
 from skerry.cli.output import print_json
@@ -19,7 +21,9 @@ from skerry.cli.testing.chaos import remote_options
 from skerry.client.connection import clear_text_allowed
 from skerry.client.discovery import DEV_DIRECTORY, read_cluster_info, token_from_environment
 from skerry.errors import OK, UsageError
+from skerry.lab.dev.control import DevCluster, connect_remote
 from skerry.lab.ui.access import login_url
+from skerry.lab.ui.server import serve
 
 
 @click.command()
@@ -65,11 +69,6 @@ def ui(
       skerry ui
       skerry ui --address n1:7200,n2:7200,n3:7200 --chaos-api http://127.0.0.1:8474
     """
-    from chaos.scenario.results import RUNS
-    from cluster.telemetry.log import configure
-    from skerry.lab.dev.control import DevCluster, connect_remote
-    from skerry.lab.ui.server import serve
-
     die_with(parent_pid)
     configure()
     hosts = [_host_name(public_url)] if public_url else []

@@ -14,11 +14,6 @@ import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from skerry.startup import block_rich
-
-if __name__ == "__main__":
-    block_rich()  # before anything imports structlog
-
 from skerry.lab.dev.processes import LINE_BYTES_MAX, Child, ProcessTable, serve_requests
 
 GRACE_S = 60.0

@@ -12,22 +12,20 @@ import functools
 import os
 from collections.abc import Awaitable, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from urllib.parse import urlsplit
 
 import msgspec
 
 from chaos.backends.leases import Lease
-from chaos.backends.protocols import AgentEndpoint
+from chaos.backends.protocols import AgentEndpoint, ProcessState
 from cluster.net.tcp import join_address
 from skerry.client.client import Client
 from skerry.client.connection import CA_VARIABLE, Connection
+from skerry.client.trace_fetch import fetch_trace
 from skerry.errors import DevError, NoProcessControl, Unreachable, UsageError
 from skerry.lab.dev.processes import LINE_BYTES_MAX, Handler, Request, serve_requests
 from skerry.lab.ui.access import agent_chaos_token, chaos_token, supervisor_token
-
-if TYPE_CHECKING:
-    from chaos.backends.protocols import ProcessState
 
 SOCKET = "control.sock"
 RESPONSE_TIMEOUT_S = 30.0
@@ -236,8 +234,6 @@ class RemoteCluster(ProcessControl):
 
     async def collect_trace(self) -> None:
         """Download the trace through the API."""
-        from skerry.client.trace_fetch import fetch_trace
-
         await fetch_trace(
             list(self.apis.values()), token=self.token, out=self.trace, connection=Connection(self.ca_file)
         )

@@ -16,7 +16,16 @@ from pathlib import Path
 from typing import Any
 
 from agents.sandboxer.linux.network import Bridge
-from agents.sandboxer_client import OPTIONS_NAME, dial
+from agents.sandboxer_client import (
+    OPTIONS_NAME,
+    SandboxClient,
+    SandboxerGone,
+    SandboxerUnavailable,
+    dial,
+    launch,
+    options_of_killed,
+)
+from agents.secret_files import SecretFiles
 from skerry.client.discovery import read_cluster_info
 from skerry.errors import DevError
 from skerry.lab.dev.control import DevControl
@@ -158,9 +167,6 @@ async def stop_sandboxer(directory: Path) -> bool:
     Returns:
         False if there is no sandboxer or it does not respond.
     """
-    from agents.sandboxer_client import SandboxClient, SandboxerGone, SandboxerUnavailable, launch, options_of_killed
-    from agents.secret_files import SecretFiles
-
     if options := options_of_killed(directory):
         await asyncio.to_thread(launch, directory, options)
     try:

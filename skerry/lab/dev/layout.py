@@ -30,13 +30,17 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
+import yaml
 from msgspec import Struct
 from msgspec.structs import replace
 
+from agents.fingerprint import node_pids
 from chaos.explain.sentence import pluralise
+from cluster.config.loader import load
 from cluster.identity.principal import node_token
 from skerry.base.files import write_private
 from skerry.errors import DevError
+from skerry.lab.dev.credentials import provision
 from skerry.lab.ui.access import agent_chaos_token, chaos_token
 
 HOST = "127.0.0.1"
@@ -286,7 +290,6 @@ def chaos_endpoints(directory: Path, layout: ClusterLayout, extra: dict[str, str
 
 def _prometheus_config(directory: Path, layout: ClusterLayout) -> str:
     """Return the equivalent of ``deploy/prometheus/prometheus.yml``. The alert rules exist only in a checkout."""
-    import yaml
 
     def job(name: str, path: str) -> dict[str, Any]:
         return {
@@ -315,9 +318,6 @@ def _read_token(file: Path) -> str:
 
 
 def _write_certificates(directory: Path, layout: ClusterLayout, extra: dict[str, str]) -> None:
-    from cluster.config.loader import load
-    from skerry.lab.dev.credentials import provision
-
     key = "security.certificate_lifetime_s"
     lifetime_s = load(None, {}, {key: extra.get(key)}).config.security.certificate_lifetime_s
     hosts = {replica.id: (layout.host_of(replica.id),) for replica in layout.replicas}
@@ -363,8 +363,6 @@ def _replica_settings(directory: Path, layout: ClusterLayout, member: Replica) -
 
 
 def _agent_settings(directory: Path, layout: ClusterLayout, agent: str) -> dict[str, Any]:
-    from agents.fingerprint import node_pids
-
     shared_pids = node_pids(sys.maxsize) // len(layout.agents)  # the agents share one kernel
     return _common_settings(directory, layout, agent) | {
         "agent.id": agent,

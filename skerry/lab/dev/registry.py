@@ -19,6 +19,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import bcrypt
+
 from agents.images.local_registry import TIMEOUT_S, USER, LocalRegistry
 from skerry.base.files import write_private
 from skerry.lab.dev.layout import HOST
@@ -44,8 +46,6 @@ def ensure_password(file: Path) -> None:
 
 def configure(storage: Path, password_file: Path, listen: dict[str, str]) -> list[str]:
     """Write the registry's configuration to `storage`, and return the command that runs it."""
-    import bcrypt
-
     hashed = bcrypt.hashpw(password_file.read_bytes().strip(), bcrypt.gensalt(_BCRYPT_ROUNDS))
     write_private(storage / "htpasswd", f"{USER}:{hashed.decode()}\n")
     config = {

@@ -24,6 +24,7 @@ from chaos.scenario.results import JUNIT_FILE, REPORT_FILE, SCENARIO_FILE, TRACE
 from chaos.scenario.runner import Progress
 from chaos.scenario.schema import Scenario, parse_scenario, scenario_directory, scenario_text
 from chaos.scenario.settings import as_text, check_settings
+from chaos.sim.scenarios import run_scenario
 from chaos.system.check_command import apply_check
 from chaos.trace.reader import read_trace
 from chaos.view.junit import write_run_junit
@@ -110,8 +111,6 @@ class Runner:
         if copy.exists() and copy.read_text(encoding="utf-8", errors="replace") != experiment.text:
             raise RunDirectoryError(f"{copy} would be overwritten", hint="pass another --out")
         if self._backend == "sim":
-            from chaos.sim.scenarios import run_scenario  # slow to import
-
             result = run_scenario(scenario, seed=seed, out=traces, say=self._say)
         elif self._connect is not None:
             result = self._run_live(scenario, seed, self._connect(traces), traces)

@@ -1,4 +1,4 @@
-"""The dashboard's credentials. This module is cheap to import, because `skerry dev` needs it to print the URL."""
+"""The dashboard's credentials."""
 
 from __future__ import annotations
 

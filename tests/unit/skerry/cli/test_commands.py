@@ -128,11 +128,18 @@ def test_unexpected_exception_is_reported_as_a_bug(monkeypatch, capsys):
     assert "bug in Skerry" in capsys.readouterr().err
 
 
-def test_help_imports_nothing_heavy():
-    code = "import sys; from skerry.cli.main import run; run(['--help']); print([m for m in HEAVY if m in sys.modules])"
-    heavy = "HEAVY = ('aiohttp', 'numpy', 'msgspec', 'structlog', 'asyncio', 'rich')\n"
-    ran = subprocess.run([sys.executable, "-c", heavy + code], capture_output=True, text=True, check=True)
-    assert ran.stdout.splitlines()[-1] == "[]"
+def test_help_loads_no_subcommand():
+    code = "import sys; from skerry.cli.main import run; run(['--help']); print(*sys.modules)"
+    ran = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
+    loaded = set(ran.stdout.splitlines()[-1].split())
+    assert "skerry.cli.main" in loaded
+    assert not loaded & {module for module, _, _ in root.COMMANDS.values()}
+
+
+def test_daemon_commands_load_no_daemon_before_they_run():
+    code = "import sys, skerry.cli.main, skerry.cli.admin.daemons; print(*sys.modules)"
+    ran = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
+    assert not set(ran.stdout.split()) & {"raft.core", "scheduler.state", "agents.agent", "skerry.gateway.server"}
 
 
 def test_every_command_of_the_list_can_be_loaded():

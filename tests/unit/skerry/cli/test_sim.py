@@ -9,7 +9,6 @@ from contextlib import contextmanager
 import pytest
 
 from chaos.fuzz import mutation_score
-from chaos.fuzz import run as run_module
 from chaos.fuzz.determinism import SecondRun, SecondRunFailed
 from chaos.fuzz.report import Failure, SeedResult
 from skerry.cli.main import run
@@ -37,7 +36,7 @@ def seeds(monkeypatch):
     def runner(breaks=(), *, out=None):
         yield made_up
 
-    monkeypatch.setattr(run_module, "runner", runner)
+    monkeypatch.setattr("skerry.cli.testing.sim.runner", runner)
     made_up.failing, made_up.unknown, made_up.ran = failing, unknown, ran
     return made_up
 
@@ -144,7 +143,7 @@ def test_mutation_score_is_written_to_a_document(tmp_path, monkeypatch, capsys, 
         failed = (Failure("capacity", "too much"),)
         yield lambda plan, digest: result(plan, failed if breaks and plan.seed in failing else ())
 
-    monkeypatch.setattr(run_module, "runner", runner)
+    monkeypatch.setattr("skerry.cli.testing.sim.runner", runner)
     assert run(["sim", "breaks", "plan-not-rechecked", "--docs", str(document), "--starts", "2"]) == code
     lines = document.read_text().splitlines()
     assert (lines[0], lines[-1], len(lines)) == ("before", "after", 7)
