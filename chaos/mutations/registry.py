@@ -225,7 +225,7 @@ ALL = (
     Mutation(
         "bookings-ignored",
         "capacity that is booked for a deadline looks free; work that takes it and does not end makes that job late",
-        _REPLICA, "scheduler.state.holds", "Holds.withheld_from", state.nothing_booked,
+        _REPLICA, "scheduler.state.holds", "Holds.booked_against", state.nothing_booked,
         "booking-respected",
     ),
     Mutation(

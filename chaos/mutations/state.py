@@ -22,6 +22,7 @@ from scheduler.model.volumes import AssignedVolume, VolumeState
 from scheduler.state.apply.labels_taints import _eviction_deadlines
 from scheduler.state.apply.plan_apply import check_job
 from scheduler.state.apply.preemption import Rejection
+from scheduler.state.free_capacity import Claim
 from scheduler.state.holds import Holds
 from scheduler.state.pages import Int64s
 from scheduler.state.results import JobResult, LockResult, Result
@@ -49,7 +50,7 @@ def capacity_unchecked(
     return None if known and not taken else ("no-such-node", "the node is not registered")
 
 
-def nothing_booked(self: Holds, job: JobRecord, slot: int, now_ms: int, outranks: object) -> list[int]:
+def nothing_booked(self: Holds, job: JobRecord, slot: int, now_ms: int, select: object) -> list[Claim]:
     """`bookings-ignored`: let any job take booked capacity."""
     return []
 

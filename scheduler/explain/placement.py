@@ -50,8 +50,8 @@ from scheduler.model.units import format_cpu, format_memory
 from scheduler.planner import gang
 from scheduler.state import views
 from scheduler.state.apply.dependencies import describe_awaited
-from scheduler.state.apply.preemption import valid_nominations
 from scheduler.state.cluster_state import ClusterState
+from scheduler.state.tables.allocations import NONE
 from scheduler.state.tables.jobs import JobRecord
 from scheduler.state.tables.nodes import Registration, pool_exists
 from scheduler.state.tables.volumes import claims_of
@@ -133,16 +133,7 @@ def _explain(state: ClusterState, record: JobRecord, now_ms: int, absent: Sequen
         if state.store.is_live(row):
             request = replace(request, volumes=state.store.volumes.rule(dict.fromkeys(claims, False)))
     if not state.store.is_live(row):
-        view = state.cluster_view(absent, now_ms=now_ms)
-        reservations, holds = state.store.reservations, state.store.holds
-        used = np.array(view.used if reservations.admits(record, now_ms) else reservations.used_for(record, view.used))
-        outranks = holds.outranking(record)
-        for slot in holds.on:
-            used[:, slot] += holds.withheld_from(record, slot, now_ms, outranks) or 0
-        for holder, each in valid_nominations(state.store):
-            if each.held and holder is not record:
-                used[:, each.slot] += state.store.nodes.vector(holder.need)
-        view = replace(view, used=used)
+        view = _without_holds(state, state.cluster_view(absent, now_ms=now_ms), record, ordinal or 0, now_ms)
         return _build_explanation(state, record, ordinal, view, request, now_ms)
     view, request = _without_attempt(state, state.cluster_view(absent, now_ms=now_ms), request, row)
     with state.store.jobs.workloads.without(record.id, state.store.attempts.node[row]):
@@ -319,6 +310,27 @@ def _ordinal_to_explain(job: JobRecord) -> int | None:
     if job.is_system:
         return next(iter(job.ordinal_on.values()), None)
     return 0 if job.replicas and len(job.newest) else None
+
+
+def _without_holds(state: ClusterState, view: ClusterView, job: JobRecord, ordinal: int, now_ms: int) -> ClusterView:
+    """Return the cluster view without the capacity that holds keep from an allocation.
+
+    A port that a hold claims is shown as taken by the row `NONE`.
+    """
+    used, cpus = np.array(view.used), dict(view.cpus)
+    devices = None if view.gpus is None else view.gpus.copy()
+    ports = {port: dict(view.ports.get(port, {})) for port in job.ports}
+    for slot in state.store.holds.on:
+        free = state.store.holds.available_to(job, ordinal, slot, now_ms, overrides_nominations=False)
+        used[:, slot] = free.used
+        if devices is not None:
+            devices[slot] = free.devices
+        if free.cpus is not None:
+            cpus[slot] = free.cpus
+        for port in job.ports:
+            if port in free.claimed_ports:
+                ports[port].setdefault(slot, NONE)
+    return replace(view, used=used, ports=ports, gpus=devices, cpus=cpus)
 
 
 def _without_attempt(
@@ -555,7 +567,8 @@ def _changes(
     for port in request.ports:
         row = view.ports.get(port, {}).get(slot)
         if row is not None:
-            changes.append(f"free port {format_port(port)} on {node} (held by {state.store.allocation_of(row)})")
+            holder = "a pending allocation" if row == NONE else state.store.allocation_of(row)
+            changes.append(f"free port {format_port(port)} on {node} (held by {holder})")
     return changes
 
 

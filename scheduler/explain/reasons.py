@@ -20,9 +20,9 @@ from scheduler.planner.preemption import passing_without
 from scheduler.state import views
 from scheduler.state.apply.deployment import step_of
 from scheduler.state.apply.labels_taints import describe_evictions
-from scheduler.state.apply.preemption import valid_nominations
 from scheduler.state.cluster_state import ClusterState
 from scheduler.state.estimates import NEVER
+from scheduler.state.holds import HoldKind
 from scheduler.state.store import StateStore
 from scheduler.state.tables.allocations import NONE, UNKNOWN_CODE
 from scheduler.state.tables.jobs import JobRecord
@@ -173,15 +173,15 @@ def _schedule_note(state: ClusterState, job: JobRecord) -> str:
 
 def _reservation_note(state: ClusterState, job: JobRecord, now_ms: int) -> str:
     """Describe a reservation that affects this job."""
-    reservations = state.store.reservations
-    if (found := reservations.active()) is None or found[0].spec.priority < job.spec.priority:
+    reservation = state.store.holds.reservation()
+    if reservation is None or reservation.job.spec.priority < job.spec.priority:
         return ""
-    holder, kept = found
-    shown = _format_nodes(list(dict.fromkeys(state.store.nodes.names[each.slot] for each in kept.nodes_reserved)))
-    since = f" from {format_time(kept.start_ms)}" if kept.start_ms > now_ms else ""
+    holder, start_ms = reservation.job, reservation.holds[0].start_ms
+    shown = _format_nodes(list(dict.fromkeys(state.store.nodes.names[hold.slot] for hold in reservation.holds)))
+    since = f" from {format_time(start_ms)}" if start_ms > now_ms else ""
     if holder is job:
         return f"; {shown} reserved for it{since}"
-    if reservations.admits(job, now_ms):
+    if state.store.holds.may_backfill(job, reservation, now_ms):
         return ""
     return f"; {shown} reserved{since} for {holder.id}, which has waited longer{_overlap(job) if since else ''}"
 
@@ -195,10 +195,10 @@ def _booking_note(store: StateStore, job: JobRecord, now_ms: int) -> str:
         note = f"; {shown} booked for it from {format_time(own[0].start_ms)}"
     outranks, need = holds.outranking(job), estimates.need(job)
     others = [
-        (each.start_ms, holder.id, names[slot])
-        for slot in holds.on
-        if all(map(le, need, estimates.free(slot))) and holds.withheld_from(job, slot, now_ms, outranks)
-        for holder, each in holds.overlapping(slot, now_ms + (job.spec.estimate_ms or NEVER), outranks)
+        (hold.start_ms, holder.id, names[slot])
+        for slot in holds.slots((HoldKind.BOOKING,))
+        if all(map(le, need, estimates.free(slot))) and holds.booked_against(job, slot, now_ms, outranks)
+        for holder, hold in holds.bookings_on(slot, now_ms + (job.spec.estimate_ms or NEVER), outranks)
     ]
     if others:
         start_ms, other, node = min(others)
@@ -223,17 +223,17 @@ def feature_notes(store: StateStore, job: JobRecord) -> str:
 
 def _held_for_gang(state: ClusterState, job: JobRecord) -> str:
     """Describe capacity that looks free but is held for another job's gang member."""
-    for holder, each in valid_nominations(state.store):
-        if each.held and holder is not job:
-            return f"; capacity on {state.store.nodes.names[each.slot]} is held for {holder.allocation(each.ordinal)}"
+    for holder, hold in state.store.holds.nominations():
+        if hold.kind is HoldKind.GANG and holder is not job:
+            return f"; capacity on {state.store.nodes.names[hold.slot]} is held for {holder.allocation(hold.ordinal)}"
     return ""
 
 
 def _preemption_note(state: ClusterState, job: JobRecord) -> str:
     """Describe the preemptions or migrations that are freeing capacity for this job."""
     store, names = state.store, state.store.nodes.names
-    nominations = [each for holder, each in valid_nominations(store) if holder is job and each.ordinal in job.pending]
-    if all(each.held for each in nominations):
+    nominations = [hold for holder, hold in store.holds.nominations() if holder is job]
+    if all(hold.kind is HoldKind.GANG for hold in nominations):
         return ""
     batch = store.moves.vacating(names[nominations[0].slot])
     if batch is not None and batch.beneficiary == job.allocation(nominations[0].ordinal):

@@ -34,12 +34,12 @@ from scheduler.planner.drf import NamespaceShares, namespace_turns
 from scheduler.planner.inflight import AttemptKey, InFlightPlacement, InFlightTracker
 from scheduler.planner.preemption import PRIORITY_LOWEST, Preemption, find_preemption, lacks_capacity, within_reach
 from scheduler.planner.repack import Repacker
-from scheduler.state.apply.preemption import check_cpus
+from scheduler.state.apply.preemption import available_for
 from scheduler.state.cluster_state import ClusterState
 from scheduler.state.evaluations import next_attempt
+from scheduler.state.holds import Hold, HoldKind, Reservation
 from scheduler.state.tables.budgets import ProtectedAttempts
 from scheduler.state.tables.jobs import JobRecord
-from scheduler.state.tables.reservations import Reservation
 from scheduler.state.tables.volumes import claims_of
 from scheduler.state.views import request_for
 
@@ -108,7 +108,10 @@ class SchedulingCycle:
         self._shares = NamespaceShares(planner.state.store, planner.tracker, planner.total_capacity)
         self._addresses = FreeAddresses(planner.state.store.nodes, planner.tracker)
         self._repacker = Repacker(table)
+        self._reservation: Reservation | None = None
         self._reserved: list[Assumption] = []
+        """Assumptions for the holds of `_reservation`."""
+        self._booked_slots = planner.state.store.holds.slots((HoldKind.BOOKING,))
         self._gang_holds: dict[str, dict[AttemptKey, InFlightPlacement]] = {}
         """By job, the capacity that is held for gang members between two attempts."""
         self._ownership: Hashable = None
@@ -178,8 +181,8 @@ class SchedulingCycle:
             key = placement.allocation, placement.attempt
             if key in self._skip:
                 continue
-            nominations = self._state.store.nominations.of(job.number) if job.spec.gang else ()
-            if any(each.held and each.ordinal == ordinal for each in nominations):
+            gang_holds = self._state.store.holds.of(job.number, HoldKind.GANG)
+            if any(hold.ordinal == ordinal for hold in gang_holds):
                 if (entry := self._planner.tracker.get(key)) is not None:
                     self._gang_holds.setdefault(job.id, {})[key] = entry
                 continue
@@ -220,10 +223,12 @@ class SchedulingCycle:
         store = self._state.store
         if not job.exclusive_cpus or not store.nodes.cpus.pools:
             return True
-        members = Counter(each.node for each in nominated)
-        return not any(
-            check_cpus(store, job, store.locate(each.allocation)[1], each, members[each.node] - 1) for each in nominated
-        )
+        members = Counter(placement.node for placement in nominated)
+        for placement in nominated:
+            free = available_for(store, job, store.locate(placement.allocation)[1], placement)
+            if free.check_cpus(job, members[placement.node]) is not None:
+                return False
+        return True
 
     def _violates_constraints(self, job: JobRecord, slot: int) -> bool:
         """Return whether a workload that is still stopping keeps the job off a node by affinity or spread rules."""
@@ -253,20 +258,18 @@ class SchedulingCycle:
                 elif not self._is_unschedulable(job):
                     self._schedule_job(job, longest, share_limit, movable=len(counts) == 1 and self._ownership is None)
 
-    def hold_reservation(
-        self, job: JobRecord, reservation: Reservation, is_local: Callable[[str], bool] | None
-    ) -> None:
+    def hold_reservation(self, reservation: Reservation, is_local: Callable[[str], bool] | None) -> None:
         """Try the job with the reservation first. If it does not fit yet, withhold its capacity from later jobs."""
+        job = reservation.job
         if self._planner.tracker.of(job.id):
             return
         if (is_local is None or is_local(job.id)) and not self._is_unschedulable(job):
             self._schedule_job(job, 1, None, movable=False)
             if self._planner.tracker.of(job.id):
                 return
-        request = replace(self._request_for(job), ports=())
-        self._reserved = [
-            Assumption(job.id, request, reserved_node.slot) for reserved_node in reservation.nodes_reserved
-        ]
+        request = self._request_for(job)
+        self._reservation = reservation
+        self._reserved = [Assumption(job.id, request, hold.slot) for hold in reservation.holds]
         self._withheld += self._reserved
         for assumption in self._reserved:
             self.table.cache.assume(assumption)
@@ -289,7 +292,7 @@ class SchedulingCycle:
         if not job.spec.gang:
             limit = min(limit, self.budget if share_limit is None else self._shares.count_until(share_limit, job))
             limit = min(limit, self.budget if quota_left is None else min(quota_left, self.budget))
-        if self._state.store.holds.on or (self._reserved and job.spec.estimate_ms):
+        if self._booked_slots or (self._reserved and job.spec.estimate_ms):
             with self._backfilling(job):
                 self._place(job, limit, movable=False)
         else:
@@ -308,10 +311,10 @@ class SchedulingCycle:
     def _backfilling(self, job: JobRecord) -> Iterator[None]:
         """Withhold from a job the booked capacity that it would use for too long, and lend it what is reserved."""
         cache, booked = self.table.cache, self._booked_against(job)
-        lent = self._reserved if self._state.store.reservations.admits(job, self._now_ms) else []
-        if lent:
-            self._reserved = []
-        changes = [*((each, 1) for each in booked), *((each, -1) for each in lent)]
+        lent: list[Assumption] = []
+        if self._reservation is not None and self._state.store.holds.may_backfill(job, self._reservation, self._now_ms):
+            lent, self._reserved = self._reserved, []
+        changes = [*((assumption, 1) for assumption in booked), *((assumption, -1) for assumption in lent)]
         for assumption, sign in changes:
             cache.assume(assumption, sign)
         cache.discount_changes(len(changes))
@@ -324,7 +327,7 @@ class SchedulingCycle:
     def _booked_against(self, job: JobRecord) -> list[Assumption]:
         """Return assumptions for the booked capacity that the job may not use, on the nodes where that matters."""
         store, tracker = self._state.store, self._planner.tracker
-        slots, holds = list(store.holds.on), store.holds
+        slots, holds = self._booked_slots, store.holds
         may_preempt = job.spec.preemption != "Never" and store.nodes.by_priority.any_below(job.spec.priority)
         if not (may_preempt or self._reserved or job.id in self._gang_holds):
             room = gang.fit_counts(self._request_for(job), self.table.cache.left, self.table.cache.gpus(), {})
@@ -337,8 +340,18 @@ class SchedulingCycle:
             holder = store.jobs.by_number[number]
             return outranks(number) and not 0 < len(holder.pending) <= len(tracker.of(holder.id))
 
-        withheld = ((slot, holds.withheld_from(job, slot, self._now_ms, counts)) for slot in slots)
-        return [Assumption("", PlacementRequest("", tuple(amounts)), slot) for slot, amounts in withheld if amounts]
+        assumptions = []
+        for slot in slots:
+            for claim in holds.booked_against(job, slot, self._now_ms, counts):
+                request = PlacementRequest(
+                    "",
+                    claim.amounts,
+                    claim.ports,
+                    gpu_thousandths=claim.gpu_thousandths,
+                    exclusive_cpus=claim.exclusive_cpus,
+                )
+                assumptions.append(Assumption("", request, slot))
+        return assumptions
 
     def _is_unschedulable(self, job: JobRecord) -> bool:
         """Return whether the job was unschedulable and nothing relevant has changed since."""
@@ -703,7 +716,7 @@ class Planner:
         self._failed_cycles = 0
         self._failed_namespaces: dict[str, None] = {}
         self._table: ScoreTable | None = None
-        self._reserved: Reservation | None = None
+        self._reserved: tuple[Hold, ...] = ()
         self._nominated: tuple[int, Mapping[AttemptKey, Placement]] = (-1, NO_PLACEMENTS)
         """(log index, the nominations at that index)."""
         self._victims: tuple[int, dict[tuple[str, int], int | None]] = (-1, {})
@@ -765,9 +778,9 @@ class Planner:
         with table.cache.counting_assumed():
             cycle.place_nominated([placement for key, placement in nominated.items() if key not in in_flight], is_local)
             for priority in jobs.queue.priorities():
-                if reserved is not None and priority <= reserved[0].spec.priority:
-                    with jobs.guard(reserved[0], "planning"):
-                        cycle.hold_reservation(*reserved, is_local)
+                if reserved is not None and priority <= reserved.job.spec.priority:
+                    with jobs.guard(reserved.job, "planning"):
+                        cycle.hold_reservation(reserved, is_local)
                     reserved = None
                 if cycle.budget > 0:  # every job may have a priority of its own
                     cycle.schedule_priority(priority, is_local, left_out)
@@ -811,14 +824,14 @@ class Planner:
                         return False
         return True
 
-    def _reservation(self) -> tuple[JobRecord, Reservation] | None:
-        """Return the active reservation. If it changed, unschedulable jobs are retried."""
-        reserved = self.state.store.reservations.active()
-        now = None if reserved is None else reserved[1]
-        if now is not self._reserved:
-            self._reserved = now
+    def _reservation(self) -> Reservation | None:
+        """Return the reservation. If it changed or lapsed, unschedulable jobs are retried."""
+        reservation = self.state.store.holds.reservation()
+        holds = () if reservation is None else reservation.holds
+        if holds != self._reserved:
+            self._reserved = holds
             self._retry_all()
-        return reserved
+        return reservation
 
     def _stopping_rows(self, in_flight: Mapping[AttemptKey, Placement]) -> dict[int, None]:
         """Return the rows of the live attempts whose preemption is in flight.

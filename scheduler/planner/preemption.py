@@ -5,7 +5,10 @@ kube-scheduler. A port counts as a resource of which each node has one. If capac
 considers workloads that block the allocation by pod anti-affinity or topology spread. Victims always come from the
 chosen node.
 
-`scheduler.state.apply.preemption` checks and commits the result.
+Selecting victims on every node would find the best node, but would read every attempt in the cluster for each
+allocation. The sums are kept up to date by apply, so the shortlist costs a few array operations.
+
+Nothing is stopped here. `scheduler.state.apply.preemption` checks the result against the newer state and commits it.
 """
 
 from __future__ import annotations
@@ -29,6 +32,7 @@ from scheduler.engine.score_table import ScoreTable
 from scheduler.engine.scores import FIT_THRESHOLD
 from scheduler.model.types import JOB_LABEL, PRIORITY_MAX, GpuShare, Requirement, matches
 from scheduler.state.cluster_state import ClusterState
+from scheduler.state.holds import NOMINATED
 from scheduler.state.tables.budgets import ProtectedAttempts
 from scheduler.state.tables.jobs import JobRecord, JobTable
 
@@ -533,7 +537,7 @@ class _VictimSearch:
         if not has_workload_rules(self._request.rules):
             return True
         store, slot, attempts = self._state.store, candidate.slot, self._state.store.attempts
-        nominated = [row for each in store.nominations.slots() for row in store.nodes.rows[each]]
+        nominated = [row for held in store.holds.slots(NOMINATED) for row in store.nodes.rows[held]]
         leave = [*self.leaving(candidate), *self._stopping, *(row for row in nominated if attempts.stop_index[row])]
         with store.jobs.workloads.assuming(None), ExitStack() as gone:
             for row in dict.fromkeys(leave):

@@ -30,7 +30,6 @@ from scheduler.state.apply import (
     deployment,
     migrations,
     node_lifecycle,
-    preemption,
     reservation,
     system_jobs,
 )
@@ -215,12 +214,11 @@ class ClusterState(ABC):
 
     def nominations(self) -> dict[tuple[str, int], commands.Placement]:
         """Return the valid nominations as placements, by (allocation, attempt)."""
-        found = {}
-        for job, each in preemption.valid_nominations(self.store) if len(self.store.nominations) else ():
-            allocation, attempt = job.allocation(each.ordinal), next_attempt(job, self.store.attempts, each.ordinal)
-            node = self.store.nodes.names[each.slot]
-            found[allocation, attempt] = commands.Placement(allocation, attempt, job.version, node, each.generation)
-        return found
+        placements = {}
+        for job, hold in self.store.holds.nominations():
+            key = job.allocation(hold.ordinal), next_attempt(job, self.store.attempts, hold.ordinal)
+            placements[key] = commands.Placement(*key, job.version, self.store.nodes.names[hold.slot], hold.generation)
+        return placements
 
     def excluded_nodes(self, job: JobRecord) -> list[int]:
         """Return the slots of the nodes that the job must not use now because it keeps failing there."""

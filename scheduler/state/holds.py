@@ -1,23 +1,77 @@
-"""Capacity that is set aside for pending allocations.
+"""Capacity that is set aside for pending allocations, and the one answer to "what is free on this node for this job?".
 
-A booking is a hold with a start time. Other work may use booked capacity only if, by its estimate, it ends before the
-booking needs it. This is conservative backfilling (Mu'alem and Feitelson, IEEE TPDS 2001).
+A *hold* keeps capacity on one node for a job. Policies elsewhere decide when to create one:
+
+    Kind         Created when                               Who may still use the capacity
+    nomination   victims or moves are freeing a node        higher priorities
+    gang         a gang member exits and will be retried    higher priorities
+    reservation  a job starves (one job at a time)          higher priorities, and work that ends before it starts
+    booking      a feature promises a start time            the same, with the exceptions in `Holds.outranking`
+
+A reservation is EASY backfilling (Lifka, JSSPP 1995). Bookings are conservative backfilling (Mu'alem and Feitelson,
+IEEE TPDS 2001). A gang hold behaves as a nomination, except that the member may be placed on another node.
+
+`Holds.available_to` turns the holds that a job must respect into claims, and subtracts the claims from the node's free
+capacity. Every kind thus protects amounts, GPUs, exclusive CPUs and ports alike. Planners subtract the same claims from
+their arrays, in the same order. They must never see more capacity than apply does, or the same plan would be rejected
+forever.
+
+The simpler design, counting held capacity as allocated, does not work: whether a hold counts depends on who asks and
+for how long, and a hold usually covers capacity that another attempt is still using. For a similar reason, holds are
+validated when they are read. Releasing a hold at every change of its job, node or quota would be easy to forget.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
+from enum import StrEnum
 from functools import cache
+from typing import Final
 
 from msgspec import Struct
 from msgspec.structs import replace
 
+from scheduler.engine.rules import gpus
 from scheduler.engine.usage import dominant_share, total_capacity
 from scheduler.state.estimates import NEVER, Estimates
+from scheduler.state.free_capacity import Claim, FreeCapacity
 from scheduler.state.pages import Objects, Section
+from scheduler.state.tables.allocations import NONE, AttemptTable
 from scheduler.state.tables.jobs import JobRecord, JobTable
 from scheduler.state.tables.namespaces import NamespaceTable
 from scheduler.state.tables.nodes import NodeTable
+
+
+class HoldKind(StrEnum):
+    """Why capacity is held. See the table at the top of this module."""
+
+    NOMINATION = "nomination"
+    GANG = "gang"
+    RESERVATION = "reservation"
+    BOOKING = "booking"
+
+
+ALL_KINDS: Final = tuple(HoldKind)
+NOMINATED: Final = (HoldKind.NOMINATION, HoldKind.GANG)
+"""The kinds that tie one allocation to a node. An allocation has at most one hold of these kinds."""
+
+
+class Hold(Struct, frozen=True, gc=False, array_like=True):
+    """Capacity on one node for `count` allocations of a job."""
+
+    kind: HoldKind
+    slot: int
+    ordinal: int = NONE
+    """The allocation. A booking is for any of the job's allocations, and has no version or generation either."""
+    version: int = 0
+    """The version of the job."""
+    generation: int = 0
+    """The generation of the node's registration."""
+    count: int = 1
+    start_ms: int = 0
+    """The Unix time from which the capacity is needed, or 0 for as soon as possible."""
+    since_ms: int = 0
+    """The Unix time at which a reservation was made."""
 
 
 class BookedNode(Struct, frozen=True, gc=False, array_like=True):
@@ -28,19 +82,63 @@ class BookedNode(Struct, frozen=True, gc=False, array_like=True):
     count: int
 
 
-class Holds:
-    """All holds, by job number and by node."""
+class Reservation(Struct, frozen=True):
+    """The starving job and one hold for each allocation that it must place together. All have the same times."""
 
-    def __init__(self, jobs: JobTable, nodes: NodeTable, namespaces: NamespaceTable, estimates: Estimates) -> None:
-        self._rows: Objects[tuple[BookedNode, ...]] = Objects(tuple[BookedNode, ...])
+    job: JobRecord
+    holds: tuple[Hold, ...]
+
+
+class Holds:
+    """All holds, by job and by node.
+
+    Args:
+        is_being_vacated: Whether allocations are moving off the node in a slot, to make room for a nomination.
+    """
+
+    def __init__(
+        self,
+        jobs: JobTable,
+        nodes: NodeTable,
+        attempts: AttemptTable,
+        namespaces: NamespaceTable,
+        is_being_vacated: Callable[[int], bool],
+    ) -> None:
+        self._rows: Objects[tuple[Hold, ...]] = Objects(tuple[Hold, ...])
+        """By job number."""
         self.due_ms: Objects[int] = Objects(int)
         """By job number, the Unix time by which a job should be done. Planners try the earliest first."""
-        self.on: dict[int, dict[int, list[BookedNode]]] = {}
-        """Node slot → job number → what the job has booked there."""
+        self.on: dict[int, dict[int, list[Hold]]] = {}
+        """Node slot → job number → the job's holds there. The order of the keys differs between replicas."""
+        self._counts: dict[HoldKind, dict[int, int]] = {kind: {} for kind in HoldKind}
+        """Kind → job number → number of holds."""
         self._jobs = jobs
         self._nodes = nodes
+        self._attempts = attempts
         self._namespaces = namespaces
-        self._estimates = estimates
+        self._estimates = Estimates(jobs, nodes, attempts)
+        self._is_being_vacated = is_being_vacated
+
+    # Creating and releasing holds
+
+    def nominate(self, job: JobRecord, ordinal: int, slot: int, kind: HoldKind = HoldKind.NOMINATION) -> None:
+        """Keep a node for one allocation. The job has then stopped starving, so its reservation ends."""
+        self.release(job, NOMINATED, ordinals=(ordinal,))
+        self.release(job, (HoldKind.RESERVATION,))
+        self._add(job, [Hold(kind, slot, ordinal, job.version, self._nodes.entries[slot].generation)])
+
+    def reserve(self, reservation: Reservation | None) -> None:
+        """Replace the reservation, or end it."""
+        for number in list(self._counts[HoldKind.RESERVATION]):
+            self.release(self._jobs.by_number[number], (HoldKind.RESERVATION,))
+        if reservation is not None:
+            self._add(reservation.job, reservation.holds)
+
+    def book(self, job: JobRecord, nodes: Sequence[BookedNode]) -> None:
+        """Replace the job's bookings by `nodes`, which are ordered by start time."""
+        self.release(job, (HoldKind.BOOKING,))
+        self._add(job, [Hold(HoldKind.BOOKING, node.slot, count=node.count, start_ms=node.start_ms) for node in nodes])
+        self._jobs.unblock_events += 1  # a booking may admit the job to reserved capacity
 
     def set_due(self, job: JobRecord, due_ms: int) -> None:
         """Set the job's entry in `due_ms`, or remove the entry if `due_ms` is 0."""
@@ -50,49 +148,147 @@ class Holds:
             self.due_ms.discard(job.number)
         self._jobs.unblock_events += 1
 
-    def book(self, job: JobRecord, nodes: Sequence[BookedNode]) -> None:
-        """Replace the job's bookings by `nodes`, which are ordered by start time."""
-        for slot in dict.fromkeys(node.slot for node in self.booked(job.number)):
-            del self.on[slot][job.number]
-            if not self.on[slot]:
-                del self.on[slot]
-        if nodes:
-            self._rows[job.number] = tuple(nodes)
+    def release(
+        self, job: JobRecord, kinds: Collection[HoldKind] = ALL_KINDS, *, ordinals: Collection[int] | None = None
+    ) -> None:
+        """Release the job's holds of these kinds, for all allocations or only `ordinals`, and wake the planners."""
+        if not self.has(job, kinds):
+            return
+        kept: list[Hold] = []
+        for hold in self._rows[job.number]:
+            if hold.kind in kinds and (ordinals is None or hold.ordinal in ordinals):
+                self._unindex(job.number, hold)
+                self._jobs.unblock_events += 1
+            else:
+                kept.append(hold)
+        if kept:
+            self._rows[job.number] = tuple(kept)
         else:
             self._rows.discard(job.number)
-        self._index(job.number)
-        self._jobs.unblock_events += 1
 
-    def booked(self, number: int) -> tuple[BookedNode, ...]:
-        """Return the bookings of the job with this number, earliest first."""
-        return self._rows.get(number, ())
-
-    def _index(self, number: int) -> None:
-        for node in self.booked(number):
-            self.on.setdefault(node.slot, {}).setdefault(number, []).append(node)
-
-    def has_bookings(self, job: JobRecord | None = None) -> bool:
-        """Return whether capacity is booked for `job`, or for any job."""
-        return bool(self.on) and (job is None or job.number in self._rows)
-
-    def release(self, job: JobRecord) -> None:
-        """Give up the job's booked capacity."""
-        if self.has_bookings(job):
-            self.book(job, ())
-
-    def note_placed(self, job: JobRecord, slot: int) -> None:
-        """Give up the capacity for one allocation: the earliest on its node, or else the latest on any."""
-        self._jobs.unblock_events += 1  # planners count a placement in flight as if it never ended
+    def note_placed(self, job: JobRecord, ordinal: int, slot: int) -> None:
+        """Release what was held for an allocation that has been placed."""
+        self.release(job, NOMINATED, ordinals=(ordinal,))
+        self.release(job, (HoldKind.RESERVATION,))
+        if self.has_bookings():
+            self._jobs.unblock_events += 1  # planners count a placement in flight as if it never ended
         if job.spec.gang:
-            self.release(job)
-        elif self.has_bookings(job):
-            nodes = list(self.booked(job.number))
+            self.release(job, (HoldKind.BOOKING,))
+        elif nodes := list(self.booked(job.number)):
+            # The allocation uses the earliest booking on its node, or else the latest on any node.
             at = next((at for at, node in enumerate(nodes) if node.slot == slot), -1)
             nodes[at] = replace(nodes[at], count=nodes[at].count - 1)
             self.book(job, [node for node in nodes if node.count])
 
+    def _add(self, job: JobRecord, holds: Sequence[Hold]) -> None:
+        if holds:
+            self._rows[job.number] = (*self._rows.get(job.number, ()), *holds)
+        for hold in holds:
+            self._index(job.number, hold)
+
+    def _index(self, number: int, hold: Hold) -> None:
+        self.on.setdefault(hold.slot, {}).setdefault(number, []).append(hold)
+        counts = self._counts[hold.kind]
+        counts[number] = counts.get(number, 0) + 1
+
+    def _unindex(self, number: int, hold: Hold) -> None:
+        on_node, counts = self.on[hold.slot], self._counts[hold.kind]
+        on_node[number].remove(hold)
+        if not on_node[number]:
+            del on_node[number]
+        if not on_node:
+            del self.on[hold.slot]
+        counts[number] -= 1
+        if not counts[number]:
+            del counts[number]
+
+    # Reading holds
+
+    def has(self, job: JobRecord, kinds: Collection[HoldKind]) -> bool:
+        """Return whether the job has holds of these kinds, valid or not."""
+        return job.number in self._rows and any(job.number in self._counts[kind] for kind in kinds)
+
+    def has_bookings(self, job: JobRecord | None = None) -> bool:
+        """Return whether capacity is booked for `job`, or for any job."""
+        holders = self._counts[HoldKind.BOOKING]
+        return bool(holders) if job is None else job.number in holders
+
+    def of(self, number: int, kind: HoldKind) -> list[Hold]:
+        """Return the holds of one kind, valid or not, of the job with this number."""
+        return [hold for hold in self._rows[number] if hold.kind is kind] if number in self._counts[kind] else []
+
+    def booked(self, number: int) -> tuple[BookedNode, ...]:
+        """Return the bookings of the job with this number, earliest first."""
+        return tuple(BookedNode(hold.slot, hold.start_ms, hold.count) for hold in self.of(number, HoldKind.BOOKING))
+
+    def slots(self, kinds: Collection[HoldKind]) -> list[int]:
+        """Return the nodes with holds of these kinds, valid or not."""
+        numbers = [number for kind in kinds for number in self._counts[kind]]
+        return sorted({hold.slot for number in numbers for hold in self._rows[number] if hold.kind in kinds})
+
+    def _on_node(self, slot: int, kinds: Collection[HoldKind]) -> Iterator[tuple[JobRecord, Hold]]:
+        """Yield the holds of these kinds on a node, in the same order on every replica."""
+        for number, holds in sorted(self.on.get(slot, {}).items()):
+            for hold in holds:
+                if hold.kind in kinds:
+                    yield self._jobs.by_number[number], hold
+
+    def _is_current(self, job: JobRecord, hold: Hold) -> bool:
+        """Return whether the allocation still waits, and neither its job nor the node has changed."""
+        node = self._nodes.entries[hold.slot]
+        is_unchanged = job.version == hold.version and node.generation == hold.generation
+        return is_unchanged and node.is_schedulable and hold.ordinal in job.pending
+
+    def nominations(self) -> list[tuple[JobRecord, Hold]]:
+        """Return `nominations_on` for all nodes."""
+        return [nomination for slot in self.slots(NOMINATED) for nomination in self.nominations_on(slot)]
+
+    def nominations_on(self, slot: int) -> list[tuple[JobRecord, Hold]]:
+        """Return the valid nominations and gang holds on a node, highest priority first.
+
+        Once nothing is stopping there or moving away, only those that fit stay valid. A higher-priority allocation may
+        have taken the capacity in the meantime.
+        """
+        current = [
+            (job, hold)
+            for job, hold in self._on_node(slot, NOMINATED)
+            if self._is_current(job, hold) and self._namespaces.quota_left(job.namespace, job.usage) != 0
+        ]
+        current.sort(key=lambda nomination: -nomination[0].spec.priority)
+        stop_index = self._attempts.stop_index
+        if not current or any(stop_index[row] for row in self._nodes.rows[slot]) or self._is_being_vacated(slot):
+            return current
+        free, fitting = FreeCapacity(self._nodes, self._attempts, slot), []
+        for job, hold in current:
+            if free.check(job) is None:
+                free.take([self._claim_of(job)])
+                fitting.append((job, hold))
+        return fitting
+
+    def reservation(self) -> Reservation | None:
+        """Return the reservation, or None if there is none or one of its holds is no longer valid."""
+        for number in self._counts[HoldKind.RESERVATION]:
+            job, holds = self._jobs.by_number[number], self.of(number, HoldKind.RESERVATION)
+            if all(self._is_current(job, hold) for hold in holds):
+                return Reservation(job, tuple(holds))
+        return None
+
+    def bookings_on(self, slot: int, end_ms: int, select: Callable[[int], bool]) -> list[tuple[JobRecord, Hold]]:
+        """Return the bookings on a node that start before `end_ms`, of the jobs whose numbers are selected."""
+        bookings = self._on_node(slot, (HoldKind.BOOKING,))
+        return [(job, hold) for job, hold in bookings if hold.start_ms < end_ms and select(job.number)]
+
+    # Who must respect which hold
+
+    def may_backfill(self, job: JobRecord, reservation: Reservation, now_ms: int) -> bool:
+        """Return whether a job ends before the reservation starts, or has a booking that the holder must respect."""
+        if not job.spec.estimate_ms:
+            return False
+        is_booked = self.has_bookings(job) and self.outranking(reservation.job)(job.number)
+        return is_booked or now_ms + job.spec.estimate_ms <= reservation.holds[0].start_ms
+
     def outranking(self, job: JobRecord) -> Callable[[int], bool]:
-        """Return a test of whether `job` must respect the booking of the job with a given number.
+        """Return a test of whether `job` must respect the bookings of the job with a given number.
 
         It must unless it has a higher priority, or has no due time and belongs to a namespace with a smaller share.
         An available job never must: without a quorum, bookings are neither used nor updated.
@@ -117,52 +313,131 @@ class Holds:
         total = total_capacity(nodes.capacities.resources, offered, nodes.gpus.total(count))
         return dominant_share(self._namespaces.usage.of(namespace), total, self._namespaces.get(namespace).weight)
 
-    def withheld_from(self, job: JobRecord, slot: int, now_ms: int, outranks: Callable[[int], bool]) -> list[int]:
-        """Return the amounts on a node that the job may not use from `now_ms`, as a resource vector, or [] for none.
+    # What is free
+
+    def available_to(
+        self,
+        job: JobRecord,
+        ordinal: int,
+        slot: int,
+        now_ms: int,
+        *,
+        victims: Sequence[int] | None = None,
+        overrides_nominations: bool = True,
+    ) -> FreeCapacity:
+        """Return what is free on a node for one allocation of a job, or for its whole gang.
 
         Args:
             job: The job to place.
-            slot: A key of `on`.
-            now_ms: Unix milliseconds.
-            outranks: Selects the bookings to respect. See `outranking`.
+            ordinal: The allocation, whose own nomination is not in its way.
+            slot: The node.
+            now_ms: The Unix time at which the allocation would start.
+            victims: If the placement preempts, the rows of the attempts whose capacity counts as free.
+            overrides_nominations: Whether nominations of lower priorities are ignored. Apply allows that, because a
+                plan may be older than a nomination. Planners leave all nominated capacity alone.
+        """
+        free = FreeCapacity(self._nodes, self._attempts, slot, victims or ())
+        if slot not in self.on:
+            return free
+        is_nominated = False
+        for holder, hold in self.nominations_on(slot):
+            if holder is job and (job.spec.gang or hold.ordinal == ordinal):
+                is_nominated = True
+            elif holder.spec.priority >= job.spec.priority or not overrides_nominations:
+                claim = self._claim_of(holder)
+                # Nominations were found to fit in this order. In another order, their CPUs might not fit the NUMA
+                # nodes. A placement that fulfils a nomination therefore chooses its CPUs before the later ones.
+                chooses_first = is_nominated and victims is None
+                free.take([replace(claim, exclusive_cpus=0) if chooses_first else claim])
+        if not is_nominated:  # the victims were stopped for this allocation, so no later hold may keep it out
+            free.take(self._reserved_against(job, slot, now_ms))
+            free.take(self.booked_against(job, slot, now_ms, self.outranking(job)))
+        return free
+
+    def eventually_available_to(self, job: JobRecord, slot: int, leaving: Sequence[int]) -> FreeCapacity:
+        """Return what a node could offer a job once the attempts in `leaving` have ended, in order to reserve it.
+
+        Only nominations count. Bookings pass, and the new reservation would replace the current one.
+        """
+        free = FreeCapacity(self._nodes, self._attempts, slot, leaving)
+        free.take(self._claim_of(holder) for holder, _ in self.nominations_on(slot) if holder is not job)
+        return free
+
+    def _claim_of(self, job: JobRecord) -> Claim:
+        """Return the claim for one allocation."""
+        return Claim(job.id, self._nodes.vector(job.need), job.spec.gpu_thousandths, job.exclusive_cpus, job.ports)
+
+    def _reserved_against(self, job: JobRecord, slot: int, now_ms: int) -> list[Claim]:
+        count = sum(1 for _ in self._on_node(slot, (HoldKind.RESERVATION,)))
+        reservation = self.reservation() if count else None
+        if reservation is None or reservation.job is job or reservation.job.spec.priority < job.spec.priority:
+            return []
+        return [] if self.may_backfill(job, reservation, now_ms) else [self._claim_of(reservation.job)] * count
+
+    def booked_against(self, job: JobRecord, slot: int, now_ms: int, select: Callable[[int], bool]) -> list[Claim]:
+        """Return the claims of the bookings on a node that would start while the job runs.
+
+        Attempts that end earlier supply part of a booking, so only the rest is claimed. Like the forecasts behind the
+        bookings, this counts GPUs and exclusive CPUs without regard to which devices the attempts will free.
+
+        Args:
+            job: The job to place.
+            slot: The node.
+            now_ms: The Unix time at which the job would start.
+            select: Selects the bookings to respect by job number. See `outranking`.
         """
         end_ms = now_ms + job.spec.estimate_ms if job.spec.estimate_ms else NEVER
-        steps: list[tuple[int, int, tuple[int, ...]]] = []
-        for holder, each in self.overlapping(slot, end_ms, outranks):
-            start_ms, need = max(each.start_ms, now_ms), self._estimates.need(holder)
-            steps += [(start_ms, each.count, need), (start_ms + holder.spec.estimate_ms, -each.count, need)]
-        if not steps:
+        bookings = self.bookings_on(slot, end_ms, select)
+        if not bookings:
             return []
-        steps += [
-            (self._estimates.expected_end_ms(row, now_ms), -1, self._estimates.held_by(row))
-            for row in self._nodes.rows[slot]
-        ]
-        need, free = self._estimates.need(job), self._estimates.free(slot)
+        *amounts, gpu_left, cpus_left = self._peak_demand(job, slot, bookings, now_ms, end_ms)
+        claims = [Claim(bookings[0][0].id, tuple(amounts))] if any(amounts) else []
+        if not (job.spec.gpu_thousandths or job.exclusive_cpus or job.ports):
+            return claims
+        # Two requests may fit where their sum does not, and the reverse. So each allocation claims its own hardware.
+        no_amounts = (0,) * len(amounts)
+        for holder, hold in bookings:
+            for _ in range(hold.count):
+                gpu, cpus = min(holder.spec.gpu_thousandths, gpu_left), min(holder.exclusive_cpus, cpus_left)
+                gpu_left, cpus_left = gpu_left - gpu, cpus_left - cpus
+                if gpu > gpus.WHOLE:
+                    gpu += -gpu % gpus.WHOLE  # a request is either whole GPUs or a share of one
+                if gpu or cpus or holder.ports:
+                    claims.append(Claim(holder.id, no_amounts, gpu, cpus, holder.ports))
+        return claims
+
+    def _peak_demand(
+        self, job: JobRecord, slot: int, bookings: Sequence[tuple[JobRecord, Hold]], now_ms: int, end_ms: int
+    ) -> list[int]:
+        """Return the most that bookings need until `end_ms` of what is free now: amounts, GPU and exclusive CPUs."""
+        estimates = self._estimates
+        steps: list[tuple[int, int, tuple[int, ...]]] = []
+        for holder, hold in bookings:
+            start_ms, booked = max(hold.start_ms, now_ms), (*estimates.need(holder), holder.exclusive_cpus)
+            steps += [(start_ms, hold.count, booked), (start_ms + holder.spec.estimate_ms, -hold.count, booked)]
+        for row in self._nodes.rows[slot]:
+            used = (*estimates.held_by(row), len(self._attempts.cpus.get(row, ())))
+            steps.append((estimates.expected_end_ms(row, now_ms), -1, used))
+        need = (*estimates.need(job), job.exclusive_cpus)
         peak = level = [0] * len(need)
         for time_ms, count, amounts in sorted(steps):  # at the same time, capacity is freed before it is taken
             if time_ms >= end_ms:
                 break
             level = [have + count * amount for have, amount in zip(level, amounts, strict=True)]
             peak = list(map(max, peak, level))
-        if need[-1] and peak[-1]:  # GPUs are not in resource vectors, so express their limit in CPU
-            peak[0] = max(peak[0], free[0] - max(0, free[-1] - peak[-1]) // need[-1] * need[0])
         # Every job starts a little late. That must not cost it the capacity that it has booked itself.
-        if own := sum(each.count for each in self.on[slot].get(job.number, ()) if each.start_ms <= now_ms):
+        own = sum(hold.count for _, hold in self.bookings_on(slot, now_ms + 1, lambda number: number == job.number))
+        if own:
+            pool = self._nodes.cpus.pools.get(slot)
+            free = (*estimates.free(slot), 0 if pool is None else sum(pool.free))
             peak = [max(0, min(most, left - own * want)) for most, left, want in zip(peak, free, need, strict=True)]
-        return peak[:-1] if any(peak) else []
-
-    def overlapping(
-        self, slot: int, end_ms: int, outranks: Callable[[int], bool]
-    ) -> Iterator[tuple[JobRecord, BookedNode]]:
-        """Yield the selected bookings on a node that start before `end_ms`, with their jobs."""
-        for number, booked in self.on.get(slot, {}).items():
-            if booked[0].start_ms < end_ms and outranks(number):
-                yield from ((self._jobs.by_number[number], each) for each in booked if each.start_ms < end_ms)
+        return peak
 
     def rebuild(self) -> None:
-        """Rebuild the index by node after loading."""
-        for number, _ in self._rows.items():
-            self._index(number)
+        """Rebuild the indexes after loading."""
+        for number, holds in self._rows.items():
+            for hold in holds:
+                self._index(number, hold)
 
     def sections(self) -> dict[str, Section]:
         """Return the replicated sections."""

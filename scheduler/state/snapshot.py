@@ -73,7 +73,6 @@ def rebuild(store: StateStore, index: int, checkpoint: Callable[[], None] = lamb
     _check_references(store, rows)
     _rebuild_newest(store, rows)
     _rebuild_usage(store, rows)
-    store.nominations.rebuild()
     store.holds.rebuild()
     for feature in store.features:
         feature.rebuild()

@@ -35,7 +35,7 @@ from scheduler.model.provisional import ProvisionalAttempt
 from scheduler.model.types import NO_CRON, AllocationState, Exit, ExitReason, PortMapping, ResolvedJob
 from scheduler.state.estimates import Estimates
 from scheduler.state.evaluations import due_ms, next_attempt, split_due
-from scheduler.state.holds import Holds
+from scheduler.state.holds import HoldKind, Holds
 from scheduler.state.hooks import FeatureState
 from scheduler.state.moves import MoveQueue
 from scheduler.state.pages import Int64s, Section
@@ -57,7 +57,6 @@ from scheduler.state.tables.migrations import MigrationTable
 from scheduler.state.tables.namespaces import NamespaceTable, ProfileTable
 from scheduler.state.tables.network_policies import NetworkPolicyTable
 from scheduler.state.tables.nodes import NodeTable, PoolTable
-from scheduler.state.tables.reservations import Nomination, Nominations, Reservations
 from scheduler.state.tables.routes import RouteTable
 from scheduler.state.tables.secrets import ObjectTable
 from scheduler.state.tables.services import DynamicPorts, ServiceTable
@@ -106,7 +105,6 @@ class StateStore:
         self.migrations = MigrationTable()
         self.moves = MoveQueue(self.migrations)
         self.shards = ShardTable()
-        self.nominations = Nominations()
         self.command_version = 0
         """The version of the command being applied. A future change of behaviour must branch on it."""
         self.command_time_ms = 0
@@ -116,9 +114,10 @@ class StateStore:
         self.objects = ObjectTable(self.usage)
         self.profiles = ProfileTable()
         self.estimates = Estimates(self.jobs, self.nodes, self.attempts)
-        self.holds = Holds(self.jobs, self.nodes, self.namespaces, self.estimates)
-        self.reservations = Reservations(self.jobs, self.nodes, self.holds)
         self.failures = Failures(self.jobs, self.attempts)
+        self.holds = Holds(
+            self.jobs, self.nodes, self.attempts, self.namespaces, lambda slot: store.is_being_vacated(slot)
+        )
         self.volumes = VolumeTable(self.usage, lambda allocation, epoch: store.is_live(store.find(allocation, epoch)))
         self.budgets = Budgets(self.jobs, self.attempts)
         self.features = tuple(create(store) for create in features)
@@ -180,7 +179,7 @@ class StateStore:
 
         An `adopted` attempt keeps its epoch and host ports, and does not wait for a predecessor that is stopping.
         With `behind`, the allocation's newest attempt stays the newest until `promote`.
-        `cpus` are the node's free CPUs without the CPUs that nominations need. The default is all free CPUs.
+        `cpus` are the node's free CPUs without those that holds need. The default is all free CPUs.
         """
         attempts = self.attempts
         before = job.newest_row(ordinal)
@@ -233,10 +232,8 @@ class StateStore:
         if job.spec.workload.task.volumes:
             claims = claims_of(job.spec.workload, ordinal)
             self.volumes.attach(claims, self.nodes.names[slot], job.allocation(ordinal), index, time_ms)
-        self.nominations.drop(job.number, ordinal)
-        self.reservations.end(job)
         if self.holds.on:
-            self.holds.note_placed(job, slot)
+            self.holds.note_placed(job, ordinal, slot)
         if job.gang_status.incomplete_ms:
             job.gang_status = replace(job.gang_status, incomplete_ms=0)
             self.jobs.save(job)
@@ -269,7 +266,7 @@ class StateStore:
     def _assign_hardware(self, job: JobRecord, row: int, slot: int, pool: CpuPool | None) -> None:
         """Assign GPUs and exclusive CPUs to a new attempt, in the same NUMA node if possible."""
         nodes, count = self.nodes, job.exclusive_cpus
-        if pool is None or not pool.fits(count):  # an earlier member of its gang may have changed what nominations need
+        if pool is None or not pool.fits(count):  # an earlier member of its gang may have changed what holds need
             pool = nodes.cpus.pools.get(slot) if count else None
         near = [] if pool is None else [numa for numa, free in enumerate(pool.free) if free >= count]
         if job.spec.gpu_thousandths:
@@ -466,9 +463,12 @@ class StateStore:
         attempts, slot = self.attempts, self.attempts.node[row]
         is_updated = job.rollout.is_active and attempts.version[row] < job.revision_start
         if is_updated or not attempts.stop_index[row]:
-            generation = self.nodes.entries[slot].generation
-            self.nominations.put(job.number, Nomination(attempts.ordinal[row], slot, generation, job.version, True))
-            self.reservations.end(job)
+            self.holds.nominate(job, attempts.ordinal[row], slot, HoldKind.GANG)
+
+    def is_being_vacated(self, slot: int) -> bool:
+        """Return whether allocations are still moving off a node to make room for a pending allocation."""
+        batch = self.moves.vacating(self.nodes.names[slot])
+        return batch is not None and self.moves.is_moving(batch)
 
     def has_stopping_member(self, job: JobRecord) -> bool:
         """Return whether a gang member is stopping on a node that is not lost, and so will be pending soon."""
@@ -531,7 +531,7 @@ class StateStore:
             ended = self.attempts.drop_ended(newest[newest != NONE])
             assert ended.all(), "a live attempt is never forgotten"
         for job in jobs:
-            self.nominations.drop_all(job.number)
+            self.holds.release(job)
             for feature in self.features:
                 feature.job_removed(job)
             self.failures.forget(job)
@@ -552,10 +552,8 @@ class StateStore:
             self.shards,
             self.clients,
             self.locks,
-            self.nominations,
             self.namespaces,
             self.profiles,
-            self.reservations,
             self.pools,
             self.failures,
             self.merges,

@@ -24,8 +24,8 @@ from scheduler.model import agent_protocol, commands
 from scheduler.model.responses.members import MemberList
 from scheduler.replication import health, members, proposals
 from scheduler.sessions import relay
-from scheduler.state import snapshot
-from scheduler.state.tables import jobs, namespaces, nodes, reservations, sessions_locks
+from scheduler.state import holds, snapshot
+from scheduler.state.tables import jobs, namespaces, nodes, sessions_locks
 
 _FIELDS = re.compile(r" \| (?=\w+: )")
 """The separator between fields. A plain `|` also occurs inside union types."""
@@ -34,8 +34,8 @@ COMMANDS = f"commands, version {commands.VERSION}"
 ROOTS: dict[str, tuple[Any, ...]] = {
     COMMANDS: (commands.Envelope,),
     f"snapshots, format {snapshot.FORMAT}": (
-        snapshot.Head, snapshot.Tail, jobs.JobRow, jobs.Revision, nodes.Registration, reservations.Nomination,
-        reservations.Reservation, sessions_locks.SessionRow, sessions_locks.CachedResponse, sessions_locks.LockRow,
+        snapshot.Head, snapshot.Tail, jobs.JobRow, jobs.Revision, nodes.Registration, holds.Hold,
+        sessions_locks.SessionRow, sessions_locks.CachedResponse, sessions_locks.LockRow,
         namespaces.NamespaceRow,
         nodes.PoolRow,
     ),

@@ -31,7 +31,7 @@ def whole(state: FSM) -> dict[str, Any]:
         "free": (attempts.table.rows, list(attempts.table._free)),
         "sessions": store.clients.opened_after(0),
         "locks": list(store.locks.named),
-        "reserved": store.reservations.active() and store.reservations.active()[1],
+        "holds": store.holds.on,
         "namespaces": (
             list(store.namespaces.named),
             {name: store.namespaces.usage.of(name) for name in store.namespaces.usage.names()},

@@ -22,7 +22,8 @@ from scheduler.model.provisional import is_provisional
 from scheduler.model.resources import capacity_fields
 from scheduler.model.task import has_local_volumes
 from scheduler.model.types import OUT_OF_SERVICE, AllocationState, NodeState, format_taint
-from scheduler.state.apply.preemption import valid_nominations_on
+from scheduler.state.estimates import NEVER
+from scheduler.state.holds import HoldKind
 from scheduler.state.moves import LIVE_DRAIN
 from scheduler.state.snapshot import restore_store
 from scheduler.state.tables.allocations import NONE
@@ -231,14 +232,9 @@ def _fits(state: FSM, record: JobRecord, entry: Registration, node: str) -> bool
         ):
             return False
     slot, attempts = state.store.nodes.slot_of[node], state.store.attempts
-    if state.store.reservations.withheld_from(record, slot) is not None or slot in state.excluded_nodes(record):
+    if _is_held(state, record, slot) or slot in state.excluded_nodes(record):
         return False
     if record.needs_address and state.store.nodes.free_addresses(slot) == 0:  # no job preempts for an address
-        return False
-    holds = state.store.holds
-    if any(map(holds.outranking(record), holds.on.get(slot, ()))):
-        return False
-    if any(each.held and job is not record for job, each in valid_nominations_on(state.store, slot)):
         return False
     used, devices = Counter[str](), Counter[int]()
     if not _has_exclusive_cpus(state, record, slot):
@@ -256,6 +252,19 @@ def _fits(state: FSM, record: JobRecord, entry: Registration, node: str) -> bool
         need <= have.get(name, 0) and used[name] + need <= offered.get(name, 0)
         for name, need in capacity_fields(record.need).items()
     )
+
+
+def _is_held(state: FSM, record: JobRecord, slot: int) -> bool:
+    """Return whether a hold may keep the job off a node for long. A nomination ends when its victims have exited."""
+    holds = state.store.holds
+    reservation = holds.reservation()
+    if reservation is not None and any(hold.slot == slot for hold in reservation.holds):
+        holder = reservation.job
+        if holder is not record and holder.spec.priority >= record.spec.priority:
+            return True
+    if holds.bookings_on(slot, NEVER, holds.outranking(record)):
+        return True
+    return any(hold.kind is HoldKind.GANG and job is not record for job, hold in holds.nominations_on(slot))
 
 
 def _has_exclusive_cpus(state: FSM, record: JobRecord, slot: int) -> bool:

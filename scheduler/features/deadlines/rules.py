@@ -31,6 +31,7 @@ from scheduler.model.commands import DelayJob
 from scheduler.model.types import NO_CRON, ResolvedJob
 from scheduler.model.units import format_time
 from scheduler.state.apply.reservation import bookings_in_the_way
+from scheduler.state.holds import NOMINATED
 from scheduler.state.results import Change, JobResult
 from scheduler.state.store import StateStore
 from scheduler.state.tables.allocations import NONE
@@ -193,6 +194,6 @@ def delay(store: StateStore, index: int, command: DelayJob) -> JobResult:
 
 def _requeue(store: StateStore, job: JobRecord) -> None:
     """Recompute when the job's pending allocations are due, after its delay changed."""
-    store.nominations.drop_all(job.number)
+    store.holds.release(job, NOMINATED)
     for ordinal in sorted(chain(job.pending.ready(), job.pending.in_backoff())):
         store.update_pending(job, ordinal)

@@ -263,14 +263,14 @@ class Timeline:
     def _read(self, slots: Int64s) -> None:
         """Add the live attempts on these nodes, and the reservation of a starving job."""
         store, now_ms, reserved_intervals = self._store, self.now_ms, []
-        reserved = store.reservations.active()
+        reserved = store.holds.reservation()
         for slot in slots.tolist():
             self._total[slot] = (*store.nodes.capacities.allocatable[slot], 1000 * store.nodes.entries[slot].gpus.count)
             if reserved is not None:  # it comes before the deadlines of lower priorities only
-                job, kept = reserved
-                interval = (slot, max(kept.start_ms, now_ms), NEVER, job.spec.priority - 1, job.number, 1)
+                job, start_ms = reserved.job, reserved.holds[0].start_ms
+                interval = (slot, max(start_ms, now_ms), NEVER, job.spec.priority - 1, job.number, 1)
                 reserved_intervals += [
-                    (*interval, *store.estimates.need(job)) for node in kept.nodes_reserved if node.slot == slot
+                    (*interval, *store.estimates.need(job)) for hold in reserved.holds if hold.slot == slot
                 ]
         self._is_read[slots] = True
         rows = np.fromiter(chain.from_iterable(store.nodes.rows[slot] for slot in slots.tolist()), dtype=np.int64)

@@ -15,13 +15,12 @@ from scheduler.model.migration import Move, Phase
 from scheduler.model.types import ALL_POOLS, RestartPolicy
 from scheduler.state.apply import migrations
 from scheduler.state.apply.plan_apply import check_constraints, check_job, check_node, check_quota
-from scheduler.state.apply.preemption import Rejection, check_capacity, check_gpus, valid_nominations
+from scheduler.state.apply.preemption import Rejection, check_capacity
 from scheduler.state.evaluations import next_attempt
 from scheduler.state.moves import Batch, BatchStep, MovePolicy, Obstacle, Reaction
 from scheduler.state.results import Change, Result
 from scheduler.state.store import StateStore
 from scheduler.state.tables.jobs import JobRecord
-from scheduler.state.tables.reservations import Nomination
 
 REBALANCER: Final = "rebalancer"
 """The name under which rounds are queued. Their scopes are pools."""
@@ -56,9 +55,7 @@ def start_round(store: StateStore, index: int, command: Rebalance) -> Result:
     store.moves.put(batch)
     job, ordinal = store.locate(command.beneficiary)
     if job is not None:
-        slot = store.nodes.slot_of[moves[0].source]
-        store.nominations.put(job.number, Nomination(ordinal, slot, store.nodes.entries[slot].generation, job.version))
-        store.reservations.end(job)
+        store.holds.nominate(job, ordinal, store.nodes.slot_of[moves[0].source])
     fields = {"do": "round", "index": index, "pool": command.pool, "strategy": command.strategy, "moves": len(moves)}
     return Result(index=index, changes=(("rebalance", {**fields, "at_ms": command.time_ms}),))
 
@@ -201,7 +198,7 @@ def check_beneficiary(
     """Check that a pending allocation fits on a node once these attempts have left, and that it may displace them."""
     if any(store.attempts.priority[row] > job.spec.priority for row in rows):
         return "may-not-move", f"nothing of a higher priority is moved for {job.id}"
-    if any(holder is job for holder, _ in valid_nominations(store)):
+    if any(holder is job for holder, _ in store.holds.nominations()):
         return "already-nominated", f"{job.id} is already nominated to a node"
     entry, leaving = (
         store.nodes.entries[slot],
@@ -213,7 +210,6 @@ def check_beneficiary(
         check_job(store, job, ordinal, placement)
         or check_quota(store, job)
         or check_node(store, job, ordinal, placement, None)
-        or check_gpus(store, job, ordinal, placement, 0)
         or check_capacity(store, job, ordinal, placement, 0)
         or check_constraints(store, job, placement.node)
     )

@@ -29,6 +29,7 @@ from scheduler.model.types import AT_ONCE, GANG_MAX, NO_CRON, Proportions, Resol
 from scheduler.state.apply import isolation
 from scheduler.state.apply.services import check_job_ports
 from scheduler.state.apply.system_jobs import follow_nodes
+from scheduler.state.holds import NOMINATED
 from scheduler.state.pages import Int64s
 from scheduler.state.results import Change, JobResult, Result
 from scheduler.state.store import StateStore
@@ -309,9 +310,7 @@ def _set_surge(store: StateStore, job: JobRecord, surge: int, index: int) -> Non
     store.update_pending_many(job, np.arange(before, job.wanted))
     if job.wanted < before:
         store.forget_surplus(job)
-        for each in list(store.nominations.of(job.number)):
-            if job.wanted <= each.ordinal < before:
-                store.nominations.drop(job.number, each.ordinal)
+        store.holds.release(job, NOMINATED, ordinals=range(job.wanted, before))
 
 
 def reconcile(
@@ -406,7 +405,7 @@ def revise(
     if is_new:
         archive_revision(store, job, index)
     job.version += 1
-    store.nominations.drop_all(job.number)
+    store.holds.release(job, NOMINATED)
     job.put(spec)
     job.revision_start = job.version
     job.status = JobStatus(

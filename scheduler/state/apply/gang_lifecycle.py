@@ -16,6 +16,7 @@ from scheduler.model.types import AllocationState
 from scheduler.state.apply import preemption
 from scheduler.state.apply.preemption import Rejection
 from scheduler.state.evaluations import due_ms
+from scheduler.state.holds import NOMINATED, HoldKind
 from scheduler.state.results import Change
 from scheduler.state.store import StateStore
 from scheduler.state.tables.allocations import IS_STOPPABLE, NONE
@@ -112,12 +113,12 @@ def next_gang_action(
     if any(_failed_permanently(store, job, row) for row in rows):
         return "fail"
     pending = sorted([*job.pending.ready(), *job.pending.in_backoff()])
-    if not pending or not (job.live or store.nominations.of(job.number)) or store.has_stopping_member(job):
+    if not pending or not (job.live or store.holds.has(job, NOMINATED)) or store.has_stopping_member(job):
         return idle
-    nominations = [each for holder, each in preemption.valid_nominations(store) if holder is job]
+    nominations = [hold for holder, hold in store.holds.nominations() if holder is job]
     if not nominations and not any(map(store.is_holding, rows)):
         return idle
-    preempts = not all(each.held for each in nominations)
+    preempts = any(hold.kind is HoldKind.NOMINATION for hold in nominations)
     if preempts or any((due_ms(job, store.attempts, ordinal) or 0) > now_ms for ordinal in pending):
         return idle  # bounded by the victims' grace period, or by the backoff
     if not since_ms or since_ms > now_ms:
@@ -150,8 +151,7 @@ def apply_gang_action(store: StateStore, job: JobRecord, action: GangAction, ind
     cause = "a member of its gang failed permanently" if action == "fail" else "its gang was incomplete and requeued"
     store.attempts.note_cause(live, cause)
     store.order_stops(job, 0, index)
-    store.nominations.drop_all(job.number)
-    store.reservations.end(job)
+    store.holds.release(job, (*NOMINATED, HoldKind.RESERVATION))
     for ordinal in range(job.replicas):
         store.update_pending(job, ordinal)
     store.note_finished(job, now_ms)

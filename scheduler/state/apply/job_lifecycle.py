@@ -235,7 +235,6 @@ def stop(store: StateStore, index: int, command: StopJob) -> JobResult:
         job.stopped = True
         if job.quarantine:
             store.jobs.set_quarantine(job, "")
-        store.nominations.drop_all(job.number)
         store.holds.release(job)
         # otherwise the leader would propose rollout steps forever
         job.rollout = replace(job.rollout, is_active=False, surge=0)
@@ -252,8 +251,6 @@ def quarantine(store: StateStore, index: int, command: QuarantineJob) -> JobResu
     if job is None or job.version != command.version or not can_quarantine(store, job):
         return JobResult(index=index, job=command.job, outcome="unchanged")
     store.jobs.set_quarantine(job, command.reason)
-    store.nominations.drop_all(job.number)
-    store.reservations.end(job)
     store.holds.release(job)
     job.pending.clear()
     store.jobs.update_queue(job)

@@ -22,7 +22,6 @@ from scheduler.state.apply.gang_lifecycle import check_gang
 from scheduler.state.apply.preemption import (
     Rejection,
     check_capacity,
-    check_gpus,
     check_victims,
     free_cpus,
     nominate,
@@ -30,6 +29,7 @@ from scheduler.state.apply.preemption import (
 )
 from scheduler.state.apply.services import check_placement_network
 from scheduler.state.evaluations import next_attempt
+from scheduler.state.holds import NOMINATED, HoldKind
 from scheduler.state.results import Change, PlanResult, RejectedPlacement
 from scheduler.state.store import StateStore
 from scheduler.state.tables.jobs import JobRecord, resource_fields_of
@@ -95,7 +95,7 @@ def apply_plan(store: StateStore, index: int, plan: Plan) -> PlanResult:
     for job, ordinal, placement, rejection in _checked_placements(store, plan):
         if rejection is not None:
             if job is not None and not job.spec.gang:  # it loses its nomination and is planned again
-                store.nominations.drop(job.number, ordinal)
+                store.holds.release(job, NOMINATED, ordinals=(ordinal,))
             rejected.append(RejectedPlacement(placement.allocation, placement.attempt, placement.node, *rejection))
             changes.append(_place_event(store, plan, placement, index, "refuse", f"{rejection[0]}: {rejection[1]}"))
             continue
@@ -151,10 +151,8 @@ def _checked_placements(
 
             with ignoring_attempts(store, [row for _, member in members for row in victims_of(store, member)]):
                 rejection = check_gang(store, job, members, check_member)
-            store.nominations.drop_unless_held(job.number)  # a stale plan must not cost a member its capacity
-            if rejection is None and store.nominations.of(job.number):
-                store.nominations.drop_all(job.number)
-                store.jobs.unblock_events += 1  # members may have moved away from the held capacity
+            # A stale plan must not cost a member the capacity that is held for it.
+            store.holds.release(job, NOMINATED if rejection is None else (HoldKind.NOMINATION,))
             for member in members:
                 yield job, *member, rejection
             members.clear()
@@ -318,8 +316,4 @@ def check_node(
         return "node-tainted", f"the job does not tolerate {format_taint(blocking[0])}"
     if others is None:
         return None
-    return (
-        check_victims(store, job, placement)
-        or check_gpus(store, job, ordinal, placement, others)
-        or check_capacity(store, job, ordinal, placement, others)
-    )
+    return check_victims(store, job, placement) or check_capacity(store, job, ordinal, placement, others)

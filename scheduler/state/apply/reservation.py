@@ -17,22 +17,22 @@ from itertools import chain
 from typing import Final
 
 import numpy as np
+from msgspec.structs import replace
 
 from scheduler.engine import filters
 from scheduler.engine.profiles import BUILT_IN, profile_name
-from scheduler.engine.rules import gpus
 from scheduler.errors import JobError
 from scheduler.model.commands import Reserve
 from scheduler.model.types import RestartPolicy
 from scheduler.state.apply import gang_lifecycle
-from scheduler.state.apply.preemption import valid_nominations, valid_nominations_on
 from scheduler.state.estimates import NEVER
 from scheduler.state.evaluations import due_ms
+from scheduler.state.free_capacity import FreeCapacity
+from scheduler.state.holds import Hold, HoldKind, Reservation
 from scheduler.state.results import Change, Result
 from scheduler.state.store import StateStore
 from scheduler.state.tables.allocations import NONE
 from scheduler.state.tables.jobs import JobRecord
-from scheduler.state.tables.reservations import NO_RESERVATION, Reservation, ReservedNode
 from scheduler.state.views import cluster_view, request_for
 
 WAITED_MS: Final = 10_000
@@ -55,15 +55,14 @@ def reserve(store: StateStore, index: int, command: Reserve) -> Result:
             changes += gang_lifecycle.apply_gang_action(store, gang, action, index, command.time_ms)
         for feature in store.features:
             changes.extend(feature.refresh(index, command.time_ms))
-        found = choose_reservation(store, command.time_ms)
+        reservation = choose_reservation(store, command.time_ms)
     except JobError:  # raised only while deciding; the leader's controller hits the same error and quarantines the job
-        found = None
-    if found is None:
+        reservation = None
+    if reservation is None:
         return Result(index=index, changes=tuple(changes))
-    store.reservations.put(found)
-    job, names = store.jobs.by_number.get(found.job), store.nodes.names
-    nodes = sorted(dict.fromkeys(names[reserved_node.slot] for reserved_node in found.nodes_reserved))
-    change: Change = ("reserve", {"index": index, "job": "" if job is None else job.id, "nodes": nodes})
+    store.holds.reserve(reservation)
+    nodes = sorted({store.nodes.names[hold.slot] for hold in reservation.holds})
+    change: Change = ("reserve", {"index": index, "job": reservation.job.id if nodes else "", "nodes": nodes})
     return Result(index=index, changes=(*changes, change))
 
 
@@ -78,21 +77,22 @@ def reservation_due(store: StateStore, now_ms: int) -> Reserve | None:
 
 def bookings_in_the_way(store: StateStore, now_ms: int, select: Callable[[JobRecord], bool]) -> list[JobRecord]:
     """Return the selected jobs whose bookings alone keep the starving job off its reserved nodes, oldest first."""
-    holds, estimates = store.holds, store.estimates
-    current = store.reservations.active() if holds.has_bookings() else None
-    if current is None or current[0].number in holds.due_ms:
+    holds = store.holds
+    reservation = holds.reservation() if holds.has_bookings() else None
+    if reservation is None or reservation.job.number in holds.due_ms:
         return []
-    (job, kept), numbers = current, dict[int, None]()
-    need, outranks = np.array(estimates.need(job)[:-1]), holds.outranking(job)
+    job, numbers = reservation.job, set[int]()
+    outranks = holds.outranking(job)
 
     def counts(number: int) -> bool:
         return select(store.jobs.by_number[number]) and outranks(number)
 
-    for slot, count in Counter(node.slot for node in kept.nodes_reserved if node.slot in holds.on).items():
-        spare = np.array(estimates.free(slot)[:-1]) - count * need
-        withheld = holds.withheld_from(job, slot, now_ms, counts)
-        if withheld and (spare >= 0)[need > 0].all() and (spare < withheld)[need > 0].any():
-            numbers |= dict.fromkeys(filter(counts, holds.on[slot]))
+    for slot, count in Counter(hold.slot for hold in reservation.holds).items():
+        free = FreeCapacity(store.nodes, store.attempts, slot)
+        if free.check(job, count) is None:
+            free.take(holds.booked_against(job, slot, now_ms, counts))
+            if free.check(job, count) is not None:
+                numbers.update(holder.number for holder, _ in holds.bookings_on(slot, NEVER, counts))
     return [store.jobs.by_number[number] for number in sorted(numbers)]
 
 
@@ -124,13 +124,15 @@ def excluded_nodes(store: StateStore, job: JobRecord) -> list[int]:
 
 
 def choose_reservation(store: StateStore, time_ms: int) -> Reservation | None:
-    """Return the reservation that should replace the current one, or None for no change."""
-    current = store.reservations.active() if store.jobs.pending else None
-    holder, kept = current or (None, NO_RESERVATION)
-    is_futile = holder is not None and (store.holds.has_bookings(holder) or not _will_fit(store, holder, kept))
-    priority = (
-        None if holder is None or is_futile or time_ms - kept.since_ms >= RESERVATION_TTL_MS else holder.spec.priority
-    )
+    """Return the reservation that should replace the current one, or None for no change. One without holds ends it."""
+    current = store.holds.reservation()
+    holder, priority, fallback = None, None, None
+    if current is not None:
+        holder = current.job
+        if store.holds.has_bookings(holder) or not _will_fit(store, current):
+            fallback = Reservation(holder, ())
+        elif time_ms - current.holds[0].since_ms < RESERVATION_TTL_MS:
+            priority = holder.spec.priority
     classes: dict[Hashable, tuple[JobRecord, list[int]]] = {}
     for job, ordinals in starving(store, time_ms):
         if job is not holder and (priority is None or job.spec.priority > priority):
@@ -141,14 +143,15 @@ def choose_reservation(store: StateStore, time_ms: int) -> Reservation | None:
         with store.jobs.guard(job, "reserving capacity"):
             reserved = _choose_nodes(store, job, ordinals, excluded_nodes(store, job))
         if reserved is not None:
-            return Reservation(job.number, job.version, time_ms, reserved, _start_ms(store, job, reserved, time_ms))
-    return NO_RESERVATION if is_futile else None
+            start_ms = _start_ms(store, job, reserved, time_ms)
+            return Reservation(job, tuple(replace(hold, start_ms=start_ms, since_ms=time_ms) for hold in reserved))
+    return fallback
 
 
-def _start_ms(store: StateStore, job: JobRecord, reserved: Sequence[ReservedNode], now_ms: int) -> int:
+def _start_ms(store: StateStore, job: JobRecord, reserved: Sequence[Hold], now_ms: int) -> int:
     """Return when the reserved nodes are expected to have room, or 0 if that depends on work without an estimate."""
     estimates, start_ms = store.estimates, now_ms
-    for slot, count in Counter(each.slot for each in reserved).items():
+    for slot, count in Counter(hold.slot for hold in reserved).items():
         lacking = count * np.array(estimates.need(job)) - estimates.free(slot)
         for end_ms, row in sorted((estimates.expected_end_ms(row, now_ms), row) for row in store.nodes.rows[slot]):
             if (lacking <= 0).all():
@@ -159,11 +162,11 @@ def _start_ms(store: StateStore, job: JobRecord, reserved: Sequence[ReservedNode
     return start_ms
 
 
-def _will_fit(store: StateStore, job: JobRecord, kept: Reservation) -> bool:
+def _will_fit(store: StateStore, reservation: Reservation) -> bool:
     """Return whether a reservation can still be met. A higher-priority service may have taken its capacity."""
-    reserved = Counter(reserved_node.slot for reserved_node in kept.nodes_reserved)
+    job, reserved = reservation.job, Counter(hold.slot for hold in reservation.holds)
     with store.jobs.guard(job, "reserving capacity"):
-        return all(_eventual_fit_count(store, job, slot) >= count for slot, count in reserved.items())
+        return all(_eventual_fit_count(store, job, slot, count) == count for slot, count in reserved.items())
 
 
 def starving(
@@ -182,7 +185,7 @@ def starving(
             and (only is None or only(job))
         ):
             overdue.append((-job.spec.priority, began_ms, job.number))
-    nominated = dict.fromkeys(job.number for job, _ in valid_nominations(store))
+    nominated = dict.fromkeys(job.number for job, _ in store.holds.nominations())
     for _, _, number in heapq.nsmallest(JOBS_MAX, overdue):
         job = jobs.by_number[number]
         if job.number in nominated:
@@ -210,7 +213,7 @@ def _began_ms(job: JobRecord) -> int:
 
 def _choose_nodes(
     store: StateStore, job: JobRecord, ordinals: list[int], excluded: Sequence[int] = ()
-) -> tuple[ReservedNode, ...] | None:
+) -> tuple[Hold, ...] | None:
     """Choose nodes for all these allocations, or return None."""
     nodes = cluster_view(store, ())
     request = request_for(job, nodes.resources)
@@ -224,41 +227,24 @@ def _choose_nodes(
         if need:
             fits &= total >= need
             shortfall += np.clip(need - (total - used), 0, need) // max(1, need >> 10)
-    reserved: list[ReservedNode] = []
+    reserved: list[Hold] = []
     nearest = np.flatnonzero(fits)[np.argsort(shortfall[fits], kind="stable")]
     for slot in nearest[: NODES_MAX + len(ordinals)].tolist():
         generation = store.nodes.entries[slot].generation
-        some = ordinals[len(reserved) :][: _eventual_fit_count(store, job, slot)]
-        reserved += [ReservedNode(ordinal, slot, generation) for ordinal in some]
+        remaining = ordinals[len(reserved) :]
+        fitting = remaining[: _eventual_fit_count(store, job, slot, len(remaining))]
+        reserved += [Hold(HoldKind.RESERVATION, slot, ordinal, job.version, generation) for ordinal in fitting]
         if len(reserved) == len(ordinals):
             return tuple(reserved)
     return None
 
 
-def _eventual_fit_count(store: StateStore, job: JobRecord, slot: int) -> int:
+def _eventual_fit_count(store: StateStore, job: JobRecord, slot: int, limit: int) -> int:
     """Return how many of the job's allocations fit on a node once its batch and stopping attempts have ended."""
-    attempts, nodes = store.attempts, store.nodes
-    left = np.array(nodes.capacities.allocatable[slot])
-    devices = np.array(nodes.gpus.free_of(slot))
-    cpus = nodes.cpus.pools.get(slot) if job.exclusive_cpus else None
-    for row in nodes.rows[slot]:
+    leaving = []
+    for row in store.nodes.rows[slot]:
         owner = store.job_of(row)
         stays = owner.spec.workload.kind != "batch" or (owner is job and job.spec.gang)  # members wait for each other
-        if stays and not attempts.stop_index[row]:
-            left -= nodes.vector(attempts.need(row))
-            if any(port in job.ports for port in attempts.ports.get(row, ())):
-                return 0
-            continue
-        cpus = cpus and cpus.released(attempts.cpus.get(row, ()))
-        if (held := attempts.gpus.get(row)) is not None:
-            devices[list(held.devices)] += held.thousandths
-    for other, _ in valid_nominations_on(store, slot) if len(store.nominations) else ():
-        if other is not job:
-            left -= nodes.vector(other.need)
-    amounts = zip(left.tolist(), nodes.vector(job.need), strict=True)
-    fit_count = max(0, min((have // need for have, need in amounts if need), default=256))
-    if job.ports:
-        fit_count = min(fit_count, 1)
-    if cpus is not None:
-        fit_count = cpus.fit_count(job.exclusive_cpus, fit_count)
-    return gpus.fit_count(devices, job.spec.gpu_thousandths, fit_count)
+        if not stays or store.attempts.stop_index[row]:
+            leaving.append(row)
+    return store.holds.eventually_available_to(job, slot, leaving).fit_count(job, limit)

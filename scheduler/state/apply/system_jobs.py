@@ -15,6 +15,7 @@ import numpy as np
 from scheduler.engine.rules import selectors
 from scheduler.engine.rules.taints import untolerated
 from scheduler.model.types import ALL_POOLS
+from scheduler.state.holds import NOMINATED
 from scheduler.state.store import StateStore
 from scheduler.state.tables.allocations import IS_LIVE, NONE
 from scheduler.state.tables.jobs import JobRecord
@@ -64,8 +65,7 @@ def follow_nodes(store: StateStore, job: JobRecord, slots: Iterable[int], index:
     rows = rows[IS_LIVE[store.attempts.states(rows)]]
     store.attempts.note_cause(rows.tolist(), "its node was drained or no longer matched the job")
     store.order_stop_rows(rows, index)
-    for ordinal in changed if len(store.nominations) else ():
-        store.nominations.drop(job.number, ordinal)
+    store.holds.release(job, NOMINATED, ordinals=dict.fromkeys(changed))
     store.update_pending_many(job, ordinals)
 
 

@@ -99,7 +99,7 @@ def test_reserving_job_is_placed_once_it_fits_and_the_reservation_ends(held):
     assert held.schedule().placed == ()
     held.ends("default/small.3")
     assert [name for name, _, _ in held.schedule().placed] == ["default/large.0"]
-    assert held.state.store.reservations.active() is None
+    assert held.state.store.holds.reservation() is None
 
 
 def test_stopping_the_job_releases_its_reservation(held):
@@ -124,7 +124,7 @@ def test_reservation_ends_when_another_allocation_of_the_job_is_placed(held):
     assert reserved(held) == ["a1"]
     held.register("a3", cpu=1000)
     assert held.plan(held.at("default/large.1", "a3")).placed
-    assert held.state.store.reservations.active() is None
+    assert held.state.store.holds.reservation() is None
 
 
 def test_reservation_ends_when_a_higher_priority_service_takes_the_node(held):
@@ -132,7 +132,7 @@ def test_reservation_ends_when_a_higher_priority_service_takes_the_node(held):
     held.submit(job("urgent", priority=1))
     assert [name for name, _, _ in held.schedule().placed] == ["default/urgent.0"]
     assert reserved(held) == []
-    assert held.state.store.reservations.active() is None
+    assert held.state.store.holds.reservation() is None
     assert [name for name, _, _ in held.schedule().placed] == ["default/equal.0"]
 
 
@@ -158,7 +158,7 @@ def test_no_reservation_for_a_job_that_is_already_preempting(held):
     assert [kind for kind, _ in held.schedule().changes] == ["preempt"]
     held.now_ms += WAITED_MS
     assert reserved(held) != ["a2"]
-    assert held.state.store.reservations.active()[0].name == "large"
+    assert held.state.store.holds.reservation().job.name == "large"
 
 
 def test_reservation_ends_when_the_job_preempts_elsewhere(held):
@@ -175,9 +175,9 @@ def test_unsuccessful_reservation_passes_to_another_job(held):
     assert reserved(held) == []
     held.now_ms += RESERVATION_TTL_MS
     assert reserved(held) == ["a1"]
-    kept = held.state.store.reservations.active()
+    kept = held.state.store.holds.reservation()
     assert kept is not None
-    assert kept[0].name == "later"
+    assert kept.job.name == "later"
 
 
 def test_no_reservation_behind_services_or_over_quota():

@@ -121,7 +121,7 @@ def test_apply_rejects_a_partial_gang_without_side_effects() -> None:
     crowded = world.plan(*two, world.at("default/gang.2", "a1"))
     assert len(crowded.refused) == 3
     assert placed(world, "gang") == 0
-    assert len(world.state.store.nominations) == 0
+    assert not world.state.store.holds.on
     assert world.state.freeze().digest().split(":")[0] == before
     assert world.plan(*two, world.at("default/gang.2", "a2")).refused == ()
 
@@ -192,7 +192,7 @@ def test_gang_starts_over_after_losing_nominated_capacity_to_a_higher_priority()
     for _ in range(3):
         world.schedule()
     assert placed(world, "gang") == 0
-    assert len(world.state.store.nominations) == 0, "others find the room again"
+    assert not world.state.store.holds.on, "others find the room again"
     world.submit(job("small", cpu_millicores=700))
     assert [name for name, _, _ in world.schedule().placed] == ["default/small.0"]
 

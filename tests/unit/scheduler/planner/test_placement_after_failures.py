@@ -154,8 +154,8 @@ def test_preempted_gang_is_requeued_and_returns_together(kind: str, keeps_s: int
     assert len(cluster.allocations("running", "gang")) == 2
     cluster.run(10)
     assert cluster.allocations("running", "gang") == []
-    reserved = cluster.state.store.reservations.active()
-    assert reserved is None or len(reserved[1].nodes_reserved) == 3
+    reserved = cluster.state.store.holds.reservation()
+    assert reserved is None or len(reserved.holds) == 3
     cluster.stop("urgent")
     cluster.run(2)
     assert len(cluster.allocations("running", "gang")) == 3
@@ -176,7 +176,7 @@ def test_gang_keeps_its_disruption_budget_and_reserves_no_node_that_it_fills() -
     cluster.submit(job("urgent", cpu_millicores=1000, priority=9))
     cluster.run(70)
     assert len(cluster.allocations("running", "gang")) == 2
-    assert cluster.state.store.reservations.active() is None
+    assert cluster.state.store.holds.reservation() is None
 
 
 @pytest.mark.parametrize("changes", [{"backoff_limit": 0}, {"restart_policy": RestartPolicy.NEVER}])
