@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
+from functools import reduce
 from operator import add, lt, sub
 from typing import Final
 
@@ -20,7 +21,6 @@ from scheduler.engine.rules import gpus
 from scheduler.engine.rules.cpus import CpuPool
 from scheduler.engine.rules.domain_counts import DomainCounter, WorkloadIndex
 from scheduler.engine.rules.selectors import Int64s, Mask
-from scheduler.model.types import GpuShare
 
 _NO_PEERS: Final[Mapping[int, int]] = {}
 
@@ -160,16 +160,10 @@ class AssumeCache:
         """Take the devices that apply will assign."""
         left[assumption.slot] = gpus.left_after(left[assumption.slot], assumption.request.gpu_thousandths)
 
-    def devices(self, slot: int, leaving: Iterable[GpuShare]) -> Int64s:
-        """Return one node's free GPUs, less assumptions, after the `leaving` shares are released."""
-        assert self._gpus is not None, "only called if some node has GPUs"
-        left: Int64s = self._gpus[slot].copy()
-        for held in leaving:
-            left[list(held.devices)] += held.thousandths
-        for assumption in self._on_gpus.values():
-            if assumption.slot == slot:
-                left = gpus.left_after(left, assumption.request.gpu_thousandths)
-        return left
+    def assumed_gpus(self, slot: int) -> tuple[int, ...]:
+        """Return the requests for GPUs that are assumed on a node, in the order in which apply sees them."""
+        on_node = (assumption for assumption in self._on_gpus.values() if assumption.slot == slot)
+        return tuple(assumption.request.gpu_thousandths for assumption in on_node)
 
     def assumed_cpus(self, slot: int) -> Iterable[int]:
         """Return the requests for exclusive CPUs that are assumed on a node, in the order in which apply sees them."""
@@ -254,7 +248,9 @@ class AssumeCache:
     def _update_reported_gpus(self, reported: Int64s, assumption: Assumption, sign: int) -> None:
         """Update the free GPUs that were last reported, so that `gpus` does not log the assumption's node again."""
         if sign < 0:
-            reported[assumption.slot] = self.devices(assumption.slot, ())
+            assert self._gpus is not None, "GPUs are reported only if some node has them"
+            slot = assumption.slot
+            reported[slot] = reduce(gpus.left_after, self.assumed_gpus(slot), self._gpus[slot])
         elif self._gpus_left is None:
             self._take_gpus(reported, assumption)
 

@@ -15,6 +15,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import ExitStack
+from functools import reduce
 from operator import add, sub
 from typing import Final, Protocol
 
@@ -32,6 +33,7 @@ from scheduler.engine.score_table import ScoreTable
 from scheduler.engine.scores import FIT_THRESHOLD
 from scheduler.model.types import JOB_LABEL, PRIORITY_MAX, GpuShare, Requirement, matches
 from scheduler.state.cluster_state import ClusterState
+from scheduler.state.free_capacity import FreeCapacity
 from scheduler.state.holds import NOMINATED
 from scheduler.state.tables.budgets import ProtectedAttempts
 from scheduler.state.tables.jobs import JobRecord, JobTable
@@ -264,6 +266,20 @@ class CpuTrial(Struct):
         return self.pool.after(*self.assumed).fit_count(self.requested, limit)
 
 
+class GpuTrial(Struct):
+    """A node's GPUs while victims are removed and restored."""
+
+    devices: Int64s
+    """The free thousandths of each GPU."""
+    assumed: tuple[int, ...]
+    """The requests of holds and planned placements. As in apply, they take their GPUs after the victims are gone."""
+    requested: int
+
+    def fit_count(self, limit: int) -> int:
+        """Return how many allocations fit now, up to `limit`."""
+        return gpus.fit_count(reduce(gpus.left_after, self.assumed, self.devices), self.requested, limit)
+
+
 class ConstraintTrial:
     """Evaluate affinity and spread on one node while some of its workloads are hypothetically removed."""
 
@@ -297,8 +313,7 @@ class CapacityTrial:
 
     Args:
         left, need: Free and requested amounts. Each port is an amount of 1.
-        devices: Free thousandths of each GPU. None if the request needs no GPU.
-        gpus: The requested thousandths.
+        gpus: Set if the request needs a GPU.
         taken: The resources of each attempt.
         constraints: Set if affinity or spread rules apply.
         cpus: Set if the request gets exclusive CPUs on this node.
@@ -308,8 +323,7 @@ class CapacityTrial:
         self,
         left: Sequence[int],
         need: Sequence[int],
-        devices: Int64s | None,
-        gpus: int,
+        gpus: GpuTrial | None,
         taken: Sequence[AttemptUsage],
         constraints: ConstraintTrial | None = None,
         cpus: CpuTrial | None = None,
@@ -318,7 +332,6 @@ class CapacityTrial:
         self._constraints = constraints
         self._left = list(left)
         self._need = need
-        self._devices = devices
         self._gpus = gpus
         self._taken = taken
         self.count = 1
@@ -330,7 +343,7 @@ class CapacityTrial:
         for want, left in zip(self._need, self._left, strict=True):
             if want and count * want > left:
                 return False
-        if self._devices is not None and gpus.fit_count(self._devices, self._gpus, count) < count:
+        if self._gpus is not None and self._gpus.fit_count(count) < count:
             return False
         if self._cpus is not None and self._cpus.fit_count(count) < count:
             return False
@@ -341,7 +354,7 @@ class CapacityTrial:
         limit = min((left // want for want, left in zip(self._need, self._left, strict=True) if want), default=count)
         limit = min(count, max(0, limit))
         limit = limit if self._cpus is None else self._cpus.fit_count(limit)
-        return limit if self._devices is None else gpus.fit_count(self._devices, self._gpus, limit)
+        return limit if self._gpus is None else self._gpus.fit_count(limit)
 
     def remove(self, each: int) -> None:
         """Remove a workload."""
@@ -360,8 +373,8 @@ class CapacityTrial:
             self._constraints.remove(self._constraints.running[each].name, -1)
 
     def _release_hardware(self, taken: AttemptUsage, sign: int) -> None:
-        if self._devices is not None and taken.gpus is not None:
-            self._devices[list(taken.gpus.devices)] += sign * taken.gpus.thousandths
+        if self._gpus is not None and taken.gpus is not None:
+            self._gpus.devices[list(taken.gpus.devices)] += sign * taken.gpus.thousandths
         if self._cpus is not None:
             self._cpus.pool = self._cpus.pool.released(taken.cpus, sign)
 
@@ -450,7 +463,6 @@ class _VictimSearch:
         self._stopping = stopping
         self._request = request
         self._ports = request.ports
-        self._gpus = request.gpu_thousandths
         self._need = (*request.need, *[1 for _ in request.ports])
         self._rows: list[int] = []
         self._taken: list[AttemptUsage] = []
@@ -492,9 +504,7 @@ class _VictimSearch:
                 self.running.append(
                     RunningWorkload(job.id, job.namespace, {JOB_LABEL: job.name}, priority, attempts.placed_ms[row])
                 )
-        leaving = [gpu_share for row in ending if (gpu_share := attempts.gpus.get(row)) is not None]
-        devices = self._cache.devices(slot, leaving) if self._gpus else None
-        trial = CapacityTrial(left, self._need, devices, self._gpus, self._taken, constraints, self._cpu_trial(slot))
+        trial = CapacityTrial(left, self._need, self._gpu_trial(slot), self._taken, constraints, self._cpu_trial(slot))
         if limit > 1:
             for each in lower:
                 trial.remove(each)
@@ -505,6 +515,13 @@ class _VictimSearch:
             return Candidate(slot, (), 0)
         free = self._preemptible(lower, trial)
         return select_victims(slot, free, self.running, self._priority, self._budgets(free), trial)
+
+    def _gpu_trial(self, slot: int) -> GpuTrial | None:
+        if not self._request.gpu_thousandths:
+            return None
+        store = self._state.store
+        free = FreeCapacity(store.nodes, store.attempts, slot, self._ending[slot])
+        return GpuTrial(free.devices, self._cache.assumed_gpus(slot), self._request.gpu_thousandths)
 
     def _cpu_trial(self, slot: int) -> CpuTrial | None:
         pool, held = self._view.cpus.get(slot), self._state.store.attempts.cpus

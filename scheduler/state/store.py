@@ -16,7 +16,6 @@ from typing import Any, Final, Protocol, TypeVar, cast
 import numpy as np
 from msgspec.structs import replace
 
-from scheduler.engine.rules.cpus import CpuPool
 from scheduler.engine.rules.resources import Amounts, port_key
 from scheduler.engine.usage import allocation_usage
 from scheduler.model.drivers import AUTO, PROCESS, choose, driver_of
@@ -35,6 +34,7 @@ from scheduler.model.provisional import ProvisionalAttempt
 from scheduler.model.types import NO_CRON, AllocationState, Exit, ExitReason, PortMapping, ResolvedJob
 from scheduler.state.estimates import Estimates
 from scheduler.state.evaluations import due_ms, next_attempt, split_due
+from scheduler.state.free_capacity import FreeCapacity
 from scheduler.state.holds import HoldKind, Holds
 from scheduler.state.hooks import FeatureState
 from scheduler.state.moves import MoveQueue
@@ -173,18 +173,18 @@ class StateStore:
         time_ms: int,
         adopted: ProvisionalAttempt | None = None,
         behind: bool = False,
-        cpus: CpuPool | None = None,
     ) -> int:
         """Add an attempt on a node and return its row. The caller has checked every rule.
 
         An `adopted` attempt keeps its epoch and host ports, and does not wait for a predecessor that is stopping.
         With `behind`, the allocation's newest attempt stays the newest until `promote`.
-        `cpus` are the node's free CPUs without those that holds need. The default is all free CPUs.
         """
         attempts = self.attempts
         before = job.newest_row(ordinal)
         is_free = not self.is_holding(before) or (adopted is not None and attempts.stop_index[before])
         assert is_free or behind, "an allocation has at most one wanted attempt"
+        needs_hardware = job.spec.gpu_thousandths or (job.exclusive_cpus and slot in self.nodes.cpus.pools)
+        free = self.holds.available_to(job, ordinal, slot, self.command_time_ms) if needs_hardware else None
         epoch = index if adopted is None else adopted.epoch
         attempt = next_attempt(job, attempts, ordinal)
         ports, mappings = job.ports, self._assign_ports(job, slot, time_ms, adopted) if job.spec.workload.ports else ()
@@ -237,8 +237,8 @@ class StateStore:
         if job.gang_status.incomplete_ms:
             job.gang_status = replace(job.gang_status, incomplete_ms=0)
             self.jobs.save(job)
-        if job.spec.gpu_thousandths or (job.exclusive_cpus and slot in self.nodes.cpus.pools):
-            self._assign_hardware(job, row, slot, cpus)
+        if free is not None:
+            self._assign_hardware(job, row, slot, free)
         self.namespaces.usage.add(job.namespace, job.usage)
         self.nodes.touch(slot, index)
         return row
@@ -263,15 +263,17 @@ class StateStore:
         job.newest[ordinal] = row
         self.update_pending(job, ordinal)
 
-    def _assign_hardware(self, job: JobRecord, row: int, slot: int, pool: CpuPool | None) -> None:
-        """Assign GPUs and exclusive CPUs to a new attempt, in the same NUMA node if possible."""
+    def _assign_hardware(self, job: JobRecord, row: int, slot: int, available: FreeCapacity) -> None:
+        """Assign GPUs and exclusive CPUs that no hold claims to a new attempt, in the same NUMA node if possible."""
         nodes, count = self.nodes, job.exclusive_cpus
-        if pool is None or not pool.fits(count):  # an earlier member of its gang may have changed what holds need
-            pool = nodes.cpus.pools.get(slot) if count else None
+        pool = available.cpus if count else None
+        if pool is not None and not pool.fits(count):  # an earlier member of its gang may have changed what holds need
+            pool = nodes.cpus.pools[slot]
         near = [] if pool is None else [numa for numa, free in enumerate(pool.free) if free >= count]
         if job.spec.gpu_thousandths:
             gpus = nodes.entries[slot].gpus
-            held = self.attempts.gpus[row] = nodes.gpus.allocate(slot, job.spec.gpu_thousandths, gpus, near)
+            held = nodes.gpus.allocate(slot, job.spec.gpu_thousandths, gpus, near, available.devices)
+            self.attempts.gpus[row] = held
             near = [gpus.places[device][0] for device in held.devices if device < len(gpus.places)]
         if pool is not None:
             self.attempts.cpus[row] = nodes.cpus.allocate(slot, pool.split(count, near))

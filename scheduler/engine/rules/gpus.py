@@ -14,7 +14,7 @@ from typing import Final
 import numpy as np
 
 from scheduler.engine.rules.selectors import Int64s, Mask
-from scheduler.model.types import NO_GPUS, Gpus, GpuShare
+from scheduler.model.types import Gpus, GpuShare
 from scheduler.model.units import format_gpu
 
 WHOLE: Final = 1000
@@ -205,13 +205,14 @@ class GpuCapacity:
         self._ensure_size(slot, 0)
         return fits_node(self._free[slot], thousandths)
 
-    def allocate(self, slot: int, thousandths: int, gpus: Gpus = NO_GPUS, near: Collection[int] = ()) -> GpuShare:
+    def allocate(self, slot: int, thousandths: int, gpus: Gpus, near: Collection[int], unclaimed: Int64s) -> GpuShare:
         """Allocate GPUs on a node where they fit. Every replica picks the same devices.
 
         Idle GPUs are interchangeable for planners, so only this step uses the topology. See `best_connected`.
+        `unclaimed` is what holds leave free of each device. A share goes there if it can, as planners assume.
         """
         free = self._free[slot]
-        held = assign(free, thousandths)
+        held = assign(unclaimed if thousandths < WHOLE and fits_node(unclaimed, thousandths) else free, thousandths)
         if gpus.places and free[held.devices[0]] == WHOLE:
             idle = np.flatnonzero(free == WHOLE).tolist()
             held = GpuShare(best_connected(gpus, idle, len(held.devices), near), held.thousandths)

@@ -23,7 +23,7 @@ from scheduler.model.drivers import AVAILABLE, CRIU, driver_label
 from scheduler.model.migration import RESTART, STOP_START, WHY_CHARS_MAX, Migration, MigrationReport, Phase, Step
 from scheduler.model.types import AllocationState, RestartPolicy
 from scheduler.state.apply.plan_apply import bind_event, check_rules, ignoring_attempts
-from scheduler.state.apply.preemption import Rejection, free_cpus
+from scheduler.state.apply.preemption import Rejection
 from scheduler.state.evaluations import next_attempt
 from scheduler.state.results import Change, MigrationResult, Result
 from scheduler.state.store import StateStore
@@ -51,8 +51,7 @@ def migrate(store: StateStore, index: int, command: Migrate) -> MigrationResult:
     job, ordinal = store.locate(command.allocation)
     assert job is not None, "a checked migration names a job"
     placement, slot = _placement(store, job, ordinal, command.node), store.nodes.slot_of[command.node]
-    cpus = free_cpus(store, job, ordinal, placement)
-    row = store.place(job, ordinal, slot, index=index, time_ms=command.time_ms, behind=True, cpus=cpus)
+    row = store.place(job, ordinal, slot, index=index, time_ms=command.time_ms, behind=True)
     plan = Plan((), "migration", command.reason, command.time_ms, store.shards.epoch)
     kind, fields = bind_event(store, plan, placement, job, row, index)
     migration = Migration(

@@ -23,7 +23,6 @@ from scheduler.state.apply.preemption import (
     Rejection,
     check_capacity,
     check_victims,
-    free_cpus,
     nominate,
     victims_of,
 )
@@ -104,8 +103,7 @@ def apply_plan(store: StateStore, index: int, plan: Plan) -> PlanResult:
             changes.append(nominate(store, job, ordinal, placement, index))
             continue
         slot = store.nodes.slot_of[placement.node]
-        cpus = free_cpus(store, job, ordinal, placement) if job.exclusive_cpus else None
-        row = store.place(job, ordinal, slot, index=index, time_ms=plan.time_ms, cpus=cpus)
+        row = store.place(job, ordinal, slot, index=index, time_ms=plan.time_ms)
         placed.append((placement.allocation, placement.attempt, index))
         changes.append(bind_event(store, plan, placement, job, row, index))
     return PlanResult(index=index, placed=tuple(placed), refused=tuple(rejected), changes=tuple(changes))

@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import numpy as np
 
-from scheduler.engine.rules.cpus import CpuPool
 from scheduler.model.commands import Placement
 from scheduler.model.types import AllocationState
 from scheduler.state.free_capacity import FreeCapacity
@@ -38,11 +37,6 @@ def check_capacity(
 ) -> Rejection | None:
     """Check amounts, GPUs, exclusive CPUs and ports for one allocation and `others` more of its gang."""
     return available_for(store, job, ordinal, placement).check(job, others + 1)
-
-
-def free_cpus(store: StateStore, job: JobRecord, ordinal: int, placement: Placement) -> CpuPool | None:
-    """Return the CPUs that a placement may take, or None if it gets no exclusive CPUs on that node."""
-    return available_for(store, job, ordinal, placement).cpus if job.exclusive_cpus else None
 
 
 def check_victims(store: StateStore, job: JobRecord, placement: Placement) -> Rejection | None:
