@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from ipaddress import IPv4Network
-from typing import Any
 
+from msgspec import Struct
 from msgspec.structs import replace
 
 from scheduler.errors import JobFileError, NetworkPolicyInvalid
@@ -14,20 +14,30 @@ from scheduler.model.catalog import DYNAMIC_PORTS, NetworkPolicySpec
 from scheduler.model.types import NetworkRule, NetworkRules, PortMatch
 
 
-def resolve_network(spec: JobSpec) -> dict[str, Any]:
-    """Return the `Workload` fields for the job's network and ports. Raises JobFileError."""
+class ResolvedNetwork(Struct, frozen=True):
+    """The fields of `Workload` for the network and the ports."""
+
+    network: str
+    ports: tuple[tuple[str, int], ...]
+    container_ports: tuple[int, ...]
+    protocols: tuple[str, ...]
+    subdomain: str | None
+
+
+def resolve_network(spec: JobSpec) -> ResolvedNetwork:
+    """Check the job's ports, and choose its network mode. Raises JobFileError."""
     _check_ports(spec)
     outside, inside = [_host_port(spec, port) for port in spec.ports], [_container_port(port) for port in spec.ports]
     maps = any(host not in (0, container) for host, container in zip(outside, inside, strict=True))
     uses_udp = any(port.protocol == "UDP" for port in spec.ports)
     has_rules = spec.ingress is not None or spec.egress is not None
-    return {
-        "network": spec.network or ("bridge" if maps or has_rules else ""),
-        "ports": tuple((port.name or "", host) for port, host in zip(spec.ports, outside, strict=True)),
-        "container_ports": () if inside == outside else tuple(inside),
-        "protocols": tuple(port.protocol for port in spec.ports) if uses_udp else (),
-        "subdomain": None if spec.subdomain == spec.name else spec.subdomain,
-    }
+    return ResolvedNetwork(
+        network=spec.network or ("bridge" if maps or has_rules else ""),
+        ports=tuple((port.name or "", host) for port, host in zip(spec.ports, outside, strict=True)),
+        container_ports=() if inside == outside else tuple(inside),
+        protocols=tuple(port.protocol for port in spec.ports) if uses_udp else (),
+        subdomain=None if spec.subdomain == spec.name else spec.subdomain,
+    )
 
 
 def resolve_network_rules(spec: JobSpec) -> tuple[NetworkRules | None, NetworkRules | None]:

@@ -251,7 +251,7 @@ def resolve(spec: JobSpec) -> ResolvedJob:
         task=_task(spec),
         limits=limits,
         on_disconnect="keep" if spec.on_disconnect == "replace" and is_pinned else spec.on_disconnect,
-        **network,
+        **msgspec.structs.asdict(network),
     )
     backoff = DEFAULT_BACKOFF_LIMIT[spec.kind] if spec.backoff_limit is None else spec.backoff_limit
     ingress, egress = resolve_network_rules(spec)
@@ -281,7 +281,7 @@ def resolve(spec: JobSpec) -> ResolvedJob:
         consistency=spec.consistency,
         kubernetes_kind=spec.kubernetes_kind,
         autoscaling=resolve_autoscaling(spec),
-        **resolve_timing(spec),
+        **msgspec.structs.asdict(resolve_timing(spec)),
     )
     job = scaled(job, spec.count)
     _check_available(job)

@@ -6,6 +6,8 @@ from collections.abc import Mapping
 from datetime import date, datetime
 from typing import Any, Final
 
+from msgspec import Struct
+
 from cluster.config.quantities import duration
 from scheduler.errors import JobFileError
 from scheduler.jobspec.parse import HINTS
@@ -17,14 +19,22 @@ from scheduler.model.units import format_cpu, format_duration
 _FIELDS: Final = ("deadline", "estimated_run_time")
 
 
+class Timing(Struct, frozen=True):
+    """The fields of `ResolvedJob` for the deadline and the estimate. 0 means that the job file has none."""
+
+    estimate_ms: int = 0
+    deadline_after_ms: int = 0
+    deadline_at_ms: int = 0
+
+
 def times_as_text(value: Mapping[str, Any]) -> Mapping[str, Any]:
     """Allow an unquoted time, which TOML and YAML decode themselves, and a plain number of seconds."""
     unquoted = [name for name in _FIELDS if isinstance(value.get(name), date) or type(value.get(name)) is int]
     return {**value, **{name: str(value[name]) for name in unquoted}} if unquoted else value
 
 
-def resolve_timing(spec: JobSpec) -> dict[str, Any]:
-    """Return the fields of `ResolvedJob` for the deadline and the estimate.
+def resolve_timing(spec: JobSpec) -> Timing:
+    """Convert the deadline and the estimate to milliseconds.
 
     Raises:
         JobFileError: A value is malformed, or the job cannot have it.
@@ -32,24 +42,24 @@ def resolve_timing(spec: JobSpec) -> dict[str, Any]:
     if spec.estimated_run_time is None:
         if spec.deadline is not None:
             raise _error("estimated_run_time", "is missing, but a deadline needs it")
-        return {}
+        return Timing()
     if spec.kind != "batch":
         field = "estimated_run_time" if spec.deadline is None else "deadline"
         raise _error(field, f"has no meaning for kind {spec.kind}, which never finishes", "use kind: batch")
     estimate_ms = _duration_ms("estimated_run_time", spec.estimated_run_time)
     if spec.deadline is None:
-        return {"estimate_ms": estimate_ms}
+        return Timing(estimate_ms)
     if spec.count > DEADLINE_REPLICAS_MAX:
         raise _error("replicas", f"is limited to {DEADLINE_REPLICAS_MAX} with a deadline", "divide the job")
     if ":" in spec.deadline or spec.deadline.count("-") > 1:
         if spec.schedule is not None:
             raise _error("deadline", "of a periodic job cannot be a fixed time", "write a duration, such as 2h")
-        return {"estimate_ms": estimate_ms, "deadline_at_ms": _time_ms(spec.deadline)}
+        return Timing(estimate_ms, deadline_at_ms=_time_ms(spec.deadline))
     after_ms = _duration_ms("deadline", spec.deadline)
     if after_ms < estimate_ms:
         why = f"({format_duration(after_ms)}) is shorter than estimated_run_time ({format_duration(estimate_ms)})"
         raise _error("deadline", why, "allow for the run time plus the time that the job may wait")
-    return {"estimate_ms": estimate_ms, "deadline_after_ms": after_ms}
+    return Timing(estimate_ms, deadline_after_ms=after_ms)
 
 
 def realtime_millicores(spec: JobSpec) -> int:

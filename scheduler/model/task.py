@@ -7,7 +7,7 @@ and pod specs.
 
 from __future__ import annotations
 
-from typing import Annotated, Any, Literal
+from typing import Annotated, Literal
 
 import msgspec
 from msgspec import Meta, Struct, field
@@ -431,9 +431,9 @@ class Task(Container, frozen=True, kw_only=True, omit_defaults=True):
     """Reserve CPU time in every period. It counts as a CPU request, and needs the `realtime` permission."""
 
 
-def task_fields(task: Task) -> dict[str, Any]:
-    """Return the fields that differ from their defaults, as JSON values under the job file's names."""
-    return msgspec.json.decode(msgspec.json.encode(task), type=dict[str, Any])
+def task_fields(task: Task) -> list[str]:
+    """Return the job file's names of the fields that differ from their defaults."""
+    return list(msgspec.to_builtins(task))
 
 
 def shown_task(task: Task, *, reveal: bool) -> Task:
