@@ -17,6 +17,8 @@ S = TypeVar("S", bound=Struct)
 _Redact = Callable[[Any], Any]
 
 PLACEHOLDER: Final = "(hidden)"
+URL_PATH_MAX: Final = 1024
+"""The length limit of a string that is marked with `SENSITIVE_QUERY`."""
 
 
 def _hide(text: str) -> str:
@@ -25,7 +27,7 @@ def _hide(text: str) -> str:
 
 def _hide_query(text: str) -> str:
     path, mark, _ = text.partition("?")
-    return f"{path}?{PLACEHOLDER}" if mark else path
+    return f"{path}?{PLACEHOLDER}"[:URL_PATH_MAX] if mark else path  # clients check the length when they decode a job
 
 
 SENSITIVE: Final = Meta(extra={"redact": _hide})
@@ -34,7 +36,7 @@ SENSITIVE_QUERY: Final = Meta(extra={"redact": _hide_query})
 
 
 def redacted(value: S) -> S:
-    """Return a copy in which every sensitive string is replaced. It is for display only, and may not be valid."""
+    """Return a copy in which every sensitive string is replaced. It is for display only."""
     redact = _struct_redactor(type(value))
     return value if redact is None else redact(value)
 

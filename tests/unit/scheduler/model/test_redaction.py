@@ -6,10 +6,12 @@ import re
 from collections.abc import Iterator
 from typing import Annotated, Any
 
+import msgspec
 from msgspec import Struct, inspect
 
 from scheduler.model.redaction import SENSITIVE, redacted
 from scheduler.model.routes import RouteSpec
+from scheduler.model.task import HttpGetAction
 from scheduler.model.types import ResolvedJob
 
 PUBLIC = {
@@ -74,3 +76,8 @@ def test_marks_are_found_in_every_kind_of_container() -> None:
     inner, hidden = Inner("secret", "note"), Inner("(hidden)", "note")
     value = Outer((inner, 1), (2, inner), {"a": [inner], "b": []})
     assert redacted(value) == Outer((hidden, 1), (2, hidden), {"(hidden) 1": [hidden], "(hidden) 2": []})
+
+
+def test_longest_path_can_be_decoded_after_its_query_is_hidden() -> None:
+    shown = redacted(HttpGetAction(80, path="/" * 1022 + "?x"))
+    assert "x" not in msgspec.json.decode(msgspec.json.encode(shown), type=HttpGetAction).path
