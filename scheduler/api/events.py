@@ -9,7 +9,7 @@ the changes of their jobs, allocations, services and volumes.
 from __future__ import annotations
 
 import asyncio
-from typing import Annotated, Any
+from typing import Annotated
 
 import msgspec
 from msgspec import Meta, Struct
@@ -20,7 +20,7 @@ from cluster.net.interfaces import BodyWriter
 from raft.errors import Overloaded
 from scheduler.api.security.access import hide_others
 from scheduler.api.services import Services
-from scheduler.replication.events import encode_lines
+from scheduler.model.responses.events import EventLine
 
 STREAMS_MAX = 64
 HEARTBEAT_S = 5.0
@@ -78,31 +78,31 @@ class EventStreamHandler:
         written_s = clock()
         position = min(since, broker.last_index)
         if since > broker.last_index:
-            await self._write_control(stream, "gap", broker.last_index, why="ahead of this replica")
+            await self._write(stream, _encode(EventLine(k="gap", index=broker.last_index, why="ahead of this replica")))
         elif since < broker.dropped_index:
             position = broker.dropped_index
-            await self._write_control(stream, "gap", position, since=since, why="no longer known")
+            await self._write(stream, _encode(EventLine(k="gap", index=position, since=since, why="no longer known")))
         while not self._stopping:
             if position < broker.dropped_index:
                 hint = f"resume with ?since={position}"
-                await self._write_control(stream, "dropped", position, why="too slow", hint=hint)
+                await self._write(stream, _encode(EventLine(k="dropped", index=position, why="too slow", hint=hint)))
                 return
             position, count, data = broker.after(position, LINES_MAX)
             if count:
                 data = self._visible(caller, data) if caller.namespaces else data
                 if data or clock() >= written_s + self._heartbeat_s:
-                    await self._write(stream, data or encode_lines([(position, ("heartbeat", {}))]))
+                    await self._write(stream, data or _encode(EventLine(k="heartbeat", index=position)))
                     written_s = clock()
                 if count >= LINES_MAX:
                     await asyncio.sleep(0)  # writes may not yield, and the backlog may be long
                 continue
             position = broker.last_index
             if not follow:
-                await self._write_control(stream, "heartbeat", position, current=True)
+                await self._write(stream, _encode(EventLine(k="heartbeat", index=position, current=True)))
                 return
             if not await broker.wait(position, self._heartbeat_s):
-                await self._write_control(stream, "heartbeat", position)
-        await self._write_control(stream, "end", position, why="the replica stops")
+                await self._write(stream, _encode(EventLine(k="heartbeat", index=position)))
+        await self._write(stream, _encode(EventLine(k="end", index=position, why="the replica stops")))
 
     def _visible(self, caller: Caller, lines: bytes) -> bytes:
         """Keep the lines about the caller's namespaces."""
@@ -111,11 +111,12 @@ class EventStreamHandler:
             subject = next((event[key] for key in _SUBJECT_KEYS if isinstance(event.get(key), str)), "")
             if "/" in subject and caller.sees(subject.partition("/")[0]):
                 kept.append(hide_others(caller, self._services.state.store, event, prose=True))
-        return b"".join(msgspec.json.encode(event) + b"\n" for event in kept)
-
-    async def _write_control(self, stream: BodyWriter, kind: str, index: int, **fields: Any) -> None:
-        await self._write(stream, encode_lines([(index, (kind, fields))]))
+        return b"".join(map(_encode, kept))
 
     async def _write(self, stream: BodyWriter, data: bytes) -> None:
         async with asyncio.timeout(self._write_s):
             await stream.write(data)
+
+
+def _encode(line: object) -> bytes:
+    return msgspec.json.encode(line) + b"\n"

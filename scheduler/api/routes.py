@@ -112,6 +112,7 @@ from scheduler.jobspec.schema import job_schemas
 from scheduler.model.agent_protocol import ExecStart, ExecStep
 from scheduler.model.catalog import NetworkPolicySpec, ServiceSpec
 from scheduler.model.responses.catalog import CatalogResponse, PrometheusTargetGroup, TraefikConfig
+from scheduler.model.responses.events import EventLine
 from scheduler.model.responses.explain import Explanation
 from scheduler.model.responses.jobs import AllocationPage, AtomicResponse, JobAtTime, JobDetail, JobHistory, JobList
 from scheduler.model.responses.locks import (
@@ -777,6 +778,7 @@ def _table(services: Services, events: EventStreamHandler, metrics: Metrics, tra
             "Stream committed changes as JSON lines.",
             reach=Reach.HANDLER,
             query=EventsQuery,
+            returns=EventLine,
             media=NDJSON,
         ),
         get("/v1/trace", trace.ls, "List the trace files on this replica.", returns=TraceFileList),

@@ -12,6 +12,7 @@ from scheduler.model.features.sites import SitePreferences
 from scheduler.model.lifecycle import JobState, Phase
 from scheduler.model.provisional import Decision
 from scheduler.model.responses.allocations import Allocation, AllocationCounts
+from scheduler.model.responses.base import Response
 from scheduler.model.responses.provisional import ProvisionalRead
 from scheduler.model.task import Task
 from scheduler.model.types import (
@@ -26,7 +27,7 @@ from scheduler.model.types import (
 )
 
 
-class JobWriteResponse(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
+class JobWriteResponse(Response, frozen=True, omit_defaults=True):
     """Response to a job write that was committed and applied."""
 
     job: str
@@ -44,7 +45,7 @@ class JobWriteResponse(Struct, frozen=True, omit_defaults=True, tag_field="v", t
     """The commit timestamp in Unix microseconds. Promotions and provisional writes have none."""
 
 
-class AtomicResponse(Struct, frozen=True, tag_field="v", tag=1):
+class AtomicResponse(Response, frozen=True):
     """Response to an atomic submission. The jobs are in the order of the request, and share its index and timestamp."""
 
     index: int
@@ -188,6 +189,7 @@ class JobDetail(Task, frozen=True, kw_only=True, tag_field="v", tag=1):
     """
 
     # A struct can inherit fields from only one class, so the fields of `JobSummary` and `ProvisionalRead` are repeated.
+    # Extending `Task` means that a new task field appears here without another declaration.
     job: str
     version: int
     kind: str

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from msgspec import Struct
 
+from scheduler.model.responses.base import Response
 from scheduler.model.responses.provisional import ProvisionalRead
 
 
@@ -39,7 +40,7 @@ class LogPage(ProvisionalRead, frozen=True, kw_only=True):
     """An error code for each allocation whose log could not be read."""
 
 
-class ExecOutput(Struct, frozen=True, tag_field="v", tag=1):
+class ExecOutput(Response, frozen=True):
     """The next output of a command that runs in an allocation."""
 
     written: int

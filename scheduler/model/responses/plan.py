@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from msgspec import Struct
+from msgspec import Struct, field
 
+from scheduler.model.responses.base import Response
 from scheduler.model.responses.jobs import DeadlineForecast, FieldChange
 
 
@@ -14,7 +15,7 @@ class AllocationOnNode(Struct, frozen=True, gc=False):
     node: str
 
 
-class JobPlan(Struct, frozen=True, kw_only=True, tag_field="v", tag=1):
+class JobPlan(Response, frozen=True, kw_only=True):
     """What submitting a job would do. If `code` is set, the job would be rejected and nothing was simulated."""
 
     index: int
@@ -31,9 +32,9 @@ class JobPlan(Struct, frozen=True, kw_only=True, tag_field="v", tag=1):
     """How to avoid the rejection."""
     steps: int = 0
     """The number of rounds in which allocations of the job would be stopped."""
-    stops: list[AllocationOnNode] = []
+    stops: list[AllocationOnNode] = field(default_factory=list)
     """This includes the victims of preemption. A replaced allocation is also in `places`."""
-    places: list[AllocationOnNode] = []
+    places: list[AllocationOnNode] = field(default_factory=list)
     """For a periodic job, these describe a run that starts now."""
     waiting: int = 0
     """How many allocations would stay pending."""

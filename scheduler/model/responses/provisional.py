@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from msgspec import Struct
+from scheduler.model.responses.base import Response
 
 
-class ProvisionalRead(Struct, frozen=True, kw_only=True, omit_defaults=True, tag_field="v", tag=1):
+class ProvisionalRead(Response, frozen=True, kw_only=True, omit_defaults=True):
     """The response to a read that a replica without a quorum answers from its fork, if the job is available."""
 
     provisional: bool = False

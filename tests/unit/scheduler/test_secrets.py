@@ -137,7 +137,7 @@ def test_secret_is_explained_while_missing_and_protected_until_its_revision_is_r
     world, plain = World("a1"), {"name": "web", "command": ["x"]}
     world.submit(resolve_object(plain | {"envFrom": [{"secretRef": {"name": "db"}}]}))
     world.schedule()
-    assert "default/db" in (explain(world.state, "default/web", world.now_ms) or {}).reason
+    assert "default/db" in explain(world.state, "default/web", world.now_ms).reason
     put(world, key=b"value")
     world.runs("default/web.0")
     world.submit(resolve_object(plain))

@@ -152,7 +152,7 @@ def crowded(*nodes: str) -> World:
 
 
 def leaving(world: World) -> list[str]:
-    shown = [world.state.job(name) or {} for name in world.state.store.jobs.by_id]
+    shown = [world.state.job(name) for name in world.state.store.jobs.by_id]
     return [item.id for each in shown for item in each.allocations if item.state == "stopping"]
 
 

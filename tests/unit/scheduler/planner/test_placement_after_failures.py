@@ -10,6 +10,7 @@ import pytest
 from chaos.mutations import MUTATIONS, resolve_target
 from scheduler.explain.placement import why_not_placed
 from scheduler.fsm import FSM
+from scheduler.model.responses.allocations import Allocation
 from scheduler.model.types import Gpus, LabelSelector, PlacementRules, PodAffinityRules, PodAffinityTerm, RestartPolicy
 from scheduler.planner.planner import Planner
 from scheduler.state.apply.reservation import reservation_due
@@ -27,14 +28,14 @@ APART = PlacementRules(
 class Cluster(Told):
     """One-CPU nodes with a planner, agents and the leader's periodic pass, stepped a second at a time."""
 
-    def __init__(self, nodes: int, fails: Callable[[dict[str, Any]], bool] = lambda _: False) -> None:
+    def __init__(self, nodes: int, fails: Callable[[Allocation], bool] = lambda _: False) -> None:
         super().__init__()
         for number in range(nodes):
             self.register(f"a{number + 1}", cpu=1000, gpus=Gpus(1, "t4"))
         self.fails = fails
         self.planner = Planner(self.state)
 
-    def allocations(self, state: str, name: str = "") -> list[dict[str, Any]]:
+    def allocations(self, state: str, name: str = "") -> list[Allocation]:
         jobs = [self.state.job(each.id) for each in self.state.store.jobs if each.name.startswith(name)]
         return [item for each in jobs for item in each.allocations if item.state == state]
 
@@ -59,7 +60,7 @@ class Cluster(Told):
         self.planner = Planner(self.state)
 
 
-def on_a1(item: dict[str, Any]) -> bool:
+def on_a1(item: Allocation) -> bool:
     return item.node == "a1"
 
 

@@ -84,7 +84,7 @@ def test_auto_weighs_security_against_the_measurements_of_the_node(
     world.submit(spec(**fields))
     world.schedule()
     assert assigned_driver(world.state) == world.formatted(WEB).driver == expected
-    choice = (explain(world.state, "default/web", world.now_ms) or {}).drivers
+    choice = explain(world.state, "default/web", world.now_ms).drivers
     assert choice.chosen == max(choice.table, key=lambda row: row.score or 0).driver == expected
 
 
@@ -120,7 +120,7 @@ def test_auto_waits_for_a_node_instead_of_falling_back() -> None:
     world.submit(spec(security_weight=0))
     assert world.submit(spec(security_weight=0)).outcome == "unchanged"
     assert world.schedule().placed == ()
-    assert "add gvisor to agent.drivers" in (explain(world.state, "default/web", 0) or {}).nearest.change
+    assert "add gvisor to agent.drivers" in explain(world.state, "default/web", 0).nearest.change
     world.register("a2", labels=driver_labels({"oci": "", "gvisor": ""}, COSTS, []))
     world.schedule()
     assert assigned_driver(world.state) == "gvisor"

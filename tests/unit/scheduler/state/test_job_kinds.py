@@ -31,7 +31,7 @@ def spec(name: str, **more: Any) -> ResolvedJob:
 
 
 def allocations(world: Told, name: str) -> list[Allocation]:
-    return list((world.state.job(f"default/{name}") or {}).allocations)
+    return list(world.state.job(f"default/{name}").allocations)
 
 
 def settle(world: Told) -> None:
@@ -232,7 +232,7 @@ def test_canary_can_be_promoted_after_the_progress_deadline(surge: int) -> None:
         world.submit(spec("web", replicas=3, strategy=strategy, env={"V": version}))
         settle(world)
     world.now_ms += 3_600_000
-    assert "skerry job promote default/web" in (explain(world.state, "default/web", world.now_ms) or {}).reason
+    assert "skerry job promote default/web" in explain(world.state, "default/web", world.now_ms).reason
     world.apply(commands.PromoteJob("default", "web", 2, world.now_ms))
     settle(world)
     assert as_json(world.state.rollout("default/web", world.now_ms)) == {

@@ -37,7 +37,7 @@ def bound_to_a2() -> Told:
 
 
 def reason(world: Told, name: str) -> str:
-    return str((explain(world.state, f"default/{name}", world.now_ms) or {}).reason)
+    return str(explain(world.state, f"default/{name}", world.now_ms).reason)
 
 
 def test_second_writer_waits_for_the_first_and_then_runs_on_its_node() -> None:

@@ -177,7 +177,7 @@ class Cluster(World):
             pytest.fail(f"the cluster does not settle: {commands.decode(self.log[-1])}")
         assert not Planner(self.state).plan(self.now_ms).placements, "the long-lived planner missed a change"
         for job in self.state.store.jobs:
-            reason = (explain(self.state, job.id, self.now_ms) or {}).reason
+            reason = explain(self.state, job.id, self.now_ms).reason
             assert "next plan" not in reason
             is_stalled = self.state.rollout(job.id, self.now_ms).phase == "stalled"
             assert not is_stalled or len(job.pending) or job.quarantine, f"{job.id} is healthy, but stays stalled"

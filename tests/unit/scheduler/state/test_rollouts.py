@@ -483,16 +483,16 @@ def test_restarts_count_exits_since_the_last_change_and_age_outlasts_updates() -
     cluster, allocation = Cluster("a1"), f"{WEB}.0"
     cluster.submit(web("1", 1))
     cluster.settle(seconds=8)
-    created_ms = (cluster.state.job(WEB) or {}).created_ms
+    created_ms = cluster.state.job(WEB).created_ms
     assert 0 < created_ms < cluster.now_ms
     for _ in range(6):  # more than the attempts that an allocation retains
         cluster.ends(allocation, BAD)
         cluster.now_ms += 600_000
         cluster.settle(seconds=8)
     cluster.restart()
-    job = cluster.state.job(WEB) or {}
+    job = cluster.state.job(WEB)
     assert (job.restarts, job.allocations[0].restarts) == (6, 6)
     cluster.submit(web("2", 1))
     cluster.settle(seconds=8)
-    job = cluster.state.job(WEB) or {}
+    job = cluster.state.job(WEB)
     assert (job.restarts, job.created_ms) == (0, created_ms)

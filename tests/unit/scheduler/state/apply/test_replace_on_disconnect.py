@@ -36,7 +36,7 @@ def next_run(world: World) -> str:
 
 
 def reason(world: World) -> str:
-    return str((explain(world.state, "default/web", world.now_ms) or {}).reason)
+    return str(explain(world.state, "default/web", world.now_ms).reason)
 
 
 def stops_on_a1(world: World) -> list[int]:
