@@ -1,4 +1,10 @@
-"""A replica's private copy of the state while it has no quorum, and the merge that is derived from it. No I/O."""
+"""A replica's private copy of the state while it has no quorum, and the merge that is derived from it. No I/O.
+
+A fork is an ordinary state machine, so the ordinary planner, API handlers and agent sessions work on it. A separate
+scheduler for partitions would have to repeat every placement rule. The `Ledger` adds the facts that a merge needs and
+the state lacks: where the fork began, which jobs it changed, and each edit with its resulting specification. Attempts
+are not in the ledger: `merge_commands` reads them from the state. `scheduler.state.apply.merge` has the merge rules.
+"""
 
 from __future__ import annotations
 
@@ -40,6 +46,7 @@ ADDRESS_SLICES: Final = 64
 EXIT_TEXT_BYTES_MAX: Final = 64
 """Agents choose the text of an exit, and all attempts of a job must fit in one merge command."""
 OUTDATED: Final = "this replica restarted without a quorum, and cannot confirm the job's latest state"
+_PLACEMENT_FIELDS: Final = ("job", "allocation", "epoch", "node", "requests", "why")
 
 
 class Entry(Struct, frozen=True, array_like=True):
@@ -148,7 +155,8 @@ class Fork:
         command, jobs = entry.command, self.state.store.jobs
         if isinstance(command, SubmitJob | ScaleJob | StopJob):
             return self._apply_edit(entry, command)
-        versions = {each.job: each.version for each in command.jobs} if isinstance(command, RollOut) else {}
+        # A rollout step that changes a job's version is an automatic rollback, which must be merged like an edit.
+        versions = {step.job: step.version for step in command.jobs} if isinstance(command, RollOut) else {}
         versions = {name: version for name, version in versions.items() if jobs.by_id[name].version == version}
         result = self._apply(entry)
         events = [
@@ -157,13 +165,11 @@ class Fork:
             if jobs.by_id[name].version != version
         ]
         for kind, fields in result.changes:
-            if kind == "place" and (
-                fields["do"] == "bind" or (fields["do"] == "release" and self.is_available(fields["job"]))
-            ):
-                if fields["do"] == "bind":
-                    self.ledger.changed.setdefault(fields["job"], True)
-                shown = {key: fields[key] for key in ("job", "allocation", "epoch", "node", "requests", "why")}
-                events.append(self.event("place" if fields["do"] == "bind" else "release", **shown))
+            if kind == "place" and fields["do"] == "bind":
+                self.ledger.changed.setdefault(fields["job"], True)
+                events.append(self.event("place", **{key: fields[key] for key in _PLACEMENT_FIELDS}))
+            elif kind == "place" and fields["do"] == "release" and self.is_available(fields["job"]):
+                events.append(self.event("release", **{key: fields[key] for key in _PLACEMENT_FIELDS}))
             elif kind == "roll" and fields.get("replaced"):
                 events.append(self.event("roll", job=fields["job"], replaced=fields["replaced"]))
         if isinstance(result, LossResult):
@@ -174,13 +180,13 @@ class Fork:
         return self.state.apply(entry.index, self.state.term, commands.encode(entry.command, commands.RULES))
 
     def _apply_edit(self, entry: Entry, command: SubmitJob | ScaleJob | StopJob) -> tuple[Result, list[Change]]:
+        action: Action
         if isinstance(command, SubmitJob):
+            action = "submit"
             name = job_id(command.job.workload.namespace, command.job.workload.job)
         else:
+            action = "scale" if isinstance(command, ScaleJob) else "stop"
             name = job_id(command.namespace, command.name)
-        action: Action = (
-            "submit" if isinstance(command, SubmitJob) else "scale" if isinstance(command, ScaleJob) else "stop"
-        )
         before = self.state.store.jobs.get(name)
         is_exempt = before is not None and (
             command.request_id in before.requests or (action == "stop" and not before.stopped)
@@ -205,15 +211,16 @@ class Fork:
 
     def _add_edit(self, entry: Entry, job: JobRecord, action: Action, request_id: str, digest: bytes) -> Change:
         self.ledger.changed.setdefault(job.id, True)
-        edits, vector = self.ledger.edits.setdefault(job.id, []), self.state.store.merges.vectors.get(job.id)
+        edits = self.ledger.edits.setdefault(job.id, [])
+        vector = self.state.store.merges.vectors.get(job.id)
         # An edit is later than the edits that the replica knows of, even if its clock is behind.
         hlc = max(entry.hlc, edits[-1].hlc + 1 if edits else 0, vector.winner.hlc + 1 if vector else 0)
         tokens = [entry.token]
         if not digest:  # an automatic rollback follows from all the edits before it
-            tokens += [token for each in edits for token in each.tokens]
+            tokens += [token for earlier in edits for token in earlier.tokens]
         elif action == "scale":  # it carries a specification that someone else submitted
             submissions = [
-                each for each in edits if each.action == "submit" and each.spec.workload == job.spec.workload
+                edit for edit in edits if edit.action == "submit" and edit.spec.workload == job.spec.workload
             ]
             tokens += submissions[-1].tokens if submissions else ()
         time_ms = getattr(entry.command, "time_ms", 0)

@@ -435,11 +435,12 @@ class ProvisionalService:
             jobs, nodes = self.state.store.jobs, self.state.store.nodes
             slots = sorted({slot: None for number in jobs.available for slot in jobs.by_number[number].per_node})
             lost_s = LOST_AFTER_LEASES * max(self._lease_s, nodes.lease_bound_ms / 1000)
-            losses = tuple(
-                Loss(entry.node, entry.incarnation, entry.registered_index, round(1000 * silent_s))
-                for entry in (nodes.entries[slot] for slot in slots)
-                if not entry.lost_index and (silent_s := loop.time() - seen_s.get(entry.node, started_s)) > lost_s
-            )
+            silent: list[Loss] = []
+            for entry in (nodes.entries[slot] for slot in slots):
+                silent_s = loop.time() - seen_s.get(entry.node, started_s)
+                if not entry.lost_index and silent_s > lost_s:
+                    silent.append(Loss(entry.node, entry.incarnation, entry.registered_index, round(1000 * silent_s)))
+            losses = tuple(silent)
             absent = [node for node in nodes.slot_of if node not in connected]
             try:
                 if (command := self._next_command(fork, planner, losses, absent)) is not None:

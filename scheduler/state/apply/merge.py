@@ -1,6 +1,19 @@
 """Apply MergeProvisional: decide the edits and attempts that a replica made without a quorum.
 
-``scheduler/provisional/DESIGN.md`` lists the rules. Every decision is recorded in the job's history and in the trace.
+Without a quorum, a replica schedules in a *fork*: a private copy of the state at the log index `base`. Afterwards it
+proposes the fork's results: for each job, the edits and the newest attempt of each allocation that it placed. Every
+replica applies that command to the committed state, so all reach the same decisions. Each job is merged in two steps:
+
+1. Edits, oldest first. A committed edit after `base` beats a provisional one, and of two forks the later edit wins.
+   An edit that survives goes through the ordinary submit or stop, so quotas and limits apply.
+2. Attempts, against the job that step 1 left. An attempt is adopted if the job still wants it and it passes the checks
+   of a placement. Otherwise it is evicted: it gets a stop order once the merge is complete and its agent reports it.
+
+Replaying the fork's commands into the log would be simpler, but wrong. A replayed edit would silently overwrite an
+edit that a quorum had acknowledged in the meantime. A replayed plan would give each attempt a new epoch, and so restart
+workloads that are running.
+
+``scheduler/provisional/DESIGN.md`` lists the rules. Decisions are recorded in the job's history and in the trace.
 """
 
 from __future__ import annotations
@@ -40,6 +53,8 @@ def merge(store: StateStore, index: int, command: MergeProvisional) -> Result:
     for part in command.jobs:
         changes += _JobMerger(store, index, command, part).run()
     store.merges.trim_histories()
+    # Invariant: `merged_upto` advances only with the last command. An undecided attempt at or below it gets a stop
+    # order, so advancing earlier would stop attempts that a later command is about to adopt.
     if command.last:
         store.merges.origins.put((command.origin, command.upto))
         store.merges.prune(store.jobs.by_id)
@@ -103,7 +118,8 @@ def check_node(store: StateStore, job: JobRecord, attempt: ProvisionalAttempt) -
     ports = attempt.host_ports
     if len(dict.fromkeys(ports)) != job.dynamic_ports or len(ports) != job.dynamic_ports:
         return "its host ports do not match the job's"
-    if taken := [port for port in ports if port not in DYNAMIC_PORTS or store.dynamic_ports.is_taken(slot, port)]:
+    taken = [port for port in ports if port not in DYNAMIC_PORTS or store.dynamic_ports.is_taken(slot, port)]
+    if taken:
         return f"host port {taken[0]} is taken"
     with plan_apply.ignoring_attempts(store, [job.newest_row(attempt.ordinal)]):
         rejection = plan_apply.check_constraints(store, job, attempt.node)
@@ -159,6 +175,8 @@ class _JobMerger:
         store, part = self._store, self._part
         progress = self._vector.progress(self._command.origin)
         self._changes += store.services.claim(part.job, part.virtual_ip, self._index)
+        # Invariant: an edit or attempt is decided at most once. A merge that was interrupted is proposed again from
+        # the start, perhaps with more edits, and `progress` tells which items were decided before.
         for edit in part.edits:
             self._skip_own_submission(edit)
             if not is_decided(progress, edit):
@@ -169,7 +187,8 @@ class _JobMerger:
             progress = replace(progress, attempts=max(progress.attempts, self._command.upto))
         if store.jobs.get(part.job) is None:
             self._changes += store.services.release_job(part.job, self._index)
-        # This also undoes `note_edit`, by which the ordinary job commands count as committed edits.
+        # Invariant: a merged edit never counts as a committed edit, or it would beat the fork's own later edits and
+        # every other fork. The job commands called `note_edit`, and storing this copy of the vector undoes that.
         store.merges.vectors.put(self._vector.updated(progress, self._decisions))
         return self._changes
 
@@ -184,9 +203,12 @@ class _JobMerger:
             self._base = max(self._base, first.index - is_overtaken)
 
     def _merge_edit(self, edit: Edit) -> None:
-        job, origin, winner = self._store.jobs.get(self._part.job), self._command.origin, self._vector.winner
+        job = self._store.jobs.get(self._part.job)
+        origin = self._command.origin
+        winner = self._vector.winner
         in_force = None if job is None or job.stopped else job.spec
         edit = replace(edit, hlc=plausible_hlc(edit.hlc, self._command.time_ms))  # later edits must be able to win
+        # The first verdict decides. Only `_apply_edit` changes the job, so it must come last.
         decision, reason = (
             self._check_request(job, edit)
             or check_tokens(self._store, edit)
@@ -291,8 +313,9 @@ class _JobMerger:
             (job.quarantine, "the job is quarantined"),
             (entry is None, "its node is not registered"),
         )
-        if objection := next((why for applies, why in objections if applies), ""):
-            return objection
+        for applies, objection in objections:
+            if applies:
+                return objection
         row, attempts = job.newest_row(attempt.ordinal), store.attempts
         if store.attempts.find(row, attempt.epoch) >= 0:
             return "the allocation already has an attempt with its epoch"
@@ -300,6 +323,8 @@ class _JobMerger:
             if attempt.ordinal not in job.pending:
                 return "the allocation has already finished"
         elif not attempts.stop_index[row] and not attempts.is_abandoned(row):
+            # Only one copy may stay. The committed copy does, unless the provisional one is known to be running and
+            # either was placed earlier or replaces an outdated revision.
             is_up = attempt.started_ms and attempt.exit is None and entry is not None and not entry.lost_index
             if not is_up:
                 return "the allocation has a committed copy, and this one is not known to be running"
@@ -310,12 +335,15 @@ class _JobMerger:
     def _adopt(self, job: JobRecord, attempt: ProvisionalAttempt) -> str:
         """Make an attempt the newest of its allocation, and return the reason to show."""
         store, index, attempts = self._store, self._index, self._store.attempts
-        before, slot = job.newest_row(attempt.ordinal), store.nodes.slot_of[attempt.node]
+        before = job.newest_row(attempt.ordinal)
+        slot = store.nodes.slot_of[attempt.node]
         reason = "it keeps running" if attempt.exit is None else "it has already exited"
+        # Invariant: a live attempt that an adoption replaces has a stop order, so the two are never both wanted.
         if store.is_live(before) and not attempts.stop_index[before]:
             reason += ", and the allocation's committed copy is stopped"
             attempts.note_cause([before], "replaced by a provisional allocation")
             store.order_stop_rows(np.array([before]), index)
+        # The attempt keeps its provisional epoch, so its agent recognises the assignment and restarts nothing.
         row = store.adopt(job, slot, attempt, index=index, time_ms=self._command.time_ms)
         if attempt.exit is None:
             plan = Plan((), self._replica, "adopted after a partition", self._command.time_ms, store.shards.epoch)
