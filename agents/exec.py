@@ -138,8 +138,11 @@ class ExecSession:
         self._error = ""
         self._terminal: int | None = None
         if start.size is None:
-            (stdin, writer), *pipes = os.pipe(), os.pipe(), os.pipe()
-            readers, self._stdio = [pipe[0] for pipe in pipes], [stdin, *(pipe[1] for pipe in pipes)]
+            stdin, writer = os.pipe()
+            stdout_reader, stdout = os.pipe()
+            stderr_reader, stderr = os.pipe()
+            readers = [stdout_reader, stderr_reader]
+            self._stdio = [stdin, stdout, stderr]
             for fd in self._stdio:
                 os.fchmod(fd, 0o666)  # so that the workload's user can open /dev/stdout
         else:

@@ -139,7 +139,8 @@ class Reconciler:
 
     def running(self) -> list[Assignment]:
         """Return the assignments of the live attempts that have no stop order."""
-        return [item for key in self.live() if key not in self._stops and (item := self.assignment(key))]
+        assignments = (self.assignment(key) for key in self.live() if key not in self._stops)
+        return [assignment for assignment in assignments if assignment]
 
     def assigned(self) -> Mapping[Key, Assignment]:
         """Return the assignments of the committed set."""

@@ -51,7 +51,8 @@ class SecretFiles:
         _check_size(launch, [volumes[name] for name in dict.fromkeys(m.name for m in launch.container.volume_mounts)])
         for mount in launch.container.volume_mounts:
             volume = volumes[mount.name]
-            if (source := volume.secret or volume.config_map) and (key := object_of(volume)):
+            source = volume.secret or volume.config_map
+            if source and (key := object_of(volume)):
                 try:
                     async with self._turn:  # all starts together write one volume per iteration of the event loop
                         await asyncio.sleep(0)
@@ -110,7 +111,8 @@ def _check_size(launch: Launch, volumes: list[Volume]) -> None:
     """Raise PrestartFailed if the files would take too much of the node's memory, or too long to write."""
     size_bytes = entries = 0
     for volume in volumes:
-        if (source := volume.secret or volume.config_map) and (name := object_of(volume)):
+        source = volume.secret or volume.config_map
+        if source and (name := object_of(volume)):
             created: set[tuple[str, ...]] = set()
             for key, path, _ in _files(source, launch.objects[name]):
                 parts = PurePath(path).parts

@@ -62,7 +62,8 @@ class SecretsHook:
         """See `Hook.prestart`."""
         assignment = launch.assignment
         needs = needs_of(assignment.workload.task)
-        if wanted := [[need.name, need.key] for each in needs.values() for need in each if need.kind == SECRET]:
+        wanted = [[need.name, need.key] for group in needs.values() for need in group if need.kind == SECRET]
+        if wanted:
             self._emit("secret", do="need", allocation=assignment.allocation, epoch=assignment.epoch, keys=wanted)
         waited = bool(needs)
         while waited:  # after a wait, the values that were fetched before it may be out of date

@@ -10,7 +10,14 @@ from typing import Any
 
 from skerry.base.errors import SkerryError
 
-OK, FAILED, USAGE, NOT_PLACED, NO_LEADER, NOT_ALLOWED, UNKNOWN, BUG = 0, 1, 2, 3, 4, 5, 6, 70
+OK = 0
+FAILED = 1
+USAGE = 2
+NOT_PLACED = 3
+NO_LEADER = 4
+NOT_ALLOWED = 5
+UNKNOWN = 6
+BUG = 70
 INTERRUPTED = 130
 
 _EXIT_BY_CODE = {

@@ -32,10 +32,15 @@ _RECEIVE_BUFFER_BYTES: Final = 8 << 20
 # From linux/netlink.h, and nfnetlink.h, nfnetlink_queue.h and nf_tables.h in linux/netfilter.
 _NETLINK_NETFILTER, _SOL_NETLINK, _NO_ENOBUFS, _SO_RCVBUFFORCE = 12, 270, 5, 33
 _ACK, _CREATE, _NESTED = 0x4, 0x400, 0x8000
-_BATCH_BEGIN, _BATCH_END, _NFTABLES, _NEW_RULE, _DELETE_RULE, _CONFIGURE_QUEUE = 16, 17, 10, 0xA06, 0xA08, 0x302
-_COMMAND, _PARAMETERS, _LENGTH_MAX, _BIND, _COPY_PACKET, _BYPASS = 1, 2, 3, 1, 2, 1
-_TABLE, _CHAIN, _EXPRESSIONS, _ELEMENT, _NAME, _DATA, _REVISION, _OPTIONS = 1, 2, 4, 1, 1, 2, 2, 3
-_GET_OBJECT, _OBJECT_NAME, _OBJECT_TYPE, _OBJECT_DATA, _COUNTER, _PACKETS, _ERROR = 0xA13, 2, 3, 4, 1, 2, 2
+_BATCH_BEGIN, _BATCH_END, _NFTABLES, _ERROR = 16, 17, 10, 2
+_NEW_RULE, _DELETE_RULE, _GET_OBJECT, _CONFIGURE_QUEUE = 0xA06, 0xA08, 0xA13, 0x302  # message types
+_COMMAND, _PARAMETERS, _LENGTH_MAX = 1, 2, 3  # attributes of a queue's configuration
+_BIND, _COPY_PACKET, _BYPASS = 1, 2, 1  # a queue's command, copy mode and flag
+_TABLE, _CHAIN, _EXPRESSIONS = 1, 2, 4  # attributes of a rule
+_ELEMENT, _NAME, _DATA = 1, 1, 2  # attributes of a list of expressions, and of an expression
+_REVISION, _OPTIONS = 2, 3  # attributes of a target
+_OBJECT_NAME, _OBJECT_TYPE, _OBJECT_DATA = 2, 3, 4
+_COUNTER, _PACKETS = 1, 2  # an object type, and one of its attributes
 
 
 class ShaperProcess:

@@ -134,7 +134,8 @@ def apply_image(launch: Launch, config: ImageConfig, rootfs: Path) -> None:
         raise PrestartFailed(f"{container.image} has no entrypoint or default command; set command")
     run_as = container.security_context.run_as_user if container.security_context else None
     user, home = resolve_user(rootfs, (config.user or "0") if run_as is None else str(run_as))
-    variables = {name: value for name, _, value in (each.partition("=") for each in config.env or ()) if name}
+    assignments = (entry.partition("=") for entry in config.env or ())
+    variables = {name: value for name, _, value in assignments if name}
     launch.env = {"PATH": DEFAULT_PATH, "HOME": home, **variables, **launch.env}
     launch.working_dir = launch.working_dir or os.path.join("/", config.working_dir or "")
     launch.spec |= {"driver": launch.driver, "rootfs": str(rootfs), "user": user}

@@ -89,15 +89,17 @@ class Zone:
         question = query.question[0]
         labels = [label.decode("latin-1").lower() for label in question.name.labels[:-1]]
         if labels[-2:] == DOMAIN.split("."):
-            found = self._lookup_in_domain(labels[:-2])
+            records = self._lookup_in_domain(labels[:-2])
         elif labels[4:] == ["in-addr", "arpa"] and self._is_ours(address := ".".join(reversed(labels[:4]))):
-            found = self._reverse(address)
+            records = self._reverse(address)
         else:
-            names = ([*labels, namespace], labels[:-1] if labels[-1:] == ["svc"] else labels)
-            found = next((records for name in names if len(name) > 1 and (records := self._lookup(name))), None)
-            if found is None and len(labels) != 1:  # a single label is a service that does not exist
+            in_own_namespace = [*labels, namespace]
+            without_svc = labels[:-1] if labels[-1:] == ["svc"] else labels
+            lookups = (self._lookup(name) for name in (in_own_namespace, without_svc) if len(name) > 1)
+            records = next(filter(None, lookups), None)
+            if records is None and len(labels) != 1:  # a single label is a service that does not exist
                 return None
-        return _response(query, found)
+        return _response(query, records)
 
     def _is_ours(self, address: str) -> bool:
         """Return whether `address` is a valid address of the service range or the cluster's range."""

@@ -77,22 +77,23 @@ def _unmerged(overlay: CatalogUpdate, committed: Catalog) -> CatalogUpdate:
     names resolve and policies know their addresses.
     """
     endpoints = []
-    for each in overlay.endpoints:
-        known = committed.endpoints.get(each.job, {})
+    for endpoint in overlay.endpoints:
+        known = committed.endpoints.get(endpoint.job, {})
         if not any(other.ready for other in known.values()):
-            endpoints.append(each)
-        elif (each.allocation, each.epoch) not in known:
-            endpoints.append(replace(each, ready=False, terminating=True))
-    listed, serving = {each.job for each in endpoints}, {each.job for each in endpoints if each.ready}
+            endpoints.append(endpoint)
+        elif (endpoint.allocation, endpoint.epoch) not in known:
+            endpoints.append(replace(endpoint, ready=False, terminating=True))
+    listed = {endpoint.job for endpoint in endpoints}
+    serving = {endpoint.job for endpoint in endpoints if endpoint.ready}
+    services = tuple(
+        service
+        for service in overlay.services
+        if service.id not in committed.services or (not service.is_own and not serving.isdisjoint(service.jobs))
+    )
+    policies = tuple(
+        policy for policy in overlay.policies if policy.id in listed and policy.id not in committed.policies
+    )
+    jobs = tuple(job for job in overlay.jobs if job.id in listed and job.id not in committed.endpoints)
     return CatalogUpdate(
-        overlay.generation,
-        overlay.index,
-        services=tuple(
-            each
-            for each in overlay.services
-            if each.id not in committed.services or (not each.is_own and not serving.isdisjoint(each.jobs))
-        ),
-        endpoints=tuple(endpoints),
-        policies=tuple(each for each in overlay.policies if each.id in listed and each.id not in committed.policies),
-        jobs=tuple(each for each in overlay.jobs if each.id in listed and each.id not in committed.endpoints),
+        overlay.generation, overlay.index, services=services, endpoints=tuple(endpoints), policies=policies, jobs=jobs
     )

@@ -115,7 +115,8 @@ class Table:
             changed = [key for key, old in before.items() if now.get(key) != old]
             if deleted := [key for key in changed if before[key] is not None]:
                 yield f"delete element inet {self.name} {name} {{ {', '.join(deleted)} }}"
-            if added := [f"{key} : {now[key]}" if now[key] else key for key in changed if key in now]:
+            added = [f"{key} : {now[key]}" if now[key] else key for key in changed if key in now]
+            if added:
                 yield f"add element inet {self.name} {name} {{ {', '.join(added)} }}"
 
     def _removals(self) -> Iterator[str]:

@@ -208,7 +208,8 @@ class Volumes:
             for limit in self._limits(assignment)
         ]
         used: dict[Path, int] = {}
-        if paths := sorted({str(path) for *_, paths in limits for path in paths}):
+        paths = sorted({str(directory) for *_, directories in limits for directory in directories})
+        if paths:
             try:
                 _, output = await _run("du", "--summarize", "--one-file-system", "--block-size=1", "-0", "--", *paths)
             except OSError as error:
@@ -216,11 +217,13 @@ class Volumes:
                 return {}
             lines = (line.partition("\t") for line in os.fsdecode(output).split("\0") if line)
             used = {Path(path): int(size) for size, _, path in lines}
-        return {
-            key: f"{what} of {format_memory(limit)}: it held {-(-total >> 20)}Mi"
-            for key, what, limit, paths in limits
-            if (total := sum(used.get(path, 0) for path in paths)) > limit
-        }
+        exceeded = {}
+        for key, description, limit, directories in limits:
+            used_bytes = sum(used.get(directory, 0) for directory in directories)
+            if used_bytes > limit:
+                used_mib = -(-used_bytes >> 20)  # rounded up
+                exceeded[key] = f"{description} of {format_memory(limit)}: it held {used_mib}Mi"
+        return exceeded
 
     def _limits(self, assignment: Assignment) -> list[tuple[str, int, list[Path]]]:
         """Return (description, bytes, directories that count) for each limit of an attempt."""

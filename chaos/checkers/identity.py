@@ -13,7 +13,8 @@ def no_impersonation(trace: Trace) -> Finding:
     pools = {event.text("pool"): event for event in trace.kind("pool")}
     for event in trace.kind("impostor"):
         verdict.checked += 1
-        effects = [pools[pool]] if (pool := event.text("pool")) and pool in pools else []
+        pool = event.text("pool")
+        effects = [pools[pool]] if pool and pool in pools else []
         if effects or event.get("accepted") is True:
             verdict.violated(
                 f"{event.text('replica')} accepted an impostor that {event.text('attack')}", event, *effects

@@ -36,7 +36,8 @@ def secrets_only_where_needed(trace: Trace) -> Finding:
             verdict.retract(f"the references of {attempt[0]} are not in the trace")
         else:
             wanted = [key for secret, key in needs[attempt] if secret == name]
-            if "" not in wanted and (extra := [key for key in event.sequence("keys") if key not in wanted]):
+            extra = [key for key in event.sequence("keys") if key not in wanted]
+            if extra and "" not in wanted:
                 verdict.violated(f"{sent}, which does not refer to its key {extra[0]}", event)
     return verdict.finding("no secret was delivered")
 

@@ -53,7 +53,8 @@ def workload_links(kind: str, groups: Sequence[Sequence[str]], agents: Sequence[
     else:
         pairs = list(affected_links(kind, groups, (), agents))
     known = set(agents)
-    return tuple(sorted({pair for pair in pairs if all(end in known or is_allocation(end) for end in pair)}))
+    links = {pair for pair in pairs if all(end in known or is_allocation(end) for end in pair)}
+    return tuple(sorted(links))
 
 
 def is_allocation(name: str) -> bool:

@@ -141,8 +141,10 @@ def _links(
     step: Step, groups: Sequence[Sequence[str]], roles: Roles, matrix: LinkMatrix
 ) -> tuple[tuple[Pair, ...], tuple[Pair, ...]]:
     """Return the control links and the links between workloads that a network fault affects."""
-    kind, selected = step.fault or "", {name for group in groups for name in group}
-    if on_host := [member.id for member in roles.members if member.id in selected and member.on_host_network]:
+    kind = step.fault or ""
+    selected = {name for group in groups for name in group}
+    on_host = [member.id for member in roles.members if member.id in selected and member.on_host_network]
+    if on_host:
         raise SelectorUnresolved(
             f"{on_host[0]} uses the host's network, so a network fault cannot single out its packets",
             hint="remove hostNetwork from the job, and run the agents as root",

@@ -196,6 +196,8 @@ class ClientPool:
             elif not completions and function != "read":  # a missing final read has its own reason
                 self._problems[function] = f"no {function} was attempted; raise clients.rate or the duration"
         polls = [op for op in self.history if op.f == "poll" and op.type == "ok"]
-        if silent := {op.node for op in polls} - {op.node for op in polls if op.value}:
+        polling = {poll.node for poll in polls}
+        receiving = {poll.node for poll in polls if poll.value}
+        if silent := polling - receiving:
             self._problems["silent"] = f"no poll returned an entry in {min(silent)}"
         return list(self._problems.values())

@@ -211,10 +211,12 @@ def _count_forks(wanted: Callable[[Trace, Event, dict[str, Event]], bool]) -> Co
 
 def _is_third_side(trace: Trace, fork: Event, unmerged: dict[str, Event]) -> bool:
     cuts = [cut for cut in _cuts(trace) if cut.overlaps(fork.t, fork.t)]
-    return any(
-        all(any(cut.separates(*pair) for cut in cuts) for pair in combinations((fork.n, *others), 2))
-        for others in combinations(unmerged, 2)
-    )
+
+    def is_cut(pair: tuple[str, str]) -> bool:
+        return any(cut.separates(*pair) for cut in cuts)
+
+    triples = ((fork.n, *others) for others in combinations(unmerged, 2))
+    return any(all(map(is_cut, combinations(triple, 2))) for triple in triples)
 
 
 def _is_resumed(fork: Event, unmerged: dict[str, Event], *, restarted: bool) -> bool:
@@ -225,15 +227,14 @@ def _is_resumed(fork: Event, unmerged: dict[str, Event], *, restarted: bool) -> 
 def _early_agents(trace: Trace) -> int:
     """Count the provisional attempts whose node had a lease again more than a second before their fork was merged."""
     grants = [event for event in trace.kind("lease") if event.text("do") in ("grant", "renew")]
-    return sum(
-        any(grant.n == admit.n and admit.t < grant.t < merged.t - 1 for grant in grants)
-        for admit in fork_events(trace, "admit")
-        for merged in [
-            each
-            for each in fork_events(trace, "merged")
-            if each.text("origin") == admit.text("origin") and each.t > admit.t
-        ][:1]
-    )
+    merges = fork_events(trace, "merged")
+    count = 0
+    for admit in fork_events(trace, "admit"):
+        later = (merge for merge in merges if merge.text("origin") == admit.text("origin") and merge.t > admit.t)
+        merged = next(later, None)
+        if merged is not None:
+            count += any(grant.n == admit.n and admit.t < grant.t < merged.t - 1 for grant in grants)
+    return count
 
 
 COVERAGE_POINTS: Final[dict[str, Count]] = {

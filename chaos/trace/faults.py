@@ -91,7 +91,8 @@ def separating_fault(trace: Trace, faults: Sequence[FaultInterval], one: str, ot
         return direct
     reached = [one]
     for node in reached:
-        reached += [to for to in relays if to not in reached and not any(f.separates(node, to) for f in faults)]
+        unreached = [relay for relay in relays if relay not in reached]
+        reached += [relay for relay in unreached if not any(fault.separates(node, relay) for fault in faults)]
     return None if other in reached else direct
 
 

@@ -219,14 +219,15 @@ def _phase(
     began: Event, end_ms: int, voters: Group, faults: tuple[FaultInterval, ...], network: dict[Event, NetworkFault]
 ) -> Phase:
     links: dict[Pair, LinkState] = {}
-    for each in (network[interval.fault] for interval in faults if interval.fault in network):
-        for pair in each.links:
-            links[pair] = links.get(pair, HEALTHY).combined(each.state)
-    down, paused = (
-        tuple(sorted({node for each in faults if each.fault.text("kind") == kind for node in each.nodes}))
-        for kind in ("kill", "pause")
-    )
-    return Phase(began.ms, end_ms, began, voters, links, down, paused, faults)
+    for fault in (network[interval.fault] for interval in faults if interval.fault in network):
+        for pair in fault.links:
+            links[pair] = links.get(pair, HEALTHY).combined(fault.state)
+
+    def targets(kind: str) -> tuple[str, ...]:
+        intervals = (interval for interval in faults if interval.fault.text("kind") == kind)
+        return tuple(sorted({node for interval in intervals for node in interval.nodes}))
+
+    return Phase(began.ms, end_ms, began, voters, links, targets("kill"), targets("pause"), faults)
 
 
 def phases_between(trace: Trace, since_ms: int, until_ms: int) -> Sequence[Phase]:

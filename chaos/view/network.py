@@ -201,7 +201,12 @@ def _name_links(pairs: Collection[Pair]) -> str:
                     return f"{node} ↔ {' '.join(targets)}"
                 if not sources or not targets:
                     return f"{' '.join(sources) or node} → {' '.join(targets) or node}"
-    names = [f"{a}{'↔' if (b, a) in links else '→'}{b}" for a, b in sorted(links) if a <= b or (b, a) not in links]
+    names = []
+    for source, target in sorted(links):
+        if (target, source) not in links:
+            names.append(f"{source}→{target}")
+        elif source <= target:
+            names.append(f"{source}↔{target}")
     more = f" and {len(names) - NAMED_LINKS_MAX} more" if len(names) > NAMED_LINKS_MAX else ""
     return " ".join(names[:NAMED_LINKS_MAX]) + more
 
@@ -232,9 +237,10 @@ def matrix(timeline: Timeline, since_us: int = 0) -> dict[str, Any]:
     Faults that ended before `since_us` add no members, because they belong to earlier runs.
     """
     changes = _changes(timeline)
-    recent = [each for each in changes if each.end >= since_us]
-    touched = {name for each in recent for pair in _impaired(each.phase) for name in pair}
-    kinds = {name: "workload" for each in recent for name in each.members.voters}
+    recent = [change for change in changes if change.end >= since_us]
+    impaired = (pair for change in recent for pair in _impaired(change.phase))
+    touched = {name for pair in impaired for name in pair}
+    kinds = {name: "workload" for change in recent for name in change.members.voters}
     if touched or not kinds:
         kinds |= {lane.name: "replica" for lane in timeline.lanes if lane.kind == "replica"}
     kinds |= {name: "both" if name in kinds else "agent" for name in _agents(timeline) if name in touched}

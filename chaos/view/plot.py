@@ -298,7 +298,8 @@ def _marks(spans: Sequence[Span], x: Scale, top: float) -> list[Markup]:
         cells.setdefault((span.track or 0, int(x(span.start) / MARK_WIDTH)), []).append(span)
     parts = []
     for (track, _), merged in cells.items():
-        left, right = x(min(span.start for span in merged)), x(max(span.end for span in merged))
+        left = x(min(span.start for span in merged))
+        right = x(max(span.end for span in merged))
         title = merged[0].label + (f" (and {len(merged) - 1} more)" if len(merged) > 1 else "")
         width = f"{max(MARK_WIDTH - 1, right - left):.1f}"
         parts.append(_MARK.format(colour=merged[0].colour, x=left, y=top + 6 * track, width=width, title=title))
@@ -314,7 +315,8 @@ def _span_labels(spans: Sequence[Span], x: Scale) -> tuple[Markup, int]:
         if row is None and len(rows) < LABEL_ROWS_MAX:
             rows.append(row := [])
         (min(rows, key=lambda row: row[-1].end) if row is None else row).append(span)
-    rows = [row for colour in dict.fromkeys(span.colour for span in spans) for row in by_colour.get(colour, ())]
+    colours = dict.fromkeys(span.colour for span in spans)
+    rows = [row for colour in colours for row in by_colour.get(colour, ())]
     parts = [part for number, row in enumerate(rows) for part in _bars(row, x, 2 + number * LABEL_ROW)]
     return NOTHING.join(parts), TOP + len(rows) * LABEL_ROW
 

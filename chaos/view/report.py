@@ -262,9 +262,14 @@ class Report:
 
         before, after = (" and ".join(leaders(us)) or "none" for us in (period.start, period.end))
         text = f"Leader: {before} at the start, {after} at the end."
-        if without := [name for name in phase.voters if not phase.reaches_majority(name)]:
+        last_leaders = leaders(period.end)
+        without = [name for name in phase.voters if not phase.reaches_majority(name)]
+        apart = [
+            name for name in phase.voters if not any(phase.connected(name, leader) for leader in last_leaders or [name])
+        ]
+        if without:
             text += f" Cannot reach a majority: {', '.join(without)}."
-        elif apart := [a for a in phase.voters if not any(phase.connected(a, b) for b in leaders(period.end) or [a])]:
+        elif apart:
             text += f" Every replica reaches a majority. Cannot reach the leader: {', '.join(apart)}."
         if phase.routes:
             text += (
@@ -465,7 +470,8 @@ def _invariant(name: str) -> str:
 
 def _with_service(gaps: Sequence[Span], since_s: float, until_s: float) -> list[Span]:
     """Fill the time between outages with green spans."""
-    starts, ends = [since_s, *(gap.end for gap in gaps)], [*(gap.start for gap in gaps), until_s]
+    starts = [since_s, *(gap.end for gap in gaps)]
+    ends = [*(gap.start for gap in gaps), until_s]
     return [*(Span(start, end, "", "good") for start, end in zip(starts, ends, strict=True) if start < end), *gaps]
 
 

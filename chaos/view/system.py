@@ -79,7 +79,8 @@ class SystemReport:
         clients, names = by_client(self.operations), self._names()
         if not names:
             return NOTHING
-        seen = {role for events in self.members.values() for event in events for role in member_roles(event)}
+        member_events = (event for events in self.members.values() for event in events)
+        seen = {role for event in member_events for role in member_roles(event)}
         colours = {role: ROLE_COLOURS[number % len(ROLE_COLOURS)] for number, role in enumerate(sorted(seen))}
         rows: list[tuple[str, Sequence[Span]]] = []
         for name in names[:LANES_MAX]:

@@ -27,7 +27,8 @@ class ResolvedNetwork(Struct, frozen=True):
 def resolve_network(spec: JobSpec) -> ResolvedNetwork:
     """Check the job's ports, and choose its network mode. Raises JobFileError."""
     _check_ports(spec)
-    outside, inside = [_host_port(spec, port) for port in spec.ports], [_container_port(port) for port in spec.ports]
+    outside = [_host_port(spec, port) for port in spec.ports]
+    inside = [_container_port(port) for port in spec.ports]
     maps = any(host not in (0, container) for host, container in zip(outside, inside, strict=True))
     uses_udp = any(port.protocol == "UDP" for port in spec.ports)
     has_rules = spec.ingress is not None or spec.egress is not None

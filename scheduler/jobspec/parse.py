@@ -214,7 +214,8 @@ def _unknown_field_hint(field: str, path: str) -> str:
         return "extended resources can only be requested, not limited: write it under resources.requests"
     if path == "autoscaling.metrics" and field in ("type", "resource", "target", "pods", "object", "external"):
         return "metrics are shorter than in Kubernetes: write [{name: cpu, averageUtilization: 70}]"
-    if path and (children := [name for name in known if field in _known_fields().get(f"{path}.{name}", ())]):
+    children = [name for name in known if field in _known_fields().get(f"{path}.{name}", ())]
+    if path and children:
         return f"{field} belongs under {' or '.join(children)}"
     if field in ALIASES:
         return ALIASES[field]

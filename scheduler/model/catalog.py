@@ -84,7 +84,8 @@ class ServiceSpec(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True)
             raise ValueError("a service needs ports unless it is headless")
         if self.headless and self.node_ports():
             raise ValueError("a headless service cannot have a nodePort")
-        numbers, names = [(p.port, p.protocol) for p in self.ports], [p.name for p in self.ports if p.name]
+        numbers = [(port.port, port.protocol) for port in self.ports]
+        names = [port.name for port in self.ports if port.name]
         for what, values in (("port", numbers), ("port name", names), ("nodePort", self.node_ports())):
             if len(dict.fromkeys(values)) < len(values):
                 raise ValueError(f"a service cannot use the same {what} twice")

@@ -84,9 +84,10 @@ def object_of(volume: Volume) -> tuple[Kind, str] | None:
 
 
 def _volume_needs(volume: Volume) -> Iterator[Need]:
-    if (source := volume.secret or volume.config_map) and (found := object_of(volume)):
+    source = volume.secret or volume.config_map
+    if source and (reference := object_of(volume)):
         for key in [item.key for item in source.items] or [""]:
-            yield Need(*found, key, source.optional)
+            yield Need(*reference, key, source.optional)
 
 
 def unmet(namespace: str, needs: list[Need], keys: Collection[str] | None) -> str:

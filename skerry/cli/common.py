@@ -293,7 +293,8 @@ def print_findings(
                 echo(f"{indent}     {finding.detail}")
             if finding.refs and verbose:
                 echo(f"{indent}     events: {', '.join(finding.refs[:REFS_SHOWN])}")
-    if verbose and (unchecked := ", ".join(finding.name for finding in findings if finding.ok is None)):
+    unchecked = ", ".join(finding.name for finding in findings if finding.ok is None)
+    if verbose and unchecked:
         echo(
             textwrap.fill(
                 f"n/a  {unchecked}",

@@ -65,7 +65,7 @@ from skerry.cli.output import (
 from skerry.client.client import Client
 from skerry.client.resources.resource import split_job
 from skerry.client.transport import new_request_id
-from skerry.errors import JobFailed, NotComplete, NotPlaced, UsageError
+from skerry.errors import FAILED, NOT_PLACED, OK, JobFailed, NotComplete, NotPlaced, UsageError
 
 PLAN_ROWS_MAX = 100
 ENDED_STATES = {"complete", "failed"}
@@ -578,7 +578,9 @@ def plan_job(target: Target, file: Path) -> int:
         _print_plan(response)
     for warning in response.warnings:
         progress(f"warning: {warning}")
-    return 1 if response.code else 3 if response.waiting or response.truncated else 0
+    if response.code:
+        return FAILED
+    return NOT_PLACED if response.waiting or response.truncated else OK
 
 
 def _print_warnings(response: JobWriteResponse) -> None:

@@ -231,5 +231,5 @@ def with_headers(request: Incoming, headers: Headers) -> Incoming:
 def response_head(status: int, reason: bytes, headers: Headers, fields: dict[bytes, bytes], own: bytes) -> bytes:
     """Build the head of a response from an endpoint's. `own` holds the framing and connection header lines."""
     options = _connection_options(fields)
-    kept = (each for each in headers if (name := each[0].lower()) not in HOP_BY_HOP and name not in options)
+    kept = (header for header in headers if (name := header[0].lower()) not in HOP_BY_HOP and name not in options)
     return b"HTTP/1.1 %d %b\r\n%b%b\r\n" % (status, reason, _lines(kept), own)

@@ -49,7 +49,10 @@ def gateway_metrics(proxy: Proxy, *, connections: int, refused: int = 0, catalog
         labels=("route", "start"),
         counts=True,
     )
-    states = {name: [t.breaker.state if t.breaker else "closed" for t in r.targets.values()] for name, r in routes}
+    states = {
+        name: [target.breaker.state if target.breaker else "closed" for target in route.targets.values()]
+        for name, route in routes
+    }
     yield family(
         "gateway_endpoints",
         "Ready endpoints by the state of their circuit breaker",

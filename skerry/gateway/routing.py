@@ -173,9 +173,11 @@ class Route:
         """
         for avoid in (tried, ()):
             targets = backend.available(now_s, avoid)
-            if not targets and (others := [each for each in self.backends if each.available(now_s, avoid)]):
-                backend = self.split(key, others)
-                targets = backend.available(now_s, avoid)
+            if not targets:
+                others = [other for other in self.backends if other.available(now_s, avoid)]
+                if others:
+                    backend = self.split(key, others)
+                    targets = backend.available(now_s, avoid)
             if targets:
                 return backend, backend.balancer.choose(targets, key, now_s)
         until_s = min(each.breaker.open_until_s for each in self.targets.values() if each.breaker)

@@ -45,10 +45,12 @@ def system_entries() -> tuple[tuple[str, str, bool], ...]:
     patterns = (*SYSTEM_DIRECTORIES, *(f"/etc/{name}" for name in _ETC), *(f"/dev/{name}" for name in _DEVICES))
     paths = [path for pattern in patterns for path in sorted(glob.glob(pattern)) if os.path.exists(path)]
     directories = tuple(f"{path}/" for path in paths if os.path.isdir(path) and not os.path.islink(path))
-    return tuple(
-        (path, real if (real := os.path.realpath(path)).startswith(directories) else "", os.path.isdir(path))
-        for path in paths
-    )
+    entries = []
+    for path in paths:
+        real_path = os.path.realpath(path)
+        link_target = real_path if real_path.startswith(directories) else ""
+        entries.append((path, link_target, os.path.isdir(path)))
+    return tuple(entries)
 
 
 def enter(

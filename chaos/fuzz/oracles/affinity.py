@@ -54,8 +54,9 @@ class AffinityModel(Struct, frozen=True):
                     yield f"{other} on {place} has anti-affinity to it"
         if near := self._terms(job, "podAffinity"):
             selected = [place for other, place in placed if all(self._selects(term, job, other) for term in near)]
-            first = not selected and all(self._selects(term, job, job) for term in near)
-            if not first and not all(any(self._same_domain(term, node, place) for place in selected) for term in near):
+            is_first = not selected and all(self._selects(term, job, job) for term in near)
+            satisfied = (any(self._same_domain(term, node, place) for place in selected) for term in near)
+            if not is_first and not all(satisfied):
                 yield "no allocation there satisfies its pod affinity"
         for rule in self.files.get(job, {}).get("topologySpreadConstraints", ()):
             if rule["whenUnsatisfiable"] == HARD and (skew := self._skew(rule, job, node, placed)) > rule["maxSkew"]:

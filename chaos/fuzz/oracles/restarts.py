@@ -85,7 +85,8 @@ def _history(state: FSM, record: JobRecord, ordinal: int) -> tuple[list[AttemptR
     adopted = next((row for row in rows if is_provisional(attempts.epoch[row])), None)
     if adopted is not None:
         rows = rows[: rows.index(adopted) + 1]
-    faults = [row for row in rows if (end := attempts.exits.get(row)) and end.reason == ExitReason.NODE_FAULT]
+    exits = {row: attempts.exits.get(row) for row in rows}
+    faults = [row for row, end in exits.items() if end and end.reason == ExitReason.NODE_FAULT]
     failed = [row for row in rows if attempts.state(row) is AllocationState.FAILED and row not in faults]
     history = [
         AttemptRecord(

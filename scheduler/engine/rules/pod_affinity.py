@@ -163,7 +163,9 @@ def preference_score(new: IncomingWorkload, context: AffinityContext) -> Int64s:
     terms = [term for _, term in preferred_terms(new.rules)]
     own = (term.topology_key for term in terms if term.topology_key in context.topology.by_key)
     by_term = [_index_keys(term, new) for term in terms]
-    index_keys = None if None in by_term else [HAS_RULES, *(key for keys in by_term for key in keys or ())]
+    index_keys = None  # any group can count, unless every term has index keys
+    if None not in by_term:
+        index_keys = [HAS_RULES, *(key for keys in by_term for key in keys or ())]
     for key in dict.fromkeys((*own, *_on_nodes(context.workloads.scoring_topologies, context.topology))):
         query = CountQuery(("liked", id(new), key), new, _weigh_preferences(new, key, context.namespaces), index_keys)
         domain_of = context.topology.domains(key)

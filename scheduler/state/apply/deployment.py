@@ -563,7 +563,8 @@ def replicas_objection(spec: ResolvedJob) -> tuple[str, str] | None:
     if spec.is_available and spec.replicas > AVAILABLE_REPLICAS_MAX:
         return f"is available, which allows {AVAILABLE_REPLICAS_MAX}", "use fewer replicas, or consistency: strong"
     first, second = claims_of(spec.workload, 0), claims_of(spec.workload, 1)
-    if spec.replicas > 1 and (shared := [volume for volume, writes in first.items() if writes and volume in second]):
+    shared = [volume for volume, writes in first.items() if writes and volume in second]
+    if spec.replicas > 1 and shared:
         why = f"writes to the local volume {shared[0]}, which can have only one writer"
         return why, "use one replica, or give each its own volume with per_allocation: true"
     return None

@@ -99,7 +99,8 @@ def pin_revision(store: StateStore, index: int, command: PinRevision) -> Result:
 
 def completed(pins: Pins, others: Pins) -> Pins:
     """Return `pins`, with the values of `others` for the entries that have not been set."""
-    objects, digests = {(pin.kind, pin.name): pin for pin in others.objects}, dict(others.images)
+    objects = {(pin.kind, pin.name): pin for pin in others.objects}
+    digests = dict(others.images)
     return Pins(
         objects=tuple(pin if pin.index else objects.get((pin.kind, pin.name), pin) for pin in pins.objects),
         images=tuple((name, digest or digests.get(name, "")) for name, digest in pins.images),

@@ -99,7 +99,8 @@ def evaluate(file: Path, episodes: Sequence[str], cluster: Path, allow_seen: boo
     with _ml_extra():
         from skerry.lab.training import environment
     env, digests = _environment(cluster, episodes, model.alpha, model.beta)
-    if not allow_seen and (seen := [name for digest, name in digests.items() if digest in model.trained_on]):
+    seen = [name for digest, name in digests.items() if digest in model.trained_on]
+    if seen and not allow_seen:
         raise UsageError(f"{file} was trained on {seen[0]}", hint="evaluate on other days, or add --allow-seen")
     if env.description.interval_ms // 1000 != model.interval_seconds:
         raise UsageError(

@@ -119,8 +119,8 @@ def _show(results: Sequence[Result], output: str) -> None:
         ]
         print_json({"baseline": results[0].policy, "policies": policies})
         return
-    rows = [
-        (figure.label, *(f"{text} ({change:+,.1f}%)" if change else text for text, change in cells))
-        for figure, cells in comparison(results)
-    ]
+    rows = []
+    for figure, cells in comparison(results):
+        texts = [f"{text} ({change:+,.1f}%)" if change else text for text, change in cells]
+        rows.append((figure.label, *texts))
     print_table(("figure", *(result.policy for result in results)), rows)

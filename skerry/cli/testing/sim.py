@@ -126,7 +126,9 @@ def sim(
     chosen = range(seed, seed + 1) if seed is not None else range(first, first + (seeds or SEEDS_DEFAULT))
     if out is not None:
         prepare_trace_dir(out)
-    sample = compare if compare is not None else (COMPARED_DEFAULT if seed is None and not breaks else 0)
+    sample = compare
+    if sample is None:
+        sample = COMPARED_DEFAULT if seed is None and not breaks else 0
     report = _run_campaign(overrides, chosen, sample, out, fail_fast=fail_fast, shrink=shrink and not breaks)
     return _print_report(report, output)
 

@@ -221,8 +221,10 @@ def run_with_cleanup(run: Coroutine[Any, Any, Returned], say: Progress) -> Retur
 
 def spread(results: Sequence[RunResult]) -> dict[str, dict[str, float]]:
     """Return the minimum, median and maximum of each metric, over the runs that measured it."""
-    found: dict[str, dict[str, float]] = {}
+    spreads: dict[str, dict[str, float]] = {}
     for name in dict.fromkeys(name for result in results for name in result.metrics):
-        if values := [value for result in results if (value := result.metrics.get(name)) is not None]:
-            found[name] = {"min": min(values), "median": statistics.median(values), "max": max(values)}
-    return found
+        measured = (result.metrics.get(name) for result in results)
+        values = [value for value in measured if value is not None]
+        if values:
+            spreads[name] = {"min": min(values), "median": statistics.median(values), "max": max(values)}
+    return spreads

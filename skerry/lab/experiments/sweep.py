@@ -130,7 +130,8 @@ def table(sweep: Sweep, metrics: Sequence[str]) -> tuple[list[str], list[list[st
 def write_sweep(sweep: Sweep, metrics: Sequence[str], directory: Path) -> None:
     """Write the sweep as JSON, as CSV with one row per run and every metric, and as a page that plots `metrics`."""
     (directory / JSON_FILE).write_bytes(msgspec.json.format(msgspec.json.encode(sweep)) + b"\n")
-    names = list(dict.fromkeys(name for point in sweep.points for run in point.runs for name in run.metrics))
+    runs = [run for point in sweep.points for run in point.runs]
+    names = list(dict.fromkeys(name for run in runs for name in run.metrics))
     with (directory / CSV_FILE).open("w", encoding="utf-8", newline="") as file:
         writer = csv.writer(file)
         writer.writerow([sweep.parameter, "seed", "verdict", *names])

@@ -23,7 +23,8 @@ POINTS_MAX: Final = 300
 def render(title: str, description: Description, results: Sequence[Result], notes: Sequence[str] = ()) -> str:
     """Return the page. The first result is the baseline. All text is escaped."""
     nodes = description.nodes
-    cpu, gpus = sum(node.cpu_millicores for node in nodes), sum(node.gpus.count for node in nodes)
+    cpu = sum(node.cpu_millicores for node in nodes)
+    gpus = sum(node.gpus.count for node in nodes)
     size = f"{len(nodes):,} nodes with {cpu / 1000:,.0f} cores" + (f" and {gpus:,} GPUs" if gpus else "")
     plots = _Plots(results)
     sections = {
@@ -103,10 +104,10 @@ class _Plots:
 
     def total(self, title: str, unit: str, amount: str, needs: str = "") -> Markup:
         """Plot the running total of a field of `Sample`."""
-        lines = [
-            list(accumulate(sum(getattr(each, amount) for each in part) for part in parts))
-            for parts in self._parts.values()
-        ]
+        lines = []
+        for parts in self._parts.values():
+            totals = (sum(getattr(sample, amount) for sample in part) for part in parts)
+            lines.append(list(accumulate(totals)))
         return self._draw(title, unit, lines, "The total so far.", needs)
 
     def _draw(self, title: str, unit: str, lines: Sequence[Sequence[float]], note: str, needs: str) -> Markup:

@@ -77,15 +77,20 @@ def _on_time_percent(replay: Replay) -> float:
 
 def summarise(replay: Replay) -> Result:
     """Return the result so far. A job that is still pending counts with the time that it has waited."""
-    samples, nodes, outcomes = replay.samples, replay.description.nodes, replay.outcomes.values()
-    cpu, gpu = sum(node.cpu_millicores for node in nodes), WHOLE * sum(node.gpus.count for node in nodes) or math.nan
-    refused = [each for each in outcomes if each.refusal]
-    started = sum(each.started for each in samples)
-    waits_s = [
-        ((replay.elapsed_ms if each.started_ms is None else each.started_ms) - each.arrival.submit_ms) / 1000
-        for each in outcomes
-        if not each.refusal
-    ] or [math.nan]
+    samples = replay.samples
+    nodes = replay.description.nodes
+    outcomes = replay.outcomes.values()
+    cpu = sum(node.cpu_millicores for node in nodes)
+    gpu = WHOLE * sum(node.gpus.count for node in nodes) or math.nan
+    refused = [outcome for outcome in outcomes if outcome.refusal]
+    started = sum(sample.started for sample in samples)
+    waits_s = []
+    for outcome in outcomes:
+        if not outcome.refusal:
+            waited_until_ms = replay.elapsed_ms if outcome.started_ms is None else outcome.started_ms
+            waits_s.append((waited_until_ms - outcome.arrival.submit_ms) / 1000)
+    waits_s = waits_s or [math.nan]
+    gpu_allocated_end = sum(job.gpu_thousandths for job in replay.cluster.running.values())
     demand, served = mean(samples, "cpu_demand"), mean(samples, "cpu_served")
     figures = {
         "jobs_started": started,
@@ -97,12 +102,12 @@ def summarise(replay: Replay) -> Result:
         "cpu_used_percent": 100 * served / cpu,
         "cpu_allocated_percent": 100 * mean(samples, "cpu_allocated") / cpu,
         "gpu_allocated_percent": 100 * mean(samples, "gpu_allocated") / gpu,
-        "gpu_allocated_end_percent": 100 * sum(each.gpu_thousandths for each in replay.cluster.running.values()) / gpu,
+        "gpu_allocated_end_percent": 100 * gpu_allocated_end / gpu,
         "unserved_percent": 100 * max(0.0, 1 - served / demand) if demand else 0.0,
         "imbalance_percent": mean(samples, "imbalance"),
-        "moves": sum(each.moves for each in samples),
+        "moves": sum(sample.moves for sample in samples),
         "nodes_on": mean(samples, "nodes_on"),
-        **{name: sum(getattr(each, name) for each in samples) for name in ("cost", "energy_kwh", "carbon_kg")},
+        **{name: sum(getattr(sample, name) for sample in samples) for name in ("cost", "energy_kwh", "carbon_kg")},
         "latency_ms": mean(samples, "latency_ms"),
         "duration_h": replay.elapsed_ms / HOUR_MS,
     }
