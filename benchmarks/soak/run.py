@@ -117,8 +117,8 @@ class Soak:
         problems = [f"{each.metric} of {each.subject}: {each.verdict}" for each in figures if each.verdict != "ok"]
         problems += [f"{name} is {state}" for name, state in states.items() if state != "running"]
         problems += [f"{name} exited" for name, pid in self._pids.items() if not _is_alive(pid)]
-        if not status["available"]:
-            problems.append(status["summary"])
+        if not status.available:
+            problems.append(status.summary)
         if self._errors.total() > JOBS_FAILED_MAX * self._jobs:
             problems.append(f"{self._errors.total()} of {self._jobs} jobs saw an error")
         return {
@@ -189,7 +189,7 @@ class Soak:
             if self._elapsed_s() + CALM_S + seconds > self._duration_s:
                 return
             await asyncio.sleep(CALM_S)
-            name = ((await self._client.cluster.status())["leader"] or REPLICAS[0]) if target == "leader" else target
+            name = ((await self._client.cluster.status()).leader or REPLICAS[0]) if target == "leader" else target
             self._faults += 1
             self._say(f"{self._elapsed_s():.0f} s: {self._jobs} jobs; {kind} {name} for {seconds} s")
             if kind == "kill":

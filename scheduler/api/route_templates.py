@@ -49,7 +49,6 @@ _REJECTIONS = {
 """The codes with which Raft or the state machine can reject a write, by path prefix, for the OpenAPI document."""
 READ_ERRORS = (NoQuorum,)
 WRITE_ERRORS = (NoQuorum, OutcomeUnknown, BadRequest)
-JSON_OBJECT = dict[str, Any]
 
 
 def _route(
@@ -73,12 +72,12 @@ def _route(
     return Route(path=path, handler=handler, summary=summary, access=access, codes=(*shared.split(), *codes), **options)
 
 
-get = partial(_route, method="GET", scope=Scope.READ, returns=JSON_OBJECT)
-download = partial(get, returns=None, stream=True)
+get = partial(_route, method="GET", scope=Scope.READ)
+download = partial(get, stream=True)
 read = partial(get, query=ReadQuery, errors=READ_ERRORS)
 read_job = partial(read, errors=(*READ_ERRORS, JobNotFound))
 read_fork = partial(read_job, query=JobReadQuery)
-write = partial(_route, method="POST", scope=Scope.OPERATE, audited=True, returns=JSON_OBJECT, errors=WRITE_ERRORS)
+write = partial(_route, method="POST", scope=Scope.OPERATE, audited=True, errors=WRITE_ERRORS)
 listing = partial(read, reach=Reach.HANDLER)
 submit = partial(write, scope=Scope.SUBMIT, returns=JobWriteResponse, errors=(*WRITE_ERRORS, JobNotFound))
 edit = partial(submit, query=WriteQuery, provisional=True)

@@ -192,7 +192,7 @@ def print_result(target: Target, response: Struct | dict[str, Any], text: str) -
 
 def print_list(
     target: Target,
-    response: dict[str, Any],
+    response: Struct | dict[str, Any],
     columns: Sequence[str],
     rows: Iterable[Sequence[Any]],
     *,

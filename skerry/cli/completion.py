@@ -50,8 +50,8 @@ def complete_jobs(context: click.Context, parameter: click.Parameter, prefix: st
 
 def complete_nodes(context: click.Context, parameter: click.Parameter, prefix: str) -> list[str]:
     """Complete node names."""
-    nodes = (_fetch(context, lambda client: client.nodes.list(prefix=prefix, limit=NAMES_MAX)) or {}).get("nodes", ())
-    return [node["id"] for node in nodes if node["id"].startswith(prefix)]
+    page = _fetch(context, lambda client: client.nodes.list(prefix=prefix, limit=NAMES_MAX))
+    return [node.id for node in page.nodes if node.id.startswith(prefix)] if page else []
 
 
 def _fetch(context: click.Context, request: Callable[[Client], Awaitable[T]]) -> T | None:

@@ -494,7 +494,7 @@ def show_job(target: Target, name: str, limits: bool, show_all: bool, at: str | 
         echo(f"autoscaled from {bounds} (see `skerry explain {name}`)")
     if response.address:
         echo(f"service address: {response.address} (see `skerry service show {name}`)")
-    for line in format_network_rules(msgspec.to_builtins({"ingress": response.ingress, "egress": response.egress})):
+    for line in format_network_rules(response.ingress, response.egress):
         echo(line)
     if response.reason:
         print_note(response.reason)

@@ -112,7 +112,7 @@ def renew_lock(target: Target, name: str, session: str) -> int:
     """
     response = call(target, lambda client: client.locks.renew(name, session))
     return print_result(
-        target, response, f"lock {name} is held for {response['ttl_ms'] / 1000:g} s, token {response['token']}"
+        target, response, f"lock {name} is held for {response.ttl_ms / 1000:g} s, token {response.token}"
     )
 
 
@@ -128,7 +128,7 @@ def release_lock(target: Target, name: str, session: str) -> int:
       skerry lock release deploy --session "$SESSION"
     """
     response = call(target, lambda client: client.locks.release(name, session))
-    return print_result(target, response, f"lock {name}: {response['state']}")
+    return print_result(target, response, f"lock {name}: {response.state}")
 
 
 @lock.command("ls")
@@ -142,7 +142,7 @@ def list_locks(target: Target) -> int:
       skerry lock ls
     """
     response = call(target, lambda client: client.locks.list())
-    rows = ([row["lock"], row["client"], row["token"], row["waiting"], row["session"]] for row in response["locks"])
+    rows = ([row.lock, row.client, row.token, row.waiting, row.session] for row in response.locks)
     return print_list(target, response, ("lock", "holder", "token", "waiting", "session"), rows)
 
 

@@ -11,9 +11,13 @@ from collections.abc import Callable
 from typing import Any, get_args
 
 import click
+from msgspec.structs import asdict
 
 from scheduler.model.migration import Phase
 from scheduler.model.provisional import Decision
+from scheduler.model.responses.nodes import NodeSummary
+from scheduler.model.responses.status import ReplicaSummary
+from scheduler.model.responses.usage import AllocationUsageRow, CpuAndMemory, NodeUsageRow, UsageLimits
 from skerry.base.errors import SkerryError
 from skerry.cli.common import Target, call, namespace_filter, target_options, watch_option
 from skerry.cli.completion import complete_jobs, complete_nodes
@@ -62,81 +66,91 @@ def status(target: Target) -> int:
     response = call(target, lambda client: client.cluster.status(digest=target.output != "table"))
     if target.output == "json":
         print_json(response)
-        return OK if response["available"] else FAILED
-    echo(response["summary"])
-    for alert in response["alerts"]:
+        return OK if response.available else FAILED
+    echo(response.summary)
+    for alert in response.alerts:
         print_note(f"alert: {alert}")
-    for warning in response.get("warnings", ()):
+    for warning in response.warnings:
         print_note(f"warning: {warning}")
     print()
-    keys = ("term", "commit_index", "applied_index", "state", "program", "election_timeout_ms", "clock", "digest")
     wide = ("election timeout ms", "clock error", "digest")
-    replicas = [row | {"clock": format_clock_error(row.get("clock_error_us"))} for row in response["replicas"]]
     print_table(
         ("replica", "role", "term", "committed", "applied", "state", "version", *wide),
-        [
-            [row["id"], row["role"], *(None if row["role"] == "unreachable" else row.get(key) for key in keys)]
-            for row in replicas
-        ],
+        [_replica_row(replica) for replica in response.replicas],
         hide=target.unless_wide(*wide),
     )
-    _print_routes(response["replicas"], wide=target.output == "wide")
+    _print_routes(response.replicas, wide=target.output == "wide")
     print()
     print_table(
         ("node", "state", "ready", "owner", "session", "isolation"),
         [
             [
-                n["id"],
+                n.id,
                 node_state(n),
-                f"{n['ready']}/{n['allocations']}",
-                n.get("owner"),
-                n.get("provisional_session") or n.get("session"),
+                f"{n.ready}/{n.allocations}",
+                n.owner,
+                n.provisional_session or n.session,
                 format_isolation(n, target),
             ]
-            for n in response["nodes"]
+            for n in response.nodes
         ],
     )
-    if "next_token" in response:
-        counts = response["node_counts"]
+    if response.next_token:
+        counts = response.node_counts
         totals = ("total", "connected", "allocations")
-        states = ", ".join(f"{count:,} {state}" for state, count in counts.items() if count and state not in totals)
-        echo(f"{len(response['nodes'])} of {counts['total']:,} nodes are listed ({states}); see `skerry node ls`")
-    for why, names in isolation_problems(response["nodes"]).items():
+        by_state = {state: count for state, count in asdict(counts).items() if state not in totals}
+        states = ", ".join(f"{count:,} {state}" for state, count in by_state.items() if count)
+        echo(f"{len(response.nodes)} of {counts.total:,} nodes are listed ({states}); see `skerry node ls`")
+    for why, names in isolation_problems(response.nodes).items():
         print_note(f"note: {names}: {why}")
-    return OK if response["available"] else FAILED
+    return OK if response.available else FAILED
 
 
-def _print_routes(replicas: list[dict[str, Any]], *, wide: bool) -> None:
+def _replica_row(replica: ReplicaSummary) -> list[object]:
+    reported = [
+        replica.term,
+        replica.commit_index,
+        replica.applied_index,
+        replica.state,
+        replica.program,
+        replica.election_timeout_ms,
+        format_clock_error(replica.clock_error_us),
+        replica.digest,
+    ]
+    return [replica.id, replica.role, *(None if replica.role == "unreachable" else cell for cell in reported)]
+
+
+def _print_routes(replicas: list[ReplicaSummary], *, wide: bool) -> None:
     """Print the routes between replicas: the relayed ones or, if `wide`, all."""
     rows = [
         [
-            row["id"],
-            route["to"],
-            ", ".join(route["via"]) or None,
-            "no response" if route["round_trip_ms"] is None else f"{route['round_trip_ms']:.1f} ms",
-            "up" if route["direct"] else "down",
-            row["topology"],
+            row.id,
+            route.to,
+            ", ".join(route.via) or None,
+            "no response" if route.round_trip_ms is None else f"{route.round_trip_ms:.1f} ms",
+            "up" if route.direct else "down",
+            row.topology,
         ]
         for row in replicas
-        for route in row.get("routes", ())
-        if wide or route["via"]
+        for route in row.routes
+        if wide or route.via
     ]
     if rows:
         print()
         print_table(("from", "to", "via", "round trip", "direct link", "topology"), rows)
 
 
-def node_state(node: dict[str, Any]) -> str:
+def node_state(node: NodeSummary) -> str:
     """Return a node's state, ``provisional``, or ``disconnected`` if it has no session and is not lost yet."""
-    if node.get("provisional_session"):
+    if node.provisional_session:
         return "provisional"
-    state: str = node["state"]
-    return state if node["connected"] or state == "lost" else "disconnected"
+    state = node.state
+    return state if node.connected or state == "lost" else "disconnected"
 
 
-def format_isolation(node: dict[str, Any], target: Target) -> str:
+def format_isolation(node: NodeSummary, target: Target) -> str:
     """Return ``full`` or ``degraded``; with ``-o wide``, the features in use."""
-    level: str = node["isolation"]["level"]
+    level = node.isolation.level
     return "full" if level.startswith("cgroup") and target.output != "wide" else level
 
 
@@ -145,12 +159,12 @@ def format_clock_error(error_us: int | None) -> str:
     return "unknown" if error_us is None else f"±{error_us / 1000:.1f}ms"
 
 
-def isolation_problems(nodes: list[dict[str, Any]]) -> dict[str, str]:
+def isolation_problems(nodes: list[NodeSummary]) -> dict[str, str]:
     """Map each problem that nodes report about their isolation or network to a short list of those nodes."""
     affected: dict[str, list[str]] = {}
     for node in nodes:
-        if why := node["isolation"].get("why"):
-            affected.setdefault(why, []).append(node["id"])
+        if why := node.isolation.why:
+            affected.setdefault(why, []).append(node.id)
     return {why: some_names(names) for why, names in affected.items()}
 
 
@@ -370,55 +384,55 @@ def top(
     what = what or ("allocations" if namespace else None)
     if what != "allocations":
         key = _CPU if sort == "cpu" else _MEMORY
-        nodes = sorted(response["nodes"], key=lambda each: -(each["usage"] or {}).get(key, 0))
+        nodes = sorted(response.nodes, key=lambda row: -getattr(row.usage, key) if row.usage else 0)
         columns = ("node", "state", "allocations", "cpu", "requested", "memory", "requested")
         if pressure:
-            print_table(("node", *_PRESSURE_COLUMNS), [[each["id"], *_pressure(each)] for each in nodes])
+            print_table(("node", *_PRESSURE_COLUMNS), [[each.id, *_pressure(each)] for each in nodes])
         else:
             print_table(columns, [_node_usage(each) for each in nodes])
-        if len(nodes) < response.get("node_count", 0):
-            echo(
-                f"only the busiest {len(nodes)} of {response['node_count']:,} nodes are listed; see --limit and --node"
-            )
+        if len(nodes) < response.node_count:
+            echo(f"only the busiest {len(nodes)} of {response.node_count:,} nodes are listed; see --limit and --node")
     if what is None:
         print()
     if what != "nodes" and pressure:
-        rows = [[each["id"], each["node"], *_pressure(each)] for each in response["allocations"]]
+        rows = [[each.id, each.node, *_pressure(each)] for each in response.allocations]
         print_table(("allocation", "node", *_PRESSURE_COLUMNS), rows)
     elif what != "nodes":
         print_table(
             ("allocation", "node", "cpu", "request", "limit", "memory", "request", "limit"),
-            [
-                [each["id"], each["node"]]
-                + [_amount(each[part], key) for key in (_CPU, _MEMORY) for part in ("usage", "requests", "limits")]
-                for each in response["allocations"]
-            ],
+            [_allocation_usage(row) for row in response.allocations],
         )
-        if response["truncated"]:
+        if response.truncated:
             echo(f"only the top {limit} are listed; raise --limit to see more")
-    if response["unreachable"]:
-        echo(f"warning: no usage from the nodes of {', '.join(response['unreachable'])}: unreachable")
+    if response.unreachable:
+        echo(f"warning: no usage from the nodes of {', '.join(response.unreachable)}: unreachable")
     return OK
 
 
 _CPU, _MEMORY = "cpu_millicores", "memory_bytes"
 
 
-def _pressure(row: dict[str, Any]) -> list[str]:
-    percent = row["pressure_percent"]
-    return [f"{percent[name]:.1f}%" if percent else "-" for name in ("cpu", "memory", "io")]
+def _pressure(row: NodeUsageRow | AllocationUsageRow) -> list[str]:
+    percent = row.pressure_percent
+    return [f"{share:.1f}%" for share in (percent.cpu, percent.memory, percent.io)] if percent else ["-"] * 3
 
 
-def _node_usage(node: dict[str, Any]) -> list[Any]:
-    row = [node["id"], node["state"], node["allocations"]]
+def _node_usage(node: NodeUsageRow) -> list[object]:
+    row: list[object] = [node.id, node.state, node.allocations]
     for key in (_CPU, _MEMORY):
-        for amounts in (node["usage"], node["requests"]):
-            row.append(amounts and f"{_amount(amounts, key)} {amounts[key] / max(1, node['capacity'][key]):.0%}")
+        capacity = max(1, getattr(node.capacity, key))
+        for amounts in (node.usage, node.requests):
+            row.append(amounts and f"{_amount(amounts, key)} {getattr(amounts, key) / capacity:.0%}")
     return row
 
 
-def _amount(amounts: dict[str, int | None] | None, key: str) -> str | None:
-    amount = (amounts or {}).get(key)
+def _allocation_usage(row: AllocationUsageRow) -> list[object]:
+    parts = (row.usage, row.requests, row.limits)
+    return [row.id, row.node, *(_amount(amounts, key) for key in (_CPU, _MEMORY) for amounts in parts)]
+
+
+def _amount(amounts: CpuAndMemory | UsageLimits, key: str) -> str | None:
+    amount: int | None = getattr(amounts, key)
     if amount is None:
         return None
     return f"{amount}m" if key == _CPU else f"{amount / (1 << 20):.0f}Mi"

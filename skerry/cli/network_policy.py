@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import click
 
+from scheduler.model.catalog import NetworkPolicySpec
+from scheduler.model.responses.services import NetworkPolicyWriteResponse
+from scheduler.model.types import NetworkRule
 from skerry.cli.common import (
     Target,
     call,
@@ -46,8 +47,8 @@ def list_policies(target: Target, namespace: str) -> int:
     """
     response = call(target, lambda client: client.network_policies.list(namespace))
     rows = (
-        [each["policy"], _selected(each["spec"]), _count(each["spec"]["ingress"]), _count(each["spec"]["egress"])]
-        for each in response["policies"]
+        [each.policy, _selected(each.spec), _count(each.spec.ingress), _count(each.spec.egress)]
+        for each in response.policies
     )
     return print_list(target, response, ("policy", "selector", "ingress", "egress"), rows)
 
@@ -67,9 +68,9 @@ def show_policy(target: Target, name: str) -> int:
     if target.output == "json":
         print_json(response)
         return 0
-    echo(f"network policy {response['policy']}")
-    echo(f"selector: {_selected(response['spec'])}")
-    for line in format_network_rules(response["spec"]):
+    echo(f"network policy {response.policy}")
+    echo(f"selector: {_selected(response.spec)}")
+    for line in format_network_rules(response.spec.ingress, response.spec.egress):
         echo(line)
     return 0
 
@@ -85,19 +86,19 @@ def remove_policy(target: Target, name: str) -> int:
       skerry network-policy rm default-deny
     """
 
-    async def remove(client: Client) -> dict[str, Any]:
+    async def remove(client: Client) -> NetworkPolicyWriteResponse:
         await client.network_policies.get(*split_name(name))  # report a misspelt name
         return await client.network_policies.remove(*split_name(name))
 
     response = call(target, remove)
-    return print_result(target, response, f"network policy {response['policy']}: removed")
+    return print_result(target, response, f"network policy {response.policy}: removed")
 
 
-def _selected(spec: dict[str, Any]) -> str:
-    return format_selector(spec["selector"]["matchLabels"], spec["selector"]["matchExpressions"]) or "all jobs"
+def _selected(spec: NetworkPolicySpec) -> str:
+    return format_selector(spec.selector.match_labels, spec.selector.match_expressions) or "all jobs"
 
 
-def _count(rules: list[Any] | None) -> str | None:
+def _count(rules: tuple[NetworkRule, ...] | None) -> str | None:
     if rules is None:
         return None
     return f"{len(rules)} rule{'s' * (len(rules) > 1)}" if rules else "none allowed"

@@ -6,15 +6,24 @@ import asyncio
 import contextlib
 from collections.abc import Callable
 from http import HTTPStatus
-from typing import Any, TypeVar
+from typing import TypeVar
 
 import click
-import msgspec
+from msgspec import Struct, to_builtins
+from msgspec.structs import asdict, replace
 
 from cluster.config.quantities import UnitError
 from scheduler.model.drivers import node_drivers
-from scheduler.model.migration import RESTART, TIMEOUT_MS, TIMEOUT_MS_MAX, BatchState, LiveDrain, MoveOutcome, Phase
-from scheduler.model.responses.allocations import Attempt
+from scheduler.model.migration import RESTART, TIMEOUT_MS, TIMEOUT_MS_MAX, BatchState, MoveOutcome, Phase
+from scheduler.model.responses.migrations import MigrationSummary
+from scheduler.model.responses.nodes import (
+    DisplacedJob,
+    DrainBlocker,
+    NodeResponse,
+    NodeSummary,
+    NodeWriteResponse,
+    TiedAllocation,
+)
 from scheduler.model.types import TaintEffect, parse_label, parse_taint
 from scheduler.model.units import format_gpu
 from skerry.cli.common import (
@@ -43,6 +52,20 @@ ABORT_S = 30.0
 """How long to wait for the outcome of a migration after its deadline."""
 
 
+class _ExplainedJob(DisplacedJob, frozen=True, kw_only=True):
+    why: str
+
+
+class _DrainStatus(Struct, frozen=True, kw_only=True):
+    """What a drain has left to do. `allocations` are the IDs of those still on the node."""
+
+    allocations: list[str]
+    waits_for: list[DrainBlocker]
+    displaced: list[DisplacedJob]
+    tied: list[TiedAllocation]
+    lost: bool
+
+
 @click.group()
 def node() -> None:
     """Inspect, cordon, drain, remove, label and taint nodes.
@@ -68,37 +91,35 @@ def list_nodes(target: Target) -> int:
     response = call(target, lambda client: client.nodes.list())
     rows = (
         [
-            n["id"],
-            n["pool"],
+            n.id,
+            n.pool,
             node_state(n) + _drain_summary(n),
-            f"{n['ready']}/{n['allocations']}",
+            f"{n.ready}/{n.allocations}",
             _share(n, "cpu"),
             _share(n, "memory"),
-            format_age(n["created_ms"]),
-            ", ".join(n["taints"]),
-            n["address"],
-            format_resources(n["offered"]),
-            format_resources(n["allocated"]) + " (over)" * bool(n["overallocated"]),
+            format_age(n.created_ms),
+            ", ".join(n.taints),
+            n.address,
+            format_resources(n.offered),
+            format_resources(n.allocated) + " (over)" * bool(n.overallocated),
             format_isolation(n, target),
-            ", ".join(node_drivers(n["labels"])),
+            ", ".join(node_drivers(n.labels)),
         ]
-        for n in response["nodes"]
+        for n in response.nodes
     )
     wide = ("address", "offered", "allocated", "isolation", "drivers")
     columns = ("node", "pool", "state", "ready", "cpu", "memory", "age", "taints", *wide)
     return print_list(target, response, columns, rows, wide=wide)
 
 
-def _share(node: dict[str, Any], resource: str) -> str:
+def _share(node: NodeSummary, resource: str) -> str:
     key = {"cpu": "cpu_millicores", "memory": "memory_bytes"}[resource]
-    return f"{node['allocated'][key] / max(1, node['offered'][key]):.0%}" + " (over)" * (
-        resource in node["overallocated"]
-    )
+    return f"{node.allocated[key] / max(1, node.offered[key]):.0%}" + " (over)" * (resource in node.overallocated)
 
 
-def _drain_summary(node: dict[str, Any]) -> str:
+def _drain_summary(node: NodeSummary) -> str:
     """Summarize the jobs that a drain is waiting for, for a table cell."""
-    jobs = [each["job"] for each in node.get("waits_for", ())]
+    jobs = [each.job for each in node.waits_for or ()]
     return f", waits for {', '.join(jobs[:JOBS_NAMED])}{' …' if jobs[JOBS_NAMED:] else ''}" if jobs else ""
 
 
@@ -117,44 +138,44 @@ def show_node(target: Target, name: str) -> int:
     if target.output == "json":
         print_json(response)
         return 0
-    echo(f"node {response['id']}: {response['state']}, isolation {response['isolation']['level']}")
+    echo(f"node {response.id}: {response.state}, isolation {response.isolation.level}")
     for line in (*_drain_details(response), *_tied_details(response)):
         echo(f"  {line}")
-    if (drain := response.get("live_drain")) and drain["state"] != BatchState.DONE:
-        detail = drain["error"] or f"{drain['waiting']} allocation(s) wait for their turn"
-        echo(f"  live drain {drain['state']}: {detail}")
-    if response["isolation"].get("why"):
-        print_note(f"  {response['isolation']['why']}")
-    echo(f"pool       {response['pool']}")
-    echo(f"address    {response['address']}")
-    if "subnet" in response:
-        echo(f"subnet     {response['subnet']}, {response['free_addresses']} addresses free")
-    if "site" in response:
-        echo(f"site       {response['site']}")
-    if price := response.get("price"):
-        echo(f"price      {price['per_hour']:g} per hour, {price['billing']}")
-    if power := response.get("power"):
-        echo(f"power      {power['watts'][0]:g} W idle, {power['watts'][-1]:g} W at full load")
-    echo(f"capacity   {format_resources(response['capacity'])}")
-    if response["offered"] != response["capacity"]:
-        echo(f"offered    {format_resources(response['offered'])}")
-    echo(f"allocated  {format_resources(response['allocated'])}")
-    if over := response["overallocated"]:
+    if (drain := response.live_drain) and drain.state != BatchState.DONE:
+        detail = drain.error or f"{drain.waiting} allocation(s) wait for their turn"
+        echo(f"  live drain {drain.state}: {detail}")
+    if response.isolation.why:
+        print_note(f"  {response.isolation.why}")
+    echo(f"pool       {response.pool}")
+    echo(f"address    {response.address}")
+    if response.subnet:
+        echo(f"subnet     {response.subnet}, {response.free_addresses} addresses free")
+    if response.site:
+        echo(f"site       {response.site}")
+    if price := response.price:
+        echo(f"price      {price.per_hour:g} per hour, {price.billing}")
+    if power := response.power:
+        echo(f"power      {power.watts[0]:g} W idle, {power.watts[-1]:g} W at full load")
+    echo(f"capacity   {format_resources(response.capacity)}")
+    if response.offered != response.capacity:
+        echo(f"offered    {format_resources(response.offered)}")
+    echo(f"allocated  {format_resources(response.allocated)}")
+    if over := response.overallocated:
         echo(f"  more {' and '.join(over)} allocated than offered: new allocations wait until enough is freed")
-    if cpus := response.get("exclusive_cpus"):
-        free = ", ".join(f"{left} of {total}" for left, total in zip(cpus["free"], cpus["total"], strict=True))
-        echo(f"cpus       static, {cpus['topology_policy']}; free per NUMA node: {free}")
-    if gpus := response.get("gpus"):
-        free = ", ".join(format_gpu(left) for left in gpus["free_thousandths"])
-        echo(f"gpus       {len(gpus['free_thousandths'])} {gpus['model']}, free per GPU: {free}")
-    echo(f"drivers    {', '.join(node_drivers(response['labels']))}")
-    echo(f"labels     {', '.join(f'{key}={value}' for key, value in response['labels'].items())}")
-    echo(f"taints     {', '.join(response['taints']) or 'none'}")
-    used = response.get("used")
-    echo(f"used       {format_resources(used) if used else 'not reported yet'}")
-    if response["allocations"]:
+    if cpus := response.exclusive_cpus:
+        free = ", ".join(f"{left} of {total}" for left, total in zip(cpus.free, cpus.total, strict=True))
+        echo(f"cpus       static, {cpus.topology_policy}; free per NUMA node: {free}")
+    if gpus := response.gpus:
+        free = ", ".join(format_gpu(left) for left in gpus.free_thousandths)
+        echo(f"gpus       {len(gpus.free_thousandths)} {gpus.model}, free per GPU: {free}")
+    echo(f"drivers    {', '.join(node_drivers(response.labels))}")
+    echo(f"labels     {', '.join(f'{key}={value}' for key, value in response.labels.items())}")
+    echo(f"taints     {', '.join(response.taints) or 'none'}")
+    used = response.used
+    echo(f"used       {format_resources(asdict(used)) if used else 'not reported yet'}")
+    if response.allocations:
         print()
-        print_allocations(target, msgspec.convert(response["allocations"], list[Attempt]), hide=("node", "last exit"))
+        print_allocations(target, response.allocations, hide=("node", "last exit"))
     return 0
 
 
@@ -194,20 +215,20 @@ def drain_node(target: Target, name: str, live: bool, wait: bool, wait_s: float)
       skerry node drain a1 --wait
       skerry node drain a1 --live --wait
     """
-    begun = call(target, lambda client: _drain_live(client, name)) if live else None
+    response = call(target, lambda client: _drain_live(client, name) if live else client.nodes.drain(name))
     with spinner(f"draining {name}", shown=wait):
-        response = call(target, lambda client: _drain(client, name, wait_s if wait else 0.0, begun))
+        left = call(target, lambda client: _wait_until_drained(client, name, wait_s if wait else 0.0))
     if target.output == "json":
-        print_json(response)
+        print_json(to_builtins(response) | to_builtins(left))
     else:
-        left = response["allocations"] or response["displaced"]
-        echo(f"node {name}: draining" if left else f"node {name}: drained, nothing is left on it")
-        for line in (*_drain_details(response), *_tied_details(response)):
+        is_empty = not left.allocations and not left.displaced
+        echo(f"node {name}: drained, nothing is left on it" if is_empty else f"node {name}: draining")
+        for line in (*_drain_details(left), *_tied_details(left)):
             echo(f"  {line}")
     return 0
 
 
-async def _drain_live(client: Client, name: str) -> dict[str, Any]:
+async def _drain_live(client: Client, name: str) -> NodeWriteResponse:
     """Begin or join the live drain of a node, and print its progress until the node is draining.
 
     The cluster ends a live drain that has stalled, which limits this wait.
@@ -218,7 +239,7 @@ async def _drain_live(client: Client, name: str) -> dict[str, Any]:
     response = await client.nodes.drain(name, live=True)
     printed: set[MoveOutcome] = set()
     while True:
-        drain = msgspec.convert((await client.nodes.get(name)).get("live_drain"), LiveDrain | None)
+        drain = (await client.nodes.get(name)).live_drain
         if drain is None:
             raise MigrationFailed(f"the live drain of {name} was cancelled", hint=f"see `skerry node show {name}`")
         for outcome in drain.outcomes:
@@ -226,7 +247,7 @@ async def _drain_live(client: Client, name: str) -> dict[str, Any]:
                 printed.add(outcome)
                 await _print_outcome(client, outcome)
         if drain.state is BatchState.DONE:
-            return {**response, "outcome": "draining", "state": "draining"}
+            return replace(response, outcome="draining", state="draining")
         if drain.state is BatchState.FAILED:
             hint = f"{name} stays cordoned; retry, or drain it without --live"
             if drain.code == MigrationFailed.code:
@@ -241,10 +262,10 @@ async def _print_outcome(client: Client, outcome: MoveOutcome) -> None:
         progress(outcome.why)
         return
     ended = await _watch_migration(client, outcome.allocation, outcome.migration, TIMEOUT_MS / 1000)
-    if ended is not None and ended["phase"] == Phase.SUCCEEDED:
+    if ended is not None and ended.phase == Phase.SUCCEEDED:
         progress(_describe_migration(ended))
-    elif ended is not None and ended["note"]:
-        progress(f"{outcome.allocation} is left to the drain: {ended['note']}")
+    elif ended is not None and ended.note:
+        progress(f"{outcome.allocation} is left to the drain: {ended.note}")
 
 
 @click.command()
@@ -281,34 +302,34 @@ def migrate(target: Target, allocation: str, destination: str, live_only: bool, 
       skerry migrate web.1 --live-only
     """
     ended = call(target, lambda client: _migrate(client, allocation, destination, live_only, deadline_s))
-    if ended["phase"] != Phase.SUCCEEDED:
-        hint = f"`skerry job show {ended['allocation'].rpartition('.')[0]}` shows where it runs now"
-        raise MigrationFailed(f"{ended['allocation']} was not migrated: {ended['error']}", hint=hint)
-    return print_result(target, {"v": 1, **ended}, _describe_migration(ended))
+    if ended.phase != Phase.SUCCEEDED:
+        hint = f"`skerry job show {ended.allocation.rpartition('.')[0]}` shows where it runs now"
+        raise MigrationFailed(f"{ended.allocation} was not migrated: {ended.error}", hint=hint)
+    return print_result(target, ended, _describe_migration(ended))
 
 
 async def _migrate(
     client: Client, allocation: str, destination: str, live_only: bool, deadline_s: float
-) -> dict[str, Any]:
+) -> MigrationSummary:
     """Begin a migration, print its progress, and return its record once it has ended."""
     begun = await client.allocations.migrate(allocation, destination, live_only=live_only, timeout_s=deadline_s)
-    ended = await _watch_migration(client, allocation, begun["id"], deadline_s)
+    ended = await _watch_migration(client, allocation, begun.id, deadline_s)
     if ended is None:
         raise NotPlaced("the result of the migration is no longer recorded", hint="see `skerry job show`")
     return ended
 
 
-async def _watch_migration(client: Client, allocation: str, number: int, deadline_s: float) -> dict[str, Any] | None:
+async def _watch_migration(client: Client, allocation: str, number: int, deadline_s: float) -> MigrationSummary | None:
     """Print a migration's progress, and return its record once it has ended, or None if it is no longer retained."""
     shown, give_up_s = "", asyncio.get_running_loop().time() + deadline_s + ABORT_S
     while asyncio.get_running_loop().time() < give_up_s:
         response = await client.allocations.migrations(allocation)
-        by_id: dict[int, dict[str, Any]] = {migration["id"]: migration for migration in response["migrations"]}
+        by_id = {migration.id: migration for migration in response.migrations}
         migration = by_id.get(number)
-        if migration is None or migration["phase"] in (Phase.SUCCEEDED, Phase.FAILED):
+        if migration is None or migration.phase in (Phase.SUCCEEDED, Phase.FAILED):
             return migration
-        details = ": ".join(filter(None, (migration["phase"], migration["error"] or response["progress"])))
-        line = f"{migration['allocation']} from {migration['source']} to {migration['destination']}: {details}"
+        details = ": ".join(filter(None, (migration.phase, migration.error or response.progress)))
+        line = f"{migration.allocation} from {migration.source} to {migration.destination}: {details}"
         if line != shown:
             progress(line)
             shown = line
@@ -316,33 +337,32 @@ async def _watch_migration(client: Client, allocation: str, number: int, deadlin
     raise NotPlaced(f"the migration has not ended: {shown}", hint="check its nodes with `skerry node ls`")
 
 
-def _describe_migration(migration: dict[str, Any]) -> str:
-    moved = f"{migration['allocation']} moved from {migration['source']} to {migration['destination']}"
-    downtime = f"downtime {migration['downtime_ms']} ms" if migration["downtime_ms"] else "downtime unknown"
-    if migration["live"]:
-        size = f"{migration['size_bytes'] / (1 << 20):.1f} MiB"
-        return f"{moved} with its memory (method {migration['method']}, {size}, {downtime})"
-    downtime = "no downtime" if migration["method"] == RESTART else downtime
-    return f"{moved} and was restarted, because {migration['note']} (method {migration['method']}, {downtime})"
+def _describe_migration(migration: MigrationSummary) -> str:
+    moved = f"{migration.allocation} moved from {migration.source} to {migration.destination}"
+    downtime = f"downtime {migration.downtime_ms} ms" if migration.downtime_ms else "downtime unknown"
+    if migration.live:
+        size = f"{migration.size_bytes / (1 << 20):.1f} MiB"
+        return f"{moved} with its memory (method {migration.method}, {size}, {downtime})"
+    downtime = "no downtime" if migration.method == RESTART else downtime
+    return f"{moved} and was restarted, because {migration.note} (method {migration.method}, {downtime})"
 
 
-async def _drain(client: Client, name: str, wait_s: float, begun: dict[str, Any] | None) -> dict[str, Any]:
-    """Drain a node, unless a live drain has `begun` that already, and wait up to `wait_s` until it is empty."""
-    response = begun or await client.nodes.drain(name)
+async def _wait_until_drained(client: Client, name: str, wait_s: float) -> _DrainStatus:
+    """Wait up to `wait_s` until a draining node is empty, and return what is left."""
     left = await _drain_status(client, name)
     try:
         async with asyncio.timeout(wait_s) if wait_s else contextlib.nullcontext():
-            last_printed: dict[str, Any] = {}
-            while wait_s and (left["allocations"] or left["displaced"]):
+            last_printed = None
+            while wait_s and (left.allocations or left.displaced):
                 if left != last_printed:
-                    parts = [f"{len(left['allocations'])} left", *_drain_details(left)]
+                    parts = [f"{len(left.allocations)} left", *_drain_details(left)]
                     progress(f"  {'; '.join(parts)}")
                     last_printed = left
                 await asyncio.sleep(POLL_S)
                 left = await _drain_status(client, name)
     except TimeoutError:
         remaining, reason = (
-            left["allocations"],
+            left.allocations,
             "; ".join(_drain_details(left)) or "their exits are not reported yet",
         )
         if not remaining:
@@ -350,7 +370,7 @@ async def _drain(client: Client, name: str, wait_s: float, begun: dict[str, Any]
                 f"after {wait_s:g} s {name} is empty, but {reason}",
                 hint=f"add capacity or fix the job, or undo the drain with `skerry node uncordon {name}`",
             ) from None
-        if left["lost"]:
+        if left.lost:
             raise NotPlaced(
                 f"after {wait_s:g} s {name} is lost, so {len(remaining)} allocations may still run on it",
                 hint=f"start its agent again, or switch the machine off and run `skerry node rm {name}`",
@@ -359,48 +379,48 @@ async def _drain(client: Client, name: str, wait_s: float, begun: dict[str, Any]
             f"after {wait_s:g} s {len(remaining)} allocations are still on {name}: {reason}",
             hint=f"`skerry explain {remaining[0].rpartition('.')[0]}` shows the status; batch jobs are left to finish",
         ) from None
-    return {**response, **left}
+    return left
 
 
-async def _drain_status(client: Client, name: str) -> dict[str, Any]:
+async def _drain_status(client: Client, name: str) -> _DrainStatus:
     """Return the allocations that are still on a node, the services that have not restarted elsewhere, and why."""
     node = await client.nodes.get(name)
-    displaced = node.get("displaced", [])
-    for each in displaced[:JOBS_NAMED]:
-        job = await client.jobs.get(each["job"], limit=1)
+    displaced = list(node.displaced or ())
+    for position, service in enumerate(displaced[:JOBS_NAMED]):
+        job = await client.jobs.get(service.job, limit=1)
         if job.state in ("restarting", "crash-looping", "failed"):
-            each["why"] = f"{job.state}, see `skerry logs {each['job']}`"
+            why = f"{job.state}, see `skerry logs {service.job}`"
         else:
-            each["why"] = job.reason or "not ready yet"
-    allocations = [each["id"] for each in node["allocations"]]
-    return {
-        "allocations": allocations,
-        "waits_for": node.get("waits_for", []),
-        "displaced": displaced,
-        "tied": node.get("tied", []),
-        "lost": node["state"] == "lost",
-    }
+            why = job.reason or "not ready yet"
+        displaced[position] = _ExplainedJob(job=service.job, allocations=service.allocations, why=why)
+    return _DrainStatus(
+        allocations=[attempt.id for attempt in node.allocations],
+        waits_for=node.waits_for or [],
+        displaced=displaced,
+        tied=node.tied or [],
+        lost=node.state == "lost",
+    )
 
 
-def _drain_details(node: dict[str, Any]) -> list[str]:
+def _drain_details(node: NodeResponse | _DrainStatus) -> list[str]:
     """Describe what a drain is waiting for, one line per job."""
-    jobs = node.get("waits_for", [])
-    lines = [f"waits for {each['allocations']} of {each['job']}: {each['why']}" for each in jobs[:JOBS_NAMED]]
+    jobs = node.waits_for or []
+    lines = [f"waits for {each.allocations} of {each.job}: {each.why}" for each in jobs[:JOBS_NAMED]]
     if jobs[JOBS_NAMED:]:
         lines.append(f"and for {len(jobs) - JOBS_NAMED} other jobs")
-    displaced = node.get("displaced", [])
+    displaced = node.displaced or []
     for each in displaced[:JOBS_NAMED]:
-        reason = each.get("why") or f"see `skerry explain {each['job']}`"
-        lines.append(f"{each['job']} has {each['allocations']} allocation(s) not running elsewhere: {reason}")
+        reason = each.why if isinstance(each, _ExplainedJob) else f"see `skerry explain {each.job}`"
+        lines.append(f"{each.job} has {each.allocations} allocation(s) not running elsewhere: {reason}")
     if displaced[JOBS_NAMED:]:
         lines.append(f"so do {len(displaced) - JOBS_NAMED} other jobs (see `skerry node show -o json`)")
     return lines
 
 
-def _tied_details(node: dict[str, Any]) -> list[str]:
+def _tied_details(node: NodeResponse | _DrainStatus) -> list[str]:
     """Name the allocations that a drain has stopped and that can only wait for the node."""
-    tied = node.get("tied", [])
-    lines = [f"{each['allocation']} waits for the node, because of {each['why']}" for each in tied[:TIED_NAMED]]
+    tied = node.tied or []
+    lines = [f"{each.allocation} waits for the node, because of {each.why}" for each in tied[:TIED_NAMED]]
     if tied[TIED_NAMED:]:
         lines.append(f"so do {len(tied) - TIED_NAMED} other allocations (see `skerry node show -o json`)")
     return lines
@@ -500,8 +520,8 @@ def _parse_argument(parse: Callable[[str], T], text: str) -> T:
         raise UsageError(str(error), hint=error.hint) from None
 
 
-def _print_node_result(target: Target, name: str, response: dict[str, Any]) -> int:
-    return print_result(target, response, f"node {name}: {response['outcome']}")
+def _print_node_result(target: Target, name: str, response: NodeWriteResponse) -> int:
+    return print_result(target, response, f"node {name}: {response.outcome}")
 
 
 def _set_cordon(target: Target, name: str, *, on: bool) -> int:

@@ -27,6 +27,7 @@ from rich.progress import Progress, SpinnerColumn, TextColumn, TimeElapsedColumn
 from rich.table import Column, Table
 from rich.text import Text
 
+from scheduler.model.types import NetworkRule, Requirement
 from skerry.base.errors import SkerryError
 
 WATCH_INTERVAL_S = 1.0
@@ -251,33 +252,33 @@ def update_spinner(text: str) -> None:
         update(text)
 
 
-def format_selector(labels: Mapping[str, str], expressions: Iterable[Mapping[str, Any]]) -> str:
+def format_selector(labels: Mapping[str, str], expressions: Iterable[Requirement]) -> str:
     """Format a label selector as kubectl does, such as ``app=web,tier in (a,b),!canary``."""
     terms = [f"{key}={value}" for key, value in labels.items()]
-    for each in expressions:
-        key, operator = each["key"], each["operator"]
+    for requirement in expressions:
+        key, operator = requirement.key, requirement.operator
         if operator in ("Exists", "DoesNotExist"):
             terms.append(key if operator == "Exists" else f"!{key}")
         else:
-            terms.append(f"{key} {operator.lower()} ({','.join(each['values'])})")
+            terms.append(f"{key} {operator.lower()} ({','.join(requirement.values)})")
     return ",".join(terms)
 
 
-def format_network_rules(owner: Mapping[str, Any]) -> list[str]:
+def format_network_rules(ingress: Sequence[NetworkRule] | None, egress: Sequence[NetworkRule] | None) -> list[str]:
     """Return a line for each ingress and egress rule of a job or network policy."""
     lines = []
-    for direction, preposition in (("ingress", "from"), ("egress", "to")):
-        if (rules := owner.get(direction)) is not None:
+    for direction, preposition, rules in (("ingress", "from", ingress), ("egress", "to", egress)):
+        if rules is not None:
             lines += [f"{direction}: {preposition} {_format_rule(rule)}" for rule in rules]
             lines += [] if rules else [f"{direction}: none allowed"]
     return lines
 
 
-def _format_rule(rule: Mapping[str, Any]) -> str:
-    if "cidr" in rule:
-        peers = rule["cidr"] + (f" except {', '.join(rule['except'])}" if rule.get("except") else "")
+def _format_rule(rule: NetworkRule) -> str:
+    if rule.cidr:
+        peers = rule.cidr + (f" except {', '.join(rule.excluded)}" if rule.excluded else "")
     else:
-        peers = "all namespaces" if rule["namespace"] == "*" else f"namespace {rule['namespace']}"
-        if selector := format_selector(rule.get("labels", {}), rule.get("matchExpressions", ())):
+        peers = "all namespaces" if rule.namespace == "*" else f"namespace {rule.namespace}"
+        if selector := format_selector(rule.labels, rule.expressions):
             peers += f" with {selector}"
-    return f"{peers} on {', '.join(map(str, rule.get('ports', ()))) or 'all ports'}"
+    return f"{peers} on {', '.join(map(str, rule.ports)) or 'all ports'}"

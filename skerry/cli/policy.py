@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import click
 
 from scheduler.model.limits import LIMITS
+from scheduler.model.responses.namespaces import LimitShare, NamespaceSummary
+from scheduler.model.responses.pools import PoolSummary
 from scheduler.model.units import format_memory
 from skerry.cli.common import (
     Target,
@@ -43,7 +43,7 @@ def list_namespaces(target: Target) -> int:
       skerry namespace ls
     """
     response = call(target, lambda client: client.namespaces.list())
-    rows = ([n["namespace"], n["weight"], f"{n['share_percent']}%", _format_usage(n)] for n in response["namespaces"])
+    rows = ([n.namespace, n.weight, f"{n.share_percent}%", _format_usage(n)] for n in response.namespaces)
     return print_list(target, response, ("namespace", "weight", "of cluster", "used / quota"), rows)
 
 
@@ -61,15 +61,13 @@ def show_namespace(target: Target, name: str) -> int:
     if target.output == "json":
         print_json(response)
         return 0
-    echo(f"namespace {name}: weight {response['weight']}, {response['share_percent']}% of the cluster")
-    if response["minimum_isolation"] != "container":
-        echo(f"minimum isolation: {response['minimum_isolation']}")
-    names = list(dict.fromkeys([*response["quota"], *response["used"]]))
-    print_table(
-        ("resource", "used", "quota"), [[n, response["used"].get(n, "0"), response["quota"].get(n)] for n in names]
-    )
+    echo(f"namespace {name}: weight {response.weight}, {response.share_percent}% of the cluster")
+    if response.minimum_isolation != "container":
+        echo(f"minimum isolation: {response.minimum_isolation}")
+    names = list(dict.fromkeys([*response.quota, *response.used]))
+    print_table(("resource", "used", "quota"), [[n, response.used.get(n, "0"), response.quota.get(n)] for n in names])
     echo("")
-    print_table(("limit", "used", "share"), [_limit_row(*each) for each in response["limits"].items()])
+    print_table(("limit", "used", "share"), [_limit_row(*each) for each in response.limits.items()])
     return 0
 
 
@@ -109,7 +107,7 @@ def set_namespace(target: Target, name: str, quotas: tuple[str, ...], weight: in
     remove = [text[:-1] for text in quotas if text.endswith("-") and "=" not in text]
     put = dict(_parse_quota(text) for text in quotas if text[:-1] not in remove)
     response = call(target, lambda client: client.namespaces.set(name, put, remove, weight, minimum))
-    return print_result(target, response, f"namespace {name}: {response['outcome']}")
+    return print_result(target, response, f"namespace {name}: {response.outcome}")
 
 
 @namespace.command("rm")
@@ -135,15 +133,15 @@ def _parse_quota(text: str) -> tuple[str, str]:
     return name, amount
 
 
-def _limit_row(name: str, amounts: dict[str, int]) -> list[str]:
+def _limit_row(name: str, amounts: LimitShare) -> list[str]:
     in_bytes = name in LIMITS and LIMITS[name].unit == "bytes"
-    return [name, *(format_memory(amounts[key]) if in_bytes else str(amounts[key]) for key in ("used", "share"))]
+    return [name, *(format_memory(amount) if in_bytes else str(amount) for amount in (amounts.used, amounts.share))]
 
 
-def _format_usage(row: dict[str, Any]) -> str:
+def _format_usage(row: NamespaceSummary) -> str:
     """Format usage against quota, such as ``cpu 2/8, memory 1Gi/-``."""
-    names = dict.fromkeys([*row["quota"], *row["used"]])
-    return ", ".join(f"{name} {row['used'].get(name, '0')}/{row['quota'].get(name, '-')}" for name in names)
+    names = dict.fromkeys([*row.quota, *row.used])
+    return ", ".join(f"{name} {row.used.get(name, '0')}/{row.quota.get(name, '-')}" for name in names)
 
 
 @click.group()
@@ -171,8 +169,8 @@ def list_pools(target: Target) -> int:
     """
     response = call(target, lambda client: client.pools.list())
     rows = (
-        [p["pool"], p["nodes"], _format_factors(p), format_resources(p["offered"]), format_resources(p["allocated"])]
-        for p in response["pools"]
+        [p.pool, p.nodes, _format_factors(p), format_resources(p.offered), format_resources(p.allocated)]
+        for p in response.pools
     )
     return print_list(target, response, ("pool", "nodes", "overcommit", "offered", "allocated"), rows)
 
@@ -192,10 +190,10 @@ def show_pool(target: Target, name: str) -> int:
         print_json(response)
         return 0
     echo(f"pool {name}: overcommit {_format_factors(response)}")
-    echo(f"nodes      {response['nodes']}")
-    echo(f"offered    {format_resources(response['offered'])}")
-    echo(f"allocated  {format_resources(response['allocated'])}")
-    if over := response["overallocated"]:
+    echo(f"nodes      {response.nodes}")
+    echo(f"offered    {format_resources(response.offered)}")
+    echo(f"allocated  {format_resources(response.allocated)}")
+    if over := response.overallocated:
         echo(f"overallocated {', '.join(over)}: allocations keep running, but new ones wait until enough is freed")
     print_rebalancing(response)
     return 0
@@ -218,7 +216,7 @@ def set_pool(target: Target, name: str, cpu: str | None, memory: str | None) -> 
     """
     factors = {resource: text for resource, text in (("cpu", cpu), ("memory", memory)) if text is not None}
     response = call(target, lambda client: client.pools.set(name, factors))
-    return print_result(target, response, f"pool {name}: {response['outcome']}")
+    return print_result(target, response, f"pool {name}: {response.outcome}")
 
 
 @pool.command("rm")
@@ -232,12 +230,12 @@ def remove_pool(target: Target, name: str) -> int:
       skerry pool rm batch
     """
     response = call(target, lambda client: client.pools.remove(name))
-    return print_result(target, response, f"pool {name}: {response['outcome']}")
+    return print_result(target, response, f"pool {name}: {response.outcome}")
 
 
-def _format_factors(row: dict[str, Any]) -> str:
+def _format_factors(row: PoolSummary) -> str:
     """Format overcommit factors, such as ``cpu 1.5, memory 1``."""
-    return ", ".join(f"{resource} {factor}" for resource, factor in row["overcommit"].items())
+    return f"cpu {row.overcommit.cpu}, memory {row.overcommit.memory}"
 
 
 _namespace_option = click.option(
@@ -268,12 +266,12 @@ def show_scheduler(target: Target) -> int:
     if target.output == "json":
         print_json(response)
         return 0
-    echo(f"the cluster's profile is {response['profile']}; available: {', '.join(response['profiles'])}")
-    chosen = dict.fromkeys((response["profile"], *response["namespaces"].values()))
-    if missing := [profile for profile in chosen if profile not in response["profiles"]]:
+    echo(f"the cluster's profile is {response.profile}; available: {', '.join(response.profiles)}")
+    chosen = dict.fromkeys((response.profile, *response.namespaces.values()))
+    if missing := [profile for profile in chosen if profile not in response.profiles]:
         echo(f"not installed on the responding replica, which uses spread instead: {', '.join(missing)}")
-    if response["namespaces"]:
-        print_table(("namespace", "profile"), [list(row) for row in response["namespaces"].items()])
+    if response.namespaces:
+        print_table(("namespace", "profile"), [list(row) for row in response.namespaces.items()])
     return 0
 
 
@@ -310,5 +308,5 @@ def remove_profile(target: Target, namespace: str | None) -> int:
 def _apply_profile(target: Target, profile: str | None, namespace: str | None) -> int:
     response = call(target, lambda client: client.scheduler.set_profile(profile, namespace))
     scope = f"namespace {namespace}" if namespace else "the cluster"
-    outcome = "removed" if profile is None and response["outcome"] == "set" else response["outcome"]
+    outcome = "removed" if profile is None and response.outcome == "set" else response.outcome
     return print_result(target, response, f"profile of {scope}: {outcome}")

@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Any
 
 import click
+import msgspec
 import yaml
 
 from scheduler.errors import JobFileError, RouteInvalid
 from scheduler.jobspec.parse import parse_documents
 from scheduler.jobspec.routes import parse_route
+from scheduler.model.responses.services import BackendSummary, RouteWriteResponse
 from scheduler.model.routes import RouteSpec
 from skerry.cli.common import (
     Target,
@@ -59,8 +60,8 @@ def apply_routes(target: Target, files: tuple[Path, ...]) -> int:
             response = await client.routes.put(spec)
             responses.append(response)
             if target.output != "json":
-                echo(f"route {response['route']}: {response['outcome']}")
-            for warning in response["warnings"]:
+                echo(f"route {response.route}: {response.outcome}")
+            for warning in response.warnings or ():
                 progress(f"warning: {escape_controls(warning)}")
 
     call(target, apply)
@@ -92,14 +93,14 @@ def list_routes(target: Target, namespace: str) -> int:
     response = call(target, lambda client: client.routes.list(namespace))
     rows = (
         [
-            each["route"],
-            ", ".join(match.get("hosts", ())) or "*",
-            match.get("path", "/"),
-            ", ".join(f"{_backend(to)} {to['percent']:g}%" for to in each["backends"]),
-            sum(to["ready"] for to in each["backends"]),
+            each.route,
+            ", ".join(match.hosts) or "*",
+            match.path,
+            ", ".join(f"{_backend(to)} {to.percent:g}%" for to in each.backends),
+            sum(to.ready for to in each.backends),
         ]
-        for each in response["routes"]
-        for match in [each["spec"]["match"]]
+        for each in response.routes
+        for match in [each.spec.match]
     )
     return print_list(target, response, ("route", "hosts", "path", "backends", "ready"), rows)
 
@@ -119,13 +120,14 @@ def show_route(target: Target, name: str) -> int:
     if target.output == "json":
         print_json(response)
         return 0
-    spec = {key: value for key, value in response["spec"].items() if value not in ({}, [])}
+    fields = msgspec.json.decode(msgspec.json.encode(response.spec))  # lists, which YAML can represent
+    spec = {key: value for key, value in fields.items() if value not in ({}, [])}
     for line in yaml.safe_dump(spec, sort_keys=False).splitlines():
         echo(line)
     echo("")
-    rows = [[_backend(each), f"{each['percent']:g}%", each["ready"]] for each in response["backends"]]
+    rows = [[_backend(each), f"{each.percent:g}%", each.ready] for each in response.backends]
     print_table(("backend", "share", "ready"), rows)
-    for warning in response["warnings"]:
+    for warning in response.warnings:
         echo(f"warning: {warning}")
     return 0
 
@@ -141,14 +143,14 @@ def remove_route(target: Target, name: str) -> int:
       skerry route rm web
     """
 
-    async def remove(client: Client) -> dict[str, Any]:
+    async def remove(client: Client) -> RouteWriteResponse:
         await client.routes.get(*split_name(name))  # report a misspelt name
         return await client.routes.remove(*split_name(name))
 
     response = call(target, remove)
-    return print_result(target, response, f"route {response['route']}: removed")
+    return print_result(target, response, f"route {response.route}: removed")
 
 
-def _backend(row: dict[str, Any]) -> str:
-    port = f":{row['port']}" if row["port"] else ""
-    return f"{row['service']}{port}" + (f" ({row['revision']})" if row["revision"] else "")
+def _backend(row: BackendSummary) -> str:
+    port = f":{row.port}" if row.port else ""
+    return f"{row.service}{port}" + (f" ({row.revision})" if row.revision else "")

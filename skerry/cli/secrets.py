@@ -15,6 +15,7 @@ import click
 
 from scheduler.encryption import KEY_BYTES
 from scheduler.model.limits import OBJECT_BYTES_MAX
+from scheduler.model.responses.secrets import ObjectPutResponse, ObjectSummary
 from scheduler.model.secrets import CONFIG_MAP, REGISTRY_AUTH_KEY, SECRET, Kind, Values, describe
 from skerry.cli.common import (
     Target,
@@ -111,13 +112,13 @@ def put_config_map(target: Target, name: str, **sources: Any) -> int:
     return _print_put(target, CONFIG_MAP, call(target, lambda client: client.config_maps.put(*key, values)))
 
 
-def _print_put(target: Target, kind: Kind, response: dict[str, Any]) -> int:
-    name = describe(kind, response["namespace"], response["name"])
-    lines = [f"{name}: {response['outcome']}, version {response['version']}"]
-    if response["outdated"]:
+def _print_put(target: Target, kind: Kind, response: ObjectPutResponse) -> int:
+    name = describe(kind, response.namespace, response.name)
+    lines = [f"{name}: {response.outcome}, version {response.version}"]
+    if response.outdated:
         lines.append("jobs keep their old values; to apply the change, run:")
-        lines += [f"  skerry job restart {job}" for job in response["outdated"]]
-        lines += [f"  and {omitted} more jobs"] if (omitted := response.get("used_by_omitted")) else []
+        lines += [f"  skerry job restart {job}" for job in response.outdated]
+        lines += [f"  and {omitted} more jobs"] if (omitted := response.used_by_omitted) else []
     return print_result(target, response, "\n".join(lines))
 
 
@@ -137,10 +138,7 @@ def _add_commands(group: click.Group, kind: Kind) -> None:
     @watch_option
     def list_objects(target: Target, namespace: str) -> int:
         response = call(target, lambda client: resource(client).list(namespace))
-        rows = (
-            [f"{o['namespace']}/{o['name']}", o["version"], len(o["keys"]), _time(o), _format_users(o)]
-            for o in response["items"]
-        )
+        rows = ([f"{o.namespace}/{o.name}", o.version, len(o.keys), _time(o), _format_users(o)] for o in response.items)
         return print_list(target, response, (noun, "version", "keys", "updated", "used by"), rows)
 
     @group.command("show", help=described(f"Show the keys of a {noun} and the jobs that use it.", "show db"))
@@ -157,11 +155,11 @@ def _add_commands(group: click.Group, kind: Kind) -> None:
                 return print_result(target, {"key": key, "base64": base64.b64encode(values[key]).decode()}, "")
             sys.stdout.buffer.write(values[key])
             return OK
-        found = call(target, lambda client: resource(client).get(*_split(name)))
-        lines = [f"{full_name}: version {found['version']}, updated {_time(found)}"]
-        lines += [f"keys: {', '.join(found['keys']) or '-'}", f"used by: {_format_users(found) or '-'}"]
-        lines += [f"encrypted with key: {found['key_id']}"] if kind == SECRET else []
-        return print_result(target, found, "\n".join(lines))
+        summary = call(target, lambda client: resource(client).get(*_split(name)))
+        lines = [f"{full_name}: version {summary.version}, updated {_time(summary)}"]
+        lines += [f"keys: {', '.join(summary.keys) or '-'}", f"used by: {_format_users(summary) or '-'}"]
+        lines += [f"encrypted with key: {summary.key_id}"] if kind == SECRET else []
+        return print_result(target, summary, "\n".join(lines))
 
     @group.command("rm", help=described(f"Remove a {noun}. Running workloads keep their values.", "rm db"))
     @namespaced_argument("name", _NAME)
@@ -281,10 +279,10 @@ def _split(name: str) -> tuple[str, str]:
     return namespace or "default", rest
 
 
-def _format_users(found: dict[str, Any]) -> str:
-    omitted = found.get("used_by_omitted")
-    return ", ".join(found["used_by"]) + (f" and {omitted} more" if omitted else "")
+def _format_users(summary: ObjectSummary) -> str:
+    omitted = summary.used_by_omitted
+    return ", ".join(summary.used_by) + (f" and {omitted} more" if omitted else "")
 
 
-def _time(found: dict[str, Any]) -> str:
-    return datetime.fromtimestamp(found["updated_ms"] / 1000, UTC).strftime("%Y-%m-%d %H:%M:%S UTC")
+def _time(summary: ObjectSummary) -> str:
+    return datetime.fromtimestamp(summary.updated_ms / 1000, UTC).strftime("%Y-%m-%d %H:%M:%S UTC")

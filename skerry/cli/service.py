@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import click
 
+from scheduler.model.responses.services import ServiceSummary, ServiceWriteResponse
 from skerry.cli.common import (
     Target,
     call,
@@ -45,8 +44,8 @@ def list_services(target: Target, namespace: str) -> int:
     """
     response = call(target, lambda client: client.services.list(namespace))
     rows = (
-        [s["service"], s["address"] or "headless", _format_ports(s), f"{s['ready']}/{s['total']}", _format_selector(s)]
-        for s in response["services"]
+        [s.service, s.address or "headless", _format_ports(s), f"{s.ready}/{s.total}", _format_selector(s)]
+        for s in response.services
     )
     return print_list(target, response, ("service", "address", "ports", "ready", "selector"), rows)
 
@@ -66,22 +65,22 @@ def show_service(target: Target, name: str) -> int:
     if target.output == "json":
         print_json(response)
         return 0
-    echo(f"service {response['service']}: {response['ready']} of {response['total']} endpoints ready")
-    echo(f"address   {response['address'] or 'none (headless)'}")
+    echo(f"service {response.service}: {response.ready} of {response.total} endpoints ready")
+    echo(f"address   {response.address or 'none (headless)'}")
     echo(f"ports     {_format_ports(response) or '-'}")
-    if response["selector"]:
+    if response.selector:
         echo(f"selector  {_format_selector(response)}")
-    for warning in response["warnings"]:
+    for warning in response.warnings:
         echo(f"warning: {warning}")
     rows = [
         [
-            each["name"],
-            each["address"] or None,
-            each["node"],
-            ", ".join(f"{each['node_address']}:{port['hostPort']}" for port in each["ports"]) or None,
-            "ready" if each["ready"] else "terminating" if each["terminating"] else "not ready",
+            each.name,
+            each.address or None,
+            each.node,
+            ", ".join(f"{each.node_address}:{port.host_port}" for port in each.ports) or None,
+            "ready" if each.ready else "terminating" if each.terminating else "not ready",
         ]
-        for each in response["endpoints"]
+        for each in response.endpoints
     ]
     if rows:
         print()
@@ -100,17 +99,17 @@ def remove_service(target: Target, name: str) -> int:
       skerry service rm frontend
     """
 
-    async def remove(client: Client) -> dict[str, Any]:
+    async def remove(client: Client) -> ServiceWriteResponse:
         current = await client.services.get(*split_name(name))
-        if not current["selector"]:
+        if not current.selector:
             raise UsageError(
-                f"{current['service']} is the service of the job with that name",
+                f"{current.service} is the service of the job with that name",
                 hint=f"remove the job's ports, or run `skerry stop {name}`",
             )
         return await client.services.remove(*split_name(name))
 
     response = call(target, remove)
-    return print_result(target, response, f"service {response['service']}: removed")
+    return print_result(target, response, f"service {response.service}: removed")
 
 
 @service.command("forget-gateway")
@@ -129,13 +128,12 @@ def forget_gateway(target: Target, name: str) -> int:
     return print_result(target, call(target, lambda client: client.gateways.forget(name)), f"gateway {name}: forgotten")
 
 
-def _format_ports(row: dict[str, Any]) -> str:
+def _format_ports(row: ServiceSummary) -> str:
     """Format ports as kubectl does: ``80/TCP``, or ``80:30080/TCP`` with a node port."""
     return ", ".join(
-        f"{port['port']}{':' + str(port['nodePort']) if 'nodePort' in port else ''}/{port['protocol']}"
-        for port in row["ports"]
+        f"{port.port}{':' + str(port.node_port) if port.node_port else ''}/{port.protocol}" for port in row.ports
     )
 
 
-def _format_selector(row: dict[str, Any]) -> str | None:
-    return ",".join(f"{key}={value}" for key, value in (row["selector"] or {}).items()) or None
+def _format_selector(row: ServiceSummary) -> str | None:
+    return ",".join(f"{key}={value}" for key, value in (row.selector or {}).items()) or None

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import click
 
+from scheduler.model.responses.volumes import VolumeSummary, VolumeUser
 from scheduler.model.volumes import VolumeState
 from skerry.cli.common import (
     Target,
@@ -58,12 +57,12 @@ def list_volumes(target: Target, namespace: str) -> int:
     response = call(target, lambda client: client.volumes.list(namespace=namespace))
     rows = (
         [
-            f"{each['namespace']}/{each['name']}",
-            each["node"],
-            each["state"],
-            ", ".join(map(_user, each["users"])) or "-",
+            f"{each.namespace}/{each.name}",
+            each.node,
+            each.state,
+            ", ".join(map(_user, each.users)) or "-",
         ]
-        for each in response["volumes"]
+        for each in response.volumes
     )
     return print_list(target, response, ("volume", "node", "state", "used by"), rows)
 
@@ -85,12 +84,12 @@ def remove_volume(target: Target, name: str, node: str) -> int:
     namespace, bare = split_name(name)
     copies = _copies(target, namespace, bare)
     chosen = _choose(name, copies, node)
-    unknown_on = chosen["node"] if chosen and chosen["state"] == VolumeState.UNKNOWN else ""
+    unknown_on = chosen.node if chosen and chosen.state == VolumeState.UNKNOWN else ""
     response = call(target, lambda client: client.volumes.remove(bare, namespace=namespace, unknown_on=unknown_on))
     for other in copies:
         if other is not chosen:
-            progress(f"note: {other['node']} still has a volume {name}, which is {other['state']}")
-    return print_result(target, response, f"volume {name}: {response['outcome']}")
+            progress(f"note: {other.node} still has a volume {name}, which is {other.state}")
+    return print_result(target, response, f"volume {name}: {response.outcome}")
 
 
 @volume.command("adopt")
@@ -105,33 +104,33 @@ def adopt_volume(target: Target, name: str, node: str) -> int:
       skerry volume adopt shop/data
     """
     namespace, bare = split_name(name)
-    unknown = [each for each in _copies(target, namespace, bare) if each["state"] == VolumeState.UNKNOWN]
+    unknown = [each for each in _copies(target, namespace, bare) if each.state == VolumeState.UNKNOWN]
     if (chosen := _choose(name, unknown, node)) is None:
         raise UsageError(f"there is no unknown volume {name}", hint="see `skerry volume ls`")
-    response = call(target, lambda client: client.volumes.adopt(bare, chosen["node"], namespace=namespace))
-    return print_result(target, response, f"volume {name}: {response['outcome']}")
+    response = call(target, lambda client: client.volumes.adopt(bare, chosen.node, namespace=namespace))
+    return print_result(target, response, f"volume {name}: {response.outcome}")
 
 
-def _copies(target: Target, namespace: str, name: str) -> list[dict[str, Any]]:
+def _copies(target: Target, namespace: str, name: str) -> list[VolumeSummary]:
     """Return the known volume of this name and the unknown ones."""
-    listed = call(target, lambda client: client.volumes.list(namespace=namespace))["volumes"]
-    return [each for each in listed if each["name"] == name]
+    listed = call(target, lambda client: client.volumes.list(namespace=namespace)).volumes
+    return [each for each in listed if each.name == name]
 
 
-def _choose(name: str, copies: list[dict[str, Any]], node: str) -> dict[str, Any] | None:
+def _choose(name: str, copies: list[VolumeSummary], node: str) -> VolumeSummary | None:
     """Return the volume that the user means, or None if there is none. Raises UsageError rather than guess."""
     if node:
-        copies = [each for each in copies if each["node"] == node]
+        copies = [each for each in copies if each.node == node]
         if not copies:
             raise UsageError(f"{node} has no such volume {name}", hint="see `skerry volume ls`")
     # On one node, only the unknown volume has files. Without a node, removing a missing volume deletes nothing.
     preferred = VolumeState.UNKNOWN if node else VolumeState.MISSING
-    copies = [each for each in copies if each["state"] == preferred] or copies
+    copies = [each for each in copies if each.state == preferred] or copies
     if len(copies) > 1:
-        listed = ", ".join(f"{each['node']} ({each['state']})" for each in copies)
+        listed = ", ".join(f"{each.node} ({each.state})" for each in copies)
         raise UsageError(f"several volumes are called {name}: {listed}", hint="choose one with --node")
     return copies[0] if copies else None
 
 
-def _user(user: dict[str, Any]) -> str:
-    return f"{user['allocation']}{'' if user['writes'] else ' (read-only)'}"
+def _user(user: VolumeUser) -> str:
+    return f"{user.allocation}{'' if user.writes else ' (read-only)'}"

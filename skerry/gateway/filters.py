@@ -195,7 +195,7 @@ class Filters:
         if spec.config_map is None:
             return (spec.module or "").encode()
         summary = await self._client.config_maps.get(module.namespace, spec.config_map)
-        if (version := (summary["version"], summary["updated_ms"])) == module.version:
+        if (version := (summary.version, summary.updated_ms)) == module.version:
             return None
         values = await self._client.config_maps.values(module.namespace, spec.config_map)
         if spec.key not in values:

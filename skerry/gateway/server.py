@@ -6,16 +6,16 @@ import asyncio
 import signal
 import socket
 import ssl
-from collections.abc import Mapping
 from contextlib import AsyncExitStack, suppress
 from pathlib import Path
 from time import monotonic
-from typing import Any, Final
+from typing import Final
 
 import msgspec
 import structlog
 from aiohttp import web
 from msgspec import Struct
+from msgspec.structs import replace
 
 from cluster.net.interfaces import ListenLimits
 from cluster.net.tcp import Listener, listen
@@ -24,9 +24,9 @@ from cluster.runtime.collector import tune_gc
 from cluster.runtime.rng import SystemRng
 from cluster.telemetry.metrics import CONTENT_TYPE, Metrics
 from cluster.telemetry.trace import Tracer, file_tracer, new_incarnation
-from scheduler.model.catalog import Catalog, CatalogUpdate, Endpoint, Service
+from scheduler.model.catalog import Catalog, CatalogUpdate
 from scheduler.model.features.traffic import REPORT_INTERVAL_S
-from scheduler.model.routes import RouteSpec
+from scheduler.model.responses.catalog import CatalogResponse
 from skerry.base.errors import SkerryError
 from skerry.base.files import write_private
 from skerry.client.client import Client
@@ -70,36 +70,28 @@ class Options(Struct, frozen=True, kw_only=True):
     trace_dir: Path | None = None
 
 
-class _CatalogResponse(Struct, frozen=True):
-    generation: int
-    index: int
-    services: tuple[Service, ...]
-    endpoints: tuple[Endpoint, ...]
-    routes: dict[str, RouteSpec]
-
-
-def read_catalog(response: Mapping[str, Any]) -> Catalog:
-    """Build a catalog from the response of `client.services.catalog`. Raises msgspec.ValidationError."""
-    found = msgspec.convert(response, _CatalogResponse)
-    catalog = Catalog(routes=found.routes)
-    catalog.merge(CatalogUpdate(found.generation, found.index, services=found.services, endpoints=found.endpoints))
+def read_catalog(response: CatalogResponse) -> Catalog:
+    """Build a catalog from the response of `client.services.catalog`."""
+    catalog = Catalog(routes=response.routes)
+    catalog.merge(
+        CatalogUpdate(response.generation, response.index, services=response.services, endpoints=response.endpoints)
+    )
     return catalog
 
 
-def newest_catalog(known: dict[str, Any], response: dict[str, Any]) -> dict[str, Any]:
+def newest_catalog(known: CatalogResponse | None, response: CatalogResponse) -> CatalogResponse:
     """Return `response`, unless it is from a replica without a quorum that knows less than the response `known`.
 
-    Only its provisional changes are used then. Raises msgspec.ValidationError.
+    Only its provisional changes are used then.
     """
-    if not known or "overlay" not in response or _position(response) >= _position(known):
+    if known is None or response.overlay is None or _position(response) >= _position(known):
         return response
-    combined = read_catalog(known).combined(msgspec.convert(response["overlay"], CatalogUpdate)).full()
-    lists = msgspec.json.encode({"services": combined.services, "endpoints": combined.endpoints})
-    return {**known, **msgspec.json.decode(lists)}
+    combined = read_catalog(known).combined(response.overlay).full()
+    return replace(known, services=combined.services, endpoints=combined.endpoints)
 
 
-def _position(response: Mapping[str, Any]) -> tuple[int, int]:
-    return response["generation"], response.get("committed_index", response["index"])
+def _position(response: CatalogResponse) -> tuple[int, int]:
+    return response.generation, response.index if response.committed_index is None else response.committed_index
 
 
 def load_certificate(certificate: Path, key: Path | None) -> ssl.SSLContext:
@@ -135,7 +127,7 @@ class Gateway:
         self._log = structlog.get_logger("gateway")
         self._tls = load_certificate(options.tls_cert, options.tls_key) if options.tls_cert else None
         self._confirmed_s = monotonic()
-        self._known: dict[str, Any] = {}
+        self._known: CatalogResponse | None = None
         """The catalog response with the newest committed state."""
         self._failing: dict[str, str] = {}
         self._reporting = asyncio.Lock()
@@ -236,7 +228,7 @@ class Gateway:
     async def _load_catalog(self) -> None:
         if (file := self._options.catalog_file) is not None and file.exists():
             try:
-                saved = msgspec.json.decode(file.read_bytes(), type=dict[str, Any])
+                saved = msgspec.json.decode(file.read_bytes(), type=CatalogResponse)
                 await self.proxy.update(read_catalog(saved))
                 self._known = saved
             except (OSError, msgspec.DecodeError) as error:
@@ -249,23 +241,23 @@ class Gateway:
             try:
                 response = await self._client.services.catalog(index, WATCH_S if index else 0, routed=True)
                 newest = newest_catalog(self._known, response)
-                received = [newest.get(name) for name in ("services", "endpoints", "routes")]
+                received = (newest.services, newest.endpoints, newest.routes)
                 changed = read_catalog(newest) if received != content else None
-            except (SkerryError, msgspec.ValidationError) as error:
+            except SkerryError as error:
                 self._note("reading the catalog", error)
                 index = 0  # a restored cluster may be at a lower index
                 await asyncio.sleep(RETRY_S)
                 continue
             self._note("reading the catalog", None)
-            index, content, self._confirmed_s = max(1, response["index"]), received, monotonic()
+            index, content, self._confirmed_s = max(1, response.index), received, monotonic()
             if newest is response:
                 self._known = response
             if changed is not None:
                 await self.proxy.update(changed)
                 await self._save_catalog(newest)
-            await asyncio.sleep(len(newest["endpoints"]) / ENDPOINTS_PER_S)
+            await asyncio.sleep(len(newest.endpoints) / ENDPOINTS_PER_S)
 
-    async def _save_catalog(self, response: Mapping[str, Any]) -> None:
+    async def _save_catalog(self, response: CatalogResponse) -> None:
         if (file := self._options.catalog_file) is not None:
             try:
                 await asyncio.to_thread(write_private, file, msgspec.json.encode(response).decode())

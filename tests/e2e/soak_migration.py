@@ -8,10 +8,10 @@ import threading
 import time
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
 import pytest
 
+from scheduler.model.responses.migrations import MigrationSummary
 from skerry.client.sync import SyncClient
 from skerry.lab.dev.control import DevControl
 from tests.e2e.test_migration import cluster_with_counter, served
@@ -56,32 +56,32 @@ def test_fault_never_leaves_two_running_copies(cluster: IsolatedCluster, step: s
 
     with SyncClient(directory=cluster.directory, timeout_s=30) as client:
 
-        def newest() -> dict[str, Any]:
-            return client.allocations.migrations("counter.0")["migrations"][0]
+        def newest() -> MigrationSummary:
+            return client.allocations.migrations("counter.0").migrations[0]
 
         def is_settled() -> bool:
-            nodes = client.nodes.list()["nodes"]
-            is_up = all(node["state"] == "ready" and node["connected"] and node["settled"] for node in nodes)
-            return is_up and sorted((node["allocations"], node["ready"]) for node in nodes) == [(0, 0), (1, 1)]
+            nodes = client.nodes.list().nodes
+            is_up = all(node.state == "ready" and node.connected and node.settled for node in nodes)
+            return is_up and sorted((node.allocations, node.ready) for node in nodes) == [(0, 0), (1, 1)]
 
         until(is_settled)
         watcher = threading.Thread(target=watch)
         watcher.start()
         try:
             client.allocations.migrate("counter.0", timeout_s=90)
-            until(lambda: newest()["phase"] not in STEPS[: STEPS.index(step)], pause_s=0.02)
-            node = newest()[role]
+            until(lambda: newest().phase not in STEPS[: STEPS.index(step)], pause_s=0.02)
+            node = getattr(newest(), role)
             if fault == "kill":
                 asyncio.run(DevControl(cluster.directory).kill(node))
                 time.sleep(1)
                 asyncio.run(DevControl(cluster.directory).start(node))
             else:
                 assert cluster.on_node(node, "nft", CUT).returncode == 0
-                until(lambda: client.nodes.get(node)["state"] == "lost")
+                until(lambda: client.nodes.get(node).state == "lost")
                 cluster.on_node(node, "nft", "delete table ip cut")
-            until(lambda: newest()["phase"] in ("succeeded", "failed") and is_settled(), timeout_s=150)
-            assert "lost its memory" not in newest()["error"] or (fault, role) == ("partition", "source")
-            print(step, fault, role, newest()["phase"], newest()["error"], "counter:", served(cluster)[1])
+            until(lambda: newest().phase in ("succeeded", "failed") and is_settled(), timeout_s=150)
+            assert "lost its memory" not in newest().error or (fault, role) == ("partition", "source")
+            print(step, fault, role, newest().phase, newest().error, "counter:", served(cluster)[1])
         finally:
             done.set()
             watcher.join()

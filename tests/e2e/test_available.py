@@ -52,8 +52,8 @@ class Splittable(Cluster):
 
     async def agree(self) -> bool:
         async with self.client("n1") as client:
-            rows = (await client.cluster.status())["replicas"]
-        return len(rows) == 3 and len({row.digest for row in rows}) == 1 and bool(rows[0]["digest"])
+            rows = (await client.cluster.status()).replicas
+        return len(rows) == 3 and len({row.digest for row in rows}) == 1 and bool(rows[0].digest)
 
 
 @pytest.fixture(scope="module")
@@ -142,10 +142,10 @@ async def test_minority_runs_an_available_job_through_restarts_and_the_merge_ado
         assert first.items() < second.items()
         async with cluster.client("n3", "n1") as gateway:
             catalog = await gateway.services.catalog()
-            assert catalog["provisional"]
+            assert catalog.provisional
 
             async def has_moved_to_the_quorum() -> bool:
-                return not (await gateway.services.catalog(catalog["index"]))["provisional"]
+                return not (await gateway.services.catalog(catalog.index)).provisional
 
             await eventually(has_moved_to_the_quorum, ignoring=(SkerryError,), pause_s=0.1)
 
@@ -182,8 +182,8 @@ async def test_command_line_marks_provisional_work_and_recovers_the_edit_that_lo
         await start_provisionally(cut_off, "both", 2)
         assert re.search(r"both\.1 +a1 +running \(provisional\)", await skerry("job", "show", "both", minority))
         status = await cut_off.cluster.status()
-        assert [node.get("provisional_session") for node in status["nodes"] if node["id"] == "a1"] == ["n3"]
-        assert not any("a1" in alert and "disconnected" in alert for alert in status["alerts"])
+        assert [node.provisional_session for node in status.nodes if node.id == "a1"] == ["n3"]
+        assert not any("a1" in alert and "disconnected" in alert for alert in status.alerts)
         with pytest.raises(SkerryError) as refusal:
             await cut_off._transport._attempt(
                 "GET", cluster.dev.apis["n3"], "/v1/jobs", None, PREFER_QUORUM, long_poll=False

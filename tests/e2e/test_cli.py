@@ -81,7 +81,7 @@ def test_bash_completes_job_and_node_names(small: Cluster) -> None:
 def test_watch_and_follow_survive_the_loss_of_the_leader(small: Cluster, tmp_path: Path) -> None:
     jobs, events = tmp_path / "jobs", tmp_path / "events"
     with SyncClient(directory=small.directory, timeout_s=30) as client:
-        if client.cluster.status()["leader"] != "n1":  # the replica that commands try first
+        if client.cluster.status().leader != "n1":  # the replica that commands try first
             client.members.transfer("n1")
         with following(small, jobs, "job", "ls", "-w"), following(small, events, "events", "--job", "shop/web", "-f"):
             wait_for(jobs, r"shop/web +service +running +1/1 +0 +\d+s")

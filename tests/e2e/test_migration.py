@@ -92,9 +92,7 @@ def test_counter_keeps_its_memory_and_files_and_a_process_is_restarted(tmp_path:
         drained = cluster.run("node", "drain", moved["destination"], "--live", "--wait")
         assert (drained.returncode, "with its memory" in drained.stderr) == (0, True), drained.stderr
         with SyncClient(directory=cluster.directory, timeout_s=30) as client:
-            listed = [
-                len(client.allocations.migrations(name)["migrations"]) for name in ("counter", "counter.0", "count")
-            ]
+            listed = [len(client.allocations.migrations(name).migrations) for name in ("counter", "counter.0", "count")]
         assert listed == [2, 2, 0]
         outputs = sorted(cluster.directory.glob("a*/allocations/default_counter.0@*/stdout"), key=_epoch)
         counted = [int(line) for output in outputs for line in output.read_text().split()]
@@ -117,18 +115,16 @@ def test_live_drain_continues_after_its_client_is_killed(tmp_path: Path) -> None
         command = [sys.executable, "-m", "skerry", "node", "drain", source, "--live", "--wait"]
         with subprocess.Popen(command, env=cluster.environment) as draining:
             try:
-                until(lambda: client.allocations.migrations("counter")["migrations"], pause_s=0.02)
+                until(lambda: client.allocations.migrations("counter").migrations, pause_s=0.02)
             finally:
                 draining.kill()
-        assert not client.allocations.migrations("plain")["migrations"], (
-            "the client was killed too late to show anything"
-        )
+        assert not client.allocations.migrations("plain").migrations, "the client was killed too late to show anything"
 
-        until(lambda: not client.nodes.get(source)["allocations"])
-        assert client.nodes.get(source)["state"] == "draining"
+        until(lambda: not client.nodes.get(source).allocations)
+        assert client.nodes.get(source).state == "draining"
         for name in ("counter", "second"):
-            [migration] = client.allocations.migrations(name)["migrations"]
-            assert (migration["phase"], migration["live"]) == ("succeeded", True)
+            [migration] = client.allocations.migrations(name).migrations
+            assert (migration.phase, migration.live) == ("succeeded", True)
         assert served(cluster)[1] >= before
         assert "FAIL" not in cluster.run("trace", "check", str(cluster.directory / "trace")).stdout
 

@@ -38,10 +38,10 @@ def test_job_with_a_port_becomes_a_service_that_can_be_selected_and_watched(clus
     async def select() -> None:
         async with find_target(None, None, "json", 30, cluster.directory).client() as client:
             before = await client.services.catalog()
-            watch = asyncio.create_task(client.services.catalog(before["index"], wait_s=20))
+            watch = asyncio.create_task(client.services.catalog(before.index, wait_s=20))
             spec = {"selector": {"app": "shop"}, "ports": [{"port": 80, "targetPort": "http"}]}
-            assert (await client.services.put("default", "front", spec))["outcome"] == "created"
-            assert sorted(each["name"] for each in (await watch)["services"]) == ["front", "web"]
+            assert (await client.services.put("default", "front", spec)).outcome == "created"
+            assert sorted(each.name for each in (await watch).services) == ["front", "web"]
             with pytest.raises(SkerryError, match="needs ports"):
                 await client.services.put("default", "front", {"selector": {"app": "shop"}})
 

@@ -45,7 +45,7 @@ async def test_jobs_are_submitted_together_and_read_at_their_timestamps(tmp_path
                     await client.jobs.get_at("web", at_us)
                 assert error.value.code == code
             assert (await client.jobs.get_at("api", time.time_ns() // 1000)).replicas == 2
-            assert 50_000 in [row["clock_error_us"] for row in (await client.cluster.status())["replicas"]]
+            assert 50_000 in [row.clock_error_us for row in (await client.cluster.status()).replicas]
         for replica in replicas.replicas.values():
             await replica.stop(timeout_s=30)
     found = {each.name: each.ok for each in check_directory(tmp_path / "trace").invariants}

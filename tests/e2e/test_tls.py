@@ -124,7 +124,7 @@ async def test_every_link_admits_only_valid_certificates_of_its_roles(cluster: C
     renamed.cluster = "other"
     request = CertificateRequest("", role=Role.NODE, name="revoked", pool="default")
     async with cluster.client() as client:
-        token = (await client.join_tokens.create())["token"]
+        token = (await client.join_tokens.create()).token
         await enrol(tmp_path / "enrolled", token, [cluster.link], request, timeout_s=30)
         for role in Role:
             ours.provision(tmp_path / f"valid-{role}", role, "valid", 600)
@@ -182,7 +182,7 @@ async def test_join_token_cannot_be_intercepted_or_take_over_a_name(cluster: Cap
         await enrol(tmp_path / role / name, token, [cluster.link], request, timeout_s=30)
 
     async with cluster.client() as client:
-        tokens = {role: (await client.join_tokens.create(role))["token"] for role in Role}
+        tokens = {role: (await client.join_tokens.create(role)).token for role in Role}
     for role, name in itertools.product(Role, ("a1", "n2")):
         with pytest.raises(EnrolmentRefused, match="belongs to another machine"):
             await attempt(tokens[role], role, name)

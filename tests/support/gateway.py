@@ -7,14 +7,16 @@ from typing import Any
 
 import msgspec
 
-from scheduler.model.catalog import Endpoint, Service, ServicePort
+from scheduler.model.catalog import SERVICE_RANGE, Endpoint, Service, ServicePort
+from scheduler.model.responses.catalog import CatalogResponse
+from scheduler.model.routes import RouteSpec
 from scheduler.model.types import PortMapping
 from skerry.gateway.messages import Incoming, read_request
 
 
 def catalog_response(
     routes: Sequence[dict[str, Any]], ports: Mapping[str, Sequence[int]], canaries: Sequence[int] = ()
-) -> dict[str, Any]:
+) -> CatalogResponse:
     """Return a response of `/v1/catalog`. `ports` lists each service's endpoints on loopback."""
     specs = [{"name": "web", "backends": [{"service": "web"}], **route} for route in routes]
     services = [Service("default", name, "", (ServicePort(port=80),), (f"default/{name}",)) for name in ports]
@@ -27,8 +29,18 @@ def catalog_response(
         for port in numbers
     ]  # fmt: skip
     by_id = {f"default/{spec['name']}": spec for spec in specs}
-    return msgspec.to_builtins(
-        {"generation": 0, "index": 1, "services": services, "endpoints": endpoints, "routes": by_id}
+    return CatalogResponse(
+        generation=0,
+        provisional=False,
+        index=1,
+        service_range=SERVICE_RANGE,
+        network=None,
+        services=tuple(services),
+        endpoints=tuple(endpoints),
+        policies=(),
+        jobs=(),
+        nodes={},
+        routes=msgspec.convert(by_id, dict[str, RouteSpec]),
     )
 
 

@@ -243,18 +243,18 @@ def list_members(target: Target) -> int:
         ("member", "role", "address", "match", "lag", "last contact", "store"),
         [
             [
-                m["id"],
-                m["role"],
-                m["address"],
-                m["match_index"],
-                m["lag_entries"],
-                None if m["heard_ms"] is None else f"{m['heard_ms']} ms ago",
-                m["store"][:8],
+                m.id,
+                m.role,
+                m.address,
+                m.match_index,
+                m.lag_entries,
+                None if m.heard_ms is None else f"{m.heard_ms} ms ago",
+                m.store[:8],
             ]
-            for m in response["members"]
+            for m in response.members
         ],
     )
-    if response["leader"] is None:
+    if response.leader is None:
         echo("no leader is reachable: this is one replica's view and may be stale")
     return 0
 
@@ -327,4 +327,4 @@ def transfer(target: Target, successor: str) -> int:
       skerry member transfer --to n2
     """
     response = call(target, lambda client: client.members.transfer(successor))
-    return print_result(target, response, f"{response['leader']} is the leader")
+    return print_result(target, response, f"{response.leader} is the leader")

@@ -30,10 +30,13 @@ from agents.sandboxer.isolation import CAP_SYS_ADMIN
 from agents.sandboxer.linux import firewall, namespaces, network, seccomp, syscalls, uids
 from agents.sandboxer.linux.netlink import Interface, Netlink
 from agents.storage.disk_pressure import HEADROOM_PERCENT, is_full
+from cluster.auth import Caller
 from cluster.identity.certificates import issued_lifetime_s
 from cluster.runtime.bounded_clock import kernel_error_us
 from scheduler.model.drivers import AVAILABLE, DRIVERS, OCI, driver_label, node_drivers
 from scheduler.model.network import ClusterNetwork
+from scheduler.model.responses.nodes import NodeSummary
+from scheduler.model.responses.status import StatusResponse
 from skerry.base.errors import SkerryError
 from skerry.cli.admin.doctor_paths import check_paths
 from skerry.cli.admin.findings import Finding, Result
@@ -50,13 +53,13 @@ SKEW_S_MAX = 5.0
 SYNC_CLOCK = "run a time service such as chrony or systemd-timesyncd on every machine"
 
 
-def _check_drivers(nodes: list[dict[str, Any]]) -> Iterator[Finding]:
+def _check_drivers(nodes: list[NodeSummary]) -> Iterator[Finding]:
     """Count the nodes that offer each driver, and warn about optional drivers that are enabled but do not work."""
-    counts = Counter(name for node in nodes for name in node_drivers(node["labels"]))
+    counts = Counter(name for node in nodes for name in node_drivers(node.labels))
     if counts:
         yield Finding("drivers", "ok", "nodes with " + ", ".join(f"{name}: {count}" for name, count in counts.items()))
     for name in (each for each in DRIVERS if each != OCI):
-        states = {node["id"]: node["labels"].get(driver_label(name), AVAILABLE) for node in nodes}
+        states = {node.id: node.labels.get(driver_label(name), AVAILABLE) for node in nodes}
         if broken := [f"{node} ({state})" for node, state in states.items() if state != AVAILABLE]:
             problem = f"{name} is not available on {', '.join(broken[:3])}{' …' * bool(broken[3:])}"
             yield Finding("drivers", "warning", problem, "see sandboxer.log in the agent's data directory")
@@ -243,21 +246,21 @@ def check_cluster(target: Target) -> Iterator[Finding]:
     yield from _check_tls(target)
     before_s = time.time()
     status = call(target, lambda client: client.cluster.status(digest=False))
-    if "next_token" in status and status["available"]:
-        status["nodes"] = call(target, lambda client: client.nodes.list())["nodes"]
-    skew_s = max(0.0, before_s - status["time_ms"] / 1000, status["time_ms"] / 1000 - time.time())
-    problem = f"this machine and {status['answered_by']} differ by {skew_s:.0f} s" if skew_s > SKEW_S_MAX else ""
-    yield _judge("clock skew", f"this machine agrees with {status['answered_by']}", problem, SYNC_CLOCK)
+    if status.next_token and status.available:
+        status = msgspec.structs.replace(status, nodes=call(target, lambda client: client.nodes.list()).nodes)
+    skew_s = max(0.0, before_s - status.time_ms / 1000, status.time_ms / 1000 - time.time())
+    problem = f"this machine and {status.answered_by} differ by {skew_s:.0f} s" if skew_s > SKEW_S_MAX else ""
+    yield _judge("clock skew", f"this machine agrees with {status.answered_by}", problem, SYNC_CLOCK)
     yield from check_status(status, version("skerry"))
-    plan = msgspec.convert(status["network"] or {}, ClusterNetwork)
-    yield from check_range(plan.range, "the cluster's" if status["network"] else "the default")
-    yield from call(target, lambda client: check_paths(client, status["nodes"], plan.vxlan_port))
+    plan = status.network or ClusterNetwork()
+    yield from check_range(plan.range, "the cluster's" if status.network else "the default")
+    yield from call(target, lambda client: check_paths(client, status.nodes, plan.vxlan_port))
 
 
-def check_token(token: dict[str, Any], now_s: float) -> Finding:
+def check_token(token: Caller, now_s: float) -> Finding:
     """Check that the caller's token does not expire soon."""
-    fine = f"token {token['name']}, scope {token['scope']}"
-    left_s = token["expires_ms"] / 1000 - now_s if token["expires_ms"] else TOKEN_WARNING_S
+    fine = f"token {token.name}, scope {token.scope}"
+    left_s = token.expires_ms / 1000 - now_s if token.expires_ms else TOKEN_WARNING_S
     problem = f"{fine}, expires in {left_s / DAY_S:.1f} days" if left_s < TOKEN_WARNING_S else ""
     return _judge("credentials", fine, problem, "get a new one from `skerry token create`")
 
@@ -304,28 +307,26 @@ def check_certificates(by_address: dict[str, Any], authorities: list[Any], now_s
         yield _judge("CA", expiry, expiry * (ca_left_s < CA_WARNING_S), "create a new CA with `skerry tls init`")
 
 
-def check_status(status: dict[str, Any], own_version: str) -> Iterator[Finding]:
+def check_status(status: StatusResponse, own_version: str) -> Iterator[Finding]:
     """Check the quorum, versions and nodes in a response of `client.cluster.status`."""
-    if not status["available"]:
+    if not status.available:
         remedy = "start the stopped replicas or repair their network; if most are gone for good, see `skerry recover`"
-        yield Finding("quorum", "failed", status["summary"], remedy)
+        yield Finding("quorum", "failed", status.summary, remedy)
     else:
-        fine = f"leader {status['leader']}, survives {status['survives']} more replica failure(s)"
-        yield _judge("quorum", fine, fine * (not status["survives"]), "keep three or five replicas running")
-    programs = sorted({row["program"] for row in status["replicas"] if row.get("program")})
+        fine = f"leader {status.leader}, survives {status.survives} more replica failure(s)"
+        yield _judge("quorum", fine, fine * (not status.survives), "keep three or five replicas running")
+    programs = sorted({row.program for row in status.replicas if row.program})
     mixed = len(programs) > 1 or any(program.partition("+")[0] != own_version for program in programs)
     problem = f"replicas run {', '.join(programs)}; this command is {own_version}" if mixed else ""
     yield _judge("versions", ", ".join(programs), problem, "finish the upgrade, one replica at a time")
-    if errors := [
-        f"{row['id']} {format_clock_error(us)}" for row in status["replicas"] if (us := row.get("clock_error_us"))
-    ]:
+    if errors := [f"{row.id} {format_clock_error(us)}" for row in status.replicas if (us := row.clock_error_us)]:
         yield Finding("clock error", "ok", ", ".join(errors))  # an error that is too large for commit wait is an alert
-    for alert in (*status["alerts"], *status["warnings"]):
+    for alert in (*status.alerts, *status.warnings):
         yield Finding("alert", "warning", alert, "see `skerry events` and the log of the process concerned")
-    for why, names in isolation_problems(status["nodes"]).items():
+    for why, names in isolation_problems(status.nodes).items():
         yield Finding("nodes", "warning", f"{names}: {why}", "run `skerry doctor` there, as the agent's user")
-    yield from _check_drivers(status["nodes"])
-    connected = sum(node["connected"] for node in status["nodes"])
-    summary = f"{connected} of {len(status['nodes'])} connected"
-    problem = summary if not connected or connected < len(status["nodes"]) else ""
+    yield from _check_drivers(status.nodes)
+    connected = sum(node.connected for node in status.nodes)
+    summary = f"{connected} of {len(status.nodes)} connected"
+    problem = summary if not connected or connected < len(status.nodes) else ""
     yield _judge("nodes", summary, problem, "start `skerry agent` on each machine; `skerry node ls` lists them")

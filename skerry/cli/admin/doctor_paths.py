@@ -6,12 +6,11 @@ import asyncio
 import random
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Any, Final
-
-import msgspec
+from typing import Final
 
 from agents.network.routing import VXLAN_BYTES
 from scheduler.model.agent_protocol import PROBE_PEERS_MAX, PeerPath, ProbeReply
+from scheduler.model.responses.nodes import NodeSummary
 from skerry.base.errors import SkerryError
 from skerry.cli.admin.findings import Finding
 from skerry.cli.monitor import some_names
@@ -31,13 +30,13 @@ def choose_peers(names: Sequence[str], rng: random.Random) -> dict[str, list[str
     return {name: (ring[number + 1 :] + ring[:number])[:PROBE_PEERS_MAX] for number, name in enumerate(ring)}
 
 
-async def check_paths(client: Client, nodes: list[dict[str, Any]], vxlan_port: int) -> list[Finding]:
+async def check_paths(client: Client, nodes: list[NodeSummary], vxlan_port: int) -> list[Finding]:
     """Have the nodes of `client.nodes.list` ping each other."""
-    addresses = {node["id"]: node["address"] for node in nodes if node["connected"] and "subnet" in node}
+    addresses = {node.id: node.address for node in nodes if node.connected and node.subnet}
     untested = {
-        node["id"]: "no bridge network" if node["connected"] else "not connected"
+        node.id: "no bridge network" if node.connected else "not connected"
         for node in nodes
-        if node["id"] not in addresses
+        if node.id not in addresses
     }
     replies: dict[str, ProbeReply] = {}
 
@@ -49,8 +48,7 @@ async def check_paths(client: Client, nodes: list[dict[str, Any]], vxlan_port: i
                 raise
             untested[node] = "no response from the agent"
         else:
-            paths = msgspec.convert(response["paths"], tuple[PeerPath, ...])
-            replies[node] = ProbeReply(0, response["mtu"], paths, response["failure"])
+            replies[node] = ProbeReply(0, response.mtu, response.paths, response.failure)
 
     plan = choose_peers(list(addresses), random.Random())  # noqa: S311 - another run tests another sample
     errors = await asyncio.gather(*(probe(*each) for each in plan.items() if each[1]), return_exceptions=True)

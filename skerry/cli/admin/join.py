@@ -5,7 +5,6 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any
 
 from msgspec.structs import replace
 
@@ -14,6 +13,7 @@ from cluster.errors import ConfigError
 from cluster.identity.tls import CA
 from cluster.runtime.rng import SystemRng
 from raft.storage.identity import IDENTITY_NAME
+from scheduler.model.responses.members import Member
 from scheduler.server.restore import DirectoryOwner, open_survivor
 from skerry.base.errors import SkerryError
 from skerry.client.client import Client
@@ -51,8 +51,8 @@ async def join(loaded: LoadedConfig, on_progress: Callable[[str], None]) -> Load
         except SkerryError:
             if not has_identity:
                 raise
-            members = []
-    peers = {member["id"]: member["address"] for member in members if member["address"]}
+            members = ()
+    peers = {member.id: member.address for member in members if member.address}
     replica = replace(section, peers={**peers, **section.peers, section.id: address})
     return replace(loaded, config=replace(loaded.config, replica=replica))
 
@@ -74,7 +74,7 @@ def advertised_address(loaded: LoadedConfig) -> str:
 
 async def _ensure_member(
     client: Client, loaded: LoadedConfig, address: str, on_progress: Callable[[str], None], *, timeout_s: float
-) -> list[dict[str, Any]]:
+) -> tuple[Member, ...]:
     """Add this replica if needed and return the members, waiting up to `timeout_s` for the cluster to respond.
 
     A replica that was removed is not added again, because its store is permanently retired.
@@ -82,7 +82,7 @@ async def _ensure_member(
     replica, deadline_s, notified = loaded.config.replica.id, time.monotonic() + timeout_s, False
     while True:
         try:
-            members: list[dict[str, Any]] = (await client.members.list())["members"]
+            members = (await client.members.list()).members
             break
         except Unreachable as error:
             if time.monotonic() >= deadline_s:
@@ -90,7 +90,7 @@ async def _ensure_member(
             if not notified:
                 on_progress(f"{error.message}; trying for up to {timeout_s:g} s")
             notified = True
-    addresses = {member["id"]: member["address"] for member in members}
+    addresses = {member.id: member.address for member in members}
     if addresses.get(replica) != address and (replica in addresses or not _has_been_member(loaded)):
         await client.members.add(replica, address)
     return members

@@ -8,13 +8,13 @@ import secrets
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Any, TextIO
+from typing import TextIO
 
 import click
 import msgspec
 from msgspec.structs import replace
 
-from cluster.auth import Permission
+from cluster.auth import Caller, Permission
 from cluster.config.loader import DEFAULT_ORIGIN, LoadedConfig
 from cluster.config.quantities import duration
 from cluster.config.settings import CERTIFICATE_LIFETIME_S, CLUSTER_PATTERN, ID_PATTERN, POOL_PATTERN, HostName
@@ -127,7 +127,7 @@ def create(target: Target, role: str, pools: tuple[str, ...], name: str, uses: i
     response = call(target, lambda c: c.join_tokens.create(role, pools=pools, name=name, uses=uses, ttl_s=ttl_s))
     command = "agent --join LINK_ADDRESS" if role == "node" else "replica --join API_ADDRESS"
     progress(f"on the new machine: skerry {command} --id {name or 'ID'} --dir DIR --tls-dir DIR --join-token TOKEN")
-    return print_result(target, response, response["token"])
+    return print_result(target, response, response.token)
 
 
 @token.command()
@@ -143,14 +143,14 @@ def ls(target: Target) -> int:
     response = call(target, lambda client: client.join_tokens.list())
     rows = (
         [
-            row["id"],
-            row["role"],
-            row["name"] or "any",
-            ",".join(row["pools"]) or "any",
-            row["uses"],
-            _time(row["expires_ms"]),
+            row.id,
+            row.role,
+            row.name or "any",
+            ",".join(row.pools) or "any",
+            row.uses,
+            _time(row.expires_ms),
         ]
-        for row in response["tokens"]
+        for row in response.tokens
     )
     return print_list(target, response, ("id", "role", "name", "pools", "uses left", "expires"), rows)
 
@@ -252,8 +252,8 @@ def create_api_token(
     made = call(
         target, lambda c: c.tokens.create(name, scope, namespaces=namespaces, permissions=permissions, ttl_s=ttl_s)
     )
-    progress(f"created token {name} with ID {made['id']}; expires: {_time(made['expires_ms'])}")
-    return print_result(target, made, made["token"])
+    progress(f"created token {name} with ID {made.id}; expires: {_time(made.expires_ms)}")
+    return print_result(target, made, made.token)
 
 
 @api_token.command("ls")
@@ -267,7 +267,7 @@ def list_api_tokens(target: Target) -> int:
       skerry token ls
     """
     response = call(target, lambda client: client.tokens.list())
-    return print_list(target, response, TOKEN_COLUMNS, map(_token_row, response["tokens"]))
+    return print_list(target, response, TOKEN_COLUMNS, map(_token_row, response.tokens))
 
 
 @api_token.command("revoke")
@@ -321,27 +321,27 @@ def audit(target: Target, since: str | None, until: str | None, caller: str, ref
         target,
         lambda c: c.cluster.audit(since_ms=since_ms, until_ms=until_ms, caller=caller, refused=refused, limit=limit),
     )
-    for replica, why in response["missing"].items():
+    for replica, why in response.missing.items():
         progress(f"warning: the records of {replica} are missing: {why}")
     rows = (
         [
-            _time(row["time_ms"]),
-            row["replica"],
-            row.get("caller"),
-            row.get("address"),
-            row["action"],
-            row.get("target"),
-            row["result"] + (f" ({row['count']} times)" if "count" in row else ""),
+            _time(row.time_ms),
+            row.replica,
+            row.caller,
+            row.address,
+            row.action,
+            row.target,
+            row.result + (f" ({row.count} times)" if row.count > 1 else ""),
         ]
-        for row in response["records"]
+        for row in response.records
     )
     columns = ("time", "replica", "caller", "address", "action", "target", "result")
     return print_list(target, response, columns, rows, wide=("replica", "address"))
 
 
-def _token_row(token: dict[str, Any]) -> list[str]:
-    namespaces, permissions = ",".join(token["namespaces"]) or "all", ",".join(token["permissions"])
-    return [token["id"], token["name"], token["scope"], namespaces, permissions, _time(token["expires_ms"])]
+def _token_row(token: Caller) -> list[str]:
+    namespaces, permissions = ",".join(token.namespaces) or "all", ",".join(token.permissions)
+    return [token.id, token.name, token.scope, namespaces, permissions, _time(token.expires_ms)]
 
 
 def _time(unix_ms: int | None) -> str:

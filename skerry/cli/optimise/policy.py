@@ -209,16 +209,16 @@ def show(target: Target) -> int:
     response = call(target, lambda client: client.scheduler.get())
     if target.output == "json":
         print_json(response)
-    elif (learned := response["learned"]) is None:
+    elif (learned := response.learned) is None:
         echo("no learned policy is deployed")
     else:
-        echo(f"{learned['kind']} policy in pool {learned['pool']}, deciding every {learned['interval_seconds']} s")
-        echo(f"mode     {learned['mode']}\nprofile  {response['profile']}")
-        for each in learned["decisions"][:_DECISIONS_SHOWN]:
-            when = time.strftime("%b %d %H:%M:%S", time.localtime(each["time_ms"] / 1000))
+        echo(f"{learned.kind} policy in pool {learned.pool}, deciding every {learned.interval_seconds} s")
+        echo(f"mode     {learned.mode}\nprofile  {response.profile}")
+        for each in learned.decisions[:_DECISIONS_SHOWN]:
+            when = time.strftime("%b %d %H:%M:%S", time.localtime(each.time_ms / 1000))
             echo()
-            print_note(f"{when}  {each['action'] or 'no action'}: {each['outcome']}")
-            print_note(each["reason"])
+            print_note(f"{when}  {each.action or 'no action'}: {each.outcome}")
+            print_note(each.reason)
     return 0
 
 

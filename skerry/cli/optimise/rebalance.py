@@ -7,6 +7,8 @@ from typing import Any
 
 import click
 
+from scheduler.model.migration import Move
+from scheduler.model.responses.pools import PoolSummary
 from skerry.cli.common import Target, call, print_result, target_options
 from skerry.cli.output import echo, print_json, print_table
 from skerry.errors import UsageError
@@ -38,27 +40,27 @@ def rebalance(target: Target, pool: str, strategy: str | None, dry_run: bool) ->
     if target.output == "json":
         print_json(plan)
         return 0
-    if moves := plan["moves"]:
+    if moves := plan.moves:
         verb = "would move" if dry_run else "is moving"
-        echo(f"pool {pool}: {plan['strategy']} {verb} {len(moves)} allocation{'s' * (len(moves) > 1)}")
+        echo(f"pool {pool}: {plan.strategy} {verb} {len(moves)} allocation{'s' * (len(moves) > 1)}")
         _print_moves(moves)
     else:
         echo(f"pool {pool}: nothing to move")
-    for note in plan["notes"]:
+    for note in plan.notes:
         echo(note)
-    if plan["beneficiary"]:
-        echo(f"{plan['beneficiary']} then fits on {moves[0]['source']}")
-    if before := plan["before"]:
-        rows = [("now", before), ("expected", plan["after"])][: 1 + bool(moves)]
+    if plan.beneficiary:
+        echo(f"{plan.beneficiary} then fits on {moves[0].source}")
+    if before := plan.before:
+        rows = [("now", before), ("expected", plan.after or before)][: 1 + bool(moves)]
         echo()
         print_table(
             ("cpu load", "highest", "mean", "deviation", "nodes in use"),
             [
-                [when, *(f"{load[name]:.1f}%" for name in ("highest", "mean", "deviation")), load["nodes_in_use"]]
+                [when, *(f"{percent:.1f}%" for percent in (load.highest, load.mean, load.deviation)), load.nodes_in_use]
                 for when, load in rows
             ],
         )
-    if idle := plan["idle_nodes"]:
+    if idle := plan.idle_nodes:
         more = f" and {len(idle) - _NODES_SHOWN} more" if idle[_NODES_SHOWN:] else ""
         echo(f"can be powered off: {', '.join(idle[:_NODES_SHOWN])}{more}")
     return 0
@@ -131,22 +133,22 @@ def set_rebalancing(
     if lead_seconds is not None:
         policy["forecast"] = {"leadSeconds": lead_seconds}
     response = call(target, lambda client: client.pools.set_rebalancing(name, policy))
-    return print_result(target, response, f"pool {name}: {response['outcome']}")
+    return print_result(target, response, f"pool {name}: {response.outcome}")
 
 
-def print_rebalancing(pool: dict[str, Any]) -> None:
+def print_rebalancing(pool: PoolSummary) -> None:
     """Print the policy and the last round of a pool, as `skerry pool show` does."""
-    policy = pool["rebalance"]
-    text = ", ".join(policy["strategies"]) or "off"
-    if policy["strategies"]:
-        text += f"; at most {policy['max_moves']} moves every {policy['cooldown_seconds']} s"
-        text += "" if policy["automatic"] else ", on request"
-    echo(f"rebalance  {text}{'; placement by measured load' * policy['score_load']}")
-    if last := pool["last_round"]:
-        echo(f"last round {time.strftime('%b %d %H:%M:%S', time.localtime(last['time_ms'] / 1000))}")
-        _print_moves(last["moves"])
+    policy = pool.rebalance
+    text = ", ".join(policy.strategies) or "off"
+    if policy.strategies:
+        text += f"; at most {policy.max_moves} moves every {policy.cooldown_seconds} s"
+        text += "" if policy.automatic else ", on request"
+    echo(f"rebalance  {text}{'; placement by measured load' * policy.score_load}")
+    if last := pool.last_round:
+        echo(f"last round {time.strftime('%b %d %H:%M:%S', time.localtime(last.time_ms / 1000))}")
+        _print_moves(last.moves)
 
 
-def _print_moves(moves: list[dict[str, Any]]) -> None:
-    rows = [[move["allocation"], move["source"], move["target"], move["reason"]] for move in moves]
+def _print_moves(moves: tuple[Move, ...]) -> None:
+    rows = [[move.allocation, move.source, move.target, move.reason] for move in moves]
     print_table(("allocation", "from", "to", "why"), rows)

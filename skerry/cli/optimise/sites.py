@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Any
 
 import click
 import msgspec
 
 from scheduler.model.features.sites import NodeFacts
+from scheduler.model.responses.sites import SiteWriteResponse
 from scheduler.model.units import format_time
 from skerry.cli.common import Target, call, print_result, target_options
 from skerry.cli.output import echo, print_json, print_table
@@ -46,12 +46,12 @@ def list_sites(target: Target) -> int:
         print_json(response)
         return 0
     rows = []
-    for each in response["sites"]:
-        grams, until_ms = each["grams_per_kwh"], each["forecast_until_ms"]
-        carbon = f"{grams:.0f}" if grams is not None else "stale" if each["measured_ms"] or until_ms else "-"
-        nearest = sorted(each["latency_ms"].items(), key=lambda item: item[1])
+    for each in response.sites:
+        grams, until_ms = each.grams_per_kwh, each.forecast_until_ms
+        carbon = f"{grams:.0f}" if grams is not None else "stale" if each.measured_ms or until_ms else "-"
+        nearest = sorted(each.latency_ms.items(), key=lambda item: item[1])
         latencies = ", ".join(f"{place} {ms:g}" for place, ms in nearest[:3]) + ", ..." * (len(nearest) > 3)
-        rows.append([each["site"], each["node_count"], carbon, format_time(until_ms) if until_ms else "-", latencies])
+        rows.append([each.site, each.node_count, carbon, format_time(until_ms) if until_ms else "-", latencies])
     if rows:
         print_table(("site", "nodes", "g/kwh", "forecast until", "latency (ms)"), rows)
     else:
@@ -99,7 +99,7 @@ def assign(
     except msgspec.ValidationError as error:
         raise UsageError(f"invalid option: {error}", hint="see `skerry site assign --help`") from None
     response = call(target, lambda client: client.nodes.set_facts(nodes, facts, clear=clear))
-    return print_result(target, response, f"{', '.join(nodes)}: {response['outcome']}")
+    return print_result(target, response, f"{', '.join(nodes)}: {response.outcome}")
 
 
 @site.command("latency")
@@ -120,11 +120,11 @@ def load_latency(target: Target, file: Path, names: tuple[str, ...]) -> int:
     if missing := [name for name in names if name not in table]:
         raise UsageError(f"{file} has no row from {missing[0]}", hint="check the spelling of --site")
 
-    async def update(client: Client) -> list[dict[str, Any]]:
+    async def update(client: Client) -> list[SiteWriteResponse]:
         return [await client.sites.set(name, latency_ms=table[name]) for name in names or table]
 
     responses = call(target, update)
-    text = "\n".join(f"site {each['site']}: {each['outcome']}" for each in responses)
+    text = "\n".join(f"site {response.site}: {response.outcome}" for response in responses)
     return print_result(target, {"v": 1, "sites": responses}, text)
 
 
@@ -148,8 +148,8 @@ def load_carbon(target: Target, name: str, file: Path, column: str | None, forec
     if not series["times_ms"]:
         raise UsageError(f"{file}: the column {column or name} is empty", hint="choose another with --column")
     response = call(target, lambda client: client.sites.set(name, **{"forecast" if forecast else "carbon": series}))
-    kept = f"{response['carbon_values']} of {len(series['times_ms'])} values kept"
-    return print_result(target, response, f"site {name}: {response['outcome']}, {kept}")
+    kept = f"{response.carbon_values} of {len(series['times_ms'])} values kept"
+    return print_result(target, response, f"site {name}: {response.outcome}, {kept}")
 
 
 @site.command("rm")
@@ -163,4 +163,4 @@ def remove_site(target: Target, name: str) -> int:
       skerry site rm west
     """
     response = call(target, lambda client: client.sites.remove(name))
-    return print_result(target, response, f"site {name}: {response['outcome']}")
+    return print_result(target, response, f"site {name}: {response.outcome}")

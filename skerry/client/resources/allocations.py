@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
-from typing import Any
 from urllib.parse import quote
 
 from scheduler.model.responses.logs import LogPage
+from scheduler.model.responses.migrations import MigrationBegunResponse, MigrationList
 from skerry.client.exec import ExecSession
 from skerry.client.failover import PREFER_QUORUM
 from skerry.client.resources.jobs import Jobs
@@ -70,19 +70,22 @@ class Allocations(Resource):
 
     async def migrate(
         self, allocation: str, node: str = "", *, reason: str = "", live_only: bool = False, timeout_s: float = 300.0
-    ) -> dict[str, Any]:
+    ) -> MigrationBegunResponse:
         """Begin to move an allocation, such as ``web.0``, to `node` or to the best other node. Returns its ``id``.
 
         The cluster aborts the migration after `timeout_s`, or with `live_only` if the workload would be restarted.
         """
         body = {"node": node, "live_only": live_only, "timeout_ms": round(timeout_s * 1000)}
         return await self._transport.call(
-            "POST", _migration_path(allocation), body | ({"reason": reason} if reason else {})
+            "POST",
+            _migration_path(allocation),
+            body | ({"reason": reason} if reason else {}),
+            returns=MigrationBegunResponse,
         )
 
-    async def migrations(self, allocation: str) -> dict[str, Any]:
+    async def migrations(self, allocation: str) -> MigrationList:
         """List the recent ``migrations`` of an allocation or a job, newest first, and the newest's ``progress``."""
-        return await self._transport.call("GET", _migration_path(allocation))
+        return await self._transport.call("GET", _migration_path(allocation), returns=MigrationList)
 
 
 def _migration_path(allocation: str) -> str:

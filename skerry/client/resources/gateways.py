@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from typing import Any
 from urllib.parse import quote
 
 import msgspec
 
 from scheduler.model.features.traffic import TrafficReport
+from scheduler.model.responses.base import Response
+from scheduler.model.responses.services import GatewayRemovedResponse
 from skerry.client.resources.resource import Resource
 from skerry.errors import ApiError
 
@@ -15,15 +16,19 @@ from skerry.errors import ApiError
 class Gateways(Resource):
     """The methods of ``client.gateways``."""
 
-    async def report_traffic(self, report: TrafficReport, *, timeout_s: float = 3.0) -> dict[str, Any]:
+    async def report_traffic(self, report: TrafficReport, *, timeout_s: float = 3.0) -> Response:
         """Send a gateway's report to the autoscaler. Needs the scope ``read`` and the permission ``traffic``."""
-        return await self._transport.call("POST", "/v1/traffic", msgspec.to_builtins(report), timeout_s=timeout_s)
+        return await self._transport.call(
+            "POST", "/v1/traffic", msgspec.to_builtins(report), timeout_s=timeout_s, returns=Response
+        )
 
-    async def forget(self, name: str) -> dict[str, Any]:
+    async def forget(self, name: str) -> GatewayRemovedResponse:
         """Stop waiting for the traffic reports of a gateway that is gone. It is added again if it reports."""
         try:
-            return await self._transport.call("POST", f"/v1/gateways/{quote(name, safe='')}/remove", {})
+            return await self._transport.call(
+                "POST", f"/v1/gateways/{quote(name, safe='')}/remove", {}, returns=GatewayRemovedResponse
+            )
         except ApiError as error:
             if error.status == 404 and error.repeated:
-                return {"v": 1, "gateway": name}  # an earlier attempt succeeded, but its response was lost
+                return GatewayRemovedResponse(gateway=name)  # an earlier attempt succeeded, but its response was lost
             raise

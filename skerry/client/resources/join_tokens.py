@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any
 from urllib.parse import quote
 
+from scheduler.model.responses.tokens import JoinTokenCreatedResponse, JoinTokenList, TokenRevokedResponse
 from skerry.client.resources.resource import Resource
 
 
@@ -14,15 +14,17 @@ class JoinTokens(Resource):
 
     async def create(
         self, role: str = "node", *, pools: Sequence[str] = (), name: str = "", uses: int = 1, ttl_s: int = 3600
-    ) -> dict[str, Any]:
+    ) -> JoinTokenCreatedResponse:
         """Create a token with which up to `uses` machines can enrol. The response's ``token`` is not stored."""
         body = {"role": role, "pools": list(pools), "name": name, "uses": uses, "ttl_s": ttl_s}
-        return await self._transport.call("POST", "/v1/join-tokens", body)
+        return await self._transport.call("POST", "/v1/join-tokens", body, returns=JoinTokenCreatedResponse)
 
-    async def list(self) -> dict[str, Any]:
+    async def list(self) -> JoinTokenList:
         """List the join tokens."""
-        return await self._transport.call("GET", "/v1/join-tokens")
+        return await self._transport.call("GET", "/v1/join-tokens", returns=JoinTokenList)
 
-    async def revoke(self, id: str) -> dict[str, Any]:
+    async def revoke(self, id: str) -> TokenRevokedResponse:
         """Revoke a join token."""
-        return await self._transport.call("POST", f"/v1/join-tokens/{quote(id, safe='')}/revoke", {})
+        return await self._transport.call(
+            "POST", f"/v1/join-tokens/{quote(id, safe='')}/revoke", {}, returns=TokenRevokedResponse
+        )

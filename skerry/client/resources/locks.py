@@ -2,15 +2,23 @@
 
 from __future__ import annotations
 
-from typing import Any
 from urllib.parse import quote
 from zlib import crc32
 
+from msgspec.structs import asdict
+
 from cluster.runtime.clock import SystemClock
 from scheduler.errors import LockLost
+from scheduler.model.responses.locks import LockList, LockResponse, ReleaseResponse, SessionRenewedResponse
 from skerry.client.resources.resource import Resource
-from skerry.client.transport import JsonObject, client_name
+from skerry.client.transport import client_name
 from skerry.lock_client import RELEASE_SERIAL, Lock, lock_path
+
+
+class RenewedLock(LockResponse, frozen=True, kw_only=True):
+    """A lock that stays held for `ttl_ms` from when the renewal was sent."""
+
+    ttl_ms: int
 
 
 class Locks(Resource):
@@ -28,7 +36,7 @@ class Locks(Resource):
             self._transport.call, name, ttl_s=ttl_s, wait_s=wait_s, client=client_name(), now_ns=SystemClock().now_ns
         )
 
-    async def renew(self, name: str, session: str) -> dict[str, Any]:
+    async def renew(self, name: str, session: str) -> RenewedLock:
         """Extend the session that holds a lock by another ``ttl_ms``.
 
         Raises:
@@ -36,19 +44,21 @@ class Locks(Resource):
             ApiError: With code ``session-expired``, if the session has expired.
         """
         renewed = await self._transport.call(
-            "POST", f"/v1/sessions/{quote(session, safe='')}/renew", returns=JsonObject
+            "POST", f"/v1/sessions/{quote(session, safe='')}/renew", returns=SessionRenewedResponse
         )
-        lock_state = await self._transport.call("GET", lock_path(name), returns=JsonObject)
-        if lock_state.get("session") != session:
+        lock_state = await self._transport.call("GET", lock_path(name), returns=LockResponse)
+        if lock_state.session != session:
             raise LockLost(f"the session {session} does not hold {name}", hint="acquire it again")
-        return {**lock_state, "ttl_ms": renewed["ttl_ms"]}
+        return RenewedLock(**asdict(lock_state), ttl_ms=renewed.ttl_ms)
 
-    async def release(self, name: str, session: str) -> dict[str, Any]:
+    async def release(self, name: str, session: str) -> ReleaseResponse:
         """Release a lock taken by `Lock.acquire`. Repeating the call returns the first response."""
         # The serial depends on the name, so that the rejection of a mistyped name is not replayed for the right one.
         serial = RELEASE_SERIAL + crc32(name.encode())
-        return await self._transport.call("POST", f"{lock_path(name)}/release", {"session": session, "serial": serial})
+        return await self._transport.call(
+            "POST", f"{lock_path(name)}/release", {"session": session, "serial": serial}, returns=ReleaseResponse
+        )
 
-    async def list(self) -> dict[str, Any]:
+    async def list(self) -> LockList:
         """List all held locks."""
-        return await self._transport.get_pages("/v1/locks", "locks")
+        return await self._transport.get_pages("/v1/locks", "locks", returns=LockList)

@@ -3,22 +3,24 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Any
 from urllib.parse import quote
 
+from scheduler.model.responses.namespaces import NamespaceList, NamespaceResponse, NamespaceWriteResponse
 from skerry.client.resources.resource import Resource
 
 
 class Namespaces(Resource):
     """The methods of ``client.namespaces``."""
 
-    async def list(self) -> dict[str, Any]:
+    async def list(self) -> NamespaceList:
         """List all namespaces with their quotas and usage."""
-        return await self._transport.get_pages("/v1/namespaces", "namespaces")
+        return await self._transport.get_pages("/v1/namespaces", "namespaces", returns=NamespaceList)
 
-    async def get(self, namespace: str) -> dict[str, Any]:
-        """Get one namespace: ``{weight, quota, used, share_percent, limits{NAME: {used, share}}}``."""
-        return await self._transport.call("GET", f"/v1/namespaces/{quote(namespace, safe='')}")
+    async def get(self, namespace: str) -> NamespaceResponse:
+        """Get one namespace."""
+        return await self._transport.call(
+            "GET", f"/v1/namespaces/{quote(namespace, safe='')}", returns=NamespaceResponse
+        )
 
     async def set(
         self,
@@ -27,11 +29,15 @@ class Namespaces(Resource):
         remove: Sequence[str] = (),
         weight: int | None = None,
         minimum_isolation: str | None = None,
-    ) -> dict[str, Any]:
+    ) -> NamespaceWriteResponse:
         """Set or remove quotas and shares, such as ``{"cpu": "8", "jobs": "20000"}``, or change other settings."""
         body = {"put": dict(put), "remove": list(remove), "weight": weight, "minimum_isolation": minimum_isolation}
-        return await self._transport.call("POST", f"/v1/namespaces/{quote(namespace, safe='')}", body)
+        return await self._transport.call(
+            "POST", f"/v1/namespaces/{quote(namespace, safe='')}", body, returns=NamespaceWriteResponse
+        )
 
-    async def remove(self, namespace: str) -> dict[str, Any]:
+    async def remove(self, namespace: str) -> NamespaceWriteResponse:
         """Remove all quotas and the weight of a namespace. Its jobs are kept."""
-        return await self._transport.call("POST", f"/v1/namespaces/{quote(namespace, safe='')}/remove")
+        return await self._transport.call(
+            "POST", f"/v1/namespaces/{quote(namespace, safe='')}/remove", returns=NamespaceWriteResponse
+        )

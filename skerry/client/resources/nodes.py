@@ -6,6 +6,8 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 from urllib.parse import quote
 
+from scheduler.model.responses.nodes import NodeList, NodeProbeResponse, NodeResponse, NodeWriteResponse
+from scheduler.model.responses.sites import NodeFactsResponse
 from skerry.client.resources.resource import Resource
 
 PROBE_S = 10.0
@@ -15,53 +17,64 @@ PROBE_S = 10.0
 class Nodes(Resource):
     """The methods of ``client.nodes``."""
 
-    async def list(self, *, prefix: str = "", limit: int | None = None) -> dict[str, Any]:
+    async def list(self, *, prefix: str = "", limit: int | None = None) -> NodeList:
         """List all nodes, or those whose name starts with `prefix`."""
-        return await self._transport.get_pages("/v1/nodes", "nodes", {"prefix": prefix}, limit)
+        return await self._transport.get_pages("/v1/nodes", "nodes", {"prefix": prefix}, limit, returns=NodeList)
 
-    async def get(self, node: str) -> dict[str, Any]:
+    async def get(self, node: str) -> NodeResponse:
         """Get one node."""
-        return await self._transport.call("GET", _node_path(node))
+        return await self._transport.call("GET", _node_path(node), returns=NodeResponse)
 
-    async def probe(self, node: str, peers: Sequence[str]) -> dict[str, Any]:
+    async def probe(self, node: str, peers: Sequence[str]) -> NodeProbeResponse:
         """Have a node ping up to 8 others through the workload network. Returns its ``mtu`` and the ``paths``."""
-        return await self._transport.call("POST", f"{_node_path(node)}/probe", {"peers": list(peers)}, extra_s=PROBE_S)
+        return await self._transport.call(
+            "POST", f"{_node_path(node)}/probe", {"peers": list(peers)}, extra_s=PROBE_S, returns=NodeProbeResponse
+        )
 
-    async def cordon(self, node: str, *, on: bool = True) -> dict[str, Any]:
+    async def cordon(self, node: str, *, on: bool = True) -> NodeWriteResponse:
         """Mark a node as unschedulable, or as schedulable again if `on` is False."""
-        return await self._transport.write(f"{_node_path(node)}/{'cordon' if on else 'uncordon'}", {})
+        return await self._transport.write(
+            f"{_node_path(node)}/{'cordon' if on else 'uncordon'}", {}, returns=NodeWriteResponse
+        )
 
-    async def drain(self, node: str, *, live: bool = False) -> dict[str, Any]:
+    async def drain(self, node: str, *, live: bool = False) -> NodeWriteResponse:
         """Cordon a node and move its services, as fast as each job allows.
 
         With `live`, the cluster first migrates the allocations that can keep their memory. `get` shows the progress as
         ``live_drain``.
         """
-        return await self._transport.write(f"{_node_path(node)}/drain", {}, query={"live": "true"} if live else None)
+        return await self._transport.write(
+            f"{_node_path(node)}/drain", {}, query={"live": "true"} if live else None, returns=NodeWriteResponse
+        )
 
-    async def remove(self, node: str) -> dict[str, Any]:
+    async def remove(self, node: str) -> NodeWriteResponse:
         """Remove a lost node permanently and reschedule its allocations."""
-        return await self._transport.write(f"{_node_path(node)}/remove", {})
+        return await self._transport.write(f"{_node_path(node)}/remove", {}, returns=NodeWriteResponse)
 
     async def label(
         self, node: str, *, put: Mapping[str, str] | None = None, remove: Sequence[str] = ()
-    ) -> dict[str, Any]:
+    ) -> NodeWriteResponse:
         """Add labels to a node, and remove labels by key."""
         return await self._transport.write(
-            f"{_node_path(node)}/labels", {"put": dict(put or {}), "remove": list(remove)}
+            f"{_node_path(node)}/labels", {"put": dict(put or {}), "remove": list(remove)}, returns=NodeWriteResponse
         )
 
     async def taint(
         self, node: str, *, put: Sequence[Mapping[str, str]] = (), remove: Sequence[Mapping[str, str]] = ()
-    ) -> dict[str, Any]:
+    ) -> NodeWriteResponse:
         """Add taints ``{key, value, effect}`` to a node, and remove taints by ``{key, effect}``."""
         body = {"put": [dict(taint) for taint in put], "remove": [dict(taint) for taint in remove]}
-        return await self._transport.write(f"{_node_path(node)}/taints", body)
+        return await self._transport.write(f"{_node_path(node)}/taints", body, returns=NodeWriteResponse)
 
-    async def set_facts(self, nodes: Sequence[str], facts: Mapping[str, Any], *, clear: bool = False) -> dict[str, Any]:
+    async def set_facts(
+        self, nodes: Sequence[str], facts: Mapping[str, Any], *, clear: bool = False
+    ) -> NodeFactsResponse:
         """Set some of ``{site, price: {per_hour, billing}, power: {watts}}``. With `clear`, remove the others."""
         return await self._transport.call(
-            "POST", "/v1/node-facts", {"nodes": list(nodes), "facts": dict(facts), "clear": clear}
+            "POST",
+            "/v1/node-facts",
+            {"nodes": list(nodes), "facts": dict(facts), "clear": clear},
+            returns=NodeFactsResponse,
         )
 
 

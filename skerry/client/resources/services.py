@@ -6,49 +6,51 @@ from collections.abc import Mapping
 from typing import Any
 
 from scheduler.model.provisional import is_provisional
+from scheduler.model.responses.catalog import CatalogResponse
+from scheduler.model.responses.services import ServiceList, ServiceResponse, ServiceWriteResponse
 from skerry.client.resources.resource import Resource, object_path
-from skerry.client.transport import JsonObject
 
 
 class Services(Resource):
     """The methods of ``client.services``."""
 
-    async def put(self, namespace: str, name: str, spec: Mapping[str, Any]) -> dict[str, Any]:
-        """Create or replace a selector service. `spec` has the other fields of `ServiceSpec`.
-
-        Returns:
-            ``{v, service, index, outcome}``. `outcome` is created, replaced or unchanged.
-        """
+    async def put(self, namespace: str, name: str, spec: Mapping[str, Any]) -> ServiceWriteResponse:
+        """Create or replace a selector service. `spec` has the other fields of `ServiceSpec`."""
         body = {**spec, "namespace": namespace, "name": name}
-        return await self._transport.call("PUT", object_path("services", namespace, name), body)
+        return await self._transport.call(
+            "PUT", object_path("services", namespace, name), body, returns=ServiceWriteResponse
+        )
 
-    async def list(self, namespace: str = "") -> dict[str, Any]:
-        """List services: ``{services[service, address, ports, selector, jobs, ready, total]}``."""
-        return await self._transport.get_pages("/v1/services", "services", {"namespace": namespace})
+    async def list(self, namespace: str = "") -> ServiceList:
+        """List services."""
+        return await self._transport.get_pages(
+            "/v1/services", "services", {"namespace": namespace}, returns=ServiceList
+        )
 
-    async def get(self, namespace: str, name: str) -> dict[str, Any]:
+    async def get(self, namespace: str, name: str) -> ServiceResponse:
         """Get one service, with its ``endpoints`` and ``warnings``."""
-        return await self._transport.get_pages(object_path("services", namespace, name), "endpoints")
+        return await self._transport.get_pages(
+            object_path("services", namespace, name), "endpoints", returns=ServiceResponse
+        )
 
-    async def remove(self, namespace: str, name: str) -> dict[str, Any]:
+    async def remove(self, namespace: str, name: str) -> ServiceWriteResponse:
         """Remove a selector service. The outcome is unchanged if there is none."""
-        return await self._transport.call("DELETE", object_path("services", namespace, name))
+        return await self._transport.call(
+            "DELETE", object_path("services", namespace, name), returns=ServiceWriteResponse
+        )
 
-    async def catalog(self, index: int = 0, wait_s: float = 0.0, *, routed: bool = False) -> dict[str, Any]:
+    async def catalog(self, index: int = 0, wait_s: float = 0.0, *, routed: bool = False) -> CatalogResponse:
         """Get the whole catalog, after waiting up to `wait_s` (at most 30) for a change after `index`.
 
         With `routed`, get only the routes, the services that they name and the endpoints of those.
 
-        Returns:
-            ``{generation, index, provisional, service_range, services, endpoints, policies, nodes, routes}``. A
-            provisional catalog includes the changes of a replica without a quorum. When its index is passed back,
-            the client first looks for a replica that has one. It also has those changes alone as `overlay`, and the
-            `committed_index` of the rest, which may be older than a catalog that the caller already has.
+        When the index of a provisional catalog is passed back, the client first looks for a replica with a quorum.
+        The `committed_index` of a provisional catalog may be older than a catalog that the caller already has.
         """
         part = {"routed": "true"} if routed else {}
         if is_provisional(index):
-            committed = await self._transport.find_quorum("/v1/catalog", part, returns=JsonObject)
+            committed = await self._transport.find_quorum("/v1/catalog", part, returns=CatalogResponse)
             if committed is not None:
                 return committed
         query = {"index": str(index), "wait_ms": str(int(wait_s * 1000)), **part}
-        return await self._transport.call("GET", "/v1/catalog", query=query, extra_s=wait_s)
+        return await self._transport.call("GET", "/v1/catalog", query=query, extra_s=wait_s, returns=CatalogResponse)

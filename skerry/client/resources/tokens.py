@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any
 from urllib.parse import quote
 
+from scheduler.model.responses.tokens import TokenCreatedResponse, TokenList, TokenRevokedResponse, WhoamiResponse
 from skerry.client.resources.resource import Resource
 from skerry.errors import ApiError
 
@@ -21,24 +21,26 @@ class Tokens(Resource):
         namespaces: Sequence[str] = (),
         permissions: Sequence[str] = (),
         ttl_s: int | None = 30 * 86_400,
-    ) -> dict[str, Any]:
+    ) -> TokenCreatedResponse:
         """Create an API token. No `namespaces` means all. The response's ``token`` is not stored."""
         body = {"name": name, "scope": scope, "namespaces": namespaces, "permissions": permissions, "ttl_s": ttl_s}
-        return await self._transport.call("POST", "/v1/tokens", body)
+        return await self._transport.call("POST", "/v1/tokens", body, returns=TokenCreatedResponse)
 
-    async def list(self) -> dict[str, Any]:
+    async def list(self) -> TokenList:
         """List the API tokens that allow no more than this client's."""
-        return await self._transport.call("GET", "/v1/tokens")
+        return await self._transport.call("GET", "/v1/tokens", returns=TokenList)
 
-    async def revoke(self, id: str) -> dict[str, Any]:
+    async def revoke(self, id: str) -> TokenRevokedResponse:
         """Revoke an API token, and those that were created with it."""
         try:
-            return await self._transport.call("POST", f"/v1/tokens/{quote(id, safe='')}/revoke", {})
+            return await self._transport.call(
+                "POST", f"/v1/tokens/{quote(id, safe='')}/revoke", {}, returns=TokenRevokedResponse
+            )
         except ApiError as error:
             if error.code == "no-such-token" and error.repeated:
-                return {"v": 1, "id": id, "index": 0}  # an earlier attempt succeeded, but its response was lost
+                return TokenRevokedResponse(id=id, index=0)  # an earlier attempt succeeded, but its response was lost
             raise
 
-    async def whoami(self) -> dict[str, Any]:
-        """Describe this client's token: ``{id, name, scope, namespaces, permissions, expires_ms}``."""
-        return await self._transport.call("GET", "/v1/whoami")
+    async def whoami(self) -> WhoamiResponse:
+        """Describe this client's token."""
+        return await self._transport.call("GET", "/v1/whoami", returns=WhoamiResponse)

@@ -304,7 +304,7 @@ async def find_apis(addresses: Sequence[str], token: str, *, degraded: bool = Fa
         url = base_url(address)
         async with Client([url], token=token, timeout_s=QUERY_TIMEOUT_S if degraded else 10.0) as client:
             status = await client.cluster.status()
-        return status["answered_by"], url, [row["id"] for row in status["replicas"]]
+        return status.answered_by, url, [row.id for row in status.replicas]
 
     results = await asyncio.gather(*(identify(address) for address in addresses), return_exceptions=True)
     found: dict[str, str] = {}

@@ -11,7 +11,7 @@ import signal
 import socket
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 from msgspec.structs import asdict, replace
 
@@ -19,6 +19,8 @@ from chaos.backends.netns.namespaces import PrivateNetwork
 from chaos.explain.sentence import pluralise
 from cluster.config.loader import load
 from raft.errors import Removed
+from scheduler.model.responses.nodes import NodeSummary
+from scheduler.model.responses.status import StatusResponse
 from scheduler.replication.health import UNREACHABLE
 from skerry.base.files import write_private
 from skerry.client.client import Client
@@ -32,6 +34,8 @@ from skerry.lab.dev.network import NodeNamespaces, reserve_range
 from skerry.lab.dev.processes import Child, ProcessTable, Request
 from skerry.lab.dev.registry import DevRegistry
 from skerry.lab.ui.access import login_url
+
+T = TypeVar("T")
 
 READY_S = 60.0
 POLL_S = 0.1
@@ -249,11 +253,13 @@ class Supervisor:
     async def _ensure_gateway_token(self) -> bool:
         """Create a token that can only read and report traffic, unless the last one is valid. Needs a quorum."""
         file = self._directory / GATEWAY_CREDENTIAL
-        if file.exists() and await self._query(lambda client: client.tokens.whoami(), GATEWAY_CREDENTIAL):
-            return True
+        if file.exists():
+            holder = await self._query(lambda client: client.tokens.whoami(), GATEWAY_CREDENTIAL)
+            if holder is not None:
+                return True
         created = await self._query(lambda client: client.tokens.create("gateway", permissions=["traffic"], ttl_s=None))
         if created:
-            write_private(file, created["token"] + "\n")
+            write_private(file, created.token + "\n")
         return bool(created)
 
     def _take_lock(self) -> int:
@@ -293,8 +299,8 @@ class Supervisor:
         await self._find_network_problems()
 
     async def _find_network_problems(self) -> None:
-        nodes = (await self._status()).get("nodes", ())
-        reasons = (each for node in nodes for each in re.split(r"; (?![^()]*\))", node["isolation"]["why"]))
+        nodes = await self._registered_nodes()
+        reasons = (each for node in nodes for each in re.split(r"; (?![^()]*\))", node.isolation.why))
         self._warnings = list(
             dict.fromkeys(each for each in reasons if re.search("bridge|forward|firewall|workload network", each))
         )
@@ -339,40 +345,45 @@ class Supervisor:
 
     async def _leader(self) -> str | None:
         status = await self._status()
-        return status.get("leader") if status.get("available") else None
+        return status.leader if status and status.available else None
 
     async def _nodes_ready(self) -> bool:
-        nodes = (await self._status()).get("nodes", ())
+        nodes = await self._registered_nodes()
         # drained nodes count too
-        registered = [node["id"] for node in nodes if node["state"] != "lost" and node.get("session")]
+        registered = [node.id for node in nodes if node.state != "lost" and node.session]
         return all(agent in registered for agent in self._layout.agents)
 
-    async def _status(self) -> dict[str, Any]:
-        status = await self._query(lambda client: client.cluster.status())
-        if "next_token" in status:
-            status["nodes"] = (await self._query(lambda client: client.nodes.list())).get("nodes", status["nodes"])
-        return status
+    async def _registered_nodes(self) -> list[NodeSummary]:
+        status = await self._status()
+        return status.nodes if status else []
 
-    async def _query(
-        self, method: Callable[[Client], Awaitable[dict[str, Any]]], file: str = "token"
-    ) -> dict[str, Any]:
-        """Call the API, returning {} on failure."""
+    async def _status(self) -> StatusResponse | None:
+        """Return the cluster's status with all its nodes, or None if no replica responds."""
+        status = await self._query(lambda client: client.cluster.status())
+        if status is None or not status.next_token:
+            return status
+        listed = await self._query(lambda client: client.nodes.list())
+        return replace(status, nodes=listed.nodes) if listed else status
+
+    async def _query(self, method: Callable[[Client], Awaitable[T]], file: str = "token") -> T | None:
+        """Call the API, returning None on failure."""
         token = (self._directory / file).read_text(encoding="utf-8").strip()
         try:
             apis, ca_file = list(self._layout.apis().values()), self._ca_file()
             async with Client(apis, token=token, ca_file=ca_file, allow_clear_text=True, timeout_s=2.0) as client:
                 return await method(client)
         except (ApiError, Unreachable):
-            return {}
+            return None
 
     def _ca_file(self) -> str | None:
         return str(self._directory / "ca.pem") if self._layout.tls else None
 
     async def _report_non_members(self) -> None:
         """Report replicas that are not members, because they were removed or the cluster was restored without them."""
-        members = (await self._query(lambda client: client.members.list())).get("members", ())
+        listed = await self._query(lambda client: client.members.list())
+        members = listed.members if listed else ()
         apis = {name: api.partition("://")[2] for name, api in self._layout.apis().items()}
-        member_ids = [member["id"] for member in members if member["id"] in apis]
+        member_ids = [member.id for member in members if member.id in apis]
         for name in [name for name in apis if member_ids and name not in member_ids]:
             self._on_progress(
                 f"{name} is not a member of the cluster; to rejoin, remove {self._directory / name} and start with "
@@ -424,7 +435,8 @@ class Supervisor:
 
     async def _unsupervised(self) -> list[str]:
         """Return the replicas and agents that were started manually."""
-        return [name for name in running_ids(await self._status()) if name not in self._processes.pids()]
+        status = await self._status()
+        return [name for name in running_ids(status) if name not in self._processes.pids()] if status else []
 
     def _on_change(self, description: str) -> None:
         self._on_progress(description)
@@ -462,7 +474,7 @@ class Supervisor:
         self._on_progress("stopped")
 
 
-def running_ids(status: dict[str, Any]) -> list[str]:
+def running_ids(status: StatusResponse) -> list[str]:
     """Return the IDs of the running replicas and agents in a status response."""
-    replicas = [row["id"] for row in status.get("replicas", ()) if row["role"] != UNREACHABLE and row["state"] == "ok"]
-    return replicas + [row["id"] for row in status.get("nodes", ()) if row.get("session")]
+    replicas = [row.id for row in status.replicas if row.role != UNREACHABLE and row.state == "ok"]
+    return replicas + [row.id for row in status.nodes if row.session]

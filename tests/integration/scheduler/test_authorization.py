@@ -19,6 +19,8 @@ import pytest
 import pytest_asyncio
 
 from cluster.http.server import Route
+from scheduler.model.responses.tokens import TokenCreatedResponse, TokenSummary
+from scheduler.model.types import NetworkRule
 from skerry.client.client import Client
 from skerry.errors import ApiError
 from tests.support.fake_agent import FakeAgent
@@ -185,14 +187,16 @@ def client(cluster: ReplicaCluster, token: str | None = None) -> Client:
     return Client([cluster.url(name) for name in cluster.names], token=token or cluster.api_token, timeout_s=30)
 
 
-async def issue(cluster: ReplicaCluster, scope: str, *permissions: str, by: str | None = None, **more: Any) -> Any:
+async def issue(
+    cluster: ReplicaCluster, scope: str, *permissions: str, by: str | None = None, **more: Any
+) -> TokenCreatedResponse:
     async with client(cluster, by) as admin:
         return await admin.tokens.create(more.pop("name", "test"), scope, permissions=permissions, **more)
 
 
-async def revoke(cluster: ReplicaCluster, token: dict[str, Any]) -> None:
+async def revoke(cluster: ReplicaCluster, token: TokenSummary) -> None:
     async with client(cluster) as admin:
-        await admin.tokens.revoke(token["id"])
+        await admin.tokens.revoke(token.id)
 
 
 async def refusal(request: Any) -> str:
@@ -218,7 +222,7 @@ async def test_every_route_treats_every_credential_as_the_table_says(cluster: Re
     grants += [("operate", PERMISSIONS, (namespace,)) for namespace in ("shop", "bank")]
     tokens: dict[str, Any] = {cluster.api_token: ("admin", PERMISSIONS, ())}
     for scope, permissions, namespaces in grants:
-        tokens[(await issue(cluster, scope, *permissions, namespaces=namespaces))["token"]] = (
+        tokens[(await issue(cluster, scope, *permissions, namespaces=namespaces)).token] = (
             scope,
             permissions,
             namespaces,
@@ -228,7 +232,7 @@ async def test_every_route_treats_every_credential_as_the_table_says(cluster: Re
     other = secrets.token_hex(24)  # other clusters' tokens differ only in their random part and their index
     foreign = [f"{prefix}_{index}_{other}", f"{prefix}_{10**15}_{other}", secrets.token_hex(16)]
     forged = [f"{prefix}_1_{secret}", cluster.link_token]
-    tokens |= dict.fromkeys(["", expired["token"], revoked["token"], *foreign, *forged])
+    tokens |= dict.fromkeys(["", expired.token, revoked.token, *foreign, *forged])
     await asyncio.sleep(1)
     await cluster.jobs("n1")
 
@@ -284,7 +288,7 @@ async def test_a_privileged_job_cannot_be_run_or_changed_without_its_permission(
     job, key = plain | fields | {"envFrom": [{"configMapRef": {"name": "settings"}}]}, f"{name}/{name}"
     lacking = await issue(cluster, "operate", *(set(PERMISSIONS) - {permission}))
     having = await issue(cluster, "submit", permission)
-    async with client(cluster, lacking["token"]) as denied, client(cluster, having["token"]) as allowed:
+    async with client(cluster, lacking.token) as denied, client(cluster, having.token) as allowed:
         assert permission in await refusal(denied.jobs.submit(job))
         assert permission in await refusal(denied.jobs.plan(job))
         await allowed.jobs.submit(job)
@@ -302,7 +306,7 @@ async def test_a_privileged_job_cannot_be_run_or_changed_without_its_permission(
 
 async def test_a_read_token_sees_no_env_values(cluster: ReplicaCluster) -> None:
     job = {"name": "with-env", "replicas": 0, "command": ["true"]}
-    async with client(cluster) as admin, client(cluster, (await issue(cluster, "read"))["token"]) as reader:
+    async with client(cluster) as admin, client(cluster, (await issue(cluster, "read")).token) as reader:
         await admin.jobs.submit(job | {"env": {"KEY": "first-value"}})
         await admin.jobs.submit(
             job | {"env": {"KEY": "second-value"}, "initContainers": [INIT | {"env": {"K": "second-value"}}]}
@@ -316,7 +320,7 @@ async def test_a_read_token_sees_no_env_values(cluster: ReplicaCluster) -> None:
 async def test_a_namespace_cannot_take_or_see_the_routes_of_another(cluster: ReplicaCluster) -> None:
     theirs = {"name": "web", "match": {"hosts": ["bank.test"]}, "backends": [{"service": "web"}]}
     ours = theirs | {"namespace": "mine"}
-    token = (await issue(cluster, "submit", namespaces=["mine"]))["token"]
+    token = (await issue(cluster, "submit", namespaces=["mine"])).token
     async with client(cluster) as admin, client(cluster, token) as user:
         await admin.routes.put(theirs)
         for change, code in (
@@ -329,21 +333,21 @@ async def test_a_namespace_cannot_take_or_see_the_routes_of_another(cluster: Rep
                 await user.routes.put(ours | change)
             assert caught.value.code == code
         created = await user.routes.put(ours | {"match": {"hosts": ["mine.test"], "path": "/api/*"}})
-        assert "no service mine/web" in created["warnings"][0]
-        assert "not a wildcard" in created["warnings"][1]
-        assert [each["route"] for each in (await user.routes.list())["routes"]] == ["mine/web"]
+        assert "no service mine/web" in created.warnings[0]
+        assert "not a wildcard" in created.warnings[1]
+        assert [each.route for each in (await user.routes.list()).routes] == ["mine/web"]
         catalog = await admin.services.catalog()
-        assert list(catalog["routes"]) == ["default/web", "mine/web"]
-        waiting = asyncio.create_task(admin.services.catalog(catalog["index"], wait_s=30))
+        assert list(catalog.routes) == ["default/web", "mine/web"]
+        waiting = asyncio.create_task(admin.services.catalog(catalog.index, wait_s=30))
         await user.routes.remove("mine", "web")
-        assert list((await asyncio.wait_for(waiting, 20))["routes"]) == ["default/web"]
+        assert list((await asyncio.wait_for(waiting, 20)).routes) == ["default/web"]
 
 
 async def test_a_namespace_cannot_change_or_see_the_network_policies_of_another(cluster: ReplicaCluster) -> None:
-    token = (await issue(cluster, "submit", namespaces=["mine"]))["token"]
+    token = (await issue(cluster, "submit", namespaces=["mine"])).token
     async with client(cluster) as admin, client(cluster, token) as user:
         await admin.network_policies.put("default", "deny", {"ingress": []})
-        assert (await user.network_policies.put("mine", "own", {"egress": [{}]}))["outcome"] == "created"
+        assert (await user.network_policies.put("mine", "own", {"egress": [{}]})).outcome == "created"
         invalid = {"ingress": [{"matchExpressions": [{"key": "a", "operator": "In"}]}]}
         for request, code in (
             (lambda: user.network_policies.put("default", "deny", {"ingress": [{}]}), "forbidden"),
@@ -356,10 +360,10 @@ async def test_a_namespace_cannot_change_or_see_the_network_policies_of_another(
             with pytest.raises(ApiError) as caught:
                 await request()
             assert caught.value.code == code
-        (listed,) = (await user.network_policies.list())["policies"]
-        assert (listed["policy"], listed["spec"]["egress"]) == ("mine/own", [{"namespace": "mine"}])
+        (listed,) = (await user.network_policies.list()).policies
+        assert (listed.policy, listed.spec.egress) == ("mine/own", (NetworkRule(namespace="mine"),))
         await user.network_policies.remove("mine", "own")
-        assert [each["id"] for each in (await admin.services.catalog())["policies"]] == ["default/policy:deny"]
+        assert [each.id for each in (await admin.services.catalog()).policies] == ["default/policy:deny"]
 
 
 async def test_the_host_network_is_not_reached_by_default_or_through_a_service(cluster: ReplicaCluster) -> None:
@@ -371,7 +375,7 @@ async def test_the_host_network_is_not_reached_by_default_or_through_a_service(c
         return found if {"theirs", "ours"} <= found.keys() else {}
 
     try:
-        async with client(cluster) as admin, client(cluster, (await issue(cluster, "submit"))["token"]) as user:
+        async with client(cluster) as admin, client(cluster, (await issue(cluster, "submit")).token) as user:
             await admin.jobs.submit(JOB | {"name": "theirs"})
             await user.jobs.submit(JOB | {"name": "ours"})
             networks = await cluster.until(assigned, 30)
@@ -387,7 +391,7 @@ async def test_the_host_network_is_not_reached_by_default_or_through_a_service(c
 
 async def test_a_limited_token_learns_no_names_from_other_namespaces(cluster: ReplicaCluster) -> None:
     token = await issue(cluster, "operate", "host-network", namespaces=["mine"])
-    async with client(cluster) as admin, client(cluster, token["token"]) as user:
+    async with client(cluster) as admin, client(cluster, token.token) as user:
         for namespace, port in (("hidden", 30001), ("mine", 30002)):
             await admin.jobs.submit(JOB | {"namespace": namespace, "ports": [{"containerPort": 80}]})
             await admin.secrets.put(namespace, "db", {"p": b"x"})
@@ -423,20 +427,20 @@ async def test_a_limited_token_learns_no_names_from_other_namespaces(cluster: Re
 
 async def test_a_token_cannot_create_or_outlast_more_than_it_has(cluster: ReplicaCluster) -> None:
     parent = await issue(cluster, "operate", "exec", namespaces=["a", "b"], ttl_s=600)
-    by = parent["token"]
+    by = parent.token
     assert "all namespaces" in await refusal(issue(cluster, "read", by=by))
     assert "namespace c" in await refusal(issue(cluster, "read", by=by, namespaces=["a", "c"]))
     assert "secrets" in await refusal(issue(cluster, "read", "secrets", by=by, namespaces=["a"]))
     child = await issue(cluster, "operate", by=by, namespaces=["a"], ttl_s=None)
-    grandchild = await issue(cluster, "read", by=child["token"], namespaces=["a"], ttl_s=10**6)
-    assert child["expires_ms"] == grandchild["expires_ms"] == parent["expires_ms"]
-    async with client(cluster, child["token"]) as user:
+    grandchild = await issue(cluster, "read", by=child.token, namespaces=["a"], ttl_s=10**6)
+    assert child.expires_ms == grandchild.expires_ms == parent.expires_ms
+    async with client(cluster, child.token) as user:
         with pytest.raises(ApiError, match="no token with this ID"):
-            await user.tokens.revoke(parent["id"])
-    async with client(cluster, (await issue(cluster, "operate", *PERMISSIONS))["token"]) as operator:
+            await user.tokens.revoke(parent.id)
+    async with client(cluster, (await issue(cluster, "operate", *PERMISSIONS)).token) as operator:
         assert "bootstrap" in await refusal(operator.join_tokens.create("replica"))
     await revoke(cluster, parent)
-    async with client(cluster, grandchild["token"]) as user:
+    async with client(cluster, grandchild.token) as user:
         await refusal(user.jobs.list())
 
 
@@ -447,7 +451,7 @@ async def test_open_requests_end_with_their_token(cluster: ReplicaCluster, end: 
     headers = {"Authorization": f"Bearer {token['token']}"}
     async with (
         http.get(cluster.url("n3") + "/v1/events", headers=headers) as events,
-        client(cluster, token["token"]) as user,
+        client(cluster, token.token) as user,
         asyncio.timeout(15),
     ):
         poll = asyncio.create_task(refusal(user.services.catalog(index=1 << 40, wait_s=30)))
@@ -460,7 +464,7 @@ async def test_open_requests_end_with_their_token(cluster: ReplicaCluster, end: 
 
 async def test_the_audit_log_names_callers_on_all_replicas_and_holds_no_secrets(cluster: ReplicaCluster) -> None:
     made = await issue(cluster, "operate", "secrets", name="audited")
-    token, value = made["token"], base64.b64encode(b"the value of the secret").decode()
+    token, value = made.token, base64.b64encode(b"the value of the secret").decode()
     await cluster.call("POST", "/v1/secrets/audit/db", {"data": {"p": value}}, via="n1", token=token)
     await cluster.call("GET", "/v1/secrets/audit/db/values", via="n2", token=token)
     for path, body in (
@@ -474,15 +478,15 @@ async def test_the_audit_log_names_callers_on_all_replicas_and_holds_no_secrets(
         backup = b"".join([chunk async for chunk in user.cluster.backup()])
         await user.jobs.list()
         audit = await user.cluster.audit(caller="audited")
-    assert not audit["missing"]
-    assert {(row["token"], row["address"]) for row in audit["records"]} == {(made["id"], "127.0.0.1")}
-    assert {(row["replica"], row["action"], row.get("target"), row["result"]) for row in audit["records"]} >= {
+    assert not audit.missing
+    assert {(row.token, row.address) for row in audit.records} == {(made.id, "127.0.0.1")}
+    assert {(row.replica, row.action, row.target, row.result) for row in audit.records} >= {
         ("n1", "POST /v1/secrets/audit/db", None, "ok"),
         ("n2", "GET /v1/secrets/audit/db/values", None, "ok"),
         ("n3", "POST /v1/jobs", "shop/web", "forbidden"),
         ("n3", "POST /v1/tokens/[redacted]/revoke", None, "no-such-token"),
     }
-    assert ("GET /v1/backup", "started") in [(row["action"], row["result"]) for row in audit["records"]]
+    assert ("GET /v1/backup", "started") in [(row.action, row.result) for row in audit.records]
     assert "GET /v1/jobs" not in str(audit)
     stored = [backup, *(path.read_bytes() for path in cluster.directory.rglob("*") if path.is_file())]
     for text in (token.rpartition("_")[2], cluster.api_token, value):
@@ -491,7 +495,7 @@ async def test_the_audit_log_names_callers_on_all_replicas_and_holds_no_secrets(
 
 async def test_atomic_submission_needs_the_permissions_of_every_job(cluster: ReplicaCluster) -> None:
     allowed = JOB | {"name": "together"}
-    async with client(cluster, (await issue(cluster, "submit", namespaces=["shop"]))["token"]) as limited:
+    async with client(cluster, (await issue(cluster, "submit", namespaces=["shop"])).token) as limited:
         assert "bank" in await refusal(limited.jobs.submit_all([allowed, JOB | {"namespace": "bank"}]))
         assert "host-network" in await refusal(limited.jobs.submit_all([allowed, JOB | {"network": "host"}]))
         assert (await limited.jobs.submit_all([allowed], expected_versions={"shop/together": 0})).jobs
@@ -501,22 +505,22 @@ async def test_a_lagging_replica_knows_new_and_revoked_tokens_and_serves_stale_r
     lagging, *_ = cluster.followers(leader := await cluster.whole())
     processes = {name: replica.process for name, replica in cluster.replicas.items() if replica.process}
     old = await issue(cluster, "submit")
-    await cluster.call("GET", "/v1/whoami", via=lagging, token=old["token"])
+    await cluster.call("GET", "/v1/whoami", via=lagging, token=old.token)
     processes[lagging].send_signal(signal.SIGSTOP)
     new = await cluster.call("POST", "/v1/tokens", {"name": "new", "scope": "submit"}, via=leader)
     await cluster.call("POST", f"/v1/tokens/{old['id']}/revoke", via=leader)
     processes[lagging].send_signal(signal.SIGCONT)
     body = {"job": JOB | {"name": "late"}, "request_id": "late"}
     async with (
-        Client([cluster.url(lagging)], token=old["token"]) as a,
-        Client([cluster.url(lagging)], token=new["token"]) as b,
+        Client([cluster.url(lagging)], token=old.token) as a,
+        Client([cluster.url(lagging)], token=new.token) as b,
     ):
         await asyncio.gather(refusal(a.jobs.submit(JOB)), b.tokens.whoami())
 
     for name in cluster.followers(lagging):
         await cluster.replicas[name].kill()
-    assert not (await cluster.call("GET", "/v1/status", via=lagging, token=new["token"]))["available"]
-    await cluster.call("GET", "/v1/jobs?stale=true", via=lagging, token=new["token"])
+    assert not (await cluster.call("GET", "/v1/status", via=lagging, token=new.token))["available"]
+    await cluster.call("GET", "/v1/jobs?stale=true", via=lagging, token=new.token)
     assert len((await cluster.call("GET", "/v1/audit", via=lagging))["missing"]) == 2
     with pytest.raises(ProblemResponse, match="401"):
-        await cluster.call("POST", "/v1/jobs", body, via=lagging, token=old["token"])
+        await cluster.call("POST", "/v1/jobs", body, via=lagging, token=old.token)

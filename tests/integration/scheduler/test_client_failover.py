@@ -66,17 +66,17 @@ async def test_change_whose_response_was_lost_takes_effect_once(tmp_path: Path) 
 
             async def committed() -> bool:
                 node = await operator.nodes.get("a1")
-                return node["state"] == "cordoned" and "a" not in node["labels"]
+                return node.state == "cordoned" and "a" not in node.labels
 
             await cluster.until(committed, timeout_s=60)
             await operator.nodes.cordon("a1", on=False)
             await operator.nodes.label("a1", put={"a": "2"})
-            await cluster.replicas[(await operator.cluster.status())["leader"]].kill()
+            await cluster.replicas[(await operator.cluster.status()).leader].kill()
             assert not [task for task in asked if task.done()], "their answers are lost"
             for relay in relays:
                 relay.heal()
             answers = await asyncio.gather(*asked)
             node = await operator.nodes.get("a1")
-        assert (node["state"], node["labels"].get("a")) == ("ready", "2")
-        assert answers[0]["state"] == "cordoned", "the first answer, asked for again"
+        assert (node.state, node.labels.get("a")) == ("ready", "2")
+        assert answers[0].state == "cordoned", "the first answer, asked for again"
         await asyncio.gather(*(relay.stop() for relay in relays), agent.close())

@@ -64,7 +64,7 @@ async def test_one_holder_at_a_time_in_order_while_the_leader_is_killed(tmp_path
         assert len(tokens) == 6
         assert tokens == sorted(set(tokens)), "tokens rise from holder to holder"
         async with client_of(cluster) as client:
-            assert (await client.locks.list())["locks"] == []
+            assert (await client.locks.list()).locks == []
 
 
 async def test_without_a_majority_a_holder_learns_in_time_that_its_lock_is_lost(tmp_path: Path) -> None:
@@ -148,9 +148,9 @@ async def test_lock_can_be_released_after_an_invalid_name_was_tried(tmp_path: Pa
             with pytest.raises(ApiError, match="does not hold depoly"):
                 await client.locks.release("depoly", lock.session)
             given_back = await client.locks.release("deploy", lock.session)
-            assert given_back["state"] == "released"
+            assert given_back.state == "released"
             assert await client.locks.release("deploy", lock.session) == given_back
-            assert (await client.locks.list())["locks"] == []
+            assert (await client.locks.list()).locks == []
             await lock.release()
 
 

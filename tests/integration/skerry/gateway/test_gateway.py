@@ -24,7 +24,7 @@ from cluster.runtime.clock import SystemClock
 from cluster.telemetry.trace import file_tracer
 from scheduler.api.exports import traefik_config
 from scheduler.errors import ObjectNotFound
-from skerry.errors import Unreachable
+from skerry.errors import UnexpectedResponse, Unreachable
 from skerry.gateway import filters
 from skerry.gateway.server import Gateway, Options, read_catalog
 from tests.support import wasm
@@ -62,8 +62,9 @@ class Rig(AsyncExitStack):
         return self.config_maps[key]
 
     async def catalog(self, index, wait_s, routed):
-        if (response := await self.catalogs.get()) is None:
-            raise Unreachable("no replica responds")
+        response = await self.catalogs.get()
+        if isinstance(response, Exception):
+            raise response
         return response
 
     async def report_traffic(self, report, timeout_s):
@@ -587,8 +588,8 @@ async def test_last_catalog_serves_without_replicas_even_after_a_restart(bare, t
     await bare.start(catalog_file=file)
     assert (await bare.status(), await bare.status(ready, "--listen-admin")) == (503, 503)
     await bare.route(await bare.script(OK))
-    bare.catalogs.put_nowait(catalog_response([{"backends": []}], {}))
-    bare.catalogs.put_nowait(None)
+    bare.catalogs.put_nowait(UnexpectedResponse("a route has no backends"))
+    bare.catalogs.put_nowait(Unreachable("no replica responds"))
     await eventually(lambda: len(bare.trace("gateway.control")) == 2)
     assert await bare.status() == 200
     await bare.shut_down()

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import suppress
 from operator import attrgetter
-from typing import Any
+from typing import Any, get_args
 from urllib.parse import urlencode
 
 import msgspec
@@ -14,6 +15,7 @@ from cluster.auth import Caller
 from scheduler.api import services
 from scheduler.api.jobs import JobHandlers, JobsQuery
 from scheduler.api.services import PAGE_ITEMS_MAX, PageQuery, page_token, read_page
+from scheduler.model.responses.catalog import CatalogResponse
 from scheduler.server.server import Replica
 from skerry.cli.job import _format_progress
 from skerry.client.client import Client
@@ -41,6 +43,15 @@ def replica(tmp_path_factory: pytest.TempPathFactory) -> Replica:
     return large_replica(tmp_path_factory.mktemp("large"))
 
 
+def is_declared(document: Any, returns: Any) -> bool:
+    """Return whether a document survives being decoded as a route's response type, as it is in the client."""
+    for kind in get_args(returns) or (returns,):
+        with suppress(msgspec.ValidationError):
+            if as_json(msgspec.convert(document, kind)) == document:
+                return True
+    return False
+
+
 def sizes(value: Any) -> Iterator[int]:
     """Yield the length of every array and object in a document."""
     if isinstance(value, dict | list):
@@ -59,13 +70,17 @@ async def test_response_has_at_most_one_page(replica: Replica, path: str) -> Non
     if path.startswith("/metrics"):
         assert response.body.count(b"\n") < COUNT
     else:
-        assert max(sizes(msgspec.json.decode(response.body))) <= PAGE_ITEMS_MAX
+        document = msgspec.json.decode(response.body)
+        assert max(sizes(document)) <= PAGE_ITEMS_MAX
+        assert is_declared(document, GETS[path].returns)
 
 
 async def test_exports_are_complete(replica: Replica) -> None:
     whole = await get_json(replica, "/v1/catalog?stale=true")
     assert max(sizes(whole)) > PAGE_ITEMS_MAX, "the check of the other routes can fail"
     assert (len(whole["endpoints"]), len(whole["services"])) == (COUNT, COUNT + 2)
+    assert is_declared(whole, CatalogResponse)
+    assert not is_declared(whole | {"extra": 1}, CatalogResponse)
     routed = await get_json(replica, "/v1/catalog?stale=true&routed=true")
     assert ("shop" in {each["name"] for each in routed["services"]}, routed["endpoints"]) == (False, whole["endpoints"])
     assert len(await get_json(replica, "/v1/catalog/prometheus?stale=true")) == 2 * COUNT
@@ -113,7 +128,7 @@ async def test_client_limit_and_prefix(replica: Replica) -> None:
     assert [each.id for each in job.allocations] == [f"default/web.{n}" for n in range(PAGE_ITEMS_MAX + 1)]
     assert (job.replicas, "next_token" in as_json(job)) == (COUNT, True)
     assert "next_token" not in as_json(await client.jobs.get("web", limit=COUNT))
-    assert [each["id"] for each in (await client.nodes.list(prefix="x104", limit=3))["nodes"]] == [
+    assert [each.id for each in (await client.nodes.list(prefix="x104", limit=3)).nodes] == [
         "x104",
         "x1040",
         "x1041",

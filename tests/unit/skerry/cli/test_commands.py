@@ -20,6 +20,8 @@ from scheduler.errors import JobFileError
 from scheduler.model.responses.explain import Explanation
 from scheduler.model.responses.jobs import FieldChange, JobDetail, JobHistory, JobWriteResponse
 from scheduler.model.responses.logs import Line, LogPage
+from scheduler.model.responses.profiles import SchedulerResponse
+from scheduler.model.responses.status import StatusResponse
 from scheduler.model.types import Exit
 from skerry import startup
 from skerry.__main__ import main
@@ -75,7 +77,7 @@ def test_a_wrong_command_line_is_a_usage_error(arguments, capsys):
 
 def test_selected_profile_missing_on_the_replica_is_reported(monkeypatch, capsys):
     chosen = {"profile": "cool", "namespaces": {"a": "spread", "b": "cool", "c": "warm"}, "profiles": ["spread"]}
-    monkeypatch.setattr("skerry.cli.policy.call", lambda target, ask: chosen)
+    monkeypatch.setattr("skerry.cli.policy.call", lambda target, ask: fake_response(SchedulerResponse, chosen))
     assert root.run(["scheduler", "show", "--address", "http://127.0.0.1:1", "--token", "x"]) == 0
     assert "uses spread instead: cool, warm\n" in capsys.readouterr().out
 
@@ -220,7 +222,7 @@ def test_status_shows_no_details_for_an_unreachable_replica(monkeypatch, capsys)
         "replicas": [{"id": "n1", "role": "unreachable", **rest}],
         "nodes": [],
     }
-    monkeypatch.setattr("skerry.cli.monitor.call", lambda target, ask: answer)
+    monkeypatch.setattr("skerry.cli.monitor.call", lambda target, ask: fake_response(StatusResponse, answer))
     assert root.run(["status", "--address", "http://127.0.0.1:1", "--token", "x"]) == 0
     assert capsys.readouterr().out.splitlines()[3].split() == ["n1", "unreachable", *"-----"]
 
@@ -230,7 +232,7 @@ def test_status_prints_alerts_and_does_not_call_a_disconnected_node_ready(monkey
         {"id": "a1", "state": "ready", "connected": False, "ready": 0, "allocations": 0, "isolation": {"level": ""}}
     ]
     answer = {"available": True, "summary": "degraded", "alerts": ["trouble"], "replicas": [], "nodes": nodes}
-    monkeypatch.setattr("skerry.cli.monitor.call", lambda target, ask: answer)
+    monkeypatch.setattr("skerry.cli.monitor.call", lambda target, ask: fake_response(StatusResponse, answer))
     assert root.run(["status", "--address", "http://127.0.0.1:1", "--token", "x"]) == 0
     lines = capsys.readouterr().out.splitlines()
     assert lines[:2] == ["degraded", "alert: trouble"]

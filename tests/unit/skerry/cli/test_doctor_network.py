@@ -10,8 +10,10 @@ import pytest
 
 from scheduler.errors import NodeUnreachable
 from scheduler.model.agent_protocol import PROBE_PEERS_MAX, PeerPath, ProbeReply
+from scheduler.model.responses.nodes import NodeProbeResponse, NodeSummary
 from skerry.cli.admin import doctor
 from skerry.cli.admin.doctor_paths import NODES_MAX, check_paths, choose_peers, judge_paths
+from tests.support.api_calls import fake_response
 from tests.support.isolated_cluster import isolated_network
 from tests.unit.skerry.cli.fake_client import FakeClient
 
@@ -66,18 +68,19 @@ class Agents(FakeClient):
     async def probe(self, node, peers):
         if node == "silent":
             raise NodeUnreachable("no answer")
-        return {"mtu": 1450, "failure": "", "paths": [{"peer": peer, "result": "ok"} for peer in peers]}
+        return NodeProbeResponse(mtu=1450, failure="", paths=tuple(PeerPath(peer, "ok") for peer in peers))
 
 
-def node(name: str, *, connected: bool = True, bridge: bool = True) -> dict:
-    return {"id": name, "address": name, "connected": connected} | ({"subnet": "-"} if bridge else {})
+def node(name: str, *, connected: bool = True, bridge: bool = True) -> NodeSummary:
+    fields = {"id": name, "address": name, "connected": connected, "subnet": "-" if bridge else None}
+    return fake_response(NodeSummary, fields)
 
 
 @pytest.mark.parametrize("third", [node("silent"), node("away", connected=False), node("rootless", bridge=False)])
 async def test_untested_node_is_named_and_nothing_is_ok(third):
     [finding] = await check_paths(Agents(), [node("a1"), node("a2"), third], 4789)
     assert finding.result == "warning"
-    assert finding.detail.startswith(f"not tested from {third['id']}")
+    assert finding.detail.startswith(f"not tested from {third.id}")
 
 
 @pytest.mark.parametrize(("count", "results"), [(1, ["skipped"]), (9, ["ok"]), (10, ["ok", "skipped"])])

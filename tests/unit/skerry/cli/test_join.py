@@ -8,8 +8,10 @@ from typing import Any
 import pytest
 
 from cluster.config.loader import load
+from scheduler.model.responses.members import MemberList
 from skerry.cli.admin import join
 from skerry.errors import Unreachable
+from tests.support.api_calls import fake_response
 from tests.unit.skerry.cli.fake_client import FakeClient
 
 
@@ -25,11 +27,12 @@ class Client(FakeClient):
     async def __aexit__(self, *_: object) -> None:
         pass
 
-    async def list(self) -> dict[str, Any]:
+    async def list(self) -> MemberList:
         self.asked += 1
         if self.asked < 3:
             raise Unreachable("no answer from 192.0.2.1:7200")
-        return {"members": [{"id": "n1", "address": "192.0.2.1:7100"}, {"id": "n4", "address": "192.0.2.4:7100"}]}
+        members = [{"id": "n1", "address": "192.0.2.1:7100"}, {"id": "n4", "address": "192.0.2.4:7100"}]
+        return fake_response(MemberList, {"members": members})
 
 
 async def test_waiting_for_the_cluster_is_reported_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

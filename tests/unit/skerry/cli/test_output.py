@@ -10,11 +10,14 @@ from pathlib import Path
 import click
 import pytest
 
+from scheduler.model.responses.status import StatusResponse
+from scheduler.model.responses.tokens import WhoamiResponse
 from skerry.cli import output
 from skerry.cli.admin import doctor
 from skerry.cli.main import show_error
 from skerry.cli.monitor import format_event, matches, read_events
 from skerry.errors import Unreachable, UsageError
+from tests.support.api_calls import fake_response
 from tests.unit.skerry.cli.fake_client import FakeClient
 
 HOSTILE = "[bold red]x[/] :smile: \x1b]52;c;AAAA\x07\x1b[8m"
@@ -148,7 +151,7 @@ def problems(findings):
     ],
 )
 def test_doctor_judges_the_status(change, expected):
-    assert problems(doctor.check_status(STATUS | change, "1.0")) == expected
+    assert problems(doctor.check_status(fake_response(StatusResponse, STATUS | change), "1.0")) == expected
 
 
 def test_doctor_warns_before_credentials_expire():
@@ -159,7 +162,7 @@ def test_doctor_warns_before_credentials_expire():
     assert problems(doctor.check_certificates({"n1": valid(30)}, [valid(3650)], 16 * doctor.DAY_S)) == []
     late = doctor.check_certificates({"n1": valid(30)}, [valid(100)], 25 * doctor.DAY_S)
     assert problems(late) == ["certificates warning", "CA warning"]
-    tokens = ({"name": "ci", "scope": "read", "expires_ms": each} for each in (0, 10**12, 1000))
+    tokens = (WhoamiResponse(name="ci", expires_ms=expires_ms) for expires_ms in (0, 10**12, 1000))
     assert [doctor.check_token(token, 0).result for token in tokens] == ["ok", "ok", "warning"]
 
 

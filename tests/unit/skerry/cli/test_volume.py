@@ -4,11 +4,18 @@ from __future__ import annotations
 
 import pytest
 
+from scheduler.model.responses.volumes import VolumeSummary
 from skerry.cli.volume import _choose
 from skerry.errors import UsageError
+from tests.support.api_calls import fake_response
 
-READY, MISSING = {"node": "a1", "state": "ready"}, {"node": "a1", "state": "missing"}
-HERE, THERE = {"node": "a1", "state": "unknown"}, {"node": "a2", "state": "unknown"}
+
+def volume(node: str, state: str) -> VolumeSummary:
+    return fake_response(VolumeSummary, {"node": node, "state": state})
+
+
+READY, MISSING = volume("a1", "ready"), volume("a1", "missing")
+HERE, THERE = volume("a1", "unknown"), volume("a2", "unknown")
 
 
 def test_files_are_never_deleted_on_a_guess() -> None:

@@ -35,7 +35,7 @@ class SlowCluster(Client):
         self._free_s = max(self._free_s, now_s) + SERVED_S
         await asyncio.sleep(self._free_s - now_s)
         written = as_json(fake_response(JobWriteResponse, {"job": address}))
-        return json.dumps(written | {"session": "s"}).encode()
+        return json.dumps(written | {"session": "s", "node": "a1"}).encode()
 
 
 def test_queued_requests_neither_time_out_nor_repeat() -> None:

@@ -109,7 +109,7 @@ class Replica(BaseHTTPRequestHandler):
     def do_GET(self):
         self.send_response(200 if self.headers["Authorization"] == "Bearer secret" else 403)
         self.end_headers()
-        self.wfile.write(b'{"index": 1, "k": "heartbeat", "current": true}\n')
+        self.wfile.write(b'{"index": 1, "k": "heartbeat", "current": true, "name": "ci"}\n')
 
 
 class Heartbeat(msgspec.Struct):
@@ -143,7 +143,7 @@ async def test_sync_client_finds_the_cluster_and_works_inside_an_event_loop(monk
         monkeypatch.chdir(tmp_path)
         try:
             with SyncClient() as client:
-                assert client.cluster.status()["index"] == 1
+                assert client.tokens.whoami().name == "ci"
                 assert len(list(client.events.stream(follow=False))) == 1
             with pytest.raises(ClientMisused):
                 client.cluster.status()

@@ -48,16 +48,15 @@ async def test_reopened_client_uses_a_new_session() -> None:
     sessions = iter(("s1", "s2"))
 
     async def numbers(request: web.Request) -> web.StreamResponse:
-        opens = request.path == "/v1/sessions"
-        return web.json_response({"session": next(sessions)} if opens else dict(request.query))
+        if request.path == "/v1/sessions":
+            return web.json_response({"session": next(sessions)})
+        return web.json_response({"node": "a1", "index": 1, "outcome": request.query.get("session")})
 
     async with replica(numbers) as address:
         client = Client([address], token="t")
         for session in ("s1", "s2"):
             async with client:
-                assert (await client.nodes.cordon("a1"))["session"] == session, (
-                    "the other one was closed with the client"
-                )
+                assert (await client.nodes.cordon("a1")).outcome == session, "the other one was closed with the client"
 
 
 def test_a_client_serves_one_event_loop_at_a_time() -> None:
@@ -98,9 +97,9 @@ async def test_write_in_flight_at_close_has_unknown_outcome() -> None:
 
 async def test_trailing_newline_is_stripped_from_the_token() -> None:
     async def echoes(request: web.Request) -> web.StreamResponse:
-        return web.json_response({"sent": request.headers["Authorization"]})
+        return web.json_response({"name": request.headers["Authorization"]})
 
     async with replica(echoes) as address, Client([address], token="t\n") as client:
-        assert await client.cluster.status() == {"sent": "Bearer t"}
+        assert (await client.tokens.whoami()).name == "Bearer t"
     with pytest.raises(ClientMisused, match="single line"):
         Client([address], token="t\nu")

@@ -207,7 +207,7 @@ async def gone(_: web.Request) -> web.StreamResponse:
 async def test_member_removal_succeeds_when_its_response_is_lost() -> None:
     async with replica(breaks) as leaving, replica(gone) as successor:
         async with Client([leaving, successor], token="t", timeout_s=2.0) as client:
-            assert (await client.members.remove("n1"))["id"] == "n1"
+            assert (await client.members.remove("n1")).id == "n1"
         async with Client([successor], token="t", timeout_s=2.0) as client:
             with pytest.raises(ApiError, match="no member n1"):
                 await client.members.remove("n1")

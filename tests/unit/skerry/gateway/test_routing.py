@@ -6,6 +6,7 @@ from collections import Counter
 from ipaddress import ip_network
 
 import pytest
+from msgspec.structs import replace
 
 from scheduler.model.catalog import CatalogUpdate
 from skerry.gateway import routing
@@ -134,9 +135,9 @@ def test_forwarding_headers_are_believed_only_from_a_trusted_proxy(peer, client,
 
 @pytest.mark.parametrize(("committed_index", "routes"), [(0, ["default/web"]), (9, [])])
 def test_replica_without_a_quorum_cannot_roll_the_catalog_back(committed_index: int, routes: list[str]) -> None:
-    known, forked = catalog_response([{}], {"web": [1]}) | {"index": 9}, catalog_response([], {"kiosk": [2]})
-    overlay = [CatalogUpdate.__struct_config__.tag, 0, 0, 0, forked["services"], forked["endpoints"]]
-    forked |= {"index": 1 << 52, "committed_index": committed_index, "overlay": overlay}
+    known, forked = replace(catalog_response([{}], {"web": [1]}), index=9), catalog_response([], {"kiosk": [2]})
+    overlay = CatalogUpdate(0, 0, services=forked.services, endpoints=forked.endpoints)
+    forked = replace(forked, index=1 << 52, committed_index=committed_index, overlay=overlay)
     catalog = read_catalog(newest_catalog(known, forked))
     assert list(catalog.routes) == routes
     assert sorted(catalog.endpoints) == ["default/kiosk", *routes]

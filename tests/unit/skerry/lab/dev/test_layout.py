@@ -6,11 +6,13 @@ import stat
 import pytest
 
 from cluster.config import loader
+from scheduler.model.responses.status import StatusResponse
 from skerry.cli.limits import kernel_limits
 from skerry.errors import DevError
 from skerry.lab.dev import layout
 from skerry.lab.dev.detached import start_detached
 from skerry.lab.dev.supervisor import running_ids
+from tests.support.api_calls import fake_response
 
 
 def test_every_directed_pair_has_a_link_of_its_own():
@@ -124,12 +126,8 @@ def test_limits_of_v1_and_v2_are_read_from_the_kernels_files(tmp_path):
 def test_killed_replica_is_not_listed_as_running():
     """Whoever ends the cluster is told who was started by hand and runs on."""
     replicas = [{"id": "n1", "role": "unreachable", "state": "ok"}, {"id": "n2", "role": "candidate", "state": "ok"}]
-    assert running_ids(
-        {"replicas": replicas, "nodes": [{"id": "a1", "session": None}, {"id": "a2", "session": "s"}]}
-    ) == [
-        "n2",
-        "a2",
-    ]
+    nodes = [{"id": "a1", "session": None}, {"id": "a2", "session": "s"}]
+    assert running_ids(fake_response(StatusResponse, {"replicas": replicas, "nodes": nodes})) == ["n2", "a2"]
 
 
 def test_detached_cluster_does_not_overwrite_the_users_log_file(tmp_path):

@@ -12,11 +12,13 @@ from typing import Any
 import pytest
 
 from scheduler.api.status import not_ready_reason
+from scheduler.model.responses.status import StatusResponse
 from scheduler.replication.health import ReplicaStatus
 from skerry.client.client import Client
 from skerry.errors import NoProcessControl, Unreachable, exit_code
 from skerry.lab.dev import control
 from skerry.lab.dev.control import RemoteCluster, find_apis
+from tests.support.api_calls import fake_response
 
 NOWHERE = "127.0.0.1:9"
 
@@ -69,10 +71,11 @@ async def test_replica_that_is_down_is_inferred_only_if_that_is_unambiguous(monk
             self.up = urls == ["https://up:1"]
             self.cluster.status = self.status
 
-        async def status(self) -> dict[str, Any]:
+        async def status(self) -> StatusResponse:
             if not self.up:
                 raise Unreachable("no response")
-            return {"answered_by": "n1", "replicas": [{"id": id} for id in ("n1", "n2", "n3")]}
+            replicas = [{"id": id} for id in ("n1", "n2", "n3")]
+            return fake_response(StatusResponse, {"answered_by": "n1", "replicas": replicas})
 
     monkeypatch.setattr(control, "Client", OnlyFirstResponds)
     found = await find_apis(["other:1", "up:1", "n2:1"], "token", degraded=True)
