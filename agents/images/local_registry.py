@@ -11,7 +11,7 @@ import base64
 import http.client
 from contextlib import closing
 from pathlib import Path
-from typing import Any
+from typing import NotRequired, TypedDict
 
 from msgspec import Struct
 
@@ -21,6 +21,13 @@ USER = "skerry"
 TIMEOUT_S = 15.0
 """Long enough for `skerry dev` to start the registry on a busy machine."""
 _MANIFEST_TYPES = "application/vnd.oci.image.manifest.v1+json, application/vnd.docker.distribution.manifest.v2+json"
+
+
+class RegistryAuth(TypedDict):
+    """One entry of a Docker config's ``auths``. `auth` is ``USER:PASSWORD`` in Base64."""
+
+    auth: str
+    identitytoken: NotRequired[str]
 
 
 class LocalRegistry(Struct, frozen=True):
@@ -34,7 +41,7 @@ class LocalRegistry(Struct, frozen=True):
         host = reference.registry.lower().replace(":", "_")
         return ImageReference(self.address, f"{host}/{reference.path}", reference.tag, reference.digest)
 
-    def auths(self) -> dict[str, Any]:
+    def auths(self) -> dict[str, RegistryAuth]:
         """Return the ``auths`` of a Docker config. Raises OSError."""
         password = Path(self.password_file).read_bytes().strip()
         return {self.address: {"auth": base64.b64encode(USER.encode() + b":" + password).decode()}}

@@ -20,6 +20,7 @@ from msgspec import Meta, Struct
 
 from agents.fingerprint import ARCHITECTURE
 from agents.hooks import PrestartFailed
+from agents.images.local_registry import RegistryAuth
 from agents.sandboxer.faults import names_disk_fault
 from agents.sandboxer.linux.uids import UID_MAX
 from agents.sandboxer.spec import USER_ID_MAX
@@ -124,7 +125,7 @@ def missing_packages() -> list[str]:
     return [package for tool, package in TOOLS.items() if shutil.which(tool) is None]
 
 
-def credentials(docker_config: bytes, what: str) -> dict[str, Any]:
+def credentials(docker_config: bytes, what: str) -> dict[str, RegistryAuth]:
     """Return the ``auths`` of a Docker config. The rest is dropped, because it can name programs to run."""
     try:
         auths = msgspec.json.decode(docker_config or b"{}", type=dict[str, Any]).get("auths", {})
@@ -140,7 +141,7 @@ def credentials(docker_config: bytes, what: str) -> dict[str, Any]:
     }
 
 
-def credentials_for(auths: dict[str, Any], registry: str) -> dict[str, Any]:
+def credentials_for(auths: dict[str, RegistryAuth], registry: str) -> dict[str, RegistryAuth]:
     """Return the entries for one registry. Keys may be URLs, as ``docker login`` writes them."""
     hosts = {key: key.split("://")[-1].partition("/")[0] for key in auths}
     return {key: auths[key] for key, host in hosts.items() if registry_name(host) == registry}
@@ -216,7 +217,7 @@ class Puller:
     """
 
     def __init__(
-        self, reference: ImageReference, auths: dict[str, Any], staging: Path, settings: ImagesSection
+        self, reference: ImageReference, auths: dict[str, RegistryAuth], staging: Path, settings: ImagesSection
     ) -> None:
         self._reference = reference
         self._layout = f"oci:{reference.path}:{reference.tag}"
@@ -336,7 +337,7 @@ class Puller:
             options = (*policy, "--registries-conf", registries, "--tmpdir", ".")
             return await self._run("skopeo", *options, action, "--authfile", auth, *arguments, fds=fds)
 
-    def _all_auths(self) -> dict[str, Any]:
+    def _all_auths(self) -> dict[str, RegistryAuth]:
         if not self._settings.auth_file:
             return self._auths
         node = credentials(_read(Path(self._settings.auth_file)), "images.auth_file")

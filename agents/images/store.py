@@ -30,7 +30,6 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
 from weakref import WeakValueDictionary
 
 import msgspec
@@ -38,7 +37,7 @@ import structlog
 from msgspec import Struct
 from msgspec.structs import replace
 
-from agents.images.local_registry import LocalRegistry
+from agents.images.local_registry import LocalRegistry, RegistryAuth
 from agents.images.pull import (
     BLOBS,
     ROOTFS,
@@ -97,7 +96,7 @@ class _Pull:
     """A pull, shared by the attempts that wait for it."""
 
     reference: ImageReference
-    auths: dict[str, Any] = field(repr=False)
+    auths: dict[str, RegistryAuth] = field(repr=False)
     scope: str
     uid_base: int
     local: LocalRegistry | None
@@ -141,7 +140,7 @@ class ImageStore:
         reference: ImageReference,
         *,
         policy: str,
-        auths: dict[str, Any],
+        auths: dict[str, RegistryAuth],
         uid_base: int,
         progress: Callable[[str], None],
         local: LocalRegistry | None = None,
@@ -363,7 +362,7 @@ class ImageStore:
         return disk.free * 100 < disk.total * HEADROOM_PERCENT
 
 
-def _scope(auths: dict[str, Any], registry: str) -> str:
+def _scope(auths: dict[str, RegistryAuth], registry: str) -> str:
     """Hash credentials, slowly, because the result is stored on disk."""
     return hashlib.scrypt(json.dumps(auths, sort_keys=True).encode(), salt=registry.encode(), n=1 << 13, r=8, p=1).hex()
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import json
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from enum import Enum
 from typing import TYPE_CHECKING, Any, Final
@@ -24,7 +24,7 @@ from agents.sandboxer.spec import PROCESS, SIGTERM, AttemptMeta, Key, fence_scop
 if TYPE_CHECKING:
     from agents.sandboxer.interfaces import Kernel
 
-Record = dict[str, Any]
+Record = Mapping[str, Any]
 
 IDENTITY_VERSION: Final = 1
 NOT_STARTED: Final = "the sandboxer died before the workload started"
@@ -103,7 +103,7 @@ class _JournalState:
             del self.attempts[key]
 
 
-def meta_from_record(record: dict[str, Any]) -> AttemptMeta:
+def meta_from_record(record: Record) -> AttemptMeta:
     """Inverse of `core.meta_to_record`. Raises KeyError or ValueError for a malformed record."""
     return AttemptMeta(
         allocation=str(record["a"]),

@@ -21,12 +21,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field
 from enum import Enum
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from agents.sandboxer import events, fence
 from agents.sandboxer.fence import Lease
+from agents.sandboxer.records import ClientRecord, ExitFields, HealthFields, HealthRecord, MetaRecord
 from agents.sandboxer.spec import STOP, AttemptMeta, Key, Spec, fence_scope
 
 SIGKILL: Final = 9
@@ -94,7 +96,7 @@ class Attempt:
         return self.health.migration if self.health else ""
 
 
-def client_record(attempt: Attempt) -> dict[str, Any]:
+def client_record(attempt: Attempt) -> ClientRecord:
     """Return the record that clients see for an attempt."""
     meta = attempt.meta
     return {
@@ -111,7 +113,7 @@ def client_record(attempt: Attempt) -> dict[str, Any]:
         "started_unix_ms": attempt.unix_ms,
         "checks": "" if attempt.state is AttemptState.EXITED else meta.checks,
         "stop_reason": attempt.stop_reason,
-        "health": attempt.health and asdict(attempt.health),
+        "health": _health_fields(attempt.health) if attempt.health else None,
         "exit": exit_fields(attempt) if attempt.state is AttemptState.EXITED else None,
     }
 
@@ -134,7 +136,7 @@ def exit_reason(attempt: Attempt) -> str:
     return "signaled" if status.signal is not None else "exited"
 
 
-def exit_fields(attempt: Attempt) -> dict[str, Any]:
+def exit_fields(attempt: Attempt) -> ExitFields:
     """Describe an attempt's exit, using the fields of the scheduler's `Exit`."""
     status = attempt.status or events.ExitStatus(None, None)
     failed = attempt.reason in (events.START_FAILED, events.NODE_FAULT)
@@ -158,9 +160,9 @@ def exit_fields(attempt: Attempt) -> dict[str, Any]:
     }
 
 
-def meta_to_record(meta: AttemptMeta) -> dict[str, Any]:
+def meta_to_record(meta: AttemptMeta) -> MetaRecord:
     """Encode attempt metadata with the journal's one-letter keys."""
-    return {
+    record: MetaRecord = {
         "a": meta.allocation,
         "e": meta.epoch,
         "n": meta.attempt,
@@ -173,13 +175,19 @@ def meta_to_record(meta: AttemptMeta) -> dict[str, Any]:
         "i": meta.driver,
         "ol": meta.oom_limit_bytes,
         "op": meta.priority,
-        **({"c": meta.checks} if meta.checks else {}),
     }
+    if meta.checks:
+        record["c"] = meta.checks
+    return record
 
 
-def health_to_record(key: Key, health: events.Health) -> dict[str, Any]:
+def _health_fields(health: events.Health) -> HealthFields:
+    return cast(HealthFields, asdict(health))
+
+
+def health_to_record(key: Key, health: events.Health) -> HealthRecord:
     """Return the journal record of an attempt's health."""
-    return {"k": "health", "a": key[0], "e": key[1], "s": asdict(health)}
+    return {"k": "health", "a": key[0], "e": key[1], "s": _health_fields(health)}
 
 
 class SandboxCore:
@@ -229,7 +237,7 @@ class SandboxCore:
         """The node's current lease."""
         return self._lease
 
-    def records(self) -> list[dict[str, Any]]:
+    def records(self) -> list[ClientRecord]:
         """Return the client record of every attempt. The runtime adds the cgroup and output paths."""
         return [client_record(attempt) for attempt in (*self._released.values(), *self._attempts.values())]
 
@@ -679,7 +687,7 @@ class SandboxCore:
             return [events.Release(meta.key)]
         return self._drain(attempt, now_ns)
 
-    def _journal(self, record: dict[str, Any]) -> events.AppendJournal:
+    def _journal(self, record: Mapping[str, Any]) -> events.AppendJournal:
         self._journal_sequence += 1
         return events.AppendJournal(self._journal_sequence, record)
 

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
 from agents.sandboxer.fence import NO_LEASE, Lease
+from agents.sandboxer.records import ClientRecord
 from agents.sandboxer.spec import SIGTERM, AttemptMeta, Key, Spec
 
 # Attempt states, as clients see them.
@@ -271,7 +273,7 @@ class AppendJournal:
     """Append `record` to the journal. Results in `Journaled`."""
 
     sequence: int
-    record: dict[str, Any]
+    record: Mapping[str, Any]
 
 
 @dataclass(frozen=True, slots=True)
@@ -335,14 +337,14 @@ class Announce:
 
     kind: str
     sequence: int
-    record: dict[str, Any]
+    record: ClientRecord
 
 
 @dataclass(frozen=True, slots=True)
 class Fenced:
     """Trace that an attempt is being stopped because the lease expired."""
 
-    record: dict[str, Any]
+    record: ClientRecord
     deadline_ns: int
 
 
@@ -350,7 +352,7 @@ class Fenced:
 class TimedOut:
     """Trace that an attempt is being stopped because it exceeded its active deadline."""
 
-    record: dict[str, Any]
+    record: ClientRecord
     active_deadline_ms: int
 
 

@@ -5,7 +5,7 @@ Only type checkers import this module. The methods are documented on the real im
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any, Protocol
 
 from agents.sandboxer.events import ExitStatus
@@ -48,7 +48,7 @@ class Journal(Protocol):
 
     @property
     def pid(self) -> int: ...
-    def append(self, sequence: int, record: dict[str, Any]) -> None: ...
+    def append(self, sequence: int, record: Mapping[str, Any]) -> None: ...
 
 
 class Outputs(Protocol):

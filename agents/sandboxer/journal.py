@@ -19,7 +19,7 @@ import signal
 import socket
 import zlib
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any, Final, NoReturn
 
@@ -30,7 +30,7 @@ from agents.sandboxer.trace import TraceFiles
 
 LOCK_WAIT_S: Final = 10.0
 
-Record = dict[str, Any]
+Record = Mapping[str, Any]
 
 # Kinds of message between `Journal` and `JournalWriter`.
 RECORD: Final = b"J"

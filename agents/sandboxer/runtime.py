@@ -19,6 +19,7 @@ from agents.sandboxer.execs import Execs
 from agents.sandboxer.linux import namespaces
 from agents.sandboxer.linux.network import NetworkAttachment, NetworkUnavailable
 from agents.sandboxer.pauses import Pauses
+from agents.sandboxer.records import ClientRecord, DescribedRecord
 from agents.sandboxer.spec import AttemptMeta, Key, Spec
 
 if TYPE_CHECKING:
@@ -315,16 +316,23 @@ class Runtime:
             self._stepping = False
         self._set_timer()
 
-    def describe(self, record: dict[str, Any]) -> dict[str, Any]:
+    def describe(self, record: ClientRecord) -> DescribedRecord:
         """Add the cgroup and output paths and the IP address to a client record."""
         name = protocol.directory_name(record["allocation"], record["epoch"])
-        paths = {"cgroup": self._backend.path(name), "output": self._outputs.path(name)}
         meta = self._core.running((record["allocation"], record["epoch"]))
         driver = meta and self._drivers.get(meta.driver)
         able = getattr(driver, "can_migrate", lambda _: True)(record["pid"])
         method = getattr(driver, "migration_method", "") if able else ""
-        paused = {"paused": True} if name in self._pauses else {}
-        return {**record, **paths, **paused, "address": self._network.address(name), "migration_method": method}
+        described: DescribedRecord = {
+            **record,  # type: ignore[typeddict-item]  # mypy expects the optional `paused` here
+            "cgroup": self._backend.path(name),
+            "output": self._outputs.path(name),
+            "address": self._network.address(name),
+            "migration_method": method,
+        }
+        if name in self._pauses:
+            described["paused"] = True
+        return described
 
     def usage(self) -> dict[str, object]:
         """Return the fields of the response to ``usage``, and update the OOM kill order with them."""
@@ -472,14 +480,19 @@ class Runtime:
                 self._notify(effect)
 
     def _trace(self, effect: events.Announce) -> None:
-        ended = {"exit": effect.record["exit"]} if effect.kind == "exited" else {}
-        health = {"ready": effect.record["health"]["ready"]} if effect.kind == "health" else {}
-        if state := (effect.record["health"] or {}).get("migration"):
-            health["migration"] = state
-        reason = {"reason": effect.record["stop_reason"]} if effect.kind == "stopping" else {}
-        self._trace_run(RUN_EVENTS[effect.kind], effect.record, **ended, **health, **reason)
+        record, health = effect.record, effect.record["health"]
+        details: dict[str, object] = {}
+        if effect.kind == "exited":
+            details["exit"] = record["exit"]
+        if health and effect.kind == "health":
+            details["ready"] = health["ready"]
+        if health and health["migration"]:
+            details["migration"] = health["migration"]
+        if effect.kind == "stopping":
+            details["reason"] = record["stop_reason"]
+        self._trace_run(RUN_EVENTS[effect.kind], record, **details)
 
-    def _trace_run(self, do: str, record: dict[str, Any], **more: Any) -> None:
+    def _trace_run(self, do: str, record: ClientRecord, **more: Any) -> None:
         allocation, container = protocol.split_name(record["allocation"])
         if container:  # the cluster did not place it, so it is not a run
             self._tracer.emit("note", text=f"init container {container} of {allocation}: {do}")

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Mapping
-from typing import Any
 
 from agents.agent import Agent
 from agents.network.addresses import AddressPool
@@ -13,6 +12,7 @@ from agents.sandboxer.core import Attempt, SandboxCore, exit_fields
 from agents.sandboxer.events import STOPPED, Effect
 from agents.sandboxer.fence import Lease
 from agents.sandboxer.linux.syscalls import ProcessStat
+from agents.sandboxer.records import ExitFields
 from agents.sandboxer.spec import STOP
 from raft.protocols import Clock
 from scheduler.leases.nodes import NodeLeaseManager
@@ -110,7 +110,7 @@ def identify_by_pid(stat: ProcessStat | None, ticks: int, in_group: Callable[[],
     return Verdict.GONE if stat is None else Verdict.OURS
 
 
-def exit_as_success(attempt: Attempt) -> dict[str, Any]:
+def exit_as_success(attempt: Attempt) -> ExitFields:
     """`invented-exit-status`: report an unknown exit status as 0."""
     fields = _exit_fields(attempt)
     if not fields["status_known"] and fields["reason"] not in ("start-failed", "node-fault"):

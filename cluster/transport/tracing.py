@@ -6,7 +6,7 @@ numbered messages, so a send without a recv always means a loss. Dropped message
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, NotRequired, TypedDict
 
 from cluster.telemetry.trace import Tracer
 from cluster.transport.framing import Call, Failure, Request, Response, counter_in
@@ -53,7 +53,28 @@ TYPE_NAMES: dict[type, str] = {
 }
 
 
-def describe(message: Message) -> dict[str, Any]:
+class MessageFields(TypedDict):
+    """The trace fields that describe a Raft message."""
+
+    type: str
+    term: NotRequired[int]
+    index: NotRequired[int]
+    accepted: NotRequired[bool]
+    pre: NotRequired[bool]
+    granted: NotRequired[bool]
+    offset: NotRequired[int]
+
+
+class CallFields(TypedDict):
+    """The trace fields that describe a request, a response or a failure."""
+
+    type: str
+    method: NotRequired[str]
+    request: NotRequired[int]
+    code: NotRequired[str]
+
+
+def describe(message: Message) -> MessageFields:
     """Return the trace fields of a message: its type, and its term and index if it has them."""
     name = TYPE_NAMES[type(message)]
     if isinstance(message, Append):
@@ -165,7 +186,7 @@ def counter_of(call: Call) -> int:
     return call.counter
 
 
-def _describe_call(call: Call) -> dict[str, Any]:
+def _describe_call(call: Call) -> CallFields:
     if isinstance(call, Request):
         return {"type": "request", "method": call.method}
     if isinstance(call, Response):

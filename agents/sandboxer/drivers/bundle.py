@@ -13,9 +13,11 @@ import os
 import platform
 import stat
 import zlib
-from typing import Any, Final
+from typing import Final
 
 from agents.sandboxer.drivers.base import SpawnConfig
+from agents.sandboxer.drivers.runtime_spec import Mount as RuntimeMount
+from agents.sandboxer.drivers.runtime_spec import RuntimeConfig, SeccompProfile, SyscallRule
 from agents.sandboxer.linux import etc, mounts, seccomp, syscalls
 from agents.sandboxer.linux.uids import BLOCK_SIZE
 
@@ -95,7 +97,7 @@ def source_path(target: str) -> str:
     return f"{DIRECTORY}/source-{zlib.crc32(os.fsencode(target)):08x}"
 
 
-def write_config(described: dict[str, Any]) -> None:
+def write_config(described: RuntimeConfig) -> None:
     """Write the bundle's ``config.json``."""
     with open(f"{DIRECTORY}/config.json", "x", encoding="utf-8") as file:
         json.dump(described, file)
@@ -127,7 +129,7 @@ def _write_etc(config: SpawnConfig, root: int) -> None:
             file.write(text)
 
 
-def runtime_config(config: SpawnConfig, init_pid: int, binds: list[tuple[str, str]]) -> dict[str, Any]:
+def runtime_config(config: SpawnConfig, init_pid: int, binds: list[tuple[str, str]]) -> RuntimeConfig:
     """Return the contents of ``config.json``. `binds` are (source, target) pairs.
 
     The container joins the user and PID namespaces of `init_pid`, and inherits the runtime's network namespace.
@@ -137,6 +139,11 @@ def runtime_config(config: SpawnConfig, init_pid: int, binds: list[tuple[str, st
     held = [] if user.uid else bounding
     ids = [{"containerID": 0, "hostID": config.uid_base, "size": BLOCK_SIZE}]
     joined = [{"type": kind, "path": f"/proc/{init_pid}/ns/{kind}"} for kind in ("user", "pid")]
+    mounts: list[RuntimeMount] = [
+        {"destination": target, "type": kind, "source": kind, "options": options.split(",")}
+        for target, kind, options in _KERNEL_MOUNTS
+    ]
+    mounts += [{"destination": target, "type": "bind", "source": path, "options": ["rbind"]} for path, target in binds]
     return {
         "ociVersion": "1.0.2",
         "hostname": config.hostname,
@@ -149,13 +156,7 @@ def runtime_config(config: SpawnConfig, init_pid: int, binds: list[tuple[str, st
             "capabilities": {"bounding": bounding, "permitted": held, "effective": held},
             "noNewPrivileges": True,
         },
-        "mounts": [
-            *(
-                {"destination": target, "type": kind, "source": kind, "options": options.split(",")}
-                for target, kind, options in _KERNEL_MOUNTS
-            ),
-            *({"destination": target, "type": "bind", "source": path, "options": ["rbind"]} for path, target in binds),
-        ],
+        "mounts": mounts,
         "linux": {
             "namespaces": [*joined, *({"type": kind} for kind in ("mount", "uts", "ipc"))],
             "uidMappings": ids,
@@ -167,10 +168,10 @@ def runtime_config(config: SpawnConfig, init_pid: int, binds: list[tuple[str, st
     }
 
 
-def _seccomp_profile() -> dict[str, Any]:
+def _seccomp_profile() -> SeccompProfile:
     """Express the allowlist of `linux.seccomp` as an OCI profile. The format cannot exclude single ioctls."""
 
-    def allow(name: str, **condition: int | str) -> dict[str, Any]:
+    def allow(name: str, **condition: int | str) -> SyscallRule:
         return {"names": [name], "action": "SCMP_ACT_ALLOW", "args": [{"index": 0, **condition}]}
 
     return {

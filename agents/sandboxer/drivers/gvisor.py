@@ -22,12 +22,13 @@ import socket
 import subprocess
 from collections.abc import Sequence
 from dataclasses import replace
-from typing import Any, Final
+from typing import Final
 
 from agents.sandboxer.cgroups.base import Limits
 from agents.sandboxer.drivers import bundle, checkpoint, migration, monitor, oci, process
 from agents.sandboxer.drivers.base import ExecConfig, SpawnConfig
 from agents.sandboxer.drivers.probing import Host
+from agents.sandboxer.drivers.runtime_spec import RuntimeConfig
 from agents.sandboxer.linux import syscalls
 
 SMOKE_TIMEOUT_S: Final = 30.0
@@ -181,7 +182,7 @@ def _hide_global_sysctls() -> None:
     syscalls.mount("none", "/proc/sys/net/core", "tmpfs", flags)
 
 
-def _runtime_config(config: SpawnConfig, binds: list[tuple[str, str]]) -> dict[str, Any]:
+def _runtime_config(config: SpawnConfig, binds: list[tuple[str, str]]) -> RuntimeConfig:
     """Adapt the oci driver's configuration. gVisor has its own /proc, /sys and /dev, and its own seccomp filter."""
     described = bundle.runtime_config(replace(config, read_only_root=False), 0, binds)
     read_only = [mount.target for mount in config.mounts if mount.read_only]
@@ -191,7 +192,8 @@ def _runtime_config(config: SpawnConfig, binds: list[tuple[str, str]]) -> dict[s
     ]
     described["linux"] = {
         "namespaces": [{"type": "user"}, {"type": "network", "path": f"/proc/{os.getpid()}/ns/net"}],
-        **{name: described["linux"][name] for name in ("uidMappings", "gidMappings")},
+        "uidMappings": described["linux"]["uidMappings"],
+        "gidMappings": described["linux"]["gidMappings"],
     }
     return described
 

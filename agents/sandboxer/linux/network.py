@@ -104,7 +104,7 @@ class NetworkAttachment:
             return {}
         return {"SKERRY_IP": self.veth.address, "SKERRY_GATEWAY_IP": self.veth.gateway}
 
-    def record(self) -> dict[str, Any]:
+    def record(self) -> dict[str, str]:
         """Return the data that a later sandboxer needs to adopt this network."""
         return {"ip": self.address}
 
