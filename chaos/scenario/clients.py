@@ -1,4 +1,4 @@
-"""The clients of a scenario's load: how they trace operations, and how they compete for locks."""
+"""Clients that compete for locks. The fuzzer shares `RecordedLock` and `RetryingCaller` with the scenarios."""
 
 from __future__ import annotations
 
@@ -7,7 +7,8 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any, Final
 
-from chaos.backends.protocols import Api, Emitter, NoResponse, NotSent
+from chaos.backends.protocols import Api, NoResponse, NotSent
+from chaos.history.recorder import Complete, Recorder
 from scheduler.errors import CommandRejected, LockBusy
 from skerry.base.errors import OutcomeUnknown, SkerryError
 from skerry.lock_client import RELEASE_SERIAL, Lock, lock_path
@@ -18,49 +19,94 @@ PAUSE_S: Final = 0.2
 LOCK_TTL_S: Final = 5.0
 HOLD_S: Final = 0.2
 
-Complete = Callable[[str, dict[str, Any], str], None]
-"""Traces the end of an attempt, given its phase, value and error code."""
 
+class RecordedLock:
+    """One use of a lock through the production lock client, with its operations recorded.
 
-class Client:
-    """A client that is pinned to one replica."""
+    A ``release`` is invoked when the client stops relying on the lock, even if the reason is that its lease expired.
 
-    def __init__(self, side: str, replica: str, trace: Emitter) -> None:
-        self.name = f"client-{replica}"
-        self.side = side
-        self.replica = replica
-        self._trace = trace
+    Args:
+        name: The name of the lock.
+        id: Identifies this use in the history.
+    """
 
-    def invoke(self, id: str, op: str, key: str, *, retry: bool = False, **value: Any) -> Complete:
-        """Trace the start of an attempt, and return the function that traces its end."""
-        fields: dict[str, Any] = {"id": id, "op": op, "key": key}
-        fields |= {"client": self.name, "side": self.side, "replica": self.replica} | ({"retry": True} if retry else {})
-        clock = asyncio.get_running_loop().time
-        sent_s = clock()
-        self._trace.emit("op", ph="invoke", value=value, **fields)
+    def __init__(
+        self,
+        recorder: Recorder,
+        caller: RetryingCaller,
+        name: str,
+        id: str,
+        *,
+        ttl_s: float,
+        wait_s: float,
+        now_ns: Callable[[], int],
+    ) -> None:
+        self.lock = Lock(caller.call, name, ttl_s=ttl_s, wait_s=wait_s, client=recorder.client, now_ns=now_ns)
+        self.token = (0, 0)
+        """The fencing token as (generation, index), once the lock is acquired."""
+        self._recorder = recorder
+        self._name = name
+        self._id = id
 
-        def complete(phase: str, result: dict[str, Any], code: str) -> None:
-            latency_ms = round(1000 * (clock() - sent_s), 3)
-            self._trace.emit("op", ph=phase, value=result, code=code, latency_ms=latency_ms, **fields)
+    async def acquire(self) -> bool:
+        """Wait for the lock, and return whether it was granted."""
+        complete = self._invoke("acquire")
+        try:
+            await self.lock.acquire()
+        except SkerryError as error:  # after any other error, the client may have held the lock briefly
+            complete("fail" if isinstance(error, LockBusy) else "info", {}, error.code)
+            return False
+        generation, _, index = self.lock.token.partition(":")
+        self.token = int(generation), int(index)
+        complete("ok", {"token": self.token[1]}, "")
+        return True
 
-        return complete
+    async def hold(self, seconds: float) -> None:
+        """Wait for this long, or until the lease runs out."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(seconds):
+                await self.lock.wait_expiring(0)
+
+    async def release(self, caller: RetryingCaller) -> bool:
+        """Release the lock but keep the session. Return whether the release is confirmed."""
+        token, had_lease = self.token[1], bool(self.lock.left_s)
+        complete = self._invoke("release", token=token)
+        try:
+            await self.request(caller, "release", RELEASE_SERIAL)
+        except SkerryError as error:
+            # If the lease had already run out, the lock may have been released at any time before this call.
+            is_definite = had_lease and error.code == "lock-not-held"
+            complete("ok" if is_definite else "info", {"token": token, "done": False}, error.code)
+            return False
+        complete("ok", {"token": token, "done": True}, "")
+        return True
+
+    def abandon(self) -> None:
+        """Record a release without sending one. The session may stay open a little longer."""
+        complete = self._invoke("release", token=self.token[1])
+        complete("info", {"token": self.token[1]}, "")
+
+    async def request(self, caller: RetryingCaller, action: str, serial: int) -> None:
+        """Send a request in the lock's session, without recording it."""
+        await caller.call("POST", f"{lock_path(self._name)}/{action}", {"session": self.lock.session, "serial": serial})
+
+    def _invoke(self, op: str, **value: Any) -> Complete:
+        return self._recorder.invoke(f"{self._id}.{op}", op, f"lock/{self._name}", **value)
 
 
 class LockClient:
-    """Acquire, hold and release one lock in a loop, with the production lock client.
-
-    A ``release`` is invoked when the client stops relying on the lock, even if the reason is that its lease expired.
+    """Acquire, hold and release one lock in a loop.
 
     Args:
         number: Which of the run's locks to compete for.
         wait_s: How long to wait for the lock each time.
     """
 
-    def __init__(self, client: Client, api: Api, run: str, number: int, wait_s: float) -> None:
-        self._client = client
-        self._caller = RetryingCaller(api, [client.replica])
+    def __init__(self, recorder: Recorder, api: Api, run: str, number: int, wait_s: float) -> None:
+        self._recorder = recorder
+        self._caller = RetryingCaller(api, [recorder.replica])
         self._name = f"{run}-{number}"
-        self._id = f"{run}.{client.replica}.lock{number}"
+        self._id = f"{run}.{recorder.replica}.lock{number}"
         self._wait_s = wait_s
 
     async def run(self, stop: asyncio.Event) -> None:
@@ -68,42 +114,23 @@ class LockClient:
         clock, turn = asyncio.get_running_loop().time, 0
         while not stop.is_set():
             turn += 1
-            lock = Lock(
-                self._caller.call,
+            use = RecordedLock(
+                self._recorder,
+                self._caller,
                 self._name,
+                f"{self._id}.{turn}",
                 ttl_s=LOCK_TTL_S,
                 wait_s=self._wait_s,
-                client=self._client.name,
                 now_ns=lambda: int(clock() * 1e9),
             )
             try:
-                await self._use(lock, f"{self._id}.{turn}")
+                if await use.acquire():
+                    await use.hold(HOLD_S)
+                    if await use.release(self._caller):
+                        await use.lock.release()
             finally:
-                lock.stop_renewing()
+                use.lock.stop_renewing()
             await asyncio.sleep(PAUSE_S)
-
-    async def _use(self, lock: Lock, id: str) -> None:
-        key = f"lock/{self._name}"
-        complete = self._client.invoke(f"{id}.acquire", "acquire", key)
-        try:
-            await lock.acquire()
-        except SkerryError as error:
-            complete("fail" if isinstance(error, LockBusy) else "info", {}, error.code)
-            return
-        token = int(lock.token.partition(":")[2])
-        complete("ok", {"token": token}, "")
-        with suppress(TimeoutError):
-            async with asyncio.timeout(HOLD_S):
-                await lock.wait_expiring(0)
-        complete = self._client.invoke(f"{id}.release", "release", key, token=token)
-        body = {"session": lock.session, "serial": RELEASE_SERIAL}
-        try:
-            await self._caller.call("POST", f"{lock_path(self._name)}/release", body)
-        except SkerryError as error:  # the session may have expired, which released the lock at an unknown time
-            complete("info", {"token": token}, error.code)
-        else:
-            complete("ok", {"token": token, "done": True}, "")
-            await lock.release()
 
 
 class RetryingCaller:

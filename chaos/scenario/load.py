@@ -16,7 +16,8 @@ from typing import Any
 import msgspec
 
 from chaos.backends.protocols import Api, Emitter, NoResponse, NotSent
-from chaos.scenario.clients import Client, LockClient
+from chaos.history.recorder import Recorder
+from chaos.scenario.clients import LockClient
 from chaos.scenario.schema import Load, parse_seconds
 from chaos.trace.writes import LOAD_STARTED, LOAD_STOPPED
 from scheduler.model.provisional import is_provisional
@@ -32,7 +33,7 @@ NAME_LENGTH_MAX = 63
 
 Outcome = tuple[str, dict[str, Any], str]
 """(phase, value, error code) of one attempt."""
-Request = Callable[[Client, int, int], Coroutine[Any, Any, None]]
+Request = Callable[[Recorder, int, int], Coroutine[Any, Any, None]]
 """Sends one request, given the client, its own count of requests and the count across all clients."""
 
 
@@ -57,11 +58,11 @@ class LoadGenerator:
         self._timeout_s = parse_seconds(load.timeout, "load.timeout")
         self._jobs = _jobs(load, run)
         self._keys = list(self._jobs)
-        self._clients: list[Client] = []
+        self._clients: list[Recorder] = []
         self._started_s = 0.0
         self._last_written = self._keys[0]
         self.acknowledged: list[tuple[float, int]] = []
-        self.unknown: dict[str, tuple[str, Client]] = {}
+        self.unknown: dict[str, tuple[str, Recorder]] = {}
         self.accepted: set[str] = set()
         self._to_stop: set[str] = set()
 
@@ -83,7 +84,11 @@ class LoadGenerator:
             sides: The replicas of each side. By default every replica is a side, named after it.
         """
         sides = sides or {replica: (replica,) for replica in self._api.replicas if self._load.per_second}
-        self._clients = [Client(side, replica, self._trace) for side, replicas in sides.items() for replica in replicas]
+        self._clients = [
+            Recorder(self._trace, f"client-{replica}", replica, side)
+            for side, replicas in sides.items()
+            for replica in replicas
+        ]
         self._started_s = asyncio.get_running_loop().time()
         self._trace.emit("note", text=LOAD_STARTED, run=self._run, sides={s: list(each) for s, each in sides.items()})
         async with asyncio.TaskGroup() as tasks:
@@ -115,14 +120,14 @@ class LoadGenerator:
                     in_flight.add(task)
                     task.add_done_callback(in_flight.discard)
 
-    async def _write(self, client: Client, turn: int, sequence: int) -> None:
+    async def _write(self, client: Recorder, turn: int, sequence: int) -> None:
         jobs = len(self._keys)
         if self._load.order == "sequential":
             elapsed_s = asyncio.get_running_loop().time() - self._started_s
             sequence = int(jobs * elapsed_s / self._duration_s) if elapsed_s < self._duration_s else jobs - 1
         await self._submit(f"{self._run}.{client.replica}.{turn}", self._keys[sequence % jobs], client)
 
-    async def _read(self, client: Client, turn: int, _: int) -> None:
+    async def _read(self, client: Recorder, turn: int, _: int) -> None:
         """Read the job that was written last, which a stale replica is most likely to get wrong."""
         key = self._last_written
         if self._load.timestamp_reads:  # the replica traces the result
@@ -136,7 +141,7 @@ class LoadGenerator:
         else:
             complete("fail", {}, code)  # a read without a response has no effect
 
-    def _retry_clients(self, first: Client) -> list[Client]:
+    def _retry_clients(self, first: Recorder) -> list[Recorder]:
         return [client for client in self._clients if client.side == first.side or not self._load.sides]
 
     async def _retry_unknown(self, stop: asyncio.Event) -> None:
@@ -150,7 +155,7 @@ class LoadGenerator:
                 turn += 1
                 await self._submit(request, key, clients[turn % len(clients)])
 
-    async def _submit(self, request: str, key: str, client: Client) -> None:
+    async def _submit(self, request: str, key: str, client: Recorder) -> None:
         self._to_stop.add(key)
         complete = client.invoke(request, "submit", key, retry=request in self.unknown)
         body = {"job": self._jobs[key], "request_id": request}

@@ -1,8 +1,7 @@
 """Simulated API clients that make the planned calls and record a Jepsen-style history of `op` events.
 
-Each attempt is an `invoke` followed by `ok`, `fail` (definitely not applied) or `info` (unknown outcome). Retries reuse
-the request id. Network faults never affect clients, so they also reach isolated replicas, which must not acknowledge
-writes.
+Retries reuse the request id. Network faults never affect clients, so they also reach isolated replicas, which must not
+acknowledge writes.
 
 `FailoverWorkload` adds writes and reads that are timed to coincide with leader faults.
 """
@@ -18,6 +17,7 @@ from typing import Any, Final, Protocol
 from chaos.backends.protocols import Api, Emitter, NoResponse, NotSent
 from chaos.fuzz.plan import FailoverProbe
 from chaos.fuzz.workloads.generator import CLIENT_TIMEOUT_MS, PASSWORD, Call, qualified_name
+from chaos.history.recorder import Recorder
 from chaos.sim.profile import EVICTING_TAINT, SPECIAL_TAINT
 
 RETRY_S: Final = 0.5
@@ -142,11 +142,11 @@ def should_retry(phase: str, code: str) -> bool:
 async def traced_call(api: Api, trace: Emitter, call: Call, replica: str) -> Outcome:
     """Make one attempt of a call, and record it in the history."""
     operation = "read" if call.kind == "list" else call.kind
-    common = {"id": call.request, "client": f"client-{call.request}", "op": operation, "key": key_of(call)}
-    value: dict[str, Any] = {} if call.expected is None else {"expected": call.expected}
-    trace.emit("op", ph="invoke", value=value, replica=replica, **common)
+    expected: dict[str, Any] = {} if call.expected is None else {"expected": call.expected}
+    recorder = Recorder(trace, f"client-{call.request}", replica)
+    complete = recorder.invoke(call.request, operation, key_of(call), **expected)
     phase, value, code = await _send(api, call, replica)
-    trace.emit("op", ph=phase, value=value, code=code, replica=replica, **common)
+    complete(phase, value, code)
     return phase, value, code
 
 

@@ -11,6 +11,7 @@ from chaos.backends.protocols import Api, Emitter, NoResponse, NotSent
 from chaos.fuzz.plan import Transaction
 from chaos.fuzz.workloads.clients import RETRY_S
 from chaos.fuzz.workloads.generator import CLIENT_TIMEOUT_MS
+from chaos.history.recorder import Complete, Recorder
 
 ATTEMPTS_MAX: Final = 3
 TIMEOUT_S: Final = CLIENT_TIMEOUT_MS / 1000
@@ -66,16 +67,17 @@ class TransactionWorkload:
         request, keys = transaction.name, {name: f"default/{name}" for name in transaction.jobs}
         if transaction.conflicts:
             expected = expected | {transaction.jobs[-1]: 1_000}
-        common = {"id": request, "client": f"client-{request}", "op": "submit", "replica": self._replica(replica)}
+        recorder = Recorder(self._trace, f"client-{request}", self._replica(replica))
+        complete: dict[str, Complete] = {}
         for name, key in keys.items():
-            value = {"atomic": list(keys.values())} | ({"expected": expected[name]} if name in expected else {})
-            self._trace.emit("op", ph="invoke", key=key, value=value, **common)
+            value: dict[str, Any] = {"expected": expected[name]} if name in expected else {}
+            complete[name] = recorder.invoke(request, "submit", key, atomic=list(keys.values()), **value)
         jobs = [{"job": _job(name, request), "expected_version": expected.get(name, -1)} for name in keys]
         phase, document = await self._send(replica, {"jobs": jobs, "request_id": request})
         results = {each["job"]: each for each in document.get("jobs", ())}
         for name, key in keys.items():
             value = {field: results[key][field] for field in ("index", "version", "timestamp_us") if key in results}
-            self._trace.emit("op", ph=phase, key=key, value=value, code=document.get("code", ""), **common)
+            complete[name](phase, value, document.get("code", ""))
             if key in results:
                 self._versions[name] = results[key]["version"]
         return phase
