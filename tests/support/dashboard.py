@@ -13,6 +13,7 @@ from chaos.backends.links import LinkFault, LinkMatrix, Pair
 from chaos.backends.protocols import ApiResponse, LiveBackend, NotSent
 from skerry.lab.ui.access import login_token
 from skerry.lab.ui.server import Dashboard
+from tests.support.trace_emits import validate
 
 API_TOKEN = "the-api-token"
 TOKEN = login_token(API_TOKEN)
@@ -93,7 +94,7 @@ class FakeCluster:
         pass
 
     def emit(self, kind: str, /, **fields: Any) -> None:
-        pass
+        validate(kind, fields)
 
 
 @contextlib.asynccontextmanager

@@ -10,6 +10,8 @@ from typing import Any
 import aiohttp
 from aiohttp import web
 
+from tests.support.trace_emits import validate
+
 STOCK_PATHS = ("/proxies", "/proxies/{p}", "/proxies/{p}/toxics", "/proxies/{p}/toxics/{t}", "/populate", "/reset")
 
 
@@ -21,6 +23,7 @@ class Events:
 
     def emit(self, kind: str, /, **fields: Any) -> None:
         """Record one event."""
+        validate(kind, fields)
         self.all.append((kind, fields))
 
     def heals(self) -> list[tuple[str, str]]:

@@ -15,16 +15,26 @@ from agents.sandboxer.trace import Tracer as SandboxerTracer
 from cluster.telemetry.trace import COMMON_FIELDS, Tracer
 from skerry.base.trace_events import KINDS, mismatch
 
+_mismatches: list[str] = []
+
+
+def validate(kind: str, fields: dict[str, Any]) -> None:
+    """Make the current test fail at its end if the event differs from its declaration. Fake tracers call this.
+
+    Raising at once would not do, because the code under test might catch the error.
+    """
+    if problem := mismatch(kind, fields):
+        _mismatches.append(problem)
+
 
 @contextmanager
 def validating_tracers() -> Iterator[list[str]]:
     """Yield a list that collects the mismatches of the events that tracers emit, also if tracing is off."""
-    mismatches: list[str] = []
+    _mismatches.clear()
 
     def validating(emit: Callable[..., object]) -> Callable[..., object]:
         def validate_and_emit(tracer: object, kind: str, /, **fields: Any) -> object:
-            if problem := mismatch(kind, fields):
-                mismatches.append(problem)
+            validate(kind, fields)
             return emit(tracer, kind, **fields)
 
         return validate_and_emit
@@ -32,7 +42,7 @@ def validating_tracers() -> Iterator[list[str]]:
     with pytest.MonkeyPatch.context() as patch:
         for tracer in (Tracer, SandboxerTracer):
             patch.setattr(tracer, "emit", validating(tracer.emit))
-        yield mismatches
+        yield _mismatches
 
 
 def file_mismatches(directory: Path) -> list[str]:

@@ -19,6 +19,7 @@ from raft.core.state import CoreConfig
 from raft.messages import COMMAND, Entry, Message
 from raft.node.driver import Driver
 from raft.storage.log_store import LogStore
+from tests.support.trace_emits import validate
 
 SEGMENT_BYTES = 1 << 18
 TIMEOUT_S = 20.0
@@ -112,6 +113,7 @@ class Recorder:
         self.events: list[tuple[str, dict[str, Any]]] = []
 
     def emit(self, kind: str, /, **fields: Any) -> None:
+        validate(kind, fields)
         self.events.append((kind, fields))
 
     def of(self, kind: str) -> list[dict[str, Any]]:

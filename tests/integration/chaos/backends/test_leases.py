@@ -104,8 +104,8 @@ async def test_fault_with_one_bad_toxic_never_takes_effect(
 
 async def test_expired_fault_is_removed_and_its_heal_is_traced(rig: Rig) -> None:
     links, holder = rig.injector(ttl_ms=50)
-    holder.emit("fault", id="f:n1", kind="isolate", target="n1")
-    holder.emit("fault", id="f2:n1", kind="isolate", target="n1")
+    holder.emit("fault", id="f:n1", kind="isolate", target="n1", by={"rule": "scenario"})
+    holder.emit("fault", id="f2:n1", kind="isolate", target="n1", by={"rule": "scenario"})
     await links.impair("f", BOTH_WAYS, CUT)
     assert await rig.events.wait_for_heals() == [("f:n1", "lease-expired")]
     assert rig.streams() == set()
@@ -114,7 +114,7 @@ async def test_expired_fault_is_removed_and_its_heal_is_traced(rig: Rig) -> None
 async def test_proxy_traces_the_heal_only_if_the_injector_did_not_heal(rig: Rig) -> None:
     links, holder = rig.injector()
     for fault in ("own", "other"):
-        holder.emit("fault", id=f"{fault}:n1", kind="isolate", target="n1")
+        holder.emit("fault", id=f"{fault}:n1", kind="isolate", target="n1", by={"rule": "scenario"})
         await links.impair(fault, BOTH_WAYS, CUT)
     await links.heal("own")
     await reset_proxy(ToxiproxyClient(rig.url))

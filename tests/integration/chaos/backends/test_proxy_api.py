@@ -16,12 +16,14 @@ from toxiproxy.exceptions import InvalidToxic, NotFound, ProxyExists
 from chaos.backends.proxy.proxies import Registry
 from chaos.backends.proxy.server import application
 from tests.support.polling import eventually
+from tests.support.trace_emits import validate
 
 DEADLINE_S = 10.0
 
 
 class Events(list[dict[str, Any]]):
     def emit(self, kind: str, /, **fields: Any) -> None:
+        validate(kind, fields)
         self.append({"k": kind, **fields})
 
 

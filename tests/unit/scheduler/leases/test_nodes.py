@@ -22,6 +22,7 @@ from scheduler.model import commands
 from scheduler.model.types import Capacity
 from skerry.base.errors import OutcomeUnknown, SkerryError
 from tests.support.scheduler_world import World, job
+from tests.support.trace_emits import validate
 from tests.support.virtual_loop import run_virtually
 
 RULES = LeaseTiming(lease_ns=100 * MS_NS, reconnect_ns=100 * MS_NS, drift_ppm=1000, fence_margin_ns=10 * MS_NS)
@@ -41,6 +42,7 @@ class Trace:
         self.events: list[tuple[str, dict[str, Any]]] = []
 
     def emit(self, kind: str, /, **fields: Any) -> str:
+        validate(kind, fields)
         self.events.append((kind, fields))
         return ""
 
