@@ -5,9 +5,7 @@ from __future__ import annotations
 import statistics
 from collections import Counter
 from collections.abc import Callable, Sequence
-from typing import Any
 
-import msgspec
 from msgspec import Struct
 
 from chaos.sim.profile import Transport
@@ -162,12 +160,6 @@ class ReportBuilder:
             compared=compared,
             interrupted=interrupted,
         )
-
-
-def as_json(report: Report) -> dict[str, Any]:
-    """Return the report as printed by ``-o json``."""
-    built: dict[str, Any] = msgspec.to_builtins(report)
-    return built
 
 
 def format_report(report: Report) -> list[str]:

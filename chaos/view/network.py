@@ -8,7 +8,6 @@ from __future__ import annotations
 import math
 from collections.abc import Collection, Sequence
 from itertools import combinations, permutations
-from typing import Any
 
 from markupsafe import Markup
 from msgspec import Struct
@@ -230,10 +229,27 @@ def impairment(state: LinkState) -> str:
     return "cut" if state.cut else ", ".join(long for _, long in _effects(state))
 
 
-def matrix(timeline: Timeline, since_us: int = 0) -> dict[str, Any]:
+class MatrixPhase(Struct, frozen=True):
+    """The impaired links of one period, each as (from, to, is cut, short label, description)."""
+
+    label: str
+    links: list[tuple[int, int, bool, str, str]]
+
+
+class Matrix(Struct, frozen=True):
+    """The states of the links over time. A member is a name and a kind. `x` has the start of each phase."""
+
+    members: list[tuple[str, str]]
+    nodes: int
+    """The number of members, including those that are not shown."""
+    x: list[int]
+    phases: list[MatrixPhase]
+
+
+def matrix(timeline: Timeline, since_us: int = 0) -> Matrix:
     """Encode every state of the links between the allocations, the replicas and the agents whose links are impaired.
 
-    If only workloads are ever affected, the replicas are left out. Each of `members` is a name and a kind.
+    If only workloads are ever affected, the replicas are left out.
     Faults that ended before `since_us` add no members, because they belong to earlier runs.
     """
     changes = _changes(timeline)
@@ -246,18 +262,18 @@ def matrix(timeline: Timeline, since_us: int = 0) -> dict[str, Any]:
     kinds |= {name: "both" if name in kinds else "agent" for name in _agents(timeline) if name in touched}
     shown = {name: number for number, name in enumerate(list(kinds)[:MATRIX_NODES_MAX])}
     phases = [
-        {
-            "label": each.label,
-            "links": [
-                [shown[a], shown[b], state.cut, _effects(state)[0][0], impairment(state)]
+        MatrixPhase(
+            label=each.label,
+            links=[
+                (shown[a], shown[b], state.cut, _effects(state)[0][0], impairment(state))
                 for (a, b), state in each.links.items()
                 if a in shown and b in shown
             ],
-        }
+        )
         for each in changes
     ]
-    members = [[name, kinds[name]] for name in shown]
-    return {"members": members, "nodes": len(kinds), "x": [each.start for each in changes], "phases": phases}
+    members = [(name, kinds[name]) for name in shown]
+    return Matrix(members, len(kinds), [each.start for each in changes], phases)
 
 
 def drawing(phase: Phase, leaders: Collection[str], label: str) -> Markup:

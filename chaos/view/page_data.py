@@ -6,14 +6,13 @@ import re
 from collections.abc import Sequence
 from typing import Any
 
-import msgspec
 from msgspec import Struct, json
 
 from chaos.checkers import Finding
 from chaos.explain.sentence import Sentence
 from chaos.trace.events import Event, Trace
 from chaos.view.logs import Terms, log_states
-from chaos.view.network import bands, matrix
+from chaos.view.network import Band, Matrix, bands, matrix
 from chaos.view.report import violations
 from chaos.view.timeline import (
     DELIVERED,
@@ -41,6 +40,133 @@ VERSION = 1
 _TIME = re.compile(r"^ *-?[0-9.]+ s {2}")
 
 
+class Column(Struct, frozen=True, omit_defaults=True):
+    """The values of one field, in the most compact of three encodings."""
+
+    d: list[int] | None = None
+    """Deltas, for integers that fit a double."""
+    v: list[Any] | None = None
+    """The distinct values, if they are few. `c` has an index into them for each row."""
+    c: list[int] | None = None
+    r: list[Any] | None = None
+    """The plain values."""
+
+
+class EventTable(Struct, frozen=True):
+    """All events as columns. Events with the same field names share a "shape" and its columns.
+
+    A "life" is the part of an incarnation that is on one lane.
+    """
+
+    count: int
+    start: int
+    kind: list[int]
+    kinds: list[str]
+    life: list[int]
+    lives: list[tuple[int, str]]
+    i: list[int]
+    lc: list[int]
+    x: list[int]
+    ms: list[int]
+    counter: list[int]
+    t: list[int | None]
+    """The wall time in microseconds past the hybrid clock's millisecond, or None if it is out of range."""
+    shape: list[int]
+    shapes: list[tuple[str, ...]]
+    columns: list[list[Column]]
+
+
+class MessageTable(Struct, frozen=True):
+    """Messages as columns. `sent` is the position of an event, and `flight` the distance to the receiving event."""
+
+    sent: list[int]
+    flight: list[int]
+    to: list[int]
+    type: list[int]
+    state: list[int]
+    types: list[tuple[str, str]]
+    classes: list[str]
+    states: dict[str, int]
+
+
+class BarTable(Struct, frozen=True):
+    """Bars as columns. `what` and `label` are indexes into `words`."""
+
+    lane: list[int]
+    start: list[int]
+    length: list[int]
+    what: list[int]
+    label: list[int]
+    first: list[int]
+    last: list[int]
+    row: list[int]
+    number: list[int]
+    words: list[str]
+
+
+class LogTable(Struct, frozen=True):
+    """The states of one replica's log as delta-encoded columns. `version` selects one of the distinct `terms`."""
+
+    lane: int
+    terms: list[Terms]
+    x: list[int]
+    last: list[int]
+    commit: list[int]
+    version: list[int]
+
+
+class Violation(Struct, frozen=True):
+    """A violated invariant. `event` and `refs` are positions of events."""
+
+    name: str
+    detail: str
+    event: int
+    refs: list[int]
+
+
+class StoryLine(Struct, frozen=True):
+    """A summary sentence, at a position on the axis."""
+
+    x: int
+    timed: bool
+    text: str
+    refs: list[int]
+
+
+class Summary(Struct, frozen=True):
+    """The figures shown in the page header."""
+
+    title: str
+    scenarios: tuple[str, ...]
+    events: int
+    messages: int
+    dropped: int
+    unseen: int
+    seconds: float
+
+
+class PageData(Struct, frozen=True):
+    """Everything that the page's script draws."""
+
+    v: int
+    summary: Summary
+    lanes: list[tuple[str, str]]
+    zero: int
+    end: int
+    events: EventTable
+    messages: MessageTable
+    roles: BarTable
+    absences: BarTable
+    workloads: BarTable
+    operations: BarTable
+    toxics: BarTable
+    bands: list[Band]
+    network: Matrix
+    logs: list[LogTable]
+    violation: Violation | None
+    story: list[StoryLine]
+
+
 def delta_encode(values: Sequence[int]) -> list[int]:
     """Delta-encode values, starting from 0."""
     found, before = [], 0
@@ -50,14 +176,10 @@ def delta_encode(values: Sequence[int]) -> list[int]:
     return found
 
 
-def column(values: list[Any]) -> dict[str, Any]:
-    """Encode a column of values compactly.
-
-    The result is ``{"d": deltas}`` for integers that fit a double, ``{"v": values, "c": indexes}`` if few values are
-    distinct, and ``{"r": values}`` otherwise.
-    """
+def column(values: list[Any]) -> Column:
+    """Encode a column of values compactly."""
     if all(type(value) is int and -EXACT_MAX < value < EXACT_MAX for value in values):
-        return {"d": delta_encode(values)}
+        return Column(d=delta_encode(values))
     keys = [json.encode(value) for value in values]  # 1 and True are equal as dict keys but differ in JSON
     numbers: dict[bytes, int] = {}
     distinct = []
@@ -66,8 +188,8 @@ def column(values: list[Any]) -> dict[str, Any]:
             numbers[key] = len(numbers)
             distinct.append(_exact(value))
     if len(distinct) * 2 <= len(values) or len(distinct) == 1:
-        return {"v": distinct, "c": [numbers[key] for key in keys]}
-    return {"r": [_exact(value) for value in values]}
+        return Column(v=distinct, c=[numbers[key] for key in keys])
+    return Column(r=[_exact(value) for value in values])
 
 
 def _exact(value: Any) -> Any:
@@ -81,12 +203,8 @@ def _exact(value: Any) -> Any:
     return value
 
 
-def events_table(timeline: Timeline) -> dict[str, Any]:
-    """Encode all events as columns. Events with the same field names share a "shape" and its columns.
-
-    A "life" is the part of an incarnation that is on one lane.
-    `t` is the wall time in microseconds past the hybrid clock's millisecond, or None if it is out of range.
-    """
+def events_table(timeline: Timeline) -> EventTable:
+    """Encode all events as columns."""
     kinds: dict[str, int] = {}
     trace = timeline.trace
     lives: dict[tuple[int, str, str], int] = {}
@@ -110,40 +228,28 @@ def events_table(timeline: Timeline) -> dict[str, Any]:
         lc.append(event.lc - (before.lc if before is not None else 0))
         latest[life] = event
     start = trace.events[0].ms if trace.events else 0
-    return {
-        "count": len(trace.events),
-        "start": start,
-        "kind": [kinds.setdefault(event.k, len(kinds)) for event in trace.events],
-        "kinds": list(kinds),
-        "life": life_of,
-        "lives": [[lane, f"{node}/{inc}"] for lane, node, inc in lives],
-        "i": i,
-        "lc": lc,
-        "x": delta_encode(timeline.axis),
-        "ms": delta_encode([event.ms - start for event in trace.events]),
-        "counter": [event.hlc & 0xFFFF for event in trace.events],
-        "t": [_past_millisecond(event) for event in trace.events],
-        "shape": shape_of,
-        "shapes": [list(shape) for shape in shapes],
-        "columns": [[column(values) for values in each] for each in rows],
-    }
+    return EventTable(
+        count=len(trace.events),
+        start=start,
+        kind=[kinds.setdefault(event.k, len(kinds)) for event in trace.events],
+        kinds=list(kinds),
+        life=life_of,
+        lives=[(lane, f"{node}/{inc}") for lane, node, inc in lives],
+        i=i,
+        lc=lc,
+        x=delta_encode(timeline.axis),
+        ms=delta_encode([event.ms - start for event in trace.events]),
+        counter=[event.hlc & 0xFFFF for event in trace.events],
+        t=[_past_millisecond(event) for event in trace.events],
+        shape=shape_of,
+        shapes=list(shapes),
+        columns=[[column(values) for values in each] for each in rows],
+    )
 
 
 def _past_millisecond(event: Event) -> int | None:
     offset_us = event.t * 1_000_000 - event.ms * 1000
     return round(offset_us) if abs(offset_us) < EXACT_MAX / 4 else None
-
-
-class Summary(Struct, frozen=True):
-    """The figures shown in the page header."""
-
-    title: str
-    scenarios: tuple[str, ...]
-    events: int
-    messages: int
-    dropped: int
-    unseen: int
-    seconds: float
 
 
 def page_data(
@@ -153,7 +259,7 @@ def page_data(
     *,
     title: str = "trace",
     run: str = "",
-) -> dict[str, Any]:
+) -> PageData:
     """Build the data for a run's page.
 
     Args:
@@ -168,48 +274,49 @@ def page_data(
     messages = messages_of(trace, lanes)
     toxic = toxic_bursts(timeline)
     zero_us = timeline.zero_us(run)
-    return {
-        "v": VERSION,
-        "summary": msgspec.to_builtins(_summary(trace, messages, timeline, title)),
-        "lanes": [[lane.name, lane.kind] for lane in lanes],
-        "zero": zero_us,
-        "end": timeline.end,
-        "events": events_table(timeline),
-        "messages": _messages(messages),
-        "roles": _bars(roles(timeline)),
-        "absences": _bars(absences(timeline)),
-        "workloads": _bars(workloads(timeline)),
-        "operations": _bars(operations(timeline)),
-        "toxics": _bars(toxic_bars(timeline, toxic)),
-        "bands": [msgspec.to_builtins(band) for band in bands(timeline) if not band.process],
-        "network": matrix(timeline, zero_us),
-        "logs": _logs(timeline),
-        "violation": _first_violation(timeline, findings),
-        "story": _story(timeline, story, zero_us),
-    }
+    return PageData(
+        v=VERSION,
+        summary=_summary(trace, messages, timeline, title),
+        lanes=[(lane.name, lane.kind) for lane in lanes],
+        zero=zero_us,
+        end=timeline.end,
+        events=events_table(timeline),
+        messages=_messages(messages),
+        roles=_bars(roles(timeline)),
+        absences=_bars(absences(timeline)),
+        workloads=_bars(workloads(timeline)),
+        operations=_bars(operations(timeline)),
+        toxics=_bars(toxic_bars(timeline, toxic)),
+        bands=[band for band in bands(timeline) if not band.process],
+        network=matrix(timeline, zero_us),
+        logs=_logs(timeline),
+        violation=_first_violation(timeline, findings),
+        story=_story(timeline, story, zero_us),
+    )
 
 
-def _logs(timeline: Timeline) -> list[dict[str, Any]]:
-    """Encode the states of each replica's log as columns. `version` selects one of the distinct `terms`."""
-    found = []
+def _logs(timeline: Timeline) -> list[LogTable]:
+    tables = []
     for name, states in log_states(timeline).items():
         versions: dict[Terms, int] = {}
-        columns = {
-            "x": [state.since for state in states],
-            "last": [state.last for state in states],
-            "commit": [state.commit for state in states],
-            "version": [versions.setdefault(state.terms, len(versions)) for state in states],
-        }
-        encoded = {key: delta_encode(values) for key, values in columns.items()}
-        found.append({"lane": timeline.number[name], "terms": list(versions), **encoded})
-    return found
+        version = [versions.setdefault(state.terms, len(versions)) for state in states]
+        table = LogTable(
+            lane=timeline.number[name],
+            terms=list(versions),
+            x=delta_encode([state.since for state in states]),
+            last=delta_encode([state.last for state in states]),
+            commit=delta_encode([state.commit for state in states]),
+            version=delta_encode(version),
+        )
+        tables.append(table)
+    return tables
 
 
-def _first_violation(timeline: Timeline, findings: Sequence[Finding]) -> dict[str, Any] | None:
+def _first_violation(timeline: Timeline, findings: Sequence[Finding]) -> Violation | None:
     for finding, event in violations(timeline, findings):
         if event is not None:
             refs = [at for at, each in enumerate(timeline.trace.events) if each.ref in finding.refs]
-            return {"name": finding.name, "detail": finding.detail, "event": timeline.at(event), "refs": refs}
+            return Violation(finding.name, finding.detail, timeline.at(event), refs)
     return None
 
 
@@ -227,40 +334,39 @@ def _summary(trace: Trace, messages: list[Message], timeline: Timeline, title: s
     )
 
 
-def _messages(messages: list[Message]) -> dict[str, Any]:
+def _messages(messages: list[Message]) -> MessageTable:
     types: dict[str, int] = {}
     rows = [(m.sent, m.received, m.to, types.setdefault(m.type, len(types)), m.state) for m in messages]
     sent, received, to, type_, state = zip(*rows, strict=True) if rows else ((), (), (), (), ())
-    return {
-        "sent": delta_encode(sent),
-        "flight": [r - s if r >= 0 else 0 for s, r in zip(sent, received, strict=True)],
-        "to": list(to),
-        "type": list(type_),
-        "state": list(state),
-        "types": [[name, message_class(name)] for name in types],
-        "classes": list(MESSAGE_CLASSES),
-        "states": {"delivered": DELIVERED, "dropped": DROPPED, "unseen": UNSEEN},
-    }
+    return MessageTable(
+        sent=delta_encode(sent),
+        flight=[r - s if r >= 0 else 0 for s, r in zip(sent, received, strict=True)],
+        to=list(to),
+        type=list(type_),
+        state=list(state),
+        types=[(name, message_class(name)) for name in types],
+        classes=list(MESSAGE_CLASSES),
+        states={"delivered": DELIVERED, "dropped": DROPPED, "unseen": UNSEEN},
+    )
 
 
-def _bars(bars: Sequence[Bar]) -> dict[str, list[Any]]:
-    """Encode bars as columns, with interned strings."""
+def _bars(bars: Sequence[Bar]) -> BarTable:
     words: dict[str, int] = {}
-    return {
-        "lane": [bar.lane for bar in bars],
-        "start": delta_encode([bar.start for bar in bars]),
-        "length": [bar.end - bar.start for bar in bars],
-        "what": [words.setdefault(bar.what, len(words)) for bar in bars],
-        "label": [words.setdefault(bar.label, len(words)) for bar in bars],
-        "first": [bar.first for bar in bars],
-        "last": [bar.last for bar in bars],
-        "row": [bar.row for bar in bars],
-        "number": [bar.number for bar in bars],
-        "words": list(words),
-    }
+    return BarTable(
+        lane=[bar.lane for bar in bars],
+        start=delta_encode([bar.start for bar in bars]),
+        length=[bar.end - bar.start for bar in bars],
+        what=[words.setdefault(bar.what, len(words)) for bar in bars],
+        label=[words.setdefault(bar.label, len(words)) for bar in bars],
+        first=[bar.first for bar in bars],
+        last=[bar.last for bar in bars],
+        row=[bar.row for bar in bars],
+        number=[bar.number for bar in bars],
+        words=list(words),
+    )
 
 
-def _story(timeline: Timeline, sentences: Sequence[Sentence], zero_us: int) -> list[dict[str, Any]]:
+def _story(timeline: Timeline, sentences: Sequence[Sentence], zero_us: int) -> list[StoryLine]:
     """Encode the summary sentences, converting each time prefix to a position on the axis."""
     positions = {event.ref: at for at, event in enumerate(timeline.trace.events)}
     found = []
@@ -269,5 +375,5 @@ def _story(timeline: Timeline, sentences: Sequence[Sentence], zero_us: int) -> l
         head = _TIME.match(sentence.text)
         at = zero_us + round(float(head[0].strip().split(" ")[0]) * 1e6) if head else timeline.end
         text = sentence.text[head.end() if head else 0 :]
-        found.append({"x": min(at, timeline.end), "timed": head is not None, "text": text, "refs": refs})
+        found.append(StoryLine(x=min(at, timeline.end), timed=head is not None, text=text, refs=refs))
     return found

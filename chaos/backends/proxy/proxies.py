@@ -280,7 +280,7 @@ class Proxy:
             counters=traffic or self._traffic_since(fault, stream),
         )
 
-    def _fault_source(self, name: str, stream: Stream | None) -> dict[str, Any]:
+    def _fault_source(self, name: str, stream: Stream | None) -> dict[str, str | None]:
         return {"proxy": self.spec.name, "toxic": name or None, "stream": stream or "both"}
 
     def _totals(self, stream: Stream | None) -> tuple[int, int]:

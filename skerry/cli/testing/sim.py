@@ -15,7 +15,7 @@ from chaos.fuzz.campaign import Campaign, RunOptions, defer_interrupt, parse_fau
 from chaos.fuzz.determinism import SecondRun
 from chaos.fuzz.mutation_score import STARTS, markdown, score_mutations
 from chaos.fuzz.plan import plan_to_builtins
-from chaos.fuzz.report import Report, as_json, format_report
+from chaos.fuzz.report import Report, format_report
 from chaos.fuzz.run import runner
 from chaos.modelcheck.search import explore_scopes
 from chaos.modelcheck.state_space import DEFAULT_SCOPE, SCOPES
@@ -281,7 +281,7 @@ def _options(overrides: RunOptions) -> list[str]:
 
 def _print_report(report: Report, output: str) -> int:
     if output == "json":
-        print_json(as_json(report))
+        print_json(report)
     else:
         print("\n".join(format_report(report)))
     if not report.ok:

@@ -10,7 +10,7 @@ import pytest
 from chaos.errors import ScenarioInvalid
 from chaos.fuzz.campaign import Campaign, RunOptions, parse_faults
 from chaos.fuzz.plan import draw_plan
-from chaos.fuzz.report import Failure, SeedResult, as_json, format_report
+from chaos.fuzz.report import Failure, SeedResult, format_report
 
 TOTALS = ("seeds", "failures", "sometimes", "events", "virtual_s", "wall_s")
 
@@ -46,7 +46,7 @@ def test_totals_and_medians_of_a_clean_campaign():
     assert report.medians["virtual_s"] == 20
     assert report.sometimes == {"leader-changed": 120, "never": 0}
     assert report.weak == ("never",)
-    assert set(TOTALS) <= set(as_json(report))
+    assert set(TOTALS) <= set(report.__struct_fields__)
     assert any("no seed reached never" in line for line in format_report(report))
 
 
@@ -155,4 +155,4 @@ def test_faults_are_named_by_their_numbers():
 def test_report_is_json_serialisable():
     made, _ = campaign(lambda plan, digest: outcome(plan))
     report = made.run_seeds(range(3))
-    assert msgspec.json.decode(msgspec.json.encode(as_json(report)))["seeds"] == 3
+    assert msgspec.json.decode(msgspec.json.encode(msgspec.to_builtins(report)))["seeds"] == 3

@@ -69,5 +69,5 @@ def test_other_faults_get_a_band_without_links():
 
 def test_matrix_is_directed_and_omits_agents_that_are_never_affected():
     found = matrix(_cluster().fault(10, 30, "delay", "a2~n1", latency_ms=40).line())
-    assert [name for name, _ in found["members"]] == ["n1", "n2", "n3", "a2"]
-    assert [phase["links"] for phase in found["phases"]] == [[], [[3, 0, False, "40ms", "delay 40 ms"]], []]
+    assert [name for name, _ in found.members] == ["n1", "n2", "n3", "a2"]
+    assert [phase.links for phase in found.phases] == [[], [(3, 0, False, "40ms", "delay 40 ms")], []]

@@ -73,7 +73,7 @@ def test_report_leads_with_the_history_and_escapes_everything():
         assert expected in page
     for absent in ("What clients saw", "No writes were sent", "acknowledged write"):
         assert absent not in page
-    assert matrix(made.line())["members"] == [[f"db.{index}", "workload"] for index in range(3)]
+    assert matrix(made.line()).members == [(f"db.{index}", "workload") for index in range(3)]
 
 
 def test_report_size_does_not_grow_with_the_operations():
@@ -172,8 +172,8 @@ def test_story_report_and_timeline_count_from_the_start_of_the_scenario():
     assert [sentence.text.split()[0] for sentence in sentences[:3]] == ["-5.000", "-1.000", "2.000"]
     assert "2.0 s to 4.0 s" in report(trace)
     data = page_data(trace, sentences, run="r")
-    assert (data["zero"], [each["x"] for each in data["story"][:3]]) == (65e6, [60e6, 64e6, 67e6])
-    assert matrix(timeline_of(trace), 70_000_000)["members"] == [[f"n{number}", "replica"] for number in (1, 2, 3)]
+    assert (data.zero, [line.x for line in data.story[:3]]) == (65e6, [60e6, 64e6, 67e6])
+    assert matrix(timeline_of(trace), 70_000_000).members == [(f"n{number}", "replica") for number in (1, 2, 3)]
 
 
 @pytest.mark.parametrize(

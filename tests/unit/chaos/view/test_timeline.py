@@ -263,7 +263,7 @@ def test_column_encoding_round_trips(values):
 
 
 def test_event_table_round_trips(run):
-    table = page_data(run)["events"]
+    table = msgspec.to_builtins(page_data(run).events)
     rows = [0] * len(table["shapes"])
     columns = [[_decoded(each) for each in shape] for shape in table["columns"]]
     numbers: dict[int, tuple[int, int]] = {}
@@ -280,16 +280,16 @@ def test_event_table_round_trips(run):
 
 def test_summary_sentences_link_to_their_events(run):
     data = page_data(run, explain_trace(run))
-    assert data["story"][0]["x"] == 0
-    timed = [sentence for sentence in data["story"] if sentence["timed"]]
-    assert [sentence["x"] for sentence in timed] == sorted(sentence["x"] for sentence in timed)
-    leader = next(sentence for sentence in timed if "became leader of term 2" in sentence["text"])
-    assert any(run.events[at].k == "role" for at in leader["refs"])
+    assert data.story[0].x == 0
+    timed = [sentence for sentence in data.story if sentence.timed]
+    assert [sentence.x for sentence in timed] == sorted(sentence.x for sentence in timed)
+    leader = next(sentence for sentence in timed if "became leader of term 2" in sentence.text)
+    assert any(run.events[at].k == "role" for at in leader.refs)
 
 
 def test_an_empty_trace_is_a_page_too():
     data = page_data(Trace([]))
-    assert (data["lanes"], data["end"], data["summary"]["events"]) == ([], 0, 0)
+    assert (data.lanes, data.end, data.summary.events) == ([], 0, 0)
 
 
 _kinds = st.sampled_from(
