@@ -255,7 +255,7 @@ class ProvisionalWork:
     # -- admission (rule 2) -----------------------------------------------------------------------
 
     def advance(self) -> None:
-        """Use what exited attempts have freed. Call this after reports."""
+        """Use the capacity that exited attempts have freed. Call this after reports."""
         if self._decided:
             self.note_decisions()
         if self._pending:

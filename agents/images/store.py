@@ -229,7 +229,7 @@ class ImageStore:
             self.pulls.durations.observe(time.monotonic_ns() - began_ns)
             return image
         finally:
-            self._staging.discard(staging)  # `collect` deletes what is left
+            self._staging.discard(staging)  # `collect` deletes the leftovers
 
     async def _fetch(self, pull: _Pull, staging: Path, resolve_timeout_s: float) -> Image:
         reference = pull.reference

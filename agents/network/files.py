@@ -89,7 +89,7 @@ class CatalogReader:
         self._offset = 0
 
     def refresh(self) -> bool:
-        """Read what is new, and return whether there was anything. A missing or damaged file changes nothing."""
+        """Read the new data, and return whether there was any. A missing or damaged file changes nothing."""
         try:
             status = self._path.stat()
             if self._file is None or os.fstat(self._file.fileno()).st_ino != status.st_ino:

@@ -205,7 +205,7 @@ class NodeNetwork:
             self._changed.set()
 
     def drop_provisional_catalog(self) -> None:
-        """Forget what is left of a fork's overlay."""
+        """Forget the rest of a fork's overlay."""
         if self._catalogs.drop_overlay():
             self._changed.set()
 

@@ -17,7 +17,7 @@ class NodeCatalog:
         self.overlay = overlay
         self._pages: list[CatalogUpdate] = []
         self._changes: CatalogChanges | None = None
-        """What has changed in `current` since `take_update`. None if only a full set can tell."""
+        """The changes to `current` since `take_update`. None if only a full set can tell."""
         self._combine()
 
     def take_update(self) -> CatalogUpdate:

@@ -37,7 +37,7 @@ class Resolver:
         self._workloads_version = (0, 0)
 
     def refresh(self) -> None:
-        """Read what has changed in the files."""
+        """Read the changes to the files."""
         if self._reader.refresh():
             self._zone.update(self._reader.catalogs.take_update())
         with contextlib.suppress(OSError):

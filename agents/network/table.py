@@ -16,7 +16,7 @@ class _Chain(NamedTuple):
 class Table:
     """The wanted contents of one ``inet`` table.
 
-    Callers state what they want, in any order and as often as they like. `take_changes` compares that with what it
+    Callers set the desired contents, in any order and at any time. `take_changes` compares them with the contents it
     last returned, and orders the commands so that nothing is used before it exists or deleted while it is in use.
     """
 

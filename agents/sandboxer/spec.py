@@ -175,7 +175,7 @@ class Spec:
     gateway: str = ""
     mtu: int = 1500
     domain: str = ""
-    """What follows the hostname in the workload's full name."""
+    """The domain that follows the hostname in the workload's full name."""
     mounts: tuple[Mount, ...] = ()
     user: User = ROOT
     capabilities: tuple[str, ...] = tuple(CAPABILITIES)

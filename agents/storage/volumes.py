@@ -1,7 +1,7 @@
 """Provide ``emptyDir``, ``hostPath`` and local volumes, and measure workloads against their storage limits.
 
 Under the agent's data directory, ``volumes/local/NAMESPACE/NAME/data`` holds a local volume, with its index in the file
-``epoch`` beside it, and ``volumes/empty/ATTEMPT/NAME`` an ``emptyDir``. Those in memory are under `SHARED_MEMORY`,
+``epoch`` beside it, and ``volumes/empty/ATTEMPT/NAME`` an ``emptyDir``. Memory volumes are under `SHARED_MEMORY`,
 which needs no mount that could outlive the agent. A directory is deleted by renaming it into a trash directory, which a
 subprocess empties.
 """

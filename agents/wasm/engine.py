@@ -149,7 +149,9 @@ class Engine:
         now_s, due = time.monotonic(), []
         data = memory.read(caller, subscriptions, subscriptions + count * _SUBSCRIPTION.size)
         for userdata, kind, clock, timeout_ns, absolute in _SUBSCRIPTION.iter_unpack(data):
-            origin_s = (now_s - self._current.began_s if clock else time.time()) if absolute else 0
+            origin_s = 0.0
+            if absolute:
+                origin_s = now_s - self._current.began_s if clock else time.time()
             due.append((0 if kind else timeout_ns / 1e9 - origin_s, userdata, kind))
         wait_s, userdata, kind = min(due)
         time.sleep(max(0, min(wait_s, self._current.deadline_s - now_s)))

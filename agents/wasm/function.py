@@ -282,7 +282,9 @@ class _Handler(BaseHTTPRequestHandler):
         def read(digits: str, pattern: str, base: int) -> int:
             if not re.fullmatch(pattern, digits):
                 raise _Failed(400, "bad-request", "the body's length is not valid")
-            if (total := len(body) + (length := int(digits, base))) > bytes_max:
+            length = int(digits, base)
+            total = len(body) + length
+            if total > bytes_max:
                 raise _Failed(413, "body-too-large", f"the body is larger than {bytes_max} bytes")
             body.extend(self.rfile.read(length))
             if len(body) != total:

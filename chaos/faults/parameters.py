@@ -130,7 +130,7 @@ PARAMETERS: Final = {
         Parameter("period", "The time between two changes, such as 500ms.", _period, "ms"),
         Parameter(
             "traffic",
-            "Affect only the agents' links to replicas (control), or only those between their workloads (workloads).",
+            "Affect only the agents' links to replicas (control), or only links between their workloads (workloads).",
             _traffic,
         ),
         Parameter("offset", "How far the wall clock jumps, such as 30s or -30s.", _offset, "ms"),

@@ -29,9 +29,9 @@ ADD_MEMBER_ONE_IN: Final = 8
 LEADER_ISOLATION_PERCENT: Final = 40
 """Percentage of seeds that isolate the leader in addition to their other faults, to make logs diverge."""
 KILL_SUCCESSOR_PERCENT: Final = 25
-"""Percentage of those isolations that are ``kill-successor`` faults."""
+"""Percentage of leader isolations that are ``kill-successor`` faults."""
 INTERRUPT_TRANSFER_PERCENT: Final = 30
-"""Percentage of those isolations that are ``interrupt-transfer`` faults."""
+"""Percentage of leader isolations that are ``interrupt-transfer`` faults."""
 ADD_MEMBER_DELAY_MS: Final = 100
 """Delay from isolating the leader to adding a replica, so that the leader may accept a change it cannot commit."""
 SEPARATE_GROUPS: Final = ("members", "leaders")

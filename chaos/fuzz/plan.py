@@ -53,7 +53,7 @@ PROBE_TRANSFER_PERCENT: Final = 30
 TRANSACTIONS_PERCENT: Final = 20
 """Percentage of seeds with atomic submissions and reads at timestamps."""
 COMMIT_WAIT_PERCENT: Final = 60
-"""Percentage of those that turn commit wait on, if their clock faults allow it."""
+"""Percentage of seeds with transactions that turn commit wait on, if their clock faults allow it."""
 RUN_S_MAX: Final = 300
 """A configured clock error covers the drift of this long a run."""
 CONFIGURED_ERROR_MS_MAX: Final = 700

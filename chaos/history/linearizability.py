@@ -62,7 +62,7 @@ def check_key(operations: Sequence[Operation], model: Model, steps_max: int = ST
 class _Search:
     """The search for a linearization of one key's operations.
 
-    Completed operations are numbered by invocation time. The first `base` of them are linearized, as are those whose
+    Completed operations are numbered by invocation time. The first `base` of them are linearized, as are any whose
     bit is set in `mask` (bit 0 is operation `base`). This keeps a search state small however long the history is.
     Indeterminate operations have negative numbers (`~i`) and need not be linearized.
     """

@@ -33,11 +33,15 @@ NOTHING = object()
 
 
 def _observed(call: Call) -> Any:
-    return call.value if call.f == "read" else call.value[0] if call.f == "cas" else NOTHING
+    if call.f == "cas":
+        return call.value[0]
+    return call.value if call.f == "read" else NOTHING
 
 
 def _written(call: Call) -> Any:
-    return call.value if call.f == "write" else call.value[1] if call.f == "cas" else NOTHING
+    if call.f == "cas":
+        return call.value[1]
+    return call.value if call.f == "write" else NOTHING
 
 
 def _result(call: Call) -> Any:

@@ -35,7 +35,7 @@ class ResolvedFault(Struct, frozen=True):
         description: The fault in words, such as ``delay n1 -> n2, n3 (latency 100ms)``.
         nodes: The target, the senders or the first group.
         args: The arguments of its trace event.
-        effect: What it does to each of `links`. None unless it is a network fault.
+        effect: The effect on each of `links`. None unless it is a network fault.
         period_s: The period of a network fault that repeats, or 0.
         amount: The numeric parameter of any other fault.
         workload_links: The links between workloads, whereas `links` are control links.

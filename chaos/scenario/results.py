@@ -86,7 +86,9 @@ class RunResult(Struct, frozen=True):
 def worst_verdict(results: Iterable[RunResult]) -> str:
     """Return "fail" if any run failed, "pass" if all passed, and otherwise "unknown"."""
     verdicts = {result.verdict for result in results}
-    return "fail" if "fail" in verdicts else "pass" if verdicts == {"pass"} else "unknown"
+    if "fail" in verdicts:
+        return "fail"
+    return "pass" if verdicts == {"pass"} else "unknown"
 
 
 def new_run_directory(runs: Path, label: str) -> Path:

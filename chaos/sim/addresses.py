@@ -18,7 +18,7 @@ from scheduler.model.catalog import CatalogUpdate
 
 @dataclass
 class NetworkFiles:
-    """What an agent saves for its successor. It survives a reboot, but not a wipe."""
+    """The addresses that an agent saves for its successor. It survives a reboot, but not a wipe."""
 
     catalogs: NodeCatalog = field(default_factory=NodeCatalog)
     address_history: list[tuple[str, str]] = field(default_factory=list)
@@ -60,7 +60,7 @@ class SimNodeNetwork:
         return ProbeReply(request.id, failure="the simulator has no workload traffic")
 
     def drop_provisional_catalog(self) -> None:
-        """Forget what is left of a fork's overlay."""
+        """Forget the rest of a fork's overlay."""
         self._catalogs.drop_overlay()
 
     async def prestart(self, launch: Launch) -> None:

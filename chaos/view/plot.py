@@ -267,7 +267,9 @@ def _text(text: str, x: float, y: float, anchor: str = "start") -> Markup:
 
 def _fitted(text: str, room: float, character_width: float = CHARACTER_WIDTH) -> str:
     most = int(room / character_width)
-    return text if len(text) <= most else text[: most - 1] + "…" if most > 3 else ""
+    if len(text) <= most:
+        return text
+    return text[: most - 1] + "…" if most > 3 else ""
 
 
 def _shade(span: Span, x: Scale, top: float, bottom: float) -> Markup:

@@ -118,7 +118,7 @@ class Gate:
         principal = self._from_token(request) if self.link_token else self._from_certificate(request)
         if principal.role not in roles:
             raise WrongRole(
-                f"this needs the credentials of a {' or '.join(roles)}, not those of a {principal.role}",
+                f"this needs the credentials of a {' or '.join(roles)}, but the caller's role is {principal.role}",
                 hint="replicas and agents have separate credentials; see the security guide",
             )
         self.check_revocation(principal)

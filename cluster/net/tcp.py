@@ -186,7 +186,7 @@ class Connection(web.RequestHandler):
         self._limits = limits
         self._on_unparsed = on_unparsed
         self._head_bytes = 0
-        """What has arrived of the next request's head, without the read that ended the previous request."""
+        """The bytes received of the next request's head, without the read that ended the previous request."""
         self._last_body: aiohttp.StreamReader = aiohttp.EMPTY_PAYLOAD
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:

@@ -1,6 +1,6 @@
 """The implementation of `spans` on the OpenTelemetry SDK. It is imported only when tracing is configured.
 
-A background thread exports from a bounded queue and drops what does not fit, so a dead collector delays nothing.
+A background thread exports from a bounded queue and drops spans that do not fit, so a dead collector delays nothing.
 """
 
 from __future__ import annotations

@@ -182,7 +182,7 @@ def passes_workload_filters(view: ClusterView, request: PlacementRequest, slot: 
 
 
 def need_and_have(view: ClusterView, request: PlacementRequest, slot: int, verdict: int) -> tuple[int | str, int | str]:
-    """Return what a failed filter required and what the node had: numbers for resources, text otherwise."""
+    """Return a failed filter's requirement and the node's value: numbers for resources, text otherwise."""
     name = filter_names(request)[verdict]
     if name in RESOURCES or name in request.extended:
         _, free = available_amounts(view, view.used, name)

@@ -94,7 +94,8 @@ def _diff(path: str, before: Any, after: Any, shown_before: Any, shown_after: An
         yield from _diff_pins(before, after)
         return
     if isinstance(before, Workload):
-        if (old := _ports(before)) != (new := _ports(after)):
+        old, new = _ports(before), _ports(after)
+        if old != new:
             yield FieldChange("ports", old, new)
         before, after = (replace(each, ports=(), protocols=(), container_ports=()) for each in (before, after))
     values = before, after, shown_before, shown_after

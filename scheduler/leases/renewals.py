@@ -95,7 +95,7 @@ class RenewalHandler(Protocol):
 
 
 class Renewer(Protocol):
-    """What sessions need from `RenewalForwarder`."""
+    """The part of `RenewalForwarder` that sessions use."""
 
     async def renew(self, renewal: Renewal) -> tuple[int, Grant]:
         """Renew a lease and return (confirmed index, grant)."""

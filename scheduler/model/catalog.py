@@ -428,7 +428,7 @@ class CatalogChanges(Struct):
 
     @classmethod
     def between(cls, old: Catalog, new: CatalogUpdate) -> CatalogChanges:
-        """Return what turns a catalog into the full set `new`, in time proportional to both."""
+        """Return the update that turns a catalog into the full set `new`, in time proportional to both."""
         before, changes = cls(), cls()
         before.add(old.full())
         changes.add(new)

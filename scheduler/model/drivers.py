@@ -122,7 +122,11 @@ def runs_module(task: Task) -> bool:
 
 def driver_of(task: Task, container: Container) -> str:
     """Return the driver that runs `container`, which is `task` or one of its init containers, or `AUTO`."""
-    return task.runtime_class_name or (WASM if runs_module(task) else OCI if container.image else PROCESS)
+    if task.runtime_class_name:
+        return task.runtime_class_name
+    if runs_module(task):
+        return WASM
+    return OCI if container.image else PROCESS
 
 
 def drivers_of(task: Task) -> tuple[str, ...]:

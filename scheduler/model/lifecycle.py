@@ -192,7 +192,9 @@ def job_state(
     if periodic and not live and not waiting:
         return JobState.SCHEDULED
     if replicas == 0:
-        return JobState.STOPPING if live else JobState.COMPLETE if batch else JobState.RUNNING
+        if live:
+            return JobState.STOPPING
+        return JobState.COMPLETE if batch else JobState.RUNNING
     if complete + broken == replicas:
         return JobState.FAILED if broken else JobState.COMPLETE
     if exit_streak >= CRASH_LOOP_EXITS:

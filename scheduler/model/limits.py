@@ -27,7 +27,7 @@ class Limit(Struct, frozen=True):
         name: Its name in errors and in ``skerry namespace set``.
         cluster: The most that all namespaces may use together.
         share: The most that one namespace may use, unless an operator sets another share.
-        counts: What counts against it.
+        counts: A description of the things that count against the limit.
         remedy: How a namespace can lower its usage, or "" if reaching the limit refuses nothing.
     """
 

@@ -1,6 +1,6 @@
 """The service catalog of a fork, as an overlay on the committed one.
 
-The overlay holds only what the fork has changed about available jobs. Agents and gateways combine it with their last
+The overlay holds only the fork's changes to available jobs. Agents and gateways combine it with their last
 committed catalog, which may be newer than the fork's base. See `Catalog.combined`.
 """
 

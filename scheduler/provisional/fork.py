@@ -126,7 +126,7 @@ def start_fork(state: ClusterState, origin: str, cluster_id: str, *, previous: i
 
 
 class Fork:
-    """Applies commands to a private state, and keeps track of what has to be merged."""
+    """Applies commands to a private state, and keeps track of the changes to merge."""
 
     def __init__(self, state: ClusterState, ledger: Ledger) -> None:
         self.state = state

@@ -410,7 +410,7 @@ def describe_endpoint(service: Service, endpoint: Endpoint) -> ServiceEndpoint |
 
 
 def _kind(endpoint: Endpoint) -> Endpoint:
-    """Return an endpoint without its identity and addresses: what decides which traffic it gets."""
+    """Return an endpoint without its identity and addresses: the part that decides which traffic it gets."""
     ports = tuple([PortMapping(port.name, port.protocol, port.container_port, 0) for port in endpoint.ports])
     return Endpoint("", 0, "", "", "", ports, endpoint.ready, endpoint.terminating, endpoint.canary)
 

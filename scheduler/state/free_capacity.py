@@ -1,4 +1,4 @@
-"""What is free on one node: amounts, GPUs, exclusive CPUs and host ports. `Holds.available_to` builds it for a job."""
+"""One node's free capacity: amounts, GPUs, exclusive CPUs and host ports. `Holds.available_to` builds it for a job."""
 
 from __future__ import annotations
 

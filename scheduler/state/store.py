@@ -1,7 +1,7 @@
 """The state store: all tables, and the operations that change several of them at once.
 
 Every live attempt is allocated on exactly one node and counted in exactly one job. It is the newest attempt of its
-allocation, unless it was left behind on a lost node or replaced by a merge. Those have stop orders, so an allocation
+allocation, unless it was left behind on a lost node or replaced by a merge. Both have stop orders, so an allocation
 never has two attempts that are both wanted, apart from the destination of a migration (see `apply.migrations`).
 """
 

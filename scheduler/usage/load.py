@@ -126,7 +126,7 @@ class LoadTracker:
             average.memory_bytes = amounts[1]
 
     def end_sample(self, now_ms: int) -> None:
-        """Forget what has not been seen for a window, and add each job's mean load to its history."""
+        """Forget entries that have not been seen for a window, and add each job's mean load to its history."""
         for _ in self.end_sample_in_steps(now_ms):
             pass
 

@@ -23,7 +23,7 @@ def windows(logs: Floats, periods: Sequence[int], horizon: int, window: int) -> 
     """Return the inputs for a forecast at each time t, with shape (times, window, inputs). They use no later value.
 
     The inputs are the latest change, and for each period the distance from the usual level, the usual change now, and
-    the usual change for each step ahead. What is unknown is 0. `horizon` must not exceed a period.
+    the usual change for each step ahead. Unknown values are 0. `horizon` must not exceed a period.
     """
     size, changes = len(logs), np.diff(logs, prepend=np.nan)
     columns = [changes]

@@ -85,12 +85,18 @@ class Predictor:
     def status(self) -> ForecastStatus:
         """Describe the forecast, with the latest `SHOWN_STEPS` steps of the history."""
         history, step_ms = self.history, self.history.step_ms
-        found = self.forecast or Forecast(0, step_ms, problem="there is no history yet")
-        state: Literal["learning", "active", "poor"] = (
-            "active" if found.usable else "learning" if found.error is None else "poor"
-        )
+        forecast = self.forecast or Forecast(0, step_ms, problem="there is no history yet")
+        state: Literal["learning", "active", "poor"] = "active"
+        if not forecast.usable:
+            state = "learning" if forecast.error is None else "poor"
         past = tuple(zip(range(history.start_ms, history.end_ms, step_ms), history.values, strict=True))
-        upcoming = tuple((found.start_ms + ahead * step_ms, load) for ahead, load in enumerate(found.values))
+        upcoming = tuple((forecast.start_ms + ahead * step_ms, load) for ahead, load in enumerate(forecast.values))
         return ForecastStatus(
-            state, found.error, self.policy.max_error, step_ms // 1000, past[-SHOWN_STEPS:], upcoming, found.problem
+            state,
+            forecast.error,
+            self.policy.max_error,
+            step_ms // 1000,
+            past[-SHOWN_STEPS:],
+            upcoming,
+            forecast.problem,
         )

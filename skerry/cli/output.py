@@ -1,4 +1,4 @@
-"""What commands print: tables, JSON, live views and progress.
+"""Command output: tables, JSON, live views and progress.
 
 Piped output is plain and complete. On a terminal, tables are coloured and fit the width. rich is imported only when a
 table has to be wrapped or a view is redrawn, because importing it would double the time of a simple command.

@@ -31,7 +31,7 @@ class Weighted:
 
 
 class Member(Weighted):
-    """What balancers know about an endpoint. `name` identifies it for consistent hashing."""
+    """An endpoint as the balancers see it. `name` identifies it for consistent hashing."""
 
     def __init__(self, name: str, weight: int = 1) -> None:
         super().__init__(weight)

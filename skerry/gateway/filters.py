@@ -1,7 +1,7 @@
 """Run a route's WebAssembly filter on each request. If the filter cannot decide, the request is rejected.
 
 Modules are loaded on their first request, compiled in another process and run in threads. Each namespace gets only a
-part of those, so that its endless loops do not stop the filters of the others.
+share of these resources, so that its endless loops do not stop other namespaces' filters.
 """
 
 from __future__ import annotations

@@ -63,7 +63,7 @@ def open_source(mount: Mount, data_dir: str = "") -> int:
 
 
 def open_or_create(root: int, path: str, resolve: int, *, file: bool = False, links: int = 0) -> int:
-    """Return an O_PATH descriptor of `path` under the directory `root`, creating what is missing. Raises OSError.
+    """Return an O_PATH descriptor of `path` under the directory `root`, creating missing parts. Raises OSError.
 
     New directories get the owner and mode of their parent. With `file`, a missing last part becomes an empty file.
     The target of a dangling symlink is created too. `links` counts the symlinks followed so far.

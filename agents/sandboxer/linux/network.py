@@ -228,7 +228,8 @@ class Network:
 
         The agent chooses the address. Without one, a workload that names no mode has only loopback.
         """
-        kind = spec.network or (HOST if self._bridge_error else BRIDGE if spec.address else NONE)
+        default_kind = BRIDGE if spec.address else NONE
+        kind = spec.network or (HOST if self._bridge_error else default_kind)
         if kind == HOST:
             return NetworkAttachment(own_namespace=False)
         if not self._namespaces:

@@ -109,7 +109,7 @@ class NftLinks:
         await self._apply()
 
     async def heal(self, fault: str) -> None:
-        """Remove the rules of `fault`. Connections stay open, and TCP retransmits what was dropped."""
+        """Remove the rules of `fault`. Connections stay open, and TCP retransmits the dropped packets."""
         self._wanted = [each for each in self._wanted if each.fault != fault]
         await self._apply()
 

@@ -92,7 +92,9 @@ class TransactionWorkload:
         except NoResponse as error:
             return "info", {"code": error.code}
         document = response.document if isinstance(response.document, dict) else {}
-        return "ok" if "jobs" in document else "fail" if document.get("outcome") == "not-done" else "info", document
+        if "jobs" in document:
+            return "ok", document
+        return ("fail" if document.get("outcome") == "not-done" else "info"), document
 
 
 def _job(name: str, request: str) -> dict[str, Any]:

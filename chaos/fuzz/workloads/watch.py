@@ -81,7 +81,8 @@ class EventWatcher:
 
 
 def _change(index: int, kind: str, fields: dict[str, Any]) -> Change:
-    return index, kind, fields["do"], fields["job" if kind == "job" else "allocation" if kind == "place" else "node"]
+    subject_field = {"job": "job", "place": "allocation"}.get(kind, "node")
+    return index, kind, fields["do"], fields[subject_field]
 
 
 def check_watch(trace: Trace, ranges: list[EventRange]) -> list[Failure]:

@@ -60,7 +60,7 @@ class Measurements:
         self._samples.setdefault(attempt, deque()).append((now_s, cpu_millicores, memory_bytes))
 
     def expire(self, now_s: float) -> None:
-        """Drop what is outside the window, and the sources that are no longer fresh. Call this before reading."""
+        """Drop samples outside the window, and the sources that are no longer fresh. Call this before reading."""
         self._reports = {name: each for name, each in self._reports.items() if each[-1][0] > now_s - FRESH_S}
         self._samples = {name: each for name, each in self._samples.items() if each[-1][0] > now_s - FRESH_S}
         sources: list[deque[Any]] = [*self._reports.values(), *self._samples.values()]

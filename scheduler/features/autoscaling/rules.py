@@ -16,7 +16,7 @@ from scheduler.state.tables.jobs import JobRecord
 
 
 def autoscale(store: StateStore, index: int, command: AutoscaleJob) -> JobResult:
-    """Apply a scaling decision and record it. One that is based on an earlier state of the job changes nothing."""
+    """Apply a scaling decision and record it. A decision based on an earlier state of the job changes nothing."""
     job, table = store.jobs.get(command.job), store.feature(ScalingTable)
     policy = job.spec.autoscaling if job is not None and job.number in table.autoscaled else None
     if job is None or policy is None or is_outdated(job, command) or policy.bounded(command.replicas) == job.replicas:

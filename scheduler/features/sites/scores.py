@@ -25,7 +25,7 @@ Floats = NDArray[np.float64]
 
 
 class SiteScorer(Struct, frozen=True, eq=False):
-    """What is known about nodes and sites at one time, by name. This is the engine's `Scorer` for sites."""
+    """The data about nodes and sites at one time, by name. This is the engine's `Scorer` for sites."""
 
     facts: Mapping[str, NodeFacts] = {}
     sites: Mapping[str, Site] = {}

@@ -1,4 +1,4 @@
-"""Where a node stands, what it costs and what it emits: sites, prices, power curves and carbon intensity.
+"""A node's location, cost and emissions: sites, prices, power curves and carbon intensity.
 
 The limits are checked when a value is decoded or converted with msgspec. Rules that span fields are also checked on
 construction, and raise ValueError. Prices are in one currency of the operator's choice. Missing data is None, which

@@ -1,4 +1,4 @@
-"""What gateways report to the autoscaler. Reports are kept in the leader's memory and never enter the Raft log.
+"""The gateways' reports to the autoscaler. They are kept in the leader's memory and never enter the Raft log.
 
 A gateway sends a `TrafficReport` about once a second, **even when it is idle**: a service that a report does not list
 had no traffic at that gateway, whereas a gateway that does not report has unknown traffic, which prevents scale-downs.

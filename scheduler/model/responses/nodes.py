@@ -109,7 +109,7 @@ class NodeSummary(NodeFields, frozen=True, kw_only=True, omit_defaults=True):
 
     Attributes:
         state: ``ready``, ``cordoned``, ``draining`` or ``lost``.
-        waits_for: What keeps a draining node from being empty.
+        waits_for: The reason why a draining node is not empty yet.
         owner: The replica that places allocations on the node.
         capacity: The node's size by resource: ``cpu_millicores``, ``memory_bytes``, ``pids``, ``storage_bytes`` and any
             extended resources.

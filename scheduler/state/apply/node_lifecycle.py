@@ -280,7 +280,7 @@ def _join(store: StateStore, index: int, command: RegisterNode) -> NodeResult:
 
 
 def _no_subnet(store: StateStore, index: int, command: RegisterNode, subnet: str) -> NodeResult | None:
-    """Reject a node that needs a subnet and cannot get one. `subnet` is the one that it has."""
+    """Reject a node that needs a subnet and cannot get one. `subnet` is the node's current subnet."""
     subnets, network = store.nodes.subnets, command.network
     if subnet or not command.bridge or network is None:
         return None
@@ -319,7 +319,7 @@ def _too_many_resources(store: StateStore, index: int, command: RegisterNode) ->
         index=index,
         node=command.node,
         code="too-many-resources",
-        message=f"with those of {command.node} there would be more than {NAMES_MAX} named resources",
+        message=f"{command.node} would bring the cluster to more than {NAMES_MAX} named resources",
         hint="use one name per kind of resource on all nodes (agent.resources), and labels for variants",
     )
 

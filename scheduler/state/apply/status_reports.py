@@ -172,7 +172,7 @@ def _apply(
 
 
 def bounded(status: AllocationStatus) -> AllocationStatus:
-    """Truncate a report's free text to what is stored, so that a node cannot put more than that into the log."""
+    """Truncate a report's free text to the stored length, so that a node cannot put more into the log."""
     end = status.exit and _bounded_exit(status.exit)
     return replace(status, cgroup=_cut(status.cgroup), probe_failure=_cut(status.probe_failure), exit=end)
 

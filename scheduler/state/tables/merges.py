@@ -57,7 +57,7 @@ class JobVector(Struct, frozen=True, gc=False, array_like=True):
         return namespace_of(self.job), {"merge-bytes": encoded_bytes(self.decisions) if self.decisions else 0}
 
     def progress(self, origin: str) -> Progress:
-        """Return what has been decided for an origin."""
+        """Return how far an origin's edits and attempts have been decided."""
         return next((each for each in self.origins if each.origin == origin), Progress(origin))
 
     def updated(self, progress: Progress, decisions: Sequence[MergeDecision]) -> JobVector:

@@ -167,7 +167,7 @@ def overflow(items: Iterable[tuple[str, int, T]], keep: int) -> Iterator[T]:
     """Yield the items to drop so that their total weight is at most `keep`.
 
     Each is the oldest of the namespace that has the most weight left. One namespace thus cannot push out the items of
-    those that have less.
+    namespaces that have less.
 
     Args:
         items: (namespace, weight, item), oldest first.

@@ -113,7 +113,9 @@ class Child:
     @property
     def state(self) -> str:
         """One of "running", "paused" and "stopped"."""
-        return "stopped" if not self.running else "paused" if self.paused else "running"
+        if not self.running:
+            return "stopped"
+        return "paused" if self.paused else "running"
 
     @property
     def returncode(self) -> int | None:

@@ -53,7 +53,7 @@ class Job(Struct, frozen=True, kw_only=True):
 
 
 class Observation(Struct, frozen=True, kw_only=True):
-    """What has been measured up to `now_ms` (Unix milliseconds). Arrays have one entry per node, by slot.
+    """The measurements up to `now_ms` (Unix milliseconds). Arrays have one entry per node, by slot.
 
     Attributes:
         node_cpu: The mean millicores that each node served in the last interval. Zero before the first.

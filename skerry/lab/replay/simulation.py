@@ -211,7 +211,7 @@ class Replay:
         return attempt if attempt is not None and attempt.epoch == entry[2] else None
 
     def _handle_events(self) -> None:
-        """Let the jobs that are due end and arrive, and place what fits."""
+        """End and submit the jobs that are due, and place the pending jobs that fit."""
         cluster, elapsed_ms = self.cluster, self.elapsed_ms
         # A live leader does this every few seconds. It matters only when capacity is freed or a job arrives.
         cluster.help_pending_jobs()

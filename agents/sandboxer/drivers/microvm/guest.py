@@ -168,7 +168,9 @@ def _read_module(path: str) -> bytes:
     if path.endswith(".zst"):
         return subprocess.run(["zstd", "-dc", path], capture_output=True, check=False).stdout  # noqa: S603, S607
     data = _read(path)
-    return lzma.decompress(data) if path.endswith(".xz") else gzip.decompress(data) if path.endswith(".gz") else data
+    if path.endswith(".xz"):
+        return lzma.decompress(data)
+    return gzip.decompress(data) if path.endswith(".gz") else data
 
 
 def _read(path: str) -> bytes:
