@@ -17,7 +17,6 @@ from scheduler.model.provisional import is_provisional
 from scheduler.model.responses.jobs import MergeRecord
 from skerry.base.errors import SkerryError
 from skerry.client.client import Client
-from skerry.client.failover import PREFER_QUORUM
 from skerry.lab.dev.control import DevCluster
 from tests.integration.sandbox_rig import alive
 from tests.support.dev_cluster import COMMAND_S, Cluster
@@ -185,9 +184,7 @@ async def test_command_line_marks_provisional_work_and_recovers_the_edit_that_lo
         assert [node.provisional_session for node in status.nodes if node.id == "a1"] == ["n3"]
         assert not any("a1" in alert and "disconnected" in alert for alert in status.alerts)
         with pytest.raises(SkerryError) as refusal:
-            await cut_off._transport._attempt(
-                "GET", cluster.dev.apis["n3"], "/v1/jobs", None, PREFER_QUORUM, long_poll=False
-            )
+            await cut_off._transport._exchange.send("GET", cluster.dev.apis["n3"], "/v1/jobs?prefer_quorum=true")
         assert refusal.value.details["provisional"]
         async with cluster.client("n1") as majority:
             await eventually(
