@@ -68,7 +68,7 @@ class Cluster(LiveProcesses, Protocol):
     workloads_unavailable: str
     """Why `agents` is empty."""
 
-    async def request(self, op: str, name: str = "", lease: Lease | None = None) -> dict[str, Any]:
+    async def request(self, op: str, name: str = "", lease: Lease | None = None) -> object:
         """Send a request to the supervisor of a process, or to every supervisor if there is no `name`."""
         ...
 

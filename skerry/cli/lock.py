@@ -11,6 +11,7 @@ from contextlib import suppress
 from typing import Any, Final
 
 import click
+from msgspec import Struct
 
 from agents.sandboxer.linux import syscalls
 from cluster.config.quantities import duration
@@ -95,7 +96,7 @@ def acquire_lock(target: Target, name: str, command: tuple[str, ...], ttl_s: flo
     return print_result(
         target,
         held,
-        f"lock {name} is held for {held['left_s']:.1f} s, token {held['token']}, session {held['session']}",
+        f"lock {name} is held for {held.left_s:.1f} s, token {held.token}, session {held.session}",
     )
 
 
@@ -146,12 +147,19 @@ def list_locks(target: Target) -> int:
     return print_list(target, response, ("lock", "holder", "token", "waiting", "session"), rows)
 
 
-async def _acquire_only(held: Lock) -> dict[str, Any]:
+class _Acquired(Struct, frozen=True):
+    lock: str
+    token: str
+    session: str
+    left_s: float
+
+
+async def _acquire_only(held: Lock) -> _Acquired:
     """Acquire the lock without renewing it in the background, and return its details."""
     await held.acquire()
     held.stop_renewing()
     await held.renew()
-    return {"lock": held.name, "token": held.token, "session": held.session, "left_s": held.left_s}
+    return _Acquired(lock=held.name, token=held.token, session=held.session, left_s=held.left_s)
 
 
 async def _run_under(held: Lock, command: tuple[str, ...], ttl_s: float) -> int:

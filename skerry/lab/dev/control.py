@@ -24,7 +24,7 @@ from skerry.client.client import Client
 from skerry.client.connection import CA_VARIABLE, Connection
 from skerry.client.trace_fetch import fetch_trace
 from skerry.errors import DevError, NoProcessControl, Unreachable, UsageError
-from skerry.lab.dev.processes import LINE_BYTES_MAX, Handler, Request, serve_requests
+from skerry.lab.dev.processes import LINE_BYTES_MAX, Handler, Reply, Request, serve_requests
 from skerry.lab.ui.access import agent_chaos_token, chaos_token, supervisor_token
 
 SOCKET = "control.sock"
@@ -82,7 +82,7 @@ class ProcessControl(abc.ABC):
     """A client of one or more supervisors. A kill or pause without a lease lasts until it is undone."""
 
     @abc.abstractmethod
-    async def request(self, op: str, name: str = "", lease: Lease | None = None) -> dict[str, Any]:
+    async def request(self, op: str, name: str = "", lease: Lease | None = None) -> Reply:
         """Send one request and return the response.
 
         Raises:
@@ -103,32 +103,30 @@ class ProcessControl(abc.ABC):
 
     async def resume(self, name: str) -> bool:
         """Send SIGCONT to a process, and return whether it was paused."""
-        return bool((await self.request("resume", name)).get("was_paused"))
+        return (await self.request("resume", name)).was_paused
 
     async def pids(self) -> dict[str, int]:
         """Return the PIDs of the running processes, by name."""
-        found: dict[str, int] = (await self.request("pids"))["pids"]
-        return found
+        return (await self.request("pids")).pids
 
     async def states(self) -> dict[str, ProcessState]:
         """Return the state of each replica and agent that can be controlled, by name."""
-        found: dict[str, ProcessState] = (await self.request("states"))["states"]
-        return found
+        return (await self.request("states")).states
 
 
-async def _exchange(connecting: Awaitable[Streams], request: Request, timeout_s: float) -> dict[str, Any]:
+async def _exchange(connecting: Awaitable[Streams], request: Request, timeout_s: float) -> Reply:
     """Send one request. Raises DevError if it is rejected, and OSError or ValueError if there is no valid response."""
     async with asyncio.timeout(timeout_s):
         reader, writer = await connecting
         try:
             writer.write(msgspec.json.encode(request) + b"\n")
-            response = msgspec.json.decode(await reader.readline(), type=dict[str, Any])
+            response = msgspec.json.decode(await reader.readline(), type=Reply)
         except msgspec.DecodeError:
             raise ValueError("no valid response") from None
         finally:
             writer.close()
-    if not response.pop("ok", False):
-        raise DevError(response.get("error", "refused"), hint=response.get("hint", ""))
+    if not response.ok:
+        raise DevError(response.error or "refused", hint=response.hint)
     return response
 
 
@@ -140,10 +138,9 @@ class DevControl(ProcessControl):
 
     async def stop(self) -> list[str]:
         """Start shutting the cluster down, and return the manually started processes, which keep running."""
-        others: list[str] = (await self.request("stop"))["others"]
-        return others
+        return (await self.request("stop")).others
 
-    async def request(self, op: str, name: str = "", lease: Lease | None = None) -> dict[str, Any]:
+    async def request(self, op: str, name: str = "", lease: Lease | None = None) -> Reply:
         """Send one request and return the response. Raises DevError."""
         try:
             return await _exchange(self._connect(), Request(op, name, lease), RESPONSE_TIMEOUT_S)
@@ -238,7 +235,7 @@ class RemoteCluster(ProcessControl):
             list(self.apis.values()), token=self.token, out=self.trace, connection=Connection(self.ca_file)
         )
 
-    async def request(self, op: str, name: str = "", lease: Lease | None = None) -> dict[str, Any]:
+    async def request(self, op: str, name: str = "", lease: Lease | None = None) -> Reply:
         """Send a request to the supervisor of `name`, or to all supervisors if there is no name.
 
         Raises:
@@ -248,7 +245,9 @@ class RemoteCluster(ProcessControl):
         request = Request(op, name, lease)
         if not name:
             responses = await asyncio.gather(*(self._query(each, request) for each in self._supervisors))
-            return {op: {key: value for response in responses for key, value in response.get(op, {}).items()}}
+            pids = {process: pid for response in responses for process, pid in response.pids.items()}
+            states = {process: state for response in responses for process, state in response.states.items()}
+            return Reply(ok=True, pids=pids, states=states)
         if name not in self._supervisors:
             raise NoProcessControl(
                 f"cannot {op} {name}: it has no supervisor",
@@ -262,13 +261,13 @@ class RemoteCluster(ProcessControl):
                 hint=f"if its container is down, run `docker-compose up -d {name}`",
             ) from None
 
-    async def _query(self, name: str, request: Request) -> dict[str, Any]:
+    async def _query(self, name: str, request: Request) -> Reply:
         try:
             return await self._send(name, request, QUERY_TIMEOUT_S)
         except (OSError, ValueError):
-            return {"states": {name: "stopped"}}  # a process ends with its container
+            return Reply(ok=True, states={name: "stopped"})  # a process ends with its container
 
-    async def _send(self, name: str, request: Request, timeout_s: float) -> dict[str, Any]:
+    async def _send(self, name: str, request: Request, timeout_s: float) -> Reply:
         request = msgspec.structs.replace(request, token=supervisor_token(self.token, name))
         connecting = asyncio.open_connection(*self._supervisors[name], limit=LINE_BYTES_MAX)
         return await _exchange(connecting, request, timeout_s)

@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import hmac
-import json
 import os
 import signal
 import sys
@@ -21,6 +20,7 @@ import msgspec
 from msgspec import Struct
 
 from chaos.backends.leases import Lease, LeaseTable
+from chaos.backends.protocols import ProcessState
 from cluster.runtime.clock import SystemClock
 from cluster.runtime.rng import SystemRng
 from cluster.telemetry.trace import Tracer, file_tracer, new_incarnation
@@ -47,7 +47,26 @@ class Request(Struct, frozen=True, omit_defaults=True):
     token: str = ""
 
 
-Handler = Callable[[Request], Awaitable[dict[str, Any]]]
+class Reply(Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """A supervisor's reply. It has only the fields that belong to the request's operation.
+
+    Attributes:
+        error, hint: Why the request was rejected, unless it is `ok`.
+        pid, was_paused: The process of a kill, start, pause or resume.
+        others: For stop, the replicas and agents that were started manually and keep running.
+    """
+
+    ok: bool
+    error: str = ""
+    hint: str = ""
+    pid: int | None = None
+    was_paused: bool = False
+    pids: dict[str, int] = {}
+    states: dict[str, ProcessState] = {}
+    others: list[str] = []
+
+
+Handler = Callable[[Request], Awaitable[Reply]]
 
 
 async def serve_requests(
@@ -56,7 +75,7 @@ async def serve_requests(
     """Answer the requests on one connection. Unless `token` is None, each request must carry it."""
     try:
         while line := await asyncio.wait_for(reader.readline(), IDLE_S):
-            writer.write(json.dumps(await _respond(handler, token, line)).encode() + b"\n")
+            writer.write(msgspec.json.encode(await _respond(handler, token, line)) + b"\n")
             await asyncio.wait_for(writer.drain(), IDLE_S)
     except (OSError, ValueError):
         pass  # the client disconnected, was idle, or sent an oversized line
@@ -64,17 +83,17 @@ async def serve_requests(
         writer.close()
 
 
-async def _respond(handler: Handler, token: str | None, line: bytes) -> dict[str, Any]:
+async def _respond(handler: Handler, token: str | None, line: bytes) -> Reply:
     try:
         request = msgspec.json.decode(line, type=Request)
     except (msgspec.DecodeError, ValueError, RecursionError):
-        return {"ok": False, "error": 'send one JSON object a line: {"op": "kill", "name": "n1"}'}
+        return Reply(ok=False, error='send one JSON object a line: {"op": "kill", "name": "n1"}')
     if token is not None and not hmac.compare_digest(request.token.encode(), token.encode()):
-        return {"ok": False, "error": "the supervisor rejected the token", "hint": "pass the cluster's API token"}
+        return Reply(ok=False, error="the supervisor rejected the token", hint="pass the cluster's API token")
     try:
-        return {"ok": True, **await handler(request)}
+        return await handler(request)
     except DevError as error:
-        return {"ok": False, "error": error.message, "hint": error.hint}
+        return Reply(ok=False, error=error.message, hint=error.hint)
 
 
 class Child:
@@ -111,7 +130,7 @@ class Child:
         return self._process is not None and self._process.returncode is None
 
     @property
-    def state(self) -> str:
+    def state(self) -> ProcessState:
         """One of "running", "paused" and "stopped"."""
         if not self.running:
             return "stopped"
@@ -232,16 +251,16 @@ class ProcessTable:
         """Return the PIDs of the running processes."""
         return {name: child.pid for name, child in self._children.items() if child.pid is not None}
 
-    async def handle(self, request: Request) -> dict[str, Any]:
+    async def handle(self, request: Request) -> Reply:
         """Carry out one request. Raises DevError."""
         op, name, lease = request.op, request.name, request.lease
         if op == "pids":
-            return {"pids": self.pids()}
+            return Reply(ok=True, pids=self.pids())
         if op == "states":
-            return {"states": {name: child.state for name, child in self._children.items()}}
+            return Reply(ok=True, states={name: child.state for name, child in self._children.items()})
         if op == "renew" and lease is not None:
             self._leases.renew(lease.holder)
-            return {}
+            return Reply(ok=True)
         if name not in self._children:
             raise DevError(f"there is no process {name!r}", hint=f"one of: {', '.join(self._children)}")
         child = self._children[name]
@@ -252,7 +271,7 @@ class ProcessTable:
                 self._leases.release(f"{op} {name}", lease.holder if lease else None)
             elif lease is not None:
                 self._leases.grant(f"{UNDO[op]} {name}", lease, lambda: self._undo(UNDO[op], child))
-        return {"pid": child.pid, "was_paused": was_paused}
+        return Reply(ok=True, pid=child.pid, was_paused=was_paused)
 
     async def close(self) -> None:
         """Refuse further operations and drop the leases, so that nothing is restarted during shutdown."""

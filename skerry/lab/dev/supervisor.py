@@ -31,7 +31,7 @@ from skerry.lab.dev.control import SOCKET, ControlServer
 from skerry.lab.dev.detached import remove_networks, stop_sandboxer
 from skerry.lab.dev.layout import HOST, ClusterLayout, chaos_endpoints, taken_ports, write_files
 from skerry.lab.dev.network import NodeNamespaces, reserve_range
-from skerry.lab.dev.processes import Child, ProcessTable, Request
+from skerry.lab.dev.processes import Child, ProcessTable, Reply, Request
 from skerry.lab.dev.registry import DevRegistry
 from skerry.lab.ui.access import login_url
 
@@ -423,14 +423,14 @@ class Supervisor:
 
     # --- control ------------------------------------------------------------------------------
 
-    async def _handle(self, request: Request) -> dict[str, Any]:
+    async def _handle(self, request: Request) -> Reply:
         if request.op == "states":
             members = (*self._layout.apis(), *self._layout.agents)
-            return {"states": {name: self._children[name].state for name in members}}
+            return Reply(ok=True, states={name: self._children[name].state for name in members})
         if request.op == "stop":
             others = await self._unsupervised()
             self._stopping.set()
-            return {"others": others}
+            return Reply(ok=True, others=others)
         return await self._processes.handle(request)
 
     async def _unsupervised(self) -> list[str]:

@@ -448,7 +448,7 @@ async def test_a_token_cannot_create_or_outlast_more_than_it_has(cluster: Replic
 async def test_open_requests_end_with_their_token(cluster: ReplicaCluster, end: str) -> None:
     token, http = await issue(cluster, "read", ttl_s=3 if end == "expiry" else 600), cluster.http
     assert http is not None
-    headers = {"Authorization": f"Bearer {token['token']}"}
+    headers = {"Authorization": f"Bearer {token.token}"}
     async with (
         http.get(cluster.url("n3") + "/v1/events", headers=headers) as events,
         client(cluster, token.token) as user,
@@ -481,10 +481,10 @@ async def test_the_audit_log_names_callers_on_all_replicas_and_holds_no_secrets(
     assert not audit.missing
     assert {(row.token, row.address) for row in audit.records} == {(made.id, "127.0.0.1")}
     assert {(row.replica, row.action, row.target, row.result) for row in audit.records} >= {
-        ("n1", "POST /v1/secrets/audit/db", None, "ok"),
-        ("n2", "GET /v1/secrets/audit/db/values", None, "ok"),
+        ("n1", "POST /v1/secrets/audit/db", "", "ok"),
+        ("n2", "GET /v1/secrets/audit/db/values", "", "ok"),
         ("n3", "POST /v1/jobs", "shop/web", "forbidden"),
-        ("n3", "POST /v1/tokens/[redacted]/revoke", None, "no-such-token"),
+        ("n3", "POST /v1/tokens/[redacted]/revoke", "", "no-such-token"),
     }
     assert ("GET /v1/backup", "started") in [(row.action, row.result) for row in audit.records]
     assert "GET /v1/jobs" not in str(audit)
@@ -508,19 +508,19 @@ async def test_a_lagging_replica_knows_new_and_revoked_tokens_and_serves_stale_r
     await cluster.call("GET", "/v1/whoami", via=lagging, token=old.token)
     processes[lagging].send_signal(signal.SIGSTOP)
     new = await cluster.call("POST", "/v1/tokens", {"name": "new", "scope": "submit"}, via=leader)
-    await cluster.call("POST", f"/v1/tokens/{old['id']}/revoke", via=leader)
+    await cluster.call("POST", f"/v1/tokens/{old.id}/revoke", via=leader)
     processes[lagging].send_signal(signal.SIGCONT)
     body = {"job": JOB | {"name": "late"}, "request_id": "late"}
     async with (
         Client([cluster.url(lagging)], token=old.token) as a,
-        Client([cluster.url(lagging)], token=new.token) as b,
+        Client([cluster.url(lagging)], token=new["token"]) as b,
     ):
         await asyncio.gather(refusal(a.jobs.submit(JOB)), b.tokens.whoami())
 
     for name in cluster.followers(lagging):
         await cluster.replicas[name].kill()
-    assert not (await cluster.call("GET", "/v1/status", via=lagging, token=new.token))["available"]
-    await cluster.call("GET", "/v1/jobs?stale=true", via=lagging, token=new.token)
+    assert not (await cluster.call("GET", "/v1/status", via=lagging, token=new["token"]))["available"]
+    await cluster.call("GET", "/v1/jobs?stale=true", via=lagging, token=new["token"])
     assert len((await cluster.call("GET", "/v1/audit", via=lagging))["missing"]) == 2
     with pytest.raises(ProblemResponse, match="401"):
         await cluster.call("POST", "/v1/jobs", body, via=lagging, token=old.token)

@@ -588,7 +588,7 @@ async def test_last_catalog_serves_without_replicas_even_after_a_restart(bare, t
     await bare.start(catalog_file=file)
     assert (await bare.status(), await bare.status(ready, "--listen-admin")) == (503, 503)
     await bare.route(await bare.script(OK))
-    bare.catalogs.put_nowait(UnexpectedResponse("a route has no backends"))
+    bare.catalogs.put_nowait(UnexpectedResponse("GET", "/v1/catalog", "a route has no backends"))
     bare.catalogs.put_nowait(Unreachable("no replica responds"))
     await eventually(lambda: len(bare.trace("gateway.control")) == 2)
     assert await bare.status() == 200
