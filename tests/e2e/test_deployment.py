@@ -35,7 +35,7 @@ TOOLS = {
     "ssh": 'machine=$1; shift; export JOURNAL=$HOME/$machine.log\n'
     'exec nsenter --target $(cat $HOME/$machine.pid) --net --mount --pid --wd="$PWD" sh -ec "$*"',
     "scp": 'target=${!#}; exec ssh ${target%%:*} cp "${@:1:$#-1}" ${target#*:}',
-    "systemctl": f'exec {sys.executable} -IS {ROOT}/tests/support/fake_systemctl.py "$@"',
+    "systemctl": f'exec {sys.executable} -IS {ROOT}/tests/support/fakes/systemctl.py "$@"',
     "install_skerry": f"exec ssh $1 ln -sfn {sys.prefix} /opt/skerry",
 }  # fmt: skip
 

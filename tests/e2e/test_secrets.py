@@ -20,7 +20,7 @@ from agents.secret_files import MEMORY_DIRECTORY
 from scheduler.model.agent_protocol import ValuesReply, ValuesRequest
 from tests.support import images
 from tests.support.dev_cluster import Cluster
-from tests.support.fake_agent import FakeAgent
+from tests.support.fakes.agent import FakeAgent
 from tests.support.polling import until
 
 pytestmark = pytest.mark.root

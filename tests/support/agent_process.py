@@ -11,7 +11,7 @@ from pathlib import Path
 
 from agents.sandboxer_client import SandboxClient
 from cluster.identity.principal import node_token
-from tests.support.fake_replica import TOKEN
+from tests.support.fakes.replica import TOKEN
 
 START = """
 import sys

@@ -27,8 +27,8 @@ from cluster.telemetry.trace import file_tracer
 from scheduler.model.agent_protocol import AgentHello, Assignment, Desired, SessionRefused, StopOrder
 from scheduler.model.task import Task
 from scheduler.model.types import Exit, Limits, Taint, TaintEffect, Workload
-from tests.support.fake_replica import TOKEN, FakeReplica
-from tests.support.fake_sandboxer import MemoryClient, MemorySandboxer
+from tests.support.fakes.replica import TOKEN, FakeReplica
+from tests.support.fakes.sandboxer import MemoryClient, MemorySandboxer
 
 # aiohttp warns of a connection that a refused dial leaves to the garbage collector.
 pytestmark = [

@@ -15,7 +15,7 @@ from scheduler.model.agent_protocol import Assignment, StopOrder
 from scheduler.model.task import ExecAction, Probe, Task
 from scheduler.model.types import Capacity, Limits, Workload
 from tests.support.agent_process import AgentProcess
-from tests.support.fake_replica import FakeReplica
+from tests.support.fakes.replica import FakeReplica
 
 pytestmark = pytest.mark.root
 

@@ -15,7 +15,7 @@ from scheduler.model.agent_protocol import Assignment
 from scheduler.model.task import Task
 from scheduler.model.types import Limits, Workload
 from tests.support.agent_process import AgentProcess
-from tests.support.fake_replica import FakeReplica
+from tests.support.fakes.replica import FakeReplica
 
 pytestmark = pytest.mark.root
 

@@ -23,7 +23,7 @@ from scheduler.model.responses.tokens import TokenCreatedResponse, TokenSummary
 from scheduler.model.types import NetworkRule
 from skerry.client.client import Client
 from skerry.errors import ApiError
-from tests.support.fake_agent import FakeAgent
+from tests.support.fakes.agent import FakeAgent
 from tests.support.replicas import ProblemResponse, ReplicaCluster
 from tests.support.routes import all_routes
 

@@ -24,7 +24,7 @@ from raft.storage.disk import RealDisk
 from raft.storage.identity import IDENTITY_NAME
 from raft.storage.log_store import LogStore
 from scheduler.model import commands
-from tests.support.fake_agent import FakeAgent, Refused
+from tests.support.fakes.agent import FakeAgent, Refused
 from tests.support.replicas import PROGRAM, ROOT, ProblemResponse, ReplicaCluster, ReplicaProcess
 
 WRONG_JOBS: list[dict[str, Any]] = [

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from scheduler.model.responses.jobs import JobWriteResponse
 from skerry.client.client import Client
-from tests.support.fake_agent import FakeAgent
+from tests.support.fakes.agent import FakeAgent
 from tests.support.polling import eventually
 from tests.support.relay import Relay
 from tests.support.replicas import ReplicaCluster

@@ -13,7 +13,7 @@ from typing import Any
 import aiohttp
 import pytest
 
-from tests.support.fake_agent import FakeAgent
+from tests.support.fakes.agent import FakeAgent
 from tests.support.replicas import ProblemResponse, ReplicaCluster
 
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.fake_agent import FakeAgent
+from tests.support.fakes.agent import FakeAgent
 from tests.support.relay import Relay
 from tests.support.replicas import ProblemResponse, ReplicaCluster, free_ports
 

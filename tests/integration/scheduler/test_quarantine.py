@@ -11,7 +11,7 @@ from scheduler.engine.selection import NodePicker
 from scheduler.explain.dry_run import dry_run
 from scheduler.explain.placement import explain
 from skerry.cli import main
-from tests.support.fake_agent import FakeAgent
+from tests.support.fakes.agent import FakeAgent
 from tests.support.replicas import ReplicaCluster, ReplicaProcess
 
 INJECT = f"""

@@ -7,7 +7,7 @@ from collections import Counter
 from pathlib import Path
 
 from chaos.checkers.runner import check_directory
-from tests.support.fake_agent import FakeAgent
+from tests.support.fakes.agent import FakeAgent
 from tests.support.replicas import ReplicaCluster
 
 SMALL = {"requests": {"cpu": "10m", "memory": "1Mi", "pids": 1}}

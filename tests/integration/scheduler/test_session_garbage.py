@@ -6,7 +6,7 @@ import re
 import signal
 from pathlib import Path
 
-from tests.support.fake_agent import FakeAgent
+from tests.support.fakes.agent import FakeAgent
 from tests.support.replicas import ReplicaCluster
 
 SESSIONS = 12

@@ -10,7 +10,7 @@ import pytest
 
 from scheduler.model.commands import AllocationStatus
 from skerry.cli import main
-from tests.support.fake_agent import FakeAgent
+from tests.support.fakes.agent import FakeAgent
 from tests.support.replicas import ReplicaCluster
 
 STACK = """

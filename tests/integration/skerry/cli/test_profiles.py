@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from skerry.cli import main
-from tests.support.fake_agent import FakeAgent
+from tests.support.fakes.agent import FakeAgent
 from tests.support.replicas import ReplicaCluster
 
 JOB = """

@@ -1,4 +1,4 @@
-"""A ``systemctl`` for machines without systemd: ``fake_systemctl.py VERB [--now] [UNIT]``.
+"""A ``systemctl`` for machines without systemd: ``systemctl.py VERB [--now] [UNIT]``.
 
 It honours ExecStart, ExecStop, User, Environment, EnvironmentFile, StateDirectory and Requires of the units in
 ``/etc/systemd/system``. It has no cgroups, so it signals only the main process, and it ignores ExecStartPost and
