@@ -24,7 +24,7 @@ from chaos.backends.netns.namespaces import check_requirements
 from chaos.errors import NetnsUnavailable
 from tests.support.budget import SOAK
 from tests.support.compose_cluster import why_no_docker
-from tests.support.trace_emits import validating_tracers
+from tests.support.traces.emits import validating_tracers
 
 NO_SKIPS = os.environ.get("SKERRY_NO_SKIPS") == "1"
 HEAVY = ("test_compose.py", "test_cgroup_v2_in_qemu.py")

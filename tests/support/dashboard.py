@@ -13,7 +13,7 @@ from chaos.backends.links import LinkFault, LinkMatrix, Pair
 from chaos.backends.protocols import ApiResponse, LiveBackend, NotSent
 from skerry.lab.ui.access import login_token
 from skerry.lab.ui.server import Dashboard
-from tests.support.trace_emits import validate
+from tests.support.traces.emits import validate
 
 API_TOKEN = "the-api-token"
 TOKEN = login_token(API_TOKEN)

@@ -9,7 +9,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from tests.support.trace_emits import file_mismatches
+from tests.support.traces.emits import file_mismatches
 
 EXAMPLES = Path(__file__).resolve().parents[2] / "examples"
 COMMAND_S = 100

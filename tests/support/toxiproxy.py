@@ -10,7 +10,7 @@ from typing import Any
 import aiohttp
 from aiohttp import web
 
-from tests.support.trace_emits import validate
+from tests.support.traces.emits import validate
 
 STOCK_PATHS = ("/proxies", "/proxies/{p}", "/proxies/{p}/toxics", "/proxies/{p}/toxics/{t}", "/populate", "/reset")
 

@@ -22,8 +22,8 @@ from cluster.telemetry.trace import COMMON_FIELDS, Tracer
 from scheduler.fsm import FSM
 from skerry.base.trace_events import KINDS, mismatch
 from tests.support import recorded
-from tests.support.trace_emits import file_mismatches, source_mismatches
-from tests.support.trace_reads import read_problems
+from tests.support.traces.emits import file_mismatches, source_mismatches
+from tests.support.traces.reads import read_problems
 
 ROOT = Path(__file__).parents[2]
 PACKAGES = ("raft", "cluster", "scheduler", "agents", "chaos", "skerry")

@@ -20,7 +20,7 @@ from chaos.scenario.cluster_status import StatusReader
 from chaos.scenario.nemesis import Nemesis
 from chaos.scenario.schema import ScheduledFault, fault_schedule, parse_scenario
 from tests.support.polling import eventually
-from tests.support.trace_emits import validate
+from tests.support.traces.emits import validate
 
 REPLICAS = ("n1", "n2", "n3", "n4", "n5")
 AGENT = "a1"

@@ -19,7 +19,7 @@ from raft.core.state import CoreConfig
 from raft.messages import COMMAND, Entry, Message
 from raft.node.driver import Driver
 from raft.storage.log_store import LogStore
-from tests.support.trace_emits import validate
+from tests.support.traces.emits import validate
 
 SEGMENT_BYTES = 1 << 18
 TIMEOUT_S = 20.0

@@ -5,7 +5,7 @@ from __future__ import annotations
 from chaos.faults.links import affected_links
 from chaos.faults.registry import Fault
 from chaos.sim.injector import Injector, resolve_roles
-from tests.support.trace_emits import validate
+from tests.support.traces.emits import validate
 
 REPLICAS = ("n1", "n2", "n3", "n4", "n5")
 AGENTS = ("a1", "a2")

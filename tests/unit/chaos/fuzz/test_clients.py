@@ -8,7 +8,7 @@ import pytest
 from chaos.backends.protocols import ApiResponse, NoResponse, NotSent
 from chaos.fuzz.workloads.clients import Clients, classify_response, request_of
 from chaos.fuzz.workloads.generator import Call
-from tests.support.trace_emits import validate
+from tests.support.traces.emits import validate
 from tests.support.virtual_loop import run_virtually
 
 OK = ApiResponse(201, {"index": 7, "version": 1})

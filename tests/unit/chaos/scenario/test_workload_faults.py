@@ -20,7 +20,7 @@ from chaos.scenario.proof import idle_cuts
 from chaos.scenario.schema import ScheduledFault, Step, check_fault, check_steps_supported
 from chaos.scenario.selectors import Roles
 from chaos.trace.events import trace_of
-from tests.support.trace_emits import validate
+from tests.support.traces.emits import validate
 
 AGENTS = ("a1", "a2", "a3")
 E0, E1, E2 = ETCD = tuple(f"default/etcd.{index}" for index in range(3))

@@ -22,7 +22,7 @@ from scheduler.model import commands
 from scheduler.model.types import Capacity
 from skerry.base.errors import OutcomeUnknown, SkerryError
 from tests.support.scheduler_world import World, job
-from tests.support.trace_emits import validate
+from tests.support.traces.emits import validate
 from tests.support.virtual_loop import run_virtually
 
 RULES = LeaseTiming(lease_ns=100 * MS_NS, reconnect_ns=100 * MS_NS, drift_ppm=1000, fence_margin_ns=10 * MS_NS)

@@ -20,7 +20,7 @@ from scheduler.model.types import Capacity
 from scheduler.replication.events import EventBroker
 from scheduler.replication.state_machine import BATCH_NS_MAX, RaftStateMachine
 from scheduler.state.results import decode_result, encode_result
-from tests.support.trace_emits import validate
+from tests.support.traces.emits import validate
 
 REGISTER = encode(RegisterNode("a1", "i1", "b1", Capacity(1000, 1 << 30, 1000), "none", "", "127.0.0.1", 1))
 CORDON = encode(SetNodeState("a1", "cordoned", 2))
