@@ -9,7 +9,7 @@ from __future__ import annotations
 import heapq
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final, Generic, TypedDict, TypeVar
 
 from msgspec import Struct
 from msgspec.msgpack import encode
@@ -37,6 +37,14 @@ def namespace_of(name: str) -> str:
 def difference(after: Amounts, before: Amounts) -> dict[str, int]:
     """Return by how much each limit's usage grows if one charge replaces another. Amounts may be negative."""
     return {name: after.get(name, 0) - before.get(name, 0) for name in {**after, **before}}
+
+
+class Rejection(TypedDict):
+    """The fields of a failed `Result`, as keyword arguments."""
+
+    code: str
+    message: str
+    hint: str
 
 
 class Excess(Struct, frozen=True):
@@ -67,9 +75,9 @@ class Excess(Struct, frozen=True):
         setting = f"{self.limit}={format_amount(self.limit, needed)}"
         return f"{limit.remedy}, or have an operator raise the share: skerry namespace set {self.namespace} {setting}"
 
-    def error(self) -> dict[str, Any]:
+    def error(self) -> Rejection:
         """Return the `code`, `message` and `hint` of a `Result`."""
-        return {"code": OVER_LIMIT, "message": self.message, "hint": self.hint}
+        return Rejection(code=OVER_LIMIT, message=self.message, hint=self.hint)
 
 
 class LimitUsage:

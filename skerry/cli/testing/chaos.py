@@ -329,21 +329,29 @@ def sweep_scenario(scenario: str, vary: str, seeds: int, metrics: tuple[str, ...
     return EXIT_BY_VERDICT[sweep.verdict]
 
 
-def _summary(results: list[RunResult]) -> dict[str, Any]:
+class _Summary(msgspec.Struct, frozen=True):
+    scenario: str
+    verdict: str
+    runs: list[RunResult]
+    metrics: dict[str, dict[str, float]]
+    trace: str
+
+
+def _summary(results: list[RunResult]) -> _Summary:
     """Summarize several runs: the worst verdict, each run's result, and the range of each metric."""
-    return {
-        "scenario": results[0].scenario,
-        "verdict": worst_verdict(results),
-        "runs": [msgspec.to_builtins(result) for result in results],
-        "metrics": spread(results),
-        "trace": results[0].trace,
-    }
+    return _Summary(
+        scenario=results[0].scenario,
+        verdict=worst_verdict(results),
+        runs=results,
+        metrics=spread(results),
+        trace=results[0].trace,
+    )
 
 
-def _print_summary(summary: dict[str, Any]) -> None:
-    passed = sum(1 for run in summary["runs"] if run["verdict"] == "pass")
-    print(f"{summary['scenario']}: {passed} of {len(summary['runs'])} runs passed")
-    rows = [(name, each["min"], each["median"], each["max"]) for name, each in summary["metrics"].items()]
+def _print_summary(summary: _Summary) -> None:
+    passed = sum(1 for run in summary.runs if run.verdict == "pass")
+    print(f"{summary.scenario}: {passed} of {len(summary.runs)} runs passed")
+    rows = [(name, each["min"], each["median"], each["max"]) for name, each in summary.metrics.items()]
     print_table(("metric", "min", "median", "max"), rows)
 
 

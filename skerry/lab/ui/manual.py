@@ -141,6 +141,14 @@ def scenario_text(faults: Sequence[Injected], *, now_s: float, replicas: int, ag
     )
 
 
+class LoadStatus(Struct, frozen=True):
+    """The load's rate in writes per second, and its latest samples."""
+
+    running: bool
+    rate: int
+    samples: list[dict[str, float | None]]
+
+
 class BackgroundLoad:
     """Run the scenarios' load generator for up to an hour, and summarise its writes for each second.
 
@@ -164,9 +172,9 @@ class BackgroundLoad:
         """Whether writes are being sent."""
         return not self._stop.is_set()
 
-    def describe(self) -> dict[str, Any]:
+    def describe(self) -> LoadStatus:
         """Return the rate and the latest samples."""
-        return {"running": self.running, "rate": self.rate, "samples": list(self._samples)}
+        return LoadStatus(running=self.running, rate=self.rate, samples=list(self._samples))
 
     def run_covering(self, faults: Sequence[Injected]) -> str:
         """Return the latest load's ID in the trace if all these faults began during it, and otherwise ""."""
