@@ -57,7 +57,7 @@ class DriverInfo(Struct, frozen=True):
     refuses: tuple[str, ...]
     """The keys of `FEATURES` that it does not support."""
     live_migration: str = "no"
-    """The driver's live migration method, for the matrix."""
+    """The driver's live migration method as the matrix shows it, or "no"."""
     address: str = "on its own interface"
     """How a workload on the bridge network has its address, for the matrix."""
 

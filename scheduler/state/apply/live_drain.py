@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from scheduler.model.commands import SetNodeState
 from scheduler.model.migration import BatchState, Move, Phase
-from scheduler.model.types import NodeState
+from scheduler.model.types import AllocationState, NodeState
 from scheduler.state.apply import migrations, node_lifecycle
 from scheduler.state.moves import LIVE_DRAIN, Batch, BatchStep, MovePolicy, Obstacle, Reaction
 from scheduler.state.results import Change, NodeResult
@@ -108,6 +108,12 @@ class LiveDrainPolicy(MovePolicy):
         row = store.find(move.allocation, move.epoch)
         if not store.is_live(row) or store.attempts.stop_index[row]:
             return Obstacle(Reaction.SKIP, "cannot-migrate", f"{move.allocation} no longer runs on {move.source}")
+        # A failing readiness probe or a lost node prevents a migration only for now, but the drain would stop the
+        # workload for good.
+        has_memory = store.attempts.state(row) in (AllocationState.RUNNING, AllocationState.UNKNOWN)
+        if has_memory and not store.attempts.is_ready(row) and migrations.may_keep_memory(store, row):
+            why = f"{move.allocation} was not migrated: it is not ready, or {move.source} is lost"
+            return Obstacle(Reaction.FAIL, "migration-failed", why)
         rejection = migrations.check_source(store, move.allocation, move.epoch)
         if rejection is None:
             return None

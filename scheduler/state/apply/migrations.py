@@ -19,7 +19,7 @@ import numpy as np
 from msgspec.structs import replace
 
 from scheduler.model.commands import AbortMigration, Migrate, Placement, Plan, ReportMigration
-from scheduler.model.drivers import AVAILABLE, CRIU, driver_label
+from scheduler.model.drivers import AVAILABLE, CRIU, DRIVERS, OCI, PROCESS, driver_label
 from scheduler.model.migration import RESTART, STOP_START, WHY_CHARS_MAX, Migration, MigrationReport, Phase, Step
 from scheduler.model.types import AllocationState, RestartPolicy
 from scheduler.state.apply.plan_apply import bind_event, check_rules, ignoring_attempts
@@ -180,16 +180,33 @@ def _has_criu(store: StateStore, node: str) -> bool:
     return entry is not None and entry.all_labels().get(driver_label(CRIU)) == AVAILABLE
 
 
+def _unsavable(job: JobRecord) -> str:
+    """Return why no driver could migrate the job's allocations live, or ""."""
+    if job.spec.gpu_thousandths > 0:
+        return "the state of a GPU cannot be saved"
+    if any(volume.empty_dir or volume.host_path for volume in job.spec.workload.task.volumes):
+        return "its volumes stay on the node"
+    return ""
+
+
+def may_keep_memory(store: StateStore, row: int) -> bool:
+    """Return whether a live attempt's job and driver allow a live migration. Only the node's offer is certain."""
+    job, driver = store.job_of(row), store.attempts.drivers.get(row, PROCESS)
+    if _immovable(job) or _unsavable(job):
+        return False
+    if driver == OCI:
+        return _has_criu(store, store.nodes.names[store.attempts.node[row]])
+    return DRIVERS[driver].live_migration != "no"
+
+
 def _choose_method(store: StateStore, migration: Migration, offer: MigrationReport, index: int) -> Migration:
     job = store.job_of(store.find(migration.allocation, migration.source_epoch))
     workload = job.spec.workload
     obstacles = (
         (not offer.method, "its driver cannot save memory state"),
         (offer.method == CRIU and not _has_criu(store, migration.destination), "CRIU does not work on the destination"),
-        (job.spec.gpu_thousandths > 0, "the state of a GPU cannot be saved"),
-        (any(each.empty_dir or each.host_path for each in workload.task.volumes), "its volumes stay on the node"),
     )
-    note = next((why for applies, why in obstacles if applies), "")
+    note = next((why for applies, why in obstacles if applies), "") or _unsavable(job)
     if not note:
         return replace(migration, phase=Phase.PREPARING, method=offer.method, source_certificate=offer.certificate)
     migration = replace(migration, note=note)

@@ -5,10 +5,12 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from scheduler.controllers.migration import advance_due
 from scheduler.fsm import FSM
 from scheduler.model import commands
+from scheduler.model.drivers import AVAILABLE, driver_label
 from scheduler.model.migration import BatchState, MigrationReport, Step
 from scheduler.state.apply import live_drain
 from scheduler.state.apply.moves import STALLED_MS
@@ -19,9 +21,15 @@ from tests.support.scheduler_world import World, job
 class Drained(World):
     """Two allocations of one job run on a1, whose live drain has begun."""
 
-    def __init__(self) -> None:
-        super().__init__("a1", "a2")
-        self.submit(job(replicas=2))
+    def __init__(self, driver: Any = None) -> None:
+        super().__init__()
+        spec = job(replicas=2)
+        if driver:
+            task = replace(spec.workload.task, image="counter", runtime_class_name=driver)
+            spec = replace(spec, workload=replace(spec.workload, task=task))
+        for node in ("a1", "a2"):
+            self.register(node, labels={driver_label(driver): AVAILABLE} if driver else None)
+        self.submit(spec)
         self.plan(self.at("default/web.0", "a1"), self.at("default/web.1", "a1"))
         self.runs("default/web.0")
         self.runs("default/web.1")
@@ -94,6 +102,21 @@ def test_failed_migration_leaves_the_node_cordoned(succeeding: int) -> None:
     world.advance()
     assert (world.node_state, world.batch.code) == ("cordoned", "migration-failed")
     assert not world.state.store.migrations.active
+
+
+@pytest.mark.parametrize(("driver", "state"), [("gvisor", "cordoned"), ("oci", "draining"), (None, "draining")])
+@pytest.mark.parametrize("is_lost", [False, True])
+def test_unready_allocation_is_left_to_the_drain_only_if_it_could_not_keep_its_memory(
+    driver: str | None, state: str, is_lost: bool
+) -> None:
+    world = Drained(driver)
+    if is_lost:
+        world.lose("a1")
+    else:
+        for ordinal in range(2):
+            world.report(f"default/web.{ordinal}", "running", ready=False)
+    world.advance()
+    assert (world.node_state, world.state.store.migrations.all()) == (state, ())
 
 
 def test_drain_fails_without_a_destination_and_can_be_retried() -> None:
