@@ -17,6 +17,7 @@ import msgspec
 from yarl import URL
 
 from cluster.identity.tls import describe_tls_error, is_validity_error
+from skerry.base.decoding import DECODE_ERRORS
 from skerry.base.errors import OutcomeUnknown, SkerryError
 from skerry.client.connection import Connection
 from skerry.errors import ApiError, Unreachable
@@ -74,7 +75,7 @@ class Exchange:
                 raw = await _read_all(content)
         except NETWORK_ERRORS as error:
             raise await self._failure(method, address, error) from None
-        check_is_object(raw, address)
+        check_is_object(raw, address, method)
         return raw
 
     @asynccontextmanager
@@ -154,19 +155,25 @@ class _AnyObject(msgspec.Struct):
     """Decoding this checks the syntax, and skips all fields."""
 
 
-def check_is_object(raw: bytes, address: str) -> None:
-    """Raise Unreachable unless `raw` is a JSON object, as every response of a replica is."""
+def check_is_object(raw: bytes, address: str, method: str = "GET") -> None:
+    """Check that `raw` is a JSON object, as every response of a replica is.
+
+    Raises:
+        Unreachable: It is not, and the request is a read.
+        OutcomeUnknown: It is not, and the request is a write. A proxy may have cut a replica's response short.
+    """
     try:
         msgspec.json.decode(raw, type=_AnyObject)
-    except msgspec.DecodeError:
-        raise Unreachable(f"the server at {address} is not a Skerry replica: {raw[:100]!r}", hint=CHECK_HINT) from None
+    except DECODE_ERRORS:
+        kind = Unreachable if method == "GET" else OutcomeUnknown
+        raise kind(f"the server at {address} is not a Skerry replica: {raw[:100]!r}", hint=CHECK_HINT) from None
 
 
 def to_api_error(status: int, raw: bytes, url: str) -> ApiError:
     """Turn the body of an error response into an exception."""
     try:
         problem = msgspec.json.decode(raw, type=dict[str, Any])
-    except msgspec.DecodeError:
+    except DECODE_ERRORS:
         problem = {}
     if "code" not in problem:  # from a proxy, which may have forwarded the request before failing
         problem = {"detail": f"HTTP {status} from {url}: {raw[:200]!r}", "hint": CHECK_HINT}

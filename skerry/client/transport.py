@@ -14,11 +14,10 @@ from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
 from contextlib import nullcontext, suppress
 from typing import Any, TypeVar
 
-import msgspec
-
 from cluster.runtime.clock import SystemClock
 from skerry.base.errors import SkerryError
 from skerry.client.connection import Connection
+from skerry.client.decoding import convert, decode
 from skerry.client.exchange import (
     BODY_BYTES_MAX,
     CHECK_HINT,
@@ -29,7 +28,7 @@ from skerry.client.exchange import (
 )
 from skerry.client.failover import PREFER_QUORUM, Failover, Replicas, Request
 from skerry.client.retry import WriteSession
-from skerry.errors import ApiError, ClientMisused, UnexpectedResponse, Unreachable
+from skerry.errors import ApiError, ClientMisused, Unreachable
 
 T = TypeVar("T")
 JsonObject = dict[str, Any]
@@ -105,11 +104,12 @@ class Transport:
         query: Mapping[str, str] | None = None,
         extra_s: float = 0.0,
         timeout_s: float | None = None,
+        strict: bool = False,
     ) -> T:
         """Send a request, trying the replicas in turn until one gives a final response or the timeout expires.
 
         `extra_s` extends the timeout for long polls. Long polls and requests with their own `timeout_s`, such as lock
-        renewals, bypass the concurrency limit.
+        renewals, bypass the concurrency limit. `strict` is as for `decoding.decode`.
 
         Raises:
             UnexpectedResponse: The request succeeded, but the response does not have the type `returns`.
@@ -119,7 +119,7 @@ class Transport:
         async with nullcontext() if extra_s or timeout_s else self._slots:
             failover = Failover(request, self._replicas, self._exchange, timeout_s or self._timeout_s, self._on_retry)
             raw = await failover.run()
-        return _decode(raw, returns, method, path)
+        return decode(raw, returns, method, path, strict=strict)
 
     async def write(
         self,
@@ -161,15 +161,15 @@ class Transport:
                 query["limit"] = str(limit - len(items))
             page = await self.call("GET", path, query=query, returns=JsonObject)
             if not result and "next_token" not in page:
-                return _convert(page, returns, path)
+                return convert(page, returns, "GET", path)
             token, result = page.pop("next_token", ""), result or page
             items += page[field]
             if not token or len(items) == limit:
                 result |= {field: items} | ({"next_token": token} if token else {})
-                return _convert(result, returns, path)
+                return convert(result, returns, "GET", path)
             query["next_token"] = token
 
-    async def find_quorum(self, path: str, query: Mapping[str, str], *, returns: type[T]) -> T | None:
+    async def find_quorum(self, path: str, query: Mapping[str, str], *, returns: type[T], strict: bool) -> T | None:
         """Briefly send a read to all other replicas, and move to one that has a quorum. Returns None if none has."""
         self._check_open()
         target = Request("GET", path, {**PREFER_QUORUM, **query}).target()
@@ -184,7 +184,7 @@ class Transport:
         for address, raw in zip(others, await asyncio.gather(*map(ask, others)), strict=True):
             if raw is not None:
                 self._replicas.move_to_front(address)
-                return _decode(raw, returns, "GET", path)
+                return decode(raw, returns, "GET", path, strict=strict)
         return None
 
     async def download(self, path: str, what: str, read_timeout_s: float) -> AsyncGenerator[bytes, None]:
@@ -221,7 +221,7 @@ class Transport:
             async with self._exchange.open("GET", address, target, read_timeout_s=read_timeout_s) as content:
                 while line := await content.readline(max_line_length=BODY_BYTES_MAX):
                     check_is_object(line, address)
-                    yield _decode(line, returns, "GET", target)
+                    yield decode(line, returns, "GET", target)
         except NETWORK_ERRORS as error:
             reason = f"the event stream of {address} failed: {describe_failure(error)}"
             raise Unreachable(reason, hint="retry with since=") from None
@@ -244,17 +244,3 @@ def client_name() -> str:
 def new_request_id() -> str:
     """Generate a request ID."""
     return f"req-{secrets.token_hex(8)}"
-
-
-def _decode(raw: bytes, returns: type[T], method: str, path: str) -> T:
-    try:
-        return msgspec.json.decode(raw, type=returns)
-    except msgspec.ValidationError as error:
-        raise UnexpectedResponse(method, path, str(error)) from None
-
-
-def _convert(pages: JsonObject, returns: type[T], path: str) -> T:
-    try:
-        return msgspec.convert(pages, returns, str_keys=True)
-    except msgspec.ValidationError as error:
-        raise UnexpectedResponse("GET", path, str(error)) from None

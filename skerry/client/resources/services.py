@@ -46,11 +46,15 @@ class Services(Resource):
 
         When the index of a provisional catalog is passed back, the client first looks for a replica with a quorum.
         The `committed_index` of a provisional catalog may be older than a catalog that the caller already has.
+
+        A route with an unknown field is an error, because a gateway must not serve a route without one of its rules.
         """
         part = {"routed": "true"} if routed else {}
         if is_provisional(index):
-            committed = await self._transport.find_quorum("/v1/catalog", part, returns=CatalogResponse)
+            committed = await self._transport.find_quorum("/v1/catalog", part, returns=CatalogResponse, strict=True)
             if committed is not None:
                 return committed
         query = {"index": str(index), "wait_ms": str(int(wait_s * 1000)), **part}
-        return await self._transport.call("GET", "/v1/catalog", query=query, extra_s=wait_s, returns=CatalogResponse)
+        return await self._transport.call(
+            "GET", "/v1/catalog", query=query, extra_s=wait_s, returns=CatalogResponse, strict=True
+        )

@@ -64,6 +64,20 @@ async def test_write_is_not_repeated_when_a_reused_connection_breaks(method):
     assert len(connections) == 1
 
 
+@pytest.mark.parametrize(
+    "response",
+    [
+        b'HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\n{"index":',
+        b'HTTP/1.1 502 Bad Gateway\r\nContent-Length: 13\r\n\r\n{"error":"\xe9"}',
+    ],
+)
+async def test_write_with_an_unreadable_response_is_in_doubt(response):
+    async with serving(response) as (send, _):
+        with pytest.raises((ApiError, OutcomeUnknown)) as caught:
+            await send("POST")
+    assert caught.value.outcome == "unknown"
+
+
 async def test_redirect_is_not_followed():
     async with serving(REDIRECT) as (send, _):
         with pytest.raises(Unreachable, match="not a Skerry replica"):
@@ -132,6 +146,24 @@ async def test_response_is_decoded_as_the_given_type(method, outcome):
         with pytest.raises(UnexpectedResponse):
             await transport.get_pages("/v1/x", "items", returns=Other)
     assert (caught.value.outcome, send.await_count) == (outcome, 4)
+
+
+class Setting(msgspec.Struct, forbid_unknown_fields=True, rename="camel"):
+    max_moves: int
+
+
+class Settings(msgspec.Struct):
+    by_pool: dict[str, tuple[Setting | None, ...]]
+
+
+async def test_unknown_field_is_ignored_in_a_struct_that_requests_share():
+    async with Client("localhost:1", token="t") as client:
+        transport, expected = client._transport, Settings({"a": (Setting(1), None)})
+        transport._exchange.send = AsyncMock(return_value=b'{"by_pool": {"a": [{"maxMoves": 1, "later": 2}, null]}}')
+        assert await transport.call("GET", "/v1/x", returns=Settings) == expected
+        assert await transport.get_pages("/v1/x", "items", returns=Settings) == expected
+        with pytest.raises(UnexpectedResponse, match="later"):
+            await transport.call("GET", "/v1/x", returns=Settings, strict=True)
 
 
 async def test_sync_client_finds_the_cluster_and_works_inside_an_event_loop(monkeypatch, tmp_path):
