@@ -10,7 +10,7 @@ from typing import TypeVar
 
 import click
 from msgspec import Struct, to_builtins
-from msgspec.structs import asdict, replace
+from msgspec.structs import replace
 
 from cluster.config.quantities import UnitError
 from scheduler.model.drivers import node_drivers
@@ -172,7 +172,10 @@ def show_node(target: Target, name: str) -> int:
     echo(f"labels     {', '.join(f'{key}={value}' for key, value in response.labels.items())}")
     echo(f"taints     {', '.join(response.taints) or 'none'}")
     used = response.used
-    echo(f"used       {format_resources(asdict(used)) if used else 'not reported yet'}")
+    if used is None:
+        echo("used       not reported yet")
+    else:
+        echo(f"used       {used.cpu_ns / 1e9:,.1f} s of CPU time so far, {used.memory_bytes / (1 << 20):.0f} MiB")
     if response.allocations:
         print()
         print_allocations(target, response.allocations, hide=("node", "last exit"))

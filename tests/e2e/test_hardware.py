@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -53,6 +54,7 @@ def test_a_pinned_job_takes_its_cpu_from_a_throttled_one_and_returns_it(cluster:
     blkio = Path(detect.read_mounts().v1["blkio"], pinned["kernel"]["cgroup"].lstrip("/"))
     assert set((blkio / "blkio.throttle.write_bps_device").read_text().split()[1::2]) == {str(50 << 20)}
     assert "static, single-numa-node" in cluster.run("node", "show", "a1").stdout
+    until(lambda: re.search(r"used +(?!0\.0 )[\d.]+ s of CPU time", cluster.run("node", "show", "a1").stdout))
 
     until(lambda: any(each["pressure_percent"]["cpu"] for each in cluster.json("top", "--job", "busy")["allocations"]))
     assert "CPU WAIT" in cluster.run("top", "--pressure").stdout.upper()

@@ -19,26 +19,33 @@ from agents import sandboxer_client
 from cluster.transport import framing
 from raft import messages
 from raft.storage import identity, segments
+from scheduler.fsm import FSM
 from scheduler.leases import renewals
 from scheduler.model import agent_protocol, commands
 from scheduler.model.responses.members import MemberList
 from scheduler.replication import health, members, proposals
 from scheduler.sessions import relay
-from scheduler.state import holds, snapshot
-from scheduler.state.tables import jobs, namespaces, nodes, sessions_locks
+from scheduler.state import snapshot
+from scheduler.state.pages import Objects, Value
 
 _FIELDS = re.compile(r" \| (?=\w+: )")
 """The separator between fields. A plain `|` also occurs inside union types."""
 FILE = Path(__file__).with_suffix(".txt")
 COMMANDS = f"commands, version {commands.VERSION}"
+
+
+def _row_types() -> Iterator[Any]:
+    """Yield the type of every section that is not a column of numbers, so that no new table can be forgotten."""
+    for section in FSM().store.sections().values():
+        if isinstance(section, Objects):
+            yield section._type.kind
+        elif isinstance(section, Value):
+            yield section._decoder.type
+
+
 ROOTS: dict[str, tuple[Any, ...]] = {
     COMMANDS: (commands.Envelope,),
-    f"snapshots, format {snapshot.FORMAT}": (
-        snapshot.Head, snapshot.Tail, jobs.JobRow, jobs.Revision, nodes.Registration, holds.Hold,
-        sessions_locks.SessionRow, sessions_locks.CachedResponse, sessions_locks.LockRow,
-        namespaces.NamespaceRow,
-        nodes.PoolRow,
-    ),
+    f"snapshots, format {snapshot.FORMAT}": (snapshot.Head, snapshot.Tail, *_row_types()),
     "logs": (identity.Identity, segments.FrameBody, messages.SnapshotHeader),
     "links": (framing.Hello, framing.Welcome, framing.Item, messages.Message),
     "calls": (
