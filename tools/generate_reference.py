@@ -39,6 +39,7 @@ from scheduler.api.services import NAMES_LISTED_MAX, PAGE_BYTES_MAX, PAGE_ITEMS_
 from scheduler.api.usage import render_node_metrics
 from scheduler.controllers.worker import PlanStats
 from scheduler.features import registry
+from scheduler.features.registry import FEATURE_STATUSES
 from scheduler.fsm import FSM
 from scheduler.jobspec.routes import RouteDocument
 from scheduler.jobspec.schema import JobSpec
@@ -418,7 +419,7 @@ def metrics_page() -> Iterator[str]:
         feature(MagicMock(state=state, consensus=MagicMock(leader="n1"), replicas=MagicMock(node="n1"))).add_metrics(
             metrics
         )
-    make_api(config, stub, stub, metrics, lambda: None, stub, ())._observe("GET", "/", 200, 0.0)
+    make_api(config, stub, stub, metrics, lambda: None, stub, (), {})._observe("GET", "/", 200, 0.0)
     rows = []
     tracker = MetricsTracker(lambda: 0)
     tracker.oom_killed("default/web.0")
@@ -443,7 +444,7 @@ def metrics_page() -> Iterator[str]:
 
 def errors_page() -> Iterator[str]:
     """Document the exit codes and the error classes."""
-    statuses = STATUSES | SCHEDULER_STATUSES
+    statuses = STATUSES | SCHEDULER_STATUSES | FEATURE_STATUSES
     yield "# Errors"
     yield (
         "Every error has a stable code, a message that says what happened and a hint that says what to do.\n"

@@ -22,7 +22,7 @@ from scheduler.model.volumes import AssignedVolume, VolumeState
 from scheduler.state.apply.labels_taints import _eviction_deadlines
 from scheduler.state.apply.plan_apply import check_job
 from scheduler.state.apply.preemption import Rejection
-from scheduler.state.free_capacity import Claim
+from scheduler.state.claims import Claim
 from scheduler.state.holds import Holds
 from scheduler.state.pages import Int64s
 from scheduler.state.results import JobResult, LockResult, Result

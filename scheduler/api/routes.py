@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import cache, partial
 from pathlib import Path
 from typing import Any
@@ -169,7 +169,6 @@ from skerry.base.errors import SkerryError
 SCHEDULER_STATUSES: dict[str, int] = {
     "bad-job": 422,
     "never-fits": 422,
-    "deadline-infeasible": 422,
     "dependency-cycle": 422,
     "bad-job-change": 409,
     "over-limit": 422,
@@ -181,13 +180,6 @@ SCHEDULER_STATUSES: dict[str, int] = {
     "no-such-version": 404,
     "no-such-node": 404,
     "no-such-pool": 404,
-    "no-such-site": 404,
-    "too-many-sites": 429,
-    "no-learned-policy": 404,
-    "shadow-first": 409,
-    "rebalancing-off": 409,
-    "round-too-soon": 409,
-    "round-outdated": 409,
     "no-such-object": 404,
     "in-use": 409,
     "secrets-key": 409,
@@ -200,7 +192,6 @@ SCHEDULER_STATUSES: dict[str, int] = {
     "host-taken": 409,
     "hosts-required": 403,
     "port-taken": 409,
-    "too-many-gateways": 429,
     "no-such-volume": 404,
     "volume-in-use": 409,
     "no-such-token": 404,
@@ -818,6 +809,7 @@ def make_api(
     leader: Callable[[], str | None],
     tenants: Tenants,
     feature_routes: Sequence[Route],
+    feature_statuses: Mapping[str, int],
 ) -> Api:
     """Build the HTTP API that is served on the API port."""
     http = config.http
@@ -838,7 +830,7 @@ def make_api(
         version="1",
         authorizer=Authorizer({config.security.api_token: Scope.ADMIN}, StoredTokens(services), services.audit.log.add),
         leader=leader,
-        statuses=SCHEDULER_STATUSES,
+        statuses={**SCHEDULER_STATUSES, **feature_statuses},
         limits=HttpLimits(
             body_bytes_max=http.body_bytes_max,
             body_timeout_s=http.body_timeout_ms / 1000,

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from typing import ClassVar
 
 from msgspec import Struct
 
@@ -53,8 +54,11 @@ class Feature:
     """One feature on one replica. A subclass overrides what it needs, and is listed in `registry.FEATURES`.
 
     Attributes:
+        statuses: The HTTP status of each of the feature's error codes.
         controller: Runs while this replica is the leader.
     """
+
+    statuses: ClassVar[Mapping[str, int]] = {}
 
     def __init__(self, replica: ReplicaParts) -> None:
         self.controller: Controller | None = None

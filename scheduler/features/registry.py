@@ -18,3 +18,4 @@ FEATURES: Final[tuple[type[Feature], ...]] = (
     Rebalancing,
     Learning,
 )
+FEATURE_STATUSES: Final = {code: status for feature in FEATURES for code, status in feature.statuses.items()}

@@ -32,8 +32,8 @@ from scheduler.engine.rules.selectors import Int64s, Mask
 from scheduler.engine.score_table import ScoreTable
 from scheduler.engine.scores import FIT_THRESHOLD
 from scheduler.model.types import JOB_LABEL, PRIORITY_MAX, GpuShare, Requirement, matches
+from scheduler.state.claims import FreeCapacity
 from scheduler.state.cluster_state import ClusterState
-from scheduler.state.free_capacity import FreeCapacity
 from scheduler.state.holds import NOMINATED
 from scheduler.state.tables.budgets import ProtectedAttempts
 from scheduler.state.tables.jobs import JobRecord, JobTable

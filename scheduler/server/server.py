@@ -56,7 +56,7 @@ from scheduler.encryption import Keyring, read_key_file
 from scheduler.engine.inputs import Profile
 from scheduler.engine.profiles import BUILT_IN
 from scheduler.features.feature import Feature, ReplicaParts
-from scheduler.features.registry import FEATURES
+from scheduler.features.registry import FEATURE_STATUSES, FEATURES
 from scheduler.fsm import FSM
 from scheduler.leases import renewals
 from scheduler.leases.clients import ClientLeaseManager, ClientSessions
@@ -627,7 +627,9 @@ class Replica:
         for feature in features:
             feature.add_metrics(self.metrics)
         routes = [route for feature in features for route in feature.routes(self.services)]
-        self.api = make_api(config, self.services, self.events, self.metrics, self._leader, self.tenants, routes)
+        self.api = make_api(
+            config, self.services, self.events, self.metrics, self._leader, self.tenants, routes, FEATURE_STATUSES
+        )
 
     # --- running ------------------------------------------------------------------------------
 

@@ -33,8 +33,8 @@ from msgspec.structs import replace
 
 from scheduler.engine.rules import gpus
 from scheduler.engine.usage import dominant_share, total_capacity
+from scheduler.state.claims import Claim, FreeCapacity
 from scheduler.state.estimates import NEVER, Estimates
-from scheduler.state.free_capacity import Claim, FreeCapacity
 from scheduler.state.pages import Objects, Section
 from scheduler.state.tables.allocations import NONE, AttemptTable
 from scheduler.state.tables.jobs import JobRecord, JobTable

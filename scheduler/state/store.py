@@ -32,9 +32,9 @@ from scheduler.model.lifecycle import (
 from scheduler.model.network import allocation_addresses
 from scheduler.model.provisional import ProvisionalAttempt
 from scheduler.model.types import NO_CRON, AllocationState, Exit, ExitReason, PortMapping, ResolvedJob
+from scheduler.state.claims import FreeCapacity
 from scheduler.state.estimates import Estimates
 from scheduler.state.evaluations import due_ms, next_attempt, split_due
-from scheduler.state.free_capacity import FreeCapacity
 from scheduler.state.holds import HoldKind, Holds
 from scheduler.state.hooks import FeatureState
 from scheduler.state.moves import MoveQueue

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import ClassVar
+
 from msgspec.structs import replace
 
 from cluster.http.server import Route
@@ -19,6 +21,8 @@ from scheduler.state.tables.jobs import JobRecord
 
 class Autoscaling(Feature):
     """The autoscaler."""
+
+    statuses: ClassVar = {"too-many-gateways": 429}
 
     def __init__(self, replica: ReplicaParts) -> None:
         self.controller = self._autoscaler = Autoscaler(replica)

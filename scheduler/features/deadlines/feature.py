@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator
+from typing import ClassVar
 
 from prometheus_client import Metric
 
@@ -16,6 +17,8 @@ from scheduler.state.store import StateStore
 
 class Deadlines(Feature):
     """Deadlines for batch jobs. The core's reservation controller keeps the bookings current, through `refresh`."""
+
+    statuses: ClassVar = {"deadline-infeasible": 422}
 
     def __init__(self, replica: ReplicaParts) -> None:
         super().__init__(replica)

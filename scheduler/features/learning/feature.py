@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import ClassVar
+
 from cluster.http.server import Route
 from scheduler.api.services import Services
 from scheduler.features.feature import Feature, ReplicaParts
@@ -13,6 +15,8 @@ from scheduler.state.store import StateStore
 
 class Learning(Feature):
     """The learned policy. It builds on rebalancing, whose rounds are among its actions."""
+
+    statuses: ClassVar = {"no-learned-policy": 404, "shadow-first": 409}
 
     def __init__(self, replica: ReplicaParts) -> None:
         self.controller = PolicyController(replica)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import ClassVar
+
 from cluster.http.server import Route
 from cluster.telemetry.metrics import Metrics
 from scheduler.api.services import Services
@@ -14,6 +16,8 @@ from scheduler.state.store import StateStore
 
 class Rebalancing(Feature):
     """The rebalancer."""
+
+    statuses: ClassVar = {"rebalancing-off": 409, "round-too-soon": 409, "round-outdated": 409}
 
     def __init__(self, replica: ReplicaParts) -> None:
         self.controller = self.rebalancer = Rebalancer(replica)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import ClassVar
+
 from cluster.http.server import Route
 from scheduler.api.services import Services
 from scheduler.features.feature import Feature
@@ -12,6 +14,8 @@ from scheduler.state.store import StateStore
 
 class Sites(Feature):
     """Sites, and the facts about their nodes."""
+
+    statuses: ClassVar = {"no-such-site": 404, "too-many-sites": 429}
 
     @staticmethod
     def create_state(store: StateStore) -> SiteHooks:

@@ -16,7 +16,7 @@ import numpy as np
 
 from scheduler.model.commands import Placement
 from scheduler.model.types import AllocationState
-from scheduler.state.free_capacity import FreeCapacity
+from scheduler.state.claims import FreeCapacity
 from scheduler.state.results import Change
 from scheduler.state.store import StateStore
 from scheduler.state.tables.jobs import JobRecord

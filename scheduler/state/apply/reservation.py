@@ -25,9 +25,9 @@ from scheduler.errors import JobError
 from scheduler.model.commands import Reserve
 from scheduler.model.types import RestartPolicy
 from scheduler.state.apply import gang_lifecycle
+from scheduler.state.claims import FreeCapacity
 from scheduler.state.estimates import NEVER
 from scheduler.state.evaluations import due_ms
-from scheduler.state.free_capacity import FreeCapacity
 from scheduler.state.holds import Hold, HoldKind, Reservation
 from scheduler.state.results import Change, Result
 from scheduler.state.store import StateStore

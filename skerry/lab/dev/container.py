@@ -14,7 +14,7 @@ import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from skerry.lab.dev.processes import LINE_BYTES_MAX, Child, ProcessTable, serve_requests
+from skerry.lab.dev.child_process import LINE_BYTES_MAX, Child, ProcessTable, serve_requests
 
 GRACE_S = 60.0
 """Longer than Compose's `stop_grace_period`, so that Docker decides when to give up."""

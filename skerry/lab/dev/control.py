@@ -24,7 +24,7 @@ from skerry.client.client import Client
 from skerry.client.connection import CA_VARIABLE, Connection
 from skerry.client.trace_fetch import fetch_trace
 from skerry.errors import DevError, NoProcessControl, Unreachable, UsageError
-from skerry.lab.dev.processes import LINE_BYTES_MAX, Handler, Reply, Request, serve_requests
+from skerry.lab.dev.child_process import LINE_BYTES_MAX, Handler, Reply, Request, serve_requests
 from skerry.lab.ui.access import agent_chaos_token, chaos_token, supervisor_token
 
 SOCKET = "control.sock"

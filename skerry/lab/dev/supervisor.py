@@ -27,11 +27,11 @@ from skerry.client.client import Client
 from skerry.client.connection import CA_VARIABLE
 from skerry.client.discovery import DEV_LOCK
 from skerry.errors import ApiError, DevError, Unreachable
+from skerry.lab.dev.child_process import Child, ProcessTable, Reply, Request
 from skerry.lab.dev.control import SOCKET, ControlServer
 from skerry.lab.dev.detached import remove_networks, stop_sandboxer
 from skerry.lab.dev.layout import HOST, ClusterLayout, chaos_endpoints, taken_ports, write_files
 from skerry.lab.dev.network import NodeNamespaces, reserve_range
-from skerry.lab.dev.processes import Child, ProcessTable, Reply, Request
 from skerry.lab.dev.registry import DevRegistry
 from skerry.lab.ui.access import login_url
 

@@ -13,10 +13,10 @@ import pytest
 from chaos.backends.leases import FaultEvent, Lease
 from chaos.trace.reader import read_trace
 from skerry.errors import DevError, UsageError
+from skerry.lab.dev.child_process import Child
 from skerry.lab.dev.container import main, supervise
 from skerry.lab.dev.control import RemoteCluster, named_addresses
 from skerry.lab.dev.layout import free_ports
-from skerry.lab.dev.processes import Child
 from skerry.lab.ui.access import supervisor_token
 from tests.support.polling import eventually
 
