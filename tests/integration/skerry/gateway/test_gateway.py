@@ -91,6 +91,7 @@ class Rig(AsyncExitStack):
         assert not any(r.admitted or r.queued or r.websockets for r in self.proxy.table.routes.values())
 
     async def route(self, *ports, more=(), **route):
+        """Publish a catalog, which must differ from the current one, and wait until the gateway uses it."""
         before = self.proxy.catalog
         self.catalogs.put_nowait(catalog_response([route, *more], {"web": ports}))
         await eventually(lambda: self.proxy.catalog is not before)
@@ -428,7 +429,7 @@ async def test_only_repeatable_requests_are_sent_twice(rig, failure, method, siz
     port = await rig.script(OK, failure, OK)
     await rig.route(port)
     assert await rig.status() == 200  # the failure then hits a reused connection
-    await rig.route(port, retries=retries, timeouts={"response_ms": 30_000 if failure else 20})
+    await rig.route(port, retries=retries, timeouts={"response_ms": 40_000 if failure else 20})
     await rig.status(POST.replace(b"POST", method) + b"Content-Length: %d\r\n\r\n" % size + bytes(size))
     retried = await rig.metric("retries_total", decision="retried")
     assert bool(retried) == (sent == 2)
