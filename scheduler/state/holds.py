@@ -224,7 +224,8 @@ class Holds:
     def slots(self, kinds: Collection[HoldKind]) -> list[int]:
         """Return the nodes with holds of these kinds, valid or not."""
         numbers = [number for kind in kinds for number in self._counts[kind]]
-        return sorted({hold.slot for number in numbers for hold in self._rows[number] if hold.kind in kinds})
+        slots = (hold.slot for number in numbers for hold in self._rows[number] if hold.kind in kinds)
+        return sorted(dict.fromkeys(slots))
 
     def _on_node(self, slot: int, kinds: Collection[HoldKind]) -> Iterator[tuple[JobRecord, Hold]]:
         """Yield the holds of these kinds on a node, in the same order on every replica."""

@@ -61,7 +61,7 @@ def reserve(store: StateStore, index: int, command: Reserve) -> Result:
     if reservation is None:
         return Result(index=index, changes=tuple(changes))
     store.holds.reserve(reservation)
-    nodes = sorted({store.nodes.names[hold.slot] for hold in reservation.holds})
+    nodes = sorted(dict.fromkeys(store.nodes.names[hold.slot] for hold in reservation.holds))
     change: Change = ("reserve", {"index": index, "job": reservation.job.id if nodes else "", "nodes": nodes})
     return Result(index=index, changes=(*changes, change))
 

@@ -10,21 +10,32 @@ import pytest
 import scheduler
 
 ROOT = Path(scheduler.__file__).parent
+WIRING = ("controller", "feature", "metrics", "routes")
+"""The modules of a feature that may do I/O."""
 DECIDING = sorted(
     str(path.relative_to(ROOT.parent))
     for path in (
         *(path for name in ("model", "state", "engine", "planner") for path in ROOT.glob(f"{name}/**/*.py")),
         *(ROOT / f"{name}.py" for name in ("explain/placement", "jobspec/parse", "jobspec/resolve", "leases/table")),
+        *(path for path in ROOT.glob("features/*/*.py") if path.stem not in WIRING),
+        ROOT / "fsm.py",
         ROOT.parent / "cluster" / "sharding.py",
     )
+    if path != ROOT / "model/responses/tokens.py"  # it only describes the records of `cluster.auth`
 )
 FORBIDDEN = {
     "asyncio", "time", "random", "secrets", "os", "socket", "uuid", "datetime", "threading", "aiohttp", "structlog",
     "cluster", "agents", "chaos", "skerry",
 }  # fmt: skip
 
-PURE_ELSEWHERE = ("cluster.config.quantities", "cluster.sharding")
-"""Pure modules of `cluster`, which the scheduler's pure modules may import."""
+PURE_ELSEWHERE = (
+    "cluster.config.quantities",
+    "cluster.sharding",
+    "cluster.transport.topology",
+    "skerry.base.decoding",
+    "skerry.base.errors",
+)
+"""Pure modules of lower layers, which the scheduler's pure modules may import."""
 
 
 def tree_of(name: str) -> ast.Module:

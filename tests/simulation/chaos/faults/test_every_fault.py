@@ -73,7 +73,8 @@ def mentions(words):
 
 def holds_back_starts(run):
     """The load adds a job every 500 ms, but nothing starts for 900 ms."""
-    return not any(0 < event.ms - run.faults[0].ms < 900 and event.text("do") == "start" for event in run.trace.events)
+    starts = [event for event in run.trace.kind("run") if event.text("do") == "start"]
+    return not any(0 < event.ms - run.faults[0].ms < 900 for event in starts)
 
 
 def slow_writes(ms):

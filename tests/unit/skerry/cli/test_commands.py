@@ -394,14 +394,17 @@ def test_wait_prints_the_reason_and_that_the_job_keeps_running(monkeypatch, caps
     monkeypatch.setattr("skerry.cli.job.POLL_S", 0.001)
     body = {"kind": "service", "replicas": 1}
 
-    async def interrupted() -> None:
-        waiting = asyncio.create_task(submit_and_wait(Waiting(), body, "r", True, 60))  # type: ignore[arg-type]
-        await asyncio.sleep(0.05)
-        waiting.cancel()
-        await waiting
+    class Interrupted(Waiting):
+        polls = 0
+
+        async def get(self, name: str, limit: int | None = None) -> JobDetail:
+            self.polls += 1
+            if self.polls > 3:
+                raise asyncio.CancelledError
+            return await super().get(name)
 
     with pytest.raises(asyncio.CancelledError):
-        asyncio.run(interrupted())
+        asyncio.run(submit_and_wait(Interrupted(), body, "r", True, 60))  # type: ignore[arg-type]
     assert capsys.readouterr().err.splitlines()[1:] == [
         "  pending (nothing placed yet)",
         "  no room",
