@@ -134,7 +134,7 @@ async def test_every_link_admits_only_valid_certificates_of_its_roles(cluster: C
             ours.provision(tmp_path / f"revoked-{role}", role, "revoked", 600)
             await client.cluster.revoke_certificate(role, "revoked")
     async with Client([cluster.api], token=cluster.text("token"), ca_file=cluster.directory / "ca.pem") as first:
-        await first.nodes()  # a read barrier: this replica has applied the revocations
+        await first.nodes.list()  # a read barrier: this replica has applied the revocations
 
     for path, roles in LINK_ROUTES.items():
         anonymous = await try_link(cluster.link, path, presenting(cluster, None))

@@ -51,7 +51,7 @@ class Rig(AsyncExitStack):
         self.config_maps, self.refused_reads = {}, 0
 
     async def config_map(self, *key):
-        return {"version": hash(tuple((await self.config_map_values(*key)).items())), "updated_ms": 0}
+        return SimpleNamespace(version=hash(tuple((await self.config_map_values(*key)).items())), updated_ms=0)
 
     async def config_map_values(self, *key):
         if self.config_maps is None:
