@@ -47,8 +47,8 @@ from agents.secrets import SecretsHook
 from agents.session import Dialer
 from agents.settings import AgentSettings, settings_from
 from agents.storage.disk_pressure import DiskCollector, DiskPressure, is_full
-from agents.storage.local_volumes import LocalVolumes
-from agents.storage.volumes import VolumeDirectory, Volumes
+from agents.storage.local_volume_inventory import LocalVolumes
+from agents.storage.volume_mounts import VolumeDirectory, Volumes
 from cluster.config.loader import LoadedConfig
 from cluster.errors import ConfigError
 from cluster.identity.certificates import Credentials

@@ -36,12 +36,12 @@ from agents.reconcile import (
 )
 from agents.reporter import Reporter
 from agents.sandboxer import events
-from agents.sandboxer.faults import is_node_error
 from agents.sandboxer.protocol import init_name, split_name
+from agents.sandboxer.start_errors import is_node_error
 from agents.sandboxer_client import SandboxClient, SandboxerRefused, WorkloadRecord
 from agents.security_context import apply_security_context
 from agents.storage.disk_pressure import DiskCollector
-from agents.storage.volumes import Volumes
+from agents.storage.volume_mounts import Volumes
 from cluster.runtime.clock import Pacer, WallClock
 from cluster.telemetry import spans
 from scheduler.model.agent_protocol import PROGRESS_CHARS_MAX, PROGRESS_MAX, Assignment, Key

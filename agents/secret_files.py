@@ -18,9 +18,9 @@ from pathlib import Path, PurePath
 from typing import Final
 
 from agents.hooks import Launch, NodeFault, PrestartFailed
-from agents.sandboxer.faults import is_node_error
 from agents.sandboxer.protocol import directory_name
 from agents.sandboxer.spec import Mount
+from agents.sandboxer.start_errors import is_node_error
 from agents.secrets import ATTEMPT_BYTES_MAX
 from agents.security_context import apply_security_context
 from scheduler.model.agent_protocol import Key

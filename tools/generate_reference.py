@@ -34,8 +34,8 @@ from cluster.http.problems import STATUSES, Problem
 from cluster.telemetry.metrics import Durations, Metrics
 from cluster.transport.topology import PeerRoute
 from raft.node.telemetry import Counters
+from scheduler.api.common import NAMES_LISTED_MAX, PAGE_BYTES_MAX, PAGE_ITEMS_MAX
 from scheduler.api.routes import SCHEDULER_STATUSES, make_api
-from scheduler.api.services import NAMES_LISTED_MAX, PAGE_BYTES_MAX, PAGE_ITEMS_MAX
 from scheduler.api.usage import render_node_metrics
 from scheduler.controllers.worker import PlanStats
 from scheduler.features import registry

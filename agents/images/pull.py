@@ -21,9 +21,9 @@ from msgspec import Meta, Struct
 from agents.fingerprint import ARCHITECTURE
 from agents.hooks import PrestartFailed
 from agents.images.local_registry import RegistryAuth
-from agents.sandboxer.faults import names_disk_fault
 from agents.sandboxer.linux.uids import UID_MAX
 from agents.sandboxer.spec import USER_ID_MAX
+from agents.sandboxer.start_errors import names_disk_fault
 from cluster.config.settings import ImagesSection
 from scheduler.model.images import ImageReference, registry_name
 

@@ -16,7 +16,7 @@ import dns.message
 import dns.opcode
 import dns.rcode
 
-from agents.network.resolver_process import host_resolvers
+from agents.network.resolver_launcher import host_resolvers
 
 TASKS_MAX, TASKS_PER_NAMESPACE_MAX, TASKS_PER_CLIENT_MAX = 512, 128, 64
 """Limits on open TCP connections plus forwarded UDP queries."""
@@ -33,7 +33,7 @@ Resolve = Callable[[dns.message.Message, str], dns.message.Message | None]
 
 
 class DnsServer:
-    """Serve the clients in `clients` on the sockets that `resolver_process.listen` has returned.
+    """Serve the clients in `clients` on the sockets that `resolver_launcher.listen` has returned.
 
     `upstream` are the name servers to forward to. Empty means the host's. `namespace_of` takes a client's address. By
     default, each client counts as a namespace of its own.

@@ -24,7 +24,7 @@ from agents.network import files, host, routing
 from agents.network.addresses import AddressPool
 from agents.network.policy import LocalWorkload, policies_of
 from agents.network.probe import probe_peers
-from agents.network.resolver_process import DOMAIN, ResolverOptions, ensure_resolver, host_resolvers, resolv_conf
+from agents.network.resolver_launcher import DOMAIN, ResolverOptions, ensure_resolver, host_resolvers, resolv_conf
 from agents.network.ruleset import STALE_FLOWS_MAX, ConntrackFilter, Node, Ruleset, flows_of
 from agents.network.table import Table
 from agents.sandboxer.linux import firewall

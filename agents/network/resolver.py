@@ -1,6 +1,6 @@
 """The node's DNS server. It is a process of its own, so that names resolve while the agent is down.
 
-The agent starts it (`resolver_process`) and tells it nothing afterwards. Before each answer, it reads what the agent
+The agent starts it (`resolver_launcher`) and tells it nothing afterwards. Before each answer, it reads what the agent
 has added to its files. dnsmasq was rejected, because it needs a restart for new SRV records, and cannot resolve a short
 name in the namespace of the workload that asks.
 """
@@ -18,10 +18,10 @@ from typing import Final
 import dns.message
 import msgspec
 
+from agents.network.dns_answers import Zone
 from agents.network.dns_server import DnsServer
 from agents.network.files import CatalogReader, read_workloads
-from agents.network.names import Zone
-from agents.network.resolver_process import ResolverOptions
+from agents.network.resolver_launcher import ResolverOptions
 
 CHECK_INTERVAL_S: Final = 1.0
 

@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Final
 
-from agents.sandboxer import adoption, events, faults, fence, protocol
+from agents.sandboxer import adoption, events, fence, protocol, start_errors
 from agents.sandboxer.cgroups.base import CgroupBackend, Limits
 from agents.sandboxer.core import SandboxCore
 from agents.sandboxer.drivers import migration, process
@@ -77,7 +77,7 @@ def _launch_failure(key: Key, error: OSError) -> events.Event:
     if isinstance(error, fence.LeaseExpiredError):
         return events.StartFenced(key)
     where = f" ({error.filename})" if error.filename else ""
-    node_fault = isinstance(error, NetworkUnavailable) or faults.is_node_error(error)
+    node_fault = isinstance(error, NetworkUnavailable) or start_errors.is_node_error(error)
     return events.StartFailed(key, f"preparing its sandbox: {error.strerror or error}{where}", node_fault)
 
 
@@ -584,7 +584,7 @@ class Runtime:
         if result == "":
             self.dispatch(events.Executed(handle.key))
         elif result is not None:
-            self.dispatch(events.StartFailed(handle.key, result, faults.names_disk_fault(result)))
+            self.dispatch(events.StartFailed(handle.key, result, start_errors.names_disk_fault(result)))
         # None: it was killed before reporting, and its exit status will say how.
 
     # -- adopting ---------------------------------------------------------------------------------

@@ -8,7 +8,8 @@ from math import inf
 
 from chaos.checkers.base import ORDER_TOLERANCE_S, Finding, Verdict
 from chaos.history.linearizability import check
-from chaos.history.models import Job, Lock
+from chaos.history.models.jobs import Job
+from chaos.history.models.locks import Lock
 from chaos.history.operations import job_history, lock_history
 from chaos.trace.events import FLUSH_MS, Event, IncarnationInfo, Trace
 from chaos.trace.faults import replica_clock_drifted

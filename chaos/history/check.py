@@ -10,9 +10,9 @@ from msgspec.structs import replace
 
 from chaos.errors import HistoryInvalid
 from chaos.history.jepsen import FUNCTIONS, Call, ModelName, Op, Verdict, hashable, pair_calls
-from chaos.history.logs import check_log
-from chaos.history.registers import RegisterChecker
-from chaos.history.sets import check_set
+from chaos.history.models.logs import check_log
+from chaos.history.models.registers import RegisterChecker
+from chaos.history.models.sets import check_set
 from chaos.history.wording import abbreviate, show
 
 _PASSED = {

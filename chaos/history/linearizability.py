@@ -12,16 +12,39 @@ The search is limited by steps rather than time, so a history gets the same verd
 from __future__ import annotations
 
 from collections.abc import Hashable, Iterable, Sequence
+from typing import Any, Protocol
 
 from msgspec import Struct
 
-from chaos.history.models import Model
 from chaos.history.operations import Operation
 
 STEPS_MAX = 2_000_000
 
 ITEMS_PER_STEP = 16
 """Scanning this many operations or configurations costs one more step, so that the budget bounds time and memory."""
+
+
+class Model(Protocol):
+    """A sequential specification. States are hashable."""
+
+    def initial_state(self) -> Hashable:
+        """Return the initial state."""
+        ...
+
+    def step(self, state: Any, call: Any, output: Any) -> Sequence[Hashable]:
+        """Return the possible states after `call` returned `output`; empty if that is impossible.
+
+        For an `UNKNOWN` output, return the states that the operation may have produced.
+        """
+        ...
+
+    def rank(self, call: Any, output: Any) -> float:
+        """Return a search hint: lower ranks are tried first. It affects only speed."""
+        ...
+
+    def is_greedy(self, call: Any, output: Any) -> bool:
+        """Return whether linearizing this operation as early as possible is never wrong, as for a read."""
+        ...
 
 
 class Outcome(Struct, frozen=True):

@@ -19,7 +19,7 @@ from agents.logs import Chunk, Cursor
 from agents.sandboxer.linux.syscalls import TICK_NS
 from agents.sandboxer_client import CONNECT_TIMEOUT_S, SandboxClient, SandboxerUnavailable, WorkloadRecord
 from agents.settings import AgentSettings
-from agents.storage.local_volumes import LocalVolumes
+from agents.storage.local_volume_inventory import LocalVolumes
 from chaos.sim.addresses import NetworkFiles, SimNodeNetwork
 from chaos.sim.effects import EffectStore
 from chaos.sim.loop.incarnation import INCARNATION

@@ -17,7 +17,7 @@ from raft.core.events import Apply, Digested, Diverged, Restore, Role, Split, Ta
 from raft.core.progress import ProgressState
 from raft.core.quorum import jointly_won
 from raft.core.replication import APPLY_ENTRIES_MAX, Replication, commit
-from raft.core.snapshots import compact
+from raft.core.snapshot_sender import compact
 from raft.core.state import NEVER_NS, State
 from raft.core.transfer import LeadershipTransfer
 from raft.messages import DigestReport, RefetchRequest, Snapshot

@@ -41,7 +41,7 @@ from raft.core.membership import Membership
 from raft.core.progress import Progress
 from raft.core.reads import LeaderLease, Reads
 from raft.core.replication import Replication
-from raft.core.snapshots import in_transfer, on_snapshot_taken, snapshot_header
+from raft.core.snapshot_sender import in_transfer, on_snapshot_taken, snapshot_header
 from raft.core.state import NEVER_NS, CoreConfig, Recovered, State
 from raft.core.transfer import LeadershipTransfer, SlowDiskDetector
 from raft.messages import (

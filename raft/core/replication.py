@@ -14,7 +14,7 @@ from raft.core.events import Apply, Committed, Proposal, ProposalAppended, Propo
 from raft.core.log import entry_bytes
 from raft.core.progress import Progress, ProgressState, track_members
 from raft.core.quorum import jointly_agreed, jointly_won
-from raft.core.snapshots import SnapshotSender
+from raft.core.snapshot_sender import SnapshotSender
 from raft.core.state import NEVER_NS, State
 from raft.messages import (
     COMMAND,

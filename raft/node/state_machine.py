@@ -37,7 +37,7 @@ from raft.node.telemetry import ConsistencyStatus, Counters, Tracer
 from raft.node.workers import Job, JobQueue
 from raft.protocols import Clock, Frozen, StateMachine, Transport
 from raft.storage.log_store import LogStore
-from raft.storage.snapshots import SnapshotDamaged
+from raft.storage.snapshot_files import SnapshotDamaged
 
 BATCH_NS = 1_000_000
 """Target duration of one batch of applied entries."""

@@ -61,7 +61,7 @@ from raft.storage.segments import (
     segment_name,
     segment_number,
 )
-from raft.storage.snapshots import SnapshotStore, is_snapshot_file
+from raft.storage.snapshot_files import SnapshotStore, is_snapshot_file
 from skerry.base.rng import Rng
 
 FRAME_BODY_BYTES = 8 << 20

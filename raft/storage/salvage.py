@@ -25,7 +25,7 @@ from raft.storage.segments import (
     segment_id_in,
     segment_number,
 )
-from raft.storage.snapshots import SnapshotStore
+from raft.storage.snapshot_files import SnapshotStore
 
 
 class Salvage:

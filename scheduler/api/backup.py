@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 from cluster.http.server import Call
-from scheduler.api.services import READ_S, Services
+from scheduler.api.common import READ_S, Services
 
 BACKUP_MEDIA_TYPE = "application/vnd.skerry.backup"
 SNAPSHOT_TIMEOUT_S = 60.0

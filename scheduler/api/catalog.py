@@ -13,9 +13,9 @@ from cluster.auth import Permission
 from cluster.errors import BadRequest
 from cluster.http.server import Call
 from raft.errors import NoQuorum
+from scheduler.api.common import ReadQuery, Services, read_page, visible
 from scheduler.api.exports import export
 from scheduler.api.security.access import check_serves_routes, shown_route
-from scheduler.api.services import ReadQuery, Services, read_page, visible
 from scheduler.errors import NetworkPolicyNotFound, RouteNotFound, ServiceNotFound
 from scheduler.jobspec.network import resolve_network_policy
 from scheduler.jobspec.routes import parse_route

@@ -18,8 +18,8 @@ from cluster.auth import ANONYMOUS, Caller
 from cluster.http.server import Call
 from cluster.net.interfaces import BodyWriter
 from raft.errors import Overloaded
+from scheduler.api.common import Services
 from scheduler.api.security.access import hide_others
-from scheduler.api.services import Services
 from scheduler.model.responses.events import EventLine
 
 STREAMS_MAX = 64

@@ -9,7 +9,7 @@ import re
 
 from cluster.errors import BadRequest
 from cluster.http.server import Call
-from scheduler.api.services import ReadQuery, Services
+from scheduler.api.common import ReadQuery, Services
 from scheduler.errors import AllocationNotFound, ExecFailed
 from scheduler.model.agent_protocol import ExecReply, ExecRequest, ExecStart
 from scheduler.model.responses.logs import ExecOutput

@@ -18,9 +18,9 @@ from msgspec.structs import fields, replace
 
 from cluster.errors import Forbidden
 from cluster.http.server import Call
+from scheduler.api.common import Services
 from scheduler.api.heavy_reads import Turns, encode_in_thread
 from scheduler.api.security.access import check_serves_routes
-from scheduler.api.services import Services
 from scheduler.model.catalog import Catalog, Endpoint
 from scheduler.model.limits import EXPORT_TARGETS_MAX
 from scheduler.model.responses.catalog import (

@@ -20,6 +20,16 @@ from msgspec.structs import replace
 from cluster.http.server import Call
 from cluster.telemetry import spans
 from raft.errors import Overloaded
+from scheduler.api.common import (
+    WRITE_S,
+    NamespaceListQuery,
+    PageQuery,
+    Services,
+    page_start,
+    page_token,
+    read_page,
+    visible,
+)
 from scheduler.api.heavy_reads import encode_in_thread, run_cancellable
 from scheduler.api.profiles import check_profile
 from scheduler.api.security.access import (
@@ -31,16 +41,6 @@ from scheduler.api.security.access import (
     sees_values,
 )
 from scheduler.api.security.secrets import object_warnings
-from scheduler.api.services import (
-    WRITE_S,
-    NamespaceListQuery,
-    PageQuery,
-    Services,
-    page_start,
-    page_token,
-    read_page,
-    visible,
-)
 from scheduler.controllers.periodic import next_run_ms
 from scheduler.errors import CommandRejected, JobError, JobNotFound, NeverFits
 from scheduler.explain.dry_run import dry_run

@@ -9,7 +9,7 @@ from msgspec import Meta, Struct
 from msgspec.structs import asdict
 
 from cluster.http.server import Call
-from scheduler.api.services import WRITE_S, Services, read_page
+from scheduler.api.common import WRITE_S, Services, read_page
 from scheduler.errors import LockNameError
 from scheduler.model.commands import LOCK_PATTERN, Identity, Serial, TtlMs
 from scheduler.model.responses.locks import (

@@ -16,7 +16,7 @@ from msgspec import Meta
 
 from cluster.errors import BadRequest
 from cluster.http.server import Call
-from scheduler.api.services import JobReadQuery, Services
+from scheduler.api.common import JobReadQuery, Services
 from scheduler.errors import AllocationNotFound
 from scheduler.model.lifecycle import LIVE
 from scheduler.model.responses.allocations import Allocation, Attempt

@@ -11,7 +11,7 @@ from msgspec.structs import asdict
 from cluster.config.quantities import UnitError
 from cluster.errors import BadRequest
 from cluster.http.server import Call
-from scheduler.api.services import Services, read_page
+from scheduler.api.common import Services, read_page
 from scheduler.model.commands import QUOTAS_MAX, WEIGHT_MAX, QuotaName, SetNamespace
 from scheduler.model.drivers import Isolation
 from scheduler.model.responses.namespaces import NamespaceList, NamespaceResponse, NamespaceWriteResponse

@@ -13,7 +13,7 @@ from msgspec import Meta, Struct
 from msgspec.structs import asdict, replace
 
 from cluster.http.server import Call
-from scheduler.api.services import (
+from scheduler.api.common import (
     CHUNK_ITEMS,
     WRITE_S,
     IdempotencyQuery,

@@ -11,7 +11,7 @@ from msgspec.structs import asdict
 from cluster.config.quantities import UnitError
 from cluster.errors import BadRequest
 from cluster.http.server import Call
-from scheduler.api.services import Services, read_page
+from scheduler.api.common import Services, read_page
 from scheduler.errors import PoolNotFound
 from scheduler.model.commands import RemovePool, SetPool
 from scheduler.model.features.rebalancing import RebalancePolicy

@@ -9,7 +9,7 @@ from msgspec import Meta, Struct
 
 from cluster.errors import BadRequest
 from cluster.http.server import Call
-from scheduler.api.services import Services
+from scheduler.api.common import Services
 from scheduler.engine.profiles import SPREAD
 from scheduler.errors import JobFileError
 from scheduler.model.commands import SetProfile

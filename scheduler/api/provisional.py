@@ -10,9 +10,9 @@ from msgspec.structs import replace
 
 from cluster.http.server import Call, Handler
 from raft.errors import NoQuorum
+from scheduler.api.common import WRITE_S, Services
 from scheduler.api.jobs import StopRequest, SubmitRequest
 from scheduler.api.security.access import check_existing_job
-from scheduler.api.services import WRITE_S, Services
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.model.commands import Command
 from scheduler.model.responses.jobs import JobDetail, JobWriteResponse

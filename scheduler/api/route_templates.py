@@ -12,12 +12,12 @@ from cluster.auth import Access, Permission, Reach, Scope
 from cluster.errors import BadRequest
 from cluster.http.server import Route
 from raft.errors import MembershipRefused, NoQuorum
-from scheduler.api.provisional import WriteQuery
-from scheduler.api.services import (
+from scheduler.api.common import (
     IdempotencyQuery,
     JobReadQuery,
     ReadQuery,
 )
+from scheduler.api.provisional import WriteQuery
 from scheduler.errors import (
     JobNotFound,
     NodeNotFound,

@@ -21,6 +21,12 @@ from cluster.telemetry.metrics import CONTENT_TYPE, Metrics
 from raft.errors import SnapshotLate, StateDiverged
 from scheduler.api.backup import BACKUP_MEDIA_TYPE, BackupHandler
 from scheduler.api.catalog import CatalogHandlers, CatalogQuery, NamespaceQuery, NetworkPolicyHandlers, RouteHandlers
+from scheduler.api.common import (
+    ListQuery,
+    NamespaceListQuery,
+    PageQuery,
+    Services,
+)
 from scheduler.api.events import NDJSON, EventsQuery, EventStreamHandler
 from scheduler.api.exec import ExecHandler
 from scheduler.api.exports import ExportHandlers
@@ -73,12 +79,6 @@ from scheduler.api.security.access import acting_on_job, hide_others_in_error
 from scheduler.api.security.identities import CreateJoinTokenRequest, IdentityHandlers, RevokeCertificateRequest
 from scheduler.api.security.secrets import ObjectHandlers, PutObjectRequest, RemoveObjectRequest
 from scheduler.api.security.tokens import CreateTokenRequest, StoredTokens, TokenHandlers
-from scheduler.api.services import (
-    ListQuery,
-    NamespaceListQuery,
-    PageQuery,
-    Services,
-)
 from scheduler.api.status import StatusHandler, StatusQuery
 from scheduler.api.trace import TRACE_MEDIA_TYPE, TraceHandlers, TraceQuery
 from scheduler.api.transactions import AtomicRequest, AtQuery, TransactionHandlers

@@ -16,8 +16,8 @@ from msgspec.structs import replace
 
 from cluster.http.server import Call
 from raft.node.telemetry import LEARNER, ConsistencyStatus
+from scheduler.api.common import Limit, ListQuery, Services, read_page, session_holders
 from scheduler.api.nodes import node_cost, node_summary
-from scheduler.api.services import Limit, ListQuery, Services, read_page, session_holders
 from scheduler.errors import NotReady
 from scheduler.explain.placement import quarantine_reason
 from scheduler.model.responses.nodes import NodeSummary

@@ -10,11 +10,11 @@ from msgspec import Meta, Struct
 from msgspec.structs import asdict, replace
 
 from cluster.http.server import Call
+from scheduler.api.common import READ_S, WRITE_S, Services
 from scheduler.api.jobs import ANY_VERSION, JobHandlers, JobObject, job_path
 from scheduler.api.profiles import check_profile
 from scheduler.api.security.access import admitted_job, sees_values
 from scheduler.api.security.secrets import object_warnings
-from scheduler.api.services import READ_S, WRITE_S, Services
 from scheduler.errors import CommandRejected, JobFileError, JobNotFound, TimestampTooOld
 from scheduler.jobspec.cron import check_fires
 from scheduler.jobspec.resolve import resolve_object

@@ -10,7 +10,7 @@ from msgspec import Meta, Struct
 
 from cluster.errors import BadRequest
 from cluster.http.server import Call
-from scheduler.api.services import Services, read_page, visible
+from scheduler.api.common import Services, read_page, visible
 from scheduler.model.commands import AdoptVolume, RemoveVolume
 from scheduler.model.responses.volumes import VolumeList, VolumeSummary, VolumeUser, VolumeWriteResponse
 from scheduler.model.volumes import VolumeState

@@ -10,7 +10,7 @@ from msgspec import Struct
 from cluster.http.server import Route
 from cluster.telemetry.log import Logger
 from cluster.telemetry.metrics import Metrics
-from scheduler.api.services import Services
+from scheduler.api.common import Services
 from scheduler.controllers.leader import Controller
 from scheduler.model.responses.explain import Explanation
 from scheduler.protocols import Trace

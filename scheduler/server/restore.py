@@ -21,7 +21,7 @@ from raft.storage.disk import LOCK_NAME, RealDisk, RealFile
 from raft.storage.identity import retired_directory
 from raft.storage.log_store import LogStore, PreviousGeneration, force_new_cluster
 from raft.storage.salvage import Salvage
-from raft.storage.snapshots import Reader
+from raft.storage.snapshot_files import Reader
 from scheduler.fsm import FSM
 from skerry.base.errors import SkerryError
 from skerry.base.rng import Rng

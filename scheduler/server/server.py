@@ -37,10 +37,10 @@ from raft.messages import Entry, Message
 from raft.node.driver import Driver
 from raft.node.telemetry import DriverStatus, describe_slow_disks
 from raft.storage.log_store import LogStore
+from scheduler.api.common import Services
 from scheduler.api.events import EventStreamHandler
 from scheduler.api.routes import api_limits, make_api, problem
 from scheduler.api.security.audit import AuditReader
-from scheduler.api.services import Services
 from scheduler.api.usage import UsageHandlers
 from scheduler.controllers.clock import ClockController
 from scheduler.controllers.deployment import DeploymentController

@@ -18,12 +18,12 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
-from scheduler.state.sharing import Loader, RowType, SharedValue, digest_of, encode, encode_page
+from scheduler.state.deduplication import Loader, RowType, SharedValue, digest_of, encode, encode_page
 
 OBJECTS_SHIFT: Final = 8
 """256 objects per page, so that copying a page on its first write takes microseconds."""
 PAGE_BYTES_MAX: Final = 256 << 20
-"""Must hold the largest page, and the largest row: see `scheduler.state.sharing`."""
+"""Must hold the largest page, and the largest row: see `scheduler.state.deduplication`."""
 
 _COMPRESSION: Final = 1
 T = TypeVar("T")

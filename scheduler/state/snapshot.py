@@ -26,8 +26,8 @@ from msgspec import Struct
 from msgspec.structs import astuple
 
 from scheduler.errors import SnapshotTooNew
+from scheduler.state.deduplication import Loader, SharedValue, digest_of, encode
 from scheduler.state.pages import PAGE_BYTES_MAX, Int64s, Objects, Page, packed, unpacked
-from scheduler.state.sharing import Loader, SharedValue, digest_of, encode
 from scheduler.state.store import StateStore
 from scheduler.state.tables.allocations import IS_HOLDING, IS_LIVE, NONE
 from skerry.base.decoding import DECODE_ERRORS

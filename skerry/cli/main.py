@@ -50,11 +50,15 @@ TOPICS = {
     "Manage capacity": {
         "node": ("skerry.cli.node", "node", "Inspect, cordon, drain, label and taint nodes."),
         "migrate": ("skerry.cli.node", "migrate", "Move a running allocation to another node."),
-        "pool": ("skerry.cli.policy", "pool", "Manage node pools, overcommit and rebalancing policies."),
+        "pool": (
+            "skerry.cli.namespace_pool_scheduler",
+            "pool",
+            "Manage node pools, overcommit and rebalancing policies.",
+        ),
         "rebalance": ("skerry.cli.optimise.rebalance", "rebalance", "Plan or start a round of rebalancing."),
         "site": ("skerry.cli.optimise.sites", "site", "Manage sites, prices, latencies and carbon intensity."),
-        "namespace": ("skerry.cli.policy", "namespace", "Manage namespace quotas and weights."),
-        "scheduler": ("skerry.cli.policy", "scheduler", "Select the scheduling profile."),
+        "namespace": ("skerry.cli.namespace_pool_scheduler", "namespace", "Manage namespace quotas and weights."),
+        "scheduler": ("skerry.cli.namespace_pool_scheduler", "scheduler", "Select the scheduling profile."),
         "replay": ("skerry.cli.optimise.replay", "replay", "Compare policies on a recorded workload."),
         "policy": ("skerry.cli.optimise.policy", "policy", "Train, evaluate and run learned scheduling policies."),
     },
@@ -73,9 +77,13 @@ TOPICS = {
         ),
     },
     "Security": {
-        "tls": ("skerry.cli.admin.tls", "tls", "Create a CA, enrol machines and revoke certificates."),
-        "token": ("skerry.cli.admin.tls", "api_token", "Create, list and revoke API tokens."),
-        "audit": ("skerry.cli.admin.tls", "audit", "Show who changed what, and which requests were refused."),
+        "tls": ("skerry.cli.admin.tls_token_audit", "tls", "Create a CA, enrol machines and revoke certificates."),
+        "token": ("skerry.cli.admin.tls_token_audit", "api_token", "Create, list and revoke API tokens."),
+        "audit": (
+            "skerry.cli.admin.tls_token_audit",
+            "audit",
+            "Show who changed what, and which requests were refused.",
+        ),
     },
     "Test with faults": {
         "chaos": ("skerry.cli.testing.chaos", "chaos", "Inject faults into a cluster, and heal it."),

@@ -12,7 +12,7 @@ import msgspec
 from chaos.sim.net.request import BufferedRequest
 from cluster.config.loader import load
 from cluster.net.interfaces import Response
-from scheduler.api.services import PAGE_ITEMS_MAX
+from scheduler.api.common import PAGE_ITEMS_MAX
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.jobspec.routes import parse_route
 from scheduler.model import commands

@@ -6,8 +6,8 @@ from unittest.mock import MagicMock
 
 from cluster.http.server import Route
 from cluster.telemetry.metrics import Metrics
+from scheduler.api.common import Services
 from scheduler.api.routes import routes
-from scheduler.api.services import Services
 from scheduler.features.registry import FEATURES
 
 

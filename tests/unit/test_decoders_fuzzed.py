@@ -31,7 +31,7 @@ from cluster.transport import framing
 from raft.errors import StoreTooNew
 from raft.messages import Base, Configuration, Entry, HardState, Message, SnapshotHeader, decode_configuration
 from raft.storage.segments import decode_body, decode_header, encode_body, encode_frame
-from raft.storage.snapshots import SnapshotDamaged, read_file, write_file
+from raft.storage.snapshot_files import SnapshotDamaged, read_file, write_file
 from scheduler.errors import CommandTooNew, SnapshotTooNew
 from scheduler.fsm import FSM
 from scheduler.model import commands

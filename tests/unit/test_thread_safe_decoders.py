@@ -22,7 +22,7 @@ IN_THREADS = sorted(
         ROOT / "chaos" / "fuzz" / "soak.py",
     )
 )
-CONVERT_KNOWN_TYPES = ("scheduler/state/sharing.py",)
+CONVERT_KNOWN_TYPES = ("scheduler/state/deduplication.py",)
 """Modules that convert only to row types, for which the replica's own store has made a decoder on the main thread."""
 
 

@@ -14,7 +14,7 @@ from cluster.config.settings import Id, Pool
 from cluster.errors import BadRequest, NotFound
 from cluster.http.server import Call
 from cluster.identity.enrolment import join_token
-from scheduler.api.services import READ_S, WRITE_S, Services
+from scheduler.api.common import READ_S, WRITE_S, Services
 from scheduler.model.commands import Command, CreateJoinToken, JoinToken, RevokeIdentity, RevokeJoinToken
 from scheduler.model.responses.tokens import (
     CertificateRevokedResponse,

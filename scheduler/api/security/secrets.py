@@ -12,8 +12,8 @@ from msgspec.structs import asdict
 
 from cluster.errors import BadRequest
 from cluster.http.server import Call
+from scheduler.api.common import NAMES_LISTED_MAX, READ_S, WRITE_S, Services, read_page, visible
 from scheduler.api.security.access import check_existing_job
-from scheduler.api.services import NAMES_LISTED_MAX, READ_S, WRITE_S, Services, read_page, visible
 from scheduler.encryption import key_id_of
 from scheduler.errors import ObjectNotFound
 from scheduler.model.commands import PutObject, ReencryptSecret, RemoveObject

@@ -18,7 +18,7 @@ from cluster.auth import ISSUED_PREFIX, Caller, Permission, Scope, tokens_equal
 from cluster.errors import Forbidden, TooManyRequests, Unauthorized
 from cluster.http.server import Call
 from raft.errors import NoQuorum
-from scheduler.api.services import READ_S, WRITE_S, Services
+from scheduler.api.common import READ_S, WRITE_S, Services
 from scheduler.errors import TokenNotFound
 from scheduler.model.commands import ApiToken, CreateApiToken, RevokeApiToken
 from scheduler.model.responses.tokens import (

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from cluster.http.server import Route
 from cluster.telemetry.metrics import Metrics
-from scheduler.api.services import Services
+from scheduler.api.common import Services
 from scheduler.features.autoscaling.controller import Autoscaler
 from scheduler.features.autoscaling.metrics import autoscaler_metrics
 from scheduler.features.autoscaling.routes import AutoscalingHandlers

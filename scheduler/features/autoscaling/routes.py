@@ -5,9 +5,9 @@ from __future__ import annotations
 from cluster.auth import Permission
 from cluster.errors import NotFound
 from cluster.http.server import Call, Route
+from scheduler.api.common import READ_S, WRITE_S, Services
 from scheduler.api.jobs import job_path
 from scheduler.api.route_templates import WRITE_ERRORS, get, read_job, write
-from scheduler.api.services import READ_S, WRITE_S, Services
 from scheduler.features.autoscaling.controller import Autoscaler
 from scheduler.features.autoscaling.table import ScalingTable
 from scheduler.model.commands import AddGateway, RemoveGateway

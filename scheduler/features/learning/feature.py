@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import ClassVar
 
 from cluster.http.server import Route
-from scheduler.api.services import Services
+from scheduler.api.common import Services
 from scheduler.features.feature import Feature, ReplicaParts
 from scheduler.features.learning.controller import PolicyController
 from scheduler.features.learning.routes import PolicyHandlers

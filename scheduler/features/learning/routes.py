@@ -5,8 +5,8 @@ from __future__ import annotations
 from msgspec import Struct
 
 from cluster.http.server import Call, Route
+from scheduler.api.common import Services
 from scheduler.api.route_templates import write
-from scheduler.api.services import Services
 from scheduler.model.commands import SetLearnedPolicy
 from scheduler.model.features.learning import LearnedPolicy, Mode
 from scheduler.model.responses.base import WriteResponse

@@ -6,7 +6,7 @@ from typing import ClassVar
 
 from cluster.http.server import Route
 from cluster.telemetry.metrics import Metrics
-from scheduler.api.services import Services
+from scheduler.api.common import Services
 from scheduler.features.feature import Feature, ReplicaParts
 from scheduler.features.rebalancing.controller import Rebalancer
 from scheduler.features.rebalancing.hooks import RebalancingState

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import ClassVar
 
 from cluster.http.server import Route
-from scheduler.api.services import Services
+from scheduler.api.common import Services
 from scheduler.features.feature import Feature
 from scheduler.features.sites.hooks import SiteHooks
 from scheduler.features.sites.routes import routes

@@ -8,8 +8,8 @@ from msgspec import Struct
 
 from cluster.errors import BadRequest
 from cluster.http.server import Call, Route
+from scheduler.api.common import NAMES_LISTED_MAX, ListQuery, Services, read_page
 from scheduler.api.route_templates import WRITE_ERRORS, read, write
-from scheduler.api.services import NAMES_LISTED_MAX, ListQuery, Services, read_page
 from scheduler.errors import NodeNotFound
 from scheduler.features.sites.table import SiteTable
 from scheduler.model.commands import NodeNames, RemoveSite, SetNodeFacts, SetSite

@@ -19,7 +19,7 @@ from raft.storage.salvage import Salvage
 from scheduler.server import restore as recovery
 from scheduler.server.restore import DirectoryOwner, RestoreResult, inspect
 from skerry.cli.admin.config import load_settings, settings_options
-from skerry.cli.admin.tls import with_identity
+from skerry.cli.admin.tls_token_audit import with_identity
 from skerry.cli.common import Target, call, output_option, print_result, target_options, watch_option
 from skerry.cli.output import echo, print_json, print_table, progress, spinner, update_spinner
 from skerry.client.client import Client

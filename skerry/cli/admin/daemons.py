@@ -28,7 +28,7 @@ from cluster.net.tcp import split_address
 from cluster.telemetry.log import configure
 from scheduler.model.features.traffic import GatewayName
 from skerry.cli.admin.config import load_settings, settings_options
-from skerry.cli.admin.tls import with_identity
+from skerry.cli.admin.tls_token_audit import with_identity
 from skerry.cli.common import Target, target_options
 from skerry.cli.output import progress
 from skerry.errors import UsageError

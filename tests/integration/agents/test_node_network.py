@@ -25,7 +25,7 @@ import pytest
 from msgspec.structs import replace
 
 from agents.hooks import Launch, PrestartFailed
-from agents.network import files, manager, resolver_process
+from agents.network import files, manager, resolver_launcher
 from agents.network.manager import NodeNetwork
 from agents.network.ruleset import Ruleset
 from agents.sandboxer.linux import firewall
@@ -473,9 +473,9 @@ async def test_rules_routes_and_names_survive_updates_restarts_and_flushes(world
     os.kill(resolver, signal.SIGKILL)
     await eventually(lambda: firewall.resolver_pid(bridge) not in (0, resolver), "the DNS server is started again")
     assert str(lookup("web").answer[0][0]) == VIP
-    assert new.connect(second.gateway, resolver_process.DNS_PORT, REMOTE.address) == "open"
+    assert new.connect(second.gateway, resolver_launcher.DNS_PORT, REMOTE.address) == "open"
     with new.namespace.entered(), pytest.raises(dns.exception.Timeout):  # not an open resolver
-        dns.query.udp(dns.message.make_query("web.n", "A"), second.gateway, SILENCE_S, resolver_process.DNS_PORT)
+        dns.query.udp(dns.message.make_query("web.n", "A"), second.gateway, SILENCE_S, resolver_launcher.DNS_PORT)
 
     await world.publish(nodes=tuple(NodeSubnet(node.rig.node, HERE, node.subnet) for node in world.nodes))
     tunnel = tunnel_name(CLUSTER)
@@ -493,7 +493,7 @@ async def test_node_reports_why_names_do_not_resolve(world: World, monkeypatch: 
         (firewall, "resolver_pid", lambda _: 0, "the DNS server keeps exiting"),
     ):
         with monkeypatch.context() as patched:
-            patched.setattr(manager, "ensure_resolver", lambda *_: resolver_process.DNS_PORT)
+            patched.setattr(manager, "ensure_resolver", lambda *_: resolver_launcher.DNS_PORT)
             patched.setattr(target, name, broken)
             network.on_catalog(replace(network.catalog.full(), index=network.catalog.index + 1))
             await eventually(lambda problem=problem: problem in "".join(network.problems), problem)
@@ -555,8 +555,8 @@ async def test_dns_server_is_known_even_if_the_agent_dies_while_starting_it(
         spawn(*arguments)
         raise OSError("killed")
 
-    spawn = resolver_process._spawn
-    monkeypatch.setattr(resolver_process, "_spawn", spawn_and_die)
+    spawn = resolver_launcher._spawn
+    monkeypatch.setattr(resolver_launcher, "_spawn", spawn_and_die)
     await world.publish(healthy=False)
     assert firewall.resolver_pid(bridge_name(CLUSTER, world.nodes[0].rig.node))
 

@@ -20,13 +20,13 @@ from raft.core.progress import Progress
 from raft.core.quorum import Halves
 from raft.core.reads import Reads
 from raft.core.replication import Replication
-from raft.core.snapshots import snapshot_header
+from raft.core.snapshot_sender import snapshot_header
 from raft.core.state import State
 from raft.messages import Configuration, Entry, SnapshotChunk, SnapshotHeader
 from raft.node.state_machine import Snapshotter
 from raft.node.workers import WriteQueue
 from raft.storage.segments import segment_name
-from raft.storage.snapshots import SnapshotStore
+from raft.storage.snapshot_files import SnapshotStore
 
 
 def from_registry(name: str) -> Callable[[pytest.MonkeyPatch], None]:

@@ -7,7 +7,9 @@ from itertools import permutations
 from random import Random
 from typing import Any
 
-from chaos.history.models import Job, Lock, Model
+from chaos.history.linearizability import Model
+from chaos.history.models.jobs import Job
+from chaos.history.models.locks import Lock
 from chaos.history.operations import NEVER, UNKNOWN, Operation
 
 

@@ -14,10 +14,10 @@ import dns.message
 import dns.rcode
 import pytest
 
-from agents.network import dns_server, resolver_process
+from agents.network import dns_server, resolver_launcher
+from agents.network.dns_answers import Zone
 from agents.network.dns_server import DnsServer
-from agents.network.names import Zone
-from agents.network.resolver_process import listen
+from agents.network.resolver_launcher import listen
 from scheduler.model.catalog import CatalogUpdate, Endpoint, JobEntry, Service, ServicePort
 from scheduler.model.network import ClusterNetwork
 from scheduler.model.types import PortMapping
@@ -107,11 +107,11 @@ def test_names_follow_deltas() -> None:
 
 
 def test_resolv_conf_keeps_the_hosts_search_list() -> None:
-    servers, search = resolver_process.parse_resolv_conf(
+    servers, search = resolver_launcher.parse_resolv_conf(
         "# nameserver x\nnameserver ::1 # y\nnameserver\ndomain a\nsearch b c\n"
     )
     assert servers == ["::1"]
-    text = resolver_process.resolv_conf("", "shop", search)
+    text = resolver_launcher.resolv_conf("", "shop", search)
     assert "search shop.svc.cluster.local svc.cluster.local cluster.local b c\n" in text
 
 

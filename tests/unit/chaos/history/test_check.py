@@ -10,9 +10,9 @@ from typing import Any, NamedTuple
 import pytest
 
 from benchmarks.histories import register_history
-from chaos.history import registers
 from chaos.history.check import check_history
 from chaos.history.jepsen import Op
+from chaos.history.models import registers
 from chaos.history.wording import operation_rows
 
 INF = float("inf")

@@ -7,7 +7,8 @@ from random import Random
 import pytest
 
 from chaos.history.linearizability import check, check_key
-from chaos.history.models import Job, Lock
+from chaos.history.models.jobs import Job
+from chaos.history.models.locks import Lock
 from chaos.history.operations import NEVER, UNKNOWN, Operation
 from tests.support.traces.histories import MODELS, Register, brute_force_check, linearizable_history, spoiled
 

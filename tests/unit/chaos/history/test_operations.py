@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from chaos.history.linearizability import check_key
-from chaos.history.models import Job
+from chaos.history.models.jobs import Job
 from chaos.history.operations import NEVER, UNKNOWN, job_history
 from chaos.trace.events import Event, Trace
 

@@ -10,9 +10,9 @@ from typing import Any
 import msgspec
 import pytest
 
+from scheduler.api.common import CHUNK_ITEMS
 from scheduler.api.jobs import JobHandlers, JobsQuery
 from scheduler.api.nodes import NodeHandlers
-from scheduler.api.services import CHUNK_ITEMS
 from scheduler.api.status import StatusHandler, StatusQuery
 from scheduler.model.commands import StopJob
 from scheduler.model.lifecycle import JobState

@@ -12,9 +12,9 @@ import msgspec
 import pytest
 
 from cluster.auth import Caller
-from scheduler.api import services
+from scheduler.api import common
+from scheduler.api.common import PAGE_ITEMS_MAX, PageQuery, page_token, read_page
 from scheduler.api.jobs import JobHandlers, JobsQuery
-from scheduler.api.services import PAGE_ITEMS_MAX, PageQuery, page_token, read_page
 from scheduler.model.responses.catalog import CatalogResponse
 from scheduler.server.server import Replica
 from skerry.cli.job import _format_progress
@@ -179,9 +179,9 @@ async def test_token_does_not_reveal_other_namespaces(replica: Replica) -> None:
 
 
 async def test_page_ends_at_its_size_limit_and_a_filtered_one_may_be_empty(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(services, "CHUNK_KEYS", 100)
+    monkeypatch.setattr(common, "CHUNK_KEYS", 100)
     keys = [f"{number:04}" for number in reversed(range(COUNT))]
-    large = await read_page(PageQuery(), "items", keys, lambda _: "x" * (services.PAGE_BYTES_MAX // 2))
+    large = await read_page(PageQuery(), "items", keys, lambda _: "x" * (common.PAGE_BYTES_MAX // 2))
     assert large.next_token == page_token("items", "0001")
     empty = await read_page(PageQuery(), "items", keys, lambda _: None)
     assert (empty.items, empty.next_token) == ([], page_token("items", f"{PAGE_ITEMS_MAX - 1:04}"))

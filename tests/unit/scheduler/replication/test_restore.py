@@ -26,7 +26,7 @@ from raft.messages import (
 from raft.storage.disk import RealDisk, RealFile
 from raft.storage.log_store import LogStore
 from raft.storage.segments import SEGMENT_HEADER_BYTES, segment_name
-from raft.storage.snapshots import SnapshotStore, file_name
+from raft.storage.snapshot_files import SnapshotStore, file_name
 from scheduler.fsm import FSM
 from scheduler.model.commands import SetOwners, encode
 from scheduler.server.restore import (

@@ -8,8 +8,8 @@ import numpy as np
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from scheduler.state.deduplication import Loader
 from scheduler.state.pages import PAGE_ROWS, Column, Table, fill
-from scheduler.state.sharing import Loader
 from scheduler.state.tables.queue import PendingAllocations
 
 

@@ -16,8 +16,8 @@ from scheduler.jobspec.resolve import resolve_object
 from scheduler.model import commands
 from scheduler.model.provisional import MergeDecision
 from scheduler.model.types import ResolvedJob
+from scheduler.state.deduplication import Loader, SharedValue
 from scheduler.state.pages import Objects
-from scheduler.state.sharing import Loader, SharedValue
 from scheduler.state.tables.merges import JobVector
 from tests.support.scheduler_world import World, job
 from tests.support.state_views import whole

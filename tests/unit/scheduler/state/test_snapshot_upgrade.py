@@ -7,7 +7,7 @@ from msgspec.structs import astuple, replace
 
 from scheduler.fsm import FSM
 from scheduler.jobspec.resolve import resolve_object
-from scheduler.state import sharing
+from scheduler.state import deduplication
 from scheduler.state.tables.jobs import JobRow
 from tests.support.scheduler_world import World
 
@@ -18,7 +18,7 @@ def test_state_from_an_older_snapshot_can_be_saved_again(monkeypatch: pytest.Mon
         each.submit(resolve_object({"name": "web", "command": ["/bin/true"]}))
         return each.state
 
-    encoded = sharing.encode
+    encoded = deduplication.encode
 
     def without_last_field(value: object) -> bytes:
         if isinstance(value, JobRow):
@@ -26,7 +26,7 @@ def test_state_from_an_older_snapshot_can_be_saved_again(monkeypatch: pytest.Mon
         return encoded(value)
 
     with monkeypatch.context() as patch:
-        patch.setattr(sharing, "encode", without_last_field)
+        patch.setattr(deduplication, "encode", without_last_field)
         old = world()
         stream = b"".join(old.freeze().chunks())
     expected = b"".join(world().freeze().chunks())

@@ -77,7 +77,9 @@ def test_a_wrong_command_line_is_a_usage_error(arguments, capsys):
 
 def test_selected_profile_missing_on_the_replica_is_reported(monkeypatch, capsys):
     chosen = {"profile": "cool", "namespaces": {"a": "spread", "b": "cool", "c": "warm"}, "profiles": ["spread"]}
-    monkeypatch.setattr("skerry.cli.policy.call", lambda target, ask: fake_response(SchedulerResponse, chosen))
+    monkeypatch.setattr(
+        "skerry.cli.namespace_pool_scheduler.call", lambda target, ask: fake_response(SchedulerResponse, chosen)
+    )
     assert root.run(["scheduler", "show", "--address", "http://127.0.0.1:1", "--token", "x"]) == 0
     assert "uses spread instead: cool, warm\n" in capsys.readouterr().out
 

@@ -16,7 +16,7 @@ import dns.rdataclass
 import dns.rdatatype
 import dns.rrset
 
-from agents.network.resolver_process import DOMAIN
+from agents.network.resolver_launcher import DOMAIN
 from scheduler.model.catalog import SERVICE_RANGE, Catalog, CatalogUpdate, Endpoint, Service
 
 TTL_S: Final = 5

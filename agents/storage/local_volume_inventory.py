@@ -1,7 +1,7 @@
 """Create local volumes, hold back attempts whose volumes are missing, and keep the node's inventory.
 
 The cluster says whether a volume was created before, because a node that has lost its disk cannot know. See
-`scheduler.model.volumes` for the protocol. `agents.storage.volumes` has the files on a real disk, and mounts them.
+`scheduler.model.volumes` for the protocol. `agents.storage.volume_mounts` has the files on disk, and mounts them.
 """
 
 from __future__ import annotations

@@ -13,10 +13,10 @@ from cluster.runtime.rng import SeededRng
 from raft.core.log import Log
 from raft.errors import StoreCorrupt, StoreError
 from raft.messages import COMMAND, Entry, HardState, Snapshot, SnapshotChunk, SnapshotHeader
-from raft.storage import snapshots
+from raft.storage import snapshot_files
 from raft.storage.log_store import LogStore
 from raft.storage.segments import segment_number
-from raft.storage.snapshots import RECORD_BYTES_MAX, SnapshotDamaged, SnapshotStore, file_name
+from raft.storage.snapshot_files import RECORD_BYTES_MAX, SnapshotDamaged, SnapshotStore, file_name
 
 SEGMENT_BYTES = 4096
 
@@ -284,7 +284,7 @@ def test_partial_file_is_deleted_after_a_disk_full_error(
     operation: Operation, after: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """After a failed sync the kernel may have dropped what it could not write: a later sync says nothing of it."""
-    monkeypatch.setattr(snapshots, "SYNC_EVERY_BYTES", 500)
+    monkeypatch.setattr(snapshot_files, "SYNC_EVERY_BYTES", 500)
     giver, snapshot = source()
     disk = FaultyDisk(Random(3))
     taker = opened(disk).snapshots

@@ -10,9 +10,9 @@ from unittest.mock import Mock
 import pytest
 
 from agents.hooks import Launch, NodeFault, PrestartDelayed
-from agents.storage import local_volumes
-from agents.storage.local_volumes import LocalVolumes
-from agents.storage.volumes import VolumeDirectory
+from agents.storage import local_volume_inventory
+from agents.storage.local_volume_inventory import LocalVolumes
+from agents.storage.volume_mounts import VolumeDirectory
 from scheduler.fsm import FSM
 from scheduler.model import commands
 from scheduler.model.volumes import Entries
@@ -76,8 +76,8 @@ class Node:
 @pytest.fixture
 async def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Node:
     """A node on which db has written to its volume, and is about to start again."""
-    monkeypatch.setattr(local_volumes, "SCAN_INTERVAL_S", 0)
-    monkeypatch.setattr(local_volumes, "SCAN_IDLE_FACTOR", 0)
+    monkeypatch.setattr(local_volume_inventory, "SCAN_INTERVAL_S", 0)
+    monkeypatch.setattr(local_volume_inventory, "SCAN_IDLE_FACTOR", 0)
     node = Node(tmp_path, Told("a1", "a2"))
     node.world.submit(user("db"))
     await node.start()
@@ -219,7 +219,7 @@ async def test_job_that_is_placed_before_the_unknown_volume_is_reported_does_not
 async def test_inventory_is_sent_in_pages_and_only_the_last_is_complete(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(local_volumes, "ENTRIES_MAX", 1)
+    monkeypatch.setattr(local_volume_inventory, "ENTRIES_MAX", 1)
     shutil.copytree(node.volume, node.volume.with_name("other"))
     await node.hook.collect(frozenset())
     node.hook.session_started()

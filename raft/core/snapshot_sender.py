@@ -2,7 +2,7 @@
 
 A follower whose next entry is compacted gets the snapshot one chunk at a time, along with heartbeats. The leader sends
 a probe (an empty chunk) first and after every timeout. The reply gives the offset to resume from, which handles lost
-connections, restarted receivers and duplicate chunks alike.
+connections, restarted receivers and duplicate chunks alike. `raft.core.follower` installs the snapshot.
 
 Invariant: only entries covered by a durable snapshot are compacted.
 """

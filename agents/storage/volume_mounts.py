@@ -25,12 +25,12 @@ from typing import Final
 import structlog
 
 from agents.hooks import Launch, NodeFault, PrestartFailed
-from agents.sandboxer.faults import is_node_error
 from agents.sandboxer.linux import mounts, syscalls
 from agents.sandboxer.protocol import OUTPUT_DIRECTORY, directory_name, init_name
 from agents.sandboxer.spec import Mount
+from agents.sandboxer.start_errors import is_node_error
 from agents.security_context import apply_security_context
-from agents.storage.local_volumes import volume_ids
+from agents.storage.local_volume_inventory import volume_ids
 from scheduler.model.agent_protocol import Assignment, Key
 from scheduler.model.task import HostPath, SecurityContext, Volume, writes_volume
 from scheduler.model.units import format_memory, parse_memory_bytes

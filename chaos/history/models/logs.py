@@ -15,8 +15,8 @@ from collections.abc import Hashable, Iterator, Sequence
 from itertools import accumulate
 
 from chaos.history.jepsen import Call, KeyVerdict
+from chaos.history.models.sets import check_losses, check_sources, final_reads
 from chaos.history.operations import NEVER
-from chaos.history.sets import check_losses, check_sources, final_reads
 from chaos.history.wording import client, interval, key_of, show
 
 START = object()

@@ -12,8 +12,8 @@ from agents.hooks import Launch, PrestartFailed
 from agents.sandboxer.linux.mounts import open_source
 from agents.sandboxer.spec import Mount
 from agents.security_context import apply_security_context
-from agents.storage import volumes
-from agents.storage.volumes import Volumes
+from agents.storage import volume_mounts
+from agents.storage.volume_mounts import Volumes
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.model.agent_protocol import Assignment
 
@@ -35,7 +35,7 @@ def hook(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Volumes:
     for name in ("allowed/node", "allowed-not", "memory"):
         (tmp_path / name).mkdir(parents=True)
     (tmp_path / "allowed/link").symlink_to(tmp_path / "allowed-not")
-    monkeypatch.setattr(volumes, "SHARED_MEMORY", tmp_path / "memory")
+    monkeypatch.setattr(volume_mounts, "SHARED_MEMORY", tmp_path / "memory")
     return Volumes(tmp_path / "allowed/node", [str(tmp_path / "allowed")])
 
 
@@ -102,7 +102,7 @@ def test_fs_group_stays_in_the_volume_while_a_workload_swaps_in_symlinks(tmp_pat
             (directory / name).touch(0o600)
     (inner / "link").symlink_to(outside / "a")
     group = 4321 if os.geteuid() == 0 else os.getegid()
-    steps = volumes._change_group(str(inner.parent), None, group, 0)
+    steps = volume_mounts._change_group(str(inner.parent), None, group, 0)
     next(steps)
     moved = inner.rename(tmp_path / "moved")
     inner.symlink_to(outside)

@@ -1,0 +1,1 @@
+"""The models that a history is checked against, one in each module."""
