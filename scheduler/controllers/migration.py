@@ -10,7 +10,7 @@ from scheduler.controllers.leader import RETRY_S, Controller
 from scheduler.engine import place
 from scheduler.model.commands import AbortMigration, AdvanceMoves
 from scheduler.state import ClusterState, views
-from scheduler.state.apply.migrations import can_abort
+from scheduler.state.apply.migrations import can_abort, nodes_unable_to_restore
 from scheduler.state.apply.moves import next_step
 from scheduler.state.apply.plan_apply import ignoring_attempts
 
@@ -78,11 +78,19 @@ def advance_due(state: ClusterState, now_ms: int, absent: Sequence[str] = ()) ->
 def best_target(state: ClusterState, row: int, now_ms: int, absent: Sequence[str]) -> str:
     """Return the best other node for a live attempt, or "" if it fits on none.
 
+    If the attempt fits on a node that can restore its memory, only such nodes count, even while they are `absent`.
     Apply cannot make this choice, because sessions, load scores and profiles are not replicated.
     """
+    unable = nodes_unable_to_restore(state.store, row)
+    if unable and _place_elsewhere(state, row, now_ms, unable):
+        return _place_elsewhere(state, row, now_ms, [*absent, *unable])
+    return _place_elsewhere(state, row, now_ms, absent)
+
+
+def _place_elsewhere(state: ClusterState, row: int, now_ms: int, excluded: Sequence[str]) -> str:
     store, nodes = state.store, state.store.nodes
     job, source = store.job_of(row), nodes.names[store.attempts.node[row]]
     without_addresses = [nodes.names[slot] for slot in nodes.without_addresses if job.needs_address]
     with ignoring_attempts(store, [row]):
-        view = state.cluster_view([*absent, source, *without_addresses], now_ms=now_ms)
+        view = state.cluster_view([*excluded, source, *without_addresses], now_ms=now_ms)
         return place(view, views.request_for(job, view.resources, store.attempts.ordinal[row])).node or ""

@@ -199,6 +199,16 @@ def may_keep_memory(store: StateStore, row: int) -> bool:
     return DRIVERS[driver].live_migration != "no"
 
 
+def nodes_unable_to_restore(store: StateStore, row: int) -> list[str]:
+    """Return the nodes that may run a live attempt's driver, but could not restore the memory that its node can save.
+
+    Only CRIU is optional. Every other live method is part of its driver, which placement already requires.
+    """
+    if store.attempts.drivers.get(row) != OCI or not may_keep_memory(store, row):
+        return []
+    return [node for node in store.nodes.slot_of if not _has_criu(store, node)]
+
+
 def _choose_method(store: StateStore, migration: Migration, offer: MigrationReport, index: int) -> Migration:
     job = store.job_of(store.find(migration.allocation, migration.source_epoch))
     workload = job.spec.workload

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from scheduler.controllers.migration import advance_due
 from scheduler.fsm import FSM
 from scheduler.model import commands
-from scheduler.model.drivers import AVAILABLE, driver_label
+from scheduler.model.drivers import AVAILABLE, CRIU, OCI, driver_label
 from scheduler.model.migration import BatchState, MigrationReport, Step
 from scheduler.state.apply import live_drain
 from scheduler.state.apply.moves import STALLED_MS
@@ -117,6 +117,39 @@ def test_unready_allocation_is_left_to_the_drain_only_if_it_could_not_keep_its_m
             world.report(f"default/web.{ordinal}", "running", ready=False)
     world.advance()
     assert (world.node_state, world.state.store.migrations.all()) == (state, ())
+
+
+def with_criu(*nodes: str) -> Drained:
+    """Return a drain of `oci` allocations in a cluster of a1, a2 and a3, in which `nodes` have CRIU."""
+    world = Drained(OCI)
+    for node in ("a1", "a2", "a3"):
+        drivers = (OCI, CRIU) if node in nodes else (OCI,)
+        world.register(node, labels={driver_label(driver): AVAILABLE for driver in drivers})
+    return world
+
+
+@pytest.mark.parametrize("destination", ["a2", "a3"])
+def test_oci_allocation_goes_to_the_node_with_criu(destination: str) -> None:
+    world = with_criu("a1", destination)
+    world.advance()
+    world.tell("a1", Step.OFFERED, CRIU)
+    assert [(each.destination, each.method) for each in world.state.store.migrations.active] == [(destination, CRIU)]
+
+
+def test_drain_waits_for_a_node_with_criu_that_has_no_session() -> None:
+    world = with_criu("a1", "a3")
+    world.advance("a3")
+    assert (world.batch.state, world.state.store.migrations.active) == (BatchState.RUNNING, ())
+
+
+def test_oci_allocations_are_left_to_the_drain_if_they_fit_on_no_node_with_criu() -> None:
+    world = with_criu("a1", "a3")
+    world.cordon("a3")
+    for _ in range(2):
+        world.advance()
+        world.tell("a1", Step.OFFERED, CRIU)
+    world.advance()
+    assert (world.node_state, world.batch.state) == ("draining", BatchState.DONE)
 
 
 def test_drain_fails_without_a_destination_and_can_be_retried() -> None:
