@@ -7,6 +7,7 @@ lost when the leader changes.
 from __future__ import annotations
 
 import asyncio
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine, Sequence
 from typing import Any
 
@@ -83,7 +84,7 @@ class LeaderLoop:
                 return
 
 
-class Controller:
+class Controller(ABC):
     """Base class of the controllers. Each subclass has a `run` loop that runs while this replica is the leader.
 
     Args:
@@ -100,11 +101,11 @@ class Controller:
         self._woken = Wakeup()
         """Signalled when a part of the state that this controller watches changes."""
 
+    @abstractmethod
     async def run(self) -> None:
         """Do the controller's work until cancelled."""
-        raise NotImplementedError
 
-    def applied(self, index: int) -> None:
+    def applied(self, index: int) -> None:  # noqa: B027 - overriding it is optional
         """React to an applied entry, on any replica. It must return quickly."""
 
     async def supervise(self) -> None:

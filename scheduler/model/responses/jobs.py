@@ -235,7 +235,7 @@ class JobDetail(Task, frozen=True, kw_only=True, tag_field="v", tag=1):
     auto_rollback: bool
     restart_policy: RestartPolicy = field(name="restartPolicy")
     backoff_limit: int = field(name="backoffLimit")
-    """-1 means no limit."""
+    """The limit on retries, or -1 for no limit."""
     scheduler_name: str = field(default="", name="schedulerName")
     schedule: str = ""
     """Only a periodic job has this and the next four fields."""
@@ -244,11 +244,11 @@ class JobDetail(Task, frozen=True, kw_only=True, tag_field="v", tag=1):
     last_run_ms: int | None = None
     """The last due time, even if the run was skipped, or 0."""
     next_run_ms: int | UnsetType | None = UNSET
-    """None if there will be no further run."""
+    """The next due time, or None if there will be no further run."""
     disruption_budget: DisruptionStatus | None = field(default=None, name="disruptionBudget")
 
     rollout: RolloutStatus | None
-    """None after an internal error, which `reason` describes."""
+    """The progress of the job's latest rollout. It is None after an internal error, which `reason` describes."""
     reason: str
     """Why allocations are pending or remain on a draining node, if any do."""
     lost_edit: MergeRecord | None = None
@@ -256,7 +256,7 @@ class JobDetail(Task, frozen=True, kw_only=True, tag_field="v", tag=1):
     progress: dict[str, str] | None = None
     """What the placed allocations are waiting for, such as an image pull, by allocation."""
     allocations: list[Allocation]
-    """In the order of their indexes, including surplus allocations that still have an attempt."""
+    """The allocations in the order of their indexes, including surplus ones that still have an attempt."""
     next_token: str = ""
     """Selects the next `AllocationPage`. The last page has none."""
 

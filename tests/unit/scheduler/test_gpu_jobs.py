@@ -112,7 +112,7 @@ def test_pending_job_explains_which_node_lacks_what() -> None:
     assert as_json(found.nearest) == {"node": "a1", "change": "free 0.5 GPU on a1, which has 0.2 free, or request less"}
     world.stop("most")
     world.ends("default/most.0", STOPPED)
-    assert explain(world.state, "default/half", world.now_ms).counts["fit"] == 1  # type: ignore[index]
+    assert explain(world.state, "default/half", world.now_ms).counts["fit"] == 1
 
 
 def test_the_nearest_miss_is_the_node_that_lacks_least() -> None:

@@ -212,7 +212,7 @@ def test_job_update_takes_effect_at_the_next_run() -> None:
     world.runs("default/web.0")
     world.submit(job(kind="batch", cron=MINUTELY, replicas=2, env={"A": "2"}))
     assert world.state.desired_for("a1")[1] == world.state.desired_for("a2")[1] == ()
-    assert world.state.job("default/web").last_run_ms == world.now_ms  # type: ignore[index]
+    assert world.state.job("default/web").last_run_ms == world.now_ms
     assert not world.schedule().placed
     world.ends("default/web.0", OK)
     assert not world.schedule().placed

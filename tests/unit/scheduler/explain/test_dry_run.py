@@ -27,7 +27,7 @@ def plan(cluster: Cluster, spec: Any) -> JobPlan:
 
 
 def where(cluster: Cluster) -> dict[str, str]:
-    allocations = cluster.state.job(WEB).allocations  # type: ignore[index]
+    allocations = cluster.state.job(WEB).allocations
     return {each.id: each.node for each in allocations if each.state == "running"}
 
 

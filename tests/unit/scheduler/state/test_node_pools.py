@@ -92,7 +92,7 @@ class Model:
             assert found is not None
             if found.counts.waiting:
                 assert not [node for node in self.size if self.fits(node, name)], f"{name} would have fitted"
-                assert explain(self.world.state, f"default/{name}", 0).counts["fit"] == 0  # type: ignore[index]
+                assert explain(self.world.state, f"default/{name}", 0).counts["fit"] == 0
 
 
 @settings(max_examples=examples(150), deadline=None)

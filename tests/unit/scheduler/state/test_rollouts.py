@@ -82,7 +82,7 @@ class Cluster(World):
         return dict(sorted(told.items()))
 
     def running(self) -> int:
-        return sum(state.state == "running" for state in self.state.job(WEB).allocations)  # type: ignore[index]
+        return sum(state.state == "running" for state in self.state.job(WEB).allocations)
 
     def promote(self) -> JobResult:
         result: JobResult = self.apply(commands.PromoteJob("default", "web", self.state.job_version(WEB), self.now_ms))

@@ -47,7 +47,7 @@ def test_a_reboot_ends_everything_that_was_on_the_node() -> None:
     assert done.outcome == "rebooted"
     assert world.free("a1") == (4000, 4 * GIB, 1000)
     assert [world.state_of(f"default/web.{n}") for n in range(2)] == ["lost", "lost"]
-    assert world.state.job("default/gone").state == "stopped"  # type: ignore[index]
+    assert world.state.job("default/gone").state == "stopped"
     assert world.state.desired_for("a1") == ((), ())
     assert [fields["do"] for _, fields in done.changes] == ["release", "release", "release", "register"]
     assert world.formatted("default/web.0").exit.detail == "the node was rebooted"
