@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import ClassVar
+from typing import ClassVar, TypeVar
 
 from msgspec import Struct
 
@@ -22,7 +22,8 @@ from scheduler.state.hooks import FeatureState
 from scheduler.state.store import StateStore
 from scheduler.state.tables.jobs import JobRecord
 from scheduler.usage.feed import UsageFeed
-from scheduler.usage.meter import LoadMeter
+
+_F = TypeVar("_F", bound="Feature")
 
 
 class ReplicaParts(Struct, frozen=True, kw_only=True):
@@ -32,9 +33,9 @@ class ReplicaParts(Struct, frozen=True, kw_only=True):
         replicas: Adds the feature's RPCs between replicas.
         absent: Returns the nodes without a session.
         usage: What the agents measure.
-        meter: The smoothed load of pools, on the leader.
         now_s: Returns monotonic seconds.
         wall_ms: Returns Unix milliseconds.
+        features: The features that have been created so far, in the registry's order.
     """
 
     state: ClusterState
@@ -42,12 +43,16 @@ class ReplicaParts(Struct, frozen=True, kw_only=True):
     replicas: Replicas
     absent: Callable[[], Sequence[str]]
     usage: UsageFeed
-    meter: LoadMeter
     catalog: CatalogFeed
     trace: Trace
     log: Logger
     now_s: Callable[[], float]
     wall_ms: Callable[[], int]
+    features: list[Feature] = []
+
+    def feature(self, kind: type[_F]) -> _F:
+        """Return an earlier feature, for one that builds on it."""
+        return next(feature for feature in self.features if isinstance(feature, kind))
 
 
 class Feature:

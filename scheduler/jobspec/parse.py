@@ -22,6 +22,7 @@ from scheduler.jobspec.cron import SCHEDULE_HINT
 from scheduler.jobspec.schema import (
     JobSpec,
 )
+from scheduler.jobspec.timing import TIMING_HINTS
 from scheduler.model.limits import JOB_FILE_BYTES_MAX
 from scheduler.model.task import EnvSource, Task, Text
 from scheduler.model.types import (
@@ -117,10 +118,8 @@ HINTS: Final = {
     "auto_rollback": "use true or false",
     "minReadySeconds": "use whole seconds from 0 to 3600",
     "progressDeadlineSeconds": "use whole seconds from 1 to 86400",
-    "deadline": "write a duration such as 90m or 2h, or a time with a zone, such as 2030-01-31T06:00:00Z",
-    "estimated_run_time": "write how long one allocation takes, such as 90s, 20m or 1.5h",
     "placement": "write, for example: placement: {weights: {latency: 100, cost: 50}, clients: {europe: 1}}",
-    "realtime": "write, for example: realtime: {runtime_us: 2000, period_us: 10000}",
+    **TIMING_HINTS,
     "schedule": SCHEDULE_HINT,
     "timeZone": "name a zone of the tz database, such as Europe/Zurich; UTC is the default",
     "schedulerName": "name a profile, such as binpack; `skerry scheduler show` lists them",

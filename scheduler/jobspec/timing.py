@@ -10,12 +10,16 @@ from msgspec import Struct
 
 from cluster.config.quantities import duration
 from scheduler.errors import JobFileError
-from scheduler.jobspec.parse import HINTS
 from scheduler.jobspec.schema import JobSpec
 from scheduler.model.drivers import OCI, PROCESS, driver_of
 from scheduler.model.types import CPU_POLICY_LABEL, DEADLINE_REPLICAS_MAX, DURATION_MS_MAX, UNIX_MS_MAX
 from scheduler.model.units import format_cpu, format_duration
 
+TIMING_HINTS: Final = {
+    "deadline": "write a duration such as 90m or 2h, or a time with a zone, such as 2030-01-31T06:00:00Z",
+    "estimated_run_time": "write how long one allocation takes, such as 90s, 20m or 1.5h",
+    "realtime": "write, for example: realtime: {runtime_us: 2000, period_us: 10000}",
+}
 _FIELDS: Final = ("deadline", "estimated_run_time")
 
 
@@ -112,4 +116,4 @@ def _time_ms(text: str) -> int:
 
 
 def _error(field: str, problem: str, hint: str = "") -> JobFileError:
-    return JobFileError(f"{field} {problem}", hint=hint or HINTS[field], field=field)
+    return JobFileError(f"{field} {problem}", hint=hint or TIMING_HINTS[field], field=field)

@@ -13,6 +13,7 @@ from ipaddress import IPv4Network
 from typing import Annotated, Final, Literal
 
 from msgspec import UNSET, Meta, Struct, UnsetType, field
+from msgspec.structs import replace
 
 from cluster.config.quantities import UnitError
 from scheduler.model.features.autoscaling import Autoscaling
@@ -547,6 +548,28 @@ class ResolvedJob(Struct, frozen=True, gc=False, array_like=True):
     def is_available(self) -> bool:
         """Whether a replica without a quorum may change and place the job."""
         return self.consistency == "available"
+
+    def runtime_spec(self) -> ResolvedJob:
+        """Return the specification without the fields that can change without restarting attempts."""
+        return replace(
+            self,
+            replicas=0,
+            priority=0,
+            update=AT_ONCE,
+            preemption="PreemptLowerPriority",
+            cron=NO_CRON,
+            profile="",
+            available_min=0,
+            ingress=None,
+            egress=None,
+            proportions=Proportions(),
+            depends_on=(),
+            consistency="strong",
+            autoscaling=None,
+            estimate_ms=0,
+            deadline_after_ms=0,
+            deadline_at_ms=0,
+        )
 
     @property
     def exclusive_cpus(self) -> int:

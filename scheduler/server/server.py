@@ -93,7 +93,6 @@ from scheduler.state.apply.clock_steps import STEP_MS
 from scheduler.state.catalog import CatalogFeed
 from scheduler.state.results import decode_result, encode_result
 from scheduler.usage.feed import UsageFeed
-from scheduler.usage.meter import LoadMeter
 from skerry.base.errors import SkerryError
 
 STOP_S = 1.8
@@ -454,16 +453,16 @@ class Replica:
             replicas=self.replicas,
             absent=self.scheduling.absent,
             usage=usage,
-            meter=LoadMeter(usage, self.state, self._wall_ms, self._log),
             catalog=self.sessions.catalog,
             trace=self.tracer,
             log=self._log,
             now_s=self._now_s,
             wall_ms=self._wall_ms,
         )
-        features = [feature(parts) for feature in FEATURES]
-        self.controllers += [feature.controller for feature in features if feature.controller]
-        return features
+        for feature_type in FEATURES:
+            parts.features.append(feature_type(parts))
+        self.controllers += [feature.controller for feature in parts.features if feature.controller]
+        return parts.features
 
     def _add_provisional(self, registry: Callable[..., SessionRegistry]) -> None:
         """Create available mode, and the agent sessions of its fork."""

@@ -1,4 +1,4 @@
-"""The one feed of measured usage, for the autoscaler, the rebalancer and `top`.
+"""The one feed of measured usage, for `top` and for every feature that needs measurements.
 
 ::
 

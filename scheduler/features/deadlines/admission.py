@@ -15,7 +15,6 @@ from scheduler.features.deadlines.rules import deadline_of, is_exhausted
 from scheduler.features.deadlines.table import Booking, DeadlineTable, deadline_charge
 from scheduler.model.types import DEADLINE_REPLICAS_MAX, NO_CRON, ResolvedJob, job_id
 from scheduler.model.units import format_duration, format_time
-from scheduler.state.apply.deployment import runtime_spec
 from scheduler.state.estimates import NEVER
 from scheduler.state.results import JobResult
 from scheduler.state.store import StateStore
@@ -61,7 +60,7 @@ def _keeps_attempts(job: JobRecord, spec: ResolvedJob) -> bool:
     """Return whether the job's attempts still count once `spec` is submitted. Any change restarts a failed gang."""
     if job.stopped or (job.gang_failed and job.spec != spec):
         return False
-    return runtime_spec(job.spec) == runtime_spec(spec)
+    return job.spec.runtime_spec() == spec.runtime_spec()
 
 
 def _book(store: StateStore, forecaster: Forecaster, demand: Demand, index: int, now_ms: int) -> JobResult | Forecast:

@@ -19,11 +19,12 @@ from scheduler.features.feature import ReplicaParts
 from scheduler.features.learning.policy import STRATEGY_OF, Observer, choose
 from scheduler.features.learning.table import PolicyTable
 from scheduler.features.rebalancing.controller import sample_interval_s, summed_loads
+from scheduler.features.rebalancing.feature import Rebalancing
+from scheduler.features.rebalancing.load import Loads
 from scheduler.features.rebalancing.planner import LEADER_WORK_MAX, command_for, plan_round
 from scheduler.features.rebalancing.rules import check_pool
 from scheduler.model.commands import RecordDecision
 from scheduler.model.features.learning import REASON_CHARS_MAX, Action, Deployment, PolicyDecision
-from scheduler.usage.load import Loads
 
 
 class PolicyController(Controller):
@@ -31,7 +32,7 @@ class PolicyController(Controller):
 
     def __init__(self, replica: ReplicaParts) -> None:
         super().__init__(consensus=replica.consensus, state=replica.state, wall_ms=replica.wall_ms, log=replica.log)
-        self._meter, self._absent = replica.meter, replica.absent
+        self._meter, self._absent = replica.feature(Rebalancing).rebalancer.meter, replica.absent
         self._deployment = 0
         """The `Deployment.index` that the loop works for, or 0."""
         self._decided_s = -inf

@@ -12,12 +12,12 @@ from typing import Final
 
 import numpy as np
 
+from scheduler.features.rebalancing.load import Loads
 from scheduler.features.rebalancing.planner import Floats, node_loads
 from scheduler.model.features.learning import ACTIONS, FEATURES, Action, Bins, PolicyModel, QTable
 from scheduler.model.features.rebalancing import Strategy
 from scheduler.model.types import ALL_POOLS
 from scheduler.state import ClusterState
-from scheduler.usage.load import Loads
 
 STRATEGY_OF: Final[Mapping[Action, Strategy]] = {"rebalance": "balance", "scale": "consolidate"}
 """The actions that ask for a round. The others select the profile of their name."""

@@ -23,11 +23,12 @@ from scheduler.controllers.leader import RETRY_S, Controller
 from scheduler.engine.inputs import NO_LOAD_SCORES, LoadScores
 from scheduler.features.feature import ReplicaParts
 from scheduler.features.rebalancing.hooks import RebalancingState
+from scheduler.features.rebalancing.load import STALE_MS, STEP_ALLOCATIONS, Loads, LoadTracker, NodeLoad
+from scheduler.features.rebalancing.meter import LoadMeter
 from scheduler.features.rebalancing.planner import LEADER_WORK_MAX, command_for, load_scores, plan_round, sum_loads
 from scheduler.features.rebalancing.rules import check_pool
 from scheduler.model.features.rebalancing import RebalancePolicy, RoundPlan, Strategy
 from scheduler.state import ClusterState
-from scheduler.usage.load import STALE_MS, STEP_ALLOCATIONS, Loads, LoadTracker, NodeLoad
 
 PLAN_TIMEOUT_S: Final = 6.0
 INTERVAL_S: Final = 5.0
@@ -46,7 +47,8 @@ class Rebalancer(Controller):
 
     def __init__(self, replica: ReplicaParts) -> None:
         super().__init__(consensus=replica.consensus, state=replica.state, wall_ms=replica.wall_ms, log=replica.log)
-        self._node, self._meter, self._absent = replica.replicas.node, replica.meter, replica.absent
+        self._node, self._absent = replica.replicas.node, replica.absent
+        self.meter = LoadMeter(replica.usage, replica.state, replica.wall_ms, replica.log)
         add_rpc = replica.replicas.add_rpc
         self._plan_rpc = add_rpc("plan-round", _Plan, RoundPlan, self._serve_plan, timeout_s=PLAN_TIMEOUT_S)
         self._scores_rpc = add_rpc("load-scores", LoadScores, None, self._serve_scores, is_frequent=True)
@@ -88,10 +90,10 @@ class Rebalancer(Controller):
         policy = self._state.store.pools.row(pool).rebalance
         if not policy.strategies:
             policy = replace(policy, strategies=("defragment", "balance"))
-        if (tracker := self._meter.tracker(pool)) is not None:
+        if (tracker := self.meter.tracker(pool)) is not None:
             loads = await summed_loads(self._state, tracker, self._wall_ms())
         else:
-            tracker = await self._meter.sample_once(pool, policy)
+            tracker = await self.meter.sample_once(pool, policy)
             loads = await summed_loads(self._state, tracker, self._wall_ms(), settled=False)
         return self._search(pool, policy, loads, request.strategy)
 
@@ -115,12 +117,12 @@ class Rebalancer(Controller):
 
     async def _measure(self, pools: Sequence[str], interval_s: float) -> None:
         """Sample the pools, and compute their load scores."""
-        measuring = self._meter.measure(self, pools, interval_s)
+        measuring = self.meter.measure(self, pools, interval_s)
         # The previous scores go out during the sample, so that an unreachable replica delays a pass only once.
         await (asyncio.gather(measuring, self._scores_rpc.ask_all(self._scores)) if pools else measuring)
         self._scores = {}
         for pool in pools:
-            tracker = self._meter.tracker(pool)
+            tracker = self.meter.tracker(pool)
             if tracker is not None and tracker.policy.scores_load:
                 loads = await summed_loads(self._state, tracker, self._wall_ms())
                 self._scores[pool] = load_scores(self._state, pool, tracker.policy, loads, self._wall_ms())
@@ -148,7 +150,7 @@ class Rebalancer(Controller):
                 await self._woken.wait(max(0.0, due_s - loop.time()) if pools or measured else inf)
         finally:
             self._leading, self._planned_ms, self._scores = False, {}, {}
-            self._meter.watch(self, ())
+            self.meter.watch(self, ())
 
     async def _rebalance(self, pool: str) -> None:
         """Start a round if one is due. Planning by load reads every allocation, so it happens once per cooldown."""
@@ -156,7 +158,7 @@ class Rebalancer(Controller):
         policy = store.pools.row(pool).rebalance
         if not policy.automatic or check_pool(store, pool, None, now_ms) is not None:
             return
-        tracker = self._meter.tracker(pool)
+        tracker = self.meter.tracker(pool)
         if tracker is not None and abs(now_ms - self._planned_ms.get(pool, 0)) >= 1000 * policy.cooldown_seconds:
             self._planned_ms[pool] = now_ms
             plan = self._search(pool, policy, await summed_loads(self._state, tracker, now_ms), None)

@@ -28,6 +28,7 @@ from scheduler.engine.rules import gpus
 from scheduler.engine.rules.selectors import Int64s, Mask
 from scheduler.engine.selection import preference_scores
 from scheduler.features.rebalancing import rules as rebalancing
+from scheduler.features.rebalancing.load import STALE_MS, Load, Loads, NodeLoad
 from scheduler.model.commands import Rebalance
 from scheduler.model.features.rebalancing import STRATEGIES, PoolLoad, RebalancePolicy, RoundPlan, Strategy
 from scheduler.model.migration import Move
@@ -36,7 +37,6 @@ from scheduler.state.apply.reservation import CLASSES_MAX, NODES_MAX, TURN_MS, W
 from scheduler.state.store import StateStore
 from scheduler.state.tables.jobs import JobRecord
 from scheduler.state.views import request_for
-from scheduler.usage.load import STALE_MS, Load, Loads, NodeLoad
 
 GAP_MIN: Final = 0.05
 """`balance` always accepts this gap between two nodes, so that an idle pool stays still."""

@@ -13,19 +13,18 @@ from scheduler.api.route_templates import WRITE_ERRORS, read, write
 from scheduler.errors import NodeNotFound
 from scheduler.features.sites.table import SiteTable
 from scheduler.model.commands import NodeNames, RemoveSite, SetNodeFacts, SetSite
-from scheduler.model.features.sites import NO_FACTS, CarbonSeries, Latencies, NodeFacts, Site
-from scheduler.model.responses.sites import NodeFactsResponse, SiteList, SiteSummary, SiteWriteResponse
+from scheduler.model.features import sites as model
 from scheduler.model.types import NAME_PATTERN
 
 
 class SetSiteRequest(Struct, frozen=True, forbid_unknown_fields=True):
     """Request to create or update a site. None leaves a part unchanged."""
 
-    latency_ms: Latencies | None = None
+    latency_ms: model.Latencies | None = None
     """Replaces the round-trip times."""
-    carbon: CarbonSeries | None = None
+    carbon: model.CarbonSeries | None = None
     """Adds measurements. Only the last seven days are kept."""
-    forecast: CarbonSeries | None = None
+    forecast: model.CarbonSeries | None = None
     """Replaces the published forecast. An empty series removes it."""
 
 
@@ -33,7 +32,7 @@ class NodeFactsRequest(Struct, frozen=True, forbid_unknown_fields=True):
     """Request to set the site, price or power curve of nodes."""
 
     nodes: NodeNames
-    facts: NodeFacts = NO_FACTS
+    facts: model.NodeFacts = model.NO_FACTS
     clear: bool = False
     """Whether the facts that are not given are removed."""
 
@@ -44,7 +43,7 @@ class SiteHandlers:
     def __init__(self, services: Services) -> None:
         self._services = services
 
-    async def ls(self, call: Call) -> SiteList:
+    async def ls(self, call: Call) -> model.SiteList:
         """List the sites that have data or nodes."""
         await self._services.read_barrier(call.query)
         state, now_ms = self._services.state, self._services.wall_ms()
@@ -55,38 +54,39 @@ class SiteHandlers:
             if site_of[slot]:
                 members.setdefault(site_of[slot], []).append(node)
 
-        def describe(name: str) -> SiteSummary:
-            return _describe(known.sites.get(name) or Site(name), members[name], now_ms)
+        def describe(name: str) -> model.SiteSummary:
+            return _describe(known.sites.get(name) or model.Site(name), members[name], now_ms)
 
         index, page = state.index, await read_page(call.query, "sites", members, describe)
-        return SiteList(index=index, sites=page.items, next_token=page.next_token)
+        return model.SiteList(index=index, sites=page.items, next_token=page.next_token)
 
-    async def set(self, call: Call) -> SiteWriteResponse:
+    async def set(self, call: Call) -> model.SiteWriteResponse:
         """Create or update a site. Values outside the retained periods never reach the log."""
         body: SetSiteRequest = call.body
         name, now_ms = _name(call), self._services.wall_ms()
         carbon = body.carbon and body.carbon.history(now_ms)
         forecast = body.forecast and body.forecast.outlook(now_ms)
-        if body.carbon and body.carbon.times_ms and carbon == CarbonSeries():
+        if body.carbon and body.carbon.times_ms and carbon == model.CarbonSeries():
             hint = "check the times, which are UTC; give future values as a forecast"
             raise BadRequest(f"no measurement for {name} lies in the last seven days", hint=hint)
-        if body.forecast and body.forecast.times_ms and forecast == CarbonSeries():
+        if body.forecast and body.forecast.times_ms and forecast == model.CarbonSeries():
             hint = "check the times, which are UTC; give past values as measurements"
             raise BadRequest(f"no value of the forecast for {name} lies in the next seven days", hint=hint)
         kept = sum(len(series.times_ms) for series in (carbon, forecast) if series)
         written = await self._services.write(SetSite(name, body.latency_ms, carbon, forecast, now_ms))
-        return SiteWriteResponse(site=name, carbon_values=kept, **written)
+        return model.SiteWriteResponse(site=name, carbon_values=kept, **written)
 
-    async def remove(self, call: Call) -> SiteWriteResponse:
+    async def remove(self, call: Call) -> model.SiteWriteResponse:
         """Remove a site's latencies and carbon data."""
         name = _name(call)
-        return SiteWriteResponse(site=name, **await self._services.write(RemoveSite(name, self._services.wall_ms())))
+        written = await self._services.write(RemoveSite(name, self._services.wall_ms()))
+        return model.SiteWriteResponse(site=name, **written)
 
-    async def set_node_facts(self, call: Call) -> NodeFactsResponse:
+    async def set_node_facts(self, call: Call) -> model.NodeFactsResponse:
         """Set the site, price or power curve of nodes. Running allocations are not moved."""
         body: NodeFactsRequest = call.body
         written = await self._services.write(SetNodeFacts(body.nodes, body.facts, body.clear))
-        return NodeFactsResponse(nodes=list(body.nodes), **written)
+        return model.NodeFactsResponse(nodes=list(body.nodes), **written)
 
 
 def routes(services: Services) -> list[Route]:
@@ -98,20 +98,20 @@ def routes(services: Services) -> list[Route]:
             sites.ls,
             "List sites with their nodes, latencies and carbon intensity.",
             query=ListQuery,
-            returns=SiteList,
+            returns=model.SiteList,
         ),
         write(
             "/v1/sites/{site}",
             sites.set,
             "Update a site's latencies or carbon data.",
             body=SetSiteRequest,
-            returns=SiteWriteResponse,
+            returns=model.SiteWriteResponse,
         ),
         write(
             "/v1/sites/{site}/remove",
             sites.remove,
             "Remove a site's latencies and carbon data.",
-            returns=SiteWriteResponse,
+            returns=model.SiteWriteResponse,
         ),
         write(
             "/v1/node-facts",
@@ -119,13 +119,13 @@ def routes(services: Services) -> list[Route]:
             "Set the site, price or power curve of nodes.",
             body=NodeFactsRequest,
             errors=(*WRITE_ERRORS, NodeNotFound),
-            returns=NodeFactsResponse,
+            returns=model.NodeFactsResponse,
         ),
     ]
 
 
-def _describe(site: Site, nodes: list[str], now_ms: int) -> SiteSummary:
-    return SiteSummary(
+def _describe(site: model.Site, nodes: list[str], now_ms: int) -> model.SiteSummary:
+    return model.SiteSummary(
         site=site.name,
         nodes=nodes[:NAMES_LISTED_MAX],
         node_count=len(nodes),

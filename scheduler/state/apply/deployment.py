@@ -25,7 +25,7 @@ from scheduler.model.provisional import AVAILABLE_REPLICAS_MAX
 from scheduler.model.responses.jobs import RevisionSummary, RolloutStatus
 from scheduler.model.rollout import NO_STEP, Fleet, Step, next_step
 from scheduler.model.task import has_local_volumes
-from scheduler.model.types import AT_ONCE, GANG_MAX, NO_CRON, Proportions, ResolvedJob, job_id
+from scheduler.model.types import GANG_MAX, NO_CRON, ResolvedJob, job_id
 from scheduler.state.apply import isolation
 from scheduler.state.apply.services import check_job_ports
 from scheduler.state.apply.system_jobs import follow_nodes
@@ -95,7 +95,7 @@ def canary_versions(store: StateStore, job: JobRecord) -> range | None:
     if not (job.rollout.is_active and job.spec.update.canary) or job.rollout.promoted:
         return None
     stable = [each.spec for each in store.jobs.revisions.get(job.number) or () if each.stable]
-    if stable and not job.status.restarted and runtime_spec(stable[-1]) == runtime_spec(job.spec):
+    if stable and not job.status.restarted and stable[-1].runtime_spec() == job.spec.runtime_spec():
         return range(job.revision_start)
     return range(job.revision_start, job.version + 1)
 
@@ -158,7 +158,7 @@ def _archived(revisions: tuple[Revision, ...]) -> tuple[tuple[Revision, ...], Re
 
 
 def _is_new_revision(job: JobRecord, spec: ResolvedJob) -> bool:
-    return job.version > 0 and (runtime_spec(job.spec) != runtime_spec(spec) or job.spec.cron != spec.cron)
+    return job.version > 0 and (job.spec.runtime_spec() != spec.runtime_spec() or job.spec.cron != spec.cron)
 
 
 def growth(store: StateStore, spec: ResolvedJob, *, restarts: bool = False) -> dict[str, int]:
@@ -353,29 +353,6 @@ def reconcile(
     return changes
 
 
-def runtime_spec(spec: ResolvedJob) -> ResolvedJob:
-    """Return the specification without the fields that can change without restarting attempts."""
-    return replace(
-        spec,
-        replicas=0,
-        priority=0,
-        update=AT_ONCE,
-        preemption="PreemptLowerPriority",
-        cron=NO_CRON,
-        profile="",
-        available_min=0,
-        ingress=None,
-        egress=None,
-        proportions=Proportions(),
-        depends_on=(),
-        consistency="strong",
-        autoscaling=None,
-        estimate_ms=0,
-        deadline_after_ms=0,
-        deadline_at_ms=0,
-    )
-
-
 def still_awaited(job: JobRecord, spec: ResolvedJob) -> tuple[str, ...]:
     """Return the dependencies that the job waits for once `spec` is its next version."""
     if job.version == 0 or job.stopped:
@@ -443,7 +420,7 @@ def _adopt(store: StateStore, job: JobRecord) -> None:
     rows = rows[IS_STOPPABLE[store.attempts.states(rows)]] if len(rows) else rows
     versions = store.attempts.version.gather(rows)
     for revision in revisions:
-        if runtime_spec(revision.spec) == runtime_spec(job.spec):
+        if revision.spec.runtime_spec() == job.spec.runtime_spec():
             same = (revision.version <= versions) & (versions <= revision.last_version)
             store.attempts.version.scatter(rows[same], job.version)
 
@@ -507,7 +484,7 @@ def rollback_target(store: StateStore, job: JobRecord) -> Revision | None:
         and _could_run(store, job, each)
     ]
     if not job.status.restarted:
-        usable = [each for each in usable if runtime_spec(each.spec) != runtime_spec(job.spec)]
+        usable = [each for each in usable if each.spec.runtime_spec() != job.spec.runtime_spec()]
     return usable[-1] if usable else None
 
 

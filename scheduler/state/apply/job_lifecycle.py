@@ -268,7 +268,7 @@ def _put_version(
 ) -> list[Change]:
     """Make the specification the job's next version, and return the trace events of its first rollout step."""
     spec, before = command.job, None if created else job.spec
-    in_place = not created and not job.stopped and deployment.runtime_spec(job.spec) == deployment.runtime_spec(spec)
+    in_place = not created and not job.stopped and job.spec.runtime_spec() == spec.runtime_spec()
     in_place = in_place and not restarts and not job.gang_failed  # any change restarts a failed gang as a whole
     run_is_pending = before is not None and before.cron != NO_CRON and len(job.pending) == job.replicas > 0
     was_waiting = bool(job.status.awaited)  # then all allocations need queueing, as for a new revision

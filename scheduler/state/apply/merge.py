@@ -30,7 +30,7 @@ from scheduler.model.catalog import DYNAMIC_PORTS
 from scheduler.model.commands import MergeProvisional, Placement, Plan, StopJob, SubmitJob
 from scheduler.model.provisional import Decision, Edit, JobMerge, MergeDecision, ProvisionalAttempt, origin_replica
 from scheduler.model.types import ALL_POOLS, AllocationState, ExitReason, ResolvedJob, TaintEffect, format_taint, job_id
-from scheduler.state.apply import deployment, job_lifecycle, pinning, plan_apply, preemption, services
+from scheduler.state.apply import job_lifecycle, pinning, plan_apply, preemption, services
 from scheduler.state.apply.clock_steps import plausible_hlc
 from scheduler.state.apply.status_reports import RUNNING, UNREADY
 from scheduler.state.results import Change, JobResult, Result
@@ -64,7 +64,7 @@ def merge(store: StateStore, index: int, command: MergeProvisional) -> Result:
 
 def runtime_digest(spec: ResolvedJob) -> bytes:
     """Return a digest that is equal for two specifications if an attempt of one also runs the other."""
-    encoded = msgspec.msgpack.encode(deployment.runtime_spec(spec), order="deterministic")
+    encoded = msgspec.msgpack.encode(spec.runtime_spec(), order="deterministic")
     return blake2b(encoded, digest_size=16).digest()
 
 

@@ -17,7 +17,6 @@ from scheduler.model.drivers import AUTO
 from scheduler.model.pins import ABSENT, NO_PINS, ObjectPin, Pins, tagged_images
 from scheduler.model.secrets import Need, describe, needs_of, unmet, visible_objects
 from scheduler.model.types import ResolvedJob
-from scheduler.state.apply.deployment import runtime_spec
 from scheduler.state.results import Result
 from scheduler.state.store import StateStore
 from scheduler.state.tables.jobs import JobRecord
@@ -30,7 +29,7 @@ def without_pins(spec: ResolvedJob) -> ResolvedJob:
 
 def same_file(first: ResolvedJob, second: ResolvedJob) -> bool:
     """Return whether two specifications would run the same attempts if they had the same pins."""
-    return runtime_spec(without_pins(first)) == runtime_spec(without_pins(second))
+    return without_pins(first).runtime_spec() == without_pins(second).runtime_spec()
 
 
 def with_pins(store: StateStore, job: JobRecord | None, spec: ResolvedJob) -> ResolvedJob:

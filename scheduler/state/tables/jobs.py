@@ -224,7 +224,7 @@ class JobRecord(Struct, eq=False, gc=False):
     spec: ResolvedJob
     version: int = 0
     revision_start: int = 0
-    """The first version whose attempts match the current specification (see `deployment.runtime_spec`)."""
+    """The first version whose attempts match the current specification (see `ResolvedJob.runtime_spec`)."""
     submitted_index: int = 0
     submitted_ms: int = 0
     """The submission time in Unix milliseconds, for metrics only. It is 0 after loading a snapshot."""

@@ -7,8 +7,7 @@ from pathlib import Path
 import click
 import msgspec
 
-from scheduler.model.features.sites import NodeFacts
-from scheduler.model.responses.sites import SiteWriteResponse
+from scheduler.model.features.sites import NodeFacts, SiteWriteResponse
 from scheduler.model.units import format_time
 from skerry.cli.common import Target, call, print_result, target_options
 from skerry.cli.output import echo, print_json, print_table

@@ -6,8 +6,8 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 from urllib.parse import quote
 
+from scheduler.model.features.sites import NodeFactsResponse
 from scheduler.model.responses.nodes import NodeList, NodeProbeResponse, NodeResponse, NodeWriteResponse
-from scheduler.model.responses.sites import NodeFactsResponse
 from skerry.client.resources.resource import Resource
 
 PROBE_S = 10.0

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import Any
 from urllib.parse import quote
 
-from scheduler.model.responses.sites import SiteList, SiteWriteResponse
+from scheduler.model.features.sites import SiteList, SiteWriteResponse
 from skerry.client.resources.resource import Resource
 
 

@@ -14,6 +14,7 @@ from numpy.typing import NDArray
 
 from scheduler.controllers.migration import advance_due
 from scheduler.features.learning.policy import STRATEGY_OF, Observer, choose
+from scheduler.features.rebalancing.load import Loads, LoadTracker
 from scheduler.features.rebalancing.planner import command_for, load_scores, plan_round
 from scheduler.features.rebalancing.rules import check_pool
 from scheduler.jobspec.schema import REQUIRED
@@ -23,7 +24,6 @@ from scheduler.model.features.rebalancing import RebalancePolicy, Strategy
 from scheduler.model.features.sites import Site, Weights
 from scheduler.model.types import DEFAULT_POOL, GPU_LABEL, Name
 from scheduler.model.units import format_gpu
-from scheduler.usage.load import Loads, LoadTracker
 from skerry.lab.replay.cluster import VirtualCluster
 
 Floats = NDArray[np.float64]

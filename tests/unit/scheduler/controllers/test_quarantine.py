@@ -37,7 +37,6 @@ from scheduler.model.types import (
     UpdatePolicy,
 )
 from scheduler.state.apply import deployment, labels_taints, reservation
-from scheduler.usage.meter import LoadMeter
 from tests.support.scheduler_world import BAD, World, job
 from tests.support.state_views import whole
 from tests.support.virtual_loop import run_virtually
@@ -119,8 +118,7 @@ def test_error_leaves_no_partial_counts_for_apply(monkeypatch: pytest.MonkeyPatc
 
 
 def rebalancer(**shared: Any) -> Rebalancer:
-    meter = LoadMeter(Mock(), shared["state"], shared["wall_ms"], shared["log"])
-    return Rebalancer(Mock(meter=meter, absent=tuple, **shared))
+    return Rebalancer(Mock(absent=tuple, **shared))
 
 
 @pytest.mark.parametrize(

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from scheduler.controllers.migration import advance_due
 from scheduler.explain.placement import explain
 from scheduler.features.learning.policy import Observer
+from scheduler.features.rebalancing.load import STALE_MS, Load, Loads, LoadTracker
 from scheduler.features.rebalancing.planner import command_for, load_scores, plan_round
 from scheduler.features.rebalancing.rules import RETRY_MS
 from scheduler.fsm import FSM
@@ -38,7 +39,6 @@ from scheduler.model.types import (
 from scheduler.planner.planner import Planner, make_plan
 from scheduler.state.apply.moves import STALLED_MS
 from scheduler.state.apply.reservation import WAITED_MS
-from scheduler.usage.load import STALE_MS, Load, Loads, LoadTracker
 from tests.support.dev_cluster import EXAMPLES
 from tests.support.scheduler_world import BAD, GIB, STOPPED, World, job
 from tests.support.state_views import whole

@@ -20,6 +20,7 @@ import pytest
 from scheduler.engine.profiles import BUILT_IN
 from scheduler.errors import JobFileError
 from scheduler.explain.placement import check_feasible, explain
+from scheduler.features.rebalancing.load import Loads
 from scheduler.features.rebalancing.planner import plan_round
 from scheduler.fsm import FSM
 from scheduler.jobspec.cron import last_ms, next_ms
@@ -38,7 +39,6 @@ from scheduler.model.types import (
 )
 from scheduler.planner.planner import Planner
 from scheduler.state.apply import deployment, labels_taints, reservation
-from scheduler.usage.load import Loads
 from tests.support.scheduler_world import BAD, STOPPED, World
 
 EXAMPLES = int(os.environ.get("SKERRY_JOB_EXAMPLES", "150"))

@@ -6,9 +6,9 @@ from unittest.mock import Mock
 
 import pytest
 
+from scheduler.features.rebalancing.meter import LoadMeter
 from scheduler.model.agent_protocol import Heartbeat
 from scheduler.usage.feed import InPools, OfJobs, Page, Selection, UsageFeed
-from scheduler.usage.meter import LoadMeter
 from tests.support.scheduler_world import World, job
 from tests.unit.scheduler.linked_replicas import LinkedReplicas
 

@@ -12,12 +12,12 @@ from collections.abc import Callable, Mapping, Sequence
 from math import inf
 
 from cluster.telemetry.log import Logger
+from scheduler.features.rebalancing.load import LoadTracker
 from scheduler.model.features.rebalancing import RebalancePolicy
 from scheduler.model.node_metrics import AllocationUsage
 from scheduler.state import ClusterState
 from scheduler.usage.feed import InPools, Page, UsageFeed
 from scheduler.usage.fitting import fit_in_thread
-from scheduler.usage.load import LoadTracker
 
 
 class LoadMeter:
