@@ -104,11 +104,11 @@ def settings_from(loaded: LoadedConfig) -> AgentSettings:
         key = "agent.taints"
         taints = tuple(parse_taint(text) for text in agent.taints)
     except UnitError as error:
-        raise ConfigError(f"{key}: {error}", hint=error.hint, key=key, origin=loaded.origin(key)) from None
+        raise loaded.invalid(key, str(error), hint=error.hint) from None
     if unknown := [name for name in agent.drivers if name not in (*DRIVERS, CRIU)]:
         key = "agent.drivers"
         hint = f"choose from {', '.join((*DRIVERS, CRIU))}"
-        raise ConfigError(f"{key}: {unknown[0]!r} is not a driver", hint=hint, key=key, origin=loaded.origin(key))
+        raise loaded.invalid(key, f"{unknown[0]!r} is not a driver", hint=hint)
     exclusive, topology = _cpus(loaded), _gpu_topology(loaded)
     return AgentSettings(
         node=agent.id,
@@ -165,11 +165,8 @@ def _address(loaded: LoadedConfig) -> str:
     try:
         return socket.gethostbyname(address)
     except (OSError, UnicodeError) as error:
-        raise ConfigError(
-            f"{key}: {address} has no IPv4 address: {error}",
-            hint="write the address at which others reach this node",
-            key=key,
-            origin=loaded.origin(key),
+        raise loaded.invalid(
+            key, f"{address} has no IPv4 address: {error}", hint="write the address at which others reach this node"
         ) from None
 
 
@@ -192,7 +189,7 @@ def _dns_servers(loaded: LoadedConfig) -> tuple[str, ...]:
     try:
         return tuple(str(ip_address(each)) for each in loaded.config.agent.dns_servers)
     except ValueError as error:
-        raise ConfigError(f"{key}: {error}", hint="leave the port out", key=key, origin=loaded.origin(key)) from None
+        raise loaded.invalid(key, str(error), hint="leave the port out") from None
 
 
 def _extended(loaded: LoadedConfig) -> dict[str, int]:
@@ -200,11 +197,8 @@ def _extended(loaded: LoadedConfig) -> dict[str, int]:
     try:
         return dict(sorted(msgspec.convert(loaded.config.agent.resources, Extended).items()))
     except msgspec.ValidationError as error:
-        raise ConfigError(
-            f"{key}: {error}",
-            hint=f"write a domain and a name, such as example.com/fpga, and 1 to {UNITS_MAX}",
-            key=key,
-            origin=loaded.origin(key),
+        raise loaded.invalid(
+            key, str(error), hint=f"write a domain and a name, such as example.com/fpga, and 1 to {UNITS_MAX}"
         ) from None
 
 
@@ -224,12 +218,7 @@ def _cpus(loaded: LoadedConfig) -> Cpus:
         return cpus.discover(os.sched_getaffinity(0), agent.reserved_cpus, agent.topology_policy)
     except ValueError as error:
         key = "agent.reserved_cpus"
-        raise ConfigError(
-            f"{key}: {error}",
-            hint="list some of the node's CPUs, but not all, such as 0-1,8",
-            key=key,
-            origin=loaded.origin(key),
-        ) from None
+        raise loaded.invalid(key, str(error), hint="list some of the node's CPUs, but not all, such as 0-1,8") from None
 
 
 def _gpu_topology(loaded: LoadedConfig) -> GpuTopology:
@@ -245,11 +234,8 @@ def _gpu_topology(loaded: LoadedConfig) -> GpuTopology:
             raise ValueError("agent.gpus is set too")
         return gpus.read_topology(Path(agent.gpu_topology))
     except (OSError, ValueError) as error:
-        raise ConfigError(
-            f"{key}: {error}",
-            hint="name a TOML file like examples/hardware/gpus.toml, and leave agent.gpus out",
-            key=key,
-            origin=loaded.origin(key),
+        raise loaded.invalid(
+            key, str(error), hint="name a TOML file like examples/hardware/gpus.toml, and leave agent.gpus out"
         ) from None
 
 
@@ -259,12 +245,7 @@ def _gpus(loaded: LoadedConfig, topology: GpuTopology) -> Gpus:
         return topology.advertised()
     count, _, model = loaded.config.agent.gpus.partition(":")
     if int(count or 0) > GPUS_MAX:
-        raise ConfigError(
-            f"agent.gpus: {count} GPUs are more than a node may have",
-            hint=f"at most {GPUS_MAX}",
-            key="agent.gpus",
-            origin=loaded.origin("agent.gpus"),
-        )
+        raise loaded.invalid("agent.gpus", f"{count} GPUs are more than a node may have", hint=f"at most {GPUS_MAX}")
     if int(count) == len(topology.gpus):
         return msgspec.structs.replace(topology.advertised(), model=model)
     return Gpus(int(count), model)

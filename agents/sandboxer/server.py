@@ -16,7 +16,7 @@ import struct
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 from agents.sandboxer import events, protocol
 from agents.sandboxer.core import SandboxCore
@@ -34,6 +34,7 @@ from agents.sandboxer.spec import (
     parse,
     parse_command,
     parse_environment,
+    parse_integer,
 )
 from agents.sandboxer.trace import Tracer
 
@@ -151,18 +152,18 @@ class RequestHandler:
         self.respond(caller, {**self._hello, "sequence": self._core.sequence})
 
     def _start(self, caller: events.Caller, message: protocol.Json) -> None:
-        registration = _integer(message, "registration", 0, EPOCH_MAX) if "registration" in message else 0
+        registration = parse_integer(message, "registration", 0, EPOCH_MAX) if "registration" in message else 0
         self._runtime.dispatch(events.StartRequested(caller, parse(message.get("spec")), registration))
 
     def _renew(self, caller: events.Caller, message: protocol.Json) -> None:
-        deadline_ns = _integer(message, "deadline_ns", 0, self._loop.now_ns() + LEASE_NS_MAX)
-        registration = _integer(message, "registration", 0, EPOCH_MAX)
+        deadline_ns = parse_integer(message, "deadline_ns", 0, self._loop.now_ns() + LEASE_NS_MAX)
+        registration = parse_integer(message, "registration", 0, EPOCH_MAX)
         self._runtime.dispatch(events.RenewRequested(caller, deadline_ns, registration))
 
     def _stop(self, caller: events.Caller, message: protocol.Json) -> None:
         allocation, epoch = _key(message)
         use_default = message.get("grace_ms") is None
-        grace_ms = None if use_default else _integer(message, "grace_ms", 0, GRACE_MS_MAX)
+        grace_ms = None if use_default else parse_integer(message, "grace_ms", 0, GRACE_MS_MAX)
         eviction = str(message.get("eviction", ""))[:512]
         reason = message["reason"] if message.get("reason") in (events.UNHEALTHY, events.KILLED) else events.STOPPED
         self._runtime.dispatch(events.StopRequested(caller, allocation, epoch, grace_ms, eviction, reason))
@@ -182,7 +183,7 @@ class RequestHandler:
 
     def _pause(self, caller: events.Caller, message: protocol.Json) -> None:
         try:
-            self._runtime.pause(caller, _key(message), _integer(message, "duration_ms", 0, PAUSE_MS_MAX))
+            self._runtime.pause(caller, _key(message), parse_integer(message, "duration_ms", 0, PAUSE_MS_MAX))
         except OSError as error:
             raise BadSpec(f"cannot pause {message['allocation']}: {error}") from None
 
@@ -193,7 +194,7 @@ class RequestHandler:
         self._runtime.migrate(caller, _key(message), action, fds[0] if fds else -1)
 
     def _cancel(self, caller: events.Caller, message: protocol.Json) -> None:
-        target = events.Caller(caller.client, _integer(message, "request", 0, EPOCH_MAX))
+        target = events.Caller(caller.client, parse_integer(message, "request", 0, EPOCH_MAX))
         self._runtime.execs.cancel(lambda other, _: other == target)
         self.respond(caller, {})
 
@@ -202,7 +203,7 @@ class RequestHandler:
 
     def _limit(self, caller: events.Caller, message: protocol.Json) -> None:
         try:
-            self._runtime.limit_pids(_integer(message, "pids", 1, PIDS_MAX))
+            self._runtime.limit_pids(parse_integer(message, "pids", 1, PIDS_MAX))
         except OSError as error:
             raise BadSpec(f"cannot limit the PIDs of the node's cgroup: {error}") from None
         self.respond(caller, {})
@@ -221,14 +222,7 @@ def _key(message: protocol.Json) -> tuple[str, int]:
     allocation = message.get("allocation")
     if not isinstance(allocation, str) or not ALLOCATION_PATTERN.match(allocation):
         raise BadSpec(f"allocation {allocation!r} is not a valid name")
-    return allocation, _integer(message, "epoch", 0, EPOCH_MAX)
-
-
-def _integer(message: dict[str, Any], name: str, lowest: int, highest: int) -> int:
-    value = message.get(name)
-    if not isinstance(value, int) or isinstance(value, bool) or not lowest <= value <= highest:
-        raise BadSpec(f"{name} is {value!r}, not an integer from {lowest} to {highest}")
-    return value
+    return allocation, parse_integer(message, "epoch", 0, EPOCH_MAX)
 
 
 @dataclass(slots=True)

@@ -209,21 +209,21 @@ def parse(fields: Any) -> Spec:
         raise BadSpec(f"on_disconnect is {on_disconnect!r}, not replace, keep or stop")
     task = _task(fields.get("task"))
     defaults = {"cpu_request_millicores": 0, "memory_request_bytes": 0, "priority": 0}
-    memory_bytes = _number(fields, "memory_bytes", 0, AMOUNT_MAX)
-    memory_request_bytes = _number({**defaults, **fields}, "memory_request_bytes", 0, AMOUNT_MAX)
+    memory_bytes = parse_integer(fields, "memory_bytes", 0, AMOUNT_MAX)
+    memory_request_bytes = parse_integer({**defaults, **fields}, "memory_request_bytes", 0, AMOUNT_MAX)
     meta = AttemptMeta(
         allocation=allocation,
-        epoch=_number(fields, "epoch", 1, EPOCH_MAX),
-        attempt=_number(fields, "attempt", 0, EPOCH_MAX),
+        epoch=parse_integer(fields, "epoch", 1, EPOCH_MAX),
+        attempt=parse_integer(fields, "attempt", 0, EPOCH_MAX),
         job=_text(fields, "job"),
         grace_ms=round(task.termination_grace_period_seconds * 1000),
         on_disconnect=on_disconnect,
         digest=_digest({name: value for name, value in fields.items() if name != "priority"}),  # it may change
         oom_limit_bytes=memory_bytes or memory_request_bytes,
-        priority=_number({**defaults, **fields}, "priority", -PRIORITY_MAX, PRIORITY_MAX),
+        priority=parse_integer({**defaults, **fields}, "priority", -PRIORITY_MAX, PRIORITY_MAX),
         active_deadline_ms=round((task.active_deadline_seconds or 0) * 1000),
         checks=_checks(fields.get("checks", "")),
-        stop_signal=_number({"stop_signal": SIGTERM, **fields}, "stop_signal", 1, SIGNAL_MAX),
+        stop_signal=parse_integer({"stop_signal": SIGTERM, **fields}, "stop_signal", 1, SIGNAL_MAX),
         driver=_text({"driver": PROCESS, **fields}, "driver"),
     )
     if task.realtime and meta.driver not in (PROCESS, OCI):
@@ -235,10 +235,10 @@ def parse(fields: Any) -> Spec:
         meta=meta,
         task=task,
         agent_env=parse_environment(fields.get("agent_env", {}), "agent_env"),
-        cpu_millicores=_number(fields, "cpu_millicores", 0, AMOUNT_MAX),
+        cpu_millicores=parse_integer(fields, "cpu_millicores", 0, AMOUNT_MAX),
         memory_bytes=memory_bytes,
-        pids=_number(fields, "pids", 0, AMOUNT_MAX),
-        cpu_request_millicores=_number({**defaults, **fields}, "cpu_request_millicores", 0, AMOUNT_MAX),
+        pids=parse_integer(fields, "pids", 0, AMOUNT_MAX),
+        cpu_request_millicores=parse_integer({**defaults, **fields}, "cpu_request_millicores", 0, AMOUNT_MAX),
         incoming=bool(fields.get("incoming")),
         memory_request_bytes=memory_request_bytes,
         cpus=_numbers(fields, "cpus", range(CPUS_MAX), CPUS_MAX - 1),
@@ -248,7 +248,7 @@ def parse(fields: Any) -> Spec:
         network=_network(fields.get("network", "")),
         address=_address(fields.get("address", "")),
         gateway=_address(fields.get("gateway", "")),
-        mtu=_number({"mtu": 1500, **fields}, "mtu", 68, 65_535),
+        mtu=parse_integer({"mtu": 1500, **fields}, "mtu", 68, 65_535),
         domain=_checked_string(fields.get("domain", ""), "domain"),
         mounts=_mounts(fields.get("mounts", [])),
         user=_user(fields.get("user", {})),
@@ -304,7 +304,8 @@ def _checked_string(value: Any, name: str) -> str:
     return value
 
 
-def _number(fields: dict[str, Any], name: str, lowest: int, highest: int) -> int:
+def parse_integer(fields: dict[str, Any], name: str, lowest: int, highest: int) -> int:
+    """Return the integer `fields[name]`. Raises BadSpec unless it is from `lowest` to `highest`."""
     value = fields.get(name)
     if not isinstance(value, int) or isinstance(value, bool) or not lowest <= value <= highest:
         raise BadSpec(f"{name} is {value!r}, not an integer from {lowest} to {highest}")
@@ -315,7 +316,7 @@ def _numbers(fields: dict[str, Any], name: str, lengths: Container[int], highest
     value = fields.get(name, [])
     if not isinstance(value, list) or len(value) not in lengths:
         raise BadSpec(f"{name} is not a list of the right length")
-    return tuple(_number({name: item}, name, 0, highest) for item in value)
+    return tuple(parse_integer({name: item}, name, 0, highest) for item in value)
 
 
 def _devices(fields: dict[str, Any], name: str) -> tuple[str, ...]:
@@ -365,13 +366,13 @@ def _realtime(value: Any, name: str) -> Realtime:
     if not isinstance(value, dict):
         raise BadSpec(f"{name} is not an object")
     fields = {"deadline_us": value.get("period_us"), **value}
-    return Realtime(*(_number(fields, key, 1, 1 << 32) for key in ("runtime_us", "deadline_us", "period_us")))
+    return Realtime(*(parse_integer(fields, key, 1, 1 << 32) for key in ("runtime_us", "deadline_us", "period_us")))
 
 
 def _function(value: Any, name: str) -> Function:
     if not isinstance(value, dict):
         raise BadSpec(f"{name} is not an object")
-    return Function(*(_number(value, each, 1, AMOUNT_MAX) for each in Function.__match_args__))
+    return Function(*(parse_integer(value, each, 1, AMOUNT_MAX) for each in Function.__match_args__))
 
 
 TASK_FIELDS: Final[dict[str, Callable[[Any, str], Any]]] = {

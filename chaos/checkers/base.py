@@ -12,7 +12,7 @@ from typing import ClassVar
 from msgspec import Struct
 
 from chaos.trace.declared import check_kinds
-from chaos.trace.events import Event, Trace
+from chaos.trace.events import Event, Incarnation, Trace
 from chaos.trace.raft_state import ConfigurationTracker
 
 REFS_MAX = 20
@@ -133,6 +133,21 @@ class ConfigurationRule(Rule):
     def on_note(self, event: Event) -> None:
         """Track configuration changes."""
         self._configs.note(event)
+
+
+class LeaderRule(Rule):
+    """A rule that needs to know the current leaders, and the event at which each was elected."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._leaders: dict[Incarnation, Event] = {}
+
+    def on_role(self, event: Event) -> None:
+        """Track which incarnations are leaders."""
+        if event.get("role") == "leader":
+            self._leaders[event.n, event.inc] = event
+        else:
+            self._leaders.pop((event.n, event.inc), None)
 
 
 class RuleChecker:

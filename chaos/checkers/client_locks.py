@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from chaos.checkers.base import Rule
+from chaos.checkers.base import LeaderRule, Rule
 from chaos.trace.events import Event, Incarnation, Trace
 from chaos.trace.faults import replica_clock_drifted, timing_fault
 from chaos.trace.raft_state import STATE_REPLACED
@@ -159,7 +159,7 @@ def _token(event: Event) -> tuple[int, ...]:
     return tuple(part for part in event.sequence("token") if isinstance(part, int))
 
 
-class NoEarlySessionExpiry(Rule):
+class NoEarlySessionExpiry(LeaderRule):
     """A session expires no sooner than one TTL after it opened, or after the election of the leader that expires it.
 
     A new leader knows of no renewals, so it must wait a full TTL. Renewals are not traced and are not checked.
@@ -172,16 +172,8 @@ class NoEarlySessionExpiry(Rule):
         super().__init__()
         self._opened: dict[str, Event] = {}
         self._ended: dict[str, Event] = {}
-        self._leaders: dict[Incarnation, Event] = {}
         self._leader_appends: list[tuple[Event, Event]] = []
         """(election, append by that leader), in time order."""
-
-    def on_role(self, event: Event) -> None:
-        """Track which incarnations are leaders."""
-        if event.get("role") == "leader":
-            self._leaders[event.n, event.inc] = event
-        else:
-            self._leaders.pop((event.n, event.inc), None)
 
     def on_append(self, event: Event) -> None:
         """Record which leader wrote the entries."""

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from pathlib import Path
 
 from msgspec import Struct
 
@@ -11,7 +10,6 @@ from chaos.checkers import CHECKERS, Finding, weaknesses
 from chaos.checkers.base import RuleChecker, run_rules
 from chaos.errors import ScenarioInvalid
 from chaos.trace.events import Trace
-from chaos.trace.reader import read_trace
 
 TRACE_ONLY_CHECKERS = ("internal-assertions", "trace-complete")
 """Checkers of the trace itself. Passing only these proves nothing about the cluster."""
@@ -52,8 +50,3 @@ def check_trace(trace: Trace, names: Iterable[str] | None = None) -> CheckResult
     proven = any(finding.ok for finding in findings if finding.name not in TRACE_ONLY_CHECKERS)
     ok = proven and all(finding.ok is not False for finding in findings)
     return CheckResult(ok=ok, events=len(trace.events), invariants=findings, weak=tuple(weaknesses(trace)))
-
-
-def check_directory(directory: Path) -> CheckResult:
-    """Read and check a trace directory. Raise TraceUnreadable if it cannot be read."""
-    return check_trace(read_trace(directory))

@@ -7,7 +7,6 @@ appends the checkers' results.
 from __future__ import annotations
 
 from collections.abc import Callable
-from pathlib import Path
 
 from msgspec.structs import replace
 
@@ -42,7 +41,6 @@ from chaos.explain.workloads import (
 )
 from chaos.trace.clock import run_clock
 from chaos.trace.events import Event, Trace
-from chaos.trace.reader import read_trace
 
 NARRATORS: tuple[Callable[[Trace], list[TimedSentence]], ...] = (
     overview,
@@ -95,11 +93,6 @@ def explain_trace(trace: Trace, run: str = "") -> list[Sentence]:
         entries = [sentence_at(first, text, [first]), *(each for each in entries if each.hlc >= first.hlc)]
     story = [_timed(each, zero.ms) for each in entries]
     return story + [each.sentence for each in _closing(trace, first)]
-
-
-def explain_directory(directory: Path) -> list[Sentence]:
-    """Read and explain a trace directory. Raise TraceUnreadable if it cannot be read."""
-    return explain_trace(read_trace(directory))
 
 
 def _fold_repeats(trace: Trace, entries: list[TimedSentence]) -> list[TimedSentence]:

@@ -9,9 +9,12 @@ import gc
 import signal
 import threading
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from types import FrameType
+
+from msgspec import Struct
+from msgspec.structs import replace
 
 from chaos.errors import ScenarioInvalid
 from chaos.faults.registry import Fault
@@ -59,25 +62,15 @@ def defer_interrupt() -> Iterator[Interruption]:
         signal.signal(signal.SIGINT, before)
 
 
-class RunOptions:
+class RunOptions(Struct, frozen=True, kw_only=True):
     """Command-line options that modify a seed's run: mutations, transport, faults, scheduling policy and topology."""
 
-    def __init__(
-        self,
-        *,
-        breaks: Sequence[str] = (),
-        transport: Transport | None = None,
-        faults: tuple[int, ...] | None = None,
-        policy: Policy | None = None,
-        available: bool | None = None,
-        topology: Topology | None = None,
-    ) -> None:
-        self.breaks = tuple(breaks)
-        self.transport = transport
-        self.faults = faults
-        self.policy = policy
-        self.available = available
-        self.topology = topology
+    breaks: tuple[str, ...] = ()
+    transport: Transport | None = None
+    faults: tuple[int, ...] | None = None
+    policy: Policy | None = None
+    available: bool | None = None
+    topology: Topology | None = None
 
     def draw(self, seed: int) -> Plan:
         """Draw a seed's plan with all its faults."""
@@ -191,13 +184,10 @@ class Campaign:
         self._say(f"seed {result.seed} fails {result.failures[0].checker}; shrinking its {len(plan.faults)} faults")
         checker = result.failures[0].checker
         found = shrink_plan(plan, lambda each: self._still_fails(each, checker), self._trials)
-        smaller = RunOptions(
-            breaks=self._options.breaks,
-            transport=self._options.transport,
-            available=self._options.available,
+        smaller = replace(
+            self._options,
             faults=_fault_indexes(self._options.draw(result.seed).faults, found.faults),
             policy=found.profile.policy if found.profile.policy != plan.profile.policy else self._options.policy,
-            topology=self._options.topology,
         )
         return smaller.repro_command(result.seed) if found != plan else ""
 

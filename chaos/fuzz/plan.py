@@ -133,10 +133,10 @@ def draw_isolation(profile: Profile) -> tuple[str, ...]:
     return tuple(rng.choice(steps) for _ in range(profile.safety_ms // 1_000))
 
 
-def draw_autoscaled(profile: Profile, percent: int = AUTOSCALED_PERCENT) -> AutoscaledLoad | None:
+def draw_autoscaled(profile: Profile) -> AutoscaledLoad | None:
     """Maybe add an autoscaled service."""
     rng = stream(profile.seed, "autoscaled")
-    if rng.randrange(100) >= percent:
+    if rng.randrange(100) >= AUTOSCALED_PERCENT:
         return None
     levels = tuple(rng.choice((0, 0, 1, 4, 6)) for _ in range(profile.safety_ms // AUTOSCALED_LEVEL_MS + 1))
     silent_ms = rng.randint(2_000, profile.safety_ms)
@@ -153,12 +153,10 @@ class MigrationCall(Struct, frozen=True):
     timeout_ms: int
 
 
-def draw_migrations(
-    profile: Profile, faults: tuple[Fault, ...], load: tuple[Call, ...], percent: int = MIGRATIONS_PERCENT
-) -> tuple[MigrationCall, ...]:
+def draw_migrations(profile: Profile, faults: tuple[Fault, ...], load: tuple[Call, ...]) -> tuple[MigrationCall, ...]:
     """Maybe draw migrations. Half of them begin just before a fault, so that it hits one of their steps."""
     rng = stream(profile.seed, "migrations")
-    if rng.randrange(100) >= percent:
+    if rng.randrange(100) >= MIGRATIONS_PERCENT:
         return ()
     jobs = [*MIGRATED_JOBS, *MIGRATED_JOBS[:2]], [call.target for call in load if call.job] or MIGRATED_JOBS
     times = [fault.at_ms - rng.randrange(800) for fault in faults for _ in range(3)][:15]
@@ -430,8 +428,3 @@ def plan_to_builtins(plan: Plan) -> dict[str, Any]:
     """Convert a plan to JSON-compatible data."""
     built: dict[str, Any] = msgspec.to_builtins(plan)
     return built
-
-
-def plan_from_builtins(value: Any) -> Plan:
-    """Convert JSON-compatible data to a plan. Raises msgspec.ValidationError."""
-    return msgspec.convert(value, Plan)

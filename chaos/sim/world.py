@@ -158,10 +158,6 @@ class SimHost:
         for incarnation in self.incarnations:
             incarnation.end()
 
-    def power_off_at(self, directory: str, operations: int) -> None:
-        """Lose power in the middle of the n-th operation on a directory from now."""
-        self.disks.lose_power_at(directory, operations, self.power_off)
-
     def free_port(self) -> int:
         """Return an unused ephemeral port."""
         while True:

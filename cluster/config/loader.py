@@ -53,6 +53,10 @@ class LoadedConfig(Struct, frozen=True):
         """Return a setting's origin: ``default``, ``file skerry.toml:12``, ``env SKERRY_…`` or ``flag …``."""
         return self.origins.get(key, DEFAULT_ORIGIN)
 
+    def invalid(self, key: str, problem: str, *, hint: str) -> ConfigError:
+        """Return the error for a setting with an unusable value. It says where the value was set."""
+        return ConfigError(f"{key}: {problem}", hint=hint, key=key, origin=self.origin(key))
+
     def show(self) -> list[SettingRow]:
         """List every setting with its value and origin, masking secrets."""
         return [

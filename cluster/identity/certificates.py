@@ -234,17 +234,10 @@ class Authority:
         return builder.sign(self._key, hashes.SHA256()).public_bytes(Encoding.PEM).decode()
 
     def provision(
-        self,
-        directory: Path,
-        role: Role,
-        name: str,
-        lifetime_s: float,
-        *,
-        hosts: Iterable[str] = (),
-        pools: Iterable[str] = (),
+        self, directory: Path, role: Role, name: str, lifetime_s: float, *, hosts: Iterable[str] = ()
     ) -> None:
         """Fill a process's `security.tls_dir` without a running cluster. A replica also gets the CA's key."""
-        principal = Principal(self.cluster, role, name, tuple(pools), time.time_ns() // 1_000_000)
+        principal = Principal(self.cluster, role, name, (), time.time_ns() // 1_000_000)
         write_secret(directory / CA, self.pem)
         if role is Role.REPLICA:
             write_secret(directory / CA_KEY, _key_pem(self._key))

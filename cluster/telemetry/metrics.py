@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import accumulate
 
-from prometheus_client import CollectorRegistry, Counter, Histogram, generate_latest
+from prometheus_client import CollectorRegistry, Histogram, generate_latest
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
 from prometheus_client.registry import Collector
 
@@ -88,15 +88,9 @@ class Metrics:
     def __init__(self) -> None:
         self.registry = CollectorRegistry(auto_describe=False)
 
-    def counter(self, name: str, help_text: str, labels: Sequence[str] = ()) -> Counter:
-        """Register a counter. Omit the ``_total`` suffix from `name`."""
-        return Counter(f"skerry_{name}", help_text, labels, registry=self.registry)
-
-    def histogram(
-        self, name: str, help_text: str, labels: Sequence[str] = (), buckets: Sequence[float] = LATENCY_BUCKETS_S
-    ) -> Histogram:
-        """Register a histogram. The default buckets are in seconds."""
-        return Histogram(f"skerry_{name}", help_text, labels, buckets=buckets, registry=self.registry)
+    def histogram(self, name: str, help_text: str, labels: Sequence[str] = ()) -> Histogram:
+        """Register a histogram of latencies in seconds."""
+        return Histogram(f"skerry_{name}", help_text, labels, buckets=LATENCY_BUCKETS_S, registry=self.registry)
 
     def read(
         self,

@@ -44,13 +44,10 @@ class EventsQuery(Struct, frozen=True):
 class EventStreamHandler:
     """Handler for `/v1/events`."""
 
-    def __init__(
-        self, services: Services, *, heartbeat_s: float = HEARTBEAT_S, write_s: float = SEND_TIMEOUT_S
-    ) -> None:
+    def __init__(self, services: Services, *, heartbeat_s: float = HEARTBEAT_S) -> None:
         self._services = services
         self._open_streams = 0
         self._heartbeat_s = heartbeat_s
-        self._write_s = write_s
         self._stopping = False
 
     def close(self) -> None:
@@ -67,7 +64,7 @@ class EventStreamHandler:
         try:
             stream = await call.request.begin(media=NDJSON, headers={"Cache-Control": "no-store"})
             await self._follow(stream, query.since, call.caller, follow=query.follow)
-            await asyncio.wait_for(stream.end(), self._write_s)
+            await asyncio.wait_for(stream.end(), SEND_TIMEOUT_S)
         except (ConnectionError, TimeoutError):
             call.request.abort()  # the client disconnected or stopped reading
         finally:
@@ -114,7 +111,7 @@ class EventStreamHandler:
         return b"".join(map(_encode, kept))
 
     async def _write(self, stream: BodyWriter, data: bytes) -> None:
-        async with asyncio.timeout(self._write_s):
+        async with asyncio.timeout(SEND_TIMEOUT_S):
             await stream.write(data)
 
 

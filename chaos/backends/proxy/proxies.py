@@ -26,6 +26,7 @@ from chaos.backends.proxy.toxics import (
     parse_proxy,
     parse_toxic,
 )
+from cluster.net.tcp import join_address
 from raft.protocols import Observer
 
 CONNECTIONS_MAX = 1024
@@ -95,7 +96,7 @@ class Proxy:
             listener.close()
             raise
         self._listener = listener
-        self.spec.listen = _text_address(listener)
+        self.spec.listen = join_address(*listener.getsockname()[:2])
         loop.add_reader(listener, self._accept)
 
     def close(self) -> None:
@@ -294,11 +295,6 @@ class Proxy:
             "bytes_since_fault": forwarded - fault.forwarded,
             "bytes_discarded": discarded - fault.discarded,
         }
-
-
-def _text_address(listener: socket.socket) -> str:
-    host, port = listener.getsockname()[:2]
-    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
 class NotFound(LookupError):

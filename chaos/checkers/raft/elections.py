@@ -8,12 +8,12 @@ from __future__ import annotations
 
 from collections import deque
 
-from chaos.checkers.base import ConfigurationRule, Rule
+from chaos.checkers.base import ConfigurationRule, LeaderRule, Rule
 from chaos.trace.events import FLUSH_MS, Event, Incarnation, Trace, is_row
 from chaos.trace.raft_state import DurableLogs
 
 
-class LeaderAppendOnly(Rule):
+class LeaderAppendOnly(LeaderRule):
     """Leader Append-Only: a leader never overwrites or deletes entries in its log (§5.3)."""
 
     name = "leader-append-only"
@@ -21,17 +21,12 @@ class LeaderAppendOnly(Rule):
 
     def __init__(self) -> None:
         super().__init__()
-        self._leaders: dict[Incarnation, Event] = {}
         self._last: dict[Incarnation, Event] = {}
 
     def on_role(self, event: Event) -> None:
-        """Track which incarnations are leaders."""
-        incarnation = (event.n, event.inc)
-        self._last.pop(incarnation, None)
-        if event.get("role") == "leader":
-            self._leaders[incarnation] = event
-        else:
-            self._leaders.pop(incarnation, None)
+        """Forget the last append, which belongs to the previous role."""
+        super().on_role(event)
+        self._last.pop((event.n, event.inc), None)
 
     def on_append(self, event: Event) -> None:
         """Check that the append extends the log. The first one may still hold entries received as a follower."""

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-from chaos.checkers.base import ConfigurationRule, Finding, Rule, Verdict
+from chaos.checkers.base import ConfigurationRule, Finding, LeaderRule, Rule, Verdict
 from chaos.trace.events import FLUSH_MS, Event, Incarnation, Trace
 from chaos.trace.faults import CLOCK_OR_PAUSE_FAULTS, FaultInterval, fault_intervals, separating_fault
 from chaos.trace.raft_state import (
@@ -251,22 +251,11 @@ def _reachable(trace: Trace, leader: str, config: Configuration, active_faults: 
     return {v for v in config.all_voters if v == leader or not separating_fault(trace, active_faults, leader, v)}
 
 
-class CommitsOwnTerm(Rule):
+class CommitsOwnTerm(LeaderRule):
     """A leader commits by counting replicas only for entries of its own term (§5.4.2)."""
 
     name = "commits-own-term"
     empty_reason = "no leader committed anything"
-
-    def __init__(self) -> None:
-        super().__init__()
-        self._leaders: dict[Incarnation, Event] = {}
-
-    def on_role(self, event: Event) -> None:
-        """Track which incarnations are leaders."""
-        if event.get("role") == "leader":
-            self._leaders[event.n, event.inc] = event
-        else:
-            self._leaders.pop((event.n, event.inc), None)
 
     def on_commit(self, event: Event) -> None:
         """Check a leader's commit. A follower's commit may end at an entry of an earlier term."""

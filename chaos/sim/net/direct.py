@@ -56,13 +56,8 @@ class MessageEndpoint(Endpoint):
         context: Context,
         on_open: Callable[[MessageEndpoint], None] | None = None,
     ) -> None:
-        self.net = net
-        self.incarnation = incarnation
-        self.host = incarnation.host
-        self.context = context
+        super().__init__(net, incarnation, context)
         self._on_open = on_open
-        self.gone = self.fin_sent = self.fin_received = False
-        self.backlog = []
         self.inbox: deque[Any] = deque()
         self.error: OSError | None = None
         """The error that broke the connection."""

@@ -58,14 +58,10 @@ class Link:
         "pipes",
         "plain",
         "refuse",
-        "source",
         "span_ns",
-        "target",
     )
 
-    def __init__(self, source: str, target: str, base_ns: int, span_ns: int, loss: float) -> None:
-        self.source = source
-        self.target = target
+    def __init__(self, base_ns: int, span_ns: int, loss: float) -> None:
         self.baseline_ns = base_ns
         self.baseline_span_ns = span_ns
         self.baseline_loss = loss

@@ -329,14 +329,14 @@ class SimNetwork:
         if link is None:
             low, high = LOOPBACK_NS if source == target else self._latency_ns
             loss = 0.0 if source == target else self._loss
-            link = self._links[source, target] = Link(source, target, low, high - low, loss)
+            link = self._links[source, target] = Link(low, high - low, loss)
         return link
 
     def route(self, dialer: str, target: str) -> Link:
         """Return the route for connections that `dialer` opens to `target`. It has no effect unless impaired."""
         route = self._routes.get((dialer, target))
         if route is None:
-            route = self._routes[dialer, target] = Link(dialer, target, 0, 0, 0.0)
+            route = self._routes[dialer, target] = Link(0, 0, 0.0)
         return route
 
     def impair(
@@ -524,20 +524,22 @@ class Endpoint:
     Subclasses implement `deliver`, `on_reset` and `unread`.
     """
 
-    net: SimNetwork
-    incarnation: Incarnation
-    host: Any
-    context: Context
     out: Pipe
     peer: Any
-    gone: bool
-    """Whether the endpoint is closed, reset or dead, and so no longer sends or receives data."""
-    fin_sent: bool
-    fin_received: bool
-    backlog: list[tuple[int, Any]]
-    """Segments that arrived while the machine was paused."""
     local: tuple[str, int]
     remote: tuple[str, int]
+
+    def __init__(self, net: SimNetwork, incarnation: Incarnation, context: Context) -> None:
+        super().__init__()
+        self.net = net
+        self.incarnation = incarnation
+        self.host: Any = incarnation.host
+        self.context = context
+        self.gone = False
+        """Whether the endpoint is closed, reset or dead, and so no longer sends or receives data."""
+        self.fin_sent = self.fin_received = False
+        self.backlog: list[tuple[int, Any]] = []
+        """Segments that arrived while the machine was paused."""
 
     # -- called by the pipe ---------------------------------------------------------------------
 

@@ -75,18 +75,12 @@ class StreamTransport(Endpoint, asyncio.Transport):
     def __init__(
         self, net: SimNetwork, incarnation: Incarnation, context: Context, factory: Callable[[], Any] | None = None
     ) -> None:
-        super().__init__()
-        self.net = net
-        self.incarnation = incarnation
-        self.host = incarnation.host
-        self.context = context
+        super().__init__(net, incarnation, context)
         self.protocol: Any = _NULL_PROTOCOL
         self._factory = factory
         """Creates the server-side protocol once the connection is established."""
-        self.gone = self.fin_sent = self.fin_received = False
         self.lingers = True
         """Whether pending data is still sent after a close."""
-        self.backlog = []
         self._inbox: list[tuple[int, Any]] = []
         self._reading_paused = False
         self._tail: list[bytes] = []

@@ -39,7 +39,7 @@ from scheduler.model.responses.nodes import NodeSummary
 from scheduler.model.responses.status import StatusResponse
 from skerry.base.errors import SkerryError
 from skerry.cli.admin.doctor_paths import check_paths
-from skerry.cli.admin.findings import Finding, Result
+from skerry.cli.admin.findings import Finding
 from skerry.cli.common import Target, call, connection_options, find_target
 from skerry.cli.monitor import format_clock_error, isolation_problems
 from skerry.cli.output import echo, escape_controls, is_terminal, print_json, spinner, styled_state
@@ -65,9 +65,9 @@ def _check_drivers(nodes: list[NodeSummary]) -> Iterator[Finding]:
             yield Finding("drivers", "warning", problem, "see sandboxer.log in the agent's data directory")
 
 
-def _judge(check: str, fine: str, problem: str, remedy: str, severity: Result = "warning") -> Finding:
+def _judge(check: str, fine: str, problem: str, remedy: str) -> Finding:
     """Return a finding that is ok unless there is a `problem`."""
-    return Finding(check, severity, problem, remedy) if problem else Finding(check, "ok", fine)
+    return Finding(check, "warning", problem, remedy) if problem else Finding(check, "ok", fine)
 
 
 @click.command()

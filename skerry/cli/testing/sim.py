@@ -80,6 +80,7 @@ def run_options(command: Callable[..., Any]) -> Callable[..., Any]:
 @click.pass_context
 def sim(
     ctx: click.Context,
+    /,
     seeds: int | None,
     first: int,
     seed: int | None,
@@ -88,13 +89,9 @@ def sim(
     fail_fast: bool,
     shrink: bool,
     compare: int | None,
-    breaks: tuple[str, ...],
-    transport: Any,
     faults: str | None,
-    policy: Any,
-    topology: Any,
-    available: bool | None,
     output: str,
+    **options: Any,
 ) -> int:
     """Fuzz simulated clusters with random faults and check their invariants.
 
@@ -113,14 +110,7 @@ def sim(
         raise UsageError("give --seeds or --seed, not both", hint="use --from to set the first of --seeds")
     if seed is None and (out is not None or show_plan or faults is not None):
         raise UsageError("--out, --plan and --faults need a single seed", hint="pass --seed")
-    overrides = RunOptions(
-        breaks=breaks,
-        transport=transport,
-        faults=parse_faults(faults),
-        policy=policy,
-        topology=topology,
-        available=available,
-    )
+    overrides = RunOptions(faults=parse_faults(faults), **options)
     if seed is not None and show_plan:
         return _show_plan(overrides, seed, output)
     chosen = range(seed, seed + 1) if seed is not None else range(first, first + (seeds or SEEDS_DEFAULT))
@@ -128,8 +118,8 @@ def sim(
         prepare_trace_dir(out)
     sample = compare
     if sample is None:
-        sample = COMPARED_DEFAULT if seed is None and not breaks else 0
-    report = _run_campaign(overrides, chosen, sample, out, fail_fast=fail_fast, shrink=shrink and not breaks)
+        sample = COMPARED_DEFAULT if seed is None and not overrides.breaks else 0
+    report = _run_campaign(overrides, chosen, sample, out, fail_fast=fail_fast, shrink=shrink and not overrides.breaks)
     return _print_report(report, output)
 
 
@@ -227,26 +217,11 @@ def exhaustive(scopes: tuple[str, ...], states: int, output: str) -> int:
 @sim.command("digests", hidden=True)
 @click.argument("seeds", nargs=-1, type=click.IntRange(0))
 @run_options
-def digests(
-    seeds: tuple[int, ...],
-    breaks: tuple[str, ...],
-    transport: Any,
-    faults: str | None,
-    policy: Any,
-    topology: Any,
-    available: bool | None,
-) -> int:
+def digests(seeds: tuple[int, ...], faults: str | None, **options: Any) -> int:
     """Print the trace digest of each seed, for the determinism check."""
-    overrides = RunOptions(
-        breaks=breaks,
-        transport=transport,
-        faults=parse_faults(faults),
-        policy=policy,
-        topology=topology,
-        available=available,
-    )
+    overrides = RunOptions(faults=parse_faults(faults), **options)
     found: dict[str, str] = {}
-    with runner(breaks) as run, defer_interrupt() as interrupted:
+    with runner(overrides.breaks) as run, defer_interrupt() as interrupted:
         campaign = Campaign(run, overrides, say=progress)
         for seed in seeds:
             found[str(seed)] = campaign.run_seed(seed, digest=True).digest

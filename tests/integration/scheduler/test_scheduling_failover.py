@@ -6,7 +6,8 @@ import asyncio
 from collections import Counter
 from pathlib import Path
 
-from chaos.checkers.runner import check_directory
+from chaos.checkers.runner import check_trace
+from chaos.trace.reader import read_trace
 from tests.support.fakes.agent import FakeAgent
 from tests.support.replicas import ReplicaCluster
 
@@ -66,7 +67,7 @@ async def test_leader_dies_during_scheduling(tmp_path: Path) -> None:
                 await agent.close()
         for replica in cluster.replicas.values():
             assert await replica.stop() == 0
-    found = check_directory(tmp_path / "trace")
+    found = check_trace(read_trace(tmp_path / "trace"))
     assert found.ok, [finding for finding in found.invariants if finding.ok is False]
     checked = {finding.name: finding.checked for finding in found.invariants}
     assert checked["one-bind-per-attempt"] >= 400

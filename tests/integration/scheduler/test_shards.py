@@ -8,7 +8,8 @@ from collections import Counter
 from pathlib import Path
 from typing import Any
 
-from chaos.checkers.runner import check_directory
+from chaos.checkers.runner import check_trace
+from chaos.trace.reader import read_trace
 from tests.support.fakes.agent import FakeAgent
 from tests.support.replicas import ReplicaCluster
 
@@ -96,5 +97,5 @@ async def test_replica_dies_while_all_replicas_schedule(tmp_path: Path) -> None:
     assert len(binds) == JOBS * REPLICAS
     assert set(Counter(event["allocation"] for event in binds).values()) == {1}
     assert {event["by"] for event in binds} == {"n1", "n2", "n3"}
-    found = check_directory(tmp_path / "trace")
+    found = check_trace(read_trace(tmp_path / "trace"))
     assert found.ok, [finding for finding in found.invariants if finding.ok is False]

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from chaos.checkers.runner import check_directory
+from chaos.checkers.runner import check_trace
+from chaos.trace.reader import read_trace
 from tests.support.replicas import ReplicaCluster
 
 SMALL = {
@@ -38,5 +39,5 @@ async def test_a_replica_that_was_down_while_the_log_was_compacted_comes_back_an
         assert len(await cluster.jobs("n3")) == 153
         for name in cluster.names:
             assert await cluster.replicas[name].stop() == 0
-    result = check_directory(tmp_path / "trace")
+    result = check_trace(read_trace(tmp_path / "trace"))
     assert result.violated == (), result.violated

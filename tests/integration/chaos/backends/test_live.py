@@ -14,7 +14,7 @@ import pytest
 from chaos.backends.live import heal_everything, open_backend, run_scenario
 from chaos.backends.toxiproxy_client import ToxiproxyClient
 from chaos.errors import ProxyRefused, SelectorUnresolved
-from chaos.explain.summary import explain_directory
+from chaos.explain.summary import explain_trace
 from chaos.scenario.cluster_status import StatusReader
 from chaos.scenario.nemesis import Nemesis
 from chaos.scenario.runner import ended_early
@@ -111,7 +111,7 @@ async def test_a_partitioned_leader_loses_nothing_and_a_cancelled_run_heals(clus
     assert result.metrics["elections"] is not None
     assert result.metrics["elections"] >= 1
     assert {finding.name for finding in result.invariants if finding.ok is False} == set()
-    story = "\n".join(sentence.text for sentence in explain_directory(cluster.trace))
+    story = "\n".join(sentence.text for sentence in explain_trace(read_trace(cluster.trace)))
     assert "no bytes had crossed" in story
     assert re.search(r"Partial outage: clients of n\d had no write acknowledged for", story)
 

@@ -13,12 +13,14 @@ import subprocess
 import sys
 from pathlib import Path
 
+import msgspec
 import pytest
 
-from chaos.checkers.runner import check_directory
+from chaos.checkers.runner import check_trace
 from chaos.fuzz.campaign import Campaign, RunOptions
-from chaos.fuzz.plan import draw_plan, plan_from_builtins
+from chaos.fuzz.plan import Plan, draw_plan
 from chaos.fuzz.run import run_plan, runner
+from chaos.trace.reader import read_trace
 from tests.support.budget import SOAK, sample
 
 SEEDS = int(os.environ.get("SKERRY_SIM_SEEDS", "6" if SOAK else "2"))
@@ -54,7 +56,7 @@ def test_fresh_seeds_pass_all_checkers_and_leak_no_memory():
     "kept", sample(sorted(SAVED.rglob("*.json")), in_ci=list(SAVED.glob("*.json"))), ids=lambda path: path.stem
 )
 def test_saved_regression_plan_passes(kept):
-    plan = plan_from_builtins(json.loads(kept.read_text(encoding="utf-8")))
+    plan = msgspec.json.decode(kept.read_bytes(), type=Plan)
     with runner():
         assert run_plan(plan).failures == ()
 
@@ -93,11 +95,11 @@ def test_trace_depends_on_the_seed_and_not_on_the_process(transport):
 
 
 REPLAY = """
-import json, sys
-from chaos.fuzz.plan import plan_from_builtins
+import msgspec, sys
+from chaos.fuzz.plan import Plan
 from chaos.fuzz.run import runner
 with runner() as run:
-    print(run(plan_from_builtins(json.load(sys.stdin)), True).digest)
+    print(run(msgspec.json.decode(sys.stdin.read(), type=Plan), True).digest)
 """
 
 
@@ -116,7 +118,7 @@ def test_trace_of_a_short_plan_does_not_depend_on_the_process():
 def test_a_seeds_trace_can_be_written_and_checked_by_itself(tmp_path):
     with runner(out=tmp_path) as run:
         result = run(draw_plan(BUSY, "direct"), True)
-    checked = check_directory(tmp_path)
+    checked = check_trace(read_trace(tmp_path))
     assert result.failures == ()
     assert checked.ok
     assert checked.weak == ()

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from chaos.explain.summary import explain_directory
+from chaos.explain.summary import explain_trace
 from chaos.scenario.schema import load_scenario, parse_scenario
 from chaos.sim.scenarios import run_scenario
+from chaos.trace.reader import read_trace
 
 BROKEN_PROMISE = """
 name = "short-timeout"
@@ -53,7 +54,7 @@ def test_slow_links_appear_in_the_summary(tmp_path):
     delay = 'fault = "delay"\nfrom = "leader"\nto = "followers"\nlatency = "40ms"'
     text = BROKEN_PROMISE.replace('fault = "isolate"\ntarget = "leader"', delay)
     run_scenario(parse_scenario(text, "x.toml"), out=tmp_path)
-    story = "\n".join(sentence.text for sentence in explain_directory(tmp_path))
+    story = "\n".join(sentence.text for sentence in explain_trace(read_trace(tmp_path)))
     assert "(the leader) to n2 and n3 was delayed by 40 ms one way" in story
     assert "The delay fault on n1 ended after 4.0 s" in story
 

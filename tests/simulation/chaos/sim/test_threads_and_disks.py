@@ -178,7 +178,7 @@ def test_power_loss_can_interrupt_an_operation() -> None:
 
     async def main(host: ProcessHost) -> None:
         file = host.disk("data").open("file", create=True)
-        host.machine.power_off_at("data", 3)
+        host.machine.disks.lose_power_at("data", 3, host.machine.power_off)
         try:
             for number in range(10):
                 file.write_at(number, b"x")

@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 
 from chaos.checkers.client_requests import lost_writes
-from chaos.checkers.runner import CheckResult, check_directory, check_trace
+from chaos.checkers.runner import CheckResult, check_trace
 from chaos.errors import ScenarioInvalid, TraceUnreadable
-from chaos.explain.summary import explain_directory
+from chaos.explain.summary import explain_trace
 from chaos.trace.events import Event, Trace
 from chaos.trace.reader import read_trace
 from tests.support.traces.builder import ALL, REST, TraceBuilder, good_run
@@ -264,7 +264,7 @@ def test_a_forged_trace_fails_and_the_finding_names_its_events(
     refs = {f"{line['n']}/{line['inc']}/{line['i']}" for line in made.lines()}
     assert found[invariant], "a violation names its events"
     assert set(found[invariant]) <= refs
-    assert not check_directory(tmp_path).ok
+    assert not check_trace(read_trace(tmp_path)).ok
 
 
 def test_a_second_leader_is_named_with_both_leaders_events(tmp_path: Path) -> None:
@@ -462,9 +462,9 @@ def test_run_without_a_voters_files_is_weak_and_the_summary_says_so(tmp_path: Pa
     folder = good_run().write(tmp_path)
     for file in folder.glob("n3-*.jsonl"):
         file.unlink()
-    result = check_directory(folder)
+    result = check_trace(read_trace(folder))
     assert result.weak == ("the configuration also names n3, whose trace is missing",)
-    assert "The configuration also names n3, whose trace is missing." in explain_directory(folder)[0].text
+    assert "The configuration also names n3, whose trace is missing." in explain_trace(read_trace(folder))[0].text
 
 
 def test_trace_with_only_a_meta_event_does_not_pass(tmp_path: Path) -> None:
@@ -536,7 +536,7 @@ def test_rotated_files_belong_to_one_incarnation(tmp_path: Path) -> None:
     lines = file.read_text().splitlines(keepends=True)
     file.write_text("".join(lines[:20]))
     (tmp_path / "n1-00000000.1.jsonl").write_text(lines[0] + "".join(lines[20:]))
-    result = check_directory(tmp_path)
+    result = check_trace(read_trace(tmp_path))
     assert result.violated == ()
     assert result.ok
 

@@ -5,7 +5,8 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
-from chaos.explain.summary import explain_directory, explain_trace
+from chaos.explain.summary import explain_trace
+from chaos.trace.reader import read_trace
 from tests.support.traces.builder import ALL, TraceBuilder, good_run
 
 
@@ -131,7 +132,7 @@ def test_truncated_trace_is_reported(tmp_path: Path) -> None:
     made.write(tmp_path)
     file = tmp_path / "n3-00000002.jsonl"
     file.write_bytes(file.read_bytes()[:-9])
-    assert any("is truncated" in sentence.text for sentence in explain_directory(tmp_path))
+    assert any("is truncated" in sentence.text for sentence in explain_trace(read_trace(tmp_path)))
 
 
 def test_outage_is_reported_only_while_requests_were_pending(tmp_path: Path) -> None:

@@ -12,7 +12,7 @@ import pytest
 
 from chaos.faults.registry import FAULTS, Fault
 from chaos.fuzz.faults import DATA_LOSS_KINDS, make_survivable, replicas_losing_data
-from chaos.fuzz.plan import draw_plan, plan_from_builtins, plan_to_builtins
+from chaos.fuzz.plan import Plan, draw_plan, plan_to_builtins
 from chaos.fuzz.splits import has_available_jobs
 from chaos.fuzz.workloads.generator import TEAM, job_names, qualified_name
 from chaos.sim.profile import draw_profile
@@ -44,7 +44,7 @@ def test_a_seed_is_the_same_plan_in_every_process(plans):
 
 def test_plan_round_trips_through_json(plans):
     for plan in plans[:20]:
-        assert plan_from_builtins(json.loads(json.dumps(plan_to_builtins(plan)))) == plan
+        assert msgspec.json.decode(json.dumps(plan_to_builtins(plan)), type=Plan) == plan
 
 
 def test_every_seed_is_of_the_promised_size(plans):
@@ -106,7 +106,7 @@ def test_available_jobs_only_add_to_a_plan(plans):
         timed_by_faults = {"faults": plan.faults, "migrations": plan.migrations}
         assert msgspec.structs.replace(more, available=None, **timed_by_faults) == plan
         assert draw_plan(plan.seed) in (plan, more)
-        assert plan_from_builtins(json.loads(json.dumps(plan_to_builtins(more)))) == more
+        assert msgspec.json.decode(json.dumps(plan_to_builtins(more)), type=Plan) == more
     assert 0.2 < sum(map(has_available_jobs, range(300))) / 300 < 0.45
 
 
