@@ -22,7 +22,7 @@ from typing import Any
 
 import aiohttp
 
-from cluster.net.tcp import tcp_connector
+from cluster.net.connector import tcp_connector
 from scheduler.features.autoscaling.measurements import WINDOW_S
 from scheduler.model.responses.jobs import JobDetail
 from skerry.client.client import Client

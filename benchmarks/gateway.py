@@ -29,7 +29,7 @@ import uvloop
 from aiohttp import web
 
 from benchmarks.machine import cpu_s, machine, memory_mib
-from cluster.net.tcp import tcp_connector
+from cluster.net.connector import tcp_connector
 from scheduler.model.catalog import Endpoint, Service, ServicePort
 from scheduler.model.types import PortMapping
 

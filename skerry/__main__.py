@@ -10,12 +10,15 @@ from skerry import startup
 
 def main() -> None:
     """Run the command line and exit with its exit code."""
-    gc.set_threshold(20_000)  # at the default of 700, collections take a sixth of the import time
+    gc.set_threshold(20_000)  # the default of 700 collects too often for commands that build many objects
     try:
         if reason := startup.check_environment():
             print(f"skerry: {reason}", file=sys.stderr)
             sys.exit(70)
-        from skerry.cli.main import run  # noqa: PLC0415  needs the packages that were just checked
+        with startup.fast_imports():
+            from skerry.cli.main import preload, run  # noqa: PLC0415  needs the packages that were just checked
+
+            preload(sys.argv[1:])
     except KeyboardInterrupt:  # imports can be slow on a busy machine
         print("interrupted", file=sys.stderr)
         sys.exit(130)

@@ -29,6 +29,8 @@ from tests.support.traces.emits import validating_tracers
 NO_SKIPS = os.environ.get("SKERRY_NO_SKIPS") == "1"
 HEAVY = ("test_compose.py", "test_cgroup_v2_in_qemu.py")
 """System test files that each keep two CPUs busy. They would miss their deadlines if they ran at the same time."""
+SHORT = ("tests/integration/cluster/", "tests/integration/raft/", "tests/integration/skerry/")
+"""Folders of short system test files. They run last, so that no worker is idle while another ends a long file."""
 
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 """Without cached bytecode, every process that a test starts would take twice as long to start."""
@@ -116,7 +118,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Deselect soak tests. Under `--dist loadgroup`, keep each file on one worker, and start with the `HEAVY` files."""
+    """Deselect soak tests. Under `--dist loadgroup`, keep each file on one worker, and order the files."""
     if not SOAK:
         config.hook.pytest_deselected(items=[item for item in items if item.get_closest_marker("soak")])
         items[:] = [item for item in items if not item.get_closest_marker("soak")]
@@ -124,7 +126,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         for item in items:
             group = "heavy" if item.path.name in HEAVY else item.nodeid.partition("::")[0]
             item.add_marker(pytest.mark.xdist_group(group))
-        items.sort(key=lambda item: item.path.name not in HEAVY)
+        items.sort(key=lambda item: (item.path.name not in HEAVY, item.nodeid.startswith(SHORT)))
 
 
 def pytest_collection_finish() -> None:

@@ -19,7 +19,7 @@ from benchmarks.peers.loads import Options, concurrently
 from benchmarks.peers.servers import Servers
 from benchmarks.submit.load import JOB
 from benchmarks.submit.nodes import CORES, REALISTIC_CAPACITY, node_name
-from cluster.net.tcp import tcp_connector
+from cluster.net.connector import tcp_connector
 
 API: Final = "https://127.0.0.1:6443"
 PODS: Final = f"{API}/api/v1/namespaces/default/pods"

@@ -26,7 +26,7 @@ from benchmarks.submit.nodes import Census, NodesConfig, node_name
 from benchmarks.submit.replica import Reading
 from cluster.identity.principal import node_token
 from cluster.identity.tls import CA, api_client_context
-from cluster.net.tcp import tcp_connector
+from cluster.net.connector import tcp_connector
 from scheduler.model.limits import largest_shares
 from scheduler.sessions.redirect import REDIRECT_AFTER_S
 from skerry.base.errors import SkerryError

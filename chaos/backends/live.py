@@ -39,7 +39,7 @@ from chaos.scenario.schema import Scenario, ScheduledFault, Step
 from chaos.trace.events import FLUSH_MS
 from chaos.trace.reader import read_trace
 from cluster.identity.tls import api_client_context
-from cluster.net.tcp import tcp_connector
+from cluster.net.connector import tcp_connector
 from cluster.runtime.clock import SystemClock
 from cluster.runtime.rng import SystemRng
 from cluster.telemetry.trace import file_tracer, new_incarnation

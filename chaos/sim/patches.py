@@ -22,7 +22,7 @@ from aiohttp.client_proto import ResponseHandler
 from chaos.sim.loop.incarnation import INCARNATION
 from chaos.sim.loop.tasks import HASH_COUNTER, SimTask
 from chaos.sim.net.streams import SimSocket
-from cluster.net import tcp
+from cluster.net import connector
 
 BOOT_CLOCKS: Final = frozenset(
     {time.CLOCK_BOOTTIME, time.CLOCK_MONOTONIC, time.CLOCK_MONOTONIC_RAW, getattr(time, "CLOCK_UPTIME_RAW", -1)}
@@ -95,7 +95,7 @@ class Patches:
         self._set(aiohttp.connector, "monotonic", _now)  # used for the age of DNS cache entries
         self._set(ResponseHandler, "__hash__", _deterministic_hash)  # a connector keeps its connections in a set
         self._set(aiohappyeyeballs.impl, "socket", SimpleNamespace(socket=SimSocket))
-        self._set(tcp, "_TransportSocket", SimSocket)
+        self._set(connector, "_TransportSocket", SimSocket)
 
     def undo(self) -> None:
         """Remove the patches in reverse order."""

@@ -32,6 +32,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from cluster.errors import BadRequest, ConfigError
 from cluster.identity.principal import Principal, Role, parse_principal
 from cluster.identity.tls import CA, CA_KEY, CERTIFICATE, KEY, link_client_context, server_context
+from cluster.identity.validity import validity_problem
 
 CA_LIFETIME_S = 10 * 365 * 86_400
 PINNED_LIFETIME_S = 2 * 86_400
@@ -77,17 +78,6 @@ def issued_lifetime_s(starts_s: float, expires_s: float) -> float:
     """Return the lifetime with which a certificate was issued, given its validity period in Unix seconds."""
     period_s = expires_s - starts_s
     return period_s - BACKDATE_S if period_s > BACKDATE_S else period_s
-
-
-def validity_problem(certificate: x509.Certificate) -> str:
-    """Return why a certificate is not valid by this machine's clock, as a predicate such as "expired on ...", or ""."""
-    now_s = time.time()
-    clock = f"this machine's clock says {datetime.fromtimestamp(now_s, UTC):%F %T} UTC"
-    if now_s < certificate.not_valid_before_utc.timestamp():
-        return f"is not valid before {certificate.not_valid_before_utc:%F %T} UTC ({clock})"
-    if now_s >= certificate.not_valid_after_utc.timestamp():
-        return f"expired on {certificate.not_valid_after_utc:%F %T} UTC ({clock})"
-    return ""
 
 
 def signing_request(directory: Path) -> str:

@@ -25,6 +25,7 @@ from yarl import URL
 from cluster.errors import BadRequest, ConfigError, ListenFailed, NotFound, PortInUse
 from cluster.http.problems import problem_of, problem_response
 from cluster.identity.tls import certificate_uri, describe_tls_error, handshake_failure
+from cluster.net.connector import tcp_connector
 from cluster.net.handshakes import Handshakes
 from cluster.net.interfaces import (
     BROKEN,
@@ -529,22 +530,6 @@ class AcceptedChannel(SocketChannel):
         )
         transport.write(frame_header + data)
         return True
-
-
-class _TransportSocket(socket.socket):
-    """A socket that only its transport closes, never the garbage collector.
-
-    If a connection is reset while uvloop 0.23 is still setting it up, uvloop closes the descriptor without telling the
-    socket object. Collecting that object would close the number again, by then another connection's or a file's.
-    """
-
-    def __del__(self) -> None:
-        self.detach()
-
-
-def tcp_connector(**options: Any) -> aiohttp.TCPConnector:
-    """Create an aiohttp connector that is safe to use with TLS on uvloop."""
-    return aiohttp.TCPConnector(socket_factory=lambda address: _TransportSocket(*address[:3]), **options)
 
 
 class SocketClient:

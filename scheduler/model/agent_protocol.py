@@ -8,20 +8,32 @@ older (generation, index).
 
 from __future__ import annotations
 
-from typing import Annotated, Literal
+from typing import Annotated
 
 import msgspec
 from msgspec import Meta, Struct
 
 from scheduler.model.catalog import CatalogUpdate
-from scheduler.model.commands import AllocationStatus, Epoch, Identity, Labels, Serial, ShortText, Taints
+from scheduler.model.commands import AllocationStatus, Epoch, Identity, Labels, Serial, Taints
 from scheduler.model.images import ImageNames
 from scheduler.model.migration import REPORTS_MAX, Migration, MigrationReport
+from scheduler.model.network import PeerPath
 from scheduler.model.node_metrics import ALLOCATIONS_MAX, NodeMetrics, UsageByAllocation
 from scheduler.model.pins import ImageDigest, ImageName
 from scheduler.model.secrets import Kind
 from scheduler.model.task import ObjectName
-from scheduler.model.types import DEFAULT_POOL, NO_CPUS, NO_GPUS, Capacity, Cpus, Gpus, PoolName, PortMapping, Workload
+from scheduler.model.types import (
+    DEFAULT_POOL,
+    NO_CPUS,
+    NO_GPUS,
+    Capacity,
+    Cpus,
+    Gpus,
+    PoolName,
+    PortMapping,
+    ShortText,
+    Workload,
+)
 from scheduler.model.volumes import AssignedVolume, InventoryUpdate
 
 SESSION_PATH = "/v1/agents"
@@ -358,17 +370,6 @@ class ProbeRequest(Struct, frozen=True, gc=False, array_like=True, tag=32):
     def wait_ms(self) -> int:
         """How long the agent may hold the request."""
         return PROBE_MS
-
-
-class PeerPath(Struct, frozen=True, gc=False):
-    """What a node found on the path to one peer."""
-
-    peer: ShortText
-    result: Literal["ok", "unreachable", "too-large", "fragmented", "local", "untested"]
-    """Packets of the full MTU are lost if ``too-large``. A ``local`` peer is on the same machine, and is not tested."""
-    largest: Annotated[int, Meta(ge=0, le=65_535)] = 0
-    """The size of the largest workload packet that passed without fragmentation, in bytes."""
-    why: ShortText = ""
 
 
 class ProbeReply(Struct, frozen=True, gc=False, array_like=True, tag=33):

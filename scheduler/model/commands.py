@@ -44,6 +44,7 @@ from scheduler.model.types import (
     Name,
     PoolName,
     ResolvedJob,
+    ShortText,
     Taint,
 )
 from scheduler.model.volumes import Entries
@@ -87,7 +88,6 @@ ATOMIC_JOBS_MAX = 64
 
 TimeMs = Annotated[int, Meta(ge=0, le=1 << 47)]
 """Up to the year 6429, which `datetime` can represent."""
-ShortText = Annotated[str, Meta(max_length=262)]
 Text = Annotated[str, Meta(max_length=4096)]
 Identity = Annotated[str, Meta(min_length=1, max_length=253)]
 Sequence = Annotated[int, Meta(ge=-1, le=1 << 62)]

@@ -8,11 +8,11 @@ from __future__ import annotations
 
 from functools import lru_cache
 from ipaddress import IPv4Network
-from typing import Annotated, Final
+from typing import Annotated, Final, Literal
 
 from msgspec import Meta, Struct
 
-from scheduler.model.types import Cidr, PortNumber
+from scheduler.model.types import Cidr, PortNumber, ShortText
 
 SERVICE_RANGE: Final = "242.64.0.0/10"
 """The virtual IPs. They are part of the reserved block 240.0.0.0/4, which neither private networks nor Docker use."""
@@ -76,3 +76,14 @@ class NodeSubnet(Struct, frozen=True, gc=False, array_like=True):
     address: str
     """The address at which other nodes reach it."""
     subnet: str
+
+
+class PeerPath(Struct, frozen=True, gc=False):
+    """What a node found on the path to one peer."""
+
+    peer: ShortText
+    result: Literal["ok", "unreachable", "too-large", "fragmented", "local", "untested"]
+    """Packets of the full MTU are lost if ``too-large``. A ``local`` peer is on the same machine, and is not tested."""
+    largest: Annotated[int, Meta(ge=0, le=65_535)] = 0
+    """The size of the largest workload packet that passed without fragmentation, in bytes."""
+    why: ShortText = ""

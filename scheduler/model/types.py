@@ -48,6 +48,7 @@ _OCTET = r"(25[0-5]|2[0-4][0-9]|1[0-9][0-9]|[1-9]?[0-9])"
 _IPV4 = rf"({_OCTET}\.){{3}}{_OCTET}"
 Ipv4Address = Annotated[str, Meta(pattern=rf"^({_IPV4})?$(?!\n)")]
 """An IPv4 address, or ""."""
+ShortText = Annotated[str, Meta(max_length=262)]
 Cidr = Annotated[
     str,
     Meta(pattern=rf"^{_IPV4}/(3[0-2]|[12]?[0-9])$(?!\n)", max_length=18, description="IPv4 range, such as 10.0.0.0/8"),

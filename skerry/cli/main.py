@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import importlib
 import json
 import sys
@@ -93,6 +94,8 @@ TOPICS = {
     },
 }
 COMMANDS = {name: row for commands in TOPICS.values() for name, row in commands.items()}
+SUBCOMMANDS = {"chaos proxy": ("skerry.cli.testing.proxy", "proxy")}
+"""Subcommands that are loaded without the module of their group."""
 
 
 class LazyGroup(click.Group):
@@ -109,6 +112,16 @@ class LazyGroup(click.Group):
         module, attribute, _ = COMMANDS[cmd_name]
         command: click.Command = getattr(importlib.import_module(module), attribute)
         return command
+
+    def resolve_command(
+        self, ctx: click.Context, args: list[str]
+    ) -> tuple[str | None, click.Command | None, list[str]]:
+        """Import the command that `args` start with, and return its name, itself and its arguments."""
+        name = " ".join(args[:2])
+        if name not in SUBCOMMANDS:
+            return super().resolve_command(ctx, args)
+        module, attribute = SUBCOMMANDS[name]
+        return name, getattr(importlib.import_module(module), attribute), args[2:]
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """List the commands by topic, without importing them."""
@@ -138,6 +151,13 @@ def root() -> None:
       skerry run examples/service.toml --wait
       skerry job ls
     """
+
+
+def preload(arguments: list[str]) -> None:
+    """Import the module of the command that `arguments` name. Any error is left for `run` to meet and report."""
+    if arguments and arguments[0] in COMMANDS:
+        with contextlib.suppress(Exception):
+            root.resolve_command(click.Context(root), arguments)
 
 
 def run(arguments: list[str], command: click.Command = root, name: str = "skerry") -> int:

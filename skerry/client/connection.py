@@ -13,9 +13,9 @@ import aiohttp
 from cryptography import x509
 
 from cluster.errors import ClearText
-from cluster.identity.certificates import validity_problem
 from cluster.identity.tls import api_client_context, is_loopback, unverified_context
-from cluster.net.tcp import tcp_connector
+from cluster.identity.validity import validity_problem
+from cluster.net.connector import tcp_connector
 
 CA_VARIABLE, CLEAR_TEXT_VARIABLE = "SKERRY_CA_FILE", "SKERRY_ALLOW_CLEAR_TEXT"
 INSPECT_TIMEOUT_S = 1.0

@@ -21,8 +21,7 @@ class Cluster:
     def __init__(self, directory: Path) -> None:
         self.directory = directory
         clean = {k: v for k, v in os.environ.items() if not k.startswith("SKERRY_")}
-        # Importing aiohttp loads the system's certificate authorities, twice. Tests trust only their cluster's own.
-        self.environment = clean | {"SKERRY_DIR": str(directory), "SSL_CERT_FILE": os.devnull}
+        self.environment = clean | {"SKERRY_DIR": str(directory)}
 
     def run(self, *arguments: str, stdin: str | None = None) -> subprocess.CompletedProcess[str]:
         """Run one command. After ``dev stop``, check the cluster's trace against the declarations."""

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from msgspec import Struct
 
-from scheduler.model.agent_protocol import PeerPath
 from scheduler.model.features.sites import PowerCurve, Price
 from scheduler.model.migration import LiveDrain
+from scheduler.model.network import PeerPath
 from scheduler.model.responses.allocations import Attempt
 from scheduler.model.responses.base import PageResponse, Response, WriteResponse
 

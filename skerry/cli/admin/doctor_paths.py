@@ -9,7 +9,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
 from agents.network.routing import VXLAN_BYTES
-from scheduler.model.agent_protocol import PROBE_PEERS_MAX, PeerPath, ProbeReply
+from scheduler.model.agent_protocol import PROBE_PEERS_MAX, ProbeReply
+from scheduler.model.network import PeerPath
 from scheduler.model.responses.nodes import NodeSummary
 from skerry.base.errors import SkerryError
 from skerry.cli.admin.findings import Finding

@@ -8,13 +8,12 @@ import tempfile
 from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Any, TextIO
+from typing import Any
 
 import click
 import msgspec
 
 from chaos.backends.live import heal_everything, hold_fault
-from chaos.backends.proxy.server import ProxyConfig, main_proxy
 from chaos.faults.parameters import PARAMETERS, parse_seconds
 from chaos.faults.registry import BACKENDS, FAULTS, WORKLOAD_BACKENDS, FaultSpec, check_supported, find_fault
 from chaos.history.wording import COLUMNS, operation_rows
@@ -22,10 +21,8 @@ from chaos.scenario.proof import Proof
 from chaos.scenario.results import RUNS, RunResult, new_run_directory, prepare_run_directory, worst_verdict
 from chaos.scenario.schema import Scenario, Step, builtin_scenarios, check_fault, check_steps_supported
 from chaos.scenario.selectors import check_role
-from cluster.telemetry.log import configure
-from skerry.cli.admin.daemons import break_option, die_with, die_with_option, raise_open_file_limit
+from skerry.cli.admin.daemons import break_option
 from skerry.cli.common import (
-    check_listener,
     directory_option,
     output_option,
     print_findings,
@@ -33,6 +30,7 @@ from skerry.cli.common import (
     verbose_option,
 )
 from skerry.cli.output import print_json, print_table, progress
+from skerry.cli.testing.proxy import proxy
 from skerry.client.discovery import DEV_DIRECTORY, read_cluster_info, token_from_environment
 from skerry.errors import FAILED, OK, UNKNOWN, NoProcessControl, UsageError
 from skerry.lab.dev.control import DevCluster, RemoteCluster, chaos_token_for, connect_remote
@@ -49,7 +47,6 @@ from skerry.lab.experiments.runs import (
 from skerry.lab.experiments.sweep import DEFAULT_METRICS, check_metrics, prepare_sweep, run_sweep, table, write_sweep
 
 PROCESS_FAULTS = ("kill", "pause")
-TOKEN_LENGTH_MAX = 4096
 SEED_MAX = (1 << 63) - 1
 EXIT_BY_VERDICT = {"pass": OK, "fail": FAILED, "unknown": UNKNOWN}
 
@@ -601,48 +598,4 @@ def heal(address: str | None, token: str | None, chaos_api: str | None, director
     return OK
 
 
-@chaos.command("proxy")
-@click.option("--listen", default="127.0.0.1:8474", show_default=True, help="HOST:PORT of the Toxiproxy API.")
-@click.option(
-    "--proxies", type=click.Path(path_type=Path, dir_okay=False), help="JSON or TOML list of {name, listen, upstream}."
-)
-@click.option(
-    "--trace", "trace_directory", type=click.Path(path_type=Path, file_okay=False), help="Directory for the trace."
-)
-@click.option("--seed", type=int, default=0, show_default=True, help="Random seed for jitter and toxicity.")
-@click.option(
-    "--token", envvar="TOXIPROXY_AUTH_TOKEN", help="Bearer token required by the API.  [env: TOXIPROXY_AUTH_TOKEN]"
-)
-@click.option(
-    "--token-file", type=click.File(encoding="utf-8", errors="replace"), help="File with the token; overrides --token."
-)
-@click.option("--allow-clear-text", is_flag=True, help="Allow --listen beyond loopback. The API has no TLS.")
-@die_with_option
-def proxy(
-    listen: str,
-    proxies: Path | None,
-    trace_directory: Path | None,
-    seed: int,
-    token: str | None,
-    token_file: TextIO | None,
-    allow_clear_text: bool,
-    parent_pid: int | None,
-) -> int:
-    """Run the chaos proxy, which injects network faults.
-
-    It has a Toxiproxy-compatible API, byte counters and a trace of every fault.
-
-    A token is required unless the API listens on a loopback address.
-
-    \b
-    Examples:
-      skerry chaos proxy --listen 127.0.0.1:8474
-    """
-    if token_file is not None:
-        token = token_file.read(TOKEN_LENGTH_MAX).strip()
-    if token:  # without one, the proxy itself insists on loopback
-        check_listener(listen, allow_clear_text=allow_clear_text)
-    die_with(parent_pid)
-    configure()
-    raise_open_file_limit()
-    return main_proxy(ProxyConfig(listen=listen, proxies=proxies, trace=trace_directory, seed=seed, token=token))
+chaos.add_command(proxy)

@@ -9,7 +9,8 @@ from random import Random
 import pytest
 
 from scheduler.errors import NodeUnreachable
-from scheduler.model.agent_protocol import PROBE_PEERS_MAX, PeerPath, ProbeReply
+from scheduler.model.agent_protocol import PROBE_PEERS_MAX, ProbeReply
+from scheduler.model.network import PeerPath
 from scheduler.model.responses.nodes import NodeProbeResponse, NodeSummary
 from skerry.cli.admin import doctor
 from skerry.cli.admin.doctor_paths import NODES_MAX, check_paths, choose_peers, judge_paths

@@ -1,0 +1,66 @@
+"""``skerry chaos proxy``.
+
+Every development cluster waits for its proxy before it starts a replica. The command therefore has its own module,
+which loads without the simulator, the checkers and NumPy.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import TextIO
+
+import click
+
+from chaos.backends.proxy.server import ProxyConfig, main_proxy
+from cluster.telemetry.log import configure
+from skerry.cli.admin.daemons import die_with, die_with_option, raise_open_file_limit
+from skerry.cli.common import check_listener
+
+TOKEN_LENGTH_MAX = 4096
+
+
+@click.command()
+@click.option("--listen", default="127.0.0.1:8474", show_default=True, help="HOST:PORT of the Toxiproxy API.")
+@click.option(
+    "--proxies", type=click.Path(path_type=Path, dir_okay=False), help="JSON or TOML list of {name, listen, upstream}."
+)
+@click.option(
+    "--trace", "trace_directory", type=click.Path(path_type=Path, file_okay=False), help="Directory for the trace."
+)
+@click.option("--seed", type=int, default=0, show_default=True, help="Random seed for jitter and toxicity.")
+@click.option(
+    "--token", envvar="TOXIPROXY_AUTH_TOKEN", help="Bearer token required by the API.  [env: TOXIPROXY_AUTH_TOKEN]"
+)
+@click.option(
+    "--token-file", type=click.File(encoding="utf-8", errors="replace"), help="File with the token; overrides --token."
+)
+@click.option("--allow-clear-text", is_flag=True, help="Allow --listen beyond loopback. The API has no TLS.")
+@die_with_option
+def proxy(
+    listen: str,
+    proxies: Path | None,
+    trace_directory: Path | None,
+    seed: int,
+    token: str | None,
+    token_file: TextIO | None,
+    allow_clear_text: bool,
+    parent_pid: int | None,
+) -> int:
+    """Run the chaos proxy, which injects network faults.
+
+    It has a Toxiproxy-compatible API, byte counters and a trace of every fault.
+
+    A token is required unless the API listens on a loopback address.
+
+    \b
+    Examples:
+      skerry chaos proxy --listen 127.0.0.1:8474
+    """
+    if token_file is not None:
+        token = token_file.read(TOKEN_LENGTH_MAX).strip()
+    if token:  # without one, the proxy itself insists on loopback
+        check_listener(listen, allow_clear_text=allow_clear_text)
+    die_with(parent_pid)
+    configure()
+    raise_open_file_limit()
+    return main_proxy(ProxyConfig(listen=listen, proxies=proxies, trace=trace_directory, seed=seed, token=token))
