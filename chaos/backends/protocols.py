@@ -7,12 +7,15 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
-from typing import Any, Literal, Protocol
+from typing import TYPE_CHECKING, Any, Literal, Protocol
 
 from msgspec import Struct
 
-from chaos.backends.links import LinkFault, LinkMatrix, Pair
+from chaos.faults.links import LinkFault, Pair
 from chaos.faults.registry import Fault
+
+if TYPE_CHECKING:
+    from chaos.backends.links import LinkMatrix  # loads `requests`, which `skerry dev` does not need
 
 ProcessState = Literal["running", "paused", "stopped"]
 AllocationState = Literal["starting", "running", "paused", "exited"]

@@ -1,0 +1,28 @@
+"""Short commands and the chaos proxy do not import what only other commands need."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+
+import pytest
+
+SERVER = {"aiohttp.web", "structlog", "prometheus_client"}
+HEAVY = {"numpy", "jinja2", "requests", "scheduler.state", "scheduler.model.commands"}
+
+
+def imported_by(command: str) -> set[str]:
+    program = "import sys; from skerry.cli.main import preload; preload(sys.argv[1:]); print(*sys.modules)"
+    return set(subprocess.check_output([sys.executable, "-c", program, *command.split()], text=True).split())
+
+
+@pytest.mark.parametrize(
+    ("command", "module", "unwanted"),
+    [
+        ("status", "skerry.cli.monitor", SERVER | HEAVY),
+        ("job ls", "skerry.cli.job", SERVER | HEAVY),
+        ("chaos proxy", "skerry.cli.testing.proxy", HEAVY),
+    ],
+)
+def test_command_imports_no_heavy_module(command: str, module: str, unwanted: set[str]) -> None:
+    assert imported_by(command) & (unwanted | {module}) == {module}
