@@ -52,6 +52,10 @@ KNOBS: Final = (
     # Simulated jobs are too small for the code that handles large ones.
     Knob("scheduler.state.store", "BULK_MIN", (1, 1, 3), always=True),
     Knob("scheduler.state.apply.gc", "COLLECTED_AT_ONCE", (1, 3)),
+    # Simulated clusters are too small for the code that serves many sessions.
+    Knob("scheduler.sessions.fanout", "PER_ITERATION", (1,)),
+    Knob("scheduler.sessions.fanout", "BATCH_MAX", (1, 2)),
+    Knob("scheduler.sessions.fanout", "BARRIER_S", (0.3,)),
 )
 FAST_DEFRAG: Final = (
     Knob("scheduler.state.apply.reservation", "WAITED_MS", (1_000,)),

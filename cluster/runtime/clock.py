@@ -59,9 +59,12 @@ class Wakeup:
 
     async def wait(self, timeout_s: float = inf) -> bool:
         """Wait up to `timeout_s` seconds and return whether the event was set."""
-        with suppress(TimeoutError):
-            async with asyncio.timeout(None if timeout_s == inf else timeout_s and timeout_s + _TIMER_SLACK_S):
-                await self._event.wait()
+        if timeout_s == inf:
+            await self._event.wait()
+        elif not self._event.is_set():
+            with suppress(TimeoutError):
+                async with asyncio.timeout(timeout_s and timeout_s + _TIMER_SLACK_S):
+                    await self._event.wait()
         was_set = self._event.is_set()
         self._event.clear()
         return was_set

@@ -20,7 +20,6 @@ from msgspec.structs import replace
 from cluster.errors import TooManyRequests
 from cluster.identity.principal import Gate, Principal, Role
 from cluster.net.interfaces import NotAnUpgrade, Response, UpgradeHandler, UpgradeRequest
-from cluster.runtime.clock import Pacer
 from cluster.telemetry.log import Logger
 from scheduler.leases.renewals import Renewer
 from scheduler.leases.table import MS_NS, LeaseTiming
@@ -43,6 +42,7 @@ from scheduler.model.types import NAME_PATTERN
 from scheduler.protocols import Trace
 from scheduler.replication.proposals import Proposer
 from scheduler.sessions.catalog import CatalogPublisher
+from scheduler.sessions.fanout import Fanout
 from scheduler.sessions.reports import ReportBatcher
 from scheduler.sessions.secrets import ValueService
 from scheduler.sessions.session import CLOSE_S, AgentSession, BadFrame, SessionConnection, SessionLost
@@ -54,8 +54,10 @@ from skerry.base.errors import SkerryError
 ADMISSION_BURST = 16
 ADMISSION_WAIT_S = 1.0
 """How long an agent may wait for its turn to open a session. It is shorter than the agent's dial timeout."""
-WAKEUPS_PER_ITERATION = 64
-PUSHES_MAX = 128
+IDLE_S = 15.0
+"""A session is closed after this long without a frame, or after half a lease if that is longer."""
+IDLE_CHECKS = 10
+"""How often all sessions are checked in that time. A timer for each would have to be moved for every frame."""
 HELLO_S = 5.0
 BARRIER_S = 3.0
 REGISTER_S = 5.0
@@ -146,22 +148,29 @@ class SessionRegistry:
         self._sessions_max = sessions_max
         self._admission_interval_s = 1 / admissions_per_s
         self._next_admission_s = -inf
-        self._reports = ReportBatcher(proposer, wall_ms)
-        self._wakeups = Pacer(WAKEUPS_PER_ITERATION)
-        self._pushes = asyncio.Semaphore(PUSHES_MAX)
         self._by_node: dict[str, AgentSession] = {}
+        self._reports = ReportBatcher(proposer, wall_ms, sessions=self._by_node.__len__)
         self._open_connections = 0
         self.catalog = catalog or CatalogFeed(state)
         self.publisher = CatalogPublisher(
-            self.catalog, lambda: [session.mark_catalog_dirty for session in self._by_node.values()]
+            self.catalog, lambda: [session.push_catalog for session in self._by_node.values()]
         )
+        self._fanout = Fanout(self._by_node, proposer, self.publisher, check_open)
         self._seen_index = 0
         self._stopping = False
         self._suspended = ""
 
     async def run(self) -> None:
-        """Commit the sessions' status reports until cancelled."""
-        await self._reports.run()
+        """Push desired state, commit status reports and close idle sessions until cancelled."""
+        async with asyncio.TaskGroup() as group:
+            group.create_task(self._fanout.run(), name="fanout")
+            group.create_task(self._reports.run(), name="reports")
+            while True:
+                idle_s = max(IDLE_S, self.lease_ms() / 2000)
+                since_s = asyncio.get_running_loop().time() - idle_s
+                for session in self._by_node.values():
+                    session.close_if_idle(since_s)
+                await asyncio.sleep(idle_s / IDLE_CHECKS)
 
     def lease_ms(self) -> int:
         """Return the longest duration that a node's lease may have now."""
@@ -215,9 +224,7 @@ class SessionRegistry:
     def applied(self, index: int) -> None:
         """Mark the sessions of nodes that changed up to `index` as dirty."""
         if self._by_node:
-            for node in self._state.changed_nodes(self._seen_index):
-                if (session := self._by_node.get(node)) is not None:
-                    self._wakeups.call(session.mark_dirty)
+            self._fanout.mark(self._state.changed_nodes(self._seen_index))
         self._seen_index = index
         self.publisher.applied()
 
@@ -323,9 +330,8 @@ class SessionRegistry:
             joined_addresses=self._joined_addresses,
             values=self._values,
             reports=self._reports,
-            pushes=self._pushes,
-            lease_ms=self.lease_ms,
-            catalog=self.publisher,
+            mark_dirty=lambda: self._fanout.mark([hello.node]),
+            catalog=self.catalog,
             for_agent=self._for_agent,
             is_member=self._is_member,
             check_credentials=lambda: self._gate.check_revocation(principal),

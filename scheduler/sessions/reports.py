@@ -10,8 +10,11 @@ from scheduler.state.results import StatusResult
 
 INTERVAL_S = 0.05
 """Minimum interval between two batches that are not full."""
+INTERVAL_S_PER_SESSION = 0.0005
+INTERVAL_S_MAX = 0.2
+"""With many sessions, the interval grows to this. A log entry costs every replica as much as dozens of reports."""
 GAP_S = 0.5
-NODES_MAX = 64
+NODES_MAX = 128
 REPORTS_MAX = 256
 """Maximum number of reports per log entry. It bounds the entry's size and the time to apply it."""
 PROPOSE_S = 5.0
@@ -23,12 +26,14 @@ class ReportBatcher:
     Args:
         proposer: Commits the batches.
         wall_ms: Returns Unix milliseconds.
+        sessions: Returns the number of sessions.
     """
 
-    def __init__(self, proposer: Proposer, wall_ms: Callable[[], int]) -> None:
+    def __init__(self, proposer: Proposer, wall_ms: Callable[[], int], sessions: Callable[[], int] = int) -> None:
+        self._sessions = sessions
         self._proposer = proposer
         self._wall_ms = wall_ms
-        self._batcher = Batcher(self._commit, gap_s=GAP_S, batch_max=NODES_MAX, interval_s=lambda: INTERVAL_S)
+        self._batcher = Batcher(self._commit, gap_s=GAP_S, batch_max=NODES_MAX, interval_s=self._interval_s)
 
     async def commit(self, reports: ReportStatus) -> StatusResult:
         """Commit up to `REPORTS_MAX` reports of one node. Raises SkerryError, after which they can be sent again."""
@@ -37,6 +42,9 @@ class ReportBatcher:
     async def run(self) -> None:
         """Commit batches until cancelled."""
         await self._batcher.run()
+
+    def _interval_s(self) -> float:
+        return min(max(INTERVAL_S, self._sessions() * INTERVAL_S_PER_SESSION), INTERVAL_S_MAX)
 
     async def _commit(self, batch: Sequence[ReportStatus]) -> list[StatusResult]:
         results: list[StatusResult] = []

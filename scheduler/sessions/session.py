@@ -1,22 +1,22 @@
-"""The replica's side of one agent session: its WebSocket and the loops that serve it.
+"""The replica's side of one agent session: its WebSocket, and what each message from the agent sets off.
 
-After the hello, a session pushes desired state, confirms heartbeats, commits status reports and fetches logs. Pushing
-is level-triggered: `mark_dirty` signals a possible change, and the push loop takes a read barrier and sends whatever is
-new. Anything that cannot be confirmed gets no response. The agent resends it, and switches to another replica after a
-third of its lease.
+One task reads the agent's messages. It starts further tasks as needed, to confirm a heartbeat or commit a status, for
+example. Desired state is sent by the replica's `Fanout`, which calls `push` after a read barrier. Anything that cannot
+be confirmed gets no response. The agent resends it, and switches to another replica after a third of its lease.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from functools import partial
+from itertools import chain
 
 from msgspec.structs import replace
 
 from cluster.errors import Revoked
 from cluster.net.interfaces import Channel, ChannelClosed
-from cluster.runtime.clock import Wakeup
 from cluster.telemetry.log import Logger
 from raft.errors import Overloaded
 from scheduler.errors import NodeUnreachable
@@ -47,6 +47,7 @@ from scheduler.model.agent_protocol import (
     decode_frame,
     encode_frame,
 )
+from scheduler.model.catalog import CatalogUpdate
 from scheduler.model.commands import (
     AllocationStatus,
     ReportMigration,
@@ -57,15 +58,15 @@ from scheduler.model.commands import (
 )
 from scheduler.protocols import Trace
 from scheduler.replication.proposals import Proposer
-from scheduler.sessions.catalog import CatalogPublisher
 from scheduler.sessions.desired_state import DesiredStateTracker, split_frames
 from scheduler.sessions.reports import REPORTS_MAX, ReportBatcher
 from scheduler.sessions.secrets import ValueService
+from scheduler.sessions.tasks import SessionTasks
 from scheduler.sessions.volumes import InventoryTracker
 from scheduler.state import ClusterState
 from scheduler.state.apply.merge import is_past_merge
 from scheduler.state.apply.status_reports import STOP_RECORDS_MAX, bounded
-from scheduler.state.catalog import Cursor
+from scheduler.state.catalog import CatalogFeed, Cursor
 from skerry.base.decoding import DECODE_ERRORS
 from skerry.base.errors import ProtocolViolation, SkerryError
 
@@ -73,12 +74,9 @@ SEND_S = 5.0
 """The session is closed if a send blocks for this long."""
 CLOSE_S = 1.0
 
-IDLE_S = 15.0
-"""A session is closed after this long without a frame, or after half a lease if that is longer."""
 BARRIER_S = 2.0
 IMAGES_INTERVAL_S = 5.0
 PROPOSE_S = 5.0
-RETRY_S = 0.2
 RENEW_RETRY_S = 1.0
 RENEWALS_MAX = 16
 """Maximum number of concurrent lease renewals per session."""
@@ -86,16 +84,9 @@ STATUSES_MAX = 16
 VALUE_REQUESTS_MAX = 64
 REQUESTS_MAX = 64
 """Maximum number of concurrent requests of each kind per session."""
+Page = CatalogUpdate | Desired
+"""A part of the ordered stream that tells an agent what to run."""
 _REPLY_TO: dict[type, type[AgentReply]] = {LogsRequest: LogsReply, ExecRequest: ExecReply, ProbeRequest: ProbeReply}
-
-
-async def _without_cycle(loop: Callable[[], Awaitable[None]]) -> None:
-    """Run a loop. A cancelled `TaskGroup` in it would keep the session in a cycle; see `cluster.runtime.collector`."""
-    try:
-        await loop()
-    except asyncio.CancelledError as error:
-        error.__traceback__ = None
-        raise
 
 
 class SessionLost(Exception):
@@ -123,14 +114,18 @@ class SessionConnection:
         self._trace = trace
         self._traced_heartbeat = 0
 
+    def try_send(self, body: SessionMessage) -> bool:
+        """Send one message if that is possible without waiting, and return whether it was sent."""
+        message, data = self._encode(body)
+        if not self._channel.try_send(data):
+            return False
+        self._trace_send(message, body, data)
+        return True
+
     async def send(self, body: SessionMessage) -> None:
         """Send one message; raises SessionLost."""
-        message, lamport, hybrid = self._trace.stamp_send()
-        traced = not isinstance(body, HeartbeatConfirmed) or body.number == self._traced_heartbeat
-        traced = traced and not isinstance(body, ExecRequest)
-        data = encode_frame(Frame(message if traced else "", lamport, hybrid, body))
-        if traced:
-            self._trace.emit("send", m=message, to=self.peer, type=type(body).__name__, bytes=len(data))
+        message, data = self._encode(body)
+        self._trace_send(message, body, data)
         try:
             if not self._channel.try_send(data):
                 async with asyncio.timeout(SEND_S):
@@ -175,6 +170,18 @@ class SessionConnection:
         except (TimeoutError, ConnectionError):
             pass
 
+    def _encode(self, body: SessionMessage) -> tuple[str, bytes]:
+        """Return the message's ID in the trace, or "" if it is not traced, and its frame."""
+        message, lamport, hybrid = self._trace.stamp_send()
+        is_unsampled = isinstance(body, HeartbeatConfirmed) and body.number != self._traced_heartbeat
+        if is_unsampled or isinstance(body, ExecRequest):
+            message = ""
+        return message, encode_frame(Frame(message, lamport, hybrid, body))
+
+    def _trace_send(self, message: str, body: SessionMessage, data: bytes) -> None:
+        if message:
+            self._trace.emit("send", m=message, to=self.peer, type=type(body).__name__, bytes=len(data))
+
     async def _send_and_close(self, body: SessionMessage, why: str) -> None:
         try:
             await self.send(body)
@@ -194,8 +201,7 @@ class AgentSession:
         joined_addresses: Returns the addresses of the replicas that joined after bootstrap.
         values: Answers requests for secrets and config maps.
         reports: Commits the status reports of all sessions of this replica.
-        pushes: Limits how many sessions of this replica prepare desired state at once.
-        lease_ms: Returns the longest duration that the node's lease may have.
+        mark_dirty: Asks the `Fanout` to call `push` if `needs_push`.
         check_credentials: Raises Revoked once the node's certificate is revoked.
         for_agent: Adapts desired state before it is sent.
         is_member: Returns whether an origin of provisional work is still a member of the cluster.
@@ -216,9 +222,8 @@ class AgentSession:
         joined_addresses: Callable[[], tuple[str, ...]],
         values: ValueService,
         reports: ReportBatcher,
-        pushes: asyncio.Semaphore,
-        lease_ms: Callable[[], int],
-        catalog: CatalogPublisher,
+        mark_dirty: Callable[[], None],
+        catalog: CatalogFeed,
         check_credentials: Callable[[], None] = lambda: None,
         for_agent: Callable[[Desired], Desired] = lambda desired: desired,
         is_member: Callable[[str], bool] = lambda _: True,
@@ -230,7 +235,10 @@ class AgentSession:
         self.last_heartbeat: Heartbeat | None = None
         self.opened_s = self.heard_s = asyncio.get_running_loop().time()
         self._images: tuple[str, ...] = ()
-        self._images_changed = Wakeup()
+        self._tasks = SessionTasks(ignored=SessionLost)
+        self._received_s = self.opened_s
+        self._idle: asyncio.Timeout | None = None
+        """While messages are read, a timeout that `close_if_idle` can make expire."""
         self._connection = connection
         self._state = state
         self._proposer = proposer
@@ -240,22 +248,17 @@ class AgentSession:
         self._renewals = renewals
         self._joined_addresses = joined_addresses
         self._values = values
-        self._value_requests: asyncio.Queue[PinnedRequest] = asyncio.Queue(VALUE_REQUESTS_MAX)
+        self._value_requests: list[PinnedRequest] = []
         self._reports = reports
-        self._pushes = pushes
-        self._lease_ms = lease_ms
+        self._mark_dirty = mark_dirty
         self._generation = generation
         self._catalog = catalog
         self._catalog_sent = Cursor()
-        self._catalog_dirty = Wakeup()
-        self._catalog_dirty.set()
-        self._catalog_lock = asyncio.Lock()
+        self._is_behind = False
+        """Whether a task is still sending pages. Nothing new is pushed until it has finished."""
         self._check_credentials = check_credentials
         self._for_agent = for_agent
         self._is_member = is_member
-        self._has_undecided = Wakeup()
-        self._dirty = Wakeup()
-        self._dirty.set()
         self._desired = DesiredStateTracker(state, hello.node, generation)
         self._inventory = InventoryTracker(
             state,
@@ -266,43 +269,27 @@ class AgentSession:
         )
         self._heartbeat = self._confirmed = 0
         self._addresses_sent: tuple[str, ...] = ()
-        self._heartbeat_received = Wakeup()
-        self._statuses: asyncio.Queue[Status] = asyncio.Queue(STATUSES_MAX)
+        self._renewing = self._renewed = 0
+        """The number of renewals in progress, and the heartbeat of the last one that was started."""
+        self._statuses: list[Status] = []
+        self._acknowledged: tuple[Status | None, int] = None, 0
+        """The last committed status and its log index."""
         self._requests: dict[tuple[type[AgentReply], int], asyncio.Future[AgentReply]] = {}
         self._request_number = 0
 
-    def mark_dirty(self) -> None:
-        """Signal that the node's desired state may have changed."""
-        self._dirty.set()
-
-    def mark_catalog_dirty(self) -> None:
-        """Signal that the catalog has changed."""
-        self._catalog_dirty.set()
-
     async def serve(self) -> str:
         """Run the session until it ends and return the reason."""
-        async with asyncio.TaskGroup() as group:
-            loops = [
-                group.create_task(_without_cycle(loop))
-                for loop in (
-                    self._push_catalog,
-                    self._push,
-                    self._confirm,
-                    self._commit_images,
-                    self._inventory.run,
-                    self._commit,
-                    self._send_values,
-                    self._stop_unadopted,
-                )
-            ]
-            try:
-                return await self._read()
-            finally:
-                for loop in loops:
-                    loop.cancel()
-                for future in self._requests.values():
-                    if not future.done():
-                        future.set_exception(NodeUnreachable(f"the session of {self.node} ended", node=self.node))
+        try:
+            return await self._tasks.run(self._read)
+        finally:
+            for future in self._requests.values():
+                if not future.done():
+                    future.set_exception(NodeUnreachable(f"the session of {self.node} ended", node=self.node))
+
+    def close_if_idle(self, since_s: float) -> None:
+        """End the session unless a frame has arrived since this event loop time."""
+        if self._received_s < since_s and self._idle is not None and self._idle.when() is None:
+            self._idle.reschedule(0)
 
     async def end(self, reason: str) -> None:
         """Send `Goodbye` and close the connection, which makes `serve` return."""
@@ -337,13 +324,9 @@ class AgentSession:
 
     async def _read(self) -> str:
         """Receive messages until the session ends and return the reason."""
+        self._mark_dirty()
         try:
-            async with asyncio.timeout(self._idle_s()) as idle:
-                while (body := await self._connection.receive()) is not None:
-                    self._check_credentials()
-                    if (ended := self._received(body)) is not None:
-                        return ended
-                    idle.reschedule(asyncio.get_running_loop().time() + self._idle_s())
+            return await self._receive_all()
         except TimeoutError:
             await self._connection.close("idle")
             return "idle"
@@ -356,34 +339,33 @@ class AgentSession:
                 "bad-frame", f"a frame cannot be read: {error}", "upgrade the replicas before the agents"
             )
             return "bad-frame"
-        return "closed"
 
-    def _idle_s(self) -> float:
-        return max(IDLE_S, self._lease_ms() / 2000)
+    async def _receive_all(self) -> str:
+        clock = asyncio.get_running_loop().time
+        try:
+            async with asyncio.timeout(None) as self._idle:
+                while (body := await self._connection.receive()) is not None:
+                    self._received_s = clock()
+                    self._check_credentials()
+                    if (ended := self._received(body)) is not None:
+                        return ended
+        finally:
+            self._idle = None
+        return "closed"
 
     def _received(self, body: SessionMessage) -> str | None:
         """Handle one message. Returns a reason if it ends the session."""
         match body:
             case Heartbeat():
-                if body.usage_omitted and (last := self.last_heartbeat) is not None:
-                    body = replace(body, usage=last.usage, unsteady=last.unsteady, metrics=last.metrics)
-                self._heartbeat = body.number
-                self.last_heartbeat, self.heard_s = body, asyncio.get_running_loop().time()
-                self.node_usage = body.node_usage
-                self.progress = body.progress
-                if body.images is not None:
-                    self._images = body.images
-                    self._images_changed.set()
-                self._inventory.on_heartbeat(body.volumes)
-                if body.undecided:
-                    self._has_undecided.set()
-                self._heartbeat_received.set()
+                self._on_heartbeat(body)
             case Status():
-                if not self._statuses.full():  # otherwise the agent resends it
-                    self._statuses.put_nowait(body)
+                if len(self._statuses) < STATUSES_MAX:  # otherwise the agent resends it
+                    self._statuses.append(body)
+                    self._tasks.request(self._commit_statuses)
             case ValuesRequest() | DigestRequest():
-                if not self._value_requests.full():  # otherwise the agent asks again
-                    self._value_requests.put_nowait(body)
+                if len(self._value_requests) < VALUE_REQUESTS_MAX:  # otherwise the agent asks again
+                    self._value_requests.append(body)
+                    self._tasks.request(self._send_values)
             case LogsReply() | ExecReply() | ProbeReply():
                 future = self._requests.get((type(body), body.id))
                 if future is not None and not future.done():
@@ -394,85 +376,97 @@ class AgentSession:
                 return f"unexpected {type(body).__name__}"
         return None
 
+    def _on_heartbeat(self, heartbeat: Heartbeat) -> None:
+        if heartbeat.usage_omitted and (last := self.last_heartbeat) is not None:
+            heartbeat = replace(heartbeat, usage=last.usage, unsteady=last.unsteady, metrics=last.metrics)
+        self._heartbeat = heartbeat.number
+        self.last_heartbeat, self.heard_s = heartbeat, self._received_s
+        self.node_usage = heartbeat.node_usage
+        self.progress = heartbeat.progress
+        if heartbeat.images is not None:
+            self._images = heartbeat.images
+            self._tasks.request(self._commit_images)
+        if self._inventory.on_heartbeat(heartbeat.volumes):
+            self._tasks.request(self._inventory.compare)
+        if heartbeat.undecided:
+            self._tasks.request(self._stop_unadopted)
+        self._start_renewal()
+
     # --- desired set --------------------------------------------------------------------------
 
-    async def _push(self) -> None:
-        """Send changes of the desired state, each after a read barrier."""
-        while True:
-            await self._dirty.wait()
-            if not (self._is_current() and self._desired.has_changes()):
-                continue  # any entry applied later marks the session dirty again
-            try:
-                async with self._pushes:  # all callers of one barrier resume in the same loop iteration
-                    await self._proposer.barrier(timeout_s=BARRIER_S)
-            except SkerryError:
-                self._dirty.set()
-                await asyncio.sleep(RETRY_S)
-                continue
-            desired = self._desired.next() if self._is_current() else None
-            if desired is None:
-                continue
-            desired = self._for_agent(desired)
-            try:
-                await self._send_catalog()  # a workload's network rules must arrive before it starts
-                for frame in split_frames(desired):
-                    await self._connection.send(frame)
-                    if frame.more:
-                        await asyncio.sleep(0)  # a send may not yield, and heartbeats must be confirmed in between
-            except SessionLost:
-                return
+    def needs_push(self) -> bool:
+        """Return whether the agent lacks desired state or the full catalog, and can be sent them now."""
+        return self._can_push() and (self._desired.has_changes() or self._catalog.needs_full(self._catalog_sent))
+
+    def push(self) -> None:
+        """Send the changes of the catalog, and then those of the desired state. Call this after a read barrier."""
+        if self._can_push():
+            self._send_pages(self._changes())
+
+    def push_catalog(self) -> None:
+        """Send the catalog's sealed deltas. They need no barrier: the session began with one, and all are committed."""
+        if self._catalog.needs_full(self._catalog_sent):
+            self._mark_dirty()  # the `Fanout` brings the catalog up to date first, which may take many steps
+        elif self._tasks.is_open and not self._is_behind:
+            self._send_pages(self._catalog.updates(self._generation, self._catalog_sent, sealed=True))
+
+    def _can_push(self) -> bool:
+        """If not, the session is marked dirty again when it starts, has caught up, or its node changes."""
+        return self._tasks.is_open and not self._is_behind and self._is_current()
+
+    def _changes(self) -> Iterator[Page]:
+        desired = self._desired.next()
+        frames = () if desired is None else split_frames(self._for_agent(desired))
+        yield from self._catalog.updates(self._generation, self._catalog_sent)
+        yield from frames
+
+    def _send_pages(self, pages: Iterator[Page]) -> None:
+        """Send pages in order. From the first that is large or would have to wait, a task takes over."""
+        try:
+            for page in pages:
+                if page.more or not self._connection.try_send(page):
+                    self._is_behind = True
+                    self._tasks.start(partial(self._send_remaining, chain([page], pages)))
+                    return
+        except Exception as error:  # the caller serves other sessions too
+            self._tasks.fail(error)
+
+    async def _send_remaining(self, pages: Iterable[Page]) -> None:
+        for page in pages:
+            await self._connection.send(page)
+            if page.more:
+                await asyncio.sleep(0)  # a send may not yield, and heartbeats must be confirmed in between
+        self._is_behind = False
+        self._mark_dirty()
+        self.push_catalog()
 
     async def _send_values(self) -> None:
         """Answer requests for objects and image digests. One read barrier covers all that arrived before it."""
-        queue = self._value_requests
-        while True:
-            batch = [await queue.get()]
-            batch += [queue.get_nowait() for _ in range(queue.qsize())]
-            try:
-                await self._proposer.barrier(timeout_s=BARRIER_S)
-                for request in batch:
-                    if self._is_current() and (pin := self._values.pin_command(self.node, request)):
-                        applied = await self._proposer.propose(pin, timeout_s=PROPOSE_S)
-                        await self._wait_applied(applied.index, timeout_s=PROPOSE_S)
-                    if self._is_current():
-                        await self._connection.send(self._values.answer(self.node, request))
-                    else:
-                        await self._connection.send(ValuesReply(request.id, error="the node must register again"))
-            except SkerryError:
-                continue  # the agent asks again
-            except SessionLost:
-                return
-
-    async def _push_catalog(self) -> None:
-        """Send changes of the catalog. They need no read barrier: the session began with one, and all are committed."""
-        with contextlib.suppress(SessionLost):
-            while True:
-                await self._catalog_dirty.wait()
-                await self._send_catalog(sealed=True)
-
-    async def _send_catalog(self, *, sealed: bool = False) -> None:
-        feed = self._catalog.feed
-        async with self._catalog_lock:
-            if not sealed or feed.needs_full(self._catalog_sent):
-                await self._catalog.refresh()
-            for page in feed.updates(self._generation, self._catalog_sent, sealed=sealed):
-                await self._connection.send(page)
-                if page.more:
-                    await asyncio.sleep(0)
+        batch, self._value_requests = self._value_requests, []
+        with contextlib.suppress(SkerryError):  # the agent asks again
+            await self._proposer.barrier(timeout_s=BARRIER_S)
+            for request in batch:
+                if self._is_current() and (pin := self._values.pin_command(self.node, request)):
+                    applied = await self._proposer.propose(pin, timeout_s=PROPOSE_S)
+                    await self._wait_applied(applied.index, timeout_s=PROPOSE_S)
+                if self._is_current():
+                    await self._connection.send(self._values.answer(self.node, request))
+                else:
+                    await self._connection.send(ValuesReply(request.id, error="the node must register again"))
 
     def _is_current(self) -> bool:
         """Return whether this agent is still the node's registered incarnation and the node is not lost."""
         known = self._state.registration(self.node)
         return known is not None and known.incarnation == self.hello.incarnation and not known.lost_index
 
-    async def _confirm(self) -> None:
-        """Renew the lease for each heartbeat. Renewals overlap, because one may take longer than the interval."""
-        slots = asyncio.Semaphore(RENEWALS_MAX)
-        async with asyncio.TaskGroup() as group:
-            while True:
-                await slots.acquire()
-                await self._heartbeat_received.wait()
-                group.create_task(self._renew(self._heartbeat)).add_done_callback(lambda _: slots.release())
+    # --- leases -------------------------------------------------------------------------------
+
+    def _start_renewal(self) -> None:
+        """Renew the lease for the last heartbeat. Renewals overlap, because one may take longer than the interval."""
+        if self._renewing < RENEWALS_MAX:
+            self._renewing += 1
+            self._renewed = self._heartbeat
+            self._tasks.start(partial(self._renew, self._heartbeat))
 
     async def _renew(self, number: int) -> None:
         """Forward a heartbeat to the leader as a lease renewal, and confirm it to the agent."""
@@ -488,6 +482,9 @@ class AgentSession:
                 )
         except (SkerryError, SessionLost):
             pass  # the agent sends another heartbeat or reconnects
+        self._renewing -= 1
+        if self._renewed != self._heartbeat:  # it arrived while too many renewals were in progress
+            self._start_renewal()
 
     async def _renew_until_superseded(self, number: int) -> tuple[int, Grant]:
         """Retry a failed renewal until the next heartbeat arrives, which takes many seconds in a large cluster."""
@@ -501,24 +498,22 @@ class AgentSession:
 
     # --- reports --------------------------------------------------------------------------------
 
-    async def _commit(self) -> None:
+    async def _commit_statuses(self) -> None:
         """Commit status reports in order and acknowledge each with its applied index."""
-        committed, index = None, 0
-        while True:
-            status = await self._statuses.get()
+        while self._statuses:
+            status = self._statuses.pop(0)
+            committed, index = self._acknowledged
             try:
                 if status != committed:  # the agent resends a slow status; committing each copy would add to the delay
-                    committed, index = status, await self._commit_status(status)
+                    index = await self._commit_status(status)
             except StaleIncarnation as error:
                 await self._connection.reject("stale-incarnation", str(error), "open a new session")
-                return
+                raise SessionLost(str(error)) from None
             except SkerryError as error:
                 self._log.warning("a status could not be committed", node=self.node, code=error.code, why=error.message)
                 continue
-            try:
-                await self._connection.send(StatusCommitted(status.number, index))
-            except SessionLost:
-                return
+            self._acknowledged = status, index
+            await self._connection.send(StatusCommitted(status.number, index))
 
     async def _commit_status(self, status: Status) -> int:
         await self._wait_applied(status.known_index, timeout_s=PROPOSE_S)
@@ -532,12 +527,10 @@ class AgentSession:
 
     async def _stop_unadopted(self) -> None:
         """Commit stop records for the node's provisional attempts that no merge will adopt any more."""
-        while True:
-            await self._has_undecided.wait()
-            with contextlib.suppress(SkerryError):  # the next heartbeat lists them again
-                if self._unadopted():
-                    await self._proposer.barrier(timeout_s=BARRIER_S)  # the origin may be a new member
-                    await self._stop_unknown(self._unadopted())
+        with contextlib.suppress(SkerryError):  # the next heartbeat lists them again
+            if self._unadopted():
+                await self._proposer.barrier(timeout_s=BARRIER_S)  # the origin may be a new member
+                await self._stop_unknown(self._unadopted())
 
     def _unadopted(self) -> list[tuple[str, int]]:
         store, undecided = self._state.store, self.last_heartbeat.undecided if self.last_heartbeat else ()
@@ -549,15 +542,13 @@ class AgentSession:
 
     async def _commit_images(self) -> None:
         """Commit the node's cached images when they change, at a limited rate."""
-        while True:
-            await self._images_changed.wait()
-            known = self._state.registration(self.node)
-            if known is not None and known.images != self._images:
-                try:
-                    await self._proposer.propose(SetNodeImages(self.node, self._images), timeout_s=PROPOSE_S)
-                except SkerryError:
-                    self._images_changed.set()
-                await asyncio.sleep(IMAGES_INTERVAL_S)
+        known = self._state.registration(self.node)
+        if known is not None and known.images != self._images:
+            try:
+                await self._proposer.propose(SetNodeImages(self.node, self._images), timeout_s=PROPOSE_S)
+            except SkerryError:
+                self._tasks.request(self._commit_images)
+            await asyncio.sleep(IMAGES_INTERVAL_S)
 
     async def _commit_reports(self, reports: Sequence[AllocationStatus]) -> int:
         index = 0
@@ -581,12 +572,12 @@ class AgentSession:
         known.update((item.allocation, item.epoch) for item in stops)
         orphans = tuple(pair for pair in pairs if pair not in known)[:STOP_RECORDS_MAX]
         self._desired.reset()  # resend even if nothing changed
-        self.mark_dirty()
+        self._mark_dirty()
         if not orphans:
             return 0
         command = StopUnknown(self.node, orphans, self._wall_ms())
         applied = await self._proposer.propose(command, timeout_s=PROPOSE_S)
-        self.mark_dirty()
+        self._mark_dirty()
         return applied.index
 
 

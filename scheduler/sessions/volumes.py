@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 
-from cluster.runtime.clock import Wakeup
 from scheduler.model.limits import LIMITS
 from scheduler.model.volumes import ABSENT, ENTRIES_MAX, Entries, InventoryUpdate
 from scheduler.state import ClusterState
@@ -37,10 +36,9 @@ class InventoryTracker:
         self._is_complete = False
         self._compared: object = None
         """The node's `VolumeTable.version` at the last comparison, or None if another one is due."""
-        self._due = Wakeup()
 
-    def on_heartbeat(self, update: InventoryUpdate | None) -> None:
-        """Take the update in a heartbeat, if it has one. Heartbeats also pace the comparisons and their retries."""
+    def on_heartbeat(self, update: InventoryUpdate | None) -> bool:
+        """Take a heartbeat's update, if it has one, and return whether `compare` is due. So heartbeats pace retries."""
         if update is not None:
             for volume, index in update.entries:
                 if index == ABSENT:
@@ -49,20 +47,16 @@ class InventoryTracker:
                     self._inventory[volume] = index
             self._is_complete |= update.complete
             self._compared = None
-        if self._is_complete and self._compared is not self._state.store.volumes.version(self._node):
-            self._due.set()
-
-    async def run(self) -> None:
-        """Commit the differences until cancelled."""
-        while True:
-            await self._due.wait()
-            try:
-                await self.compare()
-            except SkerryError:
-                self._compared = None
+        return self._is_complete and self._compared is not self._state.store.volumes.version(self._node)
 
     async def compare(self) -> None:
-        """Commit the entries that would change the state, a batch at a time. Raises SkerryError."""
+        """Commit the entries that would change the state. If that fails, it is due again."""
+        try:
+            await self._commit_differences()
+        except SkerryError:
+            self._compared = None
+
+    async def _commit_differences(self) -> None:
         self._compared = self._state.store.volumes.version(self._node)
         names = sorted(dict.fromkeys([*self._inventory, *self._state.store.volumes.on_node(self._node)]))
         for first in range(0, len(names), ENTRIES_MAX):

@@ -34,6 +34,8 @@ from cluster.net.interfaces import (
 from cluster.net.tcp import join_address, split_address
 from skerry.base.errors import ProtocolViolation
 
+TRY_SEND_BYTES_MAX = 1024
+"""Far below the limit of a real channel, so that simulated senders take both of their paths."""
 UNCONSUMED_MAX_BYTES: Final = 256 << 10
 """`drain` blocks while more than this many bytes are in flight or unread."""
 
@@ -94,6 +96,10 @@ class MessageEndpoint(Endpoint):
             self._unconsumed += size
             self.out.send(DATA, (size, message))
         return self._unconsumed > UNCONSUMED_MAX_BYTES
+
+    def has_room(self, size: int) -> bool:
+        """Return whether `size` more bytes can be sent without waiting."""
+        return self._unconsumed + size <= UNCONSUMED_MAX_BYTES
 
     async def drain(self) -> None:
         """Wait until the peer has read enough. Raises ConnectionResetError."""
@@ -272,8 +278,12 @@ class DirectChannel:
         self._closing = False
 
     def try_send(self, data: bytes) -> bool:
-        """Return False, so that senders always take the path that applies back-pressure."""
-        return False
+        """Send one message unless it is large or would have to wait, and return whether it was sent."""
+        end = self._end
+        if len(data) > TRY_SEND_BYTES_MAX or end.gone or end.fin_sent or not end.has_room(len(data)):
+            return False
+        end.send(data, len(data))
+        return True
 
     async def send_bytes(self, data: bytes) -> None:
         """Send one message, waiting while too much is unread. Raises ChannelClosed."""

@@ -1,0 +1,108 @@
+"""Send changes of the desired state to all agents of a replica, with one read barrier per batch of agents.
+
+The loop is level-triggered: `mark` only says that a node may have changed, and each session then sends whatever is new.
+A session never blocks the loop. If its agent is slow to read, the session finishes sending in a task of its own.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterable, Mapping
+from itertools import islice
+from typing import Final, Protocol
+
+from cluster.runtime.clock import Wakeup
+from scheduler.replication.proposals import Proposer
+from scheduler.sessions.catalog import CatalogPublisher
+from skerry.base.errors import SkerryError
+
+BARRIER_S: Final = 2.0
+RETRY_S: Final = 0.2
+BATCH_MAX: Final = 1024
+PER_ITERATION: Final = 16
+"""Sessions served per event loop iteration. Raft messages and submissions are handled in between."""
+INTERVAL_S_PER_SESSION: Final = 0.0002
+INTERVAL_S_MAX: Final = 0.05
+"""Batches start this far apart on a replica with many sessions, so that more nodes share each barrier."""
+
+
+class Recipient(Protocol):
+    """What the loop needs from a session."""
+
+    def needs_push(self) -> bool:
+        """Return whether there is something to send."""
+        ...
+
+    def push(self) -> None:
+        """Send it without waiting. Never raises."""
+        ...
+
+
+class Fanout:
+    """The loop that pushes desired state.
+
+    Args:
+        sessions: This replica's sessions, by node.
+        proposer: Runs the read barriers.
+        catalog: Its changes are sent first, because a workload's network rules must arrive before it starts.
+        check_open: Raises SkerryError while this replica must not serve these sessions.
+    """
+
+    def __init__(
+        self,
+        sessions: Mapping[str, Recipient],
+        proposer: Proposer,
+        catalog: CatalogPublisher,
+        check_open: Callable[[], None] = lambda: None,
+    ) -> None:
+        self._sessions = sessions
+        self._proposer = proposer
+        self._catalog = catalog
+        self._check_open = check_open
+        self._marked: dict[str, None] = {}
+        self._woken = Wakeup()
+
+    def mark(self, nodes: Iterable[str]) -> None:
+        """Signal that the desired state of these nodes may have changed."""
+        for node in nodes:
+            if node in self._sessions:
+                self._marked[node] = None
+        if self._marked:
+            self._woken.set()
+
+    async def run(self) -> None:
+        """Push until cancelled."""
+        clock = asyncio.get_running_loop().time
+        while True:
+            if not self._marked:
+                await self._woken.wait()
+            began_s, batch = clock(), self._take_batch()
+            if not batch:
+                continue
+            try:
+                await self._push(list(batch.values()))
+            except SkerryError:
+                self.mark(batch)
+                await asyncio.sleep(RETRY_S)
+            if len(self._marked) < BATCH_MAX:
+                interval_s = min(len(self._sessions) * INTERVAL_S_PER_SESSION, INTERVAL_S_MAX)
+                await asyncio.sleep(began_s + interval_s - clock())
+
+    def _take_batch(self) -> dict[str, Recipient]:
+        batch = {}
+        for node in list(islice(self._marked, BATCH_MAX)):
+            del self._marked[node]
+            session = self._sessions.get(node)
+            if session is not None and session.needs_push():
+                batch[node] = session
+        return batch
+
+    async def _push(self, sessions: list[Recipient]) -> None:
+        await self._proposer.barrier(timeout_s=BARRIER_S)
+        for first in range(0, len(sessions), PER_ITERATION):
+            if first:
+                await asyncio.sleep(0)
+            await self._catalog.refresh()
+            self._check_open()  # a fork may have ended since the barrier
+            for session in sessions[first : first + PER_ITERATION]:
+                session.push()
