@@ -34,7 +34,7 @@ from cluster.net.interfaces import (
 from cluster.net.tcp import join_address, split_address
 from skerry.base.errors import ProtocolViolation
 
-TRY_SEND_BYTES_MAX = 1024
+TRY_SEND_BYTES_MAX: Final = 1024
 """Far below the limit of a real channel, so that simulated senders take both of their paths."""
 UNCONSUMED_MAX_BYTES: Final = 256 << 10
 """`drain` blocks while more than this many bytes are in flight or unread."""

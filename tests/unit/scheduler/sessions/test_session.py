@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from typing import Any
 from unittest.mock import AsyncMock, Mock
 
+import pytest
 from msgspec.structs import replace
 
 from raft.errors import NoQuorum
@@ -16,8 +19,9 @@ from scheduler.model.commands import AllocationStatus, ReportStatus
 from scheduler.model.types import Capacity
 from scheduler.replication.proposals import Applied
 from scheduler.sessions.catalog import CatalogPublisher
-from scheduler.sessions.reports import NODES_MAX, REPORTS_MAX, ReportBatcher
-from scheduler.sessions.session import AgentSession
+from scheduler.sessions.fanout import PER_ITERATION, Fanout
+from scheduler.sessions.reports import INTERVAL_S_MAX, NODES_MAX, REPORTS_MAX, ReportBatcher
+from scheduler.sessions.session import RENEWALS_MAX, AgentSession
 from scheduler.state.catalog import CatalogFeed
 from scheduler.state.results import StatusesResult, StatusResult
 from tests.support.scheduler_world import World, job
@@ -27,20 +31,38 @@ HELLO = AgentHello(PROTOCOL_VERSION, "a1", "i1", "b1", "", Capacity(4000, 1 << 3
 
 
 class Wire:
+    """A connection on which nothing is sent while `has_room` is cleared."""
+
     def __init__(self) -> None:
         self.sent: list[Any] = []
+        self.inbox: asyncio.Queue[Any] = asyncio.Queue()
+        self.receive = self.inbox.get
+        self.close = AsyncMock()
+        self.has_room = asyncio.Event()
+        self.has_room.set()
+
+    def try_send(self, body: Any) -> bool:
+        if self.has_room.is_set():
+            self.sent.append(body)
+        return self.has_room.is_set()
 
     async def send(self, body: Any) -> None:
+        await self.has_room.wait()
         self.sent.append(body)
 
+    def assigned(self) -> list[str]:
+        return [each.allocation for told in self.sent if isinstance(told, Desired) for each in told.assignments]
 
-class Door:
-    """Finds no quorum at first."""
 
-    def __init__(self, failures: int) -> None:
+class Quorum:
+    """Fails the first `failures` read barriers."""
+
+    def __init__(self, failures: int = 0) -> None:
         self.failures = failures
+        self.barriers = 0
 
     async def barrier(self, *, timeout_s: float) -> int:
+        self.barriers += 1
         await asyncio.sleep(timeout_s / 2)
         if self.failures:
             self.failures -= 1
@@ -48,27 +70,131 @@ class Door:
         return 9
 
 
+def session_of(world: World, wire: Wire, node: str = "a1", **given: Any) -> AgentSession:
+    parts: dict[str, Any] = dict.fromkeys(("proposer", "log", "renewals", "values", "reports", "catalog"), Mock())
+    parts |= {"wall_ms": int, "wait_applied": AsyncMock(), "joined_addresses": tuple, "mark_dirty": Mock()}
+    parts |= {"connection": wire, "hello": replace(HELLO, node=node), "generation": 1, "state": world.state}
+    return AgentSession(**parts | given)
+
+
+@asynccontextmanager
+async def serving(session: AgentSession) -> AsyncIterator[asyncio.Task[str]]:
+    task = asyncio.create_task(session.serve())
+    await asyncio.sleep(0)
+    yield task
+    task.cancel()
+
+
+class Replica:
+    """A fan-out loop with one session for each of the nodes."""
+
+    def __init__(self, world: World, quorum: Quorum, nodes: list[str], **options: Any) -> None:
+        self.wires = {node: Wire() for node in nodes}
+        self.sessions: dict[str, AgentSession] = {}
+        feed = CatalogFeed(world.state)
+        self.fanout = Fanout(self.sessions, quorum, CatalogPublisher(feed, list), **options)  # type: ignore[arg-type]
+        for node, wire in self.wires.items():
+            self.sessions[node] = session_of(
+                world, wire, node, catalog=feed, mark_dirty=lambda node=node: self.fanout.mark([node])
+            )
+        self.tasks = {node: asyncio.create_task(session.serve()) for node, session in self.sessions.items()}
+        self.running = asyncio.create_task(self.fanout.run())
+
+
 def test_desired_state_is_sent_once_the_quorum_returns() -> None:
-    world, wire = World("a1"), Wire()
+    world = World("a1")
     world.submit(job())
     world.schedule()
 
-    async def serve() -> None:
-        session = AgentSession(
-            connection=wire, hello=HELLO, generation=1, state=world.state, proposer=Door(2), log=None,
-            wall_ms=lambda: 0,
-            wait_applied=None, renewals=None, joined_addresses=tuple, values=None, reports=None,
-            pushes=asyncio.Semaphore(), lease_ms=int, catalog=CatalogPublisher(CatalogFeed(world.state), list),
-        )  # type: ignore[arg-type]  # fmt: skip
-        push = asyncio.create_task(session._push())
+    async def serve() -> Wire:
+        wire = Replica(world, Quorum(failures=2), ["a1"]).wires["a1"]
+        await asyncio.sleep(3)
+        assert wire.sent == [], "no barrier has succeeded yet"
         await asyncio.sleep(30)
-        push.cancel()
+        return wire
+
+    wire = run_virtually(serve())
+    assert [type(each) for each in wire.sent] == [CatalogUpdate, Desired], "ingress rules arrive before the workload"
+    assert wire.assigned() == ["default/web.0"]
+
+
+def test_sessions_share_a_barrier_and_need_no_task_while_idle() -> None:
+    nodes = [f"a{number}" for number in range(3 * PER_ITERATION)]
+
+    async def serve() -> None:
+        quorum, before = Quorum(), len(asyncio.all_tasks())
+        replica = Replica(World(*nodes), quorum, nodes)
+        await asyncio.sleep(5)
+        replica.fanout.mark(nodes)  # nothing has changed
+        await asyncio.sleep(5)
+        assert quorum.barriers == 1
+        assert all(isinstance(wire.sent[-1], Desired) for wire in replica.wires.values())
+        assert len(asyncio.all_tasks()) - before == len(nodes) + 1
 
     run_virtually(serve())
-    catalog, told = wire.sent
-    assert isinstance(catalog, CatalogUpdate), "ingress rules arrive before the workload"
-    assert isinstance(told, Desired)
-    assert [each.allocation for each in told.assignments] == ["default/web.0"]
+
+
+def test_agent_that_reads_slowly_delays_no_other_and_gets_its_changes_in_order() -> None:
+    world = World("a1", "a2")
+
+    async def serve() -> None:
+        replica = Replica(world, Quorum(), ["a1", "a2"])
+        slow, fast = replica.wires.values()
+        slow.has_room.clear()
+        for name in ("first", "second"):
+            world.submit(job(name, replicas=2))
+            world.plan(world.at(f"default/{name}.0", "a1"), world.at(f"default/{name}.1", "a2"))
+            replica.fanout.mark(["a1", "a2"])
+            await asyncio.sleep(2)
+        assert (slow.assigned(), fast.assigned()) == ([], ["default/first.1", "default/second.1"])
+        slow.has_room.set()
+        await asyncio.sleep(2)
+        assert slow.assigned() == ["default/first.0", "default/second.0"]
+
+    run_virtually(serve())
+
+
+def test_error_in_one_push_ends_only_that_session() -> None:
+    async def serve() -> None:
+        replica = Replica(World("a1", "a2"), Quorum(), ["a1", "a2"])
+        replica.wires["a1"].try_send = Mock(side_effect=OverflowError)  # type: ignore[method-assign]
+        await asyncio.sleep(5)
+        with pytest.RaisesGroup(OverflowError):
+            replica.tasks["a1"].result()
+        assert isinstance(replica.wires["a2"].sent[-1], Desired)
+        assert not replica.running.done()
+
+    run_virtually(serve())
+
+
+def test_nothing_is_pushed_if_the_fork_ended_during_the_barrier() -> None:
+    async def serve() -> None:
+        check_open = Mock(side_effect=NoQuorum("the fork has ended"))
+        replica = Replica(World("a1"), Quorum(), ["a1"], check_open=check_open)
+        await asyncio.sleep(5)
+        assert check_open.called
+        assert replica.wires["a1"].sent == []
+
+    run_virtually(serve())
+
+
+def test_session_is_closed_only_if_no_frame_arrived_in_time() -> None:
+    async def serve() -> None:
+        wire, clock = Wire(), asyncio.get_running_loop().time
+        session = session_of(World("a1"), wire, renewals=Mock(renew=AsyncMock(return_value=(9, Grant("x", 0, 0)))))
+        async with serving(session) as task:
+            await asyncio.sleep(10)
+            wire.inbox.put_nowait(Heartbeat(1, {}, (0, 0)))
+            await asyncio.sleep(10)
+            session.close_if_idle(clock() - 15)
+            await asyncio.sleep(10)
+            assert not task.done()
+            session.close_if_idle(clock() - 15)
+            session.close_if_idle(clock() - 15)
+            assert await task == "idle"
+            session.close_if_idle(clock())
+
+    run_virtually(serve())
 
 
 class Log:
@@ -88,24 +214,19 @@ def test_report_is_acknowledged_only_after_it_is_committed() -> None:
     wire, log = Wire(), Log()
 
     async def serve() -> None:
-        reports = ReportBatcher(log, int)
-        session = AgentSession(
-            connection=wire, hello=HELLO, generation=1, state=World("a1").state, proposer=log, log=Mock(),
-            wall_ms=lambda: 0, values=None,
-            wait_applied=AsyncMock(), renewals=None, joined_addresses=tuple, reports=reports,
-            catalog=None, pushes=None, lease_ms=int,
-        )  # type: ignore[arg-type]  # fmt: skip
-        committing = asyncio.gather(session._commit(), reports.run(), return_exceptions=True)
+        reports = ReportBatcher(log, int)  # type: ignore[arg-type]
+        committing = asyncio.create_task(reports.run())
         status = Status(1, 0, (AllocationStatus("default/web.0", 3, 1, "running", 7, "", None),), ())
-        session._received(status)
-        await asyncio.sleep(5)
-        assert (log.tries, wire.sent) == (1, []), "the agent has to send it again"
-        session._received(status)
-        session._received(status)
-        await asyncio.sleep(5)
-        assert log.tries == 2, "a copy of a committed status is only acknowledged"
-        session._received(replace(status, number=2))
-        await asyncio.sleep(5)
+        async with serving(session_of(World("a1"), wire, proposer=log, reports=reports)):
+            wire.inbox.put_nowait(status)
+            await asyncio.sleep(5)
+            assert (log.tries, wire.sent) == (1, []), "the agent has to send it again"
+            wire.inbox.put_nowait(status)
+            wire.inbox.put_nowait(status)
+            await asyncio.sleep(5)
+            assert log.tries == 2, "a copy of a committed status is only acknowledged"
+            wire.inbox.put_nowait(replace(status, number=2))
+            await asyncio.sleep(5)
         committing.cancel()
 
     run_virtually(serve())
@@ -125,12 +246,15 @@ class RecordingLog:
         return Applied(result.index, 1, result)
 
 
-def commit_reports(arrivals: list[tuple[float, str, int]]) -> tuple[list[tuple[float, list[str]]], list[str]]:
+def commit_reports(
+    arrivals: list[tuple[float, str, int]], sessions: int = 2
+) -> tuple[list[tuple[float, list[str]]], list[str]]:
     """Commit (time, node, number of reports), and return the log entries and each report's error code."""
     log, codes = RecordingLog(World("a1", "a2")), []
 
     async def main() -> None:
-        batcher, began_s = ReportBatcher(log, int), asyncio.get_running_loop().time()  # type: ignore[arg-type]
+        batcher = ReportBatcher(log, int, lambda: sessions)  # type: ignore[arg-type]
+        began_s = asyncio.get_running_loop().time()
         running = asyncio.create_task(batcher.run())
 
         async def report(at_s: float, node: str, count: int) -> str:
@@ -152,6 +276,11 @@ def test_reports_of_several_nodes_share_an_entry_and_fail_separately() -> None:
     assert codes == ["", "", "no-such-node", "", ""]
 
 
+def test_replica_with_many_sessions_commits_reports_less_often() -> None:
+    entries, _ = commit_reports([(0.0, "a1", 1), (0.01, "a1", 1), (0.1, "a2", 1)], sessions=10_000)
+    assert entries == [(0.0, ["a1"]), (INTERVAL_S_MAX, ["a1", "a2"])]
+
+
 def test_entry_is_bounded_and_a_full_batch_does_not_wait() -> None:
     entries, _ = commit_reports([(0.0, "a1", REPORTS_MAX // 2)] * 3)
     assert [len(nodes) for _, nodes in entries] == [2, 1]
@@ -163,29 +292,38 @@ def test_renewal_that_fails_in_an_election_is_retried_before_the_next_heartbeat(
     wire, renew = Wire(), AsyncMock(side_effect=[NoQuorum("no leader", hint="wait"), (9, Grant(GRANTED, 60_000, 1))])
 
     async def serve() -> None:
-        session = AgentSession(
-            connection=wire, hello=HELLO, generation=1, state=World("a1").state, proposer=None, log=None,
-            wall_ms=int, wait_applied=None, renewals=Mock(renew=renew), joined_addresses=tuple, values=None,
-            reports=None, pushes=None, lease_ms=int, catalog=None,
-        )  # type: ignore[arg-type]  # fmt: skip
-        confirming = asyncio.create_task(session._confirm())
-        session._received(Heartbeat(1, {}, (0, 0)))
-        await asyncio.sleep(3)
-        confirming.cancel()
+        async with serving(session_of(World("a1"), wire, renewals=Mock(renew=renew))):
+            wire.inbox.put_nowait(Heartbeat(1, {}, (0, 0)))
+            await asyncio.sleep(3)
 
     run_virtually(serve())
     assert [(each.number, each.lease_ms) for each in wire.sent] == [(1, 60_000)]
+
+
+def test_flood_of_heartbeats_causes_few_renewals_and_the_last_is_confirmed() -> None:
+    wire, renewed = Wire(), []
+
+    async def renew(renewal: Any) -> tuple[int, Grant]:
+        renewed.append(renewal.number)
+        await asyncio.sleep(1)
+        return 9, Grant(GRANTED, 60_000, 1)
+
+    async def serve() -> None:
+        async with serving(session_of(World("a1"), wire, renewals=Mock(renew=renew))):
+            for number in range(1, 1001):
+                wire.inbox.put_nowait(Heartbeat(number, {}, (0, 0)))
+            await asyncio.sleep(5)
+
+    run_virtually(serve())
+    assert renewed == [*range(1, RENEWALS_MAX + 1), 1000]
+    assert wire.sent[-1].number == 1000
 
 
 def test_heartbeat_without_usage_keeps_the_previous_usage() -> None:
     usage, metrics = {"default/web.0": (1, 2, 3)}, Mock()
 
     async def serve() -> None:
-        session = AgentSession(
-            connection=Wire(), hello=HELLO, generation=1, state=World("a1").state, proposer=None, log=None,
-            wall_ms=int, wait_applied=None, renewals=None, joined_addresses=tuple, values=None,
-            reports=None, pushes=None, lease_ms=int, catalog=None,
-        )  # type: ignore[arg-type]  # fmt: skip
+        session = session_of(World("a1"), Wire())
         session._received(Heartbeat(1, {}, (0, 0), usage_omitted=True))
         session._received(Heartbeat(2, usage, (0, 0), metrics=metrics))
         for number in (3, 4):
