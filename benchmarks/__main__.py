@@ -307,6 +307,12 @@ def submit(
 @click.option(
     "--copies", type=click.IntRange(1, 100_000), default=100_000, show_default=True, help="Allocations of `big-job`."
 )
+@click.option("--tls/--no-tls", default=True, show_default=True, help="Use TLS on all links, sessions and the API.")
+@click.option(
+    "--source",
+    type=click.Path(path_type=Path, exists=True, file_okay=False),
+    help="Run the replicas and the nodes' protocol code from this checkout of another commit.",
+)
 @click.option("--keep", type=click.Path(path_type=Path, file_okay=False), help="Keep logs and data in this directory.")
 @click.option(
     "--save", type=click.Path(path_type=Path, dir_okay=False), help="Add each phase to this result file as it ends."
@@ -361,6 +367,8 @@ def scale(
         raise UsageError("--from measures nothing that --save could save", hint="leave one of them out")
     if docs is not None and not (docs.parent / SIZING).is_file():
         raise UsageError(f"{docs.parent / SIZING} does not exist", hint="pass --docs docs/benchmarks.md")
+    if load["source"] is not None and not (load["source"] / "scheduler").is_dir():  # this commit would run instead
+        raise UsageError(f"{load['source']} is not a checkout of Skerry", hint="create one with `git worktree add`")
     if save is not None:
         report.save(save, [])  # a file that cannot be used is reported before the measurement
     if keep is not None:

@@ -34,13 +34,15 @@ _T = TypeVar("_T")
 
 
 class Options(Struct, frozen=True):
-    """The sizes of the loads. See ``python -m benchmarks scale --help``."""
+    """The sizes of the loads, and what runs them. See ``python -m benchmarks scale --help``."""
 
     seconds: float
     hold_seconds: float
     rate: float
     per_node: int
     copies: int
+    tls: bool = True
+    source: Path | None = None
 
 
 class Runs(Recorder):
@@ -57,7 +59,7 @@ class Runs(Recorder):
         """Start the nodes, and wait until each has a lease."""
         async with self.phase("register"):
             await self.cluster.start_nodes(self.nodes, realistic=True)
-            await self.nodes_reach("all nodes leased", TIMEOUT_S + self.nodes / 50, lambda c: c.renewed == self.nodes)
+            await self.nodes_reach("all nodes leased", TIMEOUT_S + self.nodes / 20, lambda c: c.renewed == self.nodes)
 
     async def restore(self) -> None:
         """Undo the previous run: restart a killed replica, and stop all jobs but those of `fill`."""
@@ -302,7 +304,15 @@ async def run_bench(
                 place = stack.enter_context(TemporaryDirectory(prefix="skerry-scale-"))
             else:
                 place = mkdtemp(prefix=f"{nodes}-nodes-{replicas}-replicas-", dir=keep)
-            async with Cluster(Path(place), owners=replicas, nodes=0, replicas=replicas, timer_s=TIMER_S) as cluster:
+            async with Cluster(
+                Path(place),
+                owners=replicas,
+                nodes=0,
+                replicas=replicas,
+                timer_s=TIMER_S,
+                tls=options.tls,
+                source=options.source,
+            ) as cluster:
                 running = Runs(cluster, nodes, options, done)
                 await running.register()
                 for name in names:

@@ -12,6 +12,7 @@ import time
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from http import HTTPStatus
 from pathlib import Path
 from types import TracebackType
 from typing import Any, Self, TypeVar
@@ -22,7 +23,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from benchmarks.machine import cpu_s, memory_mib
 from benchmarks.raft.cluster import free_addresses
-from benchmarks.submit.nodes import Census, NodesConfig, node_name
+from benchmarks.submit.nodes import RECEIPTS, Census, NodesConfig, Receipts
 from benchmarks.submit.replica import Reading
 from cluster.identity.principal import node_token
 from cluster.identity.tls import CA, api_client_context
@@ -39,8 +40,10 @@ QUIET_S = 3.0
 """Sessions have settled once none has ended for this long."""
 SETTLE_S_MAX = 120.0
 SPARE_FILES = 2048
+LINE_BYTES_MAX = 1 << 28
+"""Limit on a response of the nodes' process. The receipts of a full cluster take megabytes."""
 _T = TypeVar("_T")
-_UNLABELLED = re.compile(r"^skerry_(\w+) (\S+)$", re.MULTILINE)
+_SAMPLE = re.compile(r"^skerry_(\S+) (\S+)$", re.MULTILINE)
 
 
 class ProcessExited(SkerryError):
@@ -72,6 +75,7 @@ class Cluster:
         tls: Use TLS on all links and the API.
         replicas: Number of replicas.
         timer_s: Interval of the timer that measures event loop stalls. It costs CPU time on an idle replica.
+        source: Another checkout, whose product code the replicas and nodes run. The benchmark's code stays this one.
     """
 
     def __init__(
@@ -85,23 +89,30 @@ class Cluster:
         tls: bool = False,
         replicas: int = 3,
         timer_s: float = 0.005,
+        source: Path | None = None,
     ) -> None:
         self.replicas = tuple(f"n{number + 1}" for number in range(replicas))
         addresses = free_addresses(2 * replicas)
-        self._directory = directory
+        self._directory = directory = directory.absolute()
         self._owners = owners
         self._nodes = nodes
         self._realistic = realistic
-        self._flags = (str(timer_s), "--steps") if steps else (str(timer_s),)
+        self._source = source
+        self._flags = [str(timer_s)]
+        if steps:
+            self._flags.append("--steps")
+        if source:
+            self._flags.append("--known-settings")
         self._links = dict(zip(self.replicas, addresses, strict=False))
         self._summary = "no response"
         self._killed_cpu_s: dict[str, float] = {}
+        self.kills: list[tuple[str, float]] = []
+        """The processes that were killed, with the monotonic time."""
         self._token = secrets.token_hex(16)
         self._processes: dict[str, asyncio.subprocess.Process] = {}
         self._tls = directory / "tls" if tls else None
         if self._tls:
-            names = [node_name(number) for number in range(nodes)]
-            provision(directory, self._tls, "bench", dict.fromkeys(self.replicas, ()), names)
+            provision(directory, self._tls, "bench", dict.fromkeys(self.replicas, ()), ())
         scheme, trusted = ("https", api_client_context(directory / CA)) if tls else ("http", True)
         self.apis = {name: f"{scheme}://{at}" for name, at in zip(self.replicas, addresses[replicas:], strict=True)}
         self.http = aiohttp.ClientSession(
@@ -110,6 +121,8 @@ class Cluster:
 
     async def __aenter__(self) -> Self:
         self._directory.mkdir(parents=True, exist_ok=True)
+        if self._source:  # the processes start in this directory, so they find this package before the source's
+            (self._directory / "benchmarks").symlink_to(Path(__file__).parents[1])
         try:
             for name in self.replicas:
                 await self.start_replica(name)
@@ -139,7 +152,8 @@ class Cluster:
 
     async def start_nodes(self, count: int, *, name: str = "nodes", first: int = 0, realistic: bool = False) -> None:
         """Start a process with `count` fake nodes. See `NodesConfig`."""
-        config = NodesConfig(tuple(self._links.values()), self._token, first, count, str(self._tls or ""), realistic)
+        ca_directory = str(self._directory) if self._tls else ""
+        config = NodesConfig(tuple(self._links.values()), self._token, first, count, ca_directory, realistic)
         await self._start(name, "benchmarks.submit.nodes", msgspec.json.encode(config).decode())
 
     async def start_agent(self, name: str, **settings: str) -> None:
@@ -158,13 +172,20 @@ class Cluster:
 
     async def census(self, since_ns: int = 0, name: str = "nodes") -> Census:
         """Ask a process for the state of its nodes. Raises ProcessExited."""
+        return msgspec.json.decode(await self._ask(name, b"%d\n" % since_ns), type=Census)
+
+    async def receipts(self) -> Receipts:
+        """Return when the nodes received the assignments since the previous call. Raises ProcessExited."""
+        return msgspec.json.decode(await self._ask("nodes", RECEIPTS), type=Receipts)
+
+    async def _ask(self, name: str, request: bytes) -> bytes:
         process = self._processes[name]
         assert process.stdin is not None, "its input is a pipe"
         assert process.stdout is not None, "its output is a pipe"
-        process.stdin.write(b"%d\n" % since_ns)
+        process.stdin.write(request)
         if not (line := await asyncio.wait_for(process.stdout.readline(), TIMEOUT_S)):
             raise self._exited(name)
-        return msgspec.json.decode(line, type=Census)
+        return line
 
     async def settle(self) -> None:
         """Wait up to `SETTLE_S_MAX` until the replicas no longer redirect sessions to their shard owners."""
@@ -193,7 +214,7 @@ class Cluster:
         return await self.until(named)
 
     async def gauges(self, name: str) -> dict[str, float]:
-        """Return a replica's metrics that have no labels, without the prefix ``skerry_``."""
+        """Return a replica's metrics by name and labels, as it prints them but without the prefix ``skerry_``."""
 
         async def scraped() -> str | None:
             with suppress(aiohttp.ClientError):
@@ -201,7 +222,7 @@ class Cluster:
                     return await answer.text()
             return None
 
-        return {key: float(value) for key, value in _UNLABELLED.findall(await self.until(scraped))}
+        return {key: float(value) for key, value in _SAMPLE.findall(await self.until(scraped))}
 
     async def get(self, name: str, path: str) -> Any:
         """Return a replica's JSON response to a GET request."""
@@ -243,6 +264,7 @@ class Cluster:
     async def kill(self, name: str) -> None:
         """SIGKILL."""
         self._killed_cpu_s[name] = self.cpu_s()[name]
+        self.kills.append((name, time.monotonic()))
         process = self._processes.pop(name)
         process.kill()
         await process.wait()
@@ -256,6 +278,12 @@ class Cluster:
         """Return the CPU seconds that each process has used, including those before it was killed."""
         killed = self._killed_cpu_s
         return killed | {name: killed.get(name, 0) + cpu_s([each.pid]) for name, each in self._processes.items()}
+
+    def writes(self, name: str) -> int:
+        """Return how many write system calls the thread of a replica's event loop has made."""
+        pid = self._processes[name].pid
+        fields = Path(f"/proc/{pid}/task/{pid}/io").read_text(encoding="utf-8").split()
+        return int(fields[fields.index("syscw:") + 1])
 
     def memory_mib(self) -> dict[str, float]:
         """Return the resident memory of each running process."""
@@ -300,11 +328,14 @@ class Cluster:
             "SKERRY_SECURITY_LINK_TOKEN": "" if self._tls else self._token,
             "SKERRY_SECURITY_TLS_DIR": str(self._tls / name) if self._tls else "",
             "SKERRY_SECURITY_API_TOKEN": self._token,
-            "SKERRY_LOG_LEVEL": "warning",
+            "SKERRY_LOG_LEVEL": "info",  # the default, which has the reasons for elections
+            "SKERRY_LOG_FORMAT": "json",
         }
 
     async def _start(self, name: str, module: str, *arguments: str, env: dict[str, str] | None = None) -> None:
         others = {key: value for key, value in os.environ.items() if not key.startswith("SKERRY_")}
+        if self._source:
+            others["PYTHONPATH"] = str(self._source.absolute())
         with open(self._directory / f"{name}.log", "ab") as log:  # noqa: ASYNC230  opened once, written by the child
             self._processes[name] = await asyncio.create_subprocess_exec(
                 *(sys.executable, "-m", module, *arguments),
@@ -312,6 +343,8 @@ class Cluster:
                 stdin=asyncio.subprocess.PIPE,
                 stdout=asyncio.subprocess.PIPE if env is None else log,
                 stderr=log,
+                cwd=self._directory if self._source else None,
+                limit=LINE_BYTES_MAX,
             )
 
     async def _is_formed(self) -> bool | None:
@@ -327,7 +360,8 @@ class Cluster:
         """Let the default namespace use the whole cluster, as an operator would for a single tenant."""
         body = {"put": {name: str(amount) for name, amount in largest_shares().items()}}
         async with self.http.post(f"{self.apis[self.replicas[0]]}/v1/namespaces/default", json=body) as answer:
-            return answer.ok or None
+            has_no_shares = self._source is not None and answer.status == HTTPStatus.BAD_REQUEST
+            return answer.ok or has_no_shares or None
 
     async def _all_leased(self) -> bool | None:
         return (await self.census()).renewed == self._nodes or None

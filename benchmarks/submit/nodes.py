@@ -1,8 +1,11 @@
 """Run many fake nodes in one process, with real sessions, lease renewals and reports but no workloads.
 
-``python -m benchmarks.submit.nodes CONFIG`` takes a `NodesConfig` as JSON. For each line on standard input, which holds
-a CLOCK_BOOTTIME in nanoseconds, it prints a `Census`. It exits when standard input closes. Assigned allocations are
-reported as running, and stopped ones as exited.
+``python -m benchmarks.submit.nodes CONFIG`` takes a `NodesConfig` as JSON. For each line on standard input that holds
+a CLOCK_BOOTTIME in nanoseconds, it prints a `Census`. For the line ``receipts``, it prints the `Receipts` since the
+previous such line. It exits when standard input closes. Assigned allocations are reported as running, and stopped ones
+as exited.
+
+This module also runs with the product modules of other commits (``scale --source``), so it imports few names from them.
 """
 
 from __future__ import annotations
@@ -10,8 +13,11 @@ from __future__ import annotations
 import asyncio
 import gc
 import logging
+import os
 import re
+import ssl
 import sys
+import time
 from collections import Counter
 from ipaddress import IPv4Network
 from itertools import islice
@@ -22,17 +28,20 @@ import msgspec
 import structlog
 import uvloop
 from msgspec import Struct
+from msgspec.structs import replace
 
 from agents import lease
 from agents.reporter import Reporter
 from agents.session import Dialer
 from benchmarks.submit.websocket import BareNetwork
-from cluster.identity.certificates import Credentials
-from cluster.identity.principal import node_token
+from cluster.config.settings import CERTIFICATE_LIFETIME_S
+from cluster.identity.certificates import Authority, signing_request
+from cluster.identity.principal import Principal, Role, node_token
+from cluster.identity.tls import KEY
 from cluster.net.interfaces import Network
-from cluster.net.tcp import AiohttpNetwork
 from cluster.runtime.clock import SystemClock
 from cluster.runtime.rng import SystemRng
+from scheduler.model import agent_protocol
 from scheduler.model.agent_protocol import (
     PROTOCOL_VERSION,
     AgentHello,
@@ -43,8 +52,6 @@ from scheduler.model.agent_protocol import (
     HeartbeatConfirmed,
     LogsReply,
     LogsRequest,
-    ProbeReply,
-    ProbeRequest,
     SessionAccepted,
     Status,
 )
@@ -68,11 +75,24 @@ HUGE_CAPACITY = Capacity(1 << 30, 1 << 46, 1 << 22)
 REPORT_INTERVAL_S = 0.25
 HEARTBEAT_S = 1.0
 STARTS_PER_S = 200
-"""All nodes share one event loop. If they started at once, their dials would time out inside this process."""
+STARTING_MAX = 32
+"""Nodes that wait for their first session. Without this limit, dials time out once the machine is saturated."""
+RECEIPTS = b"receipts\n"
 _USAGE = (5, 1 << 20, 1)
 _STOPPED = Exit(None, 15, ExitReason.STOPPED, True)
 _NO_TIMINGS = Timings((0,) * (len(BUCKETS_S) + 1), 0)
 _NUMBER = re.compile(r"\d+(?:[.:]\d+)*")
+_PACKED_INT = rb"(?:[\x00-\x7f]|\xcc.|\xcd.{2}|\xce.{4}|\xcf.{8})"
+_PACKED_SHORT_TEXT = b"(?:%b)" % b"|".join(b"%c.{%d}" % (0xA0 + size, size) for size in range(32))
+_PACKED_ARRAY = rb"(?:[\x90-\x9f]|\xdc.{2})"
+_CATALOG_TAG = re.escape(msgspec.msgpack.encode(CatalogUpdate.__struct_config__.tag))
+_CATALOG_FRAME = re.compile(rb"\x94" + _PACKED_SHORT_TEXT + 2 * _PACKED_INT + _PACKED_ARRAY + _CATALOG_TAG, re.DOTALL)
+"""The start of a `Frame` with a `CatalogUpdate`, in MessagePack."""
+_PACKED_SUBNET = re.compile(_PACKED_SHORT_TEXT + rb"[\xa0-\xbf](\d+\.\d+\.\d+\.\d+/\d+)", re.DOTALL)
+"""What follows the node's name in a `NodeSubnet`: its address and its subnet."""
+
+Receipts = dict[str, list[float]]
+"""When nodes received new assignments, in monotonic seconds, by job ID."""
 
 
 class NodesConfig(Struct, frozen=True):
@@ -83,7 +103,7 @@ class NodesConfig(Struct, frozen=True):
     first: int
     count: int
     tls: str
-    """The directory of their certificates, or ""."""
+    """The directory of the cluster's CA, or ""."""
     realistic: bool
     """Have `CORES` cores, send usage with heartbeats and report at once, as an agent does.
 
@@ -121,6 +141,28 @@ class SessionEnds(NoTrace):
         return ""
 
 
+class Issuer:
+    """Issue each node its own certificate. They share a key, which the replicas cannot tell from their cost."""
+
+    def __init__(self, ca_directory: Path, first: int) -> None:
+        self._authority = Authority(ca_directory)
+        directory = ca_directory / f"key-{first}"
+        self._request = signing_request(directory)
+        self._key = (directory / KEY).read_text(encoding="utf-8")
+
+    def context(self, name: str) -> ssl.SSLContext:
+        """Return a node's context. It does not verify the replica, which would only cost this process time."""
+        principal = Principal(self._authority.cluster, Role.NODE, name, (), time.time_ns() // 1_000_000)
+        certificate = self._authority.sign(self._request, principal, (), CERTIFICATE_LIFETIME_S)
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        context.minimum_version = ssl.TLSVersion.TLSv1_3
+        context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+        with open(os.memfd_create(name), "wb", buffering=0) as file:  # the ssl module reads only files
+            file.write((self._key + certificate).encode())
+            context.load_cert_chain(f"/proc/self/fd/{file.fileno()}")
+        return context
+
+
 def node_name(number: int) -> str:
     """Return the ID of a fake node."""
     return f"node-{number}"
@@ -129,9 +171,10 @@ def node_name(number: int) -> str:
 class Node:
     """One fake node. Implements the agent side of a session."""
 
-    def __init__(self, name: str, config: NodesConfig, trace: NoTrace) -> None:
+    def __init__(self, name: str, config: NodesConfig, trace: NoTrace, receipts: Receipts) -> None:
         self.wakeup = asyncio.Event()
         self._name = name
+        self._receipts = receipts
         self._realistic = config.realistic
         self._clock = SystemClock()
         self._reporter = Reporter()
@@ -144,13 +187,14 @@ class Node:
         self._cluster_id = ""
         self._subnet: IPv4Network | None = None
         self._next_report_s = 0.0
-        tls = Credentials(Path(config.tls, name)).client if config.tls else None
-        token = "" if tls else node_token(config.token, name)
-        network = AiohttpNetwork(tls=tls) if tls else cast(Network, BareNetwork())
-        self._dialer = Dialer(config.replicas, token, self, trace, SystemRng(), network)
+        token = "" if config.tls else node_token(config.token, name)
+        self._network = BareNetwork(self.skim_catalog)
+        self._dialer = Dialer(config.replicas, token, self, trace, SystemRng(), cast(Network, self._network))
+        self.online = self._dialer.online
 
-    async def run(self) -> None:
+    async def run(self, issuer: Issuer | None) -> None:
         """Keep a session until cancelled."""
+        self._network.tls = issuer.context(self._name) if issuer else None
         await self._dialer.run(heartbeat_s=HEARTBEAT_S, confirm_timeout_s=0.0)
 
     def add_to(self, census: Census, since_ns: int) -> None:
@@ -162,6 +206,21 @@ class Node:
         census.started += self._started
         census.running += len(self._running)
         census.unreported += self._reporter.outstanding
+
+    def skim_catalog(self, frame: bytes) -> bool:
+        """Return whether an encoded frame is a page of the catalog, and take only the node's subnet from it.
+
+        Every node gets the subnets of all nodes. Decoding them in one process would take quadratic time.
+        """
+        if not _CATALOG_FRAME.match(frame):
+            return False
+        if self._subnet is None:
+            name, start = msgspec.msgpack.encode(self._name), -1
+            while (start := frame.find(name, start + 1)) >= 0:
+                if found := _PACKED_SUBNET.match(frame, start + len(name)):
+                    self._subnet = IPv4Network(found[1].decode())
+                    break
+        return True
 
     def _check_lease(self) -> None:
         if 0 < self._deadline_ns < self.now_ns():
@@ -227,7 +286,8 @@ class Node:
             if key not in self._running and key not in self._exited:
                 self._running[key] = None
                 self._started += 1
-                self._report(AllocationStatus(*key, 1, "running", 1, "", None, address=self._next_address()))
+                self._receipts.setdefault(item.allocation.rpartition(".")[0], []).append(time.monotonic())
+                self._report(self._with_address(AllocationStatus(*key, 1, "running", 1, "", None)))
         for stop in desired.stops:
             key = (stop.allocation, stop.epoch)
             if key not in self._exited:
@@ -241,13 +301,14 @@ class Node:
         self.wakeup.set()
 
     def on_catalog(self, update: CatalogUpdate) -> None:
-        """Take only the node's subnet from the catalog."""
-        if self._subnet is None:
-            self._subnet = next((IPv4Network(each.subnet) for each in update.nodes if each.node == self._name), None)
+        """Fail, because the node would otherwise run without its subnet."""
+        raise AssertionError("`skim_catalog` does not recognise the catalog's frames")
 
-    def _next_address(self) -> str:
-        """Return an address of the subnet. No packets flow, so it need not be free."""
-        return "" if self._subnet is None else str(self._subnet[self._started % self._subnet.num_addresses])
+    def _with_address(self, status: AllocationStatus) -> AllocationStatus:
+        """Add an address of the subnet, if there is one. No packets flow, so it need not be free."""
+        if self._subnet is None:
+            return status
+        return replace(status, address=str(self._subnet[self._started % self._subnet.num_addresses]))
 
     def next_status(self, now_s: float) -> Status | None:
         """Return the next batch of reports, if one is due."""
@@ -273,9 +334,9 @@ class Node:
         """Refuse: there are no processes."""
         return ExecReply(request.id, error="this node only simulates workloads")
 
-    async def probe(self, request: ProbeRequest) -> ProbeReply:
+    async def probe(self, request: agent_protocol.ProbeRequest) -> agent_protocol.ProbeReply:
         """Refuse: there is no network."""
-        return ProbeReply(request.id, failure="this node only simulates workloads")
+        return agent_protocol.ProbeReply(request.id, failure="this node only simulates workloads")
 
     async def logs(self, request: LogsRequest) -> LogsReply:
         """Return empty logs."""
@@ -284,24 +345,32 @@ class Node:
 
 async def run(config: NodesConfig) -> None:
     """Run all nodes until standard input closes."""
-    ends = SessionEnds()
-    nodes = [Node(node_name(config.first + number), config, ends) for number in range(config.count)]
+    ends, receipts = SessionEnds(), Receipts()
+    nodes = [Node(node_name(config.first + number), config, ends, receipts) for number in range(config.count)]
+    issuer = Issuer(Path(config.tls), config.first) if config.tls else None
+    starting = asyncio.Semaphore(STARTING_MAX)
     reader = asyncio.StreamReader()
     await asyncio.get_running_loop().connect_read_pipe(lambda: asyncio.StreamReaderProtocol(reader), sys.stdin)
 
     async def start(node: Node, delay_s: float) -> None:
         await asyncio.sleep(delay_s)
-        await node.run()
+        async with starting:
+            tasks.append(group.create_task(node.run(issuer)))
+            await node.online.wait()
 
     async with asyncio.TaskGroup() as group:
-        sessions = [group.create_task(start(node, number / STARTS_PER_S)) for number, node in enumerate(nodes)]
+        tasks = [group.create_task(start(node, number / STARTS_PER_S)) for number, node in enumerate(nodes)]
         async for line in reader:
+            if line == RECEIPTS:
+                print(msgspec.json.encode(receipts).decode(), flush=True)
+                receipts.clear()
+                continue
             census, since_ns = Census(session_ends=ends.reasons), int(line)
             for node in nodes:
                 node.add_to(census, since_ns)
             print(msgspec.json.encode(census).decode(), flush=True)
-        for session in sessions:
-            session.cancel()
+        for task in tasks:
+            task.cancel()
 
 
 def main() -> None:

@@ -3,6 +3,8 @@
 A *step* is one event loop callback. In addition, a timer fires every few milliseconds, and its lateness measures whole
 loop iterations. Time in which the thread was descheduled counts for neither. Readings are written as JSON lines to the
 file named by the first argument. Configuration comes from the environment.
+
+This module also runs with the product modules of other commits (``scale --source``), so it imports few names from them.
 """
 
 from __future__ import annotations
@@ -21,8 +23,10 @@ import uvloop
 from msgspec import Struct
 
 from cluster.config.loader import load
+from cluster.config.settings import all_keys
 from cluster.net.tcp import Connection
 from cluster.telemetry import log
+from raft.core.replication import Replication
 from scheduler.server.main import SWITCH_INTERVAL_S, run_replica
 
 WRITE_INTERVAL_S = 0.25
@@ -63,6 +67,34 @@ class Steps:
         protocol.data_received = lambda connection, data: self.run(received, connection, data)
 
 
+class Counts:
+    """Count what the replica's metrics do not. See `Reading`."""
+
+    def __init__(self) -> None:
+        self.task_switches = self.read_rounds = 0
+
+    def count_task_switches(self, loop: Any) -> None:
+        """Count the callbacks that start or resume a task. They are bound to it, and all pass through `call_soon`."""
+        call_soon, task = loop.call_soon, asyncio.Task
+
+        def counting(callback: Callable[..., object], *args: object, context: object = None) -> object:
+            if type(getattr(callback, "__self__", None)) is task:
+                self.task_switches += 1
+            return call_soon(callback, *args, context=context)
+
+        loop.call_soon = counting
+
+    def count_read_rounds(self, replication: Any) -> None:
+        """Count the calls of a class's `begin_round`."""
+        begin_round = replication.begin_round
+
+        def counting(instance: object) -> object:
+            self.read_rounds += 1
+            return begin_round(instance)
+
+        replication.begin_round = counting
+
+
 class Reading(Struct):
     """The measurements since the previous reading."""
 
@@ -76,13 +108,18 @@ class Reading(Struct):
     """The timer's worst lateness in wall-clock time, which includes waiting for a CPU or for the GIL."""
     gc_ms: float
     """CPU time of the longest garbage collection."""
+    task_switches: int
+    """How often an asyncio task was started or resumed, while that is counted."""
+    read_rounds: int
+    """Rounds of heartbeats with which the leader confirmed its leadership for reads and lease renewals."""
 
 
 class Watch:
     """Write a `Reading` periodically until `end` is called."""
 
-    def __init__(self, out: BinaryIO, steps: Steps, every_s: float) -> None:
+    def __init__(self, out: BinaryIO, steps: Steps, counts: Counts, every_s: float) -> None:
         self._out = out
+        self._counts = counts
         self._every_s = every_s
         self._stall_s = self._gc_s = self._gc_began_s = 0.0
         gc.callbacks.append(self._time_gc)
@@ -113,8 +150,17 @@ class Watch:
         self._late_ms.append(round(1e3 * max(0.0, min(now_s - self._due_s, used_s - self._used_s)), 2))
         self._stall_s = max(self._stall_s, now_s - self._due_s)
         if now_s - self._written_s >= WRITE_INTERVAL_S:
-            longest_ms = 1e3 * self._stall_s, 1e3 * self._gc_s
-            reading = Reading(now_s, used_s - self._written_used_s, self._late_ms, self._steps.taken_ns, *longest_ms)
+            reading = Reading(
+                at_s=now_s,
+                used_s=used_s - self._written_used_s,
+                late_ms=self._late_ms,
+                steps_ns=self._steps.taken_ns,
+                stall_ms=1e3 * self._stall_s,
+                gc_ms=1e3 * self._gc_s,
+                task_switches=self._counts.task_switches,
+                read_rounds=self._counts.read_rounds,
+            )
+            self._counts.task_switches = self._counts.read_rounds = 0
             self._stall_s = self._gc_s = 0.0
             self._out.write(msgspec.json.encode(reading) + b"\n")
             self._out.flush()
@@ -125,16 +171,28 @@ class Watch:
 
 async def _run(loaded: Any, path: str, steps: Steps, every_s: float) -> int:
     with open(path, "ab") as out:  # noqa: ASYNC230  opened once, before anything is served
-        watch = Watch(out, steps, every_s)
+        counts = Counts()
+        counts.count_read_rounds(Replication)
+        counts.count_task_switches(asyncio.get_running_loop())
+        watch = Watch(out, steps, counts, every_s)
         try:
             return await run_replica(loaded)
         finally:
             watch.end()
 
 
+def _known_settings() -> dict[str, str]:
+    """Return the environment's settings that this commit has."""
+    known = {key.environment for key in all_keys().values()}
+    return {variable: value for variable, value in os.environ.items() if variable in known}
+
+
 def main() -> int:
-    """``python -m benchmarks.submit.replica READINGS TIMER_S [--steps]``; timing steps costs about 3 µs each."""
-    loaded = load(environ=os.environ)
+    """``python -m benchmarks.submit.replica READINGS TIMER_S [--steps] [--known-settings]``.
+
+    Timing steps costs about 3 µs each. ``--known-settings`` ignores the settings that an older commit would reject.
+    """
+    loaded = load(environ=_known_settings() if "--known-settings" in sys.argv[2:] else os.environ)
     log.configure(level=loaded.config.log.level, form=loaded.config.log.format)
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     steps, timed = Steps(), "--steps" in sys.argv[2:]

@@ -57,7 +57,7 @@ def test_pause_message_is_the_one_that_the_leader_logs() -> None:
 
 
 def test_lease_runs_from_the_heartbeat_and_each_lapse_counts_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    node = Node("node-0", NodesConfig(("127.0.0.1:1",), "token", 0, 1, "", True), NoTrace())
+    node = Node("node-0", NodesConfig(("127.0.0.1:1",), "token", 0, 1, "", True), NoTrace(), {})
 
     def at(now_s: int, sent_s: int = 0) -> tuple[int, int]:
         monkeypatch.setattr(node, "now_ns", lambda: now_s * S_NS)
