@@ -346,6 +346,7 @@ def scale(
       idle        only heartbeats
       offered     submit --rate placements a second, and measure their latency
       kill        kill the leader, and wait until every node has renewed its lease
+      restart     kill the leader, start it again, and wait until it has caught up; no lease may lapse
       hold        stay up through a leader kill, then kill a node; no other lease may lapse
       fill        place --per-node allocations per node, then idle and offered
       overload    submit at three times the sustainable rate; no lapse, election or lost job
@@ -353,6 +354,9 @@ def scale(
       burst       submit 400 jobs at once
       exhaustion  fill the cluster, submit more, then free the capacity
       owners      idle and offered on new clusters of 3, 5 and 9 replicas
+
+    Phases with a load also count log entries, consensus rounds, socket writes and task switches per placement, and
+    split the latency. benchmarks/scale/costs.py defines these figures. Each election is listed with its cause.
 
     --docs takes docs/benchmarks.md. It also rewrites the charts and the sizing guide, from all phases in --save.
     """

@@ -15,6 +15,8 @@ from contextlib import asynccontextmanager
 from typing import Any, Final
 
 from benchmarks.machine import OtherLoad
+from benchmarks.scale.costs import delivery_latencies, per_placement, read_totals
+from benchmarks.scale.elections import explain_elections
 from benchmarks.submit.cluster import Cluster, ProcessExited
 from benchmarks.submit.load import Events
 from benchmarks.submit.nodes import Census, node_name
@@ -24,11 +26,15 @@ Phase = dict[str, Any]
 PAUSE_MESSAGE: Final = "declaring nodes lost is paused"
 """What the leader logs when a mass-loss pause begins."""
 CENSUS_INTERVAL_S: Final = 0.15
+CENSUS_NODES_PER_S: Final = 20_000
+"""A census visits every node, so large clusters are polled less often."""
+RECEIPTS_WAIT_S: Final = 2.0
 LOSS_S_MAX: Final = 120
 
 _NO_HARM: Final = {"lapsed_leases": 0, "nodes_lost": 0, "loss_pauses": 0}
 LIMITS: Final[dict[str, dict[str, float]]] = {
     "hold": {**_NO_HARM, "event_gaps": 0, "declared_lost_s": LOSS_S_MAX},
+    "restart": {"lapsed_leases": 0},
     "overload": {"lapsed_leases": 0, "new_terms": 0, "missing_jobs": 0, "unplaced_jobs": 0},
     "big-job submit": {"new_terms": 0},
     "big-job update": {"new_terms": 0},
@@ -74,12 +80,15 @@ class Recorder:
             leader = await cluster.leader()
             self._totals = self._totals or {"new_terms": int((await cluster.gauges(leader))["term"])}
             async with self.events.following(leader):
+                before = await read_totals(cluster)
                 others, used_s, began_s = OtherLoad(()), cluster.cpu_s(), time.monotonic()
                 try:
                     yield found
                 except Unfinished as error:
                     problems.append(str(error))
                 self._add_resources(found, leader, used_s, began_s, others.share())
+                await self._add_costs(found, before, began_s)
+                await self._add_latencies(found, began_s)
                 await self._add_counters(found)
         except ProcessExited as error:
             problems.append(error.message)
@@ -108,7 +117,7 @@ class Recorder:
             if time.monotonic() > end_s:
                 state = f"{census.renewed} renewed, {census.running} running, {census.unreported} unreported"
                 raise Unfinished(f"{what}: not within {timeout_s:.0f} s ({state})")
-            await asyncio.sleep(CENSUS_INTERVAL_S)
+            await asyncio.sleep(max(CENSUS_INTERVAL_S, self.nodes / CENSUS_NODES_PER_S))
 
     def _add_resources(
         self, found: Phase, leader: str, used_s: Mapping[str, float], began_s: float, busy_share: float
@@ -134,6 +143,31 @@ class Recorder:
         }
         if placed := found.get("placements"):
             found["cpu_ms_per_placement"] = round(1e3 * sum(spent_s[name] for name in cluster.replicas) / placed, 3)
+            busiest_s = max(spent_s[name] for name in cluster.replicas)
+            found["busiest_cpu_ms_per_placement"] = round(1e3 * busiest_s / placed, 3)
+
+    async def _add_costs(self, found: Phase, before: Counter[str], began_s: float) -> None:
+        if placed := found.get("placements"):
+            cluster, used = self.cluster, await read_totals(self.cluster)
+            used.subtract(before)
+            now_s = time.monotonic()
+            readings = [each for name in cluster.alive for each in cluster.readings(name, began_s, now_s)]
+            found |= per_placement(used, readings, placed)
+
+    async def _add_latencies(self, found: Phase, began_s: float) -> None:
+        """Add the latencies of the jobs that were submitted in this phase. Their last assignments may be under way."""
+        jobs = [job for job in self.events.jobs.values() if job.acknowledged_s >= job.due_s >= began_s]
+        jobs = [job for job in jobs if job.acknowledged]
+        end_s = time.monotonic() + RECEIPTS_WAIT_S
+        while True:
+            for name, times_s in (await self.cluster.receipts()).items():
+                if name in self.events.jobs:
+                    self.events.jobs[name].assigned_s += times_s
+            if time.monotonic() > end_s or all(len(job.assigned_s) >= len(job.placed) for job in jobs):
+                break
+            await asyncio.sleep(CENSUS_INTERVAL_S)
+        if found.get("placements"):
+            found |= delivery_latencies(jobs, time.monotonic())
 
     async def _add_counters(self, found: Phase) -> None:
         cluster = self.cluster
@@ -150,5 +184,8 @@ class Recorder:
         if found["phase"] == "hold":
             found |= {name: totals[name] for name in _NO_HARM}
         found |= {"leased": census.renewed, "lease_s": census.lease_ms / 1000, "allocations": census.running}
+        found["elections"] = []
+        if found["new_terms"]:
+            found["elections"] = explain_elections(cluster, self._totals["new_terms"], totals["new_terms"])
         found["session_ends"] = dict((ends - self._session_ends).most_common())
         self._totals, self._session_ends = totals, ends

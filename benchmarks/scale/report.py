@@ -28,7 +28,15 @@ _COMMON: Final = (
     "  new terms {new_terms}, lapsed leases {lapsed_leases}, nodes lost {nodes_lost}, mass-loss pauses {loss_pauses}; "
     "{leased:,} leases of {lease_s:g} s, {allocations:,} allocations"
 )
-_IMPLIED: Final = ("cpu_percent", "leader", "leader_cpu_percent", "follower_cpu_percent", "session_ends", "problems")
+_IMPLIED: Final = (
+    "cpu_percent",
+    "leader",
+    "leader_cpu_percent",
+    "follower_cpu_percent",
+    "session_ends",
+    "elections",
+    "problems",
+)
 
 
 class _SavedPhase(Struct):
@@ -56,6 +64,7 @@ def describe(phase: Phase) -> str:
         own = {name: value for name, value in phase.items() if name not in _IMPLIED and "{" + name not in _COMMON}
         if shown := [f"{name} {value}" for name, value in own.items() if value or name not in ("errors", "event_gaps")]:
             lines.append("  " + ", ".join(shown))
+        lines += [f"  {election}" for election in phase.get("elections", ())]
         lines += [f"  {count:,} sessions {why}" for why, count in list(phase["session_ends"].items())[:REASONS_SHOWN]]
     return "\n".join([*lines, *(f"  FAILED: {problem}" for problem in phase["problems"])])
 

@@ -97,6 +97,18 @@ class Runs(Recorder):
         async with self.phase("kill") as found:
             await self._kill_leader(found)
 
+    async def restart(self) -> None:
+        """Kill the leader and start it again at once. Watch until it has caught up and every lease is renewed."""
+        async with self.phase("restart") as found:
+            name = await self.cluster.leader()
+            await self.cluster.kill(name)
+            killed_s = time.monotonic()
+            await self.cluster.start_replica(name)
+            timeout_s = _timeout_s(self._filled / 10)
+            found["caught_up_s"] = await self.wait(f"{name} caught up", timeout_s, self._caught_up(name))
+            await self._all_renewed(SystemClock().now_ns())  # until then, a lease may still lapse because of it
+            found["all_renewed_s"] = round(time.monotonic() - killed_s, 1)
+
     async def hold(self) -> None:
         """Kill the leader, then one additional node, and stay up on the remaining replicas."""
         cluster, victim = self.cluster, node_name(self.nodes)
@@ -248,7 +260,19 @@ class Runs(Recorder):
         await _for_each(names, stop, CALLERS)
 
 
-RUNS: Final = ("settle", "idle", "offered", "kill", "hold", "fill", "overload", "big-job", "burst", "exhaustion")
+RUNS: Final = (
+    "settle",
+    "idle",
+    "offered",
+    "kill",
+    "restart",
+    "hold",
+    "fill",
+    "overload",
+    "big-job",
+    "burst",
+    "exhaustion",
+)
 """The runs that share a cluster. Each is a method of `Runs`."""
 
 

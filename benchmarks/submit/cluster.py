@@ -207,8 +207,9 @@ class Cluster:
         async def named() -> str | None:
             for name in self.alive:
                 with suppress(aiohttp.ClientError):
-                    if (leader := (await self.get(name, "/readyz")).get("leader")) in self.alive:
-                        return str(leader)
+                    # Only its own word counts: the others may still name a leader that has just been restarted.
+                    if (await self.get(name, "/readyz")).get("leader") == name:
+                        return name
             return None
 
         return await self.until(named)

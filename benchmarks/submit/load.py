@@ -34,6 +34,8 @@ class Submitted:
     Attributes:
         due_s: Scheduled submission time.
         size: Number of allocations.
+        acknowledged_s: When the submission ended, with or without success.
+        assigned_s: When nodes received its assignments. The scale benchmark fills this in after each phase.
         placed: When each allocation was first placed, by its name.
         all_placed: Set once every allocation is placed.
     """
@@ -42,6 +44,8 @@ class Submitted:
         self.due_s = due_s
         self.size = size
         self.acknowledged = False
+        self.acknowledged_s = due_s
+        self.assigned_s: list[float] = []
         self.placed: dict[str, float] = {}
         self.all_placed = asyncio.Event()
 
@@ -136,6 +140,7 @@ class LoadGenerator:
         wanted = {**JOB, "name": name, "replicas": self._rng.randint(1, SIZE_MAX), **(job_file or {})}
         job = self.jobs[f"default/{name}"] = self._events.jobs[f"default/{name}"] = Submitted(due_s, wanted["replicas"])
         job.acknowledged = await self.post("/v1/jobs", {"job": wanted, "request_id": name}, due_s)
+        job.acknowledged_s = time.monotonic()
         return job
 
     async def post(self, path: str, request: Mapping[str, Any], due_s: float) -> bool:

@@ -8,7 +8,7 @@ from benchmarks.scale.runs import Options, run_bench
 
 async def test_small_cluster_finishes_a_job_update_a_load_and_a_leader_kill() -> None:
     options = Options(seconds=0.5, hold_seconds=1, rate=200, per_node=2, copies=8)
-    phases = await run_bench([4], ["big-job", "fill", "kill"], options, None, lambda _: None)
+    phases = await run_bench([4], ["big-job", "fill", "restart", "kill"], options, None, lambda _: None)
     found = {phase["phase"]: phase for phase in phases}
     # A busy machine can cause an election, which fails the verdict of big-job.
     assert all(problem.startswith("new_terms") for phase in phases for problem in phase["problems"])
@@ -16,5 +16,12 @@ async def test_small_cluster_finishes_a_job_update_a_load_and_a_leader_kill() ->
     assert [found[f"big-job {step}"]["allocations"] for step in ("submit", "update", "stop")] == [8, 8, 0]
     assert found["filled idle"]["allocations"] == 8
     assert found["filled offered"]["placements"] > found["filled offered"]["unplaced"] == 0
+    for count in ("log_entries", "append_rounds", "read_rounds", "log_writes", "socket_writes", "task_switches"):
+        assert found["filled offered"][f"{count}_per_placement"] > 0
+    assert all(
+        found["filled offered"][f"{name}_ms"] > 0 for name in ("commit_mean", "acknowledged_p50", "assigned_p99")
+    )
+    assert found["restart"]["caught_up_s"] > 0
+    assert "was killed" in describe(found["restart"])
     assert found["kill"]["new_terms"] >= 1
     assert "first_placement_ms" in describe(found["kill"])

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 
-from benchmarks.submit.replica import Steps
+import uvloop
+
+from benchmarks.submit.replica import Counts, Steps
 
 
 def test_every_kind_of_step_is_timed_once_and_by_itself() -> None:
@@ -30,3 +32,17 @@ def test_every_kind_of_step_is_timed_once_and_by_itself() -> None:
         runner.run(main())
     Reader().data_received(bytes(7))
     assert sorted(filter(None, steps.taken_ns)) == [1, 2, 3, 4, 5, 6, 7]
+
+
+def test_starts_and_resumptions_of_tasks_are_counted_but_plain_callbacks_are_not() -> None:
+    counts = Counts()
+
+    async def main() -> int:
+        loop = asyncio.get_running_loop()
+        counts.count_task_switches(loop)
+        loop.call_soon(int)
+        await asyncio.create_task(asyncio.sleep(0.001))  # it starts and resumes, and then this task resumes
+        await asyncio.sleep(0)
+        return counts.task_switches
+
+    assert uvloop.run(main()) == 4

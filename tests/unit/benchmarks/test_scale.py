@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import inspect
+import json
 import shutil
+import time
+from datetime import UTC, datetime
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
@@ -14,13 +17,18 @@ import pytest
 from benchmarks.__main__ import main
 from benchmarks.machine import machine
 from benchmarks.scale import report
+from benchmarks.scale.costs import delivery_latencies
 from benchmarks.scale.docs import SIZING, write_docs
+from benchmarks.scale.elections import explain_elections
 from benchmarks.scale.phases import PAUSE_MESSAGE, verdict
 from benchmarks.scale.runs import latencies
 from benchmarks.submit.load import Events, LoadGenerator, Submitted
 from benchmarks.submit.nodes import Census, Node, NodesConfig
+from benchmarks.submit.replica import Reading
 from scheduler.leases.nodes import NodeLeaseManager
-from scheduler.model.agent_protocol import HeartbeatConfirmed
+from scheduler.model.agent_protocol import Assignment, Desired, Frame, HeartbeatConfirmed, encode_frame
+from scheduler.model.catalog import CatalogUpdate
+from scheduler.model.network import NodeSubnet
 from scheduler.protocols import NoTrace
 
 DOCS = Path(__file__).parents[3] / "docs"
@@ -38,6 +46,7 @@ S_NS = 10**9
         *(("hold", each) for each in ("lapsed_leases", "nodes_lost", "loss_pauses", "event_gaps", "declared_lost_s")),
         *(("overload", each) for each in ("lapsed_leases", "new_terms", "missing_jobs", "unplaced_jobs")),
         *((f"big-job {step}", "new_terms") for step in ("submit", "update", "stop")),
+        ("restart", "lapsed_leases"),
         ("burst", "unplaced"),
         ("exhausted", "placed_while_full"),
         ("freed", "unplaced"),
@@ -73,6 +82,52 @@ def test_lease_runs_from_the_heartbeat_and_each_lapse_counts_once(monkeypatch: p
     assert at(25, sent_s=23) == (1, 2), "the confirmation came too late, although no census saw the lapse"
 
 
+@pytest.mark.parametrize("stamp", [("", 0, 0), ("n1.a:20", 20, 1 << 61), ("n1.a:70000", 70_000, 300)])
+def test_node_takes_its_subnet_from_a_catalog_without_decoding_it(stamp: tuple[str, int, int]) -> None:
+    node = Node("node-1", NodesConfig(("127.0.0.1:1",), "token", 0, 1, "", True), NoTrace(), {})
+    subnets = tuple(NodeSubnet(f"node-{number}", "127.0.0.1", f"10.0.{number}.0/24") for number in (10, 1, 2))
+    assert not node.skim_catalog(encode_frame(Frame(*stamp, HeartbeatConfirmed(20, 20))))
+    assert node.skim_catalog(encode_frame(Frame(*stamp, CatalogUpdate(1, 1, nodes=subnets))))
+    assignment = Assignment("default/job.0", 1, 1, cast("Any", None))
+    node.on_desired(cast("Desired", SimpleNamespace(index=1, gone=(), assignments=(assignment,), stops=())))
+    status = node.next_status(0)
+    assert status is not None
+    assert status.reports[0].address == "10.0.1.1"
+
+
+def test_missing_assignment_raises_the_latency_quantiles() -> None:
+    job = Submitted(0.0, 10)
+    job.acknowledged_s, job.assigned_s = 0.002, [0.005] * 9
+    found = delivery_latencies([job], 100.0)
+    assert (found["acknowledged_p99_ms"], found["assigned_p50_ms"]) == (2, 5)
+    assert found["assigned_p99_ms"] > 50_000
+
+
+def test_election_is_blamed_on_the_stalled_leader_and_not_on_an_earlier_pre_vote() -> None:
+    def line(ago_s: float, node: str, role: str, term: int, leader: str | None, why: str = "") -> str:
+        timestamp = datetime.fromtimestamp(time.time() - ago_s, UTC).isoformat()
+        fields = {"node": node, "role": role, "term": term, "leader": leader, "why": why, "timestamp": timestamp}
+        return json.dumps({"event": "role", **fields}) + "\n"
+
+    logs = {
+        "n1": line(60, "n1", "leader", 1, "n1"),
+        "n2": line(50, "n2", "pre-candidate", 1, None) + line(49, "n2", "follower", 1, "n1"),
+        "n3": line(10, "n3", "pre-candidate", 1, None, "it heard no leader") + line(9.9, "n3", "leader", 2, "n3"),
+    }
+    stalls = [
+        Reading(time.monotonic() - ago_s, 0, [1150], [], stall_ms, 1100, 0, 0)
+        for ago_s, stall_ms in ((9.5, 1200), (1, 3000))
+    ]
+    cluster: Any = SimpleNamespace(
+        replicas=tuple(logs), log=logs.get, kills=[], readings=lambda name, *_: stalls if name == "n1" else []
+    )
+    assert explain_elections(cluster, 1, 2) == [
+        "n3 won term 2: n3 started it, because it heard no leader; "
+        "n1 was stalled for 1200 ms (1150 ms of CPU, GC 1100 ms)"
+    ]
+    assert explain_elections(cluster, 2, 2) == []
+
+
 def test_unplaced_allocations_raise_the_latency_quantiles() -> None:
     load = LoadGenerator(Events(cast("Any", SimpleNamespace())), "load")
     job = load.jobs["job"] = Submitted(-100.0, 10)
@@ -101,7 +156,7 @@ def test_saved_failure_exits_with_1(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(
     "arguments",
-    ["--run nap", "--run fill,exhaustion", "--run fill --run fill", "--nodes 0", f"--compare {__file__}"],
+    ["--run nap", "--run fill,exhaustion", "--run fill --run fill", "--nodes 0", "--source /", f"--compare {__file__}"],
 )
 def test_bad_arguments_are_usage_errors(arguments: str) -> None:
     assert main(["scale", *arguments.split()]) == 2

@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer as Server
 
+from benchmarks.submit.nodes import Issuer
 from benchmarks.submit.websocket import BareNetwork
+from cluster.identity.certificates import Credentials
 from cluster.net.interfaces import ChannelClosed, DialRefused
+from skerry.lab.dev.credentials import provision
 
 
 async def echo(request: web.Request) -> web.StreamResponse:
@@ -22,16 +27,22 @@ async def echo(request: web.Request) -> web.StreamResponse:
     return socket
 
 
-async def test_messages_of_every_length_encoding_and_a_refusal() -> None:
+@pytest.mark.parametrize("tls", [False, True])
+async def test_messages_of_every_length_encoding_and_a_refusal(tmp_path: Path, tls: bool) -> None:
+    provision(tmp_path, tmp_path, "bench", {"n1": ()}, ())
+    network = BareNetwork()
+    network.tls = Issuer(tmp_path, 0).context("node-0") if tls else None
     app = web.Application()
     app.router.add_get("/", echo)
-    async with Server(app) as server:
+    server = Server(app)
+    await server.start_server(ssl=Credentials(tmp_path / "n1").links if tls else None)
+    async with server:
         address = f"{server.host}:{server.port}"
         with pytest.raises(DialRefused) as refused:
-            await BareNetwork().dial(address, "/", headers={})
+            await network.dial(address, "/", headers={})
         assert (refused.value.status, refused.value.header("Retry-After")) == (429, "7")
 
-        channel = await BareNetwork().dial(address, "/", headers={"Authorization": "x"})
+        channel = await network.dial(address, "/", headers={"Authorization": "x"})
         messages = [b"m" * size for size in (0, 125, 126, 65_535, 65_536, 1 << 20)]
         for message in messages:
             await channel.send_bytes(message)
