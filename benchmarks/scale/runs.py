@@ -21,7 +21,8 @@ from cluster.runtime.clock import SystemClock
 from skerry.errors import UsageError
 
 OWNERS: Final = (3, 5, 9)
-TIMER_S: Final = 0.02
+TIMER_S: Final = 0.1
+"""A stall can be this much longer than measured. A timer of 20 ms cost each idle replica 0.7 % of a core."""
 SLOWEST_PER_S: Final = 250
 """A wait gives up if fewer allocations than this are handled per second, after a grace of `TIMEOUT_S`."""
 CALLERS: Final = 64

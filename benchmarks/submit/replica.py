@@ -109,7 +109,7 @@ class Reading(Struct):
     gc_ms: float
     """CPU time of the longest garbage collection."""
     task_switches: int
-    """How often an asyncio task was started or resumed, while that is counted."""
+    """How often an asyncio task was started or resumed. Counting costs about 0.6 µs each."""
     read_rounds: int
     """Rounds of heartbeats with which the leader confirmed its leadership for reads and lease renewals."""
 
