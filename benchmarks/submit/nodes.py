@@ -75,7 +75,7 @@ HUGE_CAPACITY = Capacity(1 << 30, 1 << 46, 1 << 22)
 REPORT_INTERVAL_S = 0.25
 HEARTBEAT_S = 1.0
 STARTS_PER_S = 200
-STARTING_MAX = 32
+STARTING_MAX = 128
 """Nodes that wait for their first session. Without this limit, dials time out once the machine is saturated."""
 RECEIPTS = b"receipts\n"
 _USAGE = (5, 1 << 20, 1)
