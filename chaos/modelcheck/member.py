@@ -151,6 +151,7 @@ def normalize(core: Core, config: CoreConfig) -> None:
     replication.heartbeat_deadline_ns = T_NS // 4 if is_leader else NEVER_NS
     replication.commit_deadline_ns = T_NS // 16 if announces else NEVER_NS
     replication._check_quorum_deadline_ns = T_NS if is_leader else NEVER_NS
+    replication._burst_until_ns = 0
     replication._cached = None
     if core._transfer.in_progress:
         core._transfer.deadline_ns = T_NS

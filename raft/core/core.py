@@ -304,7 +304,7 @@ class Core:
             if not self._transfer.in_progress:  # a refetch may append an entry; the follower will retry
                 self._refetch.on_request(sender, message)
         elif type(message) is ReadIndexRequest:
-            self._reads.on_request(sender, message)
+            self._reads.on_request(sender, store, message)
         elif type(message) is ReadIndexResponse:
             self._reads.on_response(message)
 

@@ -4,7 +4,9 @@ Invariant: a read sees every write acknowledged before the read was requested. T
 has committed an entry of its own term. It is released only after a majority answers a heartbeat round that started
 after the request, which proves that no newer leader existed then. A valid lease replaces the round.
 
-A follower gets the read index from the leader and serves the read from its own state.
+A follower gets the read index from the leader and serves the read from its own state. Its request shows that it was
+still in the leader's term after the read began, just as its answer to a round would. If the follower and the leader
+are a majority, as with three voters, no round is needed.
 """
 
 from __future__ import annotations
@@ -12,7 +14,7 @@ from __future__ import annotations
 from collections import deque
 
 from raft.core.events import ReadReady, ReadRefused, ReadRequested
-from raft.core.quorum import jointly_agreed
+from raft.core.quorum import jointly_agreed, jointly_won
 from raft.core.replication import Replication
 from raft.core.state import NEVER_NS, State
 from raft.messages import ReadIndexRequest, ReadIndexResponse
@@ -147,11 +149,17 @@ class Reads:
 
     # -- the leader ----------------------------------------------------------------------------
 
-    def on_request(self, sender: str, request: ReadIndexRequest) -> None:
-        """Queue a follower's read request. If it is ignored, the follower retries or finds the new leader."""
+    def on_request(self, sender: str, store: str, request: ReadIndexRequest) -> None:
+        """Serve or queue a follower's request. If it is ignored, the follower retries or finds the new leader."""
         state = self._state
-        if state.is_leader and request.term == state.term and not state.diverged:
-            self._serve_or_queue(((sender, request.number),), by_lease=True)
+        if not state.is_leader or request.term != state.term or state.diverged:
+            return
+        reads = ((sender, request.number),)
+        if self._committed_in_term() and jointly_won(state.halves, {store: True, state.config.store_id: True}):
+            self._replication.announce_commit()  # the follower cannot serve the read until it has applied the index
+            self._respond(reads, state.commit_index)
+        else:
+            self._serve_or_queue(reads, by_lease=True)
 
     def _serve_or_queue(self, reads: tuple[PendingRead, ...], *, by_lease: bool) -> None:
         if by_lease and self._leases.is_valid():

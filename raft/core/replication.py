@@ -50,6 +50,7 @@ class Replication:
         self._cached: tuple[tuple[int, int, int, int, int, int], Append] | None = None
         self.heartbeat_deadline_ns = NEVER_NS
         self.commit_deadline_ns = NEVER_NS
+        self._burst_until_ns = 0
         self._check_quorum_deadline_ns = NEVER_NS
 
     @property
@@ -218,7 +219,9 @@ class Replication:
         self.commit_deadline_ns = NEVER_NS
         commit_index = self._state.commit_index
         for peer, progress in self._state.progress.items():
-            if progress.commit_sent < min(commit_index, progress.match):
+            # Entries in flight count, or the slower followers would learn of the commit only from the next heartbeat.
+            has_index = progress.next - 1 if progress.state is ProgressState.REPLICATE else progress.match
+            if progress.commit_sent < min(commit_index, has_index):
                 self._send_heartbeat(peer, progress, expect_reply=False)
 
     def broadcast_append(self) -> None:
@@ -335,9 +338,19 @@ class Replication:
             return
         commit(state, index)
         if state.progress:
-            self.commit_deadline_ns = min(
-                self.commit_deadline_ns, state.now_ns + state.config.heartbeat_interval_ns // 16
-            )
+            self._schedule_announcement()
+
+    def _schedule_announcement(self) -> None:
+        """Announce an isolated commit at once. In a burst, wait briefly, because the next Append will carry it.
+
+        Even the immediate announcement is left to a `Tick`. The entry is applied first, so the announcement shares a
+        frame with the response to the follower that forwarded the proposal.
+        """
+        state = self._state
+        delayed_ns = state.now_ns + state.config.heartbeat_interval_ns // 16
+        in_burst = state.now_ns < self._burst_until_ns or state.commit_index < state.log.last_index
+        self._burst_until_ns = delayed_ns
+        self.commit_deadline_ns = min(self.commit_deadline_ns, delayed_ns if in_burst else state.now_ns)
 
     # -- stepping down --
 

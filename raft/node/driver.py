@@ -17,7 +17,7 @@ from raft.core.events import Proposal, RoleChanged
 from raft.core.progress import ProgressState
 from raft.core.state import CoreConfig
 from raft.errors import DiskFull, StoreError
-from raft.messages import Message, Snapshot
+from raft.messages import Append, Message, Snapshot
 from raft.node.pending import (
     Outcome,
     Waiter,
@@ -207,9 +207,16 @@ class Driver:
         return status_of(self._node.core, self._node.applier.index)
 
     def receive(self, sender: str, message: Message, store: str) -> None:
-        """Queue a peer's message, or drop it if the inbox is full. `store` comes from the peer's handshake."""
+        """Handle a peer's message, or drop it if the inbox is full. `store` comes from the peer's handshake.
+
+        A message is stepped at once if no turn is due, which saves its response one iteration of a busy event loop.
+        Entries wait for the next turn, so that those that arrive together share a write.
+        """
         self._node.queue_message(sender, store, message)
-        self._wake()
+        if self._turn_due or (type(message) is Append and message.entries):
+            self._wake()
+        else:
+            self._run_guarded(self._turn_without_applying)
 
     def peer_gone(self, peer: str) -> None:
         """Report that `peer` appears to have exited: its connection closed and reconnecting is refused."""
@@ -370,6 +377,12 @@ class Driver:
     def _turn(self) -> None:
         self._turn_due = False
         self._node.turn()
+
+    def _turn_without_applying(self) -> None:
+        """Leave committed entries to the next turn. The links write what this turn sent before that."""
+        self._node.turn()
+        if self._node.has_work:
+            self._wake()
 
     def _run_guarded(self, work: Callable[..., None], *arguments: Any) -> None:
         """Run `work`, then submit writes and jobs, apply entries and rearm the timer. Any error stops the driver."""

@@ -1,7 +1,9 @@
 from __future__ import annotations
 
+import pytest
+
 from raft.core.events import ReadReady, ReadRefused, ReadRequested, Send
-from raft.messages import Append, AppendReply
+from raft.messages import Append, AppendReply, ReadIndexRequest, ReadIndexResponse
 from tests.support.raft.manual_cluster import ManualCluster, T
 
 
@@ -169,3 +171,39 @@ def test_a_single_voter_reads_at_once() -> None:
     assert _answers(table) == [(1, 2)]
     table.step("n1", ReadRequested(table.now, (2,), wait_ns=T))
     assert _answers(table) == [(1, 2), (2, 2)], "there is nobody to wait for"
+
+
+def _responses(table: ManualCluster) -> list[ReadIndexResponse]:
+    return [message for _, _, message in table.mail if isinstance(message, ReadIndexResponse)]
+
+
+def test_follower_request_confirms_the_leader_of_three_voters() -> None:
+    table = ManualCluster()
+    table.elect("n1")
+    table.propose("n1", b"x")
+    table.settle()
+    table.step("n2", ReadRequested(table.now, (1,), anywhere=True))
+    table.settle()
+    assert _answers(table, "n2") == [(1, 3)]
+    assert table["n1"].progress["n3"].sequence_acked == 0, "there was no round"
+    assert table["n2"].commit_index == 3, "the follower does not wait for a heartbeat to apply the index"
+
+
+@pytest.mark.parametrize(("voters", "term", "store"), [(5, 2, None), (3, 1, None), (3, 2, "f" * 32)])
+def test_request_confirms_nothing_without_a_majority_in_the_term(voters: int, term: int, store: str | None) -> None:
+    table = ManualCluster(names=[f"n{number + 1}" for number in range(voters)])
+    table.elect("n1")
+    table.receive("n2", "n1", ReadIndexRequest(term, 1), store)
+    assert _responses(table) == []
+
+
+def test_new_leader_answers_no_follower_before_an_entry_of_its_term_commits() -> None:
+    table = ManualCluster()
+    table.now = 2 * T
+    table.tick("n1")
+    for _ in range(4):
+        table.deliver()
+        table.sync("n1", "n2", "n3")
+    assert (table["n1"].role, table["n1"].commit_index) == ("leader", 0)
+    table.receive("n2", "n1", ReadIndexRequest(2, 1))
+    assert _responses(table) == []

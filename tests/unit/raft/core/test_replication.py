@@ -354,3 +354,31 @@ def test_match_never_falls_and_stays_below_next() -> None:
     assert not progress.acknowledged(2)
     assert progress.acknowledged(8)
     assert (progress.match, progress.next) == (8, 9)
+
+
+def test_isolated_commit_is_announced_at_once_and_a_burst_waits() -> None:
+    table = ManualCluster()
+    table.elect("n1")
+    table.beat("n1")
+    table.settle()
+    table.propose("n1", b"isolated")
+    table.settle()
+    assert table["n1"].next_deadline_ns() == table.now
+    table.tick("n1")
+    table.propose("n1", b"soon after")
+    table.settle()
+    assert table["n1"].next_deadline_ns() == table.now + T // 64
+
+
+def test_commit_is_announced_to_a_follower_that_is_still_writing() -> None:
+    table = ManualCluster()
+    table.elect("n1")
+    table.beat("n1")
+    table.settle()
+    table.propose("n1", b"x")
+    table.deliver()
+    table.sync("n1", "n2")
+    table.deliver()
+    table.tick("n1")
+    table.deliver()
+    assert (table["n3"].durable_index, table["n3"].commit_index) == (2, 3)

@@ -86,6 +86,7 @@ def test_proposals_are_blocked_during_transfer_and_resume_after_timeout() -> Non
 
 def test_transfer_deadline_schedules_a_tick() -> None:
     table = led(heartbeat_ns=20 * T)
+    table.tick("n1", table.now)  # announces the commit
     hand_over(table, "n1")
     assert table["n1"].next_deadline_ns() == table.now + T
 
