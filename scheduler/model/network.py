@@ -34,6 +34,17 @@ def allocation_addresses(subnet: str) -> range:
     return range(int(network.network_address) + 2, int(network.broadcast_address))
 
 
+def address_number(address: str) -> int:
+    """Return a valid IPv4 address as a number, in a fraction of the time that `ipaddress` takes."""
+    first, second, third, fourth = address.split(".")
+    return int(first) << 24 | int(second) << 16 | int(third) << 8 | int(fourth)
+
+
+def address_text(number: int) -> str:
+    """Invert `address_number`."""
+    return f"{number >> 24}.{number >> 16 & 255}.{number >> 8 & 255}.{number & 255}"
+
+
 class ClusterNetwork(Struct, frozen=True, gc=False):
     """The settings that all nodes must agree on. The first node that gets a subnet fixes them."""
 

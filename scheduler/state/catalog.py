@@ -136,10 +136,11 @@ class CatalogFeed:
         """The log index of `version`."""
         self._unsealed: _Delta | None = None
         self._full: _Delta | None = None
-        self._slots: dict[int, None] = {}
+        self._slots: dict[int, dict[int, None]] = {}
         self._names: dict[str, None] = {}
-        """The nodes, and the jobs, services and policies, whose changes `advance` has yet to look at."""
-        self._on_node: dict[int, dict[tuple[str, int], Endpoint]] = {}
+        """What `advance` has yet to look at: nodes with the rows of their attempts, and jobs, services and policies."""
+        self._on_node: dict[int, dict[int, Endpoint]] = {}
+        """The listed endpoints by slot and row."""
         self._kinds: dict[str, Counter[Endpoint]] = {}
         """By job ID, how many of its endpoints are of each `_kind`."""
         self._canaries: dict[str, range] = {}
@@ -214,21 +215,23 @@ class CatalogFeed:
         if not self.is_stale:
             return True
         store = self._collect()
-        names, slots = [], []
+        names, slots = [], {}
         for name in self._names:
             if entries <= 0:
                 break
             names.append(name)
             entries -= 1 + len(store.jobs.selections.jobs_of.get(name, ())) // _ITEMS_PER_ENTRY
-        self._slots |= self._update_canaries(store, _take(self._names, names))
+        _remove(self._names, names)
+        self._review(store, self._update_canaries(store, names))
         if self._listing is not None and names:
-            self._slots |= self._listing.update(store, self.catalog, {name: _policy(store, name) for name in names})
-        for slot in self._slots:
+            self._review(store, self._listing.update(store, self.catalog, {name: _policy(store, name) for name in names}))
+        for slot, rows in self._slots.items():
             if entries <= 0:
                 break
-            slots.append(slot)
-            entries -= 1 + len(store.nodes.with_endpoints.get(slot, ())) + len(self._on_node.get(slot, ())) // 4
-        delta = self._delta(store, _take(self._slots, slots), names)
+            slots[slot] = rows
+            entries -= 1 + len(rows)
+        _remove(self._slots, slots)
+        delta = self._delta(store, slots, names)
         if delta != CatalogUpdate(0, delta.index):
             self.catalog.merge(delta)
             self._has_changed = True
@@ -248,7 +251,8 @@ class CatalogFeed:
     def _collect(self) -> StateStore:
         """Take over the tables' lists of changes, or start again if the store has been replaced."""
         store = self._state.store
-        self._slots |= store.nodes.endpoints_changed
+        for slot, rows in store.nodes.endpoints_changed.items():
+            self._slots.setdefault(slot, {}).update(rows)
         self._names |= store.jobs.networked_changed | store.services.changed | store.jobs.selections.changed
         self._names |= store.network_policies.changed
         store.nodes.endpoints_changed, store.jobs.networked_changed = {}, {}
@@ -258,7 +262,8 @@ class CatalogFeed:
             self._store, self.catalog, self._changes, self._has_changed = store, Catalog(), None, True
             self._on_node, self._kinds, self._canaries = {}, {}, {}
             self._listing = self._listing and Listing()
-            self._slots = dict.fromkeys(store.nodes.slot_of.values())
+            self._slots = {}
+            self._review(store, store.nodes.slot_of.values())
             self._names = dict.fromkeys([*store.services.named.number_of, *store.jobs.networked])
             self._names |= dict.fromkeys(spec.catalog_id for spec in store.network_policies.named)
             self._deltas.clear()
@@ -267,6 +272,11 @@ class CatalogFeed:
             self.catalog.routes = {route.id: route for route in store.routes.named}
             self.catalog.index = self._state.index
         return store
+
+    def _review(self, store: StateStore, slots: Iterable[int]) -> None:
+        """Make `advance` look at every endpoint of these nodes."""
+        for slot in slots:
+            self._slots.setdefault(slot, {}).update(store.nodes.with_endpoints.get(slot, {}))
 
     def _update_canaries(self, store: StateStore, names: Iterable[str]) -> dict[int, None]:
         """Record the canaries of these jobs, and return the slots on which an endpoint may have changed its role."""
@@ -279,25 +289,27 @@ class CatalogFeed:
                 slots.update(dict.fromkeys(sorted(job.per_node)))
         return slots
 
-    def _delta(self, store: StateStore, slots: Iterable[int], names: Iterable[str]) -> CatalogUpdate:
+    def _delta(self, store: StateStore, slots: Mapping[int, Iterable[int]], names: Iterable[str]) -> CatalogUpdate:
         now = self.catalog
         services, gone_services = _compare(now.services, {name: self._service(store, name) for name in names})
         policies, gone_policies = _compare(now.policies, {name: _policy(store, name) for name in names})
         endpoints: dict[tuple[str, int], Endpoint] = {}
         gone_endpoints: list[tuple[str, int]] = []
-        for slot in slots:
-            before, after = self._on_node.pop(slot, {}), _endpoints(store, slot, self._canaries, self._listing)
-            if after:
-                self._on_node[slot] = after
-            for key, each in after.items():
-                if (old := before.pop(key, None)) != each:
-                    endpoints[key] = each
-                    self._count(each, 1)
-                    if old is not None:
-                        self._count(old, -1)
-            for key, old in before.items():
-                gone_endpoints.append(key)
-                self._count(old, -1)
+        for slot, rows in slots.items():
+            listed, live = self._on_node.setdefault(slot, {}), store.nodes.with_endpoints.get(slot, ())
+            for row in rows:
+                old, new = listed.get(row), self._endpoint(store, slot, row) if row in live else None
+                if old == new:
+                    continue
+                if new is not None:
+                    listed[row] = endpoints[new.allocation, new.epoch] = new
+                    self._count(new, 1)
+                else:
+                    del listed[row]
+                if old is not None:
+                    self._count(old, -1)
+                    if (old.allocation, old.epoch) not in endpoints:  # `new` may be another attempt in a reused row
+                        gone_endpoints.append((old.allocation, old.epoch))
         on_slots = [store.nodes.names[slot] for slot in slots]
         nodes, gone_nodes = _compare(now.nodes, {name: _node(store, name) for name in on_slots})
         touched = {key[0].rpartition(".")[0]: None for key in (*endpoints, *gone_endpoints)}
@@ -316,6 +328,25 @@ class CatalogFeed:
             gone_nodes=gone_nodes,
             gone_jobs=gone_jobs,
             network=store.nodes.subnets.network if nodes else None,
+        )
+
+    def _endpoint(self, store: StateStore, slot: int, row: int) -> Endpoint | None:
+        """Return the endpoint of a live attempt, or None if it is not to be listed."""
+        attempts, job = store.attempts, store.job_of(row)
+        ports = attempts.mappings.get(row, ())
+        if self._listing is not None and not ports and not self._listing.includes(job):
+            return None
+        node = store.nodes.entries[slot]
+        return Endpoint(
+            job.allocation(attempts.ordinal[row]),
+            attempts.epoch[row],
+            store.address_of(row),
+            node.node,
+            node.address,
+            ports,
+            attempts.is_ready(row),
+            terminating=bool(attempts.stop_index[row] or node.lost_index),
+            canary=job.id in self._canaries and attempts.version[row] in self._canaries[job.id],
         )
 
     def _job(self, store: StateStore, name: str) -> JobEntry | None:
@@ -415,11 +446,9 @@ def _kind(endpoint: Endpoint) -> Endpoint:
     return Endpoint("", 0, "", "", "", ports, endpoint.ready, endpoint.terminating, endpoint.canary)
 
 
-def _take(backlog: dict[K, None], keys: Iterable[K]) -> list[K]:
-    taken = list(keys)
-    for key in taken:
+def _remove(backlog: dict[K, V], keys: Iterable[K]) -> None:
+    for key in keys:
         del backlog[key]
-    return taken
 
 
 def _numbered(parts: list[_Part], generation: int, index: int, since: int) -> Iterator[CatalogUpdate]:
@@ -448,28 +477,6 @@ def _policy(store: StateStore, name: str) -> Policy | None:
 def _node(store: StateStore, name: str) -> NodeSubnet | None:
     entry = store.nodes.entry(name)
     return NodeSubnet(name, entry.address, entry.subnet) if entry and entry.subnet and entry.bridge else None
-
-
-def _endpoints(
-    store: StateStore, slot: int, canaries: Mapping[str, range], listing: Listing | None
-) -> dict[tuple[str, int], Endpoint]:
-    attempts, node, found = store.attempts, store.nodes.entries[slot], {}
-    for row in store.nodes.with_endpoints.get(slot, ()):
-        job = store.job_of(row)
-        if listing is not None and not listing.includes(job) and not attempts.mappings.get(row):
-            continue
-        key = job.allocation(attempts.ordinal[row]), attempts.epoch[row]
-        found[key] = Endpoint(
-            *key,
-            store.address_of(row),
-            node.node,
-            node.address,
-            attempts.mappings.get(row, ()),
-            attempts.is_ready(row),
-            terminating=bool(attempts.stop_index[row] or node.lost_index),
-            canary=attempts.version[row] in canaries.get(job.id, ()),
-        )
-    return found
 
 
 def _serves(service: Service, endpoint: Endpoint) -> bool:

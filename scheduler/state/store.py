@@ -10,7 +10,6 @@ from __future__ import annotations
 import weakref
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from ipaddress import IPv4Address
 from typing import Any, Final, Protocol, TypeVar, cast
 
 import numpy as np
@@ -29,7 +28,7 @@ from scheduler.model.lifecycle import (
     is_node_fault,
     next_state,
 )
-from scheduler.model.network import allocation_addresses
+from scheduler.model.network import address_number, address_text, allocation_addresses
 from scheduler.model.provisional import ProvisionalAttempt
 from scheduler.model.types import NO_CRON, AllocationState, Exit, ExitReason, PortMapping, ResolvedJob
 from scheduler.state.claims import FreeCapacity
@@ -240,7 +239,7 @@ class StateStore:
         if free is not None:
             self._assign_hardware(job, row, slot, free)
         self.namespaces.usage.add(job.namespace, job.usage)
-        self.nodes.touch(slot, index)
+        self.nodes.touch(slot, index, row)
         return row
 
     def _choose_driver(self, job: JobRecord, slot: int, source: int) -> str:
@@ -290,7 +289,7 @@ class StateStore:
                 attempts.ready_ms[row] = min(attempt.ready_ms, time_ms)
                 self.note_started(row, attempt.started_ms)
             self.note_address(row, attempt.address)
-            self.nodes.touch_endpoints(slot)
+            self.nodes.touch_endpoint(slot, row)
         else:  # it holds nothing, so it needs no free capacity
             before = job.newest_row(ordinal)
             row = job.newest[ordinal] = attempts.add(
@@ -406,7 +405,7 @@ class StateStore:
             return
         node = self.nodes.entries[slot]
         mode = self.jobs.spec_of(self.job_of(row), attempts.version[row]).workload.network
-        if address and node.subnet and (number := int(IPv4Address(address))) in allocation_addresses(node.subnet):
+        if address and node.subnet and (number := address_number(address)) in allocation_addresses(node.subnet):
             attempts.address[row] = number
         elif mode == "host" or (not mode and not node.bridge):
             attempts.address[row] = ON_HOST
@@ -419,7 +418,7 @@ class StateStore:
         number = self.attempts.address[row]
         if number == ON_HOST:
             return self.nodes.entries[self.attempts.node[row]].address
-        return str(IPv4Address(number)) if number else ""
+        return address_text(number) if number else ""
 
     def end(self, row: int, end: Exit, *, index: int, time_ms: int) -> Change:
         """Record that an attempt has ended. This is the only operation that frees capacity."""
@@ -450,7 +449,7 @@ class StateStore:
             self.nodes.cpus.release(slot, attempts.cpus[row])
             attempts.cpus.discard(row)
         self.namespaces.usage.add(job.namespace, usage, -1)
-        self.nodes.touch(slot, index)
+        self.nodes.touch(slot, index, row)
         job.count_on(slot, -1)
         self.jobs.workloads.record_change(job.id, slot, -1)
         self.jobs.unblock_events += 1  # lower-priority work may take the capacity before a planner sees it free

@@ -50,13 +50,13 @@ def report(store: StateStore, index: int, command: ReportStatus) -> StatusResult
             hint="reconnect and register again",
         )
     slot = store.nodes.slot_of[command.node]
-    store.nodes.touch_endpoints(slot)
     applied = stale = 0
     unknown: list[tuple[str, int]] = []
     changes: list[Change] = []
     accepted: list[tuple[str, int, int, str]] = []
     for status in command.reports:
         row = _row_on(store, slot, status)
+        store.nodes.touch_endpoint(slot, row)
         if status.state == STARTING:  # it has no sequence number, and repeating it does no harm
             if store.is_live(row):
                 store.note_address(row, status.address)

@@ -368,8 +368,8 @@ class NodeTable:
         """The same for each namespace that holds any."""
         self._dynamic_held_on: dict[int, Counter[str]] = {}
         """The same by slot and namespace."""
-        self.endpoints_changed: dict[int, None] = {}
-        """Slots whose registration or endpoints changed since the catalog was last updated."""
+        self.endpoints_changed: dict[int, dict[int, None]] = {}
+        """Slots whose registration or endpoints changed since the last catalog update, with the rows that may have."""
         self.draining: dict[int, None] = {}
         """Slots of the draining nodes."""
         self.evicting: dict[int, None] = {}
@@ -381,6 +381,7 @@ class NodeTable:
         self._topology_of = (0, 0)
         """The label change count and node count for which `_topology` was computed."""
         self._changed: OrderedDict[int, int] = OrderedDict()
+        self._changed_index = 0
         self.by_priority = UsageByPriority()
         self.capacities = NodeCapacities()
         """The amounts in the form that placement reads. Only the columns are replicated."""
@@ -534,7 +535,7 @@ class NodeTable:
         self.table.columns["ready"][slot] = int(registration.is_schedulable)
         self._update_capacity(slot, registration)
         self.count_addresses(slot)
-        self.endpoints_changed[slot] = None
+        self.endpoints_changed.setdefault(slot, {}).update(self.with_endpoints.get(slot, {}))
 
     def free_addresses(self, slot: int) -> int | None:
         """Return how many more attempts a node has addresses for, or None if it has no subnet.
@@ -618,7 +619,7 @@ class NodeTable:
     def add_endpoint(self, slot: int, row: int) -> None:
         """List a live attempt in the catalog."""
         self.with_endpoints.setdefault(slot, {})[row] = None
-        self.endpoints_changed[slot] = None
+        self.endpoints_changed.setdefault(slot, {})[row] = None
 
     def count_dynamic(self, slot: int, namespace: str, ports: tuple[int, ...], sign: int) -> None:
         """Count the dynamic ones among an attempt's port keys as held, or as free again if `sign` is -1."""
@@ -649,7 +650,7 @@ class NodeTable:
             if not holders:
                 del self.port_holders[port]
         if row in self.with_endpoints.get(slot, ()):
-            self.touch_endpoints(slot)
+            self.touch_endpoint(slot, row)
             del self.with_endpoints[slot][row]
             if not self.with_endpoints[slot]:
                 del self.with_endpoints[slot]
@@ -663,18 +664,23 @@ class NodeTable:
                 self.allocated[resource][slot] = now
         self.capacities.changes.append(slot)
 
-    def touch(self, slot: int, index: int) -> None:
-        """Record that the node's assignments or registration changed at `index`, the entry being applied."""
-        assert index >= next(reversed(self._changed.values()), 0), "`changed_since` stops at the first older change"
-        self._changed[slot] = index
-        self._changed.move_to_end(slot)
-        if slot in self.with_endpoints:
-            self.endpoints_changed[slot] = None
+    def touch(self, slot: int, index: int, row: int | None = None) -> None:
+        """Record that the node's assignments or registration changed at `index`, the entry being applied.
 
-    def touch_endpoints(self, slot: int) -> None:
-        """Record that the node's attempts changed in a way that matters only to the catalog."""
+        Give the `row` if only one attempt changed, so that the catalog need not look at the node's others.
+        """
+        assert index >= self._changed_index, "`changed_since` stops at the first older change"
+        self._changed[slot] = self._changed_index = index
+        self._changed.move_to_end(slot)
+        if row is not None:
+            self.touch_endpoint(slot, row)
+        elif slot in self.with_endpoints:
+            self.endpoints_changed.setdefault(slot, {}).update(self.with_endpoints[slot])
+
+    def touch_endpoint(self, slot: int, row: int) -> None:
+        """Record that an attempt changed in a way that matters only to the catalog."""
         if slot in self.with_endpoints:
-            self.endpoints_changed[slot] = None
+            self.endpoints_changed.setdefault(slot, {})[row] = None
 
     def touch_stops(self, slot: int, index: int) -> None:
         """Record that attempts on the node were ordered to stop at `index`, or their migration or volumes changed."""
