@@ -161,7 +161,7 @@ def capacity_freed_at_once(self: StateStore, rows: Int64s, index: int) -> None:
     _order_stop_rows(self, rows, index)
     attempts = self.attempts
     for row in leaving.tolist():
-        self.nodes._add(attempts.node[row], self.nodes.vector(attempts.need(row)), -1)
+        self.nodes._add([attempts.node[row]], self.nodes.vector(attempts.need(row)), -1)
         attempts._cpu[row] = attempts._memory[row] = attempts._pids[row] = attempts._storage[row] = 0
         attempts.extended.discard(row)
 

@@ -150,16 +150,16 @@ class UsageByPriority:
     def _store(self, priority: int, allocated: Int64s) -> None:
         self._allocated[priority], self._cells[priority] = allocated, [row.data for row in allocated]
 
-    def allocate(self, slot: int, priority: int, row: int, amounts: Sequence[int]) -> None:
-        """Count an attempt on a node."""
+    def allocate(self, slots: Sequence[int], priority: int, rows: Sequence[int], amounts: Sequence[int]) -> None:
+        """Count a few attempts, each with the same amounts, on their nodes."""
         cells = self._cells.get(priority)
-        if cells is None or slot >= len(cells[0]):
+        if cells is None or max(slots) >= len(cells[0]):
             if cells is None and len(self._allocated) >= LEVELS_MAX:
-                self._untracked[row] = None
+                self._untracked.update(dict.fromkeys(rows))
                 return
-            self._widen(priority, slot, len(amounts))
-        self._add(slot, priority, amounts)
-        self._counts[priority] += 1
+            self._widen(priority, max(slots), len(amounts))
+        self._add(slots, priority, amounts)
+        self._counts[priority] += len(rows)
 
     def _widen(self, priority: int, slot: int, resources: int) -> None:
         """Create or grow the array of a priority, so that it has this slot."""
@@ -197,7 +197,7 @@ class UsageByPriority:
         if row in self._untracked:
             del self._untracked[row]
             return
-        self._add(slot, priority, map(neg, amounts))
+        self._add((slot,), priority, map(neg, amounts))
         self._uncount(priority, 1)
 
     def _uncount(self, priority: int, count: int) -> None:
@@ -205,10 +205,11 @@ class UsageByPriority:
         if not self._counts[priority]:
             del self._counts[priority], self._allocated[priority], self._cells[priority]
 
-    def _add(self, slot: int, priority: int, amounts: Iterable[int]) -> None:
+    def _add(self, slots: Sequence[int], priority: int, amounts: Iterable[int]) -> None:
         for cells, amount in zip(self._cells[priority], amounts, strict=True):
             if amount:
-                cells[slot] += amount
+                for slot in slots:
+                    cells[slot] += amount
 
     def any_below(self, priority: int) -> bool:
         """Return whether any allocation has a lower priority."""

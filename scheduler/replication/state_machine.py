@@ -29,6 +29,7 @@ class RaftStateMachine:
     Args:
         now_ns: Monotonic nanoseconds.
         charge: Is told the namespace of each command that has one, and the nanoseconds that it took.
+        is_tracing: Whether `observer` records anything. If not, it is spared an event for every change.
 
     Attributes:
         state: The replicated state, read-only for all other components.
@@ -45,7 +46,9 @@ class RaftStateMachine:
         log: Logger,
         now_ns: Callable[[], int] = int,
         charge: Callable[[str, int], None] = lambda namespace, duration_ns: None,
+        is_tracing: bool = True,
     ) -> None:
+        self._is_tracing = is_tracing
         self._now_ns = now_ns
         self._charge = charge
         self.state = state
@@ -106,8 +109,9 @@ class RaftStateMachine:
             return None
         result = self._apply_command(entry)
         if not published:
-            for kind, fields in (*result.changes, *result.traced):
-                self._observer.emit(kind, **fields)
+            if self._is_tracing:
+                for kind, fields in (*result.changes, *result.traced):
+                    self._observer.emit(kind, **fields)
             if step_ms := self.state.step_ms:
                 text = f"the time in the log steps by {step_ms / 1000:+,.0f} s"
                 self._log.warning(text, index=entry.index, hint="a clock was set, or there was no leader meanwhile")

@@ -230,6 +230,7 @@ class Replica:
             log=log,
             now_ns=self._clock.now_ns,
             charge=self.tenants.charge,
+            is_tracing=self.tracer.enabled,
         )
         self._gate = Gate(config.cluster.name, config.security.link_token, self._is_revoked)
         self.links = PeerTransport(

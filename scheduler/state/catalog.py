@@ -224,7 +224,9 @@ class CatalogFeed:
         _remove(self._names, names)
         self._review(store, self._update_canaries(store, names))
         if self._listing is not None and names:
-            self._review(store, self._listing.update(store, self.catalog, {name: _policy(store, name) for name in names}))
+            self._review(
+                store, self._listing.update(store, self.catalog, {name: _policy(store, name) for name in names})
+            )
         for slot, rows in self._slots.items():
             if entries <= 0:
                 break

@@ -20,7 +20,6 @@ from scheduler.engine.usage import allocation_usage
 from scheduler.model.drivers import AUTO, PROCESS, choose, driver_of
 from scheduler.model.lifecycle import (
     HOLDING,
-    LIVE,
     STABLE_AFTER_MS,
     TRANSITIONS,
     AttemptEvent,
@@ -156,7 +155,7 @@ class StateStore:
 
     def is_live(self, row: int) -> bool:
         """Return whether the attempt exists and still holds capacity."""
-        return row != NONE and self.attempts.state(row) in LIVE
+        return row != NONE and self.attempts.is_live(row)
 
     def is_holding(self, row: int) -> bool:
         """Return whether the attempt prevents a new attempt of its allocation."""
@@ -178,69 +177,97 @@ class StateStore:
         An `adopted` attempt keeps its epoch and host ports, and does not wait for a predecessor that is stopping.
         With `behind`, the allocation's newest attempt stays the newest until `promote`.
         """
-        attempts = self.attempts
-        before = job.newest_row(ordinal)
-        is_free = not self.is_holding(before) or (adopted is not None and attempts.stop_index[before])
-        assert is_free or behind, "an allocation has at most one wanted attempt"
         needs_hardware = job.spec.gpu_thousandths or (job.exclusive_cpus and slot in self.nodes.cpus.pools)
         free = self.holds.available_to(job, ordinal, slot, self.command_time_ms) if needs_hardware else None
-        epoch = index if adopted is None else adopted.epoch
-        attempt = next_attempt(job, attempts, ordinal)
         ports, mappings = job.ports, self._assign_ports(job, slot, time_ms, adopted) if job.spec.workload.ports else ()
         if job.dynamic_ports:
             ports = tuple(port_key(port.host_port, port.protocol) for port in mappings)
-        row = attempts.add(
-            job=job.number,
-            ordinal=ordinal,
-            attempt=attempt,
-            epoch=epoch,
-            node=slot,
-            version=job.version,
-            need=job.need,
-            ports=ports,
-            placed_ms=time_ms,
-            previous=attempts.previous(before) if behind else before,
-            fence=job.fence,
-            priority=job.spec.priority,
-            draining=self.nodes.draining,
-        )
+        driver = self._choose_driver(job, slot, job.newest_row(ordinal) if behind else NONE)
+        if job.spec.pins.driver == AUTO:
+            self.jobs.set_pins(job, job.version, replace(job.spec.pins, driver=driver))
+        (row,) = self._add_attempts(job, {ordinal: slot}, driver, ports, index, time_ms, adopted=adopted, behind=behind)
         if mappings:
             if not self.nodes.entries[slot].bridge and not job.spec.workload.network:  # it listens on the node itself
                 mappings = tuple(replace(port, host_port=port.container_port) for port in mappings)
-            attempts.mappings[row] = mappings
-        if (driver := self._choose_driver(job, slot, before if behind else NONE)) != PROCESS:
-            attempts.drivers[row] = driver
-        if job.spec.pins.driver == AUTO:
-            self.jobs.set_pins(job, job.version, replace(job.spec.pins, driver=driver))
-        attempts.replaceable[row] = int(job.spec.workload.on_disconnect == "replace")
-        if behind:
-            attempts.link(before, row)
-        else:
-            if before != NONE:
-                self._inherit_from(job, before, row, index)
-            job.newest[ordinal] = row
-        backing_off = job.pending.backing_off()
-        job.pending.discard(ordinal)
-        if backing_off or not job.pending.ready_count():  # otherwise the job's place in the queue is unchanged
-            self.jobs.update_queue(job)
-        job.count_on(slot, 1)
-        self.jobs.workloads.record_change(job.id, slot)
-        self.nodes.allocate(slot, row, epoch, job.need, ports, job.spec.priority)
+            self.attempts.mappings[row] = mappings
+        self.nodes.hold_ports(slot, row, ports)
         if job.dynamic_ports:
             self.nodes.count_dynamic(slot, job.namespace, ports, 1)
         if job.spec.workload.task.volumes:
             claims = claims_of(job.spec.workload, ordinal)
             self.volumes.attach(claims, self.nodes.names[slot], job.allocation(ordinal), index, time_ms)
-        if self.holds.on:
-            self.holds.note_placed(job, ordinal, slot)
         if job.gang_status.incomplete_ms:
             job.gang_status = replace(job.gang_status, incomplete_ms=0)
             self.jobs.save(job)
         if free is not None:
             self._assign_hardware(job, row, slot, free)
-        self.namespaces.usage.add(job.namespace, job.usage)
-        self.nodes.touch(slot, index, row)
         return row
+
+    def place_many(self, job: JobRecord, slots: Mapping[int, int], *, index: int, time_ms: int) -> None:
+        """Like `place` for each (ordinal, slot) in order, but with the job's bookkeeping done once."""
+        assert job.is_plain, "only `place` assigns ports, devices, volumes and drivers"
+        task = job.spec.workload.task
+        self._add_attempts(job, slots, driver_of(task, task), (), index, time_ms)
+
+    def _add_attempts(
+        self,
+        job: JobRecord,
+        slots: Mapping[int, int],
+        driver: str,
+        ports: tuple[int, ...],
+        index: int,
+        time_ms: int,
+        *,
+        adopted: ProvisionalAttempt | None = None,
+        behind: bool = False,
+    ) -> list[int]:
+        """Add an attempt for each (ordinal, slot), allocate its amounts, and return the rows."""
+        attempts, nodes = self.attempts, self.nodes
+        epoch = index if adopted is None else adopted.epoch
+        backing_off = job.pending.backing_off()
+        rows = []
+        for ordinal, slot in slots.items():
+            before = job.newest_row(ordinal)
+            is_first = before == NONE
+            is_free = is_first or not self.is_holding(before) or (adopted is not None and attempts.stop_index[before])
+            assert is_free or behind, "an allocation has at most one wanted attempt"
+            row = attempts.add(
+                job=job.number,
+                ordinal=ordinal,
+                attempt=1 if is_first else next_attempt(job, attempts, ordinal),
+                epoch=epoch,
+                node=slot,
+                version=job.version,
+                need=job.need,
+                ports=ports,
+                placed_ms=time_ms,
+                previous=attempts.previous(before) if behind else before,
+                fence=job.fence,
+                priority=job.spec.priority,
+                draining=nodes.draining,
+            )
+            rows.append(row)
+            if driver != PROCESS:
+                attempts.drivers[row] = driver
+            if job.spec.workload.on_disconnect == "replace":
+                attempts.replaceable[row] = 1
+            if behind:
+                attempts.link(before, row)
+            else:
+                if not is_first:
+                    self._inherit_from(job, before, row, index)
+                job.newest[ordinal] = row
+            job.pending.discard(ordinal)
+            job.count_on(slot, 1)
+            self.jobs.workloads.record_change(job.id, slot)
+            if self.holds.on:
+                self.holds.note_placed(job, ordinal, slot)
+            nodes.touch(slot, index, row)
+        nodes.allocate(list(slots.values()), rows, epoch, job.need, job.spec.priority)
+        self.namespaces.usage.add(job.namespace, job.usage, len(rows))
+        if backing_off or not job.pending.ready_count():  # otherwise the job's place in the queue is unchanged
+            self.jobs.update_queue(job)
+        return rows
 
     def _choose_driver(self, job: JobRecord, slot: int, source: int) -> str:
         """Return a new attempt's driver. Prefer the migrating row `source`'s or the revision's, if the node has it."""
@@ -383,8 +410,9 @@ class StateStore:
     def note_started(self, row: int, time_ms: int) -> None:
         """Record the node's report that an attempt is running."""
         attempts = self.attempts
-        was_unknown = attempts.state(row) is _UNKNOWN
-        after = next_state(attempts.effective_state(row), _STARTED)
+        state = attempts.state(row)
+        was_unknown = state is _UNKNOWN
+        after = next_state(attempts.effective_state(row) if was_unknown else state, _STARTED)
         assert after is not None, "a live attempt may be reported running"
         attempts.set_state(row, after)
         if attempts.started_ms[row] == 0:
@@ -401,16 +429,16 @@ class StateStore:
         An address outside the node's subnet is ignored, so a node cannot attract or pass for another's traffic.
         """
         attempts, slot = self.attempts, self.attempts.node[row]
-        if attempts.address[row] and not address:
+        if not address and attempts.address[row]:
             return
         node = self.nodes.entries[slot]
-        mode = self.jobs.spec_of(self.job_of(row), attempts.version[row]).workload.network
         if address and node.subnet and (number := address_number(address)) in allocation_addresses(node.subnet):
             attempts.address[row] = number
-        elif mode == "host" or (not mode and not node.bridge):
-            attempts.address[row] = ON_HOST
         else:
-            return
+            mode = self.jobs.spec_of(self.job_of(row), attempts.version[row]).workload.network
+            if mode != "host" and (mode or node.bridge):
+                return
+            attempts.address[row] = ON_HOST
         self.nodes.add_endpoint(slot, row)
 
     def address_of(self, row: int) -> str:

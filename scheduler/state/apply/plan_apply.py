@@ -2,6 +2,9 @@
 
 The planner saw an older state, so it is these checks that keep nodes from being overallocated. Each `check_*` function
 returns a `Rejection` or None.
+
+A plan mostly consists of runs of placements of one job on different nodes. If they cannot affect each other's checks,
+they are all checked first and then committed together (`_Run`), so that the job's bookkeeping is done once.
 """
 
 from __future__ import annotations
@@ -17,6 +20,7 @@ from scheduler.engine import constraints
 from scheduler.engine.constraints import NodeMetadata
 from scheduler.engine.rules.taints import untolerated
 from scheduler.model.commands import Placement, Plan
+from scheduler.model.drivers import PROCESS, driver_of
 from scheduler.model.types import ALL_POOLS, format_taint
 from scheduler.state.apply.gang_lifecycle import check_gang
 from scheduler.state.apply.preemption import (
@@ -86,12 +90,72 @@ def check_constraints(store: StateStore, job: JobRecord, node: str) -> tuple[str
     return None
 
 
+def _has_independent_placements(store: StateStore, job: JobRecord) -> bool:
+    """Return whether a placement of the job matters only to the checks of its own node and its own allocation."""
+    spans_nodes = store.jobs.with_workload_rules or store.holds.on or store.namespaces.has_quota(job.namespace)
+    return job.is_plain and not spans_nodes
+
+
+class _Run:
+    """Placements of one job that have passed their checks and are not committed yet."""
+
+    def __init__(self, store: StateStore, plan: Plan, index: int) -> None:
+        self._store, self._plan, self._index = store, plan, index
+        self._job: JobRecord | None = None
+        self._is_independent = False
+        self._slots: dict[int, int] = {}
+        """By ordinal."""
+        self._nodes: dict[str, None] = {}
+        self._fields: Mapping[str, Any] = {}
+        """The first placement's trace event, which the others copy."""
+
+    def prepare(self, job: JobRecord | None, ordinal: int, placement: Placement) -> None:
+        """Commit the run if the checks of this placement could depend on it."""
+        preempts = placement.victims is not None
+        if job is not self._job or preempts:
+            self.commit()
+            self._job = None if preempts else job  # a nomination is a hold, so the next placement decides again
+            self._is_independent = self._job is not None and _has_independent_placements(self._store, self._job)
+        elif ordinal in self._slots or placement.node in self._nodes:
+            self.commit()
+
+    def add(self, job: JobRecord, ordinal: int, placement: Placement) -> Change:
+        """Commit a placement that has passed its checks, now or with the run, and return its trace event."""
+        store, plan, index = self._store, self._plan, self._index
+        slot = store.nodes.slot_of[placement.node]
+        if not self._is_independent or plan.ring_epoch != store.shards.epoch:
+            row = store.place(job, ordinal, slot, index=index, time_ms=plan.time_ms)
+            return bind_event(store, plan, placement, job, row, index)
+        if not self._slots:
+            task = job.spec.workload.task
+            driver = {} if driver_of(task, task) == PROCESS else {"driver": driver_of(task, task)}
+            _, self._fields = _place_event(
+                store, plan, placement, index, "bind", plan.why, job.resource_fields | driver
+            )
+        self._slots[ordinal], self._nodes[placement.node] = slot, None
+        return "place", {
+            **self._fields,
+            "allocation": placement.allocation,
+            "attempt": placement.attempt,
+            "node": placement.node,
+            "owner": store.shards.owner(placement.node),
+        }
+
+    def commit(self) -> None:
+        """Commit the placements that were added."""
+        if self._slots:
+            assert self._job is not None, "a checked placement names a job"
+            self._store.place_many(self._job, self._slots, index=self._index, time_ms=self._plan.time_ms)
+            self._slots, self._nodes = {}, {}
+
+
 def apply_plan(store: StateStore, index: int, plan: Plan) -> PlanResult:
     """Commit the placements that are still valid, and reject each of the others with a reason."""
     placed: list[tuple[str, int, int]] = []
     rejected: list[RejectedPlacement] = []
     changes: list[Change] = []
-    for job, ordinal, placement, rejection in _checked_placements(store, plan):
+    run = _Run(store, plan, index)
+    for job, ordinal, placement, rejection in _checked_placements(store, plan, run):
         if rejection is not None:
             if job is not None and not job.spec.gang:  # it loses its nomination and is planned again
                 store.holds.release(job, NOMINATED, ordinals=(ordinal,))
@@ -102,10 +166,9 @@ def apply_plan(store: StateStore, index: int, plan: Plan) -> PlanResult:
         if placement.victims is not None:
             changes.append(nominate(store, job, ordinal, placement, index))
             continue
-        slot = store.nodes.slot_of[placement.node]
-        row = store.place(job, ordinal, slot, index=index, time_ms=plan.time_ms)
         placed.append((placement.allocation, placement.attempt, index))
-        changes.append(bind_event(store, plan, placement, job, row, index))
+        changes.append(run.add(job, ordinal, placement))
+    run.commit()
     return PlanResult(index=index, placed=tuple(placed), refused=tuple(rejected), changes=tuple(changes))
 
 
@@ -124,7 +187,7 @@ def bind_event(store: StateStore, plan: Plan, placement: Placement, job: JobReco
 
 
 def _checked_placements(
-    store: StateStore, plan: Plan
+    store: StateStore, plan: Plan, run: _Run
 ) -> Iterator[tuple[JobRecord | None, int, Placement, Rejection | None]]:
     """Yield (job, ordinal, placement or its fallback, rejection). Apply each before requesting the next.
 
@@ -133,12 +196,19 @@ def _checked_placements(
     located = [(*store.locate(placement.allocation), placement) for placement in plan.placements]
     gangs = _gangs(located)
     for job, ordinal, placement in located:
+        run.prepare(job, ordinal, placement)
         if job is None:
             yield None, 0, placement, ("no-such-job", "the job is gone")
         elif job.id not in gangs:
-            with ignoring_attempts(store, victims_of(store, placement)):
+            if placement.victims:
+                with ignoring_attempts(store, victims_of(store, placement)):
+                    rejection = _check_placement(store, job, ordinal, placement, plan.ring_epoch)
+            else:
                 rejection = _check_placement(store, job, ordinal, placement, plan.ring_epoch)
-            spare = None if rejection is None else find_fallback(store, job, ordinal, placement, plan.ring_epoch)
+            spare = None
+            if rejection is not None:
+                run.commit()  # a fallback may be one of the run's nodes
+                spare = find_fallback(store, job, ordinal, placement, plan.ring_epoch)
             yield (job, ordinal, placement, rejection) if spare is None else (job, ordinal, spare, None)
         elif members := gangs[job.id]:
 

@@ -36,6 +36,11 @@ def check_capacity(
     store: StateStore, job: JobRecord, ordinal: int, placement: Placement, others: int
 ) -> Rejection | None:
     """Check amounts, GPUs, exclusive CPUs and ports for one allocation and `others` more of its gang."""
+    nodes, slot = store.nodes, store.nodes.slot_of[placement.node]
+    is_only_amounts = not (job.ports or job.spec.gpu_thousandths or job.exclusive_cpus or job.need.extended)
+    if is_only_amounts and not others and slot not in store.holds.on:  # the usual case needs no working copy
+        if nodes.capacities.fits(slot, nodes.vector(job.need), nodes.capacities.allocated[slot]):
+            return None
     return available_for(store, job, ordinal, placement).check(job, others + 1)
 
 

@@ -184,6 +184,10 @@ class AttemptTable:
         """Return the state of an attempt."""
         return STATES[self._state[row]]
 
+    def is_live(self, row: int) -> bool:
+        """Return whether an attempt still holds capacity."""
+        return self._state[row] in LIVE_CODES
+
     def set_state(self, row: int, state: AllocationState) -> None:
         """Set the state. The caller has checked the transition."""
         self._state[row] = STATE_CODE[state]

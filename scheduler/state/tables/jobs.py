@@ -16,6 +16,7 @@ from scheduler.engine.rules.pod_affinity import IncomingWorkload
 from scheduler.engine.rules.resources import Amounts, format_port, port_key
 from scheduler.engine.usage import allocation_usage
 from scheduler.errors import JobError
+from scheduler.model.drivers import AUTO
 from scheduler.model.pins import Pins
 from scheduler.model.resources import capacity_fields, requests_of
 from scheduler.model.task import has_local_volumes
@@ -343,6 +344,13 @@ class JobRecord(Struct, eq=False, gc=False):
     def needs_address(self) -> bool:
         """Whether its allocations take an address from their node's subnet."""
         return self.spec.workload.needs_address
+
+    @property
+    def is_plain(self) -> bool:
+        """Whether a placement only takes amounts of resources: no ports, devices, volumes or choice of a driver."""
+        spec, task = self.spec, self.spec.workload.task
+        takes_more = spec.workload.ports or spec.gpu_thousandths or self.exclusive_cpus or task.volumes
+        return not takes_more and not spec.gang and AUTO not in (task.runtime_class_name, spec.pins.driver)
 
     @property
     def free_ports_needed(self) -> int:

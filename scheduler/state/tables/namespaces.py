@@ -137,6 +137,10 @@ class NamespaceTable:
             return None
         return count_within_limits(row.quota, (used or self.usage.of)(namespace), each)
 
+    def has_quota(self, namespace: str) -> bool:
+        """Return whether `shortfalls` can find any."""
+        return namespace in self.named and bool(self.get(namespace).quota)
+
     def shortfalls(self, namespace: str, each: Amounts, count: int = 1, *, empty: bool = False) -> list[QuotaShortfall]:
         """Return the quotas that `count` more allocations would exceed. With `empty`, ignore the current usage."""
         if namespace not in self.named:

@@ -598,15 +598,16 @@ class NodeTable:
         amounts = zip(capacities.resources, capacities.allocated[slot], capacities.allocatable[slot], strict=True)
         return sorted(name for name, taken, size in amounts if taken > size)
 
-    def allocate(self, slot: int, row: int, epoch: int, need: Capacity, ports: tuple[int, ...], priority: int) -> None:
-        """Allocate an attempt's resources and ports."""
-        amounts = self.vector(need)
-        self._add(slot, amounts, 1)
-        self.by_priority.allocate(slot, priority, row, amounts)
-        self.rows[slot][row] = epoch
-        self.count_addresses(slot)
-        if ports:
-            self.hold_ports(slot, row, ports)
+    def allocate(self, slots: Sequence[int], rows: Sequence[int], epoch: int, need: Capacity, priority: int) -> None:
+        """Allocate the same amounts to each of several attempts, given their slots and rows."""
+        amounts, network = self.vector(need), self.subnets.network
+        self._add(slots, amounts, 1)
+        self.by_priority.allocate(slots, priority, rows, amounts)
+        addresses = 0 if network is None else network.addresses_per_node
+        for slot, row in zip(slots, rows, strict=True):
+            self.rows[slot][row] = epoch
+            if len(self.rows[slot]) >= addresses:
+                self.count_addresses(slot)
 
     def hold_ports(self, slot: int, row: int, ports: tuple[int, ...]) -> None:
         """Record that a live attempt holds these port keys."""
@@ -634,12 +635,12 @@ class NodeTable:
     def restore_extended(self, slot: int, need: Capacity) -> None:
         """Allocate an attempt's extended resources after loading. Unlike the others, their totals are derived."""
         self.track_resources(need.extended)
-        self._add(slot, (*(0,) * EXTENDED_FROM, *self.vector(need)[EXTENDED_FROM:]), 1)
+        self._add((slot,), (*(0,) * EXTENDED_FROM, *self.vector(need)[EXTENDED_FROM:]), 1)
 
     def release(self, slot: int, row: int, need: Capacity, ports: tuple[int, ...], priority: int = 0) -> None:
-        """Undo `allocate`."""
+        """Undo `allocate` and `hold_ports` for one attempt."""
         amounts = self.vector(need)
-        self._add(slot, amounts, -1)
+        self._add((slot,), amounts, -1)
         self.by_priority.free(slot, priority, row, amounts)
         del self.rows[slot][row]
         if slot in self.without_addresses:
@@ -655,14 +656,16 @@ class NodeTable:
             if not self.with_endpoints[slot]:
                 del self.with_endpoints[slot]
 
-    def _add(self, slot: int, amounts: Sequence[int], sign: int) -> None:
-        taken = self.capacities.allocated[slot]
+    def _add(self, slots: Sequence[int], amounts: Sequence[int], sign: int) -> None:
+        taken = self.capacities.allocated
         for resource, amount in enumerate(amounts):
             if amount:
-                taken[resource] = now = taken[resource] + sign * amount
-                assert now >= 0, "allocated resources cannot be negative"
-                self.allocated[resource][slot] = now
-        self.capacities.changes.append(slot)
+                column = self.allocated[resource]
+                for slot in slots:
+                    taken[slot][resource] = now = taken[slot][resource] + sign * amount
+                    assert now >= 0, "allocated resources cannot be negative"
+                    column[slot] = now
+        self.capacities.changes.extend(slots)
 
     def touch(self, slot: int, index: int, row: int | None = None) -> None:
         """Record that the node's assignments or registration changed at `index`, the entry being applied.
