@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import sys
 from bisect import bisect_left
-from collections import Counter, deque
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections import deque
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from functools import cached_property
 from itertools import accumulate, pairwise
 from typing import Any, Final, TypeVar
@@ -37,6 +37,7 @@ from scheduler.state.cluster_state import ClusterState
 from scheduler.state.listing import Listing
 from scheduler.state.store import StateStore
 from scheduler.state.tables.jobs import JobRecord
+from scheduler.state.tables.nodes import REGISTRATION
 from scheduler.state.tables.services import format_address
 
 K = TypeVar("K")
@@ -141,7 +142,7 @@ class CatalogFeed:
         """What `advance` has yet to look at: nodes with the rows of their attempts, and jobs, services and policies."""
         self._on_node: dict[int, dict[int, Endpoint]] = {}
         """The listed endpoints by slot and row."""
-        self._kinds: dict[str, Counter[Endpoint]] = {}
+        self._kinds: dict[str, dict[Endpoint, int]] = {}
         """By job ID, how many of its endpoints are of each `_kind`."""
         self._canaries: dict[str, range] = {}
         """The job versions that canaries run, by the ID of each job that has an unpromoted rollout."""
@@ -224,9 +225,8 @@ class CatalogFeed:
         _remove(self._names, names)
         self._review(store, self._update_canaries(store, names))
         if self._listing is not None and names:
-            self._review(
-                store, self._listing.update(store, self.catalog, {name: _policy(store, name) for name in names})
-            )
+            policies = {name: _policy(store, name) for name in names}
+            self._review(store, self._listing.update(store, self.catalog, policies))
         for slot, rows in self._slots.items():
             if entries <= 0:
                 break
@@ -264,8 +264,8 @@ class CatalogFeed:
             self._store, self.catalog, self._changes, self._has_changed = store, Catalog(), None, True
             self._on_node, self._kinds, self._canaries = {}, {}, {}
             self._listing = self._listing and Listing()
-            self._slots = {}
-            self._review(store, store.nodes.slot_of.values())
+            self._slots = {slot: {REGISTRATION: None} for slot in store.nodes.slot_of.values()}
+            self._review(store, store.nodes.with_endpoints)
             self._names = dict.fromkeys([*store.services.named.number_of, *store.jobs.networked])
             self._names |= dict.fromkeys(spec.catalog_id for spec in store.network_policies.named)
             self._deltas.clear()
@@ -291,7 +291,7 @@ class CatalogFeed:
                 slots.update(dict.fromkeys(sorted(job.per_node)))
         return slots
 
-    def _delta(self, store: StateStore, slots: Mapping[int, Iterable[int]], names: Iterable[str]) -> CatalogUpdate:
+    def _delta(self, store: StateStore, slots: Mapping[int, Collection[int]], names: Iterable[str]) -> CatalogUpdate:
         now = self.catalog
         services, gone_services = _compare(now.services, {name: self._service(store, name) for name in names})
         policies, gone_policies = _compare(now.policies, {name: _policy(store, name) for name in names})
@@ -312,7 +312,7 @@ class CatalogFeed:
                     self._count(old, -1)
                     if (old.allocation, old.epoch) not in endpoints:  # `new` may be another attempt in a reused row
                         gone_endpoints.append((old.allocation, old.epoch))
-        on_slots = [store.nodes.names[slot] for slot in slots]
+        on_slots = [store.nodes.names[slot] for slot, rows in slots.items() if REGISTRATION in rows]
         nodes, gone_nodes = _compare(now.nodes, {name: _node(store, name) for name in on_slots})
         touched = {key[0].rpartition(".")[0]: None for key in (*endpoints, *gone_endpoints)}
         jobs, gone_jobs = _compare(now.jobs, {name: self._job(store, name) for name in (*names, *touched)})
@@ -360,9 +360,9 @@ class CatalogFeed:
 
     def _count(self, endpoint: Endpoint, change: int) -> None:
         job, kind = endpoint.job, _kind(endpoint)
-        kinds = self._kinds.get(job) or self._kinds.setdefault(job, Counter())
-        kinds[kind] += change
-        if not kinds[kind]:
+        kinds = self._kinds.get(job) or self._kinds.setdefault(job, {})
+        kinds[kind] = count = kinds.get(kind, 0) + change
+        if not count:
             del kinds[kind]
         if not kinds:
             del self._kinds[job]

@@ -127,11 +127,9 @@ class _Run:
             row = store.place(job, ordinal, slot, index=index, time_ms=plan.time_ms)
             return bind_event(store, plan, placement, job, row, index)
         if not self._slots:
-            task = job.spec.workload.task
-            driver = {} if driver_of(task, task) == PROCESS else {"driver": driver_of(task, task)}
-            _, self._fields = _place_event(
-                store, plan, placement, index, "bind", plan.why, job.resource_fields | driver
-            )
+            driver = driver_of(job.spec.workload.task, job.spec.workload.task)
+            resources = job.resource_fields if driver == PROCESS else {**job.resource_fields, "driver": driver}
+            _, self._fields = _place_event(store, plan, placement, index, "bind", plan.why, resources)
         self._slots[ordinal], self._nodes[placement.node] = slot, None
         return "place", {
             **self._fields,

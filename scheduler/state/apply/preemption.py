@@ -36,11 +36,11 @@ def check_capacity(
     store: StateStore, job: JobRecord, ordinal: int, placement: Placement, others: int
 ) -> Rejection | None:
     """Check amounts, GPUs, exclusive CPUs and ports for one allocation and `others` more of its gang."""
-    nodes, slot = store.nodes, store.nodes.slot_of[placement.node]
-    is_only_amounts = not (job.ports or job.spec.gpu_thousandths or job.exclusive_cpus or job.need.extended)
-    if is_only_amounts and not others and slot not in store.holds.on:  # the usual case needs no working copy
-        if nodes.capacities.fits(slot, nodes.vector(job.need), nodes.capacities.allocated[slot]):
-            return None
+    capacities, slot = store.nodes.capacities, store.nodes.slot_of[placement.node]
+    needs_more = others or job.ports or job.spec.gpu_thousandths or job.exclusive_cpus or job.need.extended
+    is_simple = not needs_more and slot not in store.holds.on
+    if is_simple and capacities.fits(slot, store.nodes.vector(job.need), capacities.allocated[slot]):
+        return None  # the usual case needs no working copy of the node's capacity
     return available_for(store, job, ordinal, placement).check(job, others + 1)
 
 

@@ -53,6 +53,8 @@ _SIZES: Final = ("cpu", "memory", "pids", "storage")
 """Column names, in the order of `RESOURCES`."""
 _USED: Final = tuple(f"used_{name}" for name in _SIZES)
 _COLUMNS: Final = (*_SIZES, *_USED, "generation", "ready", "hash")
+REGISTRATION: Final = -2
+"""Stands for the node itself among the rows in `NodeTable.endpoints_changed`."""
 
 
 class LabelTaintIndex:
@@ -535,7 +537,7 @@ class NodeTable:
         self.table.columns["ready"][slot] = int(registration.is_schedulable)
         self._update_capacity(slot, registration)
         self.count_addresses(slot)
-        self.endpoints_changed.setdefault(slot, {}).update(self.with_endpoints.get(slot, {}))
+        self.endpoints_changed.setdefault(slot, {}).update({REGISTRATION: None, **self.with_endpoints.get(slot, {})})
 
     def free_addresses(self, slot: int) -> int | None:
         """Return how many more attempts a node has addresses for, or None if it has no subnet.
