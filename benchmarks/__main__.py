@@ -303,6 +303,13 @@ def submit(
 @click.option(
     "--rate", type=click.FloatRange(1, 100_000), default=800, show_default=True, help="Placements offered a second."
 )
+@click.option(
+    "--owners-rate",
+    type=click.FloatRange(1, 100_000),
+    default=250,
+    show_default=True,
+    help="The rate of `owners`. Nine replicas must sustain it on this machine.",
+)
 @click.option("--per-node", type=click.IntRange(1, 100), default=50, show_default=True, help="Allocations of `fill`.")
 @click.option(
     "--copies", type=click.IntRange(1, 100_000), default=100_000, show_default=True, help="Allocations of `big-job`."
@@ -313,13 +320,14 @@ def submit(
     type=click.Path(path_type=Path, exists=True, file_okay=False),
     help="Run the replicas and the nodes' protocol code from this checkout of another commit.",
 )
+@click.option("--repeat", type=click.IntRange(1, 100), default=1, show_default=True, help="Rounds, on new clusters.")
 @click.option("--keep", type=click.Path(path_type=Path, file_okay=False), help="Keep logs and data in this directory.")
 @click.option(
     "--save", type=click.Path(path_type=Path, dir_okay=False), help="Add each phase to this result file as it ends."
 )
 @click.option(
     "--compare", "baseline", type=click.Path(path_type=Path, dir_okay=False),
-    help="Print the change from this saved result: (after - before) / before.",
+    help="Print the ratio of the medians to those of this saved result.",
 )  # fmt: skip
 @click.option(
     "--from", "saved", type=click.Path(path_type=Path, dir_okay=False),
@@ -330,6 +338,7 @@ def submit(
 def scale(
     nodes: str,
     runs: tuple[str, ...],
+    repeat: int,
     keep: Path | None,
     save: Path | None,
     baseline: Path | None,
@@ -345,6 +354,7 @@ def scale(
       settle      wait until the sessions have moved to their shard owners
       idle        only heartbeats
       offered     submit --rate placements a second, and measure their latency
+      mixed       the same rate of unlike jobs with ports and placement rules; all must be placed
       kill        kill the leader, and wait until every node has renewed its lease
       restart     kill the leader, start it again, and wait until it has caught up; no lease may lapse
       hold        stay up through a leader kill, then kill a node; no other lease may lapse
@@ -353,12 +363,14 @@ def scale(
       big-job     submit, update and stop a job of --copies allocations; no election
       burst       submit 400 jobs at once
       exhaustion  fill the cluster, submit more, then free the capacity
-      owners      idle and offered on new clusters of 3, 5 and 9 replicas
+      owners      idle and offered at --owners-rate, on new clusters of 3, 5 and 9 replicas
 
     Phases with a load also count log entries, consensus rounds, socket writes and task switches per placement, and
     split the latency. benchmarks/scale/costs.py defines these figures. Each election is listed with its cause.
 
     --docs takes docs/benchmarks.md. It also rewrites the charts and the sizing guide, from all phases in --save.
+    Phases with the same name and cluster size count as repeats, and are shown as a median with its range.
+    With --compare, --docs also writes the comparison.
     """
     from benchmarks.machine import machine
     from benchmarks.scale import report
@@ -385,20 +397,19 @@ def scale(
 
     if saved is None:
         signal.signal(signal.SIGTERM, signal.default_int_handler)  # as Ctrl-C: no process outlives this
-        phases = asyncio.run(run_bench(sizes, names, Options(**load), keep, ended))
+        phases = asyncio.run(run_bench(sizes * repeat, names, Options(**load), keep, ended))
         result: dict[str, Any] = {"v": 1, "environment": machine(), "phases": phases}
     else:
         result = report.load(saved)
         phases = result["phases"]
         progress("\n".join(map(report.describe, phases)))
     if docs is not None:
-        write_docs(docs, result if save is None else report.load(save))
+        write_docs(docs, result if save is None else report.load(save), before or ())
     changes = [] if before is None else report.compare(before, phases)
     if output == "json":
-        print_json({**result, "comparison": changes})
+        print_json({**result, "comparison": json.loads(json.dumps(changes))})  # medians as plain numbers
     elif changes:
-        rows = [row | {"change": "" if row["change"] is None else f"{row['change']:+.1%}"} for row in changes]
-        print_table(report.COMPARISON_COLUMNS, [list(row.values()) for row in rows])
+        print_table(list(changes[0]), [[f"{value}" for value in row.values()] for row in changes])
     elif before is not None:
         progress(f"{baseline} has none of these phases at these sizes")
     return 1 if any(phase["problems"] for phase in phases) else 0
@@ -453,6 +464,7 @@ def soak(minutes: float, out: Path, docs: Path | None, output: str) -> int:
 @click.option("--callers", type=click.IntRange(1, 1_000), default=128, show_default=True, help="Pending placements.")
 @click.option("--tasks", type=click.IntRange(1, 10_000), default=64, show_default=True, help="Size of the batch job.")
 @click.option("--slots", type=click.IntRange(1, 256), default=32, show_default=True, help="Tasks that fit at a time.")
+@click.option("--repeat", type=click.IntRange(1, 100), default=3, show_default=True, help="Rounds; the median counts.")
 @click.option("--timeout", type=click.FloatRange(1, 86_400), default=300, show_default=True, help="Seconds per system.")
 @click.option(
     "--out",
@@ -463,7 +475,7 @@ def soak(minutes: float, out: Path, docs: Path | None, output: str) -> int:
 )
 @docs_option
 @output_option
-def peers(only: str, timeout: float, out: Path, docs: Path | None, output: str, **sizes: int) -> int:
+def peers(only: str, repeat: int, timeout: float, out: Path, docs: Path | None, output: str, **sizes: int) -> int:
     """Run the same work on Skerry, Kubernetes and Nomad, and say what is unequal. Needs root.
 
     The systems are placements/skerry, placements/kubernetes, tasks/skerry, tasks/nomad-exec and tasks/nomad-raw_exec.
@@ -478,7 +490,7 @@ def peers(only: str, timeout: float, out: Path, docs: Path | None, output: str, 
     if only and docs is not None:
         raise UsageError("--docs needs all systems from one run", hint="leave out --only")
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # as Ctrl-C: no process outlives this
-    result = run_bench(systems, Options(**sizes), timeout, progress)
+    result = run_bench(systems, Options(**sizes), repeat, timeout, progress)
     out.parent.mkdir(parents=True, exist_ok=True)
     out.write_text(json.dumps({"v": 1, **result}, indent=1) + "\n", encoding="utf-8")
     if docs is not None:

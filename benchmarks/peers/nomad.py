@@ -1,4 +1,4 @@
-"""A Nomad cluster of three servers and one client."""
+"""A Nomad cluster of three servers and one client, with mutual TLS between them and HTTPS for the API."""
 
 from __future__ import annotations
 
@@ -14,12 +14,17 @@ import aiohttp
 
 from benchmarks.peers.loads import SHELL, TASK_CPU_MILLI, TASK_MEMORY_MIB, Options
 from benchmarks.peers.servers import Servers
+from cluster.identity.certificates import Authority
+from cluster.identity.principal import Role
+from cluster.identity.tls import CA, CERTIFICATE, KEY, api_client_context
+from cluster.net.tcp import tcp_connector
 
 SERVERS: Final = (1, 2, 3)
 CLIENT: Final = 4
 PORTS: Final = {"http": 4610, "rpc": 4620, "serf": 4630}
 """An agent listens on these plus its number."""
-API: Final = f"http://127.0.0.1:{PORTS['http'] + SERVERS[0]}"
+API: Final = f"https://127.0.0.1:{PORTS['http'] + SERVERS[0]}"
+CERTIFICATE_LIFETIME_S: Final = 86_400
 
 
 class Nomad:
@@ -50,7 +55,8 @@ class Nomad:
 @asynccontextmanager
 async def task_runner(directory: Path, options: Options, driver: str) -> AsyncIterator[Nomad]:
     """Start the cluster, and wait until the client offers `driver`."""
-    async with aiohttp.ClientSession() as http:
+    Authority.create(directory, "bench")
+    async with aiohttp.ClientSession(connector=tcp_connector(ssl=api_client_context(directory / CA))) as http:
         servers = Servers(directory, http)
 
         async def servers_are_ready() -> bool:
@@ -86,11 +92,21 @@ def _start_agent(servers: Servers, number: int, role: dict[str, Any]) -> None:
         "bind_addr": "127.0.0.1",
         "advertise": dict.fromkeys(PORTS, "127.0.0.1"),
         "ports": {protocol: port + number for protocol, port in PORTS.items()},
+        "tls": _tls(servers.directory, name, "server" if number in SERVERS else "client"),
         "disable_update_check": True,
         "consul": {"auto_advertise": False, "server_auto_join": False, "client_auto_join": False},
     }
     servers.write(f"{name}.json", common | role)
     servers.start(name, "nomad", "agent", f"-config={name}.json")
+
+
+def _tls(directory: Path, name: str, role: str) -> dict[str, Any]:
+    """Issue an agent's certificate, and return its ``tls`` block. As in Skerry, API clients need no certificate."""
+    files = directory / f"{name}-tls"
+    # Only a replica's certificate has host names. Nomad expects its role and region there.
+    Authority(directory).provision(files, Role.REPLICA, name, CERTIFICATE_LIFETIME_S, hosts=[f"{role}.global.nomad"])
+    paths = {"ca_file": str(files / CA), "cert_file": str(files / CERTIFICATE), "key_file": str(files / KEY)}
+    return {"http": True, "rpc": True, "verify_server_hostname": True, **paths}
 
 
 def _join(protocol: str) -> dict[str, Any]:

@@ -7,6 +7,7 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
+from benchmarks.spread import Spread
 from skerry.cli.common import rewrite_table
 
 Result = Mapping[str, Any]
@@ -38,8 +39,8 @@ COMPARISONS: Final = {
         title="Placements per second",
         work="{placements:,} pods or one-allocation jobs are placed on {nodes:,} simulated nodes. Each takes one HTTP "
         "request, {callers} are pending at a time, and each counts when a watch shows its durable placement. Skerry "
-        "runs three replicas. Kubernetes {kubernetes-server} runs kube-apiserver, kube-scheduler and three members of "
-        "etcd {etcd}.",
+        "runs three replicas, with TLS on its API and mutual TLS on all links. Kubernetes {kubernetes-server} runs "
+        "kube-apiserver with TLS, kube-scheduler and three members of etcd {etcd}.",
         rows={
             "per_s": "Placements per second",
             "cpu_ms": "Control plane CPU per placement, ms",
@@ -51,11 +52,10 @@ COMPARISONS: Final = {
         unequal=(
             "**In Kubernetes' favour:** it has no kubelets, node leases or controller manager, while Skerry's nodes "
             "send heartbeats, receive their work and report it through Raft. It runs one API server and one scheduler, "
-            "so only its storage is replicated. The scheduler's "
+            "so only its storage is replicated. Its connections to and within etcd have no TLS. The scheduler's "
             "client rate limit, leader election, API priority and fairness, the in-flight limits, authorization, audit "
             "logging and two admission plugins are off. Above 100 nodes, kube-scheduler scores only a sample of them.",
-            "**In Skerry's favour:** Kubernetes' API uses TLS, while Skerry runs without. "
-            "Kubernetes runs its other admission plugins, stores larger objects and writes an "
+            "**In Skerry's favour:** Kubernetes runs its other admission plugins, stores larger objects and writes an "
             "Event per binding. Its programs can use many cores, while a Skerry replica uses about one, so a small "
             "machine limits Kubernetes more. conda-forge's etcd is older than the one that Kubernetes recommends. All "
             "requests are alike, which suits Skerry's score cache, and each replica prefers the nodes of its shard.",
@@ -65,7 +65,8 @@ COMPARISONS: Final = {
         title="Short tasks per second",
         work="One batch job runs {tasks:,} tasks on one real node, which has room for {slots} at a time. Each task is "
         "a shell that sends one datagram. The time runs from submission until the API reports the job complete. Skerry "
-        "and Nomad {nomad} each run three servers, without TLS. Tasks use the host's network, and their logs are kept.",
+        "and Nomad {nomad} each run three servers, with TLS on the API and mutual TLS between servers and node. "
+        "Tasks use the host's network, and their logs are kept.",
         rows={
             "per_s": "Tasks per second",
             "cpu_ms": "CPU per task, all processes, ms",
@@ -96,25 +97,29 @@ def write_docs(document: Path, result: Result) -> None:
 def markdown(result: Result) -> str:
     """Describe each load that was measured: the work, a table, the ratio against its target, and what is unequal."""
     blocks = [block for load in _loads(result) for block in _describe(result, load)]
-    machine, others = result["environment"], max(each["others_share"] for each in result["figures"].values())
+    machine, measured = result["environment"], result["figures"].values()
+    others, runs = max(run["others_share"] for rounds in measured for run in rounds), min(map(len, measured))
+    basis = "A single run" if runs == 1 else f"Medians of {runs} runs, with their range,"
     blocks.append(
-        f"One run on {machine['cpus']} CPUs ({machine['cpu']}, Python {machine['python']}). The systems ran in turn "
-        f"and shared the CPUs with the load generator. Other processes and kernel threads used up to {others:.0%} of "
-        "the machine." + " **That makes rates and latencies less reliable than CPU times.**" * (others > BUSY_SHARE)
+        f"{basis} on {machine['cpus']} CPUs ({machine['cpu']}, Python {machine['python']}). The systems ran in "
+        "turn and shared the CPUs with the load generator. Other processes and kernel threads used up to "
+        f"{others:.0%} of the machine."
+        + " **That makes rates and latencies less reliable than CPU times.**"
+        * (others > BUSY_SHARE)
     )
     return "\n\n".join(block if block.startswith("|") else _wrap(block) for block in blocks)
 
 
 def chart(result: Result) -> str:
-    """Draw the throughputs as SVG bars. Each load has its own scale, which starts at zero."""
+    """Draw the median throughputs as SVG bars. Each load has its own scale, which starts at zero."""
     shapes, y = [], 0
     for load, figures in _loads(result).items():
         y += 28
         shapes.append(f'<text x="12" y="{y}" font-weight="bold">{COMPARISONS[load].title}</text>')
-        fastest = max(each["per_s"] for each in figures.values())
+        fastest = max(each["per_s"].high for each in figures.values())
         for name, each in figures.items():
             y += 24
-            width, colour = 420 * each["per_s"] / fastest, "#1f6feb" if name == "skerry" else "#8c959f"
+            width, colour = 360 * each["per_s"] / fastest, "#1f6feb" if name == "skerry" else "#8c959f"
             shapes += (
                 f'<text x="140" y="{y}" text-anchor="end">{NAMES[name]}</text>',
                 f'<rect x="148" y="{y - 14}" width="{width:.1f}" height="18" fill="{colour}"/>',
@@ -132,12 +137,12 @@ def chart(result: Result) -> str:
     )
 
 
-def _loads(result: Result) -> dict[str, dict[str, Mapping[str, float]]]:
+def _loads(result: Result) -> dict[str, dict[str, Mapping[str, Spread]]]:
     """Return the figures by load and system name."""
-    loads: dict[str, dict[str, Mapping[str, float]]] = {}
-    for system, figures in result["figures"].items():
+    loads: dict[str, dict[str, Mapping[str, Spread]]] = {}
+    for system, rounds in result["figures"].items():
         load, name = system.split("/")
-        loads.setdefault(load, {})[name] = figures
+        loads.setdefault(load, {})[name] = {figure: Spread([run[figure] for run in rounds]) for figure in rounds[0]}
     return loads
 
 
@@ -159,8 +164,8 @@ def _describe(result: Result, load: str) -> Iterator[str]:
         yield from comparison.unequal
 
 
-def _number(value: float) -> str:
-    return f"{value:,.0f}" if value >= 100 else f"{value:.3g}"
+def _number(value: Spread) -> str:
+    return f"{value:,.0f}" if value.high >= 100 else f"{value:.3g}"
 
 
 def _wrap(paragraph: str) -> str:

@@ -55,11 +55,13 @@ class MeasurementFailed(SkerryError):
     code = "measurement-failed"
 
 
-def run_bench(systems: Sequence[str], options: Options, timeout_s: float, say: Callable[[str], None]) -> dict[str, Any]:
-    """Measure these `SYSTEMS`, each for at most `timeout_s`.
+def run_bench(
+    systems: Sequence[str], options: Options, rounds: int, timeout_s: float, say: Callable[[str], None]
+) -> dict[str, Any]:
+    """Measure these `SYSTEMS` once per round, each for at most `timeout_s`.
 
     Returns:
-        ``environment``, ``versions``, ``options``, and ``figures`` with the fields of `Figures` by system.
+        ``environment``, ``versions``, ``options``, and ``figures`` with the `Figures` of each round, by system.
 
     Raises:
         UsageError: The machine lacks a privilege or a program, or the load does not fit on the nodes.
@@ -82,10 +84,11 @@ def run_bench(systems: Sequence[str], options: Options, timeout_s: float, say: C
             )
         for program in SYSTEMS[system]:
             programs.install(program, say)
-    figures = {}
-    for system in systems:
-        say(f"measuring {system}")
-        figures[system] = _measure(system, options, timeout_s)
+    figures: dict[str, list[Figures]] = {system: [] for system in systems}
+    for number in range(1, rounds + 1):  # the systems take turns, so that a slow period does not hit only one
+        for system in systems:
+            say(f"measuring {system}, round {number} of {rounds}")
+            figures[system].append(_measure(system, options, timeout_s))
     result = {"environment": machine(), "versions": programs.VERSIONS, "options": options, "figures": figures}
     return dict(msgspec.to_builtins(result))
 

@@ -1,4 +1,4 @@
-"""Skerry's side of both loads, on the cluster of the submission benchmark."""
+"""Skerry's side of both loads, on the cluster of the submission benchmark, with TLS."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ class Skerry:
 @asynccontextmanager
 async def control_plane(directory: Path, options: Options) -> AsyncIterator[Skerry]:
     """Start three replicas and the simulated nodes."""
-    cluster = Cluster(directory, owners=REPLICAS, nodes=options.nodes, realistic=True, timer_s=TIMER_S)
+    cluster = Cluster(directory, owners=REPLICAS, nodes=options.nodes, realistic=True, tls=True, timer_s=TIMER_S)
     async with cluster:
         await cluster.settle()
         events = Events(cluster)
@@ -64,7 +64,7 @@ async def control_plane(directory: Path, options: Options) -> AsyncIterator[Sker
 @asynccontextmanager
 async def task_runner(directory: Path, options: Options) -> AsyncIterator[Skerry]:
     """Start three replicas and one agent."""
-    async with Cluster(directory, owners=REPLICAS, nodes=0, timer_s=TIMER_S) as cluster:
+    async with Cluster(directory, owners=REPLICAS, nodes=0, tls=True, timer_s=TIMER_S) as cluster:
         await cluster.start_agent(
             "peers",
             cpu=f"{options.slots * TASK_CPU_MILLI}m",

@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from benchmarks.scale.phases import Phase
+from benchmarks.scale.report import compare, summarize
 from chaos.view.plot import Axis, Plot, Series, image
 from skerry.cli.common import rewrite_table
 
@@ -18,8 +19,40 @@ _CPU: Final = {"Leader CPU": "{leader_cpu_percent:.1f}%", "Follower CPU": "{foll
 _MEMORY: Final = {"Memory": "{memory_mib:,} MiB"}
 _PER_PLACEMENT: Final = {"CPU per placement": "{cpu_ms_per_placement:.2f} ms"}
 _HARM: Final = {"Elections": "{new_terms}", "Lapsed leases": "{lapsed_leases:,}"}
-_WORDS: Final = ("{state}", "{title}", "{outcome}")
+_WORDS: Final = ("{state}", "{code}", "{title}", "{outcome}")
 _LOADS: Final = {"offered": "empty", "filled offered": "filled"}
+_MIXED: Final = {"mixed": "empty", "filled mixed": "filled"}
+_LATENCY: Final = {
+    "Cluster": "{state}",
+    "Offered": "{offered_per_s:,.0f}/s",
+    **{f"P{n}": f"{{p{n}_ms:,.0f}} ms" for n in (50, 95, 99)},
+    "Not placed": "{unplaced:,}",
+    **_PER_PLACEMENT,
+}
+_COUNTS: Final = {
+    "Log entries": "{log_entries_per_placement:.2f}",
+    "Consensus rounds": "{consensus_rounds_per_placement:.2f}",
+    "Socket writes": "{socket_writes_per_placement:.1f}",
+    "Task switches": "{task_switches_per_placement:.1f}",
+}
+_STAGES: Final = {
+    "Acknowledged, P50": "{acknowledged_p50_ms:,.0f} ms",
+    **{f"{stage.title()}, mean": f"{{{stage}_mean_ms:,.1f}} ms" for stage in ("queue", "plan", "commit")},
+    "Placed, P50": "{p50_ms:,.0f} ms",
+    "At the node, P50": "{assigned_p50_ms:,.0f} ms",
+}
+_RESTART: Final = {
+    "Allocations": "{allocations:,}",
+    "Caught up after": "{caught_up_s:.1f} s",
+    "All leases renewed after": "{all_renewed_s:.1f} s",
+    **_HARM,
+}
+_COMPARED: Final = {
+    ("offered", "cpu_ms_per_placement"): "CPU per placement, ms",
+    ("offered", "p99_ms"): "P99, ms",
+    ("idle", "replicas_cpu_percent"): "Idle CPU of all replicas, % of one core",
+}
+"""Titles by phase and figure. They also apply to the phases of a filled cluster."""
 _SUMMARIES: Final = {
     "hold": "{seconds:.0f} s with a leader kill and a node kill|All leases were renewed {all_renewed_s:g} s after the "
     "leader died. The node was declared lost after {declared_lost_s:.0f} s. Healthy nodes lost: {nodes_lost}. "
@@ -38,68 +71,129 @@ _SUMMARIES: Final = {
 """By phase: a title and a sentence, separated by a bar."""
 
 
-def write_docs(document: Path, result: Mapping[str, Any]) -> None:
+def write_docs(document: Path, result: Mapping[str, Any], before: Sequence[Phase] = ()) -> None:
     """Rewrite the generated parts of `document`, of the sizing guide and the charts next to it.
+
+    Args:
+        before: The phases of another commit, to compare `result` with.
 
     Raises:
         UsageError: A document lacks its markers.
     """
-    phases = sorted(result["phases"], key=lambda phase: (phase["nodes"], phase["replicas"]))
-    directory, conditions = document.parent / CHARTS, _conditions(result)
+    phases, directory = _by_size(summarize(result["phases"])), document.parent / CHARTS
+    loads, conditions = _select(phases, _LOADS), _conditions(result)
+    versions = [phase | {"code": "before"} for phase in _select(summarize(before), _LOADS)]
+    versions += [phase | {"code": "after"} for phase in loads]
+    versions.sort(key=lambda phase: (phase["nodes"], phase["state"]))
+    version = {"Cluster": "{state}", "Code": "{code}"}
+    sections = {
+        "conditions": conditions,
+        "latency": _chart(directory / "latency.svg", _latency_plot(phases)) + _table(loads, _LATENCY),
+        "comparison": _comparison(before, result["phases"]),
+        "counts": _table(versions, version | _COUNTS),
+        "stages": _table(versions, version | _STAGES),
+        "mixed": _table(_select(phases, _MIXED), _LATENCY),
+        "cpu": _chart(directory / "cpu.svg", _cpu_plot(phases)) or "Not measured.",
+        "stress": _stress(phases),
+        "restart": _table(_select(phases, {"restart": ""}), _RESTART),
+    }
+    for name, text in sections.items():
+        rewrite_table(document, f"bench scale {name}", text)
 
-    def named(*names: str) -> list[Phase]:
-        return [phase for phase in phases if phase["phase"] in names]
+    idle = {"Allocations": "{allocations:,}", "Lease": "{lease_s:g} s"} | _CPU | _MEMORY
+    loaded = {"Cluster": "{state}", "Offered": "{offered_per_s:,.0f}/s"} | _CPU | _MEMORY
+    sections = {
+        "conditions": conditions,
+        "idle": _table(_select(phases, {"idle": "empty", "filled idle": "filled"}), idle),
+        "load": _table(loads, loaded | {"Longest GC pause": "{gc_ms} ms"}),
+        "owners": _owners(phases),
+    }
+    for name, text in sections.items():
+        rewrite_table(document.parent / SIZING, f"bench scale {name}", text)
 
-    def series(label: str, name: str, figure: str, x: str = "nodes") -> Series:
-        return Series(label, [(each[x], each[figure]) for each in named(name) if figure in each], "line-dots")
 
-    def chart(name: str, plot: Plot, root: str = "") -> str:
-        if not any(each.points for each in plot.series if each.style != "dashed"):
-            return ""
-        directory.mkdir(exist_ok=True)
-        (directory / f"{name}.svg").write_text(image(plot), encoding="utf-8")
-        return f"![{plot.title}]({root}{CHARTS}/{name}.svg)\n\n"
+def _by_size(phases: Sequence[Phase]) -> list[Phase]:
+    return sorted(phases, key=lambda phase: (phase["nodes"], phase["replicas"], phase.get("filled", False)))
 
-    sizes = sorted({phase["nodes"] for phase in named("idle", *_LOADS)}) or [1]
-    nodes = Axis("nodes", log=True, low=sizes[0] / 1.3, high=sizes[-1] * 1.3, ticks=[(n, f"{n:,}") for n in sizes])
-    latency = [
-        series("P50", "offered", "p50_ms"),
-        series("P99", "offered", "p99_ms"),
-        series("P99, filled", "filled offered", "p99_ms"),
-        Series("P99 requirement", [(size, P99_REQUIRED_MS) for size in (sizes[0] / 2, sizes[-1] * 2)], "dashed", "bad"),
+
+def _select(phases: Sequence[Phase], states: Mapping[str, str]) -> list[Phase]:
+    """Return the phases whose name is in `states`, each with its value there as ``state``."""
+    return [phase | {"state": states[phase["phase"]]} for phase in phases if phase["phase"] in states]
+
+
+def _latency_plot(phases: Sequence[Phase]) -> Plot:
+    nodes = _nodes_axis(phases)
+    series = [
+        *_series(phases, "P50", "offered", "p50_ms", "c0"),
+        *_series(phases, "P99", "offered", "p99_ms", "c1"),
+        *_series(phases, "P99, filled", "filled offered", "p99_ms", "c2"),
+        Series("P99 requirement", [(x or 0, P99_REQUIRED_MS) for x in (nodes.low, nodes.high)], "dashed", "bad"),
     ]
-    columns = {"Cluster": "{state}", "Offered": "{offered_per_s:,.0f}/s"}
-    columns |= {f"P{n}": f"{{p{n}_ms:,.0f}} ms" for n in (50, 95, 99)} | {"Not placed": "{unplaced:,}"}
-    loads = [phase | {"state": _LOADS[phase["phase"]]} for phase in named(*_LOADS)]
-    text = chart("latency", Plot("Submission to committed placement", nodes, Axis("ms", log=True), latency))
-    rewrite_table(document, "bench scale latency", text + _table(loads, columns | _PER_PLACEMENT))
+    return Plot("Submission to committed placement", nodes, Axis("ms", log=True), series)
 
-    cpu = [
-        series(f"{role}, {state}", name, f"{role}_cpu_percent")
-        for name, state in (("offered", "under load"), ("idle", "idle"))
-        for role in ("leader", "follower")
+
+def _cpu_plot(phases: Sequence[Phase]) -> Plot:
+    series = [
+        *_series(phases, "leader, under load", "offered", "leader_cpu_percent", "c0"),
+        *_series(phases, "follower, under load", "offered", "follower_cpu_percent", "c1"),
+        *_series(phases, "leader, idle", "idle", "leader_cpu_percent", "c2"),
+        *_series(phases, "follower, idle", "idle", "follower_cpu_percent", "c3"),
     ]
-    text = chart("cpu", Plot("CPU per replica", nodes, Axis("% of one core"), cpu))
-    rewrite_table(document, "bench scale cpu", text or "Not measured.")
-    rewrite_table(document, "bench scale stress", _stress(phases))
-    rewrite_table(document, "bench scale conditions", conditions)
+    return Plot("CPU per replica", _nodes_axis(phases), Axis("% of one core"), series)
 
-    sizing = document.parent / SIZING
-    columns = {"Allocations": "{allocations:,}", "Lease": "{lease_s:g} s"} | _CPU | _MEMORY
-    rewrite_table(sizing, "bench scale idle", _table(named("idle", "filled idle"), columns))
-    columns = {"Cluster": "{state}", "Offered": "{offered_per_s:,.0f}/s"} | _CPU | _MEMORY
-    rewrite_table(sizing, "bench scale load", _table(loads, columns | {"Longest GC pause": "{gc_ms} ms"}))
-    owners = [phase | {"state": phase["phase"].split()[1]} for phase in named("owners idle", "owners offered")]
-    columns = {"Replicas": "{replicas}", "Load": "{state}"} | _CPU | _PER_PLACEMENT | {"P99": "{p99_ms:,.0f} ms"}
-    rewrite_table(sizing, "bench scale owners", _table(owners, columns))
-    rewrite_table(sizing, "bench scale conditions", conditions)
+
+def _nodes_axis(phases: Sequence[Phase]) -> Axis:
+    sizes = sorted({phase["nodes"] for phase in phases if phase["phase"] in ("idle", *_LOADS)}) or [1]
+    return Axis("nodes", log=True, low=sizes[0] / 1.3, high=sizes[-1] * 1.3, ticks=[(n, f"{n:,}") for n in sizes])
+
+
+def _series(phases: Sequence[Phase], label: str, name: str, figure: str, colour: str) -> list[Series]:
+    """Return a line through the medians of a figure, and a vertical line for each range."""
+    points = [(phase["nodes"], phase[figure]) for phase in phases if phase["phase"] == name and figure in phase]
+    ranges = [Series("", [(nodes, spread.low), (nodes, spread.high)], "line", colour) for nodes, spread in points]
+    return [Series(label, [(nodes, float(spread)) for nodes, spread in points], "line-dots", colour), *ranges]
+
+
+def _chart(file: Path, plot: Plot) -> str:
+    """Write the plot and return the Markdown that shows it, unless nothing in it was measured."""
+    if not any(series.points for series in plot.series if series.style != "dashed"):
+        return ""
+    file.parent.mkdir(exist_ok=True)
+    file.write_text(image(plot), encoding="utf-8")
+    return f"![{plot.title}]({CHARTS}/{file.name})\n\n"
+
+
+def _comparison(before: Sequence[Phase], after: Sequence[Phase]) -> str:
+    rows = []
+    for row in _by_size(compare(before, after)):
+        if title := _COMPARED.get((row["phase"].removeprefix("filled "), row["figure"])):
+            rows.append(row | {"title": title, "state": "filled" if row["filled"] else "empty"})
+    columns = {"Cluster": "{state}", "Figure": "{title}", "Before": "{before:,.5g}", "After": "{after:,.5g}"}
+    return _table(rows, columns | {"Ratio of medians": "{ratio}"})
+
+
+def _owners(phases: Sequence[Phase]) -> str:
+    """Show what the busiest replica spends, and the rate at which that would fill one core."""
+    rows = _select(phases, {"owners offered": ""})
+    for row in rows:
+        if busiest_ms := row.get("busiest_cpu_ms_per_placement"):
+            row["projected_per_s"] = round(1e3 / busiest_ms, -1)
+    columns = {
+        "Replicas": "{replicas}",
+        "Offered": "{offered_per_s:,.0f}/s",
+        "P99": "{p99_ms:,.0f} ms",
+        "CPU per placement, all replicas": "{cpu_ms_per_placement:.2f} ms",
+        "Busiest replica": "{busiest_cpu_ms_per_placement:.2f} ms",
+        "**Projection:** one core each": "{projected_per_s:,.0f}/s",
+    }
+    return _table(rows, columns)
 
 
 def _table(phases: Sequence[Phase], columns: Mapping[str, str]) -> str:
-    """Format one row per phase. `columns` maps headings to format strings."""
+    """Format one row per summarized phase. `columns` maps headings to format strings."""
     if not phases:
         return "Not measured."
-    columns = {"Nodes": "{nodes:,}", **columns}
+    columns = {"Nodes": "{nodes:,}", **columns, "Runs": "{runs}"}
     rows = [list(columns), ["---" if form in _WORDS else "---:" for form in columns.values()]]
     rows += [[_filled(form, phase) for form in columns.values()] for phase in phases]
     return "\n".join(f"| {' | '.join(row)} |" for row in rows)
@@ -120,7 +214,7 @@ def _stress(phases: Sequence[Phase]) -> str:
     rows = []
     for phase in shown:
         title, _, summary = _SUMMARIES.get(phase["phase"], "").partition("|")
-        failures = [f"**Failed:** {problem.splitlines()[0]}." for problem in phase["problems"]]
+        failures = [f"**Failed:** {problem.splitlines()[0]}." for problem in dict.fromkeys(phase["problems"])]
         outcome = " ".join([_filled(summary, phase), *failures]).strip()
         rows.append(phase | {"title": _filled(title, phase) or phase["phase"], "outcome": outcome})
     return _table(rows, {"Run": "{title}", "Result": "{outcome}"} | _HARM)
@@ -132,5 +226,6 @@ def _conditions(result: Mapping[str, Any]) -> str:
     others = sum(phase["seconds"] * phase["others_share"] for phase in phases) / seconds
     return (
         f"Replicas, simulated nodes and load shared {at['cpus']} CPUs ({at['cpu']}, Python {at['python']}).\n"
-        f"Other processes used {others:.0%} of the machine. Each figure is from a single run."
+        f"Other processes used {others:.0%} of the machine. Figures are medians, with their range in brackets or as a\n"
+        "vertical line. A row with 1 under *Runs* is a single run."
     )

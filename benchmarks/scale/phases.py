@@ -39,6 +39,8 @@ LIMITS: Final[dict[str, dict[str, float]]] = {
     "big-job submit": {"new_terms": 0},
     "big-job update": {"new_terms": 0},
     "big-job stop": {"new_terms": 0},
+    "mixed": {"unplaced": 0},
+    "filled mixed": {"unplaced": 0},
     "burst": {"unplaced": 0},
     "exhausted": {"placed_while_full": 0},
     "freed": {"unplaced": 0},
@@ -65,6 +67,7 @@ class Recorder:
     def __init__(self, cluster: Cluster, nodes: int, done: Callable[[Phase], None]) -> None:
         self.cluster = cluster
         self.nodes = nodes
+        self.is_filled = False
         self.events = Events(cluster)
         self._done = done
         self._healthy = frozenset(map(node_name, range(nodes)))
@@ -75,7 +78,7 @@ class Recorder:
     async def phase(self, name: str) -> AsyncIterator[Phase]:
         """Measure the block, which adds its own figures. Raises Unfinished if it times out or a process exits."""
         cluster, problems = self.cluster, []
-        found: Phase = {"phase": name, "nodes": self.nodes, "replicas": len(cluster.replicas)}
+        found: Phase = {"phase": name, "nodes": self.nodes, "replicas": len(cluster.replicas), "filled": self.is_filled}
         try:
             leader = await cluster.leader()
             self._totals = self._totals or {"new_terms": int((await cluster.gauges(leader))["term"])}
@@ -131,6 +134,7 @@ class Recorder:
         found |= {
             "seconds": round(seconds, 1),
             "cpu_percent": {name: percent[name] for name in cluster.replicas},
+            "replicas_cpu_percent": round(sum(percent[name] for name in cluster.replicas), 1),
             "leader": leader,
             "leader_cpu_percent": percent[leader],
             "follower_cpu_percent": round(sum(followers) / len(followers), 1),

@@ -12,15 +12,18 @@ from msgspec import Struct
 
 from benchmarks.machine import machine
 from benchmarks.scale.phases import Phase
+from benchmarks.spread import Spread
 from skerry.errors import UsageError
 
 REASONS_SHOWN: Final = 6
 COMPARED: Final = (
-    "leader_cpu_percent", "follower_cpu_percent", "cpu_ms_per_placement", "memory_mib", "stall_cpu_ms", "gc_ms",
+    "leader_cpu_percent", "follower_cpu_percent", "replicas_cpu_percent", "cpu_ms_per_placement",
+    "busiest_cpu_ms_per_placement", "memory_mib", "stall_cpu_ms", "gc_ms",
     "placements_per_s", "p50_ms", "p95_ms", "p99_ms", "all_placed_s", "first_placement_ms", "all_renewed_s",
     "declared_lost_s", "new_terms", "lapsed_leases", "nodes_lost",
 )  # fmt: skip
-COMPARISON_COLUMNS: Final = ("phase", "nodes", "replicas", "figure", "before", "after", "change")
+_KEY: Final = ("phase", "nodes", "replicas", "filled")
+"""Phases that agree in these are repeats of one measurement."""
 _COMMON: Final = (
     "{phase}, {nodes:,} nodes, {replicas} replicas: {seconds:g} s\n"
     "  CPU, % of a core: {cpu}, simulator {simulator_cpu_percent:g}; others use {others_share:.0%} of the machine\n"
@@ -62,7 +65,9 @@ def describe(phase: Phase) -> str:
         )
         lines = [_COMMON.format(cpu=", ".join(cpu), **phase)]
         own = {name: value for name, value in phase.items() if name not in _IMPLIED and "{" + name not in _COMMON}
-        if shown := [f"{name} {value}" for name, value in own.items() if value or name not in ("errors", "event_gaps")]:
+        if shown := [
+            f"{name} {value}" for name, value in own.items() if value or name not in ("errors", "event_gaps", "filled")
+        ]:
             lines.append("  " + ", ".join(shown))
         lines += [f"  {election}" for election in phase.get("elections", ())]
         lines += [f"  {count:,} sessions {why}" for why, count in list(phase["session_ends"].items())[:REASONS_SHOWN]]
@@ -81,27 +86,47 @@ def load(path: Path) -> dict[str, Any]:
 
 
 def save(path: Path, phases: Sequence[Phase]) -> None:
-    """Add phases to the result in `path`. They replace those with the same name and cluster size."""
+    """Add phases to the result in `path`."""
     before = load(path)["phases"] if path.exists() else []
-    result = {"v": 1, "environment": machine(), "phases": list(_by_key([*before, *phases]).values())}
+    result = {"v": 1, "environment": machine(), "phases": [*before, *phases]}
     path.parent.mkdir(parents=True, exist_ok=True)
     path.write_text(json.dumps(result, indent=1) + "\n", encoding="utf-8")
 
 
-def compare(before: Sequence[Phase], after: Sequence[Phase]) -> list[dict[str, Any]]:
-    """Return the figures that both results have, with the relative change E = (after - before) / before.
+def summarize(phases: Sequence[Phase]) -> list[Phase]:
+    """Merge the repeats of each phase: figures become a `Spread`, lists are joined, and `runs` is their number."""
+    groups: dict[tuple[Any, ...], list[Phase]] = {}
+    for phase in phases:
+        groups.setdefault(_key(phase), []).append(phase)
+    summaries = []
+    for repeats in groups.values():
+        summary = {name: value for phase in repeats for name, value in phase.items()}
+        for name, last in summary.items():
+            values = [phase[name] for phase in repeats if name in phase]
+            if isinstance(last, list):
+                summary[name] = [item for items in values for item in items]
+            elif isinstance(last, int | float) and name not in _KEY:
+                summary[name] = Spread(values)
+        summaries.append(summary | {"runs": len(repeats)})
+    return summaries
 
-    E is None if the earlier figure is 0. Figures that are 0 in both results are left out.
+
+def compare(before: Sequence[Phase], after: Sequence[Phase]) -> list[dict[str, Any]]:
+    """Return a row for each figure that both results have, with the ratio of the medians: after / before.
+
+    The ratio is None if the earlier figure is 0. Figures that are 0 in both results are left out.
     """
-    earlier, rows = _by_key(before), []
-    for key, phase in _by_key(after).items():
+    earlier, rows = {_key(phase): phase for phase in summarize(before)}, []
+    for phase in summarize(after):
+        other = earlier.get(_key(phase), {})
         for figure in COMPARED:
-            old, new = earlier.get(key, {}).get(figure), phase.get(figure)
+            old, new = other.get(figure), phase.get(figure)
             if old is not None and new is not None and (old or new):
-                change = (new - old) / old if old else None
-                rows.append(dict(zip(COMPARISON_COLUMNS, (*key, figure, old, new, change), strict=True)))
+                row = {name: phase.get(name, False) for name in _KEY} | {"figure": figure, "before": old, "after": new}
+                ratio = round(new / old, 2) if old else None
+                rows.append(row | {"ratio": ratio, "runs": f"{other['runs']} and {phase['runs']}"})
     return rows
 
 
-def _by_key(phases: Sequence[Phase]) -> dict[tuple[str, int, int], Phase]:
-    return {(phase["phase"], phase["nodes"], phase["replicas"]): phase for phase in phases}
+def _key(phase: Phase) -> tuple[Any, ...]:
+    return tuple(phase.get(name, False) for name in _KEY)

@@ -12,7 +12,9 @@ from typing import Any, Final, TypeVar
 
 import numpy as np
 from msgspec import Struct
+from msgspec.structs import replace
 
+from benchmarks.scale.mix import Mix
 from benchmarks.scale.phases import LOSS_S_MAX, Phase, Recorder, Unfinished
 from benchmarks.submit.cluster import TIMEOUT_S, Cluster, allow_connections
 from benchmarks.submit.load import JOB, LoadGenerator
@@ -40,6 +42,7 @@ class Options(Struct, frozen=True):
     seconds: float
     hold_seconds: float
     rate: float
+    owners_rate: float
     per_node: int
     copies: int
     tls: bool = True
@@ -86,9 +89,16 @@ class Runs(Recorder):
 
     async def offered(self) -> None:
         """Submit at a fixed rate."""
-        load = self._load("offered")
-        async with self.phase("filled offered" if self._filled else "offered") as found:
-            await load.open_loop(self._options.rate, self._options.seconds)
+        await self._offer("offered", dict)
+
+    async def mixed(self) -> None:
+        """Submit unlike jobs with ports and placement rules at the same rate."""
+        await self._offer("mixed", Mix(self.nodes).draw)
+
+    async def _offer(self, name: str, draw: Callable[[], dict[str, Any]]) -> None:
+        load = self._load(name)
+        async with self.phase(f"filled {name}" if self._filled else name) as found:
+            await load.open_loop(self._options.rate, self._options.seconds, draw)
             offered = sum(job.size for job in load.jobs.values())
             found |= {"offered_per_s": round(offered / self._options.seconds), **latencies(load)}
             await self.nodes_reach("all reported", _timeout_s(offered), lambda census: not census.unreported)
@@ -143,7 +153,7 @@ class Runs(Recorder):
             taken_s = await self.wait("all placed", _timeout_s(total), placing)
             await self._all_running(total)
             found |= {"placements": total, "placements_per_s": round(total / taken_s)}
-        self._filled = total
+        self._filled, self.is_filled = total, True
         await self.idle()
         await self.offered()
 
@@ -265,6 +275,7 @@ RUNS: Final = (
     "settle",
     "idle",
     "offered",
+    "mixed",
     "kill",
     "restart",
     "hold",
@@ -319,7 +330,7 @@ async def run_bench(
     allow_connections(max(sizes))
     phases: list[Phase] = []
 
-    async def measure(nodes: int, replicas: int, names: Sequence[str], prefix: str = "") -> None:
+    async def measure(nodes: int, replicas: int, names: Sequence[str], loads: Options, prefix: str = "") -> None:
         def done(phase: Phase) -> None:
             phases.append(phase | {"phase": prefix + phase["phase"]})
             say(phases[-1])
@@ -338,7 +349,7 @@ async def run_bench(
                 tls=options.tls,
                 source=options.source,
             ) as cluster:
-                running = Runs(cluster, nodes, options, done)
+                running = Runs(cluster, nodes, loads, done)
                 await running.register()
                 for name in names:
                     await running.restore()
@@ -346,9 +357,10 @@ async def run_bench(
 
     for nodes in sizes:
         if shared := [name for name in runs if name in RUNS]:
-            await measure(nodes, 3, shared)
+            await measure(nodes, 3, shared, options)
         for replicas in OWNERS if "owners" in runs else ():
-            await measure(nodes, replicas, ("settle", "idle", "offered"), "owners ")
+            slower = replace(options, rate=options.owners_rate)
+            await measure(nodes, replicas, ("settle", "idle", "offered"), slower, "owners ")
     return phases
 
 

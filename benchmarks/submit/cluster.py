@@ -157,11 +157,15 @@ class Cluster:
         await self._start(name, "benchmarks.submit.nodes", msgspec.json.encode(config).decode())
 
     async def start_agent(self, name: str, **settings: str) -> None:
-        """Start a real agent with these ``agent`` settings, and wait until it is registered. Not for TLS clusters."""
+        """Start a real agent with these ``agent`` settings, and wait until it is registered."""
         settings |= {"id": name, "data_dir": str(self._directory / name), "replicas": ",".join(self._links.values())}
         env = {f"SKERRY_AGENT_{key.upper()}": value for key, value in settings.items()}
         env |= {"SKERRY_CLUSTER_NAME": "bench", "SKERRY_LOG_LEVEL": "warning"}
-        env["SKERRY_SECURITY_NODE_TOKEN"] = node_token(self._token, name)
+        if self._tls:
+            provision(self._directory, self._tls, "bench", {}, [name])
+            env["SKERRY_SECURITY_TLS_DIR"] = str(self._tls / name)
+        else:
+            env["SKERRY_SECURITY_NODE_TOKEN"] = node_token(self._token, name)
         await self._start(name, "skerry", "agent", env=env)
 
         async def registered() -> bool | None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import Counter
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager, suppress
 from random import Random
 from typing import Any, Final
@@ -190,14 +190,17 @@ class LoadGenerator:
             for _ in range(callers):
                 group.create_task(caller())
 
-    async def open_loop(self, per_s: float, seconds: float) -> None:
-        """Submit Poisson arrivals at `per_s` placements a second. Return when all are placed or late."""
+    async def open_loop(self, per_s: float, seconds: float, draw: Callable[[], Mapping[str, Any]] = dict) -> None:
+        """Submit Poisson arrivals at `per_s` placements a second. Return when all are placed or late.
+
+        `draw` returns each job's `job_file`, as for `submit`.
+        """
         due_s = time.monotonic()
         end_s = due_s + seconds
         async with asyncio.TaskGroup() as group:
             while (due_s := due_s + self._rng.expovariate(per_s / SIZE_MEAN)) < end_s:
                 await asyncio.sleep(due_s - time.monotonic())
-                group.create_task(self.submit(due_s))
+                group.create_task(self.submit(due_s, draw()))
         with suppress(TimeoutError):
             async with asyncio.timeout(end_s + LATE_S - time.monotonic()):
                 await self.all_placed()

@@ -19,7 +19,7 @@ import ssl
 import sys
 import time
 from collections import Counter
-from ipaddress import IPv4Network
+from ipaddress import IPv4Address, IPv4Network
 from itertools import islice
 from pathlib import Path
 from typing import Any, cast
@@ -70,6 +70,7 @@ from scheduler.model.types import Capacity, Exit, ExitReason
 from scheduler.protocols import NoTrace
 
 CORES = 64
+ZONES = 3
 REALISTIC_CAPACITY = Capacity(1000 * CORES, 256 << 30, 1 << 22)
 HUGE_CAPACITY = Capacity(1 << 30, 1 << 46, 1 << 22)
 REPORT_INTERVAL_S = 0.25
@@ -249,8 +250,11 @@ class Node:
     def hello(self) -> AgentHello:
         """Identify this node."""
         capacity = REALISTIC_CAPACITY if self._realistic else HUGE_CAPACITY
+        number = int(self._name.rpartition("-")[2])
+        address = str(IPv4Address("127.1.0.1") + number)  # nodes with the same address share their host ports
+        labels = {"zone": f"zone-{number % ZONES}", "disk": "hdd" if number % 2 else "ssd"}
         return AgentHello(
-            PROTOCOL_VERSION, self._name, "bench", "boot", self._cluster_id, capacity, "none", "", "127.0.0.1",
+            PROTOCOL_VERSION, self._name, "bench", "boot", self._cluster_id, capacity, "none", "", address, labels,
             bridge=self._realistic,  # a subnet would limit the number of allocations
         )  # fmt: skip
 

@@ -7,13 +7,14 @@ from benchmarks.scale.runs import Options, run_bench
 
 
 async def test_small_cluster_finishes_a_job_update_a_load_and_a_leader_kill() -> None:
-    options = Options(seconds=0.5, hold_seconds=1, rate=200, per_node=2, copies=8)
-    phases = await run_bench([4], ["big-job", "fill", "restart", "kill"], options, None, lambda _: None)
+    options = Options(seconds=0.5, hold_seconds=1, rate=200, owners_rate=200, per_node=2, copies=8)
+    phases = await run_bench([4], ["big-job", "mixed", "fill", "restart", "kill"], options, None, lambda _: None)
     found = {phase["phase"]: phase for phase in phases}
     # A busy machine can cause an election, which fails the verdict of big-job.
     assert all(problem.startswith("new_terms") for phase in phases for problem in phase["problems"])
     assert found["register"]["leased"] == 4
     assert [found[f"big-job {step}"]["allocations"] for step in ("submit", "update", "stop")] == [8, 8, 0]
+    assert found["mixed"]["placements"] > found["mixed"]["unplaced"] == 0
     assert found["filled idle"]["allocations"] == 8
     assert found["filled offered"]["placements"] > found["filled offered"]["unplaced"] == 0
     for count in ("log_entries", "append_rounds", "read_rounds", "log_writes", "socket_writes", "task_switches"):

@@ -24,7 +24,7 @@ from skerry.errors import UsageError
 
 
 def result(rates: Sequence[float], others_share: float = 0.0) -> dict[str, Any]:
-    figures = {system: Figures(rate, 1, 2, 3, others_share) for system, rate in zip(SYSTEMS, rates, strict=False)}
+    figures = {system: [Figures(rate, 1, 2, 3, others_share)] for system, rate in zip(SYSTEMS, rates, strict=False)}
     return {
         "environment": {"cpus": 2, "cpu": "Z80", "python": "3.11"},
         "versions": programs.VERSIONS,
@@ -40,6 +40,18 @@ def test_report_judges_each_target_against_its_rival() -> None:
     assert "Against Nomad, exec: 10.00 times the rate. The target of 10 is met." in text
     assert "Against Nomad, raw_exec: 5.00 times the rate.\n" in text
     assert text.count("In Skerry's favour") == 2
+
+
+def test_report_compares_medians_and_says_how_many_runs_they_are_from() -> None:
+    repeated = result([1200, 300])
+    assert "A single run" in markdown(repeated)
+    for rates in ([900, 100], [5000, 200]):
+        for system, rounds in result(rates)["figures"].items():
+            repeated["figures"][system] += rounds
+    text = markdown(repeated)
+    assert "| Placements per second | 1,200 (900 to 5,000) | 200 (100 to 300) |" in text
+    assert "6.00 times the rate" in text
+    assert "Medians of 3 runs" in text
 
 
 def test_report_of_one_system_compares_nothing() -> None:

@@ -8,6 +8,7 @@ import shutil
 import time
 from datetime import UTC, datetime
 from pathlib import Path
+from statistics import fmean
 from types import SimpleNamespace
 from typing import Any, cast
 from xml.dom import minidom
@@ -20,9 +21,10 @@ from benchmarks.scale import report
 from benchmarks.scale.costs import delivery_latencies
 from benchmarks.scale.docs import SIZING, write_docs
 from benchmarks.scale.elections import explain_elections
+from benchmarks.scale.mix import Mix
 from benchmarks.scale.phases import PAUSE_MESSAGE, verdict
 from benchmarks.scale.runs import latencies
-from benchmarks.submit.load import Events, LoadGenerator, Submitted
+from benchmarks.submit.load import SIZE_MEAN, Events, LoadGenerator, Submitted
 from benchmarks.submit.nodes import Census, Node, NodesConfig
 from benchmarks.submit.replica import Reading
 from scheduler.leases.nodes import NodeLeaseManager
@@ -47,6 +49,7 @@ S_NS = 10**9
         *(("overload", each) for each in ("lapsed_leases", "new_terms", "missing_jobs", "unplaced_jobs")),
         *((f"big-job {step}", "new_terms") for step in ("submit", "update", "stop")),
         ("restart", "lapsed_leases"),
+        ("mixed", "unplaced"),
         ("burst", "unplaced"),
         ("exhausted", "placed_while_full"),
         ("freed", "unplaced"),
@@ -137,14 +140,30 @@ def test_unplaced_allocations_raise_the_latency_quantiles() -> None:
     assert found["p99_ms"] > 50_000
 
 
-def test_save_replaces_equal_phases_and_compare_gives_the_relative_change(tmp_path: Path) -> None:
+def test_saved_phases_count_as_repeats_and_compare_gives_the_ratio_of_medians(tmp_path: Path) -> None:
     path, offered = tmp_path / "result.json", PASSING | {"phase": "offered", "p99_ms": 999}
     report.save(path, [offered, offered | {"nodes": 1000}])
-    report.save(path, [offered | {"p99_ms": 40}])
+    report.save(path, [offered | {"p99_ms": 40}, offered | {"p99_ms": 30}])
     rows = report.compare(report.load(path)["phases"], [offered | {"p99_ms": 50, "new_terms": 1}])
-    changes = {row["figure"]: row["change"] for row in rows}
-    assert changes == {"p99_ms": 0.25, "declared_lost_s": 0, "new_terms": None}
-    assert len(report.load(path)["phases"]) == 2
+    assert {row["figure"]: row["ratio"] for row in rows} == {"p99_ms": 1.25, "declared_lost_s": 1, "new_terms": None}
+    assert {row["runs"] for row in rows} == {"3 and 1"}
+    assert main(["scale", "--from", str(path), "--compare", str(path)]) == 0
+    assert main(["scale", "--from", str(path), "--compare", str(path), "-o", "json"]) == 0
+
+
+def test_summary_keeps_the_failure_of_any_repeat() -> None:
+    passed = PASSING | {"phase": "hold"}
+    (summary,) = report.summarize([passed | {"nodes_lost": 7, "problems": ["nodes_lost is 7"]}, passed, passed])
+    assert (f"{summary['nodes_lost']}", summary["problems"]) == ("0 (0 to 7)", ["nodes_lost is 7"])
+
+
+def test_mix_has_valid_jobs_of_every_kind_at_the_usual_size() -> None:
+    mix = Mix(nodes=200)
+    jobs = [mix.draw() for _ in range(500)]
+    assert fmean(job["replicas"] for job in jobs) == pytest.approx(SIZE_MEAN, rel=0.05)
+    for field in ("hostPort", "containerPort", "nodeSelectorTerms", "podAntiAffinity", "topologySpreadConstraints"):
+        assert field in str(jobs)
+    assert Mix(nodes=1).draw()["replicas"] == 1
 
 
 def test_saved_failure_exits_with_1(tmp_path: Path) -> None:
@@ -168,12 +187,17 @@ def test_docs_show_figures_and_failures(tmp_path: Path) -> None:
         shutil.copy(DOCS / name, tmp_path / name)
     phases = [
         PASSING | {"phase": "offered", "p99_ms": 4321, "memory_mib": 8765},
+        *(PASSING | {"phase": "mixed", "p99_ms": p99_ms} for p99_ms in (70, 50, 55)),
+        PASSING | {"phase": "owners offered", "busiest_cpu_ms_per_placement": 0.4},
         PASSING | {"phase": "hold", "problems": ["nodes_lost is 7"]},
         {"phase": "fill", "nodes": 10, "replicas": 3, "problems": ["n1 ended early:\nits log"]},
     ]
-    write_docs(tmp_path / "benchmarks.md", {"environment": machine(), "phases": phases})
+    before = [PASSING | {"phase": "offered", "p99_ms": 8642}]
+    write_docs(tmp_path / "benchmarks.md", {"environment": machine(), "phases": phases}, before)
     page = (tmp_path / "benchmarks.md").read_text()
     assert all(text in page for text in ("4,321 ms", "**Failed:** nodes_lost is 7", "**Failed:** n1 ended early"))
-    assert "8,765 MiB" in (tmp_path / SIZING).read_text()
+    assert "| 55 (50 to 70) ms | 0 |  | 3 |" in page
+    assert "| P99, ms | 8,642 | 4,321 | 0.5 | 1 and 1 |" in page
+    assert all(text in (tmp_path / SIZING).read_text() for text in ("8,765 MiB", "| 0.40 ms | 2,500/s | 1 |"))
     assert "charts/cpu.svg" not in page
     minidom.parse(str(tmp_path / "charts" / "latency.svg"))
