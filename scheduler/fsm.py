@@ -28,6 +28,7 @@ from scheduler.state.apply import (
     node_lifecycle,
     pinning,
     plan_apply,
+    planned_submit,
     reservation,
     services,
     status_reports,
@@ -70,7 +71,7 @@ class FSM(ClusterState):
             case commands.ReportStatus():
                 return status_reports.report(store, index, command)
             case commands.SubmitJob():
-                return job_lifecycle.submit(store, index, command)
+                return planned_submit.submit(store, index, command)
             case commands.SubmitJobs():
                 return atomic.submit_all(store, index, command)
             case commands.AdvanceTime():

@@ -24,7 +24,7 @@ from scheduler.encryption import Keyring
 from scheduler.errors import JobError, JobNotFound
 from scheduler.explain.merges import lost_edit
 from scheduler.leases.clients import ClientSessions
-from scheduler.model.commands import Command, NodeChange, Serial
+from scheduler.model.commands import Command, NodeChange, Serial, SubmitJob
 from scheduler.model.responses.explain import Explanation
 from scheduler.protocols import Trace
 from scheduler.provisional.service import ProvisionalService
@@ -135,6 +135,7 @@ class Services(Struct, frozen=True, kw_only=True):
         node: This replica's ID.
         state: The replicated state. Handlers only read it.
         proposer: Proposes commands and takes read barriers.
+        submit: Proposes a job's submission, with its placements if possible.
         wall_ms: Returns Unix time in milliseconds.
         explainers: Each adds a feature's fields to a job's explanation.
         commit_wait: With commit wait, returns once a timestamp has passed. `proposer` does this for its results.
@@ -154,6 +155,7 @@ class Services(Struct, frozen=True, kw_only=True):
     state: ClusterState
     catalog: CatalogPublisher
     proposer: Proposer
+    submit: Callable[[SubmitJob], Awaitable[Applied]]
     health: ClusterHealth
     agents: AgentRelay
     log_reader: LogReader

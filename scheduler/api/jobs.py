@@ -181,7 +181,7 @@ class JobHandlers:
         async def propose() -> Applied:
             await self._reject_infeasible(job, name, body.request_id)
             with span.child("commit"):
-                return await self._services.proposer.propose(command, timeout_s=WRITE_S)
+                return await self._services.submit(command)
 
         expected = "pending" if job.cron == NO_CRON else "scheduled"
         response = await self._traced_write("submit", name, body.request_id, propose(), expected)

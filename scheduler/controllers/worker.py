@@ -7,6 +7,9 @@ third rejection on.
 
 A job belongs to the owner of its ID on the hash ring. The leader also takes the jobs whose owner is missing or dead. If
 two replicas place the same attempt, apply rejects the second.
+
+A small new job usually skips the loop: the replica that receives it plans it at once, and the submission carries the
+plan (`SchedulingService.submit`). The job's owner places whatever that leaves pending.
 """
 
 from __future__ import annotations
@@ -14,18 +17,21 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Callable, Hashable, Mapping, Sequence
+from functools import partial
 from itertools import pairwise
 from typing import Final, Protocol
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from cluster.runtime.clock import Wakeup
 from cluster.telemetry import spans
 from cluster.telemetry.log import Logger
 from cluster.telemetry.metrics import LATENCY_BUCKETS_S, Durations
 from scheduler.controllers.leader import PROPOSE_S, READY_S, RETRY_S
-from scheduler.errors import JobError
-from scheduler.model.commands import Placement, Plan, QuarantineJob
+from scheduler.errors import JobError, NotUpgraded
+from scheduler.model.commands import SUBMIT_PLAN_VERSION, Placement, Plan, QuarantineJob, SubmitJob
+from scheduler.model.types import ResolvedJob, job_id
 from scheduler.planner.blocked import LONG_QUEUE_JOBS
 from scheduler.planner.inflight import AttemptKey
 from scheduler.planner.planner import Planner, ProposedPlan
@@ -33,7 +39,7 @@ from scheduler.replication.health import ClusterHealth, NodePresence
 from scheduler.replication.proposals import Applied, Consensus, Proposer
 from scheduler.state import ClusterState
 from scheduler.state.apply.preemption import victims_of
-from scheduler.state.results import PlanResult, RejectedPlacement
+from scheduler.state.results import PlannedJobResult, PlanResult, RejectedPlacement
 from scheduler.state.store import StateStore
 from scheduler.state.tables.allocations import NONE
 from scheduler.state.tables.jobs import JobRecord
@@ -52,6 +58,8 @@ replica's CPU busy.
 """
 PLANS_MAX = 4
 """Maximum number of plans in flight."""
+PLANNED_SUBMISSIONS_MAX = 8
+"""Maximum number of submissions with a plan in flight. A burst goes through the queue, where jobs share plans."""
 UNKNOWN_OUTCOME_S = 30.0
 """How long the placements of a plan with an unknown outcome stay in flight."""
 IDLE_S = 5.0
@@ -164,6 +172,18 @@ class Worker:
         """Trigger a scheduling pass."""
         self._woken.set()
 
+    def plan_with(self, make: Callable[[Mapping[AttemptKey, Placement]], ProposedPlan]) -> Plan | None:
+        """Make a plan outside the loop, given the placements in flight. It is in flight too until `release`."""
+        proposed = make(self._in_flight)
+        if not proposed.placements:
+            return None
+        self._add_in_flight(proposed.placements)
+        return self._as_plan(proposed.placements, proposed.ring_epoch)
+
+    def release(self, plan: Plan) -> None:
+        """Stop counting a plan from `plan_with` as in flight."""
+        self._record_outcome(plan, ())
+
     async def run(self) -> None:
         """Place until cancelled."""
         async with asyncio.TaskGroup() as group:
@@ -195,10 +215,7 @@ class Worker:
                 if placements:
                     break
                 continue
-            for placement in result.placements:
-                key = (placement.allocation, placement.attempt)
-                assert key not in self._in_flight, f"{key} is in flight already"
-                self._in_flight[key] = placement
+            self._add_in_flight(result.placements)
             ring_epoch = ring_epoch if placements else result.ring_epoch  # keep the oldest epoch
             placements += result.placements
             if not result.more or len(placements) >= PLACEMENTS_MAX or (placements and not result.placements):
@@ -211,8 +228,15 @@ class Worker:
             else:
                 await asyncio.sleep(2 * min(spent_s, IDLE_S / 10))
                 spent_s = 0.0
-        if not placements:
-            return None
+        return self._as_plan(placements, ring_epoch) if placements else None
+
+    def _add_in_flight(self, placements: Sequence[Placement]) -> None:
+        for placement in placements:
+            key = (placement.allocation, placement.attempt)
+            assert key not in self._in_flight, f"{key} is in flight already"
+            self._in_flight[key] = placement
+
+    def _as_plan(self, placements: Sequence[Placement], ring_epoch: int) -> Plan:
         return Plan(tuple(placements), self._node, "filter-score", self._wall_ms(), ring_epoch)
 
     async def _idle(self) -> None:
@@ -417,6 +441,22 @@ class StateEngine:
         self._caught_up_jobs = min(self._caught_up_jobs, pending) if plan.more else pending
         return plan
 
+    def plan_new_job(self, spec: ResolvedJob, in_flight: Mapping[AttemptKey, Placement]) -> ProposedPlan:
+        """Plan a job that is about to be submitted. See `Planner.plan_new_job`."""
+        if self._fresh():
+            try:
+                return self._planner.plan_new_job(
+                    spec,
+                    self._wall_ms(),
+                    absent=self._absent(),
+                    in_flight=in_flight,
+                    owner=self._node,
+                    is_local=self._is_responsible,
+                )
+            except JobError:  # the owner's worker will meet the same error, and quarantine the job
+                self._planner = Planner(self._state)
+        return ProposedPlan((), (), more=False)
+
     def next_due_s(self) -> float | None:
         """Return the seconds until the earliest restart backoff ends, or None."""
         due_ms = self._state.store.jobs.queue.next_due_ms()
@@ -428,6 +468,21 @@ class StateEngine:
         return allocation is None or allocation.attempt >= key[1]
 
 
+class _PlannedSubmission(Struct, eq=False):
+    """A submission whose plan is in flight. Times are as in `PlanTimes`.
+
+    The leader's response and the local apply come in either order: a follower may lag, and commit wait delays the
+    response.
+    """
+
+    job: str
+    plan: Plan
+    began_ns: int
+    proposed_ns: int
+    applied_ns: int = 0
+    response: Applied | None = None
+
+
 class SchedulingService:
     """Connect a replica's worker to Raft, shard ownership and node presence.
 
@@ -437,6 +492,7 @@ class SchedulingService:
         proposer: Commits plans through the leader.
         now_s: Monotonic seconds.
         wall_ms: Unix milliseconds.
+        common_version: Returns the newest command version that every replica is known to support.
     """
 
     def __init__(
@@ -450,8 +506,11 @@ class SchedulingService:
         now_s: Callable[[], float],
         wall_ms: Callable[[], int],
         log: Logger,
+        common_version: Callable[[], int] = int,
     ) -> None:
         self._node = node
+        self._common_version = common_version
+        self._submissions: list[_PlannedSubmission] = []
         self._consensus = consensus
         self._proposer = proposer
         self._state = state
@@ -468,7 +527,7 @@ class SchedulingService:
             now_s=now_s,
             on_change=self.wake,
         )
-        engine = StateEngine(
+        self._engine = StateEngine(
             node,
             state,
             absent=self.absent,
@@ -477,10 +536,10 @@ class SchedulingService:
             fresh=lambda: self._fresh,
             wall_ms=wall_ms,
         )
-        self.backlog = engine.backlog
+        self.backlog = self._engine.backlog
         self._worker = Worker(
             node=node,
-            engine=engine,
+            engine=self._engine,
             propose=self._propose,
             now_s=now_s,
             wall_ms=wall_ms,
@@ -517,6 +576,12 @@ class SchedulingService:
         self._worker.wake()
 
     def applied(self, index: int) -> None:
+        """Finish the submissions that have been applied, and wake the worker if it has work."""
+        for submission in tuple(self._submissions):
+            self._finish_if_applied(submission)
+        self._wake_if_pending()
+
+    def _wake_if_pending(self) -> None:
         """Wake the worker if one of this replica's jobs is pending. With a long queue, wake it without checking."""
         waiting = self._state.store.jobs.pending
         if waiting and (len(waiting) > LONG_QUEUE_JOBS or any(map(self.is_responsible, waiting))):
@@ -533,6 +598,59 @@ class SchedulingService:
             group.create_task(self._presence.run(), name="presence")
             group.create_task(self._catch_up(), name="catch-up")
             group.create_task(self._worker.run(), name="worker")
+
+    async def submit(self, command: SubmitJob, *, timeout_s: float) -> Applied:
+        """Commit a submission, with the job's placements if it can be planned now. Raises like `Proposer.propose`."""
+        submission = self._plan_submission(command.job)
+        if submission is None:
+            return await self._proposer.propose(command, timeout_s=timeout_s)
+        self._submissions.append(submission)
+        try:
+            submission.response = await self._proposer.propose(
+                replace(command, plan=submission.plan), timeout_s=timeout_s
+            )
+        except SkerryError as error:
+            self.stats.failed(submission.plan)
+            if error.code != NotUpgraded.code:
+                raise
+        else:
+            self._finish_if_applied(submission)
+            return submission.response
+        finally:
+            # Also if the outcome is unknown: the client's retry may create the job, which must then not wait for this
+            # plan. Should the plan be applied after all, apply rejects whatever conflicts with it.
+            if submission.response is None:
+                self._release(submission)
+        return await self._proposer.propose(command, timeout_s=timeout_s)  # an older replica has just connected
+
+    def _plan_submission(self, spec: ResolvedJob) -> _PlannedSubmission | None:
+        if len(self._submissions) >= PLANNED_SUBMISSIONS_MAX or self._common_version() < SUBMIT_PLAN_VERSION:
+            return None
+        began_ns, began_s = self._wall_ms() * 1_000_000, self._now_s()
+        plan = self._worker.plan_with(partial(self._engine.plan_new_job, spec))
+        if plan is None:
+            return None
+        proposed_ns = began_ns + round((self._now_s() - began_s) * 1e9)
+        return _PlannedSubmission(job_id(spec.workload.namespace, spec.workload.job), plan, began_ns, proposed_ns)
+
+    def _finish_if_applied(self, submission: _PlannedSubmission) -> None:
+        """Count and release a submission's plan once the leader has responded and the entry is applied locally."""
+        if not submission.applied_ns and submission.job in self._state.store.jobs.by_id:
+            submission.applied_ns = max(submission.proposed_ns, self._wall_ms() * 1_000_000)
+        response = submission.response
+        if response is None or response.index > self._state.index:
+            return
+        if isinstance(response.result, PlannedJobResult):
+            times = PlanTimes(submission.began_ns, submission.proposed_ns, submission.applied_ns)
+            self._count(submission.plan, response.result.plan, times)
+        else:
+            self.stats.failed(submission.plan)
+        self._release(submission)
+
+    def _release(self, submission: _PlannedSubmission) -> None:
+        self._submissions.remove(submission)
+        self._worker.release(submission.plan)
+        self._wake_if_pending()
 
     async def quarantine(self, error: JobError) -> None:
         """Quarantine a job and wait until that is applied here. A failed commit is retried when the error recurs."""
@@ -571,10 +689,13 @@ class SchedulingService:
         proposed_ns = applied_ns - round((self._now_s() - started_s) * 1e9)
         times = PlanTimes(proposed_ns - planning_ns, proposed_ns, applied_ns)
         if isinstance(applied.result, PlanResult):
-            self.stats.applied(self._state.store, plan, applied.result, times)
-            if spans.is_enabled():
-                record_spans(self._state.store, applied.result, times)
+            self._count(plan, applied.result, times)
         return applied
+
+    def _count(self, plan: Plan, result: PlanResult, times: PlanTimes) -> None:
+        self.stats.applied(self._state.store, plan, result, times)
+        if spans.is_enabled():
+            record_spans(self._state.store, result, times)
 
     async def _commit(self, command: Plan | QuarantineJob, timeout_s: float) -> Applied:
         """Commit a command and wait until it is applied locally. Until then its allocations still look pending."""

@@ -50,13 +50,15 @@ from scheduler.model.types import (
 from scheduler.model.volumes import Entries
 from skerry.base.decoding import DECODE_ERRORS
 
-VERSION = 2
+VERSION = 3
 """The newest command version that this build supports."""
 RULES = 1
 """The newest version that changed the behaviour of an existing command.
 
 The leader stamps it on every entry once all replicas support it. Entries with a lower version keep the old behaviour.
 """
+SUBMIT_PLAN_VERSION = 3
+"""The command version that introduced `SubmitJob.plan`."""
 TASK_FIELD_VERSIONS = {
     "command": 1,
     "env": 1,
@@ -140,6 +142,8 @@ class SubmitJob(Struct, frozen=True, gc=False, array_like=True, tag=2):
     time_ms: TimeMs
     traceparent: ShortText = ""
     """The W3C trace context of the request, if it is being traced."""
+    plan: Plan | None = None
+    """The job's first placements. They are ignored unless this entry creates the job."""
 
 
 class SubmitJobs(Struct, frozen=True, gc=False, array_like=True, tag=130):
@@ -979,6 +983,8 @@ def version_of(command: Command) -> int:
     if isinstance(inner, SubmitJobs):
         return max((version_of(SubmitJob(job, "", -1, 0)) for job, _ in inner.jobs), default=1)
     if isinstance(inner, SubmitJob):
+        if inner.plan is not None:
+            return max(SUBMIT_PLAN_VERSION, version_of(SubmitJob(inner.job, "", -1, 0)))
         return max((TASK_FIELD_VERSIONS[name] for name in task_fields(inner.job.workload.task)), default=1)
     return 1
 

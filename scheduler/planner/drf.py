@@ -30,7 +30,6 @@ class NamespaceShares:
     """
 
     def __init__(self, store: StateStore, tracker: InFlightTracker, total: Amounts) -> None:
-        self._jobs = store.jobs.by_id
         self._namespaces = store.namespaces
         self._tracker = tracker
         self._total = total
@@ -43,7 +42,7 @@ class NamespaceShares:
         if self._in_flight is None:
             self._in_flight = Usage()
             for name, count in self._tracker.counts():
-                if (job := self._jobs.get(name)) is not None:
+                if (job := self._tracker.job(name)) is not None:
                     self._in_flight.add(job.namespace, job.usage, count)
         return self._namespaces.usage.combined(namespace, self._in_flight)
 

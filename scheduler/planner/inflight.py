@@ -41,6 +41,12 @@ class InFlightTracker:
         """Counts additions and removals."""
         self._index = -1
         """The log index at which the entries were last validated."""
+        self.new_jobs: dict[str, JobRecord] = {}
+        """Stand-ins for the jobs whose submission is in flight together with their placements."""
+
+    def job(self, name: str) -> JobRecord | None:
+        """Return a job from the state, or else its stand-in."""
+        return self._state.store.jobs.by_id.get(name) or self.new_jobs.get(name)
 
     def add(self, key: AttemptKey, entry: InFlightPlacement) -> None:
         """Add a placement."""
@@ -96,15 +102,16 @@ class InFlightTracker:
 
     def retire(self, in_flight: Mapping[AttemptKey, Placement]) -> list[InFlightPlacement]:
         """Remove and return the entries that were applied, became obsolete or are no longer in `in_flight`."""
+        self.new_jobs = {name: job for name, job in self.new_jobs.items() if (job.allocation(0), 1) in in_flight}
         index = self._state.index
         if index == self._index and self._by_key.keys() <= in_flight.keys():
             return []  # entries become invalid only when the state changes
         self._index = index
-        jobs, names, ended = self._state.store.jobs.by_id, self._state.store.nodes.names, list[AttemptKey]()
+        names, ended = self._state.store.nodes.names, list[AttemptKey]()
         for key, entry in self._by_key.items():
             placement = in_flight.get(key)
             is_in_flight = placement is not None and placement.node == names[entry.slot]
-            if not is_in_flight or not entry.is_valid() or jobs.get(entry.job) is not entry.record:
+            if not is_in_flight or not entry.is_valid() or self.job(entry.job) is not entry.record:
                 ended.append(key)
         return [self.remove(key) for key in ended]
 
@@ -115,7 +122,9 @@ class InFlightTracker:
         found = []
         if len(self._by_key) < len(in_flight):
             for key, placement in in_flight.items():
-                job, ordinal = self._state.store.locate(placement.allocation) if key not in self._by_key else (None, 0)
-                if job is not None and ordinal in job.pending:
-                    found.append((key, placement, job, ordinal))
+                if key not in self._by_key:
+                    name, _, ordinal = placement.allocation.rpartition(".")
+                    job = self.job(name)
+                    if job is not None and int(ordinal) in job.pending:
+                        found.append((key, placement, job, int(ordinal)))
         return found

@@ -27,7 +27,8 @@ from scheduler.engine.score_table import ScoreTable
 from scheduler.engine.selection import NodePicker
 from scheduler.engine.usage import total_capacity
 from scheduler.model.commands import Placement
-from scheduler.planner import gang
+from scheduler.model.types import ResolvedJob
+from scheduler.planner import gang, new_job
 from scheduler.planner.addresses import FreeAddresses
 from scheduler.planner.blocked import CAUSES, LONG_QUEUE_JOBS, BlockCause, BlockedEvals
 from scheduler.planner.drf import NamespaceShares, namespace_turns
@@ -257,6 +258,26 @@ class SchedulingCycle:
                     self._block(job, "foreign")
                 elif not self._is_unschedulable(job):
                     self._schedule_job(job, longest, share_limit, movable=len(counts) == 1 and self._ownership is None)
+
+    def schedule_new_job(self, job: JobRecord, is_local: Callable[[str], bool] | None) -> None:
+        """Place a job that is not queued yet, unless that would overtake a job that this planner could place."""
+        jobs = self._state.store.jobs
+        for name in jobs.queue:
+            queued = jobs.by_id[name]
+            if queued.spec.priority >= job.spec.priority and (is_local is None or is_local(name)):
+                with jobs.guard(queued, "planning"):
+                    if self._awaits_turn(queued):
+                        return
+        with jobs.guard(job, "planning"):
+            self._schedule_job(job, job.replicas, None, movable=False)
+        self._planner.unschedulable.pop(job.id, None)  # the stored job may preempt, unlike its stand-in
+
+    def _awaits_turn(self, job: JobRecord) -> bool:
+        """Return whether a queued job has allocations that the next cycle would try to place."""
+        if self._is_unschedulable(job) or next(self._unplaced(job), None) is None:
+            return False
+        quota_left = self._shares.quota_left(job)
+        return quota_left is None or quota_left > 0
 
     def hold_reservation(self, reservation: Reservation, is_local: Callable[[str], bool] | None) -> None:
         """Try the job with the reservation first. If it does not fit yet, withhold its capacity from later jobs."""
@@ -607,7 +628,8 @@ class SchedulingCycle:
                     self._mark_unschedulable(job, self._request_for(job))
 
     def _request_for(self, job: JobRecord) -> PlacementRequest:
-        return request_for(job, self.table.view.resources)
+        request = request_for(job, self.table.view.resources)
+        return replace(request, hashed_to_planner=False) if job.number == new_job.STAND_IN else request
 
     def _unplaced(self, job: JobRecord) -> Iterator[tuple[AttemptKey, int]]:
         """Yield (key, ordinal) for the job's ready allocations that are neither in flight nor skipped."""
@@ -793,6 +815,33 @@ class Planner:
             self._failed_namespaces |= cycle.failed
         more = cycle.budget <= 0 or bool(left_out) or (is_long_queue and cycle.has_unblockable_jobs())
         return ProposedPlan(tuple(cycle.placements), tuple(cycle.blocked), more, self.state.store.shards.epoch)
+
+    def plan_new_job(
+        self,
+        spec: ResolvedJob,
+        now_ms: int,
+        *,
+        absent: Sequence[str] = (),
+        in_flight: Mapping[AttemptKey, Placement] = NO_PLACEMENTS,
+        owner: str = "",
+        is_local: Callable[[str], bool] | None = None,
+    ) -> ProposedPlan:
+        """Plan a job that is about to be submitted. There are no placements if it must go through the queue.
+
+        The arguments and errors are those of `plan`. See `scheduler.planner.new_job`.
+        """
+        store = self.state.store
+        job = new_job.stand_in(store, spec)
+        if job is None or self.blocked_evals or any((job.allocation(n), 1) in in_flight for n in range(job.replicas)):
+            return ProposedPlan((), (), more=False)
+        store.jobs.promote(now_ms)
+        table = self._synced_table(absent, owner, in_flight, now_ms)
+        self._reservation()  # one that has just ended may have kept a queued job unschedulable
+        cycle = SchedulingCycle(self, table, (), PLACEMENTS_PER_CYCLE_MAX, {}, [], now_ms)
+        cycle.schedule_new_job(job, is_local)
+        if cycle.placements:
+            self.tracker.new_jobs[job.id] = job
+        return ProposedPlan(tuple(cycle.placements), (), more=False, ring_epoch=store.shards.epoch)
 
     def _order_by_due_time(self) -> None:
         """Move the jobs with a due time to the front of their queues, earliest first, as their bookings assume."""

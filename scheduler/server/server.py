@@ -37,7 +37,7 @@ from raft.messages import Entry, Message
 from raft.node.driver import Driver
 from raft.node.telemetry import DriverStatus, describe_slow_disks
 from raft.storage.log_store import LogStore
-from scheduler.api.common import Services
+from scheduler.api.common import WRITE_S, Services
 from scheduler.api.events import EventStreamHandler
 from scheduler.api.routes import api_limits, make_api, problem
 from scheduler.api.security.audit import AuditReader
@@ -417,6 +417,7 @@ class Replica:
             now_s=self._now_s,
             wall_ms=self._wall_ms,
             log=self._log,
+            common_version=self._common_version,
         )
         self.shard_controller = ShardController(
             node=self.node,
@@ -513,6 +514,7 @@ class Replica:
             state=service.state,
             catalog=sessions.publisher,
             proposer=service,
+            submit=partial(service.propose, timeout_s=WRITE_S),
             health=local,
             agents=agents,
             log_reader=LogReader(agents),
@@ -585,6 +587,7 @@ class Replica:
             node=self.node,
             state=self.state,
             proposer=self.proposals,
+            submit=partial(self.scheduling.submit, timeout_s=WRITE_S),
             health=self.health,
             usage=UsageHandlers(self.state, usage, self.sessions.metrics),
             agents=agents,
@@ -734,6 +737,11 @@ class Replica:
             self._log.info("transferred leadership", leader=leader)
 
     # --- wiring -------------------------------------------------------------------------------
+
+    def _common_version(self) -> int:
+        """Return the newest command version that all replicas support, or 0 while one is disconnected."""
+        versions = self.links.command_versions()
+        return min([VERSION, *(versions.get(peer, 0) for peer in self._peer_ids())])
 
     def _check_command(self, command: Command) -> None:
         if isinstance(command, RegisterNode):

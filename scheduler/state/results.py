@@ -104,6 +104,12 @@ class PlanResult(Result, frozen=True, gc=False, kw_only=True):
     refused: tuple[RejectedPlacement, ...] = ()
 
 
+class PlannedJobResult(JobResult, frozen=True, gc=False, kw_only=True):
+    """The result of a SubmitJob whose plan was applied. The plan's changes are gathered in this result's."""
+
+    plan: PlanResult
+
+
 class StatusResult(Result, frozen=True, gc=False, kw_only=True):
     """The result of ReportStatus.
 
@@ -240,6 +246,7 @@ _RESULT_TYPES: tuple[type[Result], ...] = (
     JobResult,
     AtomicResult,
     PlanResult,
+    PlannedJobResult,
     StatusResult,
     StatusesResult,
     StopsResult,

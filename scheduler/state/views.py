@@ -732,7 +732,7 @@ def traceparent_of(store: StateStore, row: int) -> str:
     attempts, job = store.attempts, store.job_of(row)
     previous = attempts.previous(row)
     previous_epoch = 0 if previous == NONE else attempts.epoch[previous]
-    is_first = previous_epoch < job.submitted_index < attempts.epoch[row] < PROVISIONAL_BASE
+    is_first = previous_epoch < job.submitted_index <= attempts.epoch[row] < PROVISIONAL_BASE
     return job.traceparent if is_first and attempts.ordinal[row] < TRACED_ALLOCATIONS_MAX else ""
 
 

@@ -46,6 +46,7 @@ class SimReplica:
         self.scheduling = SchedulingService(
             node=self.name, consensus=self, proposer=self, state=self.state, health=self,  # type: ignore[arg-type]
             now_s=self.cluster.now_s, wall_ms=self.cluster.wall_ms, log=self.cluster.log,
+            common_version=lambda: self.cluster.version,
         )  # fmt: skip
         self.tasks: list[asyncio.Task[None]] = []
 
@@ -119,6 +120,7 @@ class ShardCluster:
         self.rng = SeededRng(seed)
         self.log = structlog.get_logger()
         self.names = [f"n{number}" for number in range(1, replicas + 1)]
+        self.version = commands.VERSION
         self.entries: list[bytes] = []
         self.results: list[Any] = []
         self.grown = asyncio.Event()

@@ -1,0 +1,75 @@
+"""A replica commits a new job together with its plan, counts that plan, and falls back to the queue."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from unittest.mock import patch
+
+import pytest
+
+from scheduler.controllers.worker import SchedulingService
+from scheduler.errors import NotUpgraded
+from scheduler.model import commands
+from scheduler.replication.proposals import Applied
+from skerry.base.errors import OutcomeUnknown
+from tests.support.scheduler_world import job
+from tests.support.shard_cluster import EPOCH_MS, ShardCluster
+from tests.support.virtual_loop import run_virtually
+
+SUBMIT = commands.SubmitJob(job(replicas=3), "r1", -1, EPOCH_MS)
+
+
+@asynccontextmanager
+async def running() -> AsyncIterator[tuple[ShardCluster, SchedulingService]]:
+    """Yield a cluster and the scheduling service of a follower."""
+    cluster = ShardCluster(replicas=3, nodes=6, seed=1)
+    cluster.start(*cluster.names)
+    cluster.elect("n1")
+    await asyncio.sleep(5)
+    yield cluster, cluster.replicas["n2"].scheduling
+    await cluster.stop()
+
+
+@pytest.mark.parametrize(("version", "entries"), [(commands.SUBMIT_PLAN_VERSION, 1), (2, 2)])
+def test_job_takes_one_entry_once_all_replicas_support_that(version: int, entries: int) -> None:
+    async def main() -> None:
+        async with running() as (cluster, scheduling):
+            cluster.version, before = version, len(cluster.entries)
+            await scheduling.submit(SUBMIT, timeout_s=1)
+            await asyncio.sleep(1)
+            assert len(cluster.entries) - before == entries
+            assert len(cluster.events("place", do="bind")) == 3
+            assert sum(each.scheduling.stats.outcomes["placed"] for each in cluster.replicas.values()) == 3
+            assert scheduling.in_flight == 0
+
+    run_virtually(main())
+
+
+def test_plan_that_the_leader_cannot_accept_is_dropped() -> None:
+    async def main() -> None:
+        async with running() as (cluster, scheduling):
+
+            async def propose(command: commands.Command, *, timeout_s: float) -> Applied:
+                if commands.version_of(command) > 2:
+                    raise NotUpgraded("n3 cannot apply this command")
+                return await cluster.propose(cluster.replicas["n2"], command)
+
+            with patch.object(cluster.replicas["n2"], "propose", propose):
+                await scheduling.submit(SUBMIT, timeout_s=1)
+                await asyncio.sleep(1)
+            assert len(cluster.events("place", do="bind")) == 3
+
+    run_virtually(main())
+
+
+@pytest.mark.parametrize("error", [OutcomeUnknown("no response"), asyncio.CancelledError()])
+def test_failed_submission_leaves_nothing_in_flight(error: BaseException) -> None:
+    async def main() -> None:
+        async with running() as (cluster, scheduling):
+            with patch.object(cluster.replicas["n2"], "propose", side_effect=error), pytest.raises(type(error)):
+                await scheduling.submit(SUBMIT, timeout_s=1)
+            assert scheduling.in_flight == 0
+
+    run_virtually(main())
