@@ -136,8 +136,8 @@ class PlacementRequest(Struct, frozen=True):
     """Read only by `filters`. Score tables are shared between allocations, so planners pass `volumes_mask` instead."""
     exclusive_cpus: int = 0
     """How many CPUs it gets for itself on a node with the static CPU policy."""
-    hashed_to_planner: bool = True
-    """False if a client chose the planner. Favouring its shard would then load the shards unevenly."""
+    shard: tuple[str, Mask] | None = None
+    """The owner and the nodes of the shard to favour instead of `ClusterView.local`, unless the profile packs."""
 
     def needs_unknown_resource(self, view: ClusterView) -> bool:
         """Return whether the request needs an extended resource that no node has."""

@@ -124,7 +124,7 @@ class ScoreTable:
             rules.placement,
             constraints.has_workload_rules(rules),
             request.needs_unknown_resource(self.view),
-            request.hashed_to_planner,
+            request.shard and request.shard[0],
             request.image if request.image in self.view.images else "",
         )
         entry = self._rows.pop((need, static_key), None)
@@ -249,10 +249,12 @@ def _compute_static(view: ClusterView, request: PlacementRequest) -> _StaticScor
         preferred |= scorer.parts(view, request)
     for values in preferred.values():
         base = base + PREFERENCE_WEIGHT * values
-    # Packing needs no even load, and without the bonus all planners would compete for the fullest node.
-    ignores_shards = view.node_count <= SHARED_PACKING_NODES_MAX if profile.packs else not request.hashed_to_planner
-    ignores_shards = ignores_shards or constraints.needs_all_nodes(request.rules)
+    ignores_shards = constraints.needs_all_nodes(request.rules) or (
+        profile.packs and view.node_count <= SHARED_PACKING_NODES_MAX
+    )
+    # Two planners that pack one shard would compete for its fullest node.
+    local = view.local if request.shard is None or profile.packs else request.shard[1]
     local_bonus = np.zeros(len(view), dtype=np.int32)
-    if view.local is not None and not ignores_shards:
-        local_bonus[view.local] = profile.local_bonus * scores.UNIT
+    if local is not None and not ignores_shards:
+        local_bonus[local] = profile.local_bonus * scores.UNIT
     return _StaticScores(feasible, (base + local_bonus).astype(np.int32), local_bonus, len(preferred))

@@ -629,7 +629,12 @@ class SchedulingCycle:
 
     def _request_for(self, job: JobRecord) -> PlacementRequest:
         request = request_for(job, self.table.view.resources)
-        return replace(request, hashed_to_planner=False) if job.number == new_job.STAND_IN else request
+        if job.number != new_job.STAND_IN or self.table.view.local is None:
+            return request
+        # A client may send all its jobs to one replica, so favouring this replica's shard would load it unevenly.
+        store = self._state.store
+        owner = store.shards.owner(job.id) or ""
+        return replace(request, shard=(owner, store.shards.owned_by(owner, store.nodes.names)))
 
     def _unplaced(self, job: JobRecord) -> Iterator[tuple[AttemptKey, int]]:
         """Yield (key, ordinal) for the job's ready allocations that are neither in flight nor skipped."""

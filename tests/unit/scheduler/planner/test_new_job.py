@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from typing import Any
 
 import pytest
@@ -147,8 +146,10 @@ def test_special_job_is_left_to_the_queue(fields: dict[str, Any]) -> None:
     assert not Bench("a1").plan(job(**fields))
 
 
-def test_jobs_sent_to_one_replica_spread_over_all_shards() -> None:
-    bench = Bench(*[f"a{number}" for number in range(12)])
+def test_job_favours_its_owners_shard_whichever_replica_plans_it() -> None:
+    bench = Bench(*[f"a{number}" for number in range(30)])
     bench.world.apply(commands.SetOwners(1, ("n1", "n2", "n3"), "n1", "", 0))
-    nodes = Counter(bench.plan(job(f"j{number}"), owner="n1")[0].node for number in range(24))
-    assert set(nodes.values()) == {2}
+    shards = bench.world.state.store.shards
+    for number in range(12):
+        (placement,) = bench.plan(job(f"j{number}", cpu_millicores=10), owner="n1")
+        assert shards.owner(placement.node) == shards.owner(f"default/j{number}")
