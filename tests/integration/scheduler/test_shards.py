@@ -69,7 +69,9 @@ async def test_replica_dies_while_all_replicas_schedule(tmp_path: Path) -> None:
             for number in range(JOBS):
                 if number == JOBS // 2:
                     await cluster.replicas[killed].kill()
-                await cluster.submit(f"batch-{number}", via=via, kind="batch", replicas=REPLICAS, resources=SMALL)
+                # The replica that receives a small job plans it.
+                receiver = (killed, leader, via)[number % 3] if number < JOBS // 2 else via
+                await cluster.submit(f"batch-{number}", via=receiver, kind="batch", replicas=REPLICAS, resources=SMALL)
 
             async def placed() -> bool:
                 rows = (await cluster.call("GET", "/v1/nodes", via=via))["nodes"]
