@@ -481,10 +481,9 @@ class JobHandlers:
         trace.emit("op", ph="invoke", value={}, **fields)
         try:
             applied = await work
-            if (result := applied.result).code:
-                # A retry gets the original result, unless garbage collection removed the job and its results.
-                in_doubt = applied.in_doubt and result.code == "no-such-job"
-                raise CommandRejected(result.code, result.message, result.hint, in_doubt=in_doubt)
+            # A retry gets the original result only until its job is garbage collected. After that it can be rejected
+            # for any reason, so no rejection proves that an earlier attempt had no effect.
+            applied.checked_result()
         except SkerryError as error:
             phase = "info" if error.outcome == "unknown" else "fail"
             trace.emit("op", ph=phase, value={}, code=error.code, **fields)
