@@ -142,7 +142,8 @@ class AppendReply(Struct, frozen=True, gc=False, array_like=True, tag=2):
     (§5.3).
 
     A reply to a timed heartbeat echoes `sent_ns` and reports the follower's election timeout (`timeout_ns`) and recent
-    write latency (`write_ns`). Otherwise these are 0. Every reply reports the follower's `space`.
+    write latency (`write_ns`). Otherwise these are 0. Every reply reports the follower's `space`, and whether it is
+    `catching_up` (see `State.catching_up`).
     """
 
     term: Term
@@ -155,6 +156,7 @@ class AppendReply(Struct, frozen=True, gc=False, array_like=True, tag=2):
     timeout_ns: Annotated[int, Meta(ge=0)] = 0
     write_ns: Annotated[int, Meta(ge=0)] = 0
     space: Space = Space.OK
+    catching_up: bool = False
 
 
 class VoteRequest(Struct, frozen=True, gc=False, array_like=True, tag=3):

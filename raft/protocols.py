@@ -72,11 +72,18 @@ class StateMachine(Protocol):
         """Return an immutable view of the current state. Must be fast, because it runs on the event loop."""
         ...
 
-    def restore(self, index: int, term: int, chunks: Iterable[bytes]) -> None:
-        """Replace the state with a snapshot taken at (index, term). `apply` continues at index + 1.
+    def load(self, index: int, term: int, chunks: Iterable[bytes]) -> Any:
+        """Decode a snapshot taken at (index, term), and return it for `install`. The current state is left alone.
 
-        `chunks` holds the serialized state, split at arbitrary points. Called on the event loop, never during `apply`.
-        Raises ValueError if the data is invalid; the old state is then lost.
+        `chunks` holds the serialized state, split at arbitrary points. Called in a background thread while the event
+        loop may read the current state. Raises ValueError if the data is invalid.
+        """
+        ...
+
+    def install(self, loaded: Any) -> None:
+        """Replace the state with a result of `load`. `apply` continues after the snapshot's index.
+
+        Must be fast, because it runs on the event loop.
         """
         ...
 

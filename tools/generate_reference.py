@@ -266,6 +266,7 @@ def api_page() -> Iterator[str]:
         "- Pages are not a snapshot, but an item that exists throughout appears exactly once.\n"
         "- For a single job, the pages divide its `allocations` and have no size limit in bytes. Only the first page\n"
         "  has the job's other fields.\n"
+        "- For a single node, the pages also divide its `allocations`.\n"
         "- `/v1/status` lists 100 nodes by default. Its `node_counts` and `alerts` cover all nodes.\n"
         f"- An item names at most {NAMES_LISTED_MAX} other objects, and has `node_count`, `jobs_omitted` or"
         " `used_by_omitted` for the rest.\n"

@@ -39,12 +39,16 @@ class Values:
         """Return a shallow copy, which is safe because values are immutable."""
         return Frozen(dict(self.table), self._checksum)
 
-    def restore(self, index: int, term: int, chunks: Iterable[bytes]) -> None:
-        """Load a snapshot. Raises ValueError."""
+    def load(self, index: int, term: int, chunks: Iterable[bytes]) -> tuple[int, dict[bytes, bytes]]:
+        """Decode a snapshot. Raises ValueError."""
         try:
-            self._checksum, self.table = msgspec.msgpack.decode(b"".join(chunks), type=tuple[int, dict[bytes, bytes]])
+            return msgspec.msgpack.decode(b"".join(chunks), type=tuple[int, dict[bytes, bytes]])
         except msgspec.DecodeError as error:
             raise ValueError(f"this is no state of values: {error}") from None
+
+    def install(self, loaded: tuple[int, dict[bytes, bytes]]) -> None:
+        """Replace the state."""
+        self._checksum, self.table = loaded
 
 
 class Frozen:

@@ -78,7 +78,7 @@ ALL = (
     Mutation(
         "full-leader-stays",
         "a leader with a full disk blocks all writes, although the other replicas could commit them",
-        _REPLICA, "raft.core.transfer", "LeadershipTransfer.leave_full_disk", consensus.stay_on_full_disk,
+        _REPLICA, "raft.core.transfer", "LeadershipTransfer.leave_if_unfit", consensus.stay_on_full_disk,
         "full-leader-hands-over",
     ),
     Mutation(

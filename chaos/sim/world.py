@@ -185,6 +185,10 @@ class ProcessHost:
         """Return the bound of a time service that is always right: the clock's real error, plus a millisecond."""
         return abs(self.clock.wall_ns() - self.machine.world.clock.wall_ns()) // 1000 + 1000
 
+    def off_cpu_ns(self) -> int:
+        """Return 0, because a simulated process never waits for a CPU."""
+        return 0
+
     def disk(self, directory: str) -> FaultyDisk:
         """Open a directory, creating it if needed."""
         return self.machine.disks.open(directory, self.incarnation)

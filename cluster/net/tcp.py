@@ -41,6 +41,8 @@ from cluster.net.interfaces import (
 )
 from skerry.base.errors import ProtocolViolation
 
+BODY_STEP_BYTES = 1 << 20
+"""A larger body is written in pieces, because TLS encrypts whatever it is given in one step."""
 _CONTINUE = b"HTTP/1.1 100 Continue\r\n\r\n"
 
 SWEEP_S = 0.5
@@ -142,7 +144,17 @@ class SocketRequest:
 def web_response(response: Response) -> web.Response:
     """Convert a complete response to aiohttp's type."""
     media = {"Content-Type": response.media} if response.body else {}
-    return web.Response(status=response.status, body=response.body, headers={**media, **response.headers})
+    headers = {**media, **response.headers}
+    if len(response.body) <= BODY_STEP_BYTES:
+        return web.Response(status=response.status, body=response.body, headers=headers)
+    headers["Content-Length"] = str(len(response.body))
+    return web.Response(status=response.status, body=_in_steps(response.body), headers=headers)
+
+
+async def _in_steps(body: bytes) -> AsyncIterator[bytes]:
+    for start in range(0, len(body), BODY_STEP_BYTES):
+        yield body[start : start + BODY_STEP_BYTES]
+        await asyncio.sleep(0)
 
 
 def split_address(address: str, key: str = "address") -> tuple[str, int]:

@@ -1,9 +1,12 @@
 """Keep the pauses of Python's cycle collector short, however many objects a process has.
 
-A full collection scans every tracked object, and each agent session has over 100. So objects that survive a
-collection are frozen in batches (`gc.freeze`), and later collections skip them. Reference counting still frees frozen
-objects. Only objects that end up in an unreachable cycle stay, so code must not leave cycles behind when a connection
-ends. As a safety net, everything is scanned once the heap has grown far beyond its expected size.
+A full collection scans every tracked object, which takes seconds with thousands of agent sessions. So objects that
+survive a collection are frozen in batches (`gc.freeze`), and no later collection scans them. Reference counting still
+frees frozen objects. Only objects that end up in an unreachable cycle stay, so code must not leave cycles behind when a
+connection ends. There is no occasional full scan to make up for that: Python cannot unfreeze a part of the heap, and a
+pause of seconds causes an election and makes agents reconnect.
+
+Collections are as rare as short pauses allow, because most objects are then freed before anything has scanned them.
 
 The number of unfrozen objects is judged by the CPU time that scanning them takes. Python can only count them by listing
 them, and such a list refers to the unfinished objects of other threads: a thread that is building a tuple then fails
@@ -14,30 +17,27 @@ from __future__ import annotations
 
 import asyncio
 import gc
-import sys
 import time
 from collections.abc import Callable
 from typing import Final
 
 from cluster.telemetry.metrics import Durations
 
-FIRST_GENERATION: Final = 5_000
+FIRST_GENERATION: Final = 10_000
 """Generation-0 threshold. Scanning this many objects takes a few milliseconds."""
-INTERVAL_S: Final = 0.1
-"""How often young objects are collected. Python's own trigger counts allocations minus deallocations, so it never
+INTERVAL_S_MIN: Final = 0.1
+INTERVAL_S_MAX: Final = 1.0
+"""Limits of the time between collections. Python's own trigger counts allocations minus deallocations, so it never
 fires while new sessions replace old ones, and then scans all of them at once."""
-SCAN_S_MAX: Final = 0.002
-"""The oldest generation is collected when scanning it would take longer, and frozen if it takes half of this."""
-FULL_SCAN_BLOCKS_MIN: Final = 20_000_000
-"""Frozen objects are scanned when `sys.getallocatedblocks` exceeds this, and has doubled since the last such scan.
-
-That takes seconds. A replica with 500,000 allocations and thousands of reconnecting agents has reached half of it.
-"""
+PAUSE_S: Final = 0.006
+"""The interval shrinks when a collection takes longer than this."""
+FREEZE_S: Final = 0.002
+"""The unfrozen objects are frozen once scanning them takes longer than this."""
+_OLDEST_GENERATION: Final = 2
 
 
 def tune_gc() -> None:
     """Exclude all existing objects from garbage collection, and collect less often."""
-    gc.collect()
     gc.freeze()
     gc.set_threshold(FIRST_GENERATION, 10, 10)
 
@@ -46,57 +46,52 @@ class Collector:
     """Schedules this process's collections and measures their pauses.
 
     Args:
-        full_scan_blocks_min: See `FULL_SCAN_BLOCKS_MIN`.
         cpu_s: Returns the CPU time of the calling thread.
 
     Attributes:
         pauses: The duration of every collection since `start`, by Unix time.
+        interval_s: The time until the next collection.
     """
 
-    def __init__(
-        self, full_scan_blocks_min: int = FULL_SCAN_BLOCKS_MIN, cpu_s: Callable[[], float] = time.thread_time
-    ) -> None:
+    def __init__(self, cpu_s: Callable[[], float] = time.thread_time) -> None:
         self._cpu_s = cpu_s
         self.pauses = Durations()
-        self._blocks_min = self._blocks_max = full_scan_blocks_min
-        self._started_s = 0.0
+        self.interval_s = INTERVAL_S_MIN
+        self._started_s = self._started_cpu_s = 0.0
         self._scan_s = 0.0
-        """An estimate of the CPU time that collecting the oldest generation would take."""
+        """An estimate of the CPU time that scanning the unfrozen survivors would take."""
 
     def start(self) -> None:
         """Collect for as long as the running event loop runs. Call this once, when startup is complete."""
         tune_gc()
-        gc.callbacks.append(self._measure)
+        gc.callbacks.append(self.on_collection)
         self._tick()
 
     def _tick(self) -> None:
         self.step()
-        asyncio.get_running_loop().call_later(INTERVAL_S, self._tick)
+        asyncio.get_running_loop().call_later(self.interval_s, self._tick)
 
     def step(self) -> None:
-        """Collect the young objects, and the old ones if there are many."""
-        self._scan_s += self._collect(1)
-        if self._scan_s <= SCAN_S_MAX:
-            return
-        self._scan_s = self._collect(2)
-        if self._scan_s <= SCAN_S_MAX / 2:
-            return
-        self._scan_s = 0.0
-        if sys.getallocatedblocks() > self._blocks_max:
-            gc.unfreeze()
-            gc.collect()
-            self._blocks_max = max(self._blocks_min, 2 * sys.getallocatedblocks())
-        gc.freeze()
-
-    def _collect(self, generation: int) -> float:
-        """Collect a generation and the younger ones, and return the CPU time that this took."""
+        """Collect all unfrozen objects, and adapt the interval to how long that took."""
         began_s = self._cpu_s()
-        gc.collect(generation)
-        return self._cpu_s() - began_s
+        gc.collect()
+        took_s = self._cpu_s() - began_s
+        growth = PAUSE_S / max(took_s, PAUSE_S / 2)
+        self.interval_s = min(max(self.interval_s * growth, INTERVAL_S_MIN), INTERVAL_S_MAX)
 
-    def _measure(self, phase: str, _: dict[str, int]) -> None:
-        now_s = time.monotonic()
+    def on_collection(self, phase: str, info: dict[str, int]) -> None:
+        """Measure a collection, and freeze the survivors if there are many. This is a `gc.callbacks` function.
+
+        Python's own collections count too. Otherwise a heap that grows fast, as it does while a snapshot is loaded,
+        would make the next step long.
+        """
         if phase == "start":
-            self._started_s = now_s
-        else:
-            self.pauses.observe(now_s - self._started_s, time.time())
+            self._started_s, self._started_cpu_s = time.monotonic(), self._cpu_s()
+            return
+        self.pauses.observe(time.monotonic() - self._started_s, time.time())
+        if info["generation"] == _OLDEST_GENERATION:
+            self._scan_s = 0.0
+        self._scan_s += self._cpu_s() - self._started_cpu_s
+        if self._scan_s > FREEZE_S:
+            self._scan_s = 0.0
+            gc.freeze()

@@ -7,6 +7,7 @@ one.
 from __future__ import annotations
 
 import ssl
+import time
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Protocol
@@ -63,6 +64,10 @@ class Host(Protocol):
         """Return the kernel's bound on the wall clock's error, or None if the clock is not synchronised."""
         ...
 
+    def off_cpu_ns(self) -> int:
+        """Read a clock that advances only while the calling thread is not running."""
+        ...
+
     def disk(self, directory: str) -> Disk:
         """Open a directory, creating it if needed; raises StoreError."""
         ...
@@ -105,6 +110,10 @@ class SystemHost:
     def clock_error_us(self) -> int | None:
         """Ask the kernel with adjtimex(2)."""
         return kernel_error_us()
+
+    def off_cpu_ns(self) -> int:
+        """Return the monotonic time less the calling thread's CPU time."""
+        return time.monotonic_ns() - time.thread_time_ns()
 
     def disk(self, directory: str) -> RealDisk:
         """Open a directory on the local file system."""

@@ -118,7 +118,7 @@ class Core:
             state.now_ns = event.now_ns
         if type(event) is ApplyDone:  # produces no effects
             assert state.applied_index <= event.index <= state.commit_index, "applied an uncommitted entry"
-            state.applied_index = event.index
+            state.applied_index, state.restoring = event.index, False
             return []
         if state.is_leader and state.unstable.oldest_write_ns is not None and type(event) is not Persisted:
             self._replication.check_disk()
@@ -160,8 +160,8 @@ class Core:
             self._membership.advance()
         if state.diverged:
             self._digests.advance()
-        if state.space and state.is_leader:
-            self._transfer.leave_full_disk()
+        if state.is_leader and not state.is_fit_to_lead:
+            self._transfer.leave_if_unfit()
         if self._transfer.in_progress:
             self._transfer.advance()
         if self._refetch.retry_deadline_ns != NEVER_NS:
@@ -371,6 +371,11 @@ class Core:
     def space(self) -> Space:
         """The room on the local disk."""
         return self._state.space
+
+    @property
+    def catching_up(self) -> bool:
+        """Whether the state machine is loading a snapshot, or has many entries left to apply."""
+        return self._state.catching_up
 
     @property
     def can_append(self) -> bool:

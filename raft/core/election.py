@@ -11,7 +11,7 @@ from __future__ import annotations
 from raft.core.events import Role
 from raft.core.quorum import jointly_lost, jointly_won, majority
 from raft.core.state import NEVER_NS, State
-from raft.messages import Space, TimeoutNow, VoteReply, VoteRequest
+from raft.messages import TimeoutNow, VoteReply, VoteRequest
 
 TIEBREAK_RANGE = 1 << 16
 
@@ -69,7 +69,7 @@ class Elections:
         state = self._state
         if state.role is Role.FOLLOWER and state.leader == peer:
             state.leader_heard_ns = -NEVER_NS
-            if state.space is Space.OK:  # otherwise it only becomes willing to vote
+            if state.is_fit_to_lead:  # otherwise it only becomes willing to vote
                 self.timeout(f"the connection to {peer} closed and reconnecting is refused")
 
     def on_timeout_now(self, sender: str, message: TimeoutNow) -> None:
@@ -210,6 +210,7 @@ class Elections:
         state = self._state
         assert state.unstable.hard_state_durable, "a leader's term is durable before it leads"
         reason = " and ".join([self._describe_tally(half) for half in state.halves])
+        state.catch_up_index = state.log.last_index
         state.become(Role.LEADER, state.id, f"elected by {reason}")
 
     def _describe_tally(self, half: tuple[str, ...]) -> str:

@@ -205,7 +205,10 @@ class TakeChunk(Struct, frozen=True, gc=False):
 
 
 class Restore(Struct, frozen=True, gc=False):
-    """Restore the state machine from this snapshot, and discard entries that are queued but not yet applied."""
+    """Restore the state machine from this snapshot, and discard entries that are queued but not yet applied.
+
+    Step `ApplyDone` once it is restored.
+    """
 
     snapshot: Snapshot
 

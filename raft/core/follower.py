@@ -57,6 +57,7 @@ def on_append(state: State, sender: str, message: Append) -> None:
         state.send(sender, _rejection(state, message, 0, state.log.last_index + 1))
         return
     follow(state, sender, message.term)
+    state.catch_up_index = max(min(state.catch_up_index, state.log.last_index), message.commit_index)
     if message.prev_index < state.log.base_index:
         message = _trim_compacted(state, message)
     if not state.log.matches(message.prev_index, message.prev_term):
@@ -133,10 +134,10 @@ def _rejection(state: State, message: Append, hint_term: int, hint_index: int) -
     return AppendReply(state.term, False, message.prev_index, hint_term, hint_index, message.sequence, *status)
 
 
-def _status_fields(state: State, message: Append) -> tuple[int, int, int, Space]:
-    """Return the last fields of a reply: echoed send time, election timeout, write latency and room on the disk."""
+def _status_fields(state: State, message: Append) -> tuple[int, int, int, Space, bool]:
+    """Return the last fields of a reply: echoed send time, election timeout, write latency and condition."""
     timing = (message.sent_ns, state.timeout_ns, state.write_ns) if message.sent_ns else (0, 0, 0)
-    return *timing, state.space
+    return *timing, state.space, state.catching_up
 
 
 def check_chunk(chunk: SnapshotChunk) -> None:
@@ -196,5 +197,5 @@ def _commit_if_present(state: State, index: int, term: int) -> bool:
 def _acknowledge(state: State, index: int) -> None:
     """Acknowledge the committed `index`. By Leader Completeness, the leader's log matches up to there."""
     if state.role is Role.FOLLOWER and state.leader is not None:
-        reply = AppendReply(state.term, True, index, 0, 0, 0, space=state.space)
+        reply = AppendReply(state.term, True, index, 0, 0, 0, space=state.space, catching_up=state.catching_up)
         state.send(state.leader, reply, after_persist=index > state.unstable.index)

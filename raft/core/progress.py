@@ -40,6 +40,7 @@ class Progress:
         started_ns: When this leader started tracking it.
         timeout_ns, write_ns: Its reported election timeout and write latency; 0 until reported.
         space: The room on its disk, as last reported.
+        catching_up: Whether its state machine is far behind, as last reported.
         probe_sent: A probe is in flight. The next one waits for a reply or a heartbeat.
         probed_again: A probe that made no progress was already repeated since the last heartbeat.
         snapshot: The snapshot being sent, in the SNAPSHOT state or for a refetch.
@@ -64,6 +65,7 @@ class Progress:
         self.timeout_ns = 0
         self.write_ns = 0
         self.space = Space.OK
+        self.catching_up = False
         self.probe_sent = False
         self.probed_again = False
         self.inflight_bytes = 0

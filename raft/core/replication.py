@@ -275,7 +275,7 @@ class Replication:
         progress = state.progress[sender]
         if progress.state is ProgressState.SNAPSHOT:
             self.snapshot_sender.on_contact(sender, progress)
-        progress.heard_ns, progress.space = state.now_ns, reply.space
+        progress.heard_ns, progress.space, progress.catching_up = state.now_ns, reply.space, reply.catching_up
         if reply.sent_ns:
             self._record_timing(sender, progress, reply)
         progress.sequence_acked = max(progress.sequence_acked, min(reply.sequence, self.sequence))

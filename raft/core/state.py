@@ -39,6 +39,8 @@ from raft.messages import (
 )
 from skerry.base.rng import Rng
 
+CATCH_UP_ENTRIES = 500
+"""A replica with more entries than this left to apply is catching up."""
 NEVER_NS = 1 << 62
 """A deadline that is never reached."""
 
@@ -142,6 +144,9 @@ class State:
         admitted: Whether this replica accepts entries: it has a configuration, or one is known to list its store.
         configuration_settled: Whether a leader has no automatic configuration change to make.
         space: The room on the local disk.
+        catch_up_index: How far the state machine must get: the leader's commit index, or the end of the log at the
+            start or at this replica's election.
+        restoring: Whether the state machine is still loading the snapshot at `applied_index`.
         timeout_ns: The current election timeout T.
         last_append_ns: When the log last grew, or the process started. Used by `LeaderLease`, like the next two.
         released_term: The term whose leader has released its lease.
@@ -164,6 +169,8 @@ class State:
         self.snapshot = snapshot
         self.commit_index = snapshot.index if snapshot else 0
         self.applied_index = self.commit_index
+        self.catch_up_index = self.log.last_index
+        self.restoring = False
         self.unstable = Unstable(self.log.last_index)
         self.configurations = ConfigurationHistory()
         self.member_role = MemberRole.EMPTY
@@ -203,6 +210,19 @@ class State:
     def id(self) -> str:
         """This replica's id."""
         return self.config.id
+
+    @property
+    def catching_up(self) -> bool:
+        """Whether the state machine is far behind. Such a replica votes and stores entries, but should get no work.
+
+        A leader's own entries do not count, so that load alone never moves the leadership.
+        """
+        return self.restoring or self.catch_up_index - self.applied_index > CATCH_UP_ENTRIES
+
+    @property
+    def is_fit_to_lead(self) -> bool:
+        """Whether this replica could serve at once if it were elected."""
+        return self.space is Space.OK and not self.catching_up
 
     # -- configuration -------------------------------------------------------------------------
 
@@ -300,14 +320,14 @@ class State:
     def reset_election_timer(self) -> None:
         """Reset the election timer to a random time in [T, 2T], which keeps split votes rare (§5.2).
 
-        A replica with a full disk waits 2T longer, so that the others go first. It must still campaign in the end,
-        because it may be the only one whose log is long enough to win.
+        A replica that is not fit to lead waits 2T longer, so that the others go first. It must still campaign in the
+        end, because it may be the only one whose log is long enough to win.
         """
         timeout = self.timeout_ns
         if self.role is Role.CANDIDATE:  # votes must be written to disk first
             timeout = max(timeout, self._disk_timeout.timeout_ns)
         self.election_deadline_ns = self.now_ns + timeout + self.rng.below(timeout + 1)
-        if self.space is not Space.OK:
+        if not self.is_fit_to_lead:
             self.election_deadline_ns += 2 * timeout
 
     def leader_is_active(self) -> bool:
@@ -400,7 +420,7 @@ class State:
     def restored(self, snapshot: Snapshot) -> None:
         """Record that the state machine is being restored from `snapshot`."""
         self.snapshot = snapshot
-        self.applied_index = snapshot.index
+        self.applied_index, self.restoring = snapshot.index, True
         self.diverged, self.refetch_after = False, None
 
     def _reconfigured(self) -> None:

@@ -1,4 +1,4 @@
-"""Leadership transfer (dissertation §3.10), on request or because the leader's disk is slow or full.
+"""Leadership transfer (dissertation §3.10), on request or because the leader is catching up or has a slow or full disk.
 
 During a transfer the leader appends nothing, so that a voter can catch up. The first voter with the whole log on disk
 is sent `TimeoutNow`. It skips the pre-vote and bypasses leader stickiness, but is otherwise elected normally, so safety
@@ -20,7 +20,7 @@ SLOW_FACTOR = 5
 PERIODS = 3
 """Consecutive periods for which the leader's disk must be slow before it transfers leadership."""
 RETRY_TIMEOUTS = 4
-"""Election timeouts between the attempts of a leader with a full disk. Each attempt blocks proposals for up to one."""
+"""Election timeouts between the attempts of a leader that is not fit to lead. Each blocks proposals for up to one."""
 
 
 class LeadershipTransfer:
@@ -38,7 +38,7 @@ class LeadershipTransfer:
         self._transferee: str | None = None
         self.deadline_ns = NEVER_NS
         self.in_progress = False
-        self._full_disk_retry_ns = 0
+        self._unfit_retry_ns = 0
 
     def request(self, event: TransferLeadership) -> None:
         """Start or join a transfer. Rejected if this replica is not the leader or no voter is eligible."""
@@ -57,18 +57,19 @@ class LeadershipTransfer:
         if not self.in_progress:
             self._begin(targets)
 
-    def leave_full_disk(self) -> None:
-        """Try to transfer leadership to a voter with more room. Called after every step of a full leader.
+    def leave_if_unfit(self) -> None:
+        """Try to transfer leadership to a voter that is better off. Called after every step of an unfit leader.
 
         The successor must be strictly better off, so that equally full disks do not trade leadership.
         """
         state = self._state
-        if self.in_progress or state.now_ns < self._full_disk_retry_ns:
+        if self.in_progress or state.now_ns < self._unfit_retry_ns:
             return
         # `match` is 0 until the first reply, and so long the follower's space is unknown.
-        targets = tuple([peer for peer, one in state.progress.items() if one.match and one.space < state.space])
+        known = {peer: one for peer, one in state.progress.items() if one.match}
+        targets = tuple([peer for peer, one in known.items() if one.space < state.space or state.catching_up])
         if targets and self._begin(targets):
-            self._full_disk_retry_ns = state.now_ns + RETRY_TIMEOUTS * state.timeout_ns
+            self._unfit_retry_ns = state.now_ns + RETRY_TIMEOUTS * state.timeout_ns
 
     def _begin(self, targets: tuple[str, ...] | None) -> bool:
         """Start a transfer if any voter is eligible, and return whether it started."""
@@ -110,7 +111,8 @@ class LeadershipTransfer:
     def _successors(self, targets: tuple[str, ...] | None) -> list[str]:
         """Return the other voters that replied within the election timeout and are not receiving a snapshot.
 
-        A voter with less room would hand the leadership back. Only a diverged leader, which cannot serve, accepts one.
+        A voter that has less room or is catching up would hand the leadership back. Only a diverged leader, which
+        cannot serve, accepts one.
         """
         state = self._state
         configuration = state.configuration
@@ -122,7 +124,7 @@ class LeadershipTransfer:
             if configuration.voters.get(peer) == progress.store
             and progress.state is not ProgressState.SNAPSHOT
             and progress.heard_ns >= since_ns
-            and (progress.space <= state.space or state.diverged)
+            and ((progress.space <= state.space and not progress.catching_up) or state.diverged)
             and (targets is None or peer in targets)
         ]
 

@@ -106,6 +106,7 @@ class Driver:
         machine: The state machine that committed entries are applied to.
         threads: Runs blocking disk work. Defaults to operating system threads.
         admit: Validates or transforms each proposal before it is queued, and may raise SkerryError.
+        off_cpu_ns: A clock that advances only while the calling thread is not running. See `raw_node.REST_FACTOR`.
     """
 
     def __init__(
@@ -120,6 +121,7 @@ class Driver:
         observer: Observer,
         threads: Threads | None = None,
         admit: Callable[[bytes], bytes] = bytes,
+        off_cpu_ns: Callable[[], int] = int,
     ) -> None:
         self._node = RawNode(
             config=config,
@@ -129,6 +131,7 @@ class Driver:
             rng=rng,
             machine=machine,
             observer=observer,
+            off_cpu_ns=off_cpu_ns,
         )
         self._admit = admit
         self._store = store
@@ -195,11 +198,11 @@ class Driver:
 
     @property
     def replicating_followers(self) -> list[str]:
-        """On a leader, the sorted ids of the followers in the REPLICATE state."""
+        """On a leader, the sorted ids of the followers that are in the REPLICATE state and not catching up."""
         return [
             peer
             for peer, progress in sorted(self._node.core.progress.items())
-            if progress.state is ProgressState.REPLICATE
+            if progress.state is ProgressState.REPLICATE and not progress.catching_up
         ]
 
     def status(self) -> DriverStatus:

@@ -80,6 +80,13 @@ PROPOSALS_PER_STEP = 512
 PROPOSALS_WAITING_MAX = 65_536
 HEADROOM_BYTES_MIN = 1024
 """With less allocated space left on a full disk, a replica does not wait for an entry to be refused."""
+REST_FACTOR = 3
+"""A follower that is catching up rests this many times as long as it had to wait for a CPU.
+
+Replaying a long log would otherwise starve the processes that share the machine, such as the replicas that carry its
+share of the work meanwhile. With a CPU of its own, it never rests.
+"""
+REST_NS_MIN, REST_NS_MAX = 1_000_000, 50_000_000
 _LATE_NS = 5_000_000
 _PAUSE_NS = 1_000_000
 
@@ -103,6 +110,7 @@ class RawNode:
         rng: Rng,
         machine: StateMachine,
         observer: Observer,
+        off_cpu_ns: Callable[[], int] = int,
     ) -> None:
         assert config.store_id == store.store_id, "a core is bound to the store it votes with"
         self.core = Core(config, store.recovered, rng, clock.now_ns())
@@ -145,6 +153,9 @@ class RawNode:
         self._reads: dict[tuple[bool, int], list[int]] = {}
         self._snapshot_calls: list[tuple[int, int]] = []
         self._late_until_ns = 0
+        self._off_cpu_ns = off_cpu_ns
+        self._rest_until_ns = 0
+        """Nothing is applied until then; see `REST_FACTOR`. 0 unless the replica is resting."""
         self._refused = False
         """Whether an entry was refused since the disk became full."""
         self._uncommitted: deque[tuple[int, int]] = deque()
@@ -245,12 +256,14 @@ class RawNode:
     @property
     def has_work(self) -> bool:
         """Whether another turn should run at once."""
-        return bool(self._inbox or self._proposals or self._reads or self.applier.has_work)
+        may_apply = self.applier.has_work and not self._rest_until_ns
+        return bool(self._inbox or self._proposals or self._reads or may_apply)
 
     @property
     def deadline_ns(self) -> int:
         """When `tick` should be called."""
-        return self._late_until_ns or self.core.next_deadline_ns()
+        deadline_ns = self._late_until_ns or self.core.next_deadline_ns()
+        return min(deadline_ns, self._rest_until_ns or deadline_ns)
 
     def turn(self) -> None:
         """Process queued messages up to the time limit, then one batch of proposals and all reads."""
@@ -329,13 +342,29 @@ class RawNode:
         Returns whether there are pending writes.
         """
         self._update_space()
+        if started_ns >= self._rest_until_ns:
+            self._rest_until_ns = 0
+            if self.core.catching_up and self.core.role is not Role.LEADER:
+                self._apply_and_rest(started_ns)
+            else:
+                self._apply_turn(started_ns)
+        return bool(self._write_queue.persists)
+
+    def _apply_and_rest(self, started_ns: int) -> None:
+        before_ns = self._off_cpu_ns()
+        self._apply_turn(started_ns)
+        rest_ns = REST_FACTOR * (self._off_cpu_ns() - before_ns)
+        if rest_ns >= REST_NS_MIN:
+            self._rest_until_ns = self._clock.now_ns() + min(rest_ns, REST_NS_MAX)
+
+    def _apply_turn(self, started_ns: int) -> None:
         while True:
             if self.applier.has_work:
                 self._apply_batch()
             self.snapshots.maybe_snapshot()
             self.digester.advance()
             if not self.applier.has_work or self._clock.now_ns() - started_ns >= TURN_NS:
-                return bool(self._write_queue.persists)
+                return
 
     def _apply_batch(self) -> None:
         began_ns = self._clock.now_ns()
@@ -363,6 +392,7 @@ class RawNode:
         """Handle a finished job. Any exception is fatal to the replica."""
         job.callback(job)
         self._resolve_snapshot_calls()
+        self._resolve_applied()  # the job may have loaded a snapshot
 
     def _step(self, event: Event) -> None:
         self.counters.steps += 1
@@ -438,7 +468,6 @@ class RawNode:
         self.snapshots.restore(effect)
         self.digester.restored()
         self.calls.skipped(effect.snapshot.index)
-        self._resolve_applied()
 
     def _do_role(self, effect: RoleChanged) -> None:
         self.counters.elections += effect.role is Role.LEADER

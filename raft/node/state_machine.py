@@ -1,7 +1,7 @@
 """Drive the replicated state machine: apply committed entries, take and restore snapshots, and compute digests.
 
-Entries are applied on the event loop in short batches. Snapshot files and digests are handled as jobs in background
-threads.
+Entries are applied on the event loop in short batches. Snapshots are written and loaded, and digests computed, as jobs
+in background threads.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from typing import Any
 from raft.core.core import Core
 from raft.core.events import (
     Apply,
+    ApplyDone,
     ChunkTaken,
     Digested,
     Diverged,
@@ -82,12 +83,16 @@ class Applier:
         """Stop applying entries until a snapshot is restored."""
         self.paused, self.has_work = True, False
 
-    def restored(self, index: int) -> None:
-        """Drop the queued entries and resume, because the state was restored at `index`."""
+    def discard(self) -> None:
+        """Pause, and drop the queued entries because a snapshot covers them. Later entries are queued again."""
+        self.pause()
         self._queue.clear()
         self._offset = 0
+
+    def restored(self, index: int) -> None:
+        """Resume, because the state was restored at `index`."""
         self.index = index
-        self.paused = self.has_work = False
+        self.paused, self.has_work = False, bool(self._queue)
 
     def apply_batch(self) -> tuple[Sequence[Entry], Sequence[Any]]:
         """Apply the next batch, and return its entries and their results."""
@@ -118,7 +123,7 @@ class Applier:
 
 
 class Interrupted(Exception):
-    """The snapshot being written is abandoned because the replica is stopping."""
+    """The snapshot being written or loaded is abandoned because the replica is stopping."""
 
 
 class Snapshotter:
@@ -159,6 +164,7 @@ class Snapshotter:
         self._step = step
         self.queued: list[Job] = []
         self._frozen: Frozen | None = None
+        self._loading: Snapshot | None = None
         self._writing_chunk = False
         self._reading: dict[str, SendChunk] = {}
         self._requested_after: int | None = None
@@ -175,10 +181,16 @@ class Snapshotter:
         return self._receive_failed_at == self._core.last_index
 
     def recover(self) -> None:
-        """Restore the state machine from the snapshot found at startup."""
+        """Restore the state machine from the snapshot found at startup.
+
+        This blocks, which harms nobody before the replica listens. It must not listen with an empty state, which
+        would know nothing of revoked credentials, for example.
+        """
         snapshot = self._core.snapshot
         if snapshot is not None:
-            self._restore(snapshot, "snapshot-install")
+            started_ns = self._clock.now_ns()
+            self._install(snapshot, self._load(snapshot))
+            self._tracer.snapshot("snapshot-install", snapshot, self._clock.now_ns() - started_ns)
         for name in self._store.snapshots.damaged:
             self._tracer.note(f"the snapshot file {name} is damaged; using the previous snapshot and the log")
 
@@ -188,7 +200,7 @@ class Snapshotter:
         return jobs
 
     def interrupt(self) -> None:
-        """Abort the snapshot being written, because the replica is stopping."""
+        """Abort the snapshot being written or loaded, because the replica is stopping."""
         self._closing = True
 
     # -- local snapshots --
@@ -201,6 +213,7 @@ class Snapshotter:
         if (
             self.paused
             or self._frozen is not None
+            or self._loading is not None
             or not self._due(index)
             or self._clock.now_ns() < self._not_before_ns
         ):
@@ -316,9 +329,13 @@ class Snapshotter:
             self._step(ChunkTaken(self._clock.now_ns(), chunk.snapshot, offset))
 
     def restore(self, effect: Restore) -> None:
-        """Restore the state machine from an installed or refetched snapshot."""
-        self._restore(effect.snapshot, "state-refetch" if self.paused else "snapshot-install")
-        self._counters.installed += 1
+        """Start to load an installed or refetched snapshot. Until it is loaded, the old state stays as it is."""
+        snapshot = self._loading = effect.snapshot
+        # Traced now, because the commits that follow continue from the snapshot's index.
+        self._tracer.snapshot("state-refetch" if self.paused else "snapshot-install", snapshot, 0)
+        self._applier.discard()
+        # The same thread deletes obsolete files, so this one is not deleted while it is being loaded.
+        self._queue_job(JobQueue.OWN, lambda: self._load(snapshot), lambda job: self._on_loaded(snapshot, job))
         self.cannot_write, self._receive_failed_at = False, -1
         if self.paused:
             self._collect_garbage()
@@ -328,11 +345,23 @@ class Snapshotter:
         self._tracer.installed(effect)
         self._collect_garbage()
 
-    def _restore(self, snapshot: Snapshot, operation: str) -> None:
-        started_ns = self._clock.now_ns()
+    def _load(self, snapshot: Snapshot) -> Any:
+        chunks = self._abort_on_close(self._store.snapshots.chunks(snapshot))
+        return self._machine.load(snapshot.index, snapshot.term, chunks)
+
+    def _on_loaded(self, snapshot: Snapshot, job: Job) -> None:
+        loaded, job.result = job.result, None  # an idle thread keeps its last job
+        if snapshot is not self._loading or isinstance(job.error, Interrupted):
+            return  # a newer snapshot has arrived, or the replica is stopping
+        _raise_on_error(job)
+        self._loading = None
+        self._counters.installed += 1
+        self._install(snapshot, loaded)
+        self._step(ApplyDone(self._clock.now_ns(), snapshot.index))
+
+    def _install(self, snapshot: Snapshot, loaded: Any) -> None:
         self._applier.restored(snapshot.index)
-        self._machine.restore(snapshot.index, snapshot.term, self._store.snapshots.chunks(snapshot))
-        self._tracer.snapshot(operation, snapshot, self._clock.now_ns() - started_ns)
+        self._machine.install(loaded)
 
     # -- jobs --------------------------------------------------------------------------------------
 
@@ -465,7 +494,7 @@ class Digester:
         self._notify_if_changed()
 
     def restored(self) -> None:
-        """Reset after the state machine was restored from a snapshot."""
+        """Reset because the state machine is being restored from a snapshot."""
         self._generation += 1
         self._last_started = 0
         self._drop_pending = False

@@ -150,7 +150,7 @@ class WriteQueue:
 class JobQueue(StrEnum):
     """The background threads for jobs.
 
-    - OWN: Writes local snapshots and deletes obsolete files.
+    - OWN: Writes local snapshots, loads received ones and deletes obsolete files.
     - PEERS: Reads and writes snapshot chunks.
     - DIGEST: Computes state digests.
     """

@@ -180,7 +180,7 @@ class CatalogHandlers:
                 routes={name: shown_route(call.caller, route) for name, route in catalog.routes.items()},
             )
 
-        return await export(_routed(feed.catalog) if query.routed else feed.catalog, document)
+        return await export(_routed(feed.catalog.copy()) if query.routed else feed.catalog, document)
 
     def _overlay(self) -> CatalogUpdate | None:
         forked = self._services.forked
@@ -277,7 +277,7 @@ class NetworkPolicyHandlers:
 
 
 def _routed(catalog: Catalog) -> Catalog:
-    """Return the part of a catalog that a gateway needs. It shares its entries."""
+    """Return the part of a catalog that a gateway needs. It shares its entries, so `catalog` must not change."""
     names = (job_id(route.namespace, each.service) for route in catalog.routes.values() for each in route.backends)
     services = {name: catalog.services[name] for name in names if name in catalog.services}
     jobs = (job for service in services.values() for job in service.jobs)

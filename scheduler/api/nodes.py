@@ -143,14 +143,17 @@ class NodeHandlers:
         return NodeList(index=index, nodes=page.items, next_token=page.next_token)
 
     async def show(self, call: Call) -> NodeResponse:
-        """Show one node with its allocations."""
-        node = _node_path(call)
+        """Show one node with one page of its allocations."""
+        node, state = _node_path(call), self._services.state
         await self._services.read_barrier(call.query)
-        detail = self._services.state.node(node, self._services.wall_ms())
-        if detail is None:
-            raise _not_found(node)
         sessions = session_holders(await self._services.replica_statuses())
-        return replace(_with_session(detail, sessions), index=self._services.state.index)
+        store, index = state.store, state.index
+        if (slot := store.nodes.slot_of.get(node)) is None:
+            raise _not_found(node)
+        head = _with_session(views.node_head(store, slot, self._services.wall_ms()), sessions)
+        keys = views.node_attempt_keys(store, slot)
+        page = await read_page(call.query, "allocations", keys, partial(views.node_attempt, store, slot))
+        return replace(head, index=index, allocations=page.items, next_token=page.next_token)
 
     async def probe(self, call: Call) -> NodeProbeResponse:
         """Have a node's agent test the path to other nodes."""

@@ -570,7 +570,7 @@ def _table(services: Services, events: EventStreamHandler, metrics: Metrics, tra
             returns=UsageResponse,
         ),
         read("/v1/nodes", nodes.ls, "List nodes.", query=ListQuery, returns=NodeList),
-        read(node, nodes.show, "Show a node.", errors=(NodeNotFound,), returns=NodeResponse),
+        read(node, nodes.show, "Show a node.", query=PageQuery, errors=(NodeNotFound,), returns=NodeResponse),
         get(
             f"{node}/probe",
             nodes.probe,

@@ -217,5 +217,5 @@ def not_ready_reason(row: ReplicaStatus) -> str:
     if row.commit_index == 0:
         return f"{row.id} has applied nothing yet"
     if row.applied_index < row.commit_index:
-        return f"{row.id} has applied {row.applied_index} of {row.commit_index} committed entries"
+        return f"{row.id} is catching up: it has applied {row.applied_index} of {row.commit_index} committed entries"
     return ""

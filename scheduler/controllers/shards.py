@@ -1,7 +1,7 @@
 """The controller that assigns shards to the live replicas.
 
-A replica is live while it has healthy links with the leader and follows the log. It counts as dead after `DEAD_S`
-without that. A new leader gives every current owner the same time.
+A replica is live while it has healthy links with the leader, follows the log and is not catching up. It counts as dead
+after `DEAD_S` without that. A new leader gives every current owner the same time.
 """
 
 from __future__ import annotations

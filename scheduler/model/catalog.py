@@ -268,6 +268,8 @@ class Catalog(Struct, eq=False):
     routes: dict[str, RouteSpec] = {}
     """By ``namespace/name``. Only `/v1/catalog` carries them; agents do not need them."""
     _pages: list[CatalogUpdate] = field(default_factory=list)
+    _shared: set[str] = field(default_factory=set)
+    """The jobs whose endpoints a copy of this catalog also refers to."""
 
     def apply(self, update: CatalogUpdate) -> CatalogUpdate | None:
         """Take one page. If that completes an update and it is applied, return all of it. Raises CatalogGap."""
@@ -302,15 +304,21 @@ class Catalog(Struct, eq=False):
             self.jobs.pop(job, None)
         for key in update.gone_endpoints:
             job = key[0].rpartition(".")[0]
-            self.endpoints.get(job, {}).pop(key, None)
-            if not self.endpoints.get(job):
-                self.endpoints.pop(job, None)
+            self._writable(job).pop(key, None)
+            if not self.endpoints[job]:
+                del self.endpoints[job]
         self.services.update((each.id, each) for each in update.services)
         self.policies.update((each.id, each) for each in update.policies)
         self.nodes.update((each.node, each) for each in update.nodes)
         self.jobs.update((each.id, each) for each in update.jobs)
         for each in update.endpoints:
-            self.endpoints.setdefault(each.job, {})[each.allocation, each.epoch] = each
+            self._writable(each.job)[each.allocation, each.epoch] = each
+
+    def _writable(self, job: str) -> dict[tuple[str, int], Endpoint]:
+        if job in self._shared:
+            self._shared.remove(job)
+            self.endpoints[job] = dict(self.endpoints.get(job, {}))
+        return self.endpoints.setdefault(job, {})
 
     def endpoint(self, key: tuple[str, int]) -> Endpoint | None:
         """Return the endpoint of an (allocation, epoch), if it has one."""
@@ -321,18 +329,19 @@ class Catalog(Struct, eq=False):
         return self.jobs.get(job) or JobEntry(job)
 
     def copy(self) -> Catalog:
-        """Return a copy that later updates do not change."""
-        endpoints = {job: dict(of_job) for job, of_job in self.endpoints.items()}
+        """Return a copy that later updates do not change. A job's endpoints are copied only when they change."""
+        self._shared = set(self.endpoints)
         return Catalog(
             self.generation,
             self.index,
             self.network,
             dict(self.services),
-            endpoints,
+            dict(self.endpoints),
             dict(self.policies),
             dict(self.nodes),
             dict(self.jobs),
             self.routes,
+            _shared=set(self._shared),
         )
 
     def combined(self, overlay: CatalogUpdate) -> Catalog:

@@ -7,6 +7,7 @@ guessing its meaning would make the replicas diverge.
 
 from __future__ import annotations
 
+import weakref
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
@@ -21,6 +22,8 @@ from scheduler.state.snapshot import FrozenState
 
 BATCH_NS_MAX: Final = 5_000_000
 """A batch ends after this long. Raft sizes it by the cost of earlier entries, which says nothing about the next."""
+FREED_PER_BATCH: Final = 50
+"""How many parts of a replaced store are freed after each batch. Freeing a large store at once takes over 100 ms."""
 
 
 class RaftStateMachine:
@@ -56,6 +59,7 @@ class RaftStateMachine:
         self.on_applied: list[Callable[[int], None]] = []
         self._observer = observer
         self._log = log
+        self._garbage: list[object] = []
 
     def apply(self, entries: Sequence[Entry]) -> list[Result | None]:
         """Apply committed entries in order and return one result each, None for entries without a command.
@@ -76,6 +80,7 @@ class RaftStateMachine:
                 self._charge(self.state.command_namespace, now_ns - before_ns)
             if now_ns - began_ns >= BATCH_NS_MAX:
                 break
+        del self._garbage[-FREED_PER_BATCH:]
         self.event_broker.wake()
         for listener in self.on_applied:
             listener(self.state.index)
@@ -85,16 +90,26 @@ class RaftStateMachine:
         """Return a point-in-time snapshot that later entries do not change."""
         return self.state.freeze()
 
-    def restore(self, index: int, term: int, chunks: Iterable[bytes]) -> None:
-        """Replace the state with a snapshot taken at `index`. Event subscribers see a gap.
-
-        The snapshot may be older than a diverged state that it replaces. Entries applied again are not published again.
+    def load(self, index: int, term: int, chunks: Iterable[bytes]) -> ClusterState:
+        """Return a new state with the snapshot taken at `index`. May run in a thread.
 
         Raises:
-            ValueError: `chunks` is not a complete snapshot of that index and term. Nothing was changed.
+            ValueError: `chunks` is not a complete snapshot of that index and term.
             SnapshotTooNew: A newer version wrote the snapshot.
         """
-        self.state.restore(index, term, chunks)
+        loaded = self.state.empty()
+        loaded.restore(index, term, chunks)
+        return loaded
+
+    def install(self, loaded: ClusterState) -> None:
+        """Replace the state with a loaded one. Event subscribers see a gap.
+
+        The snapshot may be older than a diverged state that it replaces. Entries applied again are not published again.
+        """
+        index = loaded.index
+        # Readers may still use the old store, so it cannot be taken apart. Instead, its bulk outlives it.
+        weakref.finalize(self.state.store, self._garbage.extend, self.state.store.bulk())
+        self.state.replace_with(loaded)
         self.event_broker.skip(max(index, self.event_broker.last_index))
         self.event_broker.wake()
         for listener in self.on_applied:

@@ -269,6 +269,7 @@ class Replica:
             machine=self.machine,
             observer=self.tracer,
             threads=host.threads,
+            off_cpu_ns=host.off_cpu_ns,
             admit=VersionGate(
                 settings.id, self.links.command_versions, check=self._check_command, stamp=self.commit_clock.stamp
             ).admit,
@@ -549,6 +550,7 @@ class Replica:
             renewals=self.renewals,
             values=ValueService(self.state, self._keyring, self.tracer),
             check_open=partial(self._check_sessions_open, provisional=False),
+            is_catching_up=self._is_catching_up,
             is_member=self._is_member_origin,
             catalog=CatalogFeed(self.state, name_all_jobs=config.network.name_all_jobs),
         )
@@ -768,6 +770,13 @@ class Replica:
         if provisional and not self.provisional.is_active:
             raise SessionDenied("not-provisional", f"replica {self.node} has no active fork", "open a normal session")
 
+    def _is_catching_up(self) -> bool:
+        """Return whether agents should try another replica, because this one is far behind a leader.
+
+        Without a leader they are let in, because the handshake tells them whether to open a provisional session.
+        """
+        return self.driver.core.catching_up and self._leader() is not None and not self.provisional.is_active
+
     async def _switch_sessions(self) -> None:
         if self.provisional.is_active:
             await self.sessions.end_all("the quorum is lost")
@@ -927,7 +936,7 @@ class Replica:
         return [peer for peer in direct if self.links.round_trip_s(peer) <= REDIRECT_ROUND_TRIP_S_MAX]
 
     def _replicating_peers(self) -> list[str]:
-        """Return the linked peers to which this leader replicates normally, without probing."""
+        """Return the linked peers to which this leader replicates normally, and that are not catching up."""
         linked = self._linked_peers()
         return [peer for peer in self.driver.replicating_followers if peer in linked]
 

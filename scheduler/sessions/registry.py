@@ -96,6 +96,7 @@ class SessionRegistry:
         sessions_max: Limit on open sessions.
         admissions_per_s: Limit on new sessions per second.
         check_open: Raises SessionDenied while agents must go elsewhere.
+        is_catching_up: Returns whether the state is too far behind to serve a new agent.
         for_agent, is_member: See `AgentSession`.
         catalog: The feed of `state`, if it is not an ordinary one.
     """
@@ -122,12 +123,14 @@ class SessionRegistry:
         admissions_per_s: int,
         network: ClusterNetwork | None = None,
         check_open: Callable[[], None] = lambda: None,
+        is_catching_up: Callable[[], bool] = bool,
         for_agent: Callable[[Desired], Desired] = lambda desired: desired,
         is_member: Callable[[str], bool] = lambda _: True,
         catalog: CatalogFeed | None = None,
     ) -> None:
         self._network = network
         self._check_open = check_open
+        self._is_catching_up = is_catching_up
         self._for_agent = for_agent
         self._is_member = is_member
         self._replica = replica
@@ -294,11 +297,13 @@ class SessionRegistry:
         return replace(self._error_response(error), headers={"Retry-After": str(interval_s)})
 
     def _check_admission(self) -> None:
-        """Raise SessionDenied if this replica is suspended, stopping or over its session limit."""
+        """Raise SessionDenied if this replica is suspended, catching up, stopping or over its session limit."""
         if self._suspended:
             raise SessionDenied(
                 "state-diverged", f"replica {self._replica}: {self._suspended}", "connect to another replica"
             )
+        if self._is_catching_up():
+            raise SessionDenied("overloaded", f"replica {self._replica} is catching up", "connect to another replica")
         if self._stopping or self._open_connections > self._sessions_max:
             raise SessionDenied(
                 "overloaded", f"replica {self._replica} accepts no more agents", "connect to another replica"

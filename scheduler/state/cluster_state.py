@@ -184,6 +184,11 @@ class ClusterState(ABC):
         self.index, self.term = index, term
         self._digest = None
 
+    def replace_with(self, other: ClusterState) -> None:
+        """Take over the content of `other`, which must not be used any more."""
+        self.store, self.index, self.term = other.store, other.index, other.term
+        self._digest = None
+
     def thaw(self, frozen: FrozenState, checkpoint: Callable[[], None] = lambda: None) -> None:
         """Replace the state with a copy-on-write copy of `frozen`. See `FrozenState.thaw`."""
         self.store = frozen.thaw(self.empty_store(), checkpoint)

@@ -596,6 +596,11 @@ class StateStore:
         # Sorted, so that the digest does not depend on which table or feature owns a section.
         return dict(sorted(sections.items()))
 
+    def bulk(self) -> list[object]:
+        """Return the many small parts that hold most of the store's memory."""
+        pages = [page for section in self.sections().values() for page in section.freeze()]
+        return [*pages, *self.jobs.by_number.values(), *self.nodes.rows]
+
     def update_pending(self, job: JobRecord, ordinal: int) -> None:
         """Add the allocation to the pending queue or remove it, according to its newest attempt."""
         due = due_ms(job, self.attempts, ordinal)

@@ -10,7 +10,7 @@ from typing import Final
 
 import msgspec
 import numpy as np
-from msgspec.structs import asdict, astuple
+from msgspec.structs import asdict, astuple, replace
 
 from scheduler.engine import constraints
 from scheduler.engine.inputs import ClusterView, PlacementRequest
@@ -63,6 +63,8 @@ from scheduler.state.tables.services import format_address
 from scheduler.state.tables.volumes import claims_of
 from scheduler.state.ties import tie, tie_through_affinity
 
+NODE_STOPS_MAX = 100
+"""How many stop orders the description of a node lists."""
 LISTING_BATCH: Final = 128
 """Allocations encoded at a time. One batch takes a fraction of a millisecond."""
 TRACED_ALLOCATIONS_MAX: Final = 32
@@ -653,19 +655,44 @@ def exclusive_cpus(store: StateStore, slot: int) -> ExclusiveCpus | None:
 
 def node_detail(store: StateStore, slot: int, now_ms: int) -> NodeResponse:
     """Describe a node with its live attempts, ports and stop orders."""
-    attempts, summary = store.attempts, node(store, slot)
-    placed = sorted(store.nodes.rows[slot], key=lambda row: (attempts.job[row], attempts.ordinal[row]))
-    _, stops = desired(store, slot)
+    placed = [node_attempt(store, slot, key) for key in sorted(node_attempt_keys(store, slot))]
+    return replace(node_head(store, slot, now_ms), allocations=list(filter(None, placed)))
+
+
+def node_head(store: StateStore, slot: int, now_ms: int) -> NodeResponse:
+    """Describe a node without its attempts."""
+    summary, rows = node(store, slot), _rows_on(store, slot)
+    ordered = np.sort(rows[store.attempts.stop_index.gather(rows) != 0])[:NODE_STOPS_MAX]
+    orders = [*(instruction_for(store, row) for row in ordered.tolist()), *recorded_stops(store, slot)]
+    stops = [each for each in orders if isinstance(each, StopOrder)][:NODE_STOPS_MAX]
+    ports = sorted(port for port, holders in store.nodes.port_holders.items() if slot in holders)
     displaced_jobs, tied = displaced(store, slot, now_ms) if slot in store.nodes.draining else (None, None)
     return NodeResponse(
         **{name: getattr(summary, name) for name in NodeFields.__struct_fields__},
-        allocations=[_attempt(store, row) for row in placed],
-        ports=[format_port(port) for port, holders in sorted(store.nodes.port_holders.items()) if slot in holders],
+        allocations=[],
+        ports=[format_port(port) for port in ports],
         stops=[PendingStop(id=stop.allocation, epoch=stop.epoch, index=stop.index) for stop in stops],
         displaced=displaced_jobs,
         tied=tied,
         live_drain=_live_drain(store, slot),
     )
+
+
+def node_attempt_keys(store: StateStore, slot: int) -> Iterator[str]:
+    """Return a key for each attempt that is live on a node now. The keys sort by job and ordinal."""
+    attempts, rows = store.attempts, _rows_on(store, slot)
+    columns = [column.gather(rows).tolist() for column in (attempts.job, attempts.ordinal, attempts.epoch)]
+    return map("{:020} {:010} {:020} {}".format, *columns, rows.tolist())
+
+
+def node_attempt(store: StateStore, slot: int, key: str) -> Attempt | None:
+    """Describe the attempt with one of `node_attempt_keys`, or return None if it has ended."""
+    _, _, epoch, row = map(int, key.split())
+    return _attempt(store, row) if store.nodes.rows[slot].get(row) == epoch else None
+
+
+def _rows_on(store: StateStore, slot: int) -> Int64s:
+    return np.fromiter(store.nodes.rows[slot], dtype=np.int64)
 
 
 def _live_drain(store: StateStore, slot: int) -> LiveDrain | None:

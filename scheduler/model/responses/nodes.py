@@ -125,10 +125,11 @@ class NodeSummary(NodeFields, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class NodeResponse(NodeFields, frozen=True, kw_only=True, omit_defaults=True, tag_field="v", tag=1):
-    """A node with its live attempts, read at the log index `index`. `NodeSummary` describes the other fields.
+    """A node with one page of its live attempts, read at the log index `index`. See `NodeSummary` for the rest.
 
     Attributes:
         ports: The host ports in use: a number for TCP, or else such as ``53/UDP``.
+        stops: The first 100 stop orders whose exits are not reported yet.
         displaced, tied: Only while the node is draining.
         live_drain: The progress of the latest live drain.
     """
@@ -140,6 +141,7 @@ class NodeResponse(NodeFields, frozen=True, kw_only=True, omit_defaults=True, ta
     displaced: list[DisplacedJob] | None = None
     tied: list[TiedAllocation] | None = None
     live_drain: LiveDrain | None = None
+    next_token: str = ""
 
 
 class NodeList(PageResponse, frozen=True, kw_only=True):

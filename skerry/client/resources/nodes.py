@@ -22,8 +22,8 @@ class Nodes(Resource):
         return await self._transport.get_pages("/v1/nodes", "nodes", {"prefix": prefix}, limit, returns=NodeList)
 
     async def get(self, node: str) -> NodeResponse:
-        """Get one node."""
-        return await self._transport.call("GET", _node_path(node), returns=NodeResponse)
+        """Get one node with all its allocations."""
+        return await self._transport.get_pages(_node_path(node), "allocations", returns=NodeResponse)
 
     async def probe(self, node: str, peers: Sequence[str]) -> NodeProbeResponse:
         """Have a node ping up to 8 others through the workload network. Returns its ``mtu`` and the ``paths``."""

@@ -64,6 +64,8 @@ class Memory:
         self.restored = self.released = self.hashed = 0
         self.gate = threading.Event()
         self.gate.set()
+        self.load_gate = threading.Event()
+        self.load_gate.set()
 
     @property
     def commands(self) -> list[bytes]:
@@ -79,9 +81,14 @@ class Memory:
     def freeze(self) -> FrozenMemory:
         return FrozenMemory(self, list(self.entries))
 
-    def restore(self, index: int, term: int, chunks: Iterable[bytes]) -> None:
-        self.entries = msgspec.msgpack.decode(b"".join(chunks), type=list[Entry])
-        assert self.entries[-1].index == index, "the state is not at the requested index"
+    def load(self, index: int, term: int, chunks: Iterable[bytes]) -> list[Entry]:
+        self.load_gate.wait(TIMEOUT_S)
+        entries = msgspec.msgpack.decode(b"".join(chunks), type=list[Entry])
+        assert entries[-1].index == index, "the state is not at the requested index"
+        return entries
+
+    def install(self, loaded: list[Entry]) -> None:
+        self.entries = loaded
         self.restored += 1
 
 
@@ -179,6 +186,7 @@ class DriverCluster:
             disk.gate.set()
         for replica in self.replicas.values():
             replica.machine.gate.set()
+            replica.machine.load_gate.set()
         for name in list(self.replicas):
             await self.stop(name)
 

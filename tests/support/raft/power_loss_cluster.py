@@ -175,9 +175,13 @@ class Replica:
     def freeze(self) -> Frozen:
         return Frozen(list(self.applied))
 
-    def restore(self, index: int, term: int, chunks: Iterable[bytes]) -> None:
-        self.applied = msgspec.msgpack.decode(b"".join(chunks), type=list[Entry])
-        assert len(self.applied) == index, "the state is not at the requested index"
+    def load(self, index: int, term: int, chunks: Iterable[bytes]) -> list[Entry]:
+        entries = msgspec.msgpack.decode(b"".join(chunks), type=list[Entry])
+        assert len(entries) == index, "the state is not at the requested index"
+        return entries
+
+    def install(self, loaded: list[Entry]) -> None:
+        self.applied = loaded
         self.cluster.restored += 1
 
 

@@ -122,6 +122,8 @@ class World(Clients, Faults, Snapshots):
 
     def _settled(self) -> bool:
         """Return whether every replica is a voter and has committed the same log, including a new entry."""
+        if any(node.applied is not None and node.applied.paused for node in self.nodes.values() if node.up):
+            return False  # a snapshot is still being loaded
         ends = [(core.commit_index, core.last_index, core.log.hash_at(core.last_index)) for core in self.cores.values()]
         commit, last, _ = ends[0]
         voters = all(

@@ -44,9 +44,13 @@ class Ledger:
     def freeze(self) -> FrozenLedger:
         return FrozenLedger(self.name, self.index, self.digest)
 
-    def restore(self, index: int, term: int, chunks: Iterable[bytes]) -> None:
-        _, self.index, self.digest, _ = msgspec.msgpack.decode(b"".join(chunks), type=tuple[str, int, int, bytes])
-        assert self.index == index, "the snapshot is of a different index"
+    def load(self, index: int, term: int, chunks: Iterable[bytes]) -> tuple[int, int]:
+        _, found, digest, _ = msgspec.msgpack.decode(b"".join(chunks), type=tuple[str, int, int, bytes])
+        assert found == index, "the snapshot is of a different index"
+        return index, digest
+
+    def install(self, loaded: tuple[int, int]) -> None:
+        self.index, self.digest = loaded
 
 
 class FrozenLedger:
@@ -72,9 +76,14 @@ class Applied:
 
     def __init__(self) -> None:
         self.index = 0
+        self.paused = False
+        self.queued: list[Entry] = []
+
+    def discard(self) -> None:
+        self.paused, self.queued = True, []
 
     def restored(self, index: int) -> None:
-        self.index = index
+        self.index, self.paused = index, False
 
 
 class SnapshotterEnv:
@@ -140,13 +149,18 @@ class Snapshots:
         snapshot = node.core.snapshot
         if snapshot is not None:
             self.sometimes["restart through a snapshot"] += 1
-            self._restored(node, snapshot)
+            self.invariants.stands_for(node.name, node.core, snapshot)
+            self._restored(node)
 
-    def _restored(self, node: Node, snapshot: Snapshot) -> None:
-        self.invariants.stands_for(node.name, node.core, snapshot)
+    def _restored(self, node: Node) -> None:
         self.invariants.state_is(node.name, node.machine.index, node.machine.digest)
+        queued, node.applied.queued = node.applied.queued, []
+        self._apply_to_machine(node, queued)
 
     def _apply_to_machine(self, node: Node, entries: Sequence[Entry]) -> None:
+        if node.applied.paused:
+            node.applied.queued += entries
+            return
         for entry in entries:
             node.machine.apply((entry,))
             self.invariants.state_is(node.name, entry.index, node.machine.digest)
@@ -155,7 +169,7 @@ class Snapshots:
     def _restore_effect(self, node: Node, effect: Restore) -> None:
         self.invariants.installing(node.name, effect.snapshot, node.view)
         node.snapshots.restore(effect)
-        self._restored(node, effect.snapshot)
+        self.invariants.stands_for(node.name, node.core, effect.snapshot)
         node.waiting = {where: data for where, data in node.waiting.items() if where[1] > effect.snapshot.index}
         self.sometimes["snapshot installed"] += 1
 
@@ -222,7 +236,10 @@ class Snapshots:
             self.sometimes["receiver found a part after its restart"] += 1
         if job.result == (0, None) and node.store.snapshots._incoming is None:
             raise Violation("snapshot-intact", f"{node.name} assembled a corrupt snapshot from its chunks")
+        was_loading = node.applied.paused
         job.callback(job)
+        if was_loading and not node.applied.paused:
+            self._restored(node)
         lane.popleft()
         if lane:
             self._begin_job(node, lane[0])

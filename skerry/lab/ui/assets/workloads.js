@@ -103,7 +103,7 @@ export const nodePage = {
       ...(node.site && { Site: node.site }), ...(node.price && { Price: `${node.price.per_hour} per hour, ${node.price.billing}` }),
       ...(node.power && { Power: `${node.power.watts[0]} W idle, ${node.power.watts.at(-1)} W at full load` }),
     })),
-    card('Allocations', null, table(['Allocation', 'State', 'Driver', '#Attempt', '#PID', 'Exit'], node.allocations.map((each) => [
+    card(node.next_token ? `The first ${node.allocations.length} allocations` : 'Allocations', null, table(['Allocation', 'State', 'Driver', '#Attempt', '#PID', 'Exit'], node.allocations.map((each) => [
       jobLink(each.id.replace(/\.\d+$/, ''), each.id), badge(each.state), driver(each), each.attempt, each.pid || null, exitText(each.exit)]), 'Nothing runs on this node.')),
   ],
 };

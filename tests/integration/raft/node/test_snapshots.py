@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import asyncio
 
+import pytest
+
 from raft.core.progress import ProgressState
+from raft.errors import NoSuccessor
 from tests.support.raft.driver_cluster import DriverCluster, Replica
 
 SMALL = {
@@ -129,3 +132,60 @@ async def test_a_full_log_refuses_and_recovers_once_snapshots_can_be_written_aga
         leader.machine.gate.set()
         await cluster.until(lambda: len(leader.driver.core.log) < 300, "compaction")
         await leader.driver.propose(b"y", timeout_s=15)
+
+
+async def loading_follower(cluster: DriverCluster, leader: Replica) -> tuple[Replica, list[bytes]]:
+    """Return a follower that is stuck in loading the leader's snapshot, and the commands so far."""
+    gone = cluster.followers(leader)[0].name
+    await cluster.stop(gone)
+    data = await write(leader, 600, tag="while")
+    back = cluster.start(gone)
+    back.machine.load_gate.clear()
+    await cluster.until(lambda: back.driver.core.snapshot is not None, "the snapshot")
+    return back, data
+
+
+async def test_follower_stores_entries_but_gets_no_work_while_it_loads_a_snapshot() -> None:
+    async with DriverCluster(config=SMALL) as cluster:
+        leader = await cluster.leader()
+        back, data = await loading_follower(cluster, leader)
+        data += await write(leader, 20, tag="loading")
+        progress = leader.driver.core.progress[back.name]
+        await cluster.until(lambda: progress.match == leader.driver.core.last_index, "its acknowledgement")
+        assert back.driver.core.catching_up
+        assert not back.machine.commands
+        assert back.name not in leader.driver.replicating_followers
+        with pytest.raises(NoSuccessor):
+            await leader.driver.transfer_leadership(back.name)
+        waiting = asyncio.ensure_future(back.driver.wait_applied(back.driver.core.commit_index, timeout_s=15))
+        back.machine.load_gate.set()
+        await waiting
+        await cluster.until(lambda: back.machine.commands == data, "the follower")
+        await cluster.until(lambda: back.name in leader.driver.replicating_followers, "its report")
+
+
+async def test_snapshot_that_arrives_while_another_is_loading_supersedes_it() -> None:
+    async with DriverCluster(config=SMALL) as cluster:
+        leader = await cluster.leader()
+        back, data = await loading_follower(cluster, leader)
+        cluster.isolate(back.name)
+        first = back.driver.core.snapshot
+        data += await write(leader, 700, tag="isolated")
+        cluster.heal()
+        await cluster.until(lambda: back.driver.core.snapshot != first, "the second snapshot")
+        back.machine.load_gate.set()
+        await cluster.until(lambda: back.machine.commands == data, "the follower")
+        assert back.machine.restored == 1
+
+
+async def test_replica_that_is_elected_while_catching_up_hands_over() -> None:
+    async with DriverCluster(config=SMALL | {"election_timeout_ns": 200_000_000}) as cluster:
+        leader = await cluster.leader()
+        back, _ = await loading_follower(cluster, leader)
+        other = next(each for each in cluster.followers(leader) if each is not back)
+        cluster.isolate(other.name)
+        await write(leader, 1, tag="only the loading replica has this")
+        await cluster.stop(leader.name)
+        cluster.heal()
+        await cluster.until(lambda: cluster.leading() is other, "the fit replica to lead")
+        assert back.driver.counters.elections >= 1

@@ -1,23 +1,22 @@
-"""Garbage collections scan a bounded number of objects, and frozen garbage is freed in the end."""
+"""Garbage collections scan a bounded number of objects, and are rare while they are short."""
 
 from __future__ import annotations
 
 import asyncio
 import gc
-import sys
 import time
 import weakref
 from collections.abc import Iterator
 
 import pytest
 
-from cluster.runtime.collector import SCAN_S_MAX, Collector
+from cluster.runtime.collector import FREEZE_S, INTERVAL_S_MAX, INTERVAL_S_MIN, Collector
 
 UNFROZEN_MAX = 20_000
 
 
-def counting_collector(**options: int) -> Collector:
-    """Return a collector on whose clock scanning `UNFROZEN_MAX` objects takes exactly `SCAN_S_MAX`."""
+def counting_collector() -> Collector:
+    """Return a collector on whose clock scanning `UNFROZEN_MAX` objects takes exactly `FREEZE_S`."""
     scanned = 0
 
     def count(phase: str, info: dict[str, int]) -> None:
@@ -26,8 +25,9 @@ def counting_collector(**options: int) -> Collector:
             scanned += sum(len(gc.get_objects(generation)) for generation in range(info["generation"] + 1))
 
     gc.disable()
-    gc.callbacks.append(count)
-    return Collector(cpu_s=lambda: scanned * SCAN_S_MAX / UNFROZEN_MAX, **options)
+    collector = Collector(cpu_s=lambda: scanned * FREEZE_S / UNFROZEN_MAX)
+    gc.callbacks.extend([collector.on_collection, count])
+    return collector
 
 
 class Cycle:
@@ -65,16 +65,33 @@ def test_old_garbage_is_collected_instead_of_frozen() -> None:
     assert alive() is None
 
 
-def test_frozen_garbage_is_freed_once_the_heap_passes_the_limit() -> None:
-    collector = counting_collector(full_scan_blocks_min=sys.getallocatedblocks() + 5 * UNFROZEN_MAX)
-    cycle, kept = Cycle(), [[[] for _ in range(UNFROZEN_MAX + 1)]]
-    alive = weakref.ref(cycle)
-    collector.step()
-    del cycle
-    for more, is_freed in ((UNFROZEN_MAX + 1, False), (6 * UNFROZEN_MAX, True)):
-        kept.append([[] for _ in range(more)])
+def test_frozen_objects_are_never_scanned_again(monkeypatch: pytest.MonkeyPatch) -> None:
+    collector, kept = counting_collector(), []
+    with monkeypatch.context() as patch:
+        patch.delattr(gc, "unfreeze")
+        patch.setattr("sys.getallocatedblocks", lambda: 1 << 40)
+        for _ in range(3):
+            kept.append([[] for _ in range(UNFROZEN_MAX + 1)])
+            collector.step()
+            assert len(gc.get_objects()) < 100
+
+
+def test_objects_left_to_scan_are_bounded_while_the_heap_grows_between_steps() -> None:
+    counting_collector()
+    gc.enable()
+    kept = [[] for _ in range(10 * UNFROZEN_MAX)]
+    assert len(gc.get_objects()) < 2 * UNFROZEN_MAX < len(kept)
+
+
+def test_collections_are_rare_when_idle_and_frequent_when_they_take_long() -> None:
+    collector, kept = counting_collector(), []
+    for _ in range(5):
         collector.step()
-        assert (alive() is None) == is_freed
+    assert collector.interval_s == INTERVAL_S_MAX
+    for _ in range(3):
+        kept.append([[] for _ in range(8 * UNFROZEN_MAX)])
+        collector.step()
+    assert collector.interval_s == INTERVAL_S_MIN
 
 
 def test_collector_takes_no_references_to_objects(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -82,6 +99,7 @@ def test_collector_takes_no_references_to_objects(monkeypatch: pytest.MonkeyPatc
     for name in ("get_objects", "get_referrers", "get_referents"):
         monkeypatch.delattr(gc, name)
     collector, frozen, kept = Collector(), gc.get_freeze_count(), []
+    gc.callbacks.append(collector.on_collection)
     for _ in range(100):
         kept.append([[] for _ in range(UNFROZEN_MAX)])
         collector.step()

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from random import Random
 from typing import Any
 
@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from chaos.sim.os.disk import FaultyDisk
 from cluster.runtime.rng import SeededRng
 from raft.core.events import Apply, Persist, Role, Send
-from raft.core.state import CoreConfig, Recovered
+from raft.core.state import CATCH_UP_ENTRIES, CoreConfig, Recovered
 from raft.errors import Overloaded, ProposalDropped
 from raft.messages import (
     COMMAND,
@@ -282,7 +282,7 @@ class Wire:
         pass
 
 
-def formed_turns(clock: Clock, wire: Wire) -> RawNode:
+def formed_turns(clock: Clock, wire: Wire, cost_ns: int = 0, off_cpu_ns: Callable[[], int] = int) -> RawNode:
     """A follower of a formed cluster, its election deadline set."""
     store = opened_store()
     voters = {"n1": store.store_id, "n2": "b" * 32, "n3": "c" * 32}
@@ -295,8 +295,9 @@ def formed_turns(clock: Clock, wire: Wire) -> RawNode:
         transport=wire,
         clock=clock,
         rng=SeededRng(1),
-        machine=Machine(clock, 0),
+        machine=Machine(clock, cost_ns),
         observer=wire,
+        off_cpu_ns=off_cpu_ns,
     )
 
 
@@ -350,3 +351,23 @@ def test_an_oversized_proposal_is_refused_before_it_is_queued() -> None:
     with pytest.raises(Overloaded, match="too large") as caught:
         turns.check_proposal(bytes(ENTRY_BYTES_MAX + 1))
     assert caught.value.hint
+
+
+@pytest.mark.parametrize("is_contended", [False, True])
+def test_replay_is_reported_and_rests_only_if_it_waits_for_a_cpu(is_contended: bool) -> None:
+    clock, wire, count = Clock(), Wire(), 2 * CATCH_UP_ENTRIES
+    node = formed_turns(clock, wire, 100_000, lambda: clock.now // 2 if is_contended else 0)
+    node.queue_message("n2", "b" * 32, Append(1, 1, 1, count + 1, 1, entries(2, count)))
+    node.queue_message("n2", "b" * 32, Append(1, 1, 1, count + 1, 2, ()))
+    node.turn()
+    assert wire.sent[-1].catching_up
+    rests = 0
+    while node.applier.has_work:
+        if not node.has_work:
+            assert node.deadline_ns < node.core.next_deadline_ns()
+            rests, clock.now = rests + 1, node.deadline_ns
+        before = node.applier.index
+        node.apply_committed(clock.now)
+        assert 0 < node.applier.index - before <= 64
+    assert bool(rests) == is_contended
+    assert not node.core.catching_up

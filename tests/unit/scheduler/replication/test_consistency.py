@@ -176,7 +176,7 @@ async def test_reapplied_entries_are_not_published_again() -> None:
     frozen = made.freeze()
     made.apply([Entry(1, 2, COMMAND, CORDON)])
     told, before = list(seen.kinds), await fingerprint.digest()
-    made.restore(1, 1, list(frozen.chunks()))
+    made.install(made.load(1, 1, list(frozen.chunks())))
     assert made.event_broker.dropped_index == 2, "followers of events are told of a gap"
     [result] = made.apply([Entry(1, 2, COMMAND, CORDON)])
     assert result is not None

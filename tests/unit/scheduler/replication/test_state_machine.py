@@ -109,7 +109,7 @@ def test_restore_continues_and_notifies_subscribers_of_the_gap() -> None:
     again, seen = machine()
     woken: list[int] = []
     again.on_applied.append(woken.append)
-    again.restore(3, 1, chunks)
+    again.install(again.load(3, 1, chunks))
     assert (again.state.digest(), woken, seen.events) == (made.state.digest(), [3], [])
     assert (again.event_broker.last_index, again.event_broker.dropped_index) == (3, 3)
     assert again.state.changed_nodes(0) == ["a1"], "every session looks again at what its node shall run"
@@ -122,7 +122,7 @@ def test_invalid_snapshot_is_rejected_without_changes() -> None:
     made.apply(entries(REGISTER))
     before = made.state.digest()
     with pytest.raises(ValueError, match=r"damaged|cut short|invalid snapshot"):
-        made.restore(9, 1, [b"rubbish" * 100])
+        made.install(made.load(9, 1, [b"rubbish" * 100]))
     assert (made.state.digest(), made.event_broker.last_index) == (before, 1)
 
 

@@ -3,9 +3,15 @@
 from __future__ import annotations
 
 import gc
+import sys
 import weakref
+from itertools import pairwise
+from unittest.mock import MagicMock
 
+from raft.messages import NOOP, Entry
 from scheduler.jobspec.resolve import resolve_object
+from scheduler.replication.events import EventBroker
+from scheduler.replication.state_machine import FREED_PER_BATCH, RaftStateMachine
 from tests.support.scheduler_world import World
 
 
@@ -25,3 +31,21 @@ def test_store_that_a_snapshot_replaces_is_freed_without_a_collection():
             assert [part() for part in parts] == [None] * len(parts)
     finally:
         gc.enable()
+
+
+def test_replaced_store_is_freed_in_steps():
+    world = World()
+    for number in range(10 * FREED_PER_BATCH):
+        world.submit(resolve_object({"name": f"web{number}", "command": ["/bin/true"], "replicas": 0}))
+    state = world.state.empty()
+    machine = RaftStateMachine(state, observer=MagicMock(), event_broker=EventBroker(), log=MagicMock())
+    snapshot = (world.state.index, world.state.term, list(world.state.freeze().chunks()))
+    machine.install(machine.load(*snapshot))
+    loaded = machine.load(*snapshot)
+    blocks = [sys.getallocatedblocks()]
+    machine.install(loaded)
+    for _ in range(20):
+        blocks.append(sys.getallocatedblocks())
+        machine.apply([Entry(state.term, state.index + 1, NOOP, b"")])
+    freed = [before - after for before, after in pairwise(blocks)]
+    assert freed[0] < sum(freed) / 3
