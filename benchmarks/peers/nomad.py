@@ -17,7 +17,7 @@ from benchmarks.peers.servers import Servers
 from cluster.identity.certificates import Authority
 from cluster.identity.principal import Role
 from cluster.identity.tls import CA, CERTIFICATE, KEY, api_client_context
-from cluster.net.tcp import tcp_connector
+from cluster.net.connector import tcp_connector
 
 SERVERS: Final = (1, 2, 3)
 CLIENT: Final = 4

@@ -97,6 +97,7 @@ class Runs(Recorder):
 
     async def _offer(self, name: str, draw: Callable[[], dict[str, Any]]) -> None:
         load = self._load(name)
+        await self.cluster.connect()
         async with self.phase(f"filled {name}" if self._filled else name) as found:
             await load.open_loop(self._options.rate, self._options.seconds, draw)
             offered = sum(job.size for job in load.jobs.values())

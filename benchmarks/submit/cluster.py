@@ -40,6 +40,9 @@ QUIET_S = 3.0
 """Sessions have settled once none has ended for this long."""
 SETTLE_S_MAX = 120.0
 SPARE_FILES = 2048
+KEEPALIVE_S = 60.0
+CONNECTIONS = 32
+"""Connections to each replica that `connect` opens."""
 LINE_BYTES_MAX = 1 << 28
 """Limit on a response of the nodes' process. The receipts of a full cluster take megabytes."""
 _T = TypeVar("_T")
@@ -115,9 +118,8 @@ class Cluster:
             provision(directory, self._tls, "bench", dict.fromkeys(self.replicas, ()), ())
         scheme, trusted = ("https", api_client_context(directory / CA)) if tls else ("http", True)
         self.apis = {name: f"{scheme}://{at}" for name, at in zip(self.replicas, addresses[replicas:], strict=True)}
-        self.http = aiohttp.ClientSession(
-            headers={"Authorization": f"Bearer {self._token}"}, connector=tcp_connector(limit=0, ssl=trusted)
-        )
+        connector = tcp_connector(limit=0, ssl=trusted, keepalive_timeout=KEEPALIVE_S)
+        self.http = aiohttp.ClientSession(headers={"Authorization": f"Bearer {self._token}"}, connector=connector)
 
     async def __aenter__(self) -> Self:
         self._directory.mkdir(parents=True, exist_ok=True)
@@ -173,6 +175,15 @@ class Cluster:
             return any(node["state"] == "ready" for node in nodes) or None
 
         await self.until(registered)
+
+    async def connect(self) -> None:
+        """Open connections for a load, as long-running clients would have them.
+
+        A TLS handshake costs more than a submission. A load that opened connections whenever responses are late would
+        measure its own handshakes.
+        """
+        for name in self.alive:
+            await asyncio.gather(*(self.get(name, "/readyz") for _ in range(CONNECTIONS)))
 
     async def census(self, since_ns: int = 0, name: str = "nodes") -> Census:
         """Ask a process for the state of its nodes. Raises ProcessExited."""
