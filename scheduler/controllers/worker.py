@@ -601,7 +601,8 @@ class SchedulingService:
 
     async def submit(self, command: SubmitJob, *, timeout_s: float) -> Applied:
         """Commit a submission, with the job's placements if it can be planned now. Raises like `Proposer.propose`."""
-        submission = self._plan_submission(command.job)
+        may_create = command.expected_version <= 0  # otherwise a plan would only withhold capacity from other jobs
+        submission = self._plan_submission(command.job) if may_create else None
         if submission is None:
             return await self._proposer.propose(command, timeout_s=timeout_s)
         self._submissions.append(submission)

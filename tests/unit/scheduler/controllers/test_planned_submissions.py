@@ -8,6 +8,7 @@ from contextlib import asynccontextmanager
 from unittest.mock import patch
 
 import pytest
+from msgspec.structs import replace
 
 from scheduler.controllers.worker import SchedulingService
 from scheduler.errors import NotUpgraded
@@ -71,5 +72,15 @@ def test_failed_submission_leaves_nothing_in_flight(error: BaseException) -> Non
             with patch.object(cluster.replicas["n2"], "propose", side_effect=error), pytest.raises(type(error)):
                 await scheduling.submit(SUBMIT, timeout_s=1)
             assert scheduling.in_flight == 0
+
+    run_virtually(main())
+
+
+def test_submission_that_expects_an_existing_job_is_not_planned() -> None:
+    async def main() -> None:
+        async with running() as (cluster, scheduling):
+            applied = await scheduling.submit(replace(SUBMIT, expected_version=1), timeout_s=1)
+            assert applied.result.code == "version-conflict"
+            assert commands.decode_envelope(cluster.entries[-1]).command.plan is None
 
     run_virtually(main())

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from scheduler.model import commands
 from scheduler.model.commands import Placement, Plan, SubmitJob
-from scheduler.model.types import LabelSelector, PlacementRules, PodAffinityRules, PodAffinityTerm, ResolvedJob
+from scheduler.model.types import Gpus, LabelSelector, PlacementRules, PodAffinityRules, PodAffinityTerm, ResolvedJob
 from scheduler.planner.inflight import AttemptKey
 from scheduler.planner.new_job import ALLOCATIONS_MAX
 from scheduler.planner.planner import Planner
@@ -153,3 +153,22 @@ def test_job_favours_its_owners_shard_whichever_replica_plans_it() -> None:
     for number in range(12):
         (placement,) = bench.plan(job(f"j{number}", cpu_millicores=10), owner="n1")
         assert shards.owner(placement.node) == shards.owner(f"default/j{number}")
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [{"gpu_thousandths": 1000}, {"gpu_thousandths": 300}, {"gang": True}, {"ports": (80,)}, {"cpu_millicores": 3000}],
+    ids=str,
+)
+def test_plan_in_flight_does_not_disturb_another_job_of_the_same_name(fields: dict[str, Any]) -> None:
+    bench = Bench("a1")
+    loser = replace(bench.command(job()), expected_version=0)
+    bench.world.register("a2", cpu=8000, gpus=Gpus(count=2))
+    bench.world.register("a3")
+    assert bench.plan(job("other"))
+    bench.world.submit(job(replicas=2, **fields))
+    bench.world.plan(*bench.planner.plan(bench.world.now_ms, in_flight=bench.in_flight).placements)
+    assert bench.world.apply(loser).code == "version-conflict"
+    bench.in_flight.clear()
+    bench.world.plan(*bench.planner.plan(bench.world.now_ms).placements)
+    assert not bench.world.state.store.jobs.pending
