@@ -20,6 +20,9 @@ WRITES = ("submit", "stop")
 
 EFFECTIVE_OUTCOMES = ("created", "replaced", "stopped")
 
+AT_SUBMISSION = "planned at submission"
+"""The `why` of a placement that was committed by a submission."""
+
 DEDUP_WINDOW = 64
 """Number of request IDs per job that the scheduler remembers for deduplication."""
 STATE_DEPENDENT_ERRORS = ("version-conflict", "over-quota", "over-limit", "deadline-infeasible")
@@ -223,7 +226,10 @@ def one_effect_per_request(trace: Trace) -> Finding:
 
 
 def rejected_without_effect(trace: Trace) -> Finding:
-    """Check that a request has no effect if every try of it was rejected as not applied."""
+    """Check that a rejected request has no effect, and that a submission places only a job that it creates.
+
+    A request counts as rejected if every try of it was rejected as not applied.
+    """
     verdict = Verdict("rejected-without-effect")
     attempts = _request_tries(trace)
     seen: set[tuple[str, str]] = set()
@@ -238,7 +244,26 @@ def rejected_without_effect(trace: Trace) -> Finding:
         if before and len(rejections) == len(before):
             text = f"{request[1]} was rejected ({rejections[-1].text('code')}), but changed {request[0]}"
             verdict.violated(f"{text} at index {event.number('index')}", rejections[-1], event)
+    _check_planned_submissions(verdict, trace)
     return verdict.finding("no client traced a write request")
+
+
+def _check_planned_submissions(verdict: Verdict, trace: Trace) -> None:
+    created = {
+        (event.text("job"), event.number("index")) for event in trace.kind("job") if event.get("outcome") == "created"
+    }
+    for event in trace.kind("place"):
+        if event.get("why") != AT_SUBMISSION:
+            continue
+        verdict.checked += 1
+        job, index = event.text("job"), event.number("index")
+        if (job, index) in created:
+            continue
+        text = f"the submission at index {index} placed {event.text('allocation')}, but did not create {job}"
+        if trace.incarnations[event.n, event.inc].gap:
+            verdict.unknown(f"{text}; the trace of {event.n} is incomplete")
+        else:
+            verdict.violated(text, event)
 
 
 def idempotent_retry(trace: Trace) -> Finding:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from hashlib import blake2b
 
 from msgspec.structs import replace
@@ -114,6 +114,11 @@ def lease_valid_after_transfer(self: LeaderLease) -> bool:
         return _is_valid(self)
     finally:
         state.released_term = released
+
+
+def always_a_majority(halves: Halves, votes: Mapping[str, bool]) -> bool:
+    """`follower-read-without-round`: any follower's read request confirms the leader, however many voters exist."""
+    return True
 
 
 def skip_lease_wait(self: LeaderLease) -> None:

@@ -104,6 +104,11 @@ ALL = (
         _REPLICA, "raft.core.reads", "LeaderLease.is_valid", consensus.lease_valid_after_transfer, "no-stale-read",
     ),
     Mutation(
+        "follower-read-without-round",
+        "a leader and one follower are no majority of five voters, so the other three may have a newer leader",
+        _REPLICA, "raft.core.reads", "jointly_won", consensus.always_a_majority, "no-stale-read",
+    ),
+    Mutation(
         "corruption-cut-as-torn",
         "a corrupt frame was once complete; truncating the log there loses votes and acknowledged entries",
         _REPLICA, "raft.storage.recovery", "_raise_unless_torn", consensus.assume_torn, "commit-durability",
@@ -164,6 +169,12 @@ ALL = (
         "plan-not-rechecked",
         "plans are made on stale state; only the check at commit stops nodes from being over-allocated",
         _REPLICA, "scheduler.state.apply.plan_apply", "check_node", state.capacity_unchecked, "capacity",
+    ),
+    Mutation(
+        "losing-submission-places",
+        "its plan may be for another specification of the job, and apply does not recheck a profile's filter",
+        _REPLICA, "scheduler.state.apply.planned_submit", "created_job", state.any_submission_places,
+        "rejected-without-effect",
     ),
     Mutation(
         "spare-not-rechecked",

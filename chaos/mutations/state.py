@@ -50,6 +50,11 @@ def capacity_unchecked(
     return None if known and not taken else ("no-such-node", "the node is not registered")
 
 
+def any_submission_places(result: JobResult) -> bool:
+    """`losing-submission-places`: apply a submission's plan even if another entry created the job."""
+    return True
+
+
 def nothing_booked(self: Holds, job: JobRecord, slot: int, now_ms: int, select: object) -> list[Claim]:
     """`bookings-ignored`: let any job take booked capacity."""
     return []

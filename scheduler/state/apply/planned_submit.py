@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
+from typing import Final
+
 from msgspec.structs import asdict, replace
 
 from scheduler.model.commands import SubmitJob
 from scheduler.state.apply import job_lifecycle, plan_apply
 from scheduler.state.results import JobResult, PlannedJobResult
 from scheduler.state.store import StateStore
+
+AT_SUBMISSION: Final = "planned at submission"
+"""The reason in the trace events of these placements."""
 
 
 def submit(store: StateStore, index: int, command: SubmitJob) -> JobResult:
@@ -16,7 +21,8 @@ def submit(store: StateStore, index: int, command: SubmitJob) -> JobResult:
     if command.plan is None or not created_job(submitted):
         return submitted
     # The command's time has been checked against the leader's clock, and the plan's has not.
-    planned = plan_apply.apply_plan(store, index, replace(command.plan, time_ms=command.time_ms))
+    plan = replace(command.plan, why=AT_SUBMISSION, time_ms=command.time_ms)
+    planned = plan_apply.apply_plan(store, index, plan)
     result = PlannedJobResult(**asdict(submitted), plan=replace(planned, changes=()))
     return replace(result, changes=(*submitted.changes, *planned.changes))
 

@@ -162,3 +162,38 @@ def test_leader_that_stays_on_a_full_disk_is_caught(tmp_path: Path) -> None:
     for breaks, ok in (([], True), (["full-leader-stays"], False)):
         run_scenario(parse_scenario(f'name = "full"\nbreaks = {breaks}\n{text}', "full.toml"), out=tmp_path / str(ok))
         assert CHECKERS["full-leader-hands-over"](read_trace(tmp_path / str(ok))).ok is ok
+
+
+def _assert_caught_only_with(name: str, text: str, tmp_path: Path) -> None:
+    for breaks, ok in (([name], False), ([], True)):
+        run_scenario(parse_scenario(f'name = "test"\nbreaks = {breaks}\n{text}', "test.toml"), out=tmp_path / str(ok))
+        assert CHECKERS[MUTATIONS[name].checker](read_trace(tmp_path / str(ok))).ok is ok
+
+
+def test_follower_read_without_a_round_is_caught_in_a_minority_of_five(tmp_path: Path) -> None:
+    # Slow clocks keep the old leader and its follower in their term until the majority has committed a write.
+    text = """
+        duration = "4s"
+        cluster = { replicas = 5 }
+        load = { rate = "20/s", reads = "40/s", jobs = 2 }
+        at = [
+            { t = "200ms", for = "3s", fault = "clock-drift", target = "minority", drift = "-50%" },
+            { t = "200ms", for = "3s", fault = "partition", groups = ["minority", "rest"] },
+        ]
+    """
+    _assert_caught_only_with("follower-read-without-round", text, tmp_path)
+
+
+def test_losing_submission_that_places_is_caught(tmp_path: Path) -> None:
+    # Followers that are disconnected from each other submit without a plan, so the jobs that they create are pending.
+    # With the delay, the leader plans the same job before it has applied their submission.
+    text = """
+        duration = "4s"
+        cluster = { replicas = 3, agents = 1 }
+        load = { rate = "15/s", jobs = 9, order = "sequential", replicas = 1 }
+        at = [
+            { t = "0s", for = "3800ms", fault = "reset", from = "followers", to = "followers" },
+            { t = "0s", for = "3800ms", fault = "delay", from = "replicas", to = "replicas", latency = "40ms" },
+        ]
+    """
+    _assert_caught_only_with("losing-submission-places", text, tmp_path)

@@ -220,6 +220,10 @@ def refused_but_done(made: TraceBuilder) -> None:
     last(made, "op", "client", id="r7", ph="ok")["ph"] = "fail"
 
 
+def placed_by_losing_submission(made: TraceBuilder) -> None:
+    last(made, "place", "n1", do="bind")["why"] = "planned at submission"
+
+
 def done_and_refused_again(made: TraceBuilder) -> None:
     told = last(made, "op", "client", id="r7", ph="ok")
     again = {"id": "r7", "client": "client-1", "op": "submit", "key": "default/ring", "value": {}}
@@ -796,6 +800,7 @@ FORGERIES: list[tuple[Forge, str]] = [
     (version_gone_back, "linearizable"),
     (answered_too_early, "no-acknowledged-placement-lost"),
     (refused_but_done, "rejected-without-effect"),
+    (placed_by_losing_submission, "rejected-without-effect"),
     (done_and_refused_again, "idempotent-retry"),
     (two_owners, "one-owner-per-shard"),
     (two_owner_sets, "one-owner-per-shard"),

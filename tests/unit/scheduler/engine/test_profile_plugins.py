@@ -17,6 +17,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from chaos.mutations import apply_mutations
 from scheduler.engine import place
 from scheduler.engine.plugins import Nodes, Work, plugin_profile
 from scheduler.engine.profiles import BUILT_IN
@@ -75,6 +76,21 @@ def test_plugin_filters_and_scores_nodes() -> None:
     assert shown.profile == "cool"
     assert "cool" in shown.scores[0].parts
     assert [(row.node, row.filter) for row in shown.nodes][2] == ("c", "profile")
+
+
+@pytest.mark.parametrize(("mutations", "nodes"), [((), []), (("losing-submission-places",), ["c"])])
+def test_rejected_submission_cannot_place_a_job_on_a_filtered_node(
+    mutations: tuple[str, ...], nodes: list[str]
+) -> None:
+    world = world_with(Cool())
+    loser = job(profile=next(iter(BUILT_IN)), node_selector=(("rack", "warm"),))
+    placements = Planner(world.state).plan_new_job(loser, world.now_ms).placements
+    plan = commands.Plan(placements, "n1", "test", world.now_ms)
+    world.submit(job())
+    with apply_mutations(mutations):
+        result = world.apply(commands.SubmitJob(loser, "loser", 0, world.now_ms, plan=plan))
+    assert result.code == "version-conflict"
+    assert nodes_of(world, "web") == nodes
 
 
 def test_job_rejected_by_a_plugin_blocks_no_other_in_a_long_queue() -> None:
