@@ -3,8 +3,8 @@
 A full collection scans every tracked object, which takes seconds with thousands of agent sessions. So objects that
 survive a collection are frozen in batches (`gc.freeze`), and no later collection scans them. Reference counting still
 frees frozen objects. Only objects that end up in an unreachable cycle stay, so code must not leave cycles behind when a
-connection ends. There is no occasional full scan to make up for that: Python cannot unfreeze a part of the heap, and a
-pause of seconds causes an election and makes agents reconnect.
+connection ends. Python cannot unfreeze a part of the heap, so the only remedy for such a leak is a full scan. That is a
+last resort against running out of memory, far beyond the size of the largest cluster.
 
 Collections are as rare as short pauses allow, because most objects are then freed before anything has scanned them.
 
@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import sys
 import time
 from collections.abc import Callable
 from typing import Final
@@ -33,6 +34,13 @@ PAUSE_S: Final = 0.006
 """The interval shrinks when a collection takes longer than this."""
 FREEZE_S: Final = 0.002
 """The unfrozen objects are frozen once scanning them takes longer than this."""
+FULL_SCAN_BLOCKS_MIN: Final = 50_000_000
+"""Frozen objects are scanned when `sys.getallocatedblocks` exceeds this, and has doubled since the last such scan.
+
+That takes seconds. A replica with 500,000 allocations and thousands of reconnecting agents has reached a fifth of it.
+"""
+STEPS_PER_HEAP_CHECK: Final = 100
+"""Counting the blocks visits every arena of the heap."""
 _OLDEST_GENERATION: Final = 2
 
 
@@ -57,6 +65,8 @@ class Collector:
         self._cpu_s = cpu_s
         self.pauses = Durations()
         self.interval_s = INTERVAL_S_MIN
+        self._steps = 0
+        self._blocks_max = FULL_SCAN_BLOCKS_MIN
         self._started_s = self._started_cpu_s = 0.0
         self._scan_s = 0.0
         """An estimate of the CPU time that scanning the unfrozen survivors would take."""
@@ -78,6 +88,11 @@ class Collector:
         took_s = self._cpu_s() - began_s
         growth = PAUSE_S / max(took_s, PAUSE_S / 2)
         self.interval_s = min(max(self.interval_s * growth, INTERVAL_S_MIN), INTERVAL_S_MAX)
+        self._steps += 1
+        if self._steps % STEPS_PER_HEAP_CHECK == 0 and sys.getallocatedblocks() > self._blocks_max:
+            gc.unfreeze()
+            gc.collect()
+            self._blocks_max = max(FULL_SCAN_BLOCKS_MIN, 2 * sys.getallocatedblocks())
 
     def on_collection(self, phase: str, info: dict[str, int]) -> None:
         """Measure a collection, and freeze the survivors if there are many. This is a `gc.callbacks` function.

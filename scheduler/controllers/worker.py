@@ -523,7 +523,7 @@ class SchedulingService:
         self._leader_changed = asyncio.Event()
         self._presence = NodePresence(
             health=health,
-            registered=lambda: sorted(state.store.nodes.slot_of),
+            registered=lambda: state.store.nodes.slot_of,
             now_s=now_s,
             on_change=self.wake,
         )

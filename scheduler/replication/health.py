@@ -291,7 +291,7 @@ class NodePresence:
 
     Args:
         health: Queries the other replicas.
-        registered: Returns the sorted IDs of the registered nodes.
+        registered: Returns the IDs of the registered nodes.
         now_s: Monotonic seconds.
         on_change: Called when the set of absent nodes changes.
     """
@@ -300,7 +300,7 @@ class NodePresence:
         self,
         *,
         health: ClusterHealth,
-        registered: Callable[[], Sequence[str]],
+        registered: Callable[[], Collection[str]],
         now_s: Callable[[], float],
         on_change: Callable[[], None],
     ) -> None:
@@ -336,10 +336,8 @@ class NodePresence:
         for replica, nodes in (await self._health.sessions(known=known, timeout_s=POLL_TIMEOUT_S)).items():
             self.record(replica, nodes)
         now_s = self._now_s()
-        registered = self._registered()
-        for node in registered:
-            self._seen_s.setdefault(node, now_s)
-        absent = tuple(node for node in registered if now_s - self._seen_s[node] >= ABSENT_S)
+        seen_s = self._seen_s.setdefault  # a node that is new to this replica gets the whole window
+        absent = tuple(sorted(node for node in self._registered() if now_s - seen_s(node, now_s) >= ABSENT_S))
         if absent != self._absent:
             self._absent = absent
             self._on_change()

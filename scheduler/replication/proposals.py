@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from itertools import islice
 from math import inf
 from typing import Any, Generic, Protocol, TypeVar
 
@@ -76,7 +77,7 @@ class Batcher(Generic[RequestT, ResponseT]):
         self._execute = execute
         self._gap_s = gap_s
         self._batch_max = batch_max
-        self._waiting: list[tuple[RequestT, asyncio.Future[ResponseT]]] = []
+        self._waiting: dict[Callable[[ResponseT | SkerryError], None], RequestT] = {}
         self._group: asyncio.TaskGroup | None = None
         self._running = 0
         self._started_s = -inf
@@ -88,15 +89,35 @@ class Batcher(Generic[RequestT, ResponseT]):
         Raises:
             SkerryError: The round failed, or too many requests are queued.
         """
-        if len(self._waiting) >= QUEUED_MAX:
-            raise Overloaded("too many requests are waiting for a quorum", hint="retry later, or use another replica")
         future: asyncio.Future[ResponseT] = asyncio.get_running_loop().create_future()
-        self._waiting.append((request, future))
+
+        def done(result: ResponseT | SkerryError) -> None:
+            if future.cancelled():
+                return
+            if isinstance(result, SkerryError):
+                future.set_exception(result)
+            else:
+                future.set_result(result)
+
+        self.add(request, done)
+        try:
+            return await future
+        finally:
+            self._waiting.pop(done, None)  # a cancelled request need not be sent
+
+    def add(self, request: RequestT, done: Callable[[ResponseT | SkerryError], None]) -> None:
+        """Like `submit`, but without a task: pass the response or the error to `done`.
+
+        `done` must not raise, and must differ from that of every other waiting request.
+        """
+        if len(self._waiting) >= QUEUED_MAX:
+            done(Overloaded("too many requests are waiting for a quorum", hint="retry later, or use another replica"))
+            return
+        self._waiting[done] = request
         if self._running:
             self._start_soon()
         elif self._timer is None or len(self._waiting) >= self._batch_max:
             self._start_after_interval()
-        return await future
 
     async def run(self) -> None:
         """Run rounds until cancelled."""
@@ -135,20 +156,18 @@ class Batcher(Generic[RequestT, ResponseT]):
             )
 
     async def _round(self) -> None:
-        batch, self._waiting = self._waiting[: self._batch_max], self._waiting[self._batch_max :]
+        callbacks = list(islice(self._waiting, self._batch_max))
+        requests = [self._waiting.pop(done) for done in callbacks]
         if self._waiting:
             self._start_soon()
-        batch = [each for each in batch if not each[1].done()]  # drop cancelled requests
         try:
-            responses = await self._execute([request for request, _ in batch]) if batch else ()
+            responses = await self._execute(requests) if requests else ()
         except SkerryError as error:
-            for _, future in batch:
-                if not future.done():
-                    future.set_exception(error)
+            for done in callbacks:
+                done(error)
         else:
-            for (_, future), response in zip(batch, responses, strict=True):
-                if not future.done():
-                    future.set_result(response)
+            for done, response in zip(callbacks, responses, strict=True):
+                done(response)
         finally:
             self._running -= 1
             self._start_after_interval()

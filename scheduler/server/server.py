@@ -788,11 +788,12 @@ class Replica:
             raise NotAMember(f"{sender} is not a member of the cluster", hint="see `skerry member ls`")
 
     def _is_revoked(self, principal: Principal) -> bool:
-        stores = [self.state.store]
-        if principal.role == "node" and self.provisional.fork is not None:  # after a restart, the fork knows more
-            stores.append(self.provisional.state.store)
-        enrolment, latest_ms = (principal.role, principal.name, principal.enrolled_ms), self._wall_ms() + STEP_MS
-        return any(each.identities.is_revoked(*enrolment, latest_ms) for each in stores)
+        """This runs for every frame of every session, so it reads the clock only where that decides."""
+        enrolment = principal.role, principal.name, principal.enrolled_ms, lambda: self._wall_ms() + STEP_MS
+        if self.state.store.identities.is_revoked(*enrolment):
+            return True
+        has_fork = principal.role == "node" and self.provisional.fork is not None  # after a restart, it knows more
+        return has_fork and self.provisional.state.store.identities.is_revoked(*enrolment)
 
     def _deliver(self, sender: str, message: Message, store: str) -> None:
         self.driver.receive(sender, message, store)

@@ -6,6 +6,7 @@ enrolled again since. A replica that lags behind therefore never rejects a newer
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from math import inf
 from typing import Final
 
@@ -72,15 +73,17 @@ class IdentityTable:
         self.tokens.rebuild()
         self.enrolments.rebuild()
 
-    def is_revoked(self, role: str, name: str, enrolled_ms: int, latest_ms: float = inf) -> bool:
+    def is_revoked(self, role: str, name: str, enrolled_ms: int, latest_ms: Callable[[], float] = lambda: inf) -> bool:
         """Return whether the certificates of this enrolment are revoked. Clear-text credentials (0) never are.
 
         Args:
-            latest_ms: An upper bound on the current Unix time. A certificate that claims a later enrolment was issued
-                offline with a fast clock, and is not newer than the revocation that it seems to follow.
+            latest_ms: Returns an upper bound on the current Unix time. A certificate that claims a later enrolment was
+                issued offline with a fast clock, and is not newer than the revocation that it seems to follow.
         """
         row = self.enrolments.get(f"{role}/{name}")
-        return row is not None and (0 < enrolled_ms < row.since_ms or enrolled_ms > max(latest_ms, row.since_ms))
+        if row is None or enrolled_ms == row.since_ms:
+            return False
+        return 0 < enrolled_ms < row.since_ms or enrolled_ms > max(latest_ms(), row.since_ms)
 
     def revoke(self, role: str, name: str, time_ms: int) -> None:
         """Revoke all current certificates of a name."""

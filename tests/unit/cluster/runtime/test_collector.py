@@ -10,7 +10,14 @@ from collections.abc import Iterator
 
 import pytest
 
-from cluster.runtime.collector import FREEZE_S, INTERVAL_S_MAX, INTERVAL_S_MIN, Collector
+from cluster.runtime.collector import (
+    FREEZE_S,
+    FULL_SCAN_BLOCKS_MIN,
+    INTERVAL_S_MAX,
+    INTERVAL_S_MIN,
+    STEPS_PER_HEAP_CHECK,
+    Collector,
+)
 
 UNFROZEN_MAX = 20_000
 
@@ -65,15 +72,16 @@ def test_old_garbage_is_collected_instead_of_frozen() -> None:
     assert alive() is None
 
 
-def test_frozen_objects_are_never_scanned_again(monkeypatch: pytest.MonkeyPatch) -> None:
-    collector, kept = counting_collector(), []
-    with monkeypatch.context() as patch:
-        patch.delattr(gc, "unfreeze")
-        patch.setattr("sys.getallocatedblocks", lambda: 1 << 40)
-        for _ in range(3):
-            kept.append([[] for _ in range(UNFROZEN_MAX + 1)])
+def test_frozen_garbage_is_freed_only_once_the_heap_is_huge(monkeypatch: pytest.MonkeyPatch) -> None:
+    collector, cycle, kept = counting_collector(), Cycle(), [[] for _ in range(UNFROZEN_MAX + 1)]
+    alive = weakref.ref(cycle)
+    collector.step()
+    del cycle, kept
+    for blocks, is_freed in ((FULL_SCAN_BLOCKS_MIN, False), (FULL_SCAN_BLOCKS_MIN + 1, True)):
+        monkeypatch.setattr("sys.getallocatedblocks", lambda blocks=blocks: blocks)
+        for _ in range(STEPS_PER_HEAP_CHECK):
             collector.step()
-            assert len(gc.get_objects()) < 100
+        assert (alive() is None) == is_freed
 
 
 def test_objects_left_to_scan_are_bounded_while_the_heap_grows_between_steps() -> None:

@@ -119,8 +119,8 @@ def test_outage_does_not_extend_a_token() -> None:
 def test_certificate_enrolled_in_the_future_can_be_revoked() -> None:
     table = StampedWorld().store.identities
     table.revoke("node", "a1", NOW)
-    assert table.is_revoked("node", "a1", NOW + DAY, latest_ms=NOW + STEP_MS)
-    assert not table.is_revoked("node", "a1", NOW + 1, latest_ms=NOW + STEP_MS)
+    assert table.is_revoked("node", "a1", NOW + DAY, latest_ms=lambda: NOW + STEP_MS)
+    assert not table.is_revoked("node", "a1", NOW + 1, latest_ms=lambda: NOW + STEP_MS)
 
 
 @AHEAD
