@@ -6,6 +6,7 @@ from typing import Final
 
 from msgspec.structs import asdict, replace
 
+from scheduler.engine.profiles import BUILT_IN, profile_name
 from scheduler.model.commands import SubmitJob
 from scheduler.state.apply import job_lifecycle, plan_apply
 from scheduler.state.results import JobResult, PlannedJobResult
@@ -20,6 +21,8 @@ def submit(store: StateStore, index: int, command: SubmitJob) -> JobResult:
     submitted = job_lifecycle.submit(store, index, command)
     if command.plan is None or not created_job(submitted):
         return submitted
+    if profile_name(store.profiles.selected, command.job.profile, command.job.workload.namespace) not in BUILT_IN:
+        return submitted  # it was planned before this plugin was selected, and apply cannot run the plugin's filter
     # The command's time has been checked against the leader's clock, and the plan's has not.
     plan = replace(command.plan, why=AT_SUBMISSION, time_ms=command.time_ms)
     planned = plan_apply.apply_plan(store, index, plan)

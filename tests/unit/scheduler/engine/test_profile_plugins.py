@@ -93,6 +93,17 @@ def test_rejected_submission_cannot_place_a_job_on_a_filtered_node(
     assert nodes_of(world, "web") == nodes
 
 
+def test_submission_planned_by_a_replica_that_has_not_seen_the_plugin_places_nothing() -> None:
+    world, lagging = world_with(Cool()), world_with(Cool())
+    lagging.apply(commands.SetProfile("", next(iter(BUILT_IN)), 2))
+    spec = job(node_selector=(("rack", "warm"),))
+    placements = Planner(lagging.state).plan_new_job(spec, lagging.now_ms).placements
+    assert [each.node for each in placements] == ["c"]
+    plan = commands.Plan(placements, "n1", "test", world.now_ms)
+    assert world.apply(commands.SubmitJob(spec, "r", 0, world.now_ms, plan=plan)).outcome == "created"
+    assert nodes_of(world, "web") == []
+
+
 def test_job_rejected_by_a_plugin_blocks_no_other_in_a_long_queue() -> None:
     """It may look at labels: others that ask for the same may pass."""
     world = world_with(Cool())
