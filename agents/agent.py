@@ -403,7 +403,7 @@ class Agent:
         """Begin a session with the quorum. Raises SessionRejected for another cluster."""
         self.bind_cluster(response)
         self._accepted_ns = self.now_ns()
-        self._reporter.session_started()
+        self._reporter.session_started(may_defer=response.supports_deferral)
         self._images_sent = None
         if self._local_volumes is not None:
             self._local_volumes.session_started()

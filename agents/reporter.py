@@ -3,12 +3,19 @@
 Status reports are sent in order and resent until committed. Their sequence numbers come from the sandboxer, so a
 restarted agent repeats the same ones and the cluster ignores the duplicates. Status message *numbers* are local to one
 agent process.
+
+Nothing on the agent waits for the commit of a start or a change of readiness. A message with only such reports lets the
+replica defer the acknowledgement until it sends something else, which can take a heartbeat interval. Later reports must
+not wait that long, so a new message *replaces* the deferred one and repeats its reports. Several messages in flight
+would avoid those duplicates, but a failed commit could then reorder the reports.
 """
 
 from __future__ import annotations
 
 from collections import deque
 from collections.abc import Sequence
+
+from msgspec.structs import replace
 
 from scheduler.model import migration
 from scheduler.model.agent_protocol import Key, Status
@@ -18,13 +25,17 @@ REPORTS_MAX = 512
 """Maximum reports per status message. This keeps it far below the 1 MiB limit of a Raft command."""
 UNKNOWN_MAX = 1024
 RESEND_S = 5.0
+DEFERRED_REPORTS_MAX = 32
+"""A larger message is acknowledged at once, because repeating its reports would cost more."""
+DEFERRED_RESEND_S = 60.0
+"""Only a safeguard, well above the heartbeat interval: the replica itself retries the commit of a deferred message."""
 
 
 class Reporter:
     """Queue status reports and send them in batches, with at most one status message in flight.
 
-    A message keeps its number and contents until it is committed. Reports are removed only by `committed` and
-    `sandboxer_changed`, so losing a session loses none.
+    A message keeps its number and contents until it is committed or replaced. Reports are removed only by `committed`
+    and `sandboxer_changed`, so losing a session loses none.
     """
 
     def __init__(self) -> None:
@@ -33,12 +44,18 @@ class Reporter:
         self._in_flight: Status | None = None
         self._sent_at: float | None = None
         self._number = 0
+        self._may_defer = False
         self._unknown_reported_at: dict[Key, int] = {}
 
     @property
     def outstanding(self) -> int:
         """Number of reports not yet known to be committed."""
         return len(self._queue) + (len(self._in_flight.reports) if self._in_flight else 0)
+
+    @property
+    def deferred(self) -> int:
+        """Number of outstanding reports whose acknowledgement the replica may defer."""
+        return len(self._in_flight.reports) if self._in_flight and self._in_flight.may_defer else 0
 
     def add(self, status: AllocationStatus) -> None:
         """Append a report to the queue."""
@@ -48,8 +65,15 @@ class Reporter:
         """Append a report on a migration to the queue."""
         self._migrations.append(report)
 
-    def session_started(self) -> None:
-        """Prepare for a new session: resend the in-flight message and report unknown attempts again."""
+    def session_started(self, *, may_defer: bool = False) -> None:
+        """Prepare for a new session: resend the in-flight message and report unknown attempts again.
+
+        Args:
+            may_defer: Whether the replica supports deferred acknowledgements.
+        """
+        self._may_defer = may_defer
+        if self._in_flight is not None:  # this replica may be older, and would then not retry
+            self._in_flight = replace(self._in_flight, may_defer=False)
         self._sent_at = None
         self._unknown_reported_at = {}
 
@@ -69,7 +93,7 @@ class Reporter:
 
         Each `unknown` attempt is reported once per `known_index`. A later desired set then assigns or stops it.
         """
-        if self._in_flight is None:
+        if self._in_flight is None or self._in_flight.may_defer:
             self._build_message(known_index, unknown)
         if self.due_in(now_s) != 0:  # same value that callers sleep on; rounding could make them spin
             return None
@@ -80,7 +104,8 @@ class Reporter:
         """Return the seconds until the in-flight message must be resent, or None if there is none."""
         if self._in_flight is None:
             return None
-        return 0.0 if self._sent_at is None else max(0.0, self._sent_at + RESEND_S - now_s)
+        resend_s = DEFERRED_RESEND_S if self._in_flight.may_defer else RESEND_S
+        return 0.0 if self._sent_at is None else max(0.0, self._sent_at + resend_s - now_s)
 
     def committed(self, number: int) -> tuple[AllocationStatus, ...]:
         """Complete status message `number` and return its reports. Return () if it is not the one in flight."""
@@ -95,10 +120,17 @@ class Reporter:
         unreported = tuple(key for key in unknown if self._unknown_reported_at.get(key, -1) < known_index)[:UNKNOWN_MAX]
         if not self._queue and not unreported and not self._migrations:
             return
+        replaced = self._in_flight
+        if replaced is not None:
+            self._queue.extendleft(reversed(replaced.reports))
         count = min(REPORTS_MAX, len(self._queue))
         reports = tuple(self._queue.popleft() for _ in range(count))
         self._number += 1
         self._unknown_reported_at = {key: at for key, at in self._unknown_reported_at.items() if key in unknown}
         self._unknown_reported_at.update(dict.fromkeys(unreported, known_index))
         steps = tuple(self._migrations.popleft() for _ in range(min(migration.REPORTS_MAX, len(self._migrations))))
-        self._in_flight = Status(self._number, known_index, reports, unreported, steps)
+        is_awaited = bool(unreported or steps) or any(report.state == "exited" for report in reports)
+        # A replacement is never deferred, so that no report is repeated in more than one.
+        may_defer = self._may_defer and not is_awaited and replaced is None and count <= DEFERRED_REPORTS_MAX
+        self._in_flight = Status(self._number, known_index, reports, unreported, steps, may_defer)
+        self._sent_at = None

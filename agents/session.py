@@ -149,7 +149,7 @@ class SessionHandler(Protocol):
         ...
 
     def on_status_committed(self, number: int, index: int) -> None:
-        """Handle the commit of status message `number` at log index `index`."""
+        """Handle the commit of status message `number` at log index `index`, which is 0 if it was deferred."""
         ...
 
     async def logs(self, request: LogsRequest) -> LogsReply:
@@ -274,6 +274,8 @@ class Session:
     async def _read_loop(self, tasks: asyncio.TaskGroup) -> None:
         while True:
             message = await self._receive()
+            if isinstance(message, Desired | HeartbeatConfirmed) and message.committed_status:
+                self._handler.on_status_committed(message.committed_status, 0)
             match message:
                 case HeartbeatConfirmed():
                     self._confirm(message)

@@ -74,6 +74,11 @@ ZONES = 3
 REALISTIC_CAPACITY = Capacity(1000 * CORES, 256 << 30, 1 << 22)
 HUGE_CAPACITY = Capacity(1 << 30, 1 << 46, 1 << 22)
 REPORT_INTERVAL_S = 0.25
+DEFERRED_COMMIT_S = 0.25
+"""A report whose acknowledgement is deferred counts as committed after this time, which covers one batch interval.
+
+Waiting for the acknowledgement would add up to a heartbeat interval of idle CPU to a phase.
+"""
 HEARTBEAT_S = 1.0
 STARTS_PER_S = 200
 STARTING_MAX = 128
@@ -124,7 +129,7 @@ class Census(Struct):
     started: int = 0
     running: int = 0
     unreported: int = 0
-    """Starts and exits that are not known to be committed."""
+    """Starts and exits that are not known to be committed, but see `DEFERRED_COMMIT_S`."""
     session_ends: dict[str, int] = {}
     """Closed sessions and failed dials, by reason."""
 
@@ -187,7 +192,7 @@ class Node:
         self._renewed_ns = self._deadline_ns = self._lease_ms = self._lapses = 0
         self._cluster_id = ""
         self._subnet: IPv4Network | None = None
-        self._next_report_s = 0.0
+        self._next_report_s = self._reported_s = 0.0
         token = "" if config.tls else node_token(config.token, name)
         self._network = BareNetwork(self.skim_catalog)
         self._dialer = Dialer(config.replicas, token, self, trace, SystemRng(), cast(Network, self._network))
@@ -207,6 +212,8 @@ class Node:
         census.started += self._started
         census.running += len(self._running)
         census.unreported += self._reporter.outstanding
+        if time.monotonic() > self._reported_s + DEFERRED_COMMIT_S:
+            census.unreported -= getattr(self._reporter, "deferred", 0)  # older commits lack it
 
     def skim_catalog(self, frame: bytes) -> bool:
         """Return whether an encoded frame is a page of the catalog, and take only the node's subnet from it.
@@ -261,7 +268,10 @@ class Node:
     def on_accepted(self, response: SessionAccepted) -> None:
         """Record the cluster ID and start reporting."""
         self._cluster_id = response.cluster_id
-        self._reporter.session_started()
+        if getattr(response, "supports_deferral", False):  # older commits lack it
+            self._reporter.session_started(may_defer=True)
+        else:
+            self._reporter.session_started()
         self.wakeup.set()
 
     def next_heartbeat(self) -> Heartbeat:
@@ -319,6 +329,8 @@ class Node:
         if now_s < self._next_report_s:
             return None
         status = self._reporter.next(now_s, known_index=self._known_index, unknown=())
+        if status is not None:
+            self._reported_s = time.monotonic()
         if status is not None and not self._realistic:
             self._next_report_s = now_s + REPORT_INTERVAL_S
         return status

@@ -99,6 +99,8 @@ class SessionAccepted(Struct, frozen=True, gc=False, array_like=True, tag=2):
     """The lease duration, from which the agent derives its heartbeat interval. Each confirmation repeats it."""
     heartbeat_ms: int = 0
     """The heartbeat interval that a large cluster requires, or 0 if the agent's own setting applies."""
+    supports_deferral: bool = False
+    """Whether the replica supports `Status.may_defer`."""
 
 
 class SessionRefused(Struct, frozen=True, gc=False, array_like=True, tag=3):
@@ -147,6 +149,8 @@ class HeartbeatConfirmed(Struct, frozen=True, gc=False, array_like=True, tag=5):
     """The addresses of replicas that joined after bootstrap, or () if unchanged in this session."""
     heartbeat_ms: int = 0
     """As in `SessionAccepted`."""
+    committed_status: int = 0
+    """The number of a committed status whose acknowledgement was deferred, or 0. See `Status.may_defer`."""
 
 
 class Assignment(Struct, frozen=True, gc=False, array_like=True):
@@ -214,6 +218,8 @@ class Desired(Struct, frozen=True, gc=False, array_like=True, tag=6):
     """The attempts removed since the previous message, because the node reported their exit."""
     removed_volumes: tuple[tuple[str, int], ...] = ()
     """The local volumes to delete, as (``namespace/name``, the volume's index)."""
+    committed_status: int = 0
+    """As in `HeartbeatConfirmed`."""
 
 
 class Status(Struct, frozen=True, gc=False, array_like=True, tag=7):
@@ -229,6 +235,11 @@ class Status(Struct, frozen=True, gc=False, array_like=True, tag=7):
     reports: tuple[AllocationStatus, ...]
     unknown: tuple[tuple[Identity, Epoch], ...]
     migrations: Annotated[tuple[MigrationReport, ...], Meta(max_length=REPORTS_MAX)] = ()
+    may_defer: bool = False
+    """Whether the next `Desired` or `HeartbeatConfirmed` may acknowledge it. The replica then retries a failed commit.
+
+    If the agent has more to report before that, it repeats these reports in its next status.
+    """
 
 
 class StatusCommitted(Struct, frozen=True, gc=False, array_like=True, tag=8):

@@ -349,7 +349,11 @@ class SessionRegistry:
                 await previous.end("replaced")
             lease_ms = self.lease_ms()
             heartbeat_ms = self._timing.heartbeat_ms(lease_ms * MS_NS)
-            await connection.send(SessionAccepted(cluster_id, self._replica, self._leader(), lease_ms, heartbeat_ms))
+            await connection.send(
+                SessionAccepted(
+                    cluster_id, self._replica, self._leader(), lease_ms, heartbeat_ms, supports_deferral=True
+                )
+            )
             self._trace.emit("conn", peer=hello.node, what="opened", why="session")
             self._log.info("a session started", node=hello.node, incarnation=hello.incarnation)
             why = await session.serve()

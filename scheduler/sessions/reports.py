@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator, Sequence
 from scheduler.model.commands import ReportStatus, ReportStatuses
 from scheduler.replication.proposals import Batcher, Proposer
 from scheduler.state.results import StatusResult
+from skerry.base.errors import SkerryError
 
 INTERVAL_S = 0.05
 """Minimum interval between two batches that are not full."""
@@ -38,6 +39,10 @@ class ReportBatcher:
     async def commit(self, reports: ReportStatus) -> StatusResult:
         """Commit up to `REPORTS_MAX` reports of one node. Raises SkerryError, after which they can be sent again."""
         return await self._batcher.submit(reports)
+
+    def add(self, reports: ReportStatus, done: Callable[[StatusResult | SkerryError], None]) -> None:
+        """Like `commit`, but without a task: pass the result or the error to `done`, which must not raise."""
+        self._batcher.add(reports, done)
 
     async def run(self) -> None:
         """Commit batches until cancelled."""

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from functools import partial
 from itertools import chain
@@ -67,6 +68,7 @@ from scheduler.state import ClusterState
 from scheduler.state.apply.merge import is_past_merge
 from scheduler.state.apply.status_reports import STOP_RECORDS_MAX, bounded
 from scheduler.state.catalog import CatalogFeed, Cursor
+from scheduler.state.results import StatusResult
 from skerry.base.decoding import DECODE_ERRORS
 from skerry.base.errors import ProtocolViolation, SkerryError
 
@@ -81,6 +83,7 @@ RENEW_RETRY_S = 1.0
 RENEWALS_MAX = 16
 """Maximum number of concurrent lease renewals per session."""
 STATUSES_MAX = 16
+STATUS_RETRY_S = 2.0
 VALUE_REQUESTS_MAX = 64
 REQUESTS_MAX = 64
 """Maximum number of concurrent requests of each kind per session."""
@@ -271,9 +274,13 @@ class AgentSession:
         self._addresses_sent: tuple[str, ...] = ()
         self._renewing = self._renewed = 0
         """The number of renewals in progress, and the heartbeat of the last one that was started."""
-        self._statuses: list[Status] = []
+        self._statuses: deque[Status] = deque(maxlen=STATUSES_MAX)
         self._acknowledged: tuple[Status | None, int] = None, 0
         """The last committed status and its log index."""
+        self._deferred: Status | None = None
+        """The agent's latest status, if it has `may_defer` and is not committed yet. The agent does not resend it."""
+        self._is_committing_deferred = False
+        self._unsent_acknowledgement = 0
         self._requests: dict[tuple[type[AgentReply], int], asyncio.Future[AgentReply]] = {}
         self._request_number = 0
 
@@ -359,9 +366,7 @@ class AgentSession:
             case Heartbeat():
                 self._on_heartbeat(body)
             case Status():
-                if len(self._statuses) < STATUSES_MAX:  # otherwise the agent resends it
-                    self._statuses.append(body)
-                    self._tasks.request(self._commit_statuses)
+                self._on_status(body)
             case ValuesRequest() | DigestRequest():
                 if len(self._value_requests) < VALUE_REQUESTS_MAX:  # otherwise the agent asks again
                     self._value_requests.append(body)
@@ -416,6 +421,8 @@ class AgentSession:
 
     def _changes(self) -> Iterator[Page]:
         desired = self._desired.next()
+        if desired is not None and self._unsent_acknowledgement:
+            desired = replace(desired, committed_status=self._take_acknowledgement())
         frames = () if desired is None else split_frames(self._for_agent(desired))
         yield from self._catalog.updates(self._generation, self._catalog_sent)
         yield from frames
@@ -478,7 +485,15 @@ class AgentSession:
                 self._confirmed, joined = number, self._joined_addresses()
                 changed, self._addresses_sent = joined if joined != self._addresses_sent else (), joined
                 await self._connection.send(
-                    HeartbeatConfirmed(number, index, grant.lease_ms, grant.registration, changed, grant.heartbeat_ms)
+                    HeartbeatConfirmed(
+                        number,
+                        index,
+                        grant.lease_ms,
+                        grant.registration,
+                        changed,
+                        grant.heartbeat_ms,
+                        self._take_acknowledgement(),
+                    )
                 )
         except (SkerryError, SessionLost):
             pass  # the agent sends another heartbeat or reconnects
@@ -498,10 +513,49 @@ class AgentSession:
 
     # --- reports --------------------------------------------------------------------------------
 
+    def _on_status(self, status: Status) -> None:
+        """Commit a status. The usual one, which reports a start, needs neither a task nor a response of its own."""
+        self._deferred = status if status.may_defer else None
+        is_one_command = 0 < len(status.reports) <= REPORTS_MAX and not status.unknown and not status.migrations
+        if status.may_defer and is_one_command and not self._is_committing_deferred:
+            self._is_committing_deferred = True
+            self._reports.add(self._report_command(status.reports), partial(self._on_deferred_result, status))
+        else:
+            self._queue_status(status)
+
+    def _on_deferred_result(self, status: Status, result: StatusResult | SkerryError) -> None:
+        self._is_committing_deferred = False
+        if status is not self._deferred:
+            return  # a later status repeats its reports
+        if isinstance(result, SkerryError):
+            self._on_status_failed(result)
+        elif result.code or result.unknown:
+            self._queue_status(status)  # it gets the same result again, and acts on it
+        else:
+            self._deferred, self._unsent_acknowledgement = None, status.number
+
+    def _take_acknowledgement(self) -> int:
+        number, self._unsent_acknowledgement = self._unsent_acknowledgement, 0
+        return number
+
+    def _on_status_failed(self, error: SkerryError) -> None:
+        self._log.warning("a status could not be committed", node=self.node, code=error.code, why=error.message)
+        if self._deferred is not None:  # the agent resends any other status
+            self._tasks.request(self._retry_deferred)
+
+    async def _retry_deferred(self) -> None:
+        await asyncio.sleep(STATUS_RETRY_S)
+        if self._deferred is not None:
+            self._queue_status(self._deferred)
+
+    def _queue_status(self, status: Status) -> None:
+        self._statuses.append(status)
+        self._tasks.request(self._commit_statuses)
+
     async def _commit_statuses(self) -> None:
         """Commit status reports in order and acknowledge each with its applied index."""
         while self._statuses:
-            status = self._statuses.pop(0)
+            status = self._statuses.popleft()
             committed, index = self._acknowledged
             try:
                 if status != committed:  # the agent resends a slow status; committing each copy would add to the delay
@@ -510,8 +564,10 @@ class AgentSession:
                 await self._connection.reject("stale-incarnation", str(error), "open a new session")
                 raise SessionLost(str(error)) from None
             except SkerryError as error:
-                self._log.warning("a status could not be committed", node=self.node, code=error.code, why=error.message)
+                self._on_status_failed(error)
                 continue
+            if status is self._deferred:
+                self._deferred = None
             self._acknowledged = status, index
             await self._connection.send(StatusCommitted(status.number, index))
 
@@ -553,8 +609,7 @@ class AgentSession:
     async def _commit_reports(self, reports: Sequence[AllocationStatus]) -> int:
         index = 0
         for first in range(0, len(reports), REPORTS_MAX):
-            batch = tuple(map(bounded, reports[first : first + REPORTS_MAX]))
-            result = await self._reports.commit(ReportStatus(self.node, self.hello.incarnation, batch, self._wall_ms()))
+            result = await self._reports.commit(self._report_command(reports[first : first + REPORTS_MAX]))
             if result.code in REREGISTER_CODES:
                 raise StaleIncarnation(result.message)
             index = result.index
@@ -562,6 +617,9 @@ class AgentSession:
                 await self._wait_applied(index, timeout_s=PROPOSE_S)
                 await self._stop_unknown(result.unknown)
         return index
+
+    def _report_command(self, reports: Sequence[AllocationStatus]) -> ReportStatus:
+        return ReportStatus(self.node, self.hello.incarnation, tuple(map(bounded, reports)), self._wall_ms())
 
     async def _stop_unknown(self, pairs: Sequence[tuple[str, int]]) -> int:
         """Commit stop records for unknown workloads on the node, and resend the full desired state."""

@@ -10,7 +10,7 @@ import pytest
 from agents.errors import SessionLost
 from agents.session import Dialer, Session
 from cluster.runtime.rng import SeededRng
-from scheduler.model.agent_protocol import Heartbeat, HeartbeatConfirmed, LogsReply, LogsRequest
+from scheduler.model.agent_protocol import Desired, Heartbeat, HeartbeatConfirmed, LogsReply, LogsRequest
 from tests.support.virtual_loop import run_virtually
 
 
@@ -96,3 +96,18 @@ def test_log_replies_delay_neither_heartbeats_nor_confirmations_nor_other_namesp
         assert handler.logs.call_args.args[0].allocation == "shop/db.0"
 
     run_virtually(flood())
+
+
+def test_deferred_acknowledgement_is_handled_before_the_message_that_carries_it() -> None:
+    handler = MagicMock()
+    session = Session(MagicMock(), "n1:1", handler, MagicMock())
+    messages = [
+        HeartbeatConfirmed(1, 9),
+        HeartbeatConfirmed(2, 9, committed_status=4),
+        Desired(1, 9, (), (), committed_status=5),
+    ]
+    receive = AsyncMock(side_effect=[*messages, SessionLost("closed")])
+    with patch.object(session, "_receive", receive), pytest.raises(SessionLost):
+        run_virtually(session._read_loop(MagicMock()))
+    calls = [(name, args[0]) for name, args, _ in handler.method_calls]
+    assert calls == [("on_status_committed", 4), ("on_status_committed", 5), ("on_desired", messages[-1])]

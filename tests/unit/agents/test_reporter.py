@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from msgspec.structs import replace
 
-from agents.reporter import REPORTS_MAX, RESEND_S, Reporter
+from agents.reporter import DEFERRED_REPORTS_MAX, DEFERRED_RESEND_S, REPORTS_MAX, RESEND_S, Reporter
 from scheduler.model.commands import AllocationStatus
 
 
@@ -93,7 +95,54 @@ def test_due_in_returns_the_time_until_resend():
     assert reporter.due_in(11.0) == 0.0
 
 
-@given(st.lists(st.sampled_from(["add", "send", "session", "commit", "late", "wait"]), max_size=60))
+def deferring(*reports: AllocationStatus) -> Reporter:
+    reporter = Reporter()
+    reporter.session_started(may_defer=True)
+    for report in reports:
+        reporter.add(report)
+    return reporter
+
+
+def test_deferred_status_is_not_resent_between_heartbeats():
+    reporter = deferring(status(1))
+    first = ask(reporter)
+    assert first.may_defer
+    assert (reporter.deferred, reporter.due_in(0.0)) == (1, DEFERRED_RESEND_S)
+    assert ask(reporter, 3 * RESEND_S) is None
+    assert reporter.committed(first.number) == (status(1),)
+
+
+def test_awaited_or_large_status_is_not_deferred():
+    assert not ask(deferring(status(1), replace(status(2), state="exited"))).may_defer
+    assert not ask(deferring(status(1)), unknown=(("default/ghost.0", 3),)).may_defer
+    assert not ask(deferring(*map(status, range(DEFERRED_REPORTS_MAX + 1)))).may_defer
+
+
+@pytest.mark.parametrize("state", ["running", "exited"])
+def test_later_report_replaces_a_deferred_status_at_once(state):
+    reporter, later = deferring(status(1), status(2)), replace(status(3), state=state)
+    first = ask(reporter)
+    reporter.add(later)
+    second = ask(reporter)
+    assert (second.reports, second.may_defer) == ((status(1), status(2), later), False)
+    assert reporter.committed(first.number) == ()
+    assert reporter.committed(second.number) == second.reports
+
+
+def test_nothing_is_deferred_after_moving_to_an_older_replica():
+    reporter = deferring(status(1))
+    first = ask(reporter)
+    reporter.session_started()
+    assert ask(reporter) == replace(first, may_defer=False)
+    assert reporter.due_in(0.0) == RESEND_S
+    reporter.committed(first.number)
+    reporter.add(status(2))
+    assert not ask(reporter).may_defer
+
+
+@given(
+    st.lists(st.sampled_from(["add", "send", "session", "deferring session", "commit", "late", "wait"]), max_size=60)
+)
 def test_nothing_is_lost_or_reordered_whatever_sessions_do(script):
     reporter = Reporter()
     now, added, committed, last = 0.0, [], [], None
@@ -104,6 +153,8 @@ def test_nothing_is_lost_or_reordered_whatever_sessions_do(script):
             reporter.add(added[-1])
         elif step == "session":
             reporter.session_started()
+        elif step == "deferring session":
+            reporter.session_started(may_defer=True)
         elif step == "wait":
             now += RESEND_S
         elif step == "commit" and last is not None:
@@ -115,7 +166,7 @@ def test_nothing_is_lost_or_reordered_whatever_sessions_do(script):
             last = sent
             numbers.append(sent.number)
     assert numbers == sorted(numbers)
-    while (sent := ask(reporter, now := now + RESEND_S)) is not None:
+    while (sent := ask(reporter, now := now + DEFERRED_RESEND_S)) is not None:
         committed.extend(reporter.committed(sent.number))
     assert committed == added
 

@@ -25,10 +25,10 @@ from benchmarks.scale.mix import Mix
 from benchmarks.scale.phases import PAUSE_MESSAGE, verdict
 from benchmarks.scale.runs import latencies
 from benchmarks.submit.load import SIZE_MEAN, Events, LoadGenerator, Submitted
-from benchmarks.submit.nodes import Census, Node, NodesConfig
+from benchmarks.submit.nodes import DEFERRED_COMMIT_S, Census, Node, NodesConfig
 from benchmarks.submit.replica import Reading
 from scheduler.leases.nodes import NodeLeaseManager
-from scheduler.model.agent_protocol import Assignment, Desired, Frame, HeartbeatConfirmed, encode_frame
+from scheduler.model.agent_protocol import Assignment, Desired, Frame, HeartbeatConfirmed, SessionAccepted, encode_frame
 from scheduler.model.catalog import CatalogUpdate
 from scheduler.model.network import NodeSubnet
 from scheduler.protocols import NoTrace
@@ -201,3 +201,14 @@ def test_docs_show_figures_and_failures(tmp_path: Path) -> None:
     assert all(text in (tmp_path / SIZING).read_text() for text in ("8,765 MiB", "| 0.40 ms | 2,500/s | 1 |"))
     assert "charts/cpu.svg" not in page
     minidom.parse(str(tmp_path / "charts" / "latency.svg"))
+
+
+@pytest.mark.parametrize(("supports_deferral", "unreported"), [(True, 0), (False, 1)])
+def test_phase_does_not_wait_for_a_deferred_acknowledgement(supports_deferral: bool, unreported: int) -> None:
+    node = Node("node-0", NodesConfig(("127.0.0.1:1",), "token", 0, 1, "", True), NoTrace(), {})
+    node.on_accepted(SessionAccepted("cluster", "n1", "n1", supports_deferral=supports_deferral))
+    node.on_desired(Desired(1, 1, (Assignment("default/job.0", 1, 1, cast("Any", None)),), ()))
+    assert node.next_status(0.0) is not None
+    node._reported_s -= 2 * DEFERRED_COMMIT_S
+    node.add_to(census := Census(), 0)
+    assert census.unreported == unreported

@@ -17,11 +17,11 @@ from scheduler.model.agent_protocol import PROTOCOL_VERSION, AgentHello, Desired
 from scheduler.model.catalog import CatalogUpdate
 from scheduler.model.commands import AllocationStatus, ReportStatus
 from scheduler.model.types import Capacity
-from scheduler.replication.proposals import Applied
+from scheduler.replication.proposals import Applied, Batcher
 from scheduler.sessions.catalog import CatalogPublisher
 from scheduler.sessions.fanout import PER_ITERATION, Fanout
 from scheduler.sessions.reports import INTERVAL_S_MAX, NODES_MAX, REPORTS_MAX, ReportBatcher
-from scheduler.sessions.session import RENEWALS_MAX, AgentSession
+from scheduler.sessions.session import RENEWALS_MAX, STATUSES_MAX, AgentSession
 from scheduler.state.catalog import CatalogFeed
 from scheduler.state.results import StatusesResult, StatusResult
 from tests.support.scheduler_world import World, job
@@ -231,6 +231,87 @@ def test_report_is_acknowledged_only_after_it_is_committed() -> None:
 
     run_virtually(serve())
     assert (log.tries, wire.sent) == (3, [StatusCommitted(1, 9), StatusCommitted(1, 9), StatusCommitted(2, 9)])
+
+
+DEFERRED = Status(1, 0, (AllocationStatus("default/web.0", 3, 1, "running", 7, "", None),), (), may_defer=True)
+
+
+@pytest.mark.parametrize("carrier", ["Desired", "HeartbeatConfirmed"])
+def test_deferred_acknowledgement_is_sent_once_with_the_next_message(carrier: str) -> None:
+    world, wire = World("a1"), Wire()
+    reports = Mock(add=lambda _, done: done(StatusResult(index=9, node="a1")))
+
+    async def serve() -> None:
+        renewals = Batcher(AsyncMock(return_value=[(9, Grant(GRANTED, 10_000, 1))]), gap_s=1)
+        renewing = asyncio.create_task(renewals.run())
+        session = session_of(
+            world,
+            wire,
+            reports=reports,
+            catalog=CatalogFeed(world.state),
+            renewals=Mock(renew=renewals.submit, add=renewals.add),
+        )
+        async with serving(session):
+            wire.inbox.put_nowait(DEFERRED)
+            await asyncio.sleep(30)
+            assert wire.sent == []
+            if carrier == "Desired":
+                session.push()
+            for number in (1, 2):
+                wire.inbox.put_nowait(Heartbeat(number, {}, (0, 0)))
+                await asyncio.sleep(1)
+        renewing.cancel()
+
+    run_virtually(serve())
+    carriers = [
+        (type(sent).__name__, sent.committed_status) for sent in wire.sent if getattr(sent, "committed_status", 0)
+    ]
+    assert carriers == [(carrier, 1)]
+
+
+def test_replica_retries_a_deferred_status_until_it_is_committed() -> None:
+    wire, error = Wire(), NoQuorum("nobody answered", hint="wait")
+    commit = AsyncMock(side_effect=[error, StatusResult(index=9, node="a1")])
+
+    async def serve() -> None:
+        async with serving(session_of(World("a1"), wire, reports=Mock(add=lambda _, done: done(error), commit=commit))):
+            wire.inbox.put_nowait(DEFERRED)
+            await asyncio.sleep(5)
+            assert wire.sent == [StatusCommitted(1, 9)]
+            await asyncio.sleep(30)
+
+    run_virtually(serve())
+    assert commit.await_count == 2
+
+
+def test_later_status_neither_waits_for_a_deferred_one_nor_is_followed_by_its_retry() -> None:
+    wire, reports = Wire(), Mock(commit=AsyncMock(return_value=StatusResult(index=9, node="a1")))
+
+    async def serve() -> None:
+        async with serving(session_of(World("a1"), wire, reports=reports)):
+            wire.inbox.put_nowait(DEFERRED)
+            wire.inbox.put_nowait(replace(DEFERRED, number=2, may_defer=False))
+            await asyncio.sleep(0.001)
+            assert wire.sent == [StatusCommitted(2, 9)]
+            _, done = reports.add.call_args.args
+            done(NoQuorum("nobody answered", hint="wait"))
+            await asyncio.sleep(30)
+
+    run_virtually(serve())
+    assert reports.commit.await_count == 1
+
+
+def test_flood_of_deferred_statuses_has_one_entry_in_the_batcher() -> None:
+    wire, reports = Wire(), Mock(commit=AsyncMock(return_value=StatusResult(index=9, node="a1")))
+
+    async def serve() -> None:
+        async with serving(session_of(World("a1"), wire, reports=reports)):
+            for number in range(1, 1000):
+                wire.inbox.put_nowait(replace(DEFERRED, number=number))
+            await asyncio.sleep(1)
+
+    run_virtually(serve())
+    assert (reports.add.call_count, reports.commit.await_count) == (1, STATUSES_MAX)
 
 
 class RecordingLog:
