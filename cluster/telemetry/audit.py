@@ -26,7 +26,8 @@ from cluster.runtime.clock import Wakeup
 FILES: Final = 8
 """Files per kind of record, including the current one."""
 PENDING_MAX: Final = 50_000
-FLUSH_INTERVAL_S: Final = 0.05
+FLUSH_INTERVAL_S: Final = 0.5
+"""The pause after each write, since a write costs the event loop far more than a record. A crash loses this much."""
 WINDOW_MS: Final = 10_000
 REFUSALS_PER_WINDOW: Final = 20
 """Per token. All callers without a valid token share one allowance."""
