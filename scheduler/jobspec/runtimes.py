@@ -73,12 +73,13 @@ def with_drivers(spec: JobSpec, rules: PlacementRules) -> PlacementRules:
 
 def check_runtime(spec: JobSpec) -> None:
     """Raise JobFileError if the job uses a feature that its runtime class does not support."""
-    name, used = spec.runtime_class_name or (WASM if runs_module(spec) else None), features_of(spec)
+    name = spec.runtime_class_name or (WASM if runs_module(spec) else None)
     if spec.security_weight is not None and name != AUTO:
         hint = "leave it out, or set runtimeClassName: auto"
         raise JobFileError("security_weight applies only to the automatic choice", hint=hint, field="security_weight")
     if name is None:
         return
+    used = features_of(spec)
     able = [other for other, driver in DRIVERS.items() if not any(each in driver.refuses for each in used)]
     if name == AUTO and not able:
         raise JobFileError(

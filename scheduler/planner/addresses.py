@@ -27,12 +27,15 @@ class FreeAddresses:
         """The nodes that have had no address left at some time in this cycle."""
         self._by_slot: Int64s | None = None
         """`_left` for every slot. Only gangs need it."""
-        for slot in tracker.on_node:
-            self.note_placed(slot)
+        # Thousands of placements are in flight during an overload, and almost none is on a node that is nearly full.
+        addresses = REPLICAS_MAX if nodes.subnets.network is None else nodes.subnets.network.addresses_per_node
+        for slot, count in tracker.on_node.items():
+            if len(nodes.rows[slot]) + count >= addresses:
+                self.note_placed(slot)
 
-    def left(self, job: JobRecord, slot: int) -> int:
-        """Return for how many more allocations of the job a node has addresses."""
-        return self._left(slot) if job.needs_address else REPLICAS_MAX
+    def is_exhausted(self, job: JobRecord, slot: int) -> bool:
+        """Return whether a node has no address for another allocation of the job."""
+        return slot in self._full and job.needs_address and self._left(slot) <= 0
 
     def _left(self, slot: int) -> int:
         free = self._nodes.free_addresses(slot)
@@ -40,18 +43,17 @@ class FreeAddresses:
 
     def note_placed(self, slot: int) -> None:
         """Account for a placement that was added to the tracker."""
-        left = self._left(slot)
-        if left <= 0:
+        if not self._nodes.has_addresses(slot, self._tracker.on_node[slot] + 1):
             self._full[slot] = None
         if self._by_slot is not None:
-            self._by_slot[slot] = left
+            self._by_slot[slot] = self._left(slot)
 
     def exhausted(self, job: JobRecord) -> list[int]:
         """Return the slots of the nodes that have no address for the job. Normally there are none."""
-        return [slot for slot in self._full if self.left(job, slot) <= 0]
+        return [slot for slot in self._full if self.is_exhausted(job, slot)]
 
     def for_gang(self, job: JobRecord, held: Iterable[int]) -> Int64s:
-        """Return `left` for every slot. The gang can also use the addresses of the slots that are `held` for it."""
+        """Return the addresses left in every slot. The gang can also use those that are `held` for it."""
         if not job.needs_address:
             return np.full(len(self._nodes), REPLICAS_MAX, dtype=np.int64)
         if self._by_slot is None:

@@ -108,10 +108,11 @@ class InFlightTracker:
             return []  # entries become invalid only when the state changes
         self._index = index
         names, ended = self._state.store.nodes.names, list[AttemptKey]()
+        jobs = {name: self.job(name) for name in self._ordinals}
         for key, entry in self._by_key.items():
             placement = in_flight.get(key)
             is_in_flight = placement is not None and placement.node == names[entry.slot]
-            if not is_in_flight or not entry.is_valid() or self.job(entry.job) is not entry.record:
+            if not is_in_flight or jobs[entry.job] is not entry.record or not entry.is_valid():
                 ended.append(key)
         return [self.remove(key) for key in ended]
 

@@ -434,7 +434,7 @@ class SchedulingCycle:
             if movable and victims is None:
                 self._repacker.placed[key] = entry
             self._add(key, entry, victims, spares)
-            if self._addresses.left(job, slot) <= 0:
+            if self._addresses.is_exhausted(job, slot):
                 picker, with_network, movable = None, self._with_network(job), False
             limit -= 1
             if limit == 0 or self.budget <= 0:
@@ -485,7 +485,7 @@ class SchedulingCycle:
             entry = InFlightPlacement(job.id, request, slot, job, ordinal, job.version)
             picker.assume(entry)
             self._add(key, entry, victims)
-            usable[slot] = self._addresses.left(job, slot) > 0
+            usable[slot] = not self._addresses.is_exhausted(job, slot)
             placed += 1
             if placed >= limit or self.budget <= 0:
                 return
@@ -947,7 +947,8 @@ class Planner:
             and self.state.load_scores is view.load_scores
         )
         nodes, retired = store.nodes, self.tracker.retire(in_flight)
-        untracked = self.tracker.untracked(in_flight)
+        has_devices = view.gpus is not None or view.cpus
+        untracked = self.tracker.untracked(in_flight) if has_devices else []
         if any(job.spec.gpu_thousandths or (job.exclusive_cpus and view.cpus) for _, _, job, _ in untracked):
             return False  # the free devices depend on the order of the assumptions
         presence_key = (nodes, len(nodes), tuple(absent))  # restoring a snapshot replaces the node table

@@ -254,7 +254,10 @@ class CatalogFeed:
         """Take over the tables' lists of changes, or start again if the store has been replaced."""
         store = self._state.store
         for slot, rows in store.nodes.endpoints_changed.items():
-            self._slots.setdefault(slot, {}).update(rows)
+            if slot in self._slots:
+                self._slots[slot].update(rows)
+            else:
+                self._slots[slot] = rows
         self._names |= store.jobs.networked_changed | store.services.changed | store.jobs.selections.changed
         self._names |= store.network_policies.changed
         store.nodes.endpoints_changed, store.jobs.networked_changed = {}, {}

@@ -56,7 +56,7 @@ from scheduler.model.types import (
 from scheduler.state.moves import LIVE_DRAIN
 from scheduler.state.pages import Int64s
 from scheduler.state.store import StateStore
-from scheduler.state.tables.allocations import IS_LIVE, NONE, STATE_CODE, STATES, AttemptTable
+from scheduler.state.tables.allocations import IS_LIVE, LIVE_CODES, NONE, STATE_CODE, STATES, AttemptTable
 from scheduler.state.tables.jobs import JobRecord
 from scheduler.state.tables.namespaces import format_amounts
 from scheduler.state.tables.services import format_address
@@ -70,8 +70,8 @@ LISTING_BATCH: Final = 128
 TRACED_ALLOCATIONS_MAX: Final = 32
 
 _STATE_NAMES: Final = tuple(state.value for state in STATES)
-_FEW: Final = 4
-"""Up to this many allocations, a Python loop is faster than NumPy. Most jobs in long lists are this small."""
+_FEW: Final = 32
+"""Up to this many allocations, a Python loop is faster than NumPy. Most jobs are this small."""
 _DRAINS_NAMED: Final = 8
 _TIED_JOBS_COMPARED: Final = 32
 """How many tied jobs the pod affinity of each displaced job is matched against."""
@@ -421,7 +421,7 @@ def _count_finished(store: StateStore, job: JobRecord) -> tuple[int, int]:
     if job.replicas <= _FEW:
         newest = enumerate(job.newest[: job.replicas].tolist())
         ended = [states[row] for ordinal, row in newest if row != NONE and ordinal not in job.pending]
-        ended = [code for code in ended if not IS_LIVE[code]]
+        ended = [code for code in ended if code not in LIVE_CODES]
         complete = ended.count(STATE_CODE[AllocationState.COMPLETE])
         return complete, len(ended) - complete
     settled = job.newest[: job.wanted] != NONE

@@ -339,7 +339,7 @@ def reconcile(
     if not in_place:
         if job.rollout.is_active:
             changes = advance(store, job, index, time_ms)
-        elif job.spec.cron == NO_CRON:  # otherwise the next periodic run uses the new specification
+        elif before is not None and job.spec.cron == NO_CRON:  # a periodic job changes with its next run
             store.order_stops(job, 0, index)
     store.forget_surplus(job)
     if old_replicas == 0 and job.live == 0 and not (job.awaits_first_run or job.is_system or job.status.awaited):

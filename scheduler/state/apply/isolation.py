@@ -24,6 +24,8 @@ JOBS_NAMED: Final = 3
 
 def narrowed(store: StateStore, spec: ResolvedJob) -> ResolvedJob:
     """Exclude the drivers below the namespace's minimum from an ``auto`` job, unless that would leave none."""
+    if not spec.rules.drivers:
+        return spec
     rules, minimum = spec.rules, store.namespaces.get(spec.workload.namespace).minimum_isolation
     weak = [name for name in rules.allowed_drivers() if is_weaker(name, minimum)]
     if not weak or len(weak) == len(rules.allowed_drivers()):

@@ -389,7 +389,7 @@ def _over_quota(store: StateStore, job: JobRecord | None, spec: ResolvedJob, ind
     A job that requests no more than before may stay above a quota that was lowered.
     """
     namespace = spec.workload.namespace
-    if namespace not in store.namespaces.named:
+    if not store.namespaces.has_quota(namespace):
         return None
     name = job_id(namespace, spec.workload.job)
     together = spec.replicas if spec.gang or spec.workload.kind == "service" else min(spec.replicas, 1)

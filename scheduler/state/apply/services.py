@@ -92,8 +92,8 @@ def check_placement_network(store: StateStore, job: JobRecord, node: str, others
 def check_address(store: StateStore, job: JobRecord, node: str, others: int) -> tuple[str, str] | None:
     """Check that the node's subnet has addresses for one allocation and `others` more of its gang."""
     slot = store.nodes.slot_of[node]
-    free = store.nodes.free_addresses(slot)
-    if free is not None and free <= others and job.needs_address:
+    if not store.nodes.has_addresses(slot, others + 1) and job.needs_address:
+        free = store.nodes.free_addresses(slot)
         return "no-free-address", f"the node's subnet {store.nodes.entries[slot].subnet} has {free} free addresses"
     return None
 

@@ -241,7 +241,7 @@ class JobRecord(Struct, eq=False, gc=False):
     quarantine: str = ""
     """Why scheduling of the job is suspended; empty if it is not."""
     requests: dict[str, AcceptedRequest] = {}
-    newest: Int64s = field(default_factory=lambda: np.zeros(0, dtype=np.int64))
+    newest: Int64s = field(default_factory=lambda: np.empty(0, dtype=np.int64))
     """The row of the newest attempt by ordinal, or -1. May be longer than `replicas`."""
     live: int = 0
     per_node: NodeCounts = field(default_factory=NodeCounts)

@@ -139,11 +139,12 @@ class NamespaceTable:
 
     def has_quota(self, namespace: str) -> bool:
         """Return whether `shortfalls` can find any."""
-        return namespace in self.named and bool(self.get(namespace).quota)
+        row = self.named.get(namespace)
+        return row is not None and bool(row.quota)
 
     def shortfalls(self, namespace: str, each: Amounts, count: int = 1, *, empty: bool = False) -> list[QuotaShortfall]:
         """Return the quotas that `count` more allocations would exceed. With `empty`, ignore the current usage."""
-        if namespace not in self.named:
+        if not self.has_quota(namespace):
             return []
         taken = {} if empty else self.usage.of(namespace)
         candidates = [

@@ -550,6 +550,12 @@ class NodeTable:
             return None
         return max(0, network.addresses_per_node - len(self.rows[slot]))
 
+    def has_addresses(self, slot: int, count: int) -> bool:
+        """Return whether a node can take `count` more attempts, at least one. It can if it has no subnet."""
+        network = self.subnets.network
+        is_within_subnet = network is None or len(self.rows[slot]) + count <= network.addresses_per_node
+        return is_within_subnet or self.free_addresses(slot) is None
+
     def count_addresses(self, slot: int) -> None:
         """Update `without_addresses` after a change of the node or its attempts."""
         set_member(self.without_addresses, slot, self.free_addresses(slot) == 0)
