@@ -378,6 +378,11 @@ class Core:
         return self._state.catching_up
 
     @property
+    def catch_up_index(self) -> int:
+        """The index that the state machine must reach to have caught up."""
+        return self._state.catch_up_index
+
+    @property
     def can_append(self) -> bool:
         """Whether the local disk takes entries: it has room, and no write has stalled."""
         state = self._state

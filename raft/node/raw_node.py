@@ -86,6 +86,8 @@ REST_FACTOR = 3
 Replaying a long log would otherwise starve the processes that share the machine, such as the replicas that carry its
 share of the work meanwhile. With a CPU of its own, it never rests.
 """
+GAIN_FACTOR = 2
+"""Between rests, it applies this many times as many entries as the leader commits, so that it does catch up."""
 REST_NS_MIN, REST_NS_MAX = 1_000_000, 50_000_000
 _LATE_NS = 5_000_000
 _PAUSE_NS = 1_000_000
@@ -156,6 +158,8 @@ class RawNode:
         self._off_cpu_ns = off_cpu_ns
         self._rest_until_ns = 0
         """Nothing is applied until then; see `REST_FACTOR`. 0 unless the replica is resting."""
+        self._last_rest: tuple[int, int] | None = None
+        """The applied index and `Core.catch_up_index` when the last rest of this replay began."""
         self._refused = False
         """Whether an entry was refused since the disk became full."""
         self._uncommitted: deque[tuple[int, int]] = deque()
@@ -347,6 +351,7 @@ class RawNode:
             if self.core.catching_up and self.core.role is not Role.LEADER:
                 self._apply_and_rest(started_ns)
             else:
+                self._last_rest = None
                 self._apply_turn(started_ns)
         return bool(self._write_queue.persists)
 
@@ -354,8 +359,18 @@ class RawNode:
         before_ns = self._off_cpu_ns()
         self._apply_turn(started_ns)
         rest_ns = REST_FACTOR * (self._off_cpu_ns() - before_ns)
-        if rest_ns >= REST_NS_MIN:
+        if not self.applier.has_work or self.core.leader is None:
+            self._last_rest = None  # it waits for entries or a snapshot, or does not know yet how far it must get
+        if rest_ns >= REST_NS_MIN and self._is_gaining():
             self._rest_until_ns = self._clock.now_ns() + min(rest_ns, REST_NS_MAX)
+            if self.applier.has_work and self.core.leader is not None:
+                self._last_rest = self.applier.index, self.core.catch_up_index
+
+    def _is_gaining(self) -> bool:
+        if self._last_rest is None:
+            return True
+        applied_index, catch_up_index = self._last_rest
+        return self.applier.index - applied_index >= GAIN_FACTOR * (self.core.catch_up_index - catch_up_index)
 
     def _apply_turn(self, started_ns: int) -> None:
         while True:

@@ -371,3 +371,16 @@ def test_replay_is_reported_and_rests_only_if_it_waits_for_a_cpu(is_contended: b
         assert 0 < node.applier.index - before <= 64
     assert bool(rests) == is_contended
     assert not node.core.catching_up
+
+
+def test_resting_follower_catches_up_with_a_load_that_it_can_apply() -> None:
+    """Entries arrive at half the rate at which they are applied. Resting after every turn would allow only 40%."""
+    clock, wire, cost_ns, backlog = Clock(), Wire(), 100_000, 2 * CATCH_UP_ENTRIES
+    node, began_ns = formed_turns(clock, wire, cost_ns, lambda: clock.now // 2), clock.now
+    while clock.now - began_ns < 5 * backlog * cost_ns:
+        last, commit = node.core.last_index, backlog + (clock.now - began_ns) // (2 * cost_ns)
+        node.queue_message("n2", "b" * 32, Append(1, last, 1, commit, 1, entries(last + 1, commit - last)))
+        node.turn()
+        node.apply_committed(clock.now)
+        clock.now += cost_ns
+    assert not node.core.catching_up
