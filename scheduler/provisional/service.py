@@ -77,7 +77,7 @@ class ProvisionalService:
         journal: Stores the fork.
         membership: Returns this replica's place in the cluster.
         unapplied: Returns the entries that were in the log at startup and have not been applied since.
-        is_usable: Returns False while the replicated state has diverged.
+        is_usable: Returns False while the replicated state has diverged, or has committed entries left to apply.
         connected: Returns the nodes that have a provisional session.
         lease_s: The configured duration of node leases. A large cluster may have committed a longer one.
 

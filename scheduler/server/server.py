@@ -475,7 +475,7 @@ class Replica:
             journal=Journal(self._disk),
             membership=self._membership,
             unapplied=partial(self._unapplied, self.driver.core.log.last_index),
-            is_usable=lambda: not self.consistency_guard.alert,
+            is_usable=self._may_fork,
             connected=lambda: sorted(self.provisional_sessions.by_node()),
             lease_s=self.config.lease.duration_ms / 1000,
             trace=self.tracer,
@@ -776,6 +776,14 @@ class Replica:
         Without a leader they are let in, because the handshake tells them whether to open a provisional session.
         """
         return self.driver.core.catching_up and self._leader() is not None and not self.provisional.is_active
+
+    def _may_fork(self) -> bool:
+        """Return whether the state is sound and has every entry that this replica knows to be committed.
+
+        Read barriers also fail while a snapshot is loaded or the log is replayed. A fork of the old state would revive
+        stopped jobs and revoked credentials. Applying needs no quorum, so this only delays a fork.
+        """
+        return not self.consistency_guard.alert and self.driver.applied_index >= self.driver.core.commit_index
 
     async def _switch_sessions(self) -> None:
         if self.provisional.is_active:

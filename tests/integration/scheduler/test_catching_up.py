@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from pathlib import Path
 
 import aiohttp
@@ -9,17 +10,25 @@ import pytest
 
 from cluster.identity.principal import authorization, node_token
 from scheduler.model.agent_protocol import SESSION_PATH
+from scheduler.provisional.service import PROBE_INTERVAL_S, QUORUM_TIMEOUT_S
 from tests.support.replicas import ProblemResponse, ReplicaCluster
 
 SLOW_LOAD = """
-import os, time
+import asyncio, os, threading, time
+from scheduler.provisional.service import ProvisionalService
 from scheduler.replication.state_machine import RaftStateMachine
 def load(self, *snapshot, original=RaftStateMachine.load):
-    open({loading!r}, "w").close()
+    if threading.current_thread() is not threading.main_thread():  # not its own snapshot, at startup
+        open({loading!r}, "w").close()
     while os.path.exists({loading!r}):
         time.sleep(0.02)
     return original(self, *snapshot)
 RaftStateMachine.load = load
+async def run(self, original=ProvisionalService.run):
+    while not os.path.exists({loading!r}):  # a slow start must not look like a lost quorum
+        await asyncio.sleep(0.02)
+    await original(self)
+ProvisionalService.run = run
 """
 SETTINGS = {"SKERRY_RAFT_SNAPSHOT_ENTRIES": "20", "SKERRY_RAFT_SNAPSHOT_CATCHUP_ENTRIES": "0"}
 
@@ -29,6 +38,9 @@ async def test_replica_answers_but_refuses_agents_while_it_loads_a_snapshot(tmp_
         await cluster.start()
         leader = await cluster.whole()
         name, loading = next(cluster.followers(leader)), tmp_path / "loading"
+        await cluster.submit("available", via=leader, replicas=0, consistency="available")
+        for number in range(50):  # its own snapshot then has the available job, so it watches the quorum
+            await cluster.submit(f"early{number}", via=name, replicas=0)
         await cluster.replicas[name].kill()
         for number in range(150):
             await cluster.submit(f"job{number}", via=leader, replicas=0)
@@ -53,6 +65,8 @@ async def test_replica_answers_but_refuses_agents_while_it_loads_a_snapshot(tmp_
 
         await cluster.until(is_loading, 25)
         await cluster.until(owns_none, 30)
+        await asyncio.sleep(QUORUM_TIMEOUT_S + 2 * PROBE_INTERVAL_S)
+        assert "scheduling available jobs provisionally" not in cluster.replicas[name].said()
         with pytest.raises(ProblemResponse, match="catching up"):
             await cluster.call("GET", "/readyz", via=name)
         with pytest.raises(aiohttp.WSServerHandshakeError, match="503"):
