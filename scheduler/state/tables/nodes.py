@@ -690,7 +690,7 @@ class NodeTable:
 
     def touch_endpoint(self, slot: int, row: int) -> None:
         """Record that an attempt changed in a way that matters only to the catalog."""
-        if slot in self.with_endpoints:
+        if row in self.with_endpoints.get(slot, ()):
             self.endpoints_changed.setdefault(slot, {})[row] = None
 
     def touch_stops(self, slot: int, index: int) -> None:
