@@ -268,7 +268,7 @@ class Catalog(Struct, eq=False):
     routes: dict[str, RouteSpec] = {}
     """By ``namespace/name``. Only `/v1/catalog` carries them; agents do not need them."""
     _pages: list[CatalogUpdate] = field(default_factory=list)
-    _shared: set[str] = field(default_factory=set)
+    _shared: dict[str, None] = {}
     """The jobs whose endpoints a copy of this catalog also refers to."""
 
     def apply(self, update: CatalogUpdate) -> CatalogUpdate | None:
@@ -316,7 +316,7 @@ class Catalog(Struct, eq=False):
 
     def _writable(self, job: str) -> dict[tuple[str, int], Endpoint]:
         if job in self._shared:
-            self._shared.remove(job)
+            del self._shared[job]
             self.endpoints[job] = dict(self.endpoints.get(job, {}))
         return self.endpoints.setdefault(job, {})
 
@@ -330,7 +330,7 @@ class Catalog(Struct, eq=False):
 
     def copy(self) -> Catalog:
         """Return a copy that later updates do not change. A job's endpoints are copied only when they change."""
-        self._shared = set(self.endpoints)
+        self._shared = dict.fromkeys(self.endpoints)
         return Catalog(
             self.generation,
             self.index,
@@ -341,7 +341,7 @@ class Catalog(Struct, eq=False):
             dict(self.nodes),
             dict(self.jobs),
             self.routes,
-            _shared=set(self._shared),
+            _shared=dict(self._shared),
         )
 
     def combined(self, overlay: CatalogUpdate) -> Catalog:

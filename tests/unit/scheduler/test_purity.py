@@ -10,7 +10,7 @@ import pytest
 import scheduler
 
 ROOT = Path(scheduler.__file__).parent
-WIRING = ("controller", "feature", "metrics", "routes")
+WIRING = ("controller", "feature", "meter", "metrics", "routes")
 """The modules of a feature that may do I/O."""
 DECIDING = sorted(
     str(path.relative_to(ROOT.parent))

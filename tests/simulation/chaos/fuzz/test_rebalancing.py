@@ -22,7 +22,9 @@ def test_limits_are_violated_only_by_a_mutation(mutation: str) -> None:
         "min_age_seconds": 0,
     }
     load = [replace(call, policy=policy) for call in plan.load if call.policy]
-    jobs = (call for call in plan.load if call.target in ("guarded", "roaming"))
+    # Given a job that may move, the mutated rebalancer might never choose the one that may not.
+    names = ("guarded",) if mutation else ("guarded", "roaming")
+    jobs = (call for call in plan.load if call.target in names)
     load += [replace(call, job=call.job | {"schedulerName": "binpack"}) for call in jobs]
     with runner((mutation,) if mutation else ()) as run:
         result = run(replace(plan, faults=(), load=tuple(load), node_loss=None, migrations=()), False)

@@ -39,7 +39,7 @@ def jobs(world: World, barrier: Callable[[], object] = lambda: None, outcome: st
     services: Any = SimpleNamespace(
         node="n2", state=world.state, wall_ms=lambda: 0, proposer=SimpleNamespace(propose=propose, barrier=confirm),
         trace=SimpleNamespace(emit=lambda *_, **__: None, incarnation=1), read_barrier=fresh,
-        submissions=SubmissionLimiter(int),
+        submissions=SubmissionLimiter(int), submit=lambda command: propose(command, timeout_s=1),
     )  # fmt: skip
     return JobHandlers(services)
 

@@ -147,7 +147,7 @@ def test_settings_reach_replicas_and_single_agents(chaos):
         settings.raft.election_timeout_ms = 50"""
     flags = ("--set", "raft.election_timeout_ms=1s", "--set", "a2:agent.cpu=7", "--job", "lab/web.toml")
     _, result = chaos("run", text, *flags)
-    assert result["metrics"]["elect_ms"] >= 900
+    assert result["metrics"]["elect_ms"] >= 750, "the timeout runs from the last heartbeat, up to 250 ms earlier"
     assert result["metrics"]["submit_to_running_p50_ms"] is not None
     nodes = [event.raw for event in read_trace(Path(result["trace"])).kind("node")]
     assert {each["node"]: each["capacity"]["cpu_millicores"] for each in nodes} == {"a1": 4000, "a2": 7000}
