@@ -135,7 +135,8 @@ class Services(Struct, frozen=True, kw_only=True):
         node: This replica's ID.
         state: The replicated state. Handlers only read it.
         proposer: Proposes commands and takes read barriers.
-        submit: Proposes a job's submission, with its placements if possible.
+        submit: Proposes a job's submission, with its placements if possible. The fork has None, because all its edits
+            must go through `proposer`, which records the caller's token for the merge.
         wall_ms: Returns Unix time in milliseconds.
         explainers: Each adds a feature's fields to a job's explanation.
         commit_wait: With commit wait, returns once a timestamp has passed. `proposer` does this for its results.
@@ -155,7 +156,7 @@ class Services(Struct, frozen=True, kw_only=True):
     state: ClusterState
     catalog: CatalogPublisher
     proposer: Proposer
-    submit: Callable[[SubmitJob], Awaitable[Applied]]
+    submit: Callable[[SubmitJob], Awaitable[Applied]] | None
     health: ClusterHealth
     agents: AgentRelay
     log_reader: LogReader

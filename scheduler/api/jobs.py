@@ -181,6 +181,8 @@ class JobHandlers:
         async def propose() -> Applied:
             await self._reject_infeasible(job, name, body.request_id)
             with span.child("commit"):
+                if self._services.submit is None:
+                    return await self._services.proposer.propose(command, timeout_s=WRITE_S)
                 return await self._services.submit(command)
 
         expected = "pending" if job.cron == NO_CRON else "scheduled"

@@ -515,7 +515,7 @@ class Replica:
             state=service.state,
             catalog=sessions.publisher,
             proposer=service,
-            submit=partial(service.propose, timeout_s=WRITE_S),
+            submit=None,
             health=local,
             agents=agents,
             log_reader=LogReader(agents),
