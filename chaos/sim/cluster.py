@@ -65,6 +65,7 @@ class SimCluster:
     Attributes:
         unexpected_exits: Replicas that exited without an injected cause.
         removable: Replicas added at run time, which may exit when an operator removes them.
+        on_applied: Listeners, called whenever a replica has applied entries.
     """
 
     def __init__(
@@ -77,6 +78,7 @@ class SimCluster:
         self.agents = profile.agent_names
         self.unexpected_exits: list[UnexpectedExit] = []
         self.removable: list[str] = []
+        self.on_applied: list[Callable[[], None]] = []
         self._live: dict[str, Replica] = {}
         self._processes: dict[str, SimProcess] = {}
         self._disk_failed: set[str] = set()
@@ -236,10 +238,15 @@ class SimCluster:
             log = structlog.get_logger("replica").bind(node=name)
             config = override_config(replica_config(self.profile, name), settings_of(name, self._settings))
             replica = Replica(config, log, host=machine, read_keys=lambda: SECRETS_KEY)
+            replica.machine.on_applied.append(self._notify_applied)
             self._live[name] = replica
             await replica.run()
 
         return main
+
+    def _notify_applied(self, index: int) -> None:
+        for listener in self.on_applied:
+            listener()
 
     def _on_exit(self, name: str, done: asyncio.Future[Any]) -> None:
         """Restart a replica after a disk fault, as a service manager would. A killed one waits for `boot`."""

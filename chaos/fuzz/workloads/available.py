@@ -13,11 +13,10 @@ from chaos.fuzz.workloads.clients import RETRY_S, should_retry, traced_call
 from chaos.fuzz.workloads.generator import Call
 from chaos.sim.cluster import SimCluster
 from chaos.sim.injector import Injector
+from cluster.runtime.clock import Wakeup
 
 MERGE_WAIT_S: Final = 15.0
-MERGE_POLL_S: Final = 0.002
-"""Short enough to catch a merge between its commit and the read barrier that ends it."""
-IDLE_POLL_S: Final = 0.02
+MERGE_POLL_S: Final = 0.02
 
 
 class AvailableWorkload:
@@ -84,6 +83,9 @@ class AvailableWorkload:
 
     async def _interrupt(self, planned: Interruption) -> None:
         await asyncio.sleep(planned.after_ms / 1000)
+        # A merge ends within two round trips of its commit, so polling alone would often miss it.
+        applied = Wakeup()
+        self._cluster.on_applied.append(applied.set)
         deadline_s = asyncio.get_running_loop().time() + MERGE_WAIT_S
         while asyncio.get_running_loop().time() < deadline_s:
             views = self._cluster.views(self._cluster.replicas)
@@ -97,4 +99,4 @@ class AvailableWorkload:
                 await asyncio.sleep(planned.fault.for_ms / 1000)
                 self._injector.heal("during-merge")
                 return
-            await asyncio.sleep(IDLE_POLL_S if is_active else MERGE_POLL_S)
+            await applied.wait(MERGE_POLL_S)

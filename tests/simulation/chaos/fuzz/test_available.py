@@ -24,13 +24,13 @@ MINORITY, MAJORITY = ("n1", "a1", "a2"), ("n2", "n3", "a3")
 SPLIT = Fault("partition", SPLIT_MS, HEAL_MS - SPLIT_MS, MINORITY, MAJORITY)
 
 
-def plan_of(faults: list[Fault], calls: list[Call], seed: int = 0, **more: Any) -> Plan:
+def plan_of(faults: list[Fault], calls: list[Call], **more: Any) -> Plan:
     """Three replicas, and three nodes with one CPU each."""
     drawn = draw_profile(0, "direct")
     profile = replace(
         drawn, replicas=drawn.replicas[:3], agents=drawn.agents[:3], nodes=(NodeProfile(1_000, 1 << 30, {}, ()),) * 3,
         raft=replace(drawn.raft, election_timeout_ms=1_200, read_lease_ms=0), loss_permille=0,
-        lease=LeaseProfile(2_500, 10_000, 200, 800), seed=seed,
+        lease=LeaseProfile(2_500, 10_000, 200, 800),
     )  # fmt: skip
     load = AvailableLoad(tuple(sorted(calls, key=lambda call: call.at_ms)), **more)
     return Plan(profile, tuple(faults), (), (*MINORITY, *MAJORITY), (), available=load)
@@ -87,7 +87,6 @@ RESTART = plan_of(
 SECOND_SPLIT = plan_of(
     [SPLIT],
     [submit(0, "n2", "old", replicas=0), submit(FORKED_MS, "n1", "web", on_disconnect="keep")],
-    seed=1,  # with some message delays, the merge finishes before the fault can interrupt it
     interruption=Interruption("n1", HEAL_MS, replace(SPLIT, for_ms=12_000), committed=True),
 )
 LATE_MERGE = plan_of(
