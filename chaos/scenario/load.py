@@ -65,6 +65,8 @@ class LoadGenerator:
         self.unknown: dict[str, tuple[str, Recorder]] = {}
         self.accepted: set[str] = set()
         self._to_stop: set[str] = set()
+        self._unanswered: dict[str, str] = {}
+        """The job of each submission that may still take effect, by request ID."""
 
     @property
     def has_allocations(self) -> bool:
@@ -159,8 +161,11 @@ class LoadGenerator:
         self._to_stop.add(key)
         complete = client.invoke(request, "submit", key, retry=request in self.unknown)
         body = {"job": self._jobs[key], "request_id": request}
+        self._unanswered[request] = key
         phase, value, code = await self._call(client.replica, "/v1/jobs", body, self._timeout_s)
         complete(phase, value, code)
+        if phase == "ok" or (phase == "fail" and request not in self.unknown):
+            self._unanswered.pop(request, None)
         if phase == "ok":
             if not is_provisional(value["index"]):
                 self.acknowledged.append((asyncio.get_running_loop().time(), value["index"]))
@@ -205,6 +210,7 @@ class LoadGenerator:
     async def stop_jobs(self) -> bool:
         """Try to stop every job that may have been created. Returns True when none is left; otherwise call again."""
         for replica in self._api.replicas:
+            await self._finish_submissions(replica)
             for key in sorted(self._to_stop):
                 body = {"request_id": f"{self._jobs[key]['name']}.stop"}
                 phase, _, code = await self._call(replica, f"/v1/jobs/{key}/stop", body, STOP_TIMEOUT_S)
@@ -212,6 +218,17 @@ class LoadGenerator:
                     break
                 self._to_stop.remove(key)
         return not self._to_stop
+
+    async def _finish_submissions(self, replica: str) -> None:
+        """Repeat the submissions of an interrupted run. One that was applied after the stop would restart its job."""
+        for request, key in list(self._unanswered.items()):
+            if key not in self._to_stop:
+                continue
+            body = {"job": self._jobs[key], "request_id": request}
+            phase, _, _ = await self._call(replica, "/v1/jobs", body, STOP_TIMEOUT_S)
+            if phase != "ok":
+                return
+            del self._unanswered[request]
 
 
 def _jobs(load: Load, run: str) -> dict[str, dict[str, Any]]:

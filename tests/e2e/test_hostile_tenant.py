@@ -21,6 +21,7 @@ from cluster.runtime.clock import Wakeup
 from scheduler.model.limits import LIMITS
 from tests.support.hostile_tenant import NAMESPACE, NEED_A_PARTITION, Api, HostileTenant
 from tests.support.isolated_cluster import IsolatedCluster, isolated_cluster
+from tests.support.polling import until
 
 pytestmark = [pytest.mark.root, pytest.mark.netns]
 
@@ -127,7 +128,8 @@ def check_siege(directory: Path, shares: Mapping[str, int], *options: str, attac
         before = memory_mib(cluster, "VmRSS")
         cluster.run("dev", "stop").check_returncode()
         cluster.start("--no-ui", "--no-gateway")
-        assert cluster.json("job", "show", "shop/db")["replicas"] == 2
+        # A system job has no replica on a node whose previous lease may still be valid.
+        until(lambda: cluster.json("job", "show", "shop/db")["replicas"] == 2, "both nodes have the system job")
         peak = memory_mib(cluster, "VmHWM")
     print(f"MiB before the restart: {before}, peak after it: {peak}")
     assert all(peak[name] <= 2 * before[name] for name in before)

@@ -1,0 +1,45 @@
+"""An interrupted load leaves no job behind."""
+
+from __future__ import annotations
+
+import asyncio
+from types import SimpleNamespace
+from typing import Any
+from unittest.mock import Mock
+
+from chaos.scenario.load import LoadGenerator
+from chaos.scenario.schema import parse_scenario
+from tests.support.virtual_loop import run_virtually
+
+
+class SlowReplica:
+    """Never answers the first submission, which may therefore be applied at any time."""
+
+    replicas = ("n1",)
+
+    def __init__(self) -> None:
+        self.requests: list[tuple[str, str]] = []
+        self.has_request = asyncio.Event()
+
+    async def request(self, replica: str, path: str, *, body: dict[str, Any], timeout_s: float) -> SimpleNamespace:
+        self.requests.append((path.rpartition("/")[2], body["request_id"]))
+        if not self.has_request.is_set():
+            self.has_request.set()
+            await asyncio.Event().wait()
+        return SimpleNamespace(status=200, document={"index": len(self.requests)})
+
+
+def test_submission_in_flight_is_completed_before_its_job_is_stopped() -> None:
+    async def main() -> list[tuple[str, str]]:
+        api: Any = SlowReplica()
+        settings = parse_scenario('name = "test"\nload.rate = "1/s"', "test.toml").load
+        load = LoadGenerator(settings, api, Mock(), "run", 10)
+        running = asyncio.create_task(load.run(asyncio.Event()))
+        await api.has_request.wait()
+        running.cancel()
+        await asyncio.wait([running])
+        assert await load.stop_jobs()
+        return list(api.requests)
+
+    first, repeated, stop = run_virtually(main())
+    assert (repeated, stop[0]) == (first, "stop")
