@@ -326,13 +326,13 @@ class NodeNetwork:
                 self._failure = ""
 
     async def _apply(self) -> None:
-        self._save_workloads()
+        await self._save_workloads()
         own, network = self.catalog.nodes.get(self._settings.node), self.catalog.network
         if own is not None and network is not None:
             await self._set_up(network, IPv4Network(own.subnet))
         if self._rules is None or self._tunnel is None:
             return
-        rules, workloads = self._rules, self._save_workloads()
+        rules, workloads = self._rules, await self._save_workloads()
         update = self._catalogs.take_update()
         await self._save_catalog(update)  # first, so that the next agent does not go back to older rules
         delta, stale_flows = await self._in_thread(_update_rules, rules, update, workloads)
@@ -417,14 +417,18 @@ class NodeNetwork:
             self._incomplete_until_s = time.monotonic() + INCOMPLETE_HOLD_S
             self._warn("size", problem)
 
-    def _save_workloads(self) -> tuple[LocalWorkload, ...]:
-        """Save the workloads and their addresses if they have changed, and return them."""
-        workloads = tuple(self._workloads.values())
+    async def _save_workloads(self) -> tuple[LocalWorkload, ...]:
+        """Save the workloads and their addresses if they have changed, and return them.
+
+        Replacing a file can take seconds on a busy disk, and the lease must be renewed meanwhile.
+        """
+        workloads, history = tuple(self._workloads.values()), self.addresses.history()
         if workloads != self._saved_workloads:
-            files.replace_file(self._state_file, msgspec.json.encode(workloads))
+            self._saved_workloads = None  # the thread goes on if this task is cancelled
+            await self._in_thread(files.replace_file, self._state_file, msgspec.json.encode(workloads))
             self._saved_workloads = workloads
             with contextlib.suppress(OSError):  # without it, addresses are only reused sooner
-                files.replace_file(self._directory / "addresses", msgspec.json.encode(self.addresses.history()))
+                await self._in_thread(files.replace_file, self._directory / "addresses", msgspec.json.encode(history))
         return workloads
 
     async def _save_catalog(self, update: CatalogUpdate) -> None:

@@ -14,6 +14,7 @@ import signal
 import socket
 import struct
 import subprocess
+import threading
 from collections.abc import AsyncIterator, Callable, Iterator
 from typing import Any
 
@@ -576,3 +577,17 @@ def test_kernel_accepts_every_incremental_change(isolated: None) -> None:
     assert listing(script) == listing(rules.table.take_all())
     assert rules.table.is_listed_in(shell("nft --handle list ruleset"), with_elements=True)
     assert rules.table.is_listed_in(shell("nft --handle --terse list ruleset"), with_elements=False)
+
+
+async def test_starts_save_their_state_outside_the_event_loop(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    def record(path: Any, *arguments: Any) -> None:
+        on_loop[path.name] = threading.current_thread() is loop_thread
+        replace_file(path, *arguments)
+
+    on_loop, loop_thread, replace_file = {}, threading.current_thread(), files.replace_file
+    await world.publish()
+    await world.nodes[0].run("n/web.0")
+    monkeypatch.setattr(files, "replace_file", record)
+    await world.nodes[0].run("n/web.1")
+    assert "addresses" in on_loop
+    assert not any(on_loop.values()), "a busy disk would delay the node's heartbeats"
