@@ -24,6 +24,12 @@ BOOTSTRAP_INDEX = 1
 
 ROUNDS_MAX = 4
 """Maximum concurrent quorum rounds for reads. Further reads share the next round or heartbeat."""
+FORWARDED_GAP_NS_PER_FOLLOWER = 3_000_000
+"""A follower's read starts a round no sooner than this after the previous one: 12 ms with five replicas.
+
+A round costs two messages for each follower, and every follower reads. Without a gap, the leader's work would grow with
+the square of the cluster's size.
+"""
 
 
 class LeaderLease:
@@ -100,6 +106,7 @@ class Reads:
         self._leases = leases
         self._waiting: list[PendingRead] = []
         self._urgent = False
+        self._next_forwarded_round_ns = 0
         self._rounds: deque[tuple[int, int, list[PendingRead]]] = deque()
         self._forwarded: dict[int, tuple[int, ...]] = {}
         self._forwarded_to: tuple[int, str | None] = (0, None)
@@ -158,6 +165,9 @@ class Reads:
         if self._committed_in_term() and jointly_won(state.halves, {store: True, state.config.store_id: True}):
             self._replication.announce_commit()  # the follower cannot serve the read until it has applied the index
             self._respond(reads, state.commit_index)
+        elif state.now_ns < self._next_forwarded_round_ns and not self._leases.is_valid():
+            self._waiting += reads
+            self._replication.heartbeat_by(self._next_forwarded_round_ns)
         else:
             self._serve_or_queue(reads, by_lease=True)
 
@@ -169,8 +179,9 @@ class Reads:
             self._urgent = True
 
     def _begin_round(self) -> None:
-        sequence = self._replication.begin_round()
-        self._rounds.append((sequence, self._state.commit_index, self._waiting))
+        state, sequence = self._state, self._replication.begin_round()
+        self._rounds.append((sequence, state.commit_index, self._waiting))
+        self._next_forwarded_round_ns = state.now_ns + FORWARDED_GAP_NS_PER_FOLLOWER * len(state.progress)
         self._waiting, self._urgent = [], False
 
     def _respond(

@@ -3,6 +3,7 @@ from __future__ import annotations
 import pytest
 
 from raft.core.events import ReadReady, ReadRefused, ReadRequested, Send
+from raft.core.reads import FORWARDED_GAP_NS_PER_FOLLOWER
 from raft.messages import Append, AppendReply, ReadIndexRequest, ReadIndexResponse
 from tests.support.raft.manual_cluster import ManualCluster, T
 
@@ -207,3 +208,18 @@ def test_new_leader_answers_no_follower_before_an_entry_of_its_term_commits() ->
     assert (table["n1"].role, table["n1"].commit_index) == ("leader", 0)
     table.receive("n2", "n1", ReadIndexRequest(2, 1))
     assert _responses(table) == []
+
+
+def test_follower_reads_soon_after_a_round_share_the_next_one() -> None:
+    table = ManualCluster(names=["n1", "n2", "n3", "n4", "n5"])
+    table.elect("n1")
+    for follower in ("n2", "n3", "n4"):
+        table.step(follower, ReadRequested(table.now, (1,), anywhere=True))
+        table.settle()
+    assert [len(_answers(table, follower)) for follower in ("n2", "n3", "n4")] == [1, 0, 0]
+    table.now += 4 * FORWARDED_GAP_NS_PER_FOLLOWER
+    table.tick("n1")
+    assert _responses(table) == [], "the earlier round does not confirm them"
+    table.settle()
+    assert _answers(table, "n3") == _answers(table, "n4") == [(1, 2)]
+    assert table["n1"].progress["n5"].sequence_acked == 2
