@@ -28,7 +28,6 @@ from scheduler.state.apply import (
     node_lifecycle,
     pinning,
     plan_apply,
-    planned_submit,
     reservation,
     services,
     status_reports,
@@ -71,7 +70,7 @@ class FSM(ClusterState):
             case commands.ReportStatus():
                 return status_reports.report(store, index, command)
             case commands.SubmitJob():
-                return planned_submit.submit(store, index, command)
+                return plan_apply.submit_and_place(store, index, command)
             case commands.SubmitJobs():
                 return atomic.submit_all(store, index, command)
             case commands.AdvanceTime():

@@ -173,7 +173,7 @@ ALL = (
     Mutation(
         "losing-submission-places",
         "its plan may be for another specification of the job, and apply does not recheck a profile's filter",
-        _REPLICA, "scheduler.state.apply.planned_submit", "created_job", state.any_submission_places,
+        _REPLICA, "scheduler.state.apply.plan_apply", "created_job", state.any_submission_places,
         "rejected-without-effect",
     ),
     Mutation(

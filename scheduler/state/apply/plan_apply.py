@@ -1,4 +1,4 @@
-"""Apply Plan: check every placement again before committing it.
+"""Apply Plan, and the plan that a SubmitJob may carry: check every placement again before committing it.
 
 The planner saw an older state, so it is these checks that keep nodes from being overallocated. Each `check_*` function
 returns a `Rejection` or None.
@@ -13,15 +13,17 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from typing import Any, Final
 
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
 from cluster.sharding import ring_of
 from scheduler.engine import constraints
 from scheduler.engine.constraints import NodeMetadata
+from scheduler.engine.profiles import BUILT_IN, profile_name
 from scheduler.engine.rules.taints import untolerated
-from scheduler.model.commands import Placement, Plan
+from scheduler.model.commands import Placement, Plan, SubmitJob
 from scheduler.model.drivers import PROCESS, driver_of
 from scheduler.model.types import ALL_POOLS, format_taint
+from scheduler.state.apply import job_lifecycle
 from scheduler.state.apply.gang_lifecycle import check_gang
 from scheduler.state.apply.preemption import (
     Rejection,
@@ -33,13 +35,15 @@ from scheduler.state.apply.preemption import (
 from scheduler.state.apply.services import check_placement_network
 from scheduler.state.evaluations import next_attempt
 from scheduler.state.holds import NOMINATED, HoldKind
-from scheduler.state.results import Change, PlanResult, RejectedPlacement
+from scheduler.state.results import Change, JobResult, PlannedJobResult, PlanResult, RejectedPlacement
 from scheduler.state.store import StateStore
 from scheduler.state.tables.jobs import JobRecord, resource_fields_of
 from scheduler.state.tables.nodes import Registration
 from scheduler.state.tables.volumes import claims_of
 from scheduler.state.views import request_for
 
+AT_SUBMISSION: Final = "planned at submission"
+"""The reason in the trace events of these placements."""
 _WORKLOAD_CHECKS: Final = (
     (
         "topology-spread",
@@ -168,6 +172,25 @@ def apply_plan(store: StateStore, index: int, plan: Plan) -> PlanResult:
         changes.append(run.add(job, ordinal, placement))
     run.commit()
     return PlanResult(index=index, placed=tuple(placed), refused=tuple(rejected), changes=tuple(changes))
+
+
+def submit_and_place(store: StateStore, index: int, command: SubmitJob) -> JobResult:
+    """Submit the job, then check and commit its plan like any other. Rejected placements stay pending."""
+    submitted = job_lifecycle.submit(store, index, command)
+    if command.plan is None or not created_job(submitted):
+        return submitted
+    if profile_name(store.profiles.selected, command.job.profile, command.job.workload.namespace) not in BUILT_IN:
+        return submitted  # it was planned before this plugin was selected, and apply cannot run the plugin's filter
+    # The command's time has been checked against the leader's clock, and the plan's has not.
+    plan = replace(command.plan, why=AT_SUBMISSION, time_ms=command.time_ms)
+    planned = apply_plan(store, index, plan)
+    result = PlannedJobResult(**asdict(submitted), plan=replace(planned, changes=()))
+    return replace(result, changes=(*submitted.changes, *planned.changes))
+
+
+def created_job(result: JobResult) -> bool:
+    """Return whether this entry created the job. Otherwise its plan may have been made for another specification."""
+    return result.outcome == "created" and not result.repeated
 
 
 def bind_event(store: StateStore, plan: Plan, placement: Placement, job: JobRecord, row: int, index: int) -> Change:
