@@ -22,6 +22,7 @@ from scheduler.model.node_metrics import (
     Pressure,
     Stalled,
     Timings,
+    encode_jobs,
 )
 from scheduler.model.task import NAME_PATTERN
 from skerry.base.histogram import Histogram
@@ -190,8 +191,8 @@ class MetricsTracker:
         young_ns = self._now_ns() - ZERO_FIRST_NS
         startup, readiness, liveness = self._probe_failures.values()
         return NodeMetrics(
-            jobs=tuple(
-                replace(job.metrics, oom_kills=0, probe_failures=0) if job.first_ns > young_ns else replace(job.metrics)
+            jobs=encode_jobs(
+                replace(job.metrics, oom_kills=0, probe_failures=0) if job.first_ns > young_ns else job.metrics
                 for job in self._jobs.values()
             ),
             cpu_ns=self._cpu_ns,

@@ -41,7 +41,7 @@ from cluster.identity.tls import KEY
 from cluster.net.interfaces import Network
 from cluster.runtime.clock import SystemClock
 from cluster.runtime.rng import SystemRng
-from scheduler.model import agent_protocol
+from scheduler.model import agent_protocol, node_metrics
 from scheduler.model.agent_protocol import (
     PROTOCOL_VERSION,
     AgentHello,
@@ -85,6 +85,7 @@ STARTING_MAX = 128
 """Nodes that wait for their first session. Without this limit, dials time out once the machine is saturated."""
 RECEIPTS = b"receipts\n"
 _USAGE = (5, 1 << 20, 1)
+_encode_jobs: Any = getattr(node_metrics, "encode_jobs", tuple)  # older commits lack it
 _STOPPED = Exit(None, 15, ExitReason.STOPPED, True)
 _NO_TIMINGS = Timings((0,) * (len(BUCKETS_S) + 1), 0)
 _NUMBER = re.compile(r"\d+(?:[.:]\d+)*")
@@ -239,7 +240,7 @@ class Node:
         usage = {allocation: _USAGE for allocation, _ in islice(self._running, ALLOCATIONS_MAX)}
         jobs = islice(dict.fromkeys(allocation.rpartition(".")[0] for allocation in usage), JOBS_MAX)
         return usage, NodeMetrics(
-            jobs=tuple(JobMetrics(*job.partition("/")[::2], memory_bytes=_USAGE[1]) for job in jobs),
+            jobs=_encode_jobs(JobMetrics(*job.partition("/")[::2], memory_bytes=_USAGE[1]) for job in jobs),
             cpu_ns=0, memory_bytes=len(usage) * _USAGE[1], oom_kills=0, probe_failures=(0, 0, 0),
             starts=_NO_TIMINGS, start_failures=0, pulls=_NO_TIMINGS, pull_failures=0, certificate_expires_s=0,
         )  # fmt: skip

@@ -353,7 +353,7 @@ class RunningReplica:
         self.configuration = replica.driver.core.configuration
         self.applied_index = replica.driver.applied_index
         self.state = replica.state
-        self.sessions = tuple(replica.sessions.usage())
+        self.sessions = tuple(replica.sessions.by_node())
         self.voters = replica.driver.status().voters
         self.fork = replica.provisional.fork.ledger if replica.provisional.fork else None
         self.is_provisional = replica.provisional.is_active

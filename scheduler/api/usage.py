@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from itertools import accumulate, islice
+from itertools import accumulate, islice, repeat
 from operator import attrgetter
 from typing import Annotated, Final, Literal
 from zlib import crc32
@@ -225,10 +225,14 @@ def render_node_metrics(reports: Mapping[str, NodeMetrics]) -> Iterator[str]:
 
     nodes = dict(islice(reports.items(), (SERIES_MAX - 2) // _SERIES_PER_NODE))
     jobs_max = (SERIES_MAX - 2 - len(nodes) * _SERIES_PER_NODE) // len(_JOB_VALUES)
-    jobs = list(islice(((node, job) for node, each in nodes.items() for job in each.jobs), jobs_max))
+    jobs: list[tuple[str, JobMetrics]] = []
+    for node, report in nodes.items():
+        if len(jobs) < jobs_max:
+            jobs += [(node, job) for job in report.jobs.decode()[: jobs_max - len(jobs)]]
+            yield from repeat("", report.jobs.count)  # the caller pauses after a number of lines
     yield header(name := "node_metrics_truncated", "Nodes, and jobs on nodes, left out of this scrape; see `?shards=`")
     yield f'skerry_{name}{{kind="node"}} {len(reports) - len(nodes)}\n'
-    yield f'skerry_{name}{{kind="workload"}} {sum(len(each.jobs) for each in reports.values()) - len(jobs)}\n'
+    yield f'skerry_{name}{{kind="workload"}} {sum(each.jobs.count for each in reports.values()) - len(jobs)}\n'
     for name, description, of_node in _NODE_VALUES:
         yield header(name, description)
         yield from (f'skerry_{name}{{node="{node}"}} {of_node(each)}\n' for node, each in nodes.items())

@@ -35,7 +35,7 @@ from scheduler.model.types import ResolvedJob, job_id
 from scheduler.planner.blocked import LONG_QUEUE_JOBS
 from scheduler.planner.inflight import AttemptKey
 from scheduler.planner.planner import Planner, ProposedPlan
-from scheduler.replication.health import ClusterHealth, NodePresence
+from scheduler.replication.presence import NodePresence
 from scheduler.replication.proposals import Applied, Consensus, Proposer
 from scheduler.state import ClusterState
 from scheduler.state.apply.preemption import victims_of
@@ -502,7 +502,7 @@ class SchedulingService:
         consensus: Consensus,
         proposer: Proposer,
         state: ClusterState,
-        health: ClusterHealth,
+        presence: NodePresence,
         now_s: Callable[[], float],
         wall_ms: Callable[[], int],
         log: Logger,
@@ -521,12 +521,7 @@ class SchedulingService:
         self._live: tuple[str, ...] | None = None
         self._fresh = False
         self._leader_changed = asyncio.Event()
-        self._presence = NodePresence(
-            health=health,
-            registered=lambda: state.store.nodes.slot_of,
-            now_s=now_s,
-            on_change=self.wake,
-        )
+        self._presence = presence
         self._engine = StateEngine(
             node,
             state,
@@ -566,10 +561,6 @@ class SchedulingService:
         if live != self._live:
             self._live = live
             self.wake()
-
-    def record_sessions(self, replica: str, nodes: Sequence[str]) -> None:
-        """Record the nodes that are connected to another replica."""
-        self._presence.record(replica, nodes)
 
     def wake(self) -> None:
         """Trigger a scheduling pass."""

@@ -95,10 +95,22 @@ class RenewalHandler(Protocol):
 
 
 class Renewer(Protocol):
-    """The part of `RenewalForwarder` that sessions use."""
+    """The part of `RenewalForwarder` that client sessions use."""
 
     async def renew(self, renewal: Renewal) -> tuple[int, Grant]:
         """Renew a lease and return (confirmed index, grant)."""
+        ...
+
+
+RenewalResult = tuple[int, Grant] | SkerryError
+"""The confirmed index and the grant, or why the renewal could not be confirmed."""
+
+
+class NodeRenewer(Protocol):
+    """The part of `RenewalForwarder` that agent sessions use."""
+
+    def start_renewal(self, renewal: Renewal, done: Callable[[RenewalResult], None]) -> None:
+        """Renew a lease and pass the result to `done`, which must not raise."""
         ...
 
 
@@ -206,6 +218,10 @@ class RenewalForwarder:
             SkerryError: The renewal could not be confirmed.
         """
         return await self._batcher.submit(renewal)
+
+    def start_renewal(self, renewal: Renewal, done: Callable[[RenewalResult], None]) -> None:
+        """Like `renew`, but without a task. See `Batcher.add`."""
+        self._batcher.add(renewal, done)
 
     async def serve(self, body: bytes) -> bytes:
         """Handle a batch of renewals from another replica."""

@@ -27,11 +27,12 @@ RESERVED_ADDRESSES: Final = 3
 """A subnet's first address belongs to the node's tunnel, its second to the node, and its last is never used."""
 
 
-@lru_cache(maxsize=1 << 14)  # every status report needs it, and parsing takes longer than the rest of the report
+@lru_cache(maxsize=1 << 14)  # every status report needs it
 def allocation_addresses(subnet: str) -> range:
     """Return the addresses of a subnet that allocations may have, as numbers."""
-    network = IPv4Network(subnet)
-    return range(int(network.network_address) + 2, int(network.broadcast_address))
+    address, _, prefix = subnet.partition("/")
+    first, size = address_number(address), 1 << (32 - int(prefix))
+    return range(first + 2, first + size - 1)
 
 
 def address_number(address: str) -> int:

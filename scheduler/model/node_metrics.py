@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Annotated, Final
 
-from msgspec import Meta, Struct
+from msgspec import Meta, Struct, msgpack
 
 from scheduler.model.task import Name
+from skerry.base.decoding import DECODE_ERRORS
 
 ALLOCATIONS_MAX: Final = 4096
 """Maximum allocations listed in one heartbeat."""
 JOBS_MAX: Final = 256
 """Maximum jobs per node that have metrics of their own. The node's totals include all jobs."""
+_JOB_BYTES_MAX: Final = 512
 BUCKETS_S: Final = (0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 10.0, 30.0, 120.0, 600.0)
 PROBES: Final = ("startup", "readiness", "liveness")
 
@@ -45,6 +48,30 @@ class JobMetrics(Struct, gc=False, array_like=True):
     stalled_us: Stalled = NO_PRESSURE
 
 
+_jobs_decoder = msgpack.Decoder(Annotated[tuple[JobMetrics, ...], Meta(max_length=JOBS_MAX)])
+
+
+class EncodedJobs(Struct, frozen=True, gc=False, array_like=True):
+    """A node's `JobMetrics` in MessagePack. Only a scrape needs them, and they are most of a heartbeat's objects."""
+
+    count: Annotated[int, Meta(ge=0, le=JOBS_MAX)]
+    data: Annotated[bytes, Meta(max_length=JOBS_MAX * _JOB_BYTES_MAX)]
+
+    def decode(self) -> tuple[JobMetrics, ...]:
+        """Return the jobs' metrics, or none if they are malformed."""
+        try:
+            jobs: tuple[JobMetrics, ...] = _jobs_decoder.decode(self.data)
+        except DECODE_ERRORS:
+            return ()
+        return jobs if len(jobs) == self.count else ()
+
+
+def encode_jobs(jobs: Iterable[JobMetrics]) -> EncodedJobs:
+    """Encode the metrics of at most `JOBS_MAX` jobs."""
+    listed = list(jobs)
+    return EncodedJobs(len(listed), msgpack.encode(listed))
+
+
 class Timings(Struct, frozen=True, gc=False, array_like=True):
     """A histogram. `counts` has one entry for each of `BUCKETS_S` and one for longer times, and is not cumulative."""
 
@@ -55,7 +82,7 @@ class Timings(Struct, frozen=True, gc=False, array_like=True):
 class NodeMetrics(Struct, frozen=True, gc=False, array_like=True, kw_only=True):
     """One node's metrics."""
 
-    jobs: Annotated[tuple[JobMetrics, ...], Meta(max_length=JOBS_MAX)]
+    jobs: EncodedJobs
     cpu_ns: Count
     memory_bytes: Count
     oom_kills: Count

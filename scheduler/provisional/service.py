@@ -15,7 +15,7 @@ from cluster.telemetry.log import Logger
 from raft import messages
 from raft.errors import NoQuorum, Overloaded
 from scheduler.errors import BadCommand, JobError
-from scheduler.leases.renewals import GRANTED, Grant, Renewal
+from scheduler.leases.renewals import GRANTED, Grant, Renewal, RenewalResult
 from scheduler.model import commands
 from scheduler.model.agent_protocol import Desired
 from scheduler.model.commands import Command, Loss, NodesLost, Plan, QuarantineJob
@@ -69,7 +69,7 @@ class Membership(Struct, frozen=True):
 
 
 class ProvisionalService:
-    """Available mode on one replica. It is the `Proposer` and `Renewer` of the sessions and handlers of the fork.
+    """Available mode on one replica. It is the `Proposer` and `NodeRenewer` of the sessions and handlers of the fork.
 
     Args:
         committed: The replicated state.
@@ -354,17 +354,18 @@ class ProvisionalService:
     async def barrier(self, *, timeout_s: float) -> int:
         """Return the fork's index, up to which everything is durable. Raises NoQuorum if the fork is not active."""
         if not self.is_active:
-            raise NoQuorum("this replica has found a quorum again, and is merging", hint="retry shortly")
+            raise _merging_error()
         return self.state.index
 
     async def wait_applied(self, index: int, *, timeout_s: float) -> None:
         """Return at once, because `propose` applies a command before it returns."""
 
-    async def renew(self, renewal: Renewal) -> tuple[int, Grant]:
+    def start_renewal(self, renewal: Renewal, done: Callable[[RenewalResult], None]) -> None:
         """Confirm a heartbeat without granting a lease."""
         entry = self.state.registration(renewal.node)
         is_current = entry is not None and not entry.lost_index and entry.incarnation == renewal.incarnation
-        return await self.barrier(timeout_s=0), Grant(GRANTED if is_current else "node-lost", 0, 0)
+        grant = Grant(GRANTED if is_current else "node-lost", 0, 0)
+        done((self.state.index, grant) if self.is_active else _merging_error())
 
     def for_agent(self, desired: Desired) -> Desired:
         """See `Fork.for_agent`."""
@@ -472,3 +473,7 @@ class ProvisionalService:
         return rollout_due(store, now_ms, [number for number in store.jobs.rolling if number in store.jobs.available])[
             0
         ]
+
+
+def _merging_error() -> NoQuorum:
+    return NoQuorum("this replica has found a quorum again, and is merging", hint="retry shortly")

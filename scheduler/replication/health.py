@@ -1,4 +1,4 @@
-"""Cluster health: collect each replica's status, evaluate the quorum and track which nodes are connected.
+"""Cluster health: collect each replica's status and evaluate the quorum.
 
 Works without a quorum. Each replica is queried with a short timeout and shown as ``unreachable`` if it does not
 respond.
@@ -24,21 +24,14 @@ STATUS_RPC = "row"
 UNREACHABLE = "unreachable"
 LEADER = "leader"
 
-POLL_S = 2.0
-POLL_TIMEOUT_S = 0.5
-ABSENT_S = 6.0
 RELAY_FAILURES_MAX = 3
 """While relays hide broken links, sets of up to this many failures are tried, and no more tolerance is claimed."""
 
 
 class StatusRequest(Struct, frozen=True, array_like=True):
-    """A request for a replica's status. The digest is optional, because it hashes the changed part of the state.
-
-    `sessions` lists the nodes connected to the sender, which saves the receiver a request of its own.
-    """
+    """A request for a replica's status. The digest is optional, because it hashes the changed part of the state."""
 
     digest: bool
-    sessions: tuple[str, ...] | None = None
 
 
 class ReplicaStatus(Struct, frozen=True, array_like=True):
@@ -109,11 +102,11 @@ class ClusterHealth:
     Args:
         node: This replica's ID.
         members: Returns the IDs of all replicas, including this one.
-        own: Returns this replica's status without the digest.
+        own: Returns this replica's status without the digest, `sessions` and `progress`.
         digest: Computes (index, digest) of the local state.
         peers: The transport to the other replicas.
         linked: Returns the IDs of the connected peers. Others are not queried.
-        on_sessions: Called with the nodes that another replica reports as connected.
+        with_sessions: Adds `sessions` and `progress` to a status.
         slack_s: Returns the time to add to every timeout for network latency.
     """
 
@@ -126,7 +119,7 @@ class ClusterHealth:
         digest: Callable[[], Awaitable[tuple[int, str]]],
         peers: Peers,
         linked: Callable[[], Sequence[str]],
-        on_sessions: Callable[[str, Sequence[str]], None],
+        with_sessions: Callable[[ReplicaStatus], ReplicaStatus],
         slack_s: Callable[[], float] = lambda: 0.0,
     ) -> None:
         self._slack_s = slack_s
@@ -136,27 +129,16 @@ class ClusterHealth:
         self._digest = digest
         self._peers = peers
         self._linked = linked
-        self._on_sessions = on_sessions
+        self._with_sessions = with_sessions
 
     def own(self) -> ReplicaStatus:
-        """Return this replica's status without the digest."""
+        """Return this replica's status without the digest, `sessions` and `progress`, which are costly."""
         return self._own()
 
-    async def serve(self, sender: str, body: bytes) -> bytes:
+    async def serve(self, body: bytes) -> bytes:
         """Handle a `STATUS_RPC` request. Raises BadRpc."""
         request = decode_rpc(_request_decoder.decode, body)
-        if request.sessions is not None:
-            self._on_sessions(sender, request.sessions)
         return msgspec.msgpack.encode(await self._local_status(digest=request.digest))
-
-    async def sessions(self, *, known: Collection[str], timeout_s: float) -> dict[str, Collection[str]]:
-        """Return the connected nodes of this replica and of each responding peer that is not in `known`."""
-        held = self._own().sessions
-        body = msgspec.msgpack.encode(StatusRequest(digest=False, sessions=tuple(held)))
-        timeout_s += self._slack_s()
-        queried = [member for member in self._linked() if member not in known]
-        rows = await asyncio.gather(*(self._query(member, body, timeout_s) for member in queried))
-        return {self._node: held, **{row.id: row.sessions for row in rows if row.role != UNREACHABLE}}
 
     async def gather(self, *, timeout_s: float, digest: bool) -> list[ReplicaStatus]:
         """Return the status of every member, sorted by ID, within `timeout_s` plus the slack."""
@@ -176,9 +158,9 @@ class ClusterHealth:
     async def _local_status(self, *, digest: bool) -> ReplicaStatus:
         """Return this replica's status. With a digest, `applied_index` is the index that the digest covers."""
         if not digest:
-            return self._own()
+            return self._with_sessions(self._own())
         index, text = await self._digest()
-        return replace(self._own(), applied_index=index, digest=text)
+        return replace(self._with_sessions(self._own()), applied_index=index, digest=text)
 
     async def _query(self, member: str, body: bytes, timeout_s: float) -> ReplicaStatus:
         try:
@@ -281,63 +263,3 @@ def _unavailable_reason(
 
 def _voter_noun(rows: Sequence[ReplicaStatus], voters: Sequence[str]) -> str:
     return "replicas" if len(voters) == len(rows) else "voters"
-
-
-class NodePresence:
-    """Track which nodes have a session with any replica.
-
-    This knowledge is local and never committed. A node without a session for `ABSENT_S` is absent: it gets no new
-    allocations, but keeps its current ones. Replicas exchange their session lists, so only one of each pair polls.
-
-    Args:
-        health: Queries the other replicas.
-        registered: Returns the IDs of the registered nodes.
-        now_s: Monotonic seconds.
-        on_change: Called when the set of absent nodes changes.
-    """
-
-    def __init__(
-        self,
-        *,
-        health: ClusterHealth,
-        registered: Callable[[], Collection[str]],
-        now_s: Callable[[], float],
-        on_change: Callable[[], None],
-    ) -> None:
-        self._health = health
-        self._registered = registered
-        self._now_s = now_s
-        self._on_change = on_change
-        self._seen_s: dict[str, float] = {}
-        self._reported_s: dict[str, float] = {}
-        """When each replica last reported its sessions."""
-        self._absent: tuple[str, ...] = ()
-
-    @property
-    def absent(self) -> tuple[str, ...]:
-        """Registered nodes without a session, sorted."""
-        return self._absent
-
-    async def run(self) -> None:
-        """Poll until cancelled."""
-        while True:
-            await self.poll()
-            await asyncio.sleep(POLL_S)
-
-    def record(self, replica: str, nodes: Collection[str]) -> None:
-        """Record that `replica` has sessions with these nodes."""
-        self._reported_s[replica] = now_s = self._now_s()
-        self._seen_s.update(dict.fromkeys(nodes, now_s))
-
-    async def poll(self) -> None:
-        """Query the replicas that have not reported recently, and update the absent nodes."""
-        now_s = self._now_s()
-        known = [replica for replica, reported_s in self._reported_s.items() if now_s - reported_s < POLL_S / 2]
-        for replica, nodes in (await self._health.sessions(known=known, timeout_s=POLL_TIMEOUT_S)).items():
-            self.record(replica, nodes)
-        now_s = self._now_s()
-        seen_s = self._seen_s.setdefault  # a node that is new to this replica gets the whole window
-        absent = tuple(sorted(node for node in self._registered() if now_s - seen_s(node, now_s) >= ABSENT_S))
-        if absent != self._absent:
-            self._absent = absent
-            self._on_change()

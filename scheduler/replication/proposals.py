@@ -26,6 +26,8 @@ from skerry.base.errors import OutcomeUnknown, SkerryError
 
 QUEUED_MAX = 16_384
 ROUNDS_MAX = 32
+RESPONSES_PER_ITERATION = 64
+"""Responses of a batch that are delivered in one event loop iteration. Each may write to an agent's socket."""
 
 RequestT = TypeVar("RequestT")
 ResponseT = TypeVar("ResponseT")
@@ -166,8 +168,10 @@ class Batcher(Generic[RequestT, ResponseT]):
             for done in callbacks:
                 done(error)
         else:
-            for done, response in zip(callbacks, responses, strict=True):
+            for count, (done, response) in enumerate(zip(callbacks, responses, strict=True), 1):
                 done(response)
+                if count % RESPONSES_PER_ITERATION == 0:
+                    await asyncio.sleep(0)
         finally:
             self._running -= 1
             self._start_after_interval()

@@ -72,7 +72,7 @@ def add_metrics(
         lambda: (commit_clock.error_us or inf) / 1e6,
     )
     read("clock_uncertain", "1 while the clock is not good enough for commit wait", lambda: bool(commit_clock.alert))
-    read("sessions", "Agent sessions on this replica", lambda: len(sessions.usage()))
+    read("sessions", "Agent sessions on this replica", lambda: len(sessions.by_node()))
     read("lease_duration_seconds", "Duration of node leases", lambda: sessions.lease_ms() / 1000)
     read("scheduling_backlog", "Jobs by which the scheduler is behind", scheduling.backlog)
     read("submissions_shed", "Submissions rejected with overloaded", lambda: submissions.rejected, counts=True)

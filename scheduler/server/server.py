@@ -70,12 +70,13 @@ from scheduler.protocols import NoTrace
 from scheduler.provisional.catalog import ForkFeed
 from scheduler.provisional.journal import Journal
 from scheduler.provisional.service import Membership, ProvisionalService
-from scheduler.replication import health, members, proposals
+from scheduler.replication import health, members, presence, proposals
 from scheduler.replication.consistency import ConsistencyGuard, StateDigester
 from scheduler.replication.events import EventBroker
 from scheduler.replication.health import ClusterHealth, ReplicaStatus
 from scheduler.replication.members import Members
 from scheduler.replication.overload import SubmissionLimiter
+from scheduler.replication.presence import NodePresence
 from scheduler.replication.proposals import Proposals
 from scheduler.replication.rpc import Replicas
 from scheduler.replication.state_machine import RaftStateMachine
@@ -255,7 +256,7 @@ class Replica:
             on_peer_down=lambda peer: self.driver.peer_gone(peer),
             requests_max=max(config.links.requests_max, LINKS_REQUESTS_MIN),
             ping_ns=config.links.ping_ms * MS_NS,
-            sampled_methods=(health.STATUS_RPC, renewals.RENEW, renewals.RENEW_CLIENTS),
+            sampled_methods=(health.STATUS_RPC, presence.PRESENCE_RPC, renewals.RENEW, renewals.RENEW_CLIENTS),
             on_rejected=self._link_rejected,
             topology=config.links.topology,
             wall_clock=self._wall_clock,
@@ -298,7 +299,7 @@ class Replica:
             digest=StateDigester(self.state).digest,
             peers=self.links,
             linked=self.links.linked_peers,
-            on_sessions=lambda replica, nodes: self.scheduling.record_sessions(replica, nodes),
+            with_sessions=lambda status: self.sessions.add_to_status(status),
             slack_s=self._slack_s,
         )
         self._add_certificates()
@@ -409,12 +410,22 @@ class Replica:
 
     def _add_controllers(self) -> None:
         """Create the scheduling worker and the leader-only controllers."""
-        self.scheduling = SchedulingService(
+        self.presence = NodePresence(
+            node=self.node,
+            peers=self.links,
+            linked=self.links.linked_peers,
+            connected=lambda: self.sessions.by_node(),
+            registered=lambda: self.state.store.nodes.slot_of,
+            now_s=self._now_s,
+            on_change=lambda: self.scheduling.wake(),
+            slack_s=self._slack_s,
+        )
+        self.scheduling: SchedulingService = SchedulingService(
             node=self.node,
             consensus=self.driver,
             proposer=self.proposals,
             state=self.state,
-            health=self.health,
+            presence=self.presence,
             now_s=self._now_s,
             wall_ms=self._wall_ms,
             log=self._log,
@@ -504,11 +515,11 @@ class Replica:
         local = ClusterHealth(
             node=self.node,
             members=lambda: [self.node],
-            own=lambda: replace(self._status(), sessions=sessions.usage(), progress=sessions.progress()),
+            own=self._status,
             digest=StateDigester(service.state).digest,
             peers=self.links,
             linked=self.links.linked_peers,
-            on_sessions=lambda replica, nodes: None,
+            with_sessions=sessions.add_to_status,
         )
         return replace(
             self.services,
@@ -817,7 +828,9 @@ class Replica:
             case renewals.RENEW_CLIENTS:
                 return await self.client_renewals.serve(body)
             case health.STATUS_RPC:
-                return await self.health.serve(sender, body)
+                return await self.health.serve(body)
+            case presence.PRESENCE_RPC:
+                return self.presence.serve(sender, body)
             case relay.SESSION_REQUEST:
                 return await self.services.agents.serve(body)
             case members.MEMBERS:
@@ -894,14 +907,13 @@ class Replica:
             status.commit_index,
             status.applied_index,
             "",
-            self.sessions.usage(),
+            {},
             "\n".join(alert for alert in alerts if alert),
             (status.voters, status.outgoing) if status.outgoing else (status.voters,) if status.voters else (),
             self.driver.consistency.value,
             status.election_timeout_ms,
             self._host.version,
             "\n".join(warning for warning in warnings if warning),
-            progress=self.sessions.progress(),
             topology=self.config.links.topology,
             routes=self.links.routes(),
             clock_error_us=self.commit_clock.error_us,

@@ -19,11 +19,11 @@ from skerry.base.errors import SkerryError
 BARRIER_S: Final = 2.0
 RETRY_S: Final = 0.2
 BATCH_MAX: Final = 1024
-PER_ITERATION: Final = 16
+PER_ITERATION: Final = 48
 """Sessions served per event loop iteration. Raft messages and submissions are handled in between."""
-INTERVAL_S_PER_SESSION: Final = 0.0002
+INTERVAL_S_PER_NODE: Final = 0.00006
 INTERVAL_S_MAX: Final = 0.05
-"""Batches start this far apart on a replica with many sessions, so that more nodes share each barrier."""
+"""Batches start this far apart in a large cluster, so that more nodes share each barrier."""
 
 
 class Recipient(Protocol):
@@ -46,6 +46,7 @@ class Fanout:
         proposer: Runs the read barriers.
         catalog: Its changes are sent first, because a workload's network rules must arrive before it starts.
         check_open: Raises SkerryError while this replica must not serve these sessions.
+        nodes: Returns the number of nodes in the cluster.
     """
 
     def __init__(
@@ -54,7 +55,9 @@ class Fanout:
         proposer: Proposer,
         catalog: CatalogPublisher,
         check_open: Callable[[], None] = lambda: None,
+        nodes: Callable[[], int] = int,
     ) -> None:
+        self._nodes = nodes
         self._sessions = sessions
         self._proposer = proposer
         self._catalog = catalog
@@ -85,7 +88,7 @@ class Fanout:
                 self.mark(batch)
                 await asyncio.sleep(RETRY_S)
             if len(self._marked) < BATCH_MAX:
-                interval_s = min(len(self._sessions) * INTERVAL_S_PER_SESSION, INTERVAL_S_MAX)
+                interval_s = min(self._nodes() * INTERVAL_S_PER_NODE, INTERVAL_S_MAX)
                 await asyncio.sleep(began_s + interval_s - clock())
 
     def _take_batch(self) -> dict[str, Recipient]:

@@ -21,7 +21,7 @@ from cluster.errors import TooManyRequests
 from cluster.identity.principal import Gate, Principal, Role
 from cluster.net.interfaces import NotAnUpgrade, Response, UpgradeHandler, UpgradeRequest
 from cluster.telemetry.log import Logger
-from scheduler.leases.renewals import Renewer
+from scheduler.leases.renewals import NodeRenewer
 from scheduler.leases.table import MS_NS, LeaseTiming
 from scheduler.model.agent_protocol import (
     FRAME_BYTES_MAX,
@@ -40,6 +40,7 @@ from scheduler.model.node_metrics import NodeMetrics
 from scheduler.model.resources import vector
 from scheduler.model.types import NAME_PATTERN
 from scheduler.protocols import Trace
+from scheduler.replication.health import ReplicaStatus
 from scheduler.replication.proposals import Proposer
 from scheduler.sessions.catalog import CatalogPublisher
 from scheduler.sessions.fanout import Fanout
@@ -115,7 +116,7 @@ class SessionRegistry:
         leader: Callable[[], str | None],
         wait_applied: Callable[..., Awaitable[None]],
         wall_ms: Callable[[], int],
-        renewals: Renewer,
+        renewals: NodeRenewer,
         joined_addresses: Callable[[], tuple[str, ...]],
         values: ValueService,
         timing: LeaseTiming,
@@ -152,13 +153,13 @@ class SessionRegistry:
         self._admission_interval_s = 1 / admissions_per_s
         self._next_admission_s = -inf
         self._by_node: dict[str, AgentSession] = {}
-        self._reports = ReportBatcher(proposer, wall_ms, sessions=self._by_node.__len__)
+        self._reports = ReportBatcher(proposer, wall_ms, nodes=self._node_count)
         self._open_connections = 0
         self.catalog = catalog or CatalogFeed(state)
         self.publisher = CatalogPublisher(
             self.catalog, lambda: [session.push_catalog for session in self._by_node.values()]
         )
-        self._fanout = Fanout(self._by_node, proposer, self.publisher, check_open)
+        self._fanout = Fanout(self._by_node, proposer, self.publisher, check_open, nodes=self._node_count)
         self._seen_index = 0
         self._stopping = False
         self._suspended = ""
@@ -175,6 +176,9 @@ class SessionRegistry:
                     session.close_if_idle(since_s)
                 await asyncio.sleep(idle_s / IDLE_CHECKS)
 
+    def _node_count(self) -> int:
+        return len(self._state.store.nodes.slot_of)
+
     def lease_ms(self) -> int:
         """Return the longest duration that a node's lease may have now."""
         return max(self._timing.lease_ns // MS_NS, self._state.store.nodes.lease_bound_ms)
@@ -183,9 +187,10 @@ class SessionRegistry:
         """Return the WebSocket handlers for the peer listener."""
         return {SESSION_PATH: self._handle, NODE_HEALTH_PATH: self._health}
 
-    def usage(self) -> dict[str, tuple[int, int]]:
-        """Return each connected node's last reported (CPU nanoseconds, memory bytes)."""
-        return {node: session.node_usage for node, session in self._by_node.items()}
+    def add_to_status(self, status: ReplicaStatus) -> ReplicaStatus:
+        """Return `status` with the connected nodes, their last reported usage and their `progress`."""
+        usage = {node: session.node_usage for node, session in self._by_node.items()}
+        return replace(status, sessions=usage, progress=self.progress())
 
     def heartbeats(self, *, settled: bool = False) -> dict[str, Heartbeat]:
         """Return each node's last heartbeat if it is recent: at most a third of a lease old.

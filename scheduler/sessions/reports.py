@@ -11,9 +11,9 @@ from skerry.base.errors import SkerryError
 
 INTERVAL_S = 0.05
 """Minimum interval between two batches that are not full."""
-INTERVAL_S_PER_SESSION = 0.0005
+INTERVAL_S_PER_NODE = 0.0002
 INTERVAL_S_MAX = 0.2
-"""With many sessions, the interval grows to this. A log entry costs every replica as much as dozens of reports."""
+"""With many nodes, the interval grows to this. A log entry costs every replica as much as dozens of reports."""
 GAP_S = 0.5
 NODES_MAX = 128
 REPORTS_MAX = 256
@@ -27,11 +27,12 @@ class ReportBatcher:
     Args:
         proposer: Commits the batches.
         wall_ms: Returns Unix milliseconds.
-        sessions: Returns the number of sessions.
+        nodes: Returns the number of nodes in the cluster. Counting only this replica's would make each further replica
+            shorten all intervals.
     """
 
-    def __init__(self, proposer: Proposer, wall_ms: Callable[[], int], sessions: Callable[[], int] = int) -> None:
-        self._sessions = sessions
+    def __init__(self, proposer: Proposer, wall_ms: Callable[[], int], nodes: Callable[[], int] = int) -> None:
+        self._nodes = nodes
         self._proposer = proposer
         self._wall_ms = wall_ms
         self._batcher = Batcher(self._commit, gap_s=GAP_S, batch_max=NODES_MAX, interval_s=self._interval_s)
@@ -49,7 +50,7 @@ class ReportBatcher:
         await self._batcher.run()
 
     def _interval_s(self) -> float:
-        return min(max(INTERVAL_S, self._sessions() * INTERVAL_S_PER_SESSION), INTERVAL_S_MAX)
+        return min(max(INTERVAL_S, self._nodes() * INTERVAL_S_PER_NODE), INTERVAL_S_MAX)
 
     async def _commit(self, batch: Sequence[ReportStatus]) -> list[StatusResult]:
         results: list[StatusResult] = []

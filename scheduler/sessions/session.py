@@ -1,6 +1,6 @@
 """The replica's side of one agent session: its WebSocket, and what each message from the agent sets off.
 
-One task reads the agent's messages. It starts further tasks as needed, to confirm a heartbeat or commit a status, for
+One task reads the agent's messages. It starts further tasks as needed, to answer a request for a secret, for
 example. Desired state is sent by the replica's `Fanout`, which calls `push` after a read barrier. Anything that cannot
 be confirmed gets no response. The agent resends it, and switches to another replica after a third of its lease.
 """
@@ -21,7 +21,7 @@ from cluster.net.interfaces import Channel, ChannelClosed
 from cluster.telemetry.log import Logger
 from raft.errors import Overloaded
 from scheduler.errors import NodeUnreachable
-from scheduler.leases.renewals import GRANTED, REREGISTER_CODES, Grant, Renewal, Renewer
+from scheduler.leases.renewals import GRANTED, REREGISTER_CODES, Grant, NodeRenewer, Renewal, RenewalResult
 from scheduler.model.agent_protocol import (
     AgentHello,
     AgentReply,
@@ -221,7 +221,7 @@ class AgentSession:
         log: Logger,
         wall_ms: Callable[[], int],
         wait_applied: Callable[..., Awaitable[None]],
-        renewals: Renewer,
+        renewals: NodeRenewer,
         joined_addresses: Callable[[], tuple[str, ...]],
         values: ValueService,
         reports: ReportBatcher,
@@ -473,43 +473,55 @@ class AgentSession:
         if self._renewing < RENEWALS_MAX:
             self._renewing += 1
             self._renewed = self._heartbeat
-            self._tasks.start(partial(self._renew, self._heartbeat))
+            self._renew(self._heartbeat)
 
-    async def _renew(self, number: int) -> None:
-        """Forward a heartbeat to the leader as a lease renewal, and confirm it to the agent."""
-        try:
-            index, grant = await self._renew_until_superseded(number)
-            if grant.code in REREGISTER_CODES:
-                await self._connection.reject(grant.code, "the node has to register again", "open a new session")
-            elif grant.code == GRANTED and number >= self._confirmed:
-                self._confirmed, joined = number, self._joined_addresses()
-                changed, self._addresses_sent = joined if joined != self._addresses_sent else (), joined
-                await self._connection.send(
-                    HeartbeatConfirmed(
-                        number,
-                        index,
-                        grant.lease_ms,
-                        grant.registration,
-                        changed,
-                        grant.heartbeat_ms,
-                        self._take_acknowledgement(),
-                    )
-                )
-        except (SkerryError, SessionLost):
-            pass  # the agent sends another heartbeat or reconnects
+    def _renew(self, number: int) -> None:
+        """Forward a heartbeat to the leader. This is most of an idle replica's work, so it usually needs no task."""
+        renewal = Renewal(self.node, self.hello.incarnation, number)
+        self._renewals.start_renewal(renewal, partial(self._on_renewed, number))
+
+    def _on_renewed(self, number: int, result: RenewalResult) -> None:
+        if not self._tasks.is_open:
+            return
+        if isinstance(result, SkerryError):
+            self._tasks.start(partial(self._retry_renewal, number))
+            return
+        index, grant = result
+        if grant.code in REREGISTER_CODES:
+            why, hint = "the node has to register again", "open a new session"
+            self._tasks.start(partial(self._connection.reject, grant.code, why, hint))
+            return
+        if grant.code == GRANTED and number >= self._confirmed:
+            confirmation = self._confirm(number, index, grant)
+            if not self._connection.try_send(confirmation):
+                self._tasks.start(partial(self._send_confirmation, confirmation))
+                return
+        self._end_renewal()
+
+    def _confirm(self, number: int, index: int, grant: Grant) -> HeartbeatConfirmed:
+        joined = self._joined_addresses()
+        changed = joined if joined != self._addresses_sent else ()
+        self._confirmed, self._addresses_sent = number, joined
+        return HeartbeatConfirmed(
+            number, index, grant.lease_ms, grant.registration, changed, grant.heartbeat_ms, self._take_acknowledgement()
+        )
+
+    async def _send_confirmation(self, confirmation: HeartbeatConfirmed) -> None:
+        await self._connection.send(confirmation)
+        self._end_renewal()
+
+    async def _retry_renewal(self, number: int) -> None:
+        """Retry a failed renewal until the next heartbeat arrives, which takes many seconds in a large cluster."""
+        await asyncio.sleep(RENEW_RETRY_S)
+        if number == self._heartbeat:
+            self._renew(number)
+        else:
+            self._end_renewal()
+
+    def _end_renewal(self) -> None:
         self._renewing -= 1
         if self._renewed != self._heartbeat:  # it arrived while too many renewals were in progress
             self._start_renewal()
-
-    async def _renew_until_superseded(self, number: int) -> tuple[int, Grant]:
-        """Retry a failed renewal until the next heartbeat arrives, which takes many seconds in a large cluster."""
-        while True:
-            try:
-                return await self._renewals.renew(Renewal(self.node, self.hello.incarnation, number))
-            except SkerryError:
-                await asyncio.sleep(RENEW_RETRY_S)
-                if number != self._heartbeat:
-                    raise
 
     # --- reports --------------------------------------------------------------------------------
 

@@ -7,7 +7,7 @@ from bisect import bisect_left
 from collections import deque
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from functools import cached_property
-from itertools import accumulate, pairwise
+from itertools import accumulate, pairwise, takewhile
 from typing import Any, Final, TypeVar
 
 import msgspec
@@ -185,7 +185,8 @@ class CatalogFeed:
         return self._changes is not None and version >= (self._deltas[0].since if self._deltas else self.sealed_version)
 
     def _after(self, version: int, *, sealed: bool = False) -> list[_Delta]:
-        deltas = [each for each in self._deltas if each.version > version]
+        deltas = list(takewhile(lambda delta: delta.version > version, reversed(self._deltas)))
+        deltas.reverse()
         if not sealed and self._changes and version < self.version:
             if self._unsealed is None or self._unsealed.version != self.version:
                 self._unsealed = _Delta(self.sealed_version, self.version, self._changes.as_update(self._index))

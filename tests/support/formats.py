@@ -22,6 +22,7 @@ from raft.storage import identity, segments
 from scheduler.fsm import FSM
 from scheduler.leases import renewals
 from scheduler.model import agent_protocol, commands
+from scheduler.model.node_metrics import JobMetrics
 from scheduler.model.responses.members import MemberList
 from scheduler.replication import health, members, proposals
 from scheduler.sessions import relay
@@ -53,7 +54,7 @@ ROOTS: dict[str, tuple[Any, ...]] = {
         renewals.RenewRequest, renewals.RenewResponse,
         members.MembersRequest, MemberList, relay.PeerRequest, relay.PeerResponse,
     ),
-    "agents": (agent_protocol.Frame,),
+    "agents": (agent_protocol.Frame, JobMetrics),
     "sandboxers": (sandboxer_client.SandboxerHello, sandboxer_client.WorkloadRecord, sandboxer_client.Usage),
 }  # fmt: skip
 

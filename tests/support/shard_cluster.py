@@ -7,8 +7,9 @@ delay. A killed replica loses everything except the list.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
 from typing import Any
+from unittest.mock import Mock
 
 import structlog
 
@@ -19,6 +20,7 @@ from scheduler.controllers.worker import SchedulingService
 from scheduler.fsm import FSM
 from scheduler.model import commands
 from scheduler.model.types import Capacity
+from scheduler.replication.presence import NodePresence
 from scheduler.replication.proposals import Applied
 from skerry.base.errors import OutcomeUnknown
 from tests.support.scheduler_world import GIB, job
@@ -43,14 +45,23 @@ class SimReplica:
         """Discard the replica's in-memory state."""
         self.state = FSM()
         self.applied = asyncio.Event()
+        presence = NodePresence(
+            node=self.name,
+            peers=Mock(),
+            linked=list,
+            connected=lambda: self.cluster.sessions,
+            registered=lambda: self.state.store.nodes.slot_of,
+            now_s=self.cluster.now_s,
+            on_change=lambda: self.scheduling.wake(),
+        )
         self.scheduling = SchedulingService(
-            node=self.name, consensus=self, proposer=self, state=self.state, health=self,  # type: ignore[arg-type]
+            node=self.name, consensus=self, proposer=self, state=self.state, presence=presence,  # type: ignore[arg-type]
             now_s=self.cluster.now_s, wall_ms=self.cluster.wall_ms, log=self.cluster.log,
             common_version=lambda: self.cluster.version,
         )  # fmt: skip
         self.tasks: list[asyncio.Task[None]] = []
 
-    # The consensus, proposal and roster interfaces that the workers and the shard controller use.
+    # The consensus and proposal interfaces that the workers and the shard controller use.
 
     @property
     def leader(self) -> str | None:
@@ -67,9 +78,6 @@ class SimReplica:
     async def wait_applied(self, index: int, *, timeout_s: float) -> None:
         while self.state.index < index:
             await self.applied.wait()
-
-    async def sessions(self, *, known: Collection[str], timeout_s: float) -> dict[str, Collection[str]]:
-        return {self.cluster.leader or self.name: self.cluster.sessions}
 
     # Lifecycle.
 

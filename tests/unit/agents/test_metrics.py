@@ -22,7 +22,7 @@ class Node(MetricsTracker):
 
     def jobs(self) -> dict[str, JobMetrics]:
         sent = msgspec.msgpack.decode(msgspec.msgpack.encode(self.report(0)), type=NodeMetrics)
-        return {job.name: job for job in sent.jobs}
+        return {job.name: job for job in sent.jobs.decode()}
 
 
 def test_counters_sum_a_job_and_keep_its_ended_attempts() -> None:

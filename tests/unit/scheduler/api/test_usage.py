@@ -16,7 +16,7 @@ from scheduler.api.usage import NodeMetricsQuery, UsageHandlers, UsageQuery
 from scheduler.fsm import FSM
 from scheduler.leases.table import LeaseTiming
 from scheduler.model.agent_protocol import Heartbeat
-from scheduler.model.node_metrics import BUCKETS_S, JobMetrics, NodeMetrics, Timings
+from scheduler.model.node_metrics import BUCKETS_S, EncodedJobs, JobMetrics, NodeMetrics, Timings, encode_jobs
 from scheduler.sessions.registry import SessionRegistry
 from scheduler.usage.feed import UsageFeed
 from tests.support.scheduler_world import World, job
@@ -77,9 +77,17 @@ async def test_node_metrics_are_capped_and_shards_cover_them_all(monkeypatch: py
     monkeypatch.setattr(usage_module, "SERIES_MAX", 1000)
     timings = Timings((0,) * (len(BUCKETS_S) + 1), 0)
     report = NodeMetrics(
-        jobs=(JobMetrics("default", "web"),), cpu_ns=0, memory_bytes=0, oom_kills=0, probe_failures=(0, 0, 0),
-        starts=timings, start_failures=0, pulls=timings, pull_failures=0, certificate_expires_s=1,
-    )  # fmt: skip
+        jobs=encode_jobs([JobMetrics("default", "web")]),
+        cpu_ns=0,
+        memory_bytes=0,
+        oom_kills=0,
+        probe_failures=(0, 0, 0),
+        starts=timings,
+        start_failures=0,
+        pulls=timings,
+        pull_failures=0,
+        certificate_expires_s=1,
+    )
     handlers = UsageHandlers(None, None, lambda: {f"a{number}": report for number in range(30)})
 
     async def scrape(**query: int) -> list[str]:
@@ -114,3 +122,11 @@ async def test_replica_exports_neither_a_new_session_nor_a_silent_one() -> None:
             last_heartbeat=beat, opened_s=now_s - age_s, heard_s=now_s - silent_s
         )
     assert (list(registry.metrics()), list(registry.heartbeats())) == (["steady"], ["steady", "new"])
+
+
+@pytest.mark.parametrize(
+    "data",
+    [b"", b"\xc1", encode_jobs([JobMetrics("default", 'a"} 1\n')]).data, encode_jobs([JobMetrics("a", "b")] * 2).data],
+)
+def test_malformed_job_metrics_are_not_exported(data: bytes) -> None:
+    assert EncodedJobs(1, data).decode() == ()

@@ -106,7 +106,7 @@ def test_leader_schedules_a_dead_owners_jobs_until_its_shards_move() -> None:
         bench = Bench()
         stub: Any = bench
         placing = SchedulingService(
-            node="n1", consensus=stub, proposer=stub, state=bench.world.state, health=stub, now_s=bench.now_s,
+            node="n1", consensus=stub, proposer=stub, state=bench.world.state, presence=stub, now_s=bench.now_s,
             wall_ms=lambda: 0, log=structlog.get_logger(),
         )  # fmt: skip
         jobs = [f"default/j{number}" for number in range(60)]

@@ -203,9 +203,15 @@ def test_blocked_jobs_are_not_scanned_without_a_relevant_change() -> None:
 def test_long_queue_skips_the_ownership_check_per_entry() -> None:
     world, none = World("a1"), cast(Any, None)
     placing = SchedulingService(
-        node="n1", consensus=none, proposer=none, state=world.state, health=none, now_s=lambda: 0.0, wall_ms=lambda: 0,
+        node="n1",
+        consensus=none,
+        proposer=none,
+        state=world.state,
+        presence=none,
+        now_s=lambda: 0.0,
+        wall_ms=int,
         log=none,
-    )  # fmt: skip
+    )
     world.submit(job("x"))
     world.submit(job("y"))
     with (

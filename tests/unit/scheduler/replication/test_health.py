@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-
 import pytest
 from msgspec.structs import replace
 
@@ -85,9 +83,7 @@ async def test_silent_member_is_shown_as_unreachable() -> None:
             assert to != "n4", "who is not linked is not asked"
             if to == "n3":
                 raise PeerUnreachable("gone")
-            return await other.serve("n1", body)
-
-    told: list[tuple[str, Sequence[str]]] = []
+            return await other.serve(body)
 
     def own(name: str) -> ClusterHealth:
         async def digest() -> tuple[int, str]:
@@ -96,11 +92,11 @@ async def test_silent_member_is_shown_as_unreachable() -> None:
         return ClusterHealth(
             node=name,
             members=lambda: ["n3", "n2", "n1", "n4"],
-            own=lambda: ReplicaStatus(name, "follower", 4, "n1", 9, 9, sessions={f"a-{name}": (0, 0)}),
+            own=lambda: ReplicaStatus(name, "follower", 4, "n1", 9, 9),
             digest=digest,
             peers=Wire(),
             linked=lambda: ["n2", "n3"],
-            on_sessions=lambda replica, nodes: told.append((replica, nodes)),
+            with_sessions=lambda status: replace(status, sessions={f"a-{name}": (0, 0)}),
         )
 
     other = own("n2")
@@ -112,12 +108,8 @@ async def test_silent_member_is_shown_as_unreachable() -> None:
         ("n4", "unreachable", "", 0),
     ]
     assert {row.digest for row in await own("n1").gather(timeout_s=1, digest=False)} == {""}
-    assert told == [], "a status tells nobody's sessions"
-    assert await own("n1").sessions(known=["n2"], timeout_s=1) == {"n1": {"a-n1": (0, 0)}}
-    assert told == [], "who is known is not asked"
-    held = await own("n1").sessions(known=[], timeout_s=1)
-    assert held == {"n1": {"a-n1": (0, 0)}, "n2": {"a-n2": (0, 0)}}, "who does not answer says nothing"
-    assert told == [("n1", ("a-n1",))], "who is asked need not ask back"
+    assert [list(row.sessions) for row in rows] == [["a-n1"], ["a-n2"], [], []]
+    assert not other.own().sessions, "/readyz needs no token, so it must not visit every session"
 
 
 @pytest.mark.parametrize(

@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
-import msgspec
+from random import Random
 
-from scheduler.replication.health import ABSENT_S, POLL_S, ClusterHealth, NodePresence, ReplicaStatus
+import msgspec
+import pytest
+
+from scheduler.replication.presence import ABSENT_S, POLL_S, NodePresence
+from scheduler.replication.proposals import BadRpc
 
 
 class Cluster:
@@ -13,29 +17,26 @@ class Cluster:
         self.sessions: dict[str, tuple[int, int]] = {"a1": (0, 0), "a2": (0, 0)}
         self.registered = ["a1", "a2"]
         self.elsewhere: dict[str, tuple[int, int]] = {}
+        self.linked = ["n2"]
         self.asked = 0
         self.changes = 0
 
-    def own(self, *, digest: bool = False) -> ReplicaStatus:
-        return ReplicaStatus("n1", "leader", sessions=self.sessions)
-
-    async def digest(self) -> tuple[int, str]:
-        raise AssertionError("a poll asks for no digest")
-
     async def request(self, to: str, method: str, body: bytes, *, timeout_s: float) -> bytes:
         self.asked += 1
-        return msgspec.msgpack.encode(ReplicaStatus(to, "follower", sessions=self.elsewhere))
+        return msgspec.msgpack.encode(list(self.elsewhere))
 
     def changed(self) -> None:
         self.changes += 1
 
     def presence(self) -> NodePresence:
-        roster = ClusterHealth(
-            node="n1", members=lambda: ["n1", "n2"], own=self.own, digest=self.digest, peers=self,
-            linked=lambda: ["n2"], on_sessions=lambda replica, nodes: None,
-        )  # fmt: skip
         return NodePresence(
-            health=roster, registered=lambda: self.registered, now_s=lambda: self.now_s, on_change=self.changed
+            node="n1",
+            peers=self,
+            linked=lambda: self.linked,
+            connected=lambda: self.sessions,
+            registered=lambda: self.registered,
+            now_s=lambda: self.now_s,
+            on_change=self.changed,
         )
 
 
@@ -74,7 +75,7 @@ async def test_replica_that_reports_its_sessions_is_not_polled() -> None:
     assert cluster.asked == 1
     for _ in range(5):
         cluster.now_s += POLL_S - 0.1
-        presence.record("n2", ["a1", "a2"])
+        presence.serve("n2", msgspec.msgpack.encode(["a1", "a2"]))
         cluster.now_s += 0.1
         await presence.poll()
     assert (cluster.asked, presence.absent) == (1, ())
@@ -83,3 +84,22 @@ async def test_replica_that_reports_its_sessions_is_not_polled() -> None:
         cluster.now_s += POLL_S
         await presence.poll()
     assert (cluster.asked, presence.absent) == (5, ("a1",))
+
+
+async def test_lists_give_the_same_result_as_a_timestamp_for_each_node() -> None:
+    cluster, rng = Cluster(), Random(1)
+    cluster.sessions, cluster.linked = {}, []
+    presence, seen_s = cluster.presence(), dict.fromkeys(cluster.registered, cluster.now_s)
+    for _ in range(1000):
+        await presence.poll()
+        assert presence.absent == tuple(node for node, at_s in seen_s.items() if cluster.now_s - at_s >= ABSENT_S)
+        nodes = rng.sample(cluster.registered, rng.randrange(3))
+        presence.serve(rng.choice(("n2", "n3", "n4")), msgspec.msgpack.encode(nodes))
+        seen_s |= dict.fromkeys(nodes, cluster.now_s)
+        cluster.now_s += rng.randrange(5)
+    assert cluster.changes > 100
+
+
+def test_malformed_list_is_rejected() -> None:
+    with pytest.raises(BadRpc):
+        Cluster().presence().serve("n2", msgspec.msgpack.encode([1]))

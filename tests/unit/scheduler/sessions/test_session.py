@@ -181,7 +181,7 @@ def test_nothing_is_pushed_if_the_fork_ended_during_the_barrier() -> None:
 def test_session_is_closed_only_if_no_frame_arrived_in_time() -> None:
     async def serve() -> None:
         wire, clock = Wire(), asyncio.get_running_loop().time
-        session = session_of(World("a1"), wire, renewals=Mock(renew=AsyncMock(return_value=(9, Grant("x", 0, 0)))))
+        session = session_of(World("a1"), wire, renewals=Mock())
         async with serving(session) as task:
             await asyncio.sleep(10)
             wire.inbox.put_nowait(Heartbeat(1, {}, (0, 0)))
@@ -249,7 +249,7 @@ def test_deferred_acknowledgement_is_sent_once_with_the_next_message(carrier: st
             wire,
             reports=reports,
             catalog=CatalogFeed(world.state),
-            renewals=Mock(renew=renewals.submit, add=renewals.add),
+            renewals=Mock(start_renewal=renewals.add),
         )
         async with serving(session):
             wire.inbox.put_nowait(DEFERRED)
@@ -328,13 +328,13 @@ class RecordingLog:
 
 
 def commit_reports(
-    arrivals: list[tuple[float, str, int]], sessions: int = 2
+    arrivals: list[tuple[float, str, int]], nodes: int = 2
 ) -> tuple[list[tuple[float, list[str]]], list[str]]:
     """Commit (time, node, number of reports), and return the log entries and each report's error code."""
     log, codes = RecordingLog(World("a1", "a2")), []
 
     async def main() -> None:
-        batcher = ReportBatcher(log, int, lambda: sessions)  # type: ignore[arg-type]
+        batcher = ReportBatcher(log, int, lambda: nodes)  # type: ignore[arg-type]
         began_s = asyncio.get_running_loop().time()
         running = asyncio.create_task(batcher.run())
 
@@ -357,8 +357,8 @@ def test_reports_of_several_nodes_share_an_entry_and_fail_separately() -> None:
     assert codes == ["", "", "no-such-node", "", ""]
 
 
-def test_replica_with_many_sessions_commits_reports_less_often() -> None:
-    entries, _ = commit_reports([(0.0, "a1", 1), (0.01, "a1", 1), (0.1, "a2", 1)], sessions=10_000)
+def test_large_cluster_commits_reports_less_often() -> None:
+    entries, _ = commit_reports([(0.0, "a1", 1), (0.01, "a1", 1), (0.1, "a2", 1)], nodes=10_000)
     assert entries == [(0.0, ["a1"]), (INTERVAL_S_MAX, ["a1", "a2"])]
 
 
@@ -370,10 +370,13 @@ def test_entry_is_bounded_and_a_full_batch_does_not_wait() -> None:
 
 
 def test_renewal_that_fails_in_an_election_is_retried_before_the_next_heartbeat() -> None:
-    wire, renew = Wire(), AsyncMock(side_effect=[NoQuorum("no leader", hint="wait"), (9, Grant(GRANTED, 60_000, 1))])
+    wire, results = Wire(), [NoQuorum("no leader", hint="wait"), (9, Grant(GRANTED, 60_000, 1))]
+
+    def renew(renewal: Any, done: Any) -> None:
+        done(results.pop(0))
 
     async def serve() -> None:
-        async with serving(session_of(World("a1"), wire, renewals=Mock(renew=renew))):
+        async with serving(session_of(World("a1"), wire, renewals=Mock(start_renewal=renew))):
             wire.inbox.put_nowait(Heartbeat(1, {}, (0, 0)))
             await asyncio.sleep(3)
 
@@ -384,13 +387,12 @@ def test_renewal_that_fails_in_an_election_is_retried_before_the_next_heartbeat(
 def test_flood_of_heartbeats_causes_few_renewals_and_the_last_is_confirmed() -> None:
     wire, renewed = Wire(), []
 
-    async def renew(renewal: Any) -> tuple[int, Grant]:
+    def renew(renewal: Any, done: Any) -> None:
         renewed.append(renewal.number)
-        await asyncio.sleep(1)
-        return 9, Grant(GRANTED, 60_000, 1)
+        asyncio.get_running_loop().call_later(1, done, (9, Grant(GRANTED, 60_000, 1)))
 
     async def serve() -> None:
-        async with serving(session_of(World("a1"), wire, renewals=Mock(renew=renew))):
+        async with serving(session_of(World("a1"), wire, renewals=Mock(start_renewal=renew))):
             for number in range(1, 1001):
                 wire.inbox.put_nowait(Heartbeat(number, {}, (0, 0)))
             await asyncio.sleep(5)
@@ -398,6 +400,22 @@ def test_flood_of_heartbeats_causes_few_renewals_and_the_last_is_confirmed() -> 
     run_virtually(serve())
     assert renewed == [*range(1, RENEWALS_MAX + 1), 1000]
     assert wire.sent[-1].number == 1000
+
+
+def test_agent_that_does_not_read_has_a_bounded_number_of_unsent_confirmations() -> None:
+    wire, renewals = Wire(), Mock(start_renewal=lambda _, done: done((9, Grant(GRANTED, 60_000, 1))))
+
+    async def serve() -> None:
+        async with serving(session_of(World("a1"), wire, renewals=renewals)):
+            wire.has_room.clear()
+            for number in range(1, 101):
+                wire.inbox.put_nowait(Heartbeat(number, {}, (0, 0)))
+            await asyncio.sleep(1)
+            wire.has_room.set()
+            await asyncio.sleep(1)
+
+    run_virtually(serve())
+    assert sorted(confirmation.number for confirmation in wire.sent) == [*range(1, RENEWALS_MAX + 1), 100]
 
 
 def test_heartbeat_without_usage_keeps_the_previous_usage() -> None:
