@@ -107,6 +107,7 @@ class RaftStateMachine:
         The snapshot may be older than a diverged state that it replaces. Entries applied again are not published again.
         """
         index = loaded.index
+        self._garbage.clear()  # a replica that keeps falling behind applies too few batches to free an earlier store
         # Readers may still use the old store, so it cannot be taken apart. Instead, its bulk outlives it.
         weakref.finalize(self.state.store, self._garbage.extend, self.state.store.bulk())
         self.state.replace_with(loaded)

@@ -49,3 +49,17 @@ def test_replaced_store_is_freed_in_steps():
         machine.apply([Entry(state.term, state.index + 1, NOOP, b"")])
     freed = [before - after for before, after in pairwise(blocks)]
     assert freed[0] < sum(freed) / 3
+
+
+def test_replaced_stores_do_not_pile_up_if_no_entry_is_applied():
+    world = World()
+    for number in range(10 * FREED_PER_BATCH):
+        world.submit(resolve_object({"name": f"web{number}", "command": ["/bin/true"], "replicas": 0}))
+    machine = RaftStateMachine(world.state.empty(), observer=MagicMock(), event_broker=EventBroker(), log=MagicMock())
+    snapshot = (world.state.index, world.state.term, list(world.state.freeze().chunks()))
+    gc.collect()
+    blocks = [sys.getallocatedblocks()]
+    for _ in range(8):
+        machine.install(machine.load(*snapshot))
+        blocks.append(sys.getallocatedblocks())
+    assert blocks[-1] - blocks[0] < 3 * (blocks[1] - blocks[0])
