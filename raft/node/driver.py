@@ -205,6 +205,11 @@ class Driver:
             if progress.state is ProgressState.REPLICATE and not progress.catching_up
         ]
 
+    def is_behind_quorum(self, within_s: float) -> bool:
+        """Return whether a quorum confirmed a read this recently, at an index that is not applied here yet."""
+        index, confirmed_ns = self._node.last_read
+        return index > self.applied_index and self._clock.now_ns() - confirmed_ns < within_s * 1e9
+
     def status(self) -> DriverStatus:
         """Return this replica's status, including follower progress if it is the leader."""
         return status_of(self._node.core, self._node.applier.index)

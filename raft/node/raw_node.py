@@ -160,6 +160,8 @@ class RawNode:
         """Nothing is applied until then; see `REST_FACTOR`. 0 unless the replica is resting."""
         self._last_rest: tuple[int, int] | None = None
         """The applied index and `Core.catch_up_index` when the last rest of this replay began."""
+        self.last_read = (0, 0)
+        """The index of the last read that a quorum confirmed, and when it did."""
         self._refused = False
         """Whether an entry was refused since the disk became full."""
         self._uncommitted: deque[tuple[int, int]] = deque()
@@ -476,6 +478,7 @@ class RawNode:
 
     def _do_read_ready(self, effect: ReadReady) -> None:
         self.counters.lease_reads += effect.by_lease
+        self.last_read = effect.index, self._clock.now_ns()
         self.calls.wait_applied(effect.id, effect.index)
         self._resolve_applied()
 

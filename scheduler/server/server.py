@@ -69,7 +69,7 @@ from scheduler.model.network import ClusterNetwork
 from scheduler.protocols import NoTrace
 from scheduler.provisional.catalog import ForkFeed
 from scheduler.provisional.journal import Journal
-from scheduler.provisional.service import Membership, ProvisionalService
+from scheduler.provisional.service import QUORUM_TIMEOUT_S, Membership, ProvisionalService
 from scheduler.replication import health, members, presence, proposals
 from scheduler.replication.consistency import ConsistencyGuard, StateDigester
 from scheduler.replication.events import EventBroker
@@ -794,6 +794,10 @@ class Replica:
         Read barriers also fail while a snapshot is loaded or the log is replayed. A fork of the old state would revive
         stopped jobs and revoked credentials. Applying needs no quorum, so this only delays a fork.
         """
+        # The commit index stays low while a snapshot or the missing entries are still being received. The leader's
+        # heartbeats would be no proof of a quorum, because they also arrive in a one-way partition.
+        if self.driver.is_behind_quorum(within_s=QUORUM_TIMEOUT_S):
+            return False
         return not self.consistency_guard.alert and self.driver.applied_index >= self.driver.core.commit_index
 
     async def _switch_sessions(self) -> None:

@@ -1,0 +1,47 @@
+"""A replica whose reads time out because it is behind does not mistake that for a lost quorum."""
+
+from __future__ import annotations
+
+from typing import Any
+from unittest.mock import Mock
+
+import pytest
+import structlog
+from msgspec.structs import replace
+
+from chaos.sim.net.links import CUT
+from chaos.sim.world import World
+from raft.node.state_machine import Snapshotter
+from scheduler.provisional.service import QUORUM_TIMEOUT_S
+from scheduler.server.server import Replica
+from tests.support.sim.cluster import SimCluster, config_of, quiet
+
+
+def test_replica_that_receives_a_snapshot_forks_only_once_it_is_cut_off(monkeypatch: pytest.MonkeyPatch) -> None:
+    replicas: dict[str, Replica] = {}
+
+    async def run_replica(host: Any) -> None:
+        config = config_of(host.machine.name)
+        config = replace(config, raft=replace(config.raft, snapshot_entries=16, snapshot_catchup_entries=0))
+        replica = replicas[host.machine.name] = Replica(config, structlog.get_logger(), host=host)
+        await replica.run()
+
+    monkeypatch.setattr("tests.support.sim.cluster._replica", run_replica)
+    write_chunk = Mock()  # the transfer never ends
+    monkeypatch.setattr(Snapshotter, "write_chunk", write_chunk)
+    with quiet(), World(1) as world:
+        cluster = SimCluster(world, nodes=0)
+        for number in range(20):  # n3's own snapshot then has available jobs, so it watches the quorum
+            cluster.submit(f"early{number}", "/bin/true", replicas=0, consistency="available")
+        world.run_for(1)
+        cluster.replicas["n3"].crash()
+        world.run_for(5)
+        for number in range(90):
+            cluster.submit(f"late{number}", "/bin/true", replicas=0)
+        world.hosts["n3"].spawn("replica", run_replica)
+        world.run_for(5 * QUORUM_TIMEOUT_S)
+        assert write_chunk.called
+        assert not replicas["n3"].provisional.is_active
+
+        world.network.impair("one-way", [("n3", "n1"), ("n3", "n2")], CUT)
+        cluster.until(lambda: replicas["n3"].provisional.is_active, 5 * QUORUM_TIMEOUT_S)
