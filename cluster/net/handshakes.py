@@ -1,4 +1,4 @@
-"""Limit the number of unfinished TLS handshakes on a listening port.
+"""Limit the number of unfinished TLS handshakes on a listening port, and spread their cryptography over time.
 
 A server that is created with ``ssl=`` hides a connection until its handshake is complete. Anyone could then use up the
 process's memory and file descriptors with connections that stay silent.
@@ -18,7 +18,7 @@ from cluster.net.interfaces import ListenLimits
 from cluster.runtime.clock import Pacer
 
 PER_ITERATION = 4
-"""Handshakes that begin in one event loop iteration. Each takes about a millisecond of cryptography."""
+"""Handshakes that begin in one event loop iteration. Each takes 1 to 5 ms, depending on the key exchange."""
 
 
 class Handshakes(asyncio.Protocol):
@@ -68,6 +68,13 @@ class Handshakes(asyncio.Protocol):
 
     async def _complete(self, connection: socket.socket) -> None:
         try:
+            try:
+                # A turn that is taken before the ClientHello has arrived paces nothing: many may then arrive at once.
+                async with asyncio.timeout(self._limits.header_timeout_s):
+                    await _readable(connection)
+            except TimeoutError:
+                connection.close()
+                return
             await self._pacer.wait()
             with contextlib.suppress(OSError):  # the context has reported why
                 await asyncio.get_running_loop().connect_accepted_socket(
@@ -79,3 +86,13 @@ class Handshakes(asyncio.Protocol):
                 )
         finally:
             self._pending.pop(connection, None)
+
+
+async def _readable(connection: socket.socket) -> None:
+    """Wait until the peer has sent something, or the connection has ended."""
+    loop, arrived = asyncio.get_running_loop(), asyncio.Event()
+    loop.add_reader(connection.fileno(), arrived.set)
+    try:
+        await arrived.wait()
+    finally:
+        loop.remove_reader(connection.fileno())
