@@ -233,6 +233,8 @@ class ProvisionalService:
 
     async def _run_fork(self) -> None:
         """Serve the fork until the quorum returns."""
+        if not self._is_usable():  # also for a fork from the journal: reads may fail only because the replica is behind
+            raise NoQuorum("this replica is catching up, or its state has diverged")
         fork = self.fork = self.fork or await self._create_fork()
         self._log.warning("no quorum: scheduling available jobs provisionally", base=fork.ledger.base)
         self._emit(fork, "fork", edits=fork.edit_count)
@@ -256,7 +258,7 @@ class ProvisionalService:
 
     async def _create_fork(self) -> Fork:
         member = self._membership()
-        if not member.cluster_id or not self._is_usable():
+        if not member.cluster_id:
             raise NoQuorum("this replica has no state from which it could schedule alone")
         frozen, unapplied = self._committed.freeze(), self._unapplied()
 

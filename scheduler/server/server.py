@@ -796,7 +796,8 @@ class Replica:
         """
         # The commit index stays low while a snapshot or the missing entries are still being received. The leader's
         # heartbeats would be no proof of a quorum, because they also arrive in a one-way partition.
-        if self.driver.is_behind_quorum(within_s=QUORUM_TIMEOUT_S):
+        # On a slow network, a read round outlasts the search for a quorum, and its confirmation is that much older.
+        if self.driver.is_behind_quorum(within_s=QUORUM_TIMEOUT_S + 2 * self._slack_s()):
             return False
         return not self.consistency_guard.alert and self.driver.applied_index >= self.driver.core.commit_index
 

@@ -9,7 +9,7 @@ import pytest
 import structlog
 from msgspec.structs import replace
 
-from chaos.sim.net.links import CUT
+from chaos.sim.net.links import CUT, Impairment
 from chaos.sim.world import World
 from raft.node.state_machine import Snapshotter
 from scheduler.provisional.service import QUORUM_TIMEOUT_S
@@ -17,7 +17,10 @@ from scheduler.server.server import Replica
 from tests.support.sim.cluster import SimCluster, config_of, quiet
 
 
-def test_replica_that_receives_a_snapshot_forks_only_once_it_is_cut_off(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize(("delay_ms", "has_journal"), [(0, False), (150, False), (0, True)])
+def test_replica_that_receives_a_snapshot_forks_only_once_it_is_cut_off(
+    monkeypatch: pytest.MonkeyPatch, delay_ms: int, has_journal: bool
+) -> None:
     replicas: dict[str, Replica] = {}
 
     async def run_replica(host: Any) -> None:
@@ -34,14 +37,26 @@ def test_replica_that_receives_a_snapshot_forks_only_once_it_is_cut_off(monkeypa
         for number in range(20):  # n3's own snapshot then has available jobs, so it watches the quorum
             cluster.submit(f"early{number}", "/bin/true", replicas=0, consistency="available")
         world.run_for(1)
+        if has_journal:
+            cluster.isolate("n3")
+            cluster.until(lambda: replicas["n3"].provisional.is_active, 5 * QUORUM_TIMEOUT_S)
+            with monkeypatch.context() as patch:
+                patch.setattr("tests.support.sim.cluster.REPLICAS", ("n3",))
+                cluster.submit("provisional", "/bin/true", replicas=0, consistency="available")
         cluster.replicas["n3"].crash()
+        cluster.heal()
         world.run_for(5)
         for number in range(90):
             cluster.submit(f"late{number}", "/bin/true", replicas=0)
+        links = [("n3", "n1"), ("n3", "n2"), ("n1", "n3"), ("n2", "n3")]
+        world.network.impair("far", links, Impairment(delay_ns=delay_ms * 1_000_000))
         world.hosts["n3"].spawn("replica", run_replica)
-        world.run_for(5 * QUORUM_TIMEOUT_S)
+        world.run_for(QUORUM_TIMEOUT_S / 2)
+        for _ in range(40):
+            assert not replicas["n3"].provisional.is_active
+            world.run_for(QUORUM_TIMEOUT_S / 4)
         assert write_chunk.called
-        assert not replicas["n3"].provisional.is_active
+        assert (replicas["n3"].provisional.fork is not None) == has_journal
 
         world.network.impair("one-way", [("n3", "n1"), ("n3", "n2")], CUT)
         cluster.until(lambda: replicas["n3"].provisional.is_active, 5 * QUORUM_TIMEOUT_S)
