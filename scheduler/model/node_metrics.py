@@ -59,6 +59,8 @@ class EncodedJobs(Struct, frozen=True, gc=False, array_like=True):
 
     def decode(self) -> tuple[JobMetrics, ...]:
         """Return the jobs' metrics, or none if they are malformed."""
+        if len(self.data) > self.count * _JOB_BYTES_MAX:  # a scrape takes `count` as the measure of this work
+            return ()
         try:
             jobs: tuple[JobMetrics, ...] = _jobs_decoder.decode(self.data)
         except DECODE_ERRORS:

@@ -481,8 +481,13 @@ class AgentSession:
         self._renewals.start_renewal(renewal, partial(self._on_renewed, number))
 
     def _on_renewed(self, number: int, result: RenewalResult) -> None:
-        if not self._tasks.is_open:
-            return
+        try:
+            if self._tasks.is_open:
+                self._answer_heartbeat(number, result)
+        except Exception as error:  # the caller renews the leases of other sessions too
+            self._tasks.fail(error)
+
+    def _answer_heartbeat(self, number: int, result: RenewalResult) -> None:
         if isinstance(result, SkerryError):
             self._tasks.start(partial(self._retry_renewal, number))
             return

@@ -130,3 +130,9 @@ async def test_replica_exports_neither_a_new_session_nor_a_silent_one() -> None:
 )
 def test_malformed_job_metrics_are_not_exported(data: bytes) -> None:
     assert EncodedJobs(1, data).decode() == ()
+
+
+def test_job_metrics_that_understate_their_count_are_not_decoded(monkeypatch: pytest.MonkeyPatch) -> None:
+    data = encode_jobs([JobMetrics("default", "web")] * 100).data
+    monkeypatch.setattr("scheduler.model.node_metrics._jobs_decoder", None)
+    assert EncodedJobs(0, data).decode() == ()

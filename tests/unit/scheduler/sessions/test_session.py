@@ -384,6 +384,22 @@ def test_renewal_that_fails_in_an_election_is_retried_before_the_next_heartbeat(
     assert [(each.number, each.lease_ms) for each in wire.sent] == [(1, 60_000)]
 
 
+def test_error_in_a_confirmation_ends_its_session_and_not_the_batch_of_renewals() -> None:
+    wire, renewals = Wire(), Mock()
+    wire.try_send = Mock(side_effect=OverflowError)  # type: ignore[method-assign]
+
+    async def serve() -> None:
+        async with serving(session_of(World("a1"), wire, renewals=renewals)) as task:
+            wire.inbox.put_nowait(Heartbeat(1, {}, (0, 0)))
+            await asyncio.sleep(1)
+            _, done = renewals.start_renewal.call_args.args
+            done((9, Grant(GRANTED, 60_000, 1)))
+            with pytest.RaisesGroup(OverflowError):
+                await task
+
+    run_virtually(serve())
+
+
 def test_flood_of_heartbeats_causes_few_renewals_and_the_last_is_confirmed() -> None:
     wire, renewed = Wire(), []
 
