@@ -71,6 +71,8 @@ class RunningAllocations:
     def __init__(self) -> None:
         self._destinations: dict[tuple[str, int], bool] = {}
         """Whether each attempt to which a migration has not been committed is ready."""
+        self._reserved_on: dict[str, str] = {}
+        """The destination node of each allocation's migration, until that is committed or another attempt is placed."""
         self.needed: dict[str, Event] = {}
         self.running: dict[str, dict[str, tuple[int, str]]] = {}
         self.probed: dict[str, int] = {}
@@ -99,12 +101,14 @@ class RunningAllocations:
                         self.running.setdefault(_job(allocation), {})[allocation] = epoch, event.text("node")
             case "place" if is_destination(event):
                 self._destinations[event.text("allocation"), event.number("epoch")] = False
+                self._reserved_on[event.text("allocation")] = event.text("node")
             case "migrate":
                 return self._migrated(event)
             case "place" if event.get("do") == "bind" and is_provisional(event.number("epoch")):
                 self._adopt(event)
             case "place" if event.get("do") == "bind":
                 self._placed[event.text("allocation")] = event.number("epoch")
+                self._reserved_on.pop(event.text("allocation"), None)
             case "place" if event.get("do") == "release":
                 self._ended(event)
             case "node" if event.get("do") == "lost":
@@ -116,7 +120,9 @@ class RunningAllocations:
             case "node":
                 self._stop([str(name) for name in event.sequence("evicted")])  # taint evictions ignore budgets
             case "preempt":
-                return self._stop([str(name) for name in event.sequence("victims")])
+                # Preempting the destination of a migration leaves its source running.
+                victims, node = map(str, event.sequence("victims")), event.text("node")
+                return self._stop([name for name in victims if self._reserved_on.get(name) != node])
             case "roll":
                 job, moved = event.text("job"), event.sequence("moved")
                 replaced = [ordinal for ordinal in event.sequence("replaced") if ordinal not in moved]
@@ -129,6 +135,7 @@ class RunningAllocations:
         if event.get("do") in COMMITTED_PHASES and (allocation, epoch) in self._destinations:
             self._stop([allocation])
             self._placed[allocation] = epoch
+            self._reserved_on.pop(allocation, None)
             if self._destinations.pop((allocation, epoch)):
                 self.running.setdefault(_job(allocation), {})[allocation] = epoch, event.text("destination")
         return self._stop([allocation]) if event.get("do") == "stopping" else []

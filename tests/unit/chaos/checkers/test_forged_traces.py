@@ -907,6 +907,24 @@ def test_exit_reported_as_the_last_process_ends_is_valid() -> None:
     assert finding(made, "exit-after-last-process").ok is False
 
 
+@pytest.mark.parametrize(("preempted_on", "is_valid"), [("a2", True), ("a1", False)])
+def test_preempting_a_migrations_destination_does_not_use_the_budget(preempted_on: str, is_valid: bool) -> None:
+    made, job, allocation = TraceBuilder(), "default/one", "default/one.0"
+    for replica in ALL:
+        made.start(replica, f"{replica}-1")
+    made.elect("n1", ALL)
+    placement = {"do": "bind", "job": job, "allocation": allocation}
+    for change in (
+        ("job", {"do": "submit", "job": job, "replicas": 1, "needed": 1}),
+        ("place", placement | {"node": "a1", "epoch": 2}),
+        ("status", {"node": "a1", "reports": [[allocation, 2, 1, "running"]]}),
+        ("place", placement | {"node": "a2", "epoch": 4, "migrates": 2}),
+        ("preempt", {"job": "default/urgent", "node": preempted_on, "victims": [allocation]}),
+    ):
+        made.append_and_commit(ALL, [change])
+    assert (finding(made, "disruption-budget").ok is not False) == is_valid
+
+
 def test_subnet_and_addresses_of_a_removed_node_may_be_used_again() -> None:
     made = full_run()
     made.append_and_commit(ALL, [("node", {"do": "removed", "node": "a7"})])
