@@ -266,11 +266,14 @@ def api_page() -> Iterator[str]:
         "- Pages are not a snapshot, but an item that exists throughout appears exactly once.\n"
         "- For a single job, the pages divide its `allocations` and have no size limit in bytes. Only the first page\n"
         "  has the job's other fields.\n"
-        "- For a single node, the pages also divide its `allocations`.\n"
+        "- For a single node, the pages also divide its `allocations`, which are grouped by job but not sorted by ID.\n"
+        "  Every page has the node's other fields.\n"
         "- `/v1/status` lists 100 nodes by default. Its `node_counts` and `alerts` cover all nodes.\n"
         f"- An item names at most {NAMES_LISTED_MAX} other objects, and has `node_count`, `jobs_omitted` or"
         " `used_by_omitted` for the rest.\n"
-        "- `/v1/catalog` and its exports have no pages, because their readers need a consistent whole."
+        "- `/v1/catalog` and its exports have no pages, because their readers need a consistent whole. A large one\n"
+        "  is encoded in the background, a few at a time. The catalog takes about 230 bytes for each endpoint, and\n"
+        "  only the [limits](limits.md) on replicas and services bound its size."
     )
     yield "## Error responses"
     yield (
