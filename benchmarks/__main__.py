@@ -358,7 +358,7 @@ def scale(
       kill        kill the leader, and wait until every node has renewed its lease
       restart     kill the leader, start it again, and wait until it has caught up; no lease may lapse
       hold        stay up through a leader kill, then kill a node; no other lease may lapse
-      fill        place --per-node allocations per node, then idle and offered
+      fill        place --per-node allocations per node, then idle and offered; no lease may lapse
       overload    submit at three times the sustainable rate; no lapse, election or lost job
       big-job     submit, update and stop a job of --copies allocations; no election
       burst       submit 400 jobs at once

@@ -34,6 +34,7 @@ LOSS_S_MAX: Final = 120
 _NO_HARM: Final = {"lapsed_leases": 0, "nodes_lost": 0, "loss_pauses": 0}
 LIMITS: Final[dict[str, dict[str, float]]] = {
     "hold": {**_NO_HARM, "event_gaps": 0, "declared_lost_s": LOSS_S_MAX},
+    "fill": {"lapsed_leases": 0, "nodes_lost": 0},
     "restart": {"lapsed_leases": 0},
     "overload": {"lapsed_leases": 0, "new_terms": 0, "missing_jobs": 0, "unplaced_jobs": 0},
     "big-job submit": {"new_terms": 0},

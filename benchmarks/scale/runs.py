@@ -33,6 +33,12 @@ BURST_JOBS: Final = 400
 PENDING_JOBS: Final = 200
 FILL_JOB_SIZE: Final = 500
 FILL_CALLERS: Final = 4
+FILL_STEP: Final = 10 * FILL_JOB_SIZE
+"""`fill` waits whenever the simulated nodes are this many allocations behind.
+
+All nodes share one process, which can be slower than the replicas. Its backlog would then grow until the nodes miss
+their own heartbeats, as agents on separate machines would not.
+"""
 _T = TypeVar("_T")
 
 
@@ -149,9 +155,16 @@ class Runs(Recorder):
             job = await load.submit(time.monotonic(), _service(size, cpu="500m", memory="2Gi"))
             await job.all_placed.wait()
 
+        async def place_step(first: int) -> None:
+            await _for_each(range(first, min(first + FILL_STEP, total), FILL_JOB_SIZE), place, FILL_CALLERS)
+            await self.nodes_reach(f"{first} running", TIMEOUT_S, lambda census: census.running >= first)
+
+        async def place_all() -> None:
+            for first in range(0, total, FILL_STEP):
+                await place_step(first)
+
         async with self.phase("fill") as found:
-            placing = _for_each(range(0, total, FILL_JOB_SIZE), place, FILL_CALLERS)
-            taken_s = await self.wait("all placed", _timeout_s(total), placing)
+            taken_s = await self.wait("all placed", _timeout_s(total), place_all())
             await self._all_running(total)
             found |= {"placements": total, "placements_per_s": round(total / taken_s)}
         self._filled, self.is_filled = total, True

@@ -83,6 +83,11 @@ HEARTBEAT_S = 1.0
 STARTS_PER_S = 200
 STARTING_MAX = 128
 """Nodes that wait for their first session. Without this limit, dials time out once the machine is saturated."""
+KEY_EXCHANGE = "prime256v1"
+"""It costs about as much as OpenSSL's default, X25519, which Python 3.11 cannot select.
+
+A machine's openssl.cnf may prefer another. With P-384, a handshake takes three times as long at both ends.
+"""
 RECEIPTS = b"receipts\n"
 _USAGE = (5, 1 << 20, 1)
 _encode_jobs: Any = getattr(node_metrics, "encode_jobs", tuple)  # older commits lack it
@@ -164,6 +169,7 @@ class Issuer:
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         context.minimum_version = ssl.TLSVersion.TLSv1_3
         context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+        context.set_ecdh_curve(KEY_EXCHANGE)
         with open(os.memfd_create(name), "wb", buffering=0) as file:  # the ssl module reads only files
             file.write((self._key + certificate).encode())
             context.load_cert_chain(f"/proc/self/fd/{file.fileno()}")
@@ -204,17 +210,18 @@ class Node:
         self._network.tls = issuer.context(self._name) if issuer else None
         await self._dialer.run(heartbeat_s=HEARTBEAT_S, confirm_timeout_s=0.0)
 
-    def add_to(self, census: Census, since_ns: int) -> None:
-        """Count this node."""
-        self._check_lease()
+    def add_to(self, census: Census, since_ns: int, now_ns: int) -> None:
+        """Count this node. Both times are on the lease clock."""
+        self._check_lease(now_ns)
         census.renewed += self._deadline_ns > 0 and self._renewed_ns >= since_ns
         census.lease_ms = max(census.lease_ms, self._lease_ms)
         census.lapses += self._lapses
         census.started += self._started
         census.running += len(self._running)
-        census.unreported += self._reporter.outstanding
-        if time.monotonic() > self._reported_s + DEFERRED_COMMIT_S:
-            census.unreported -= getattr(self._reporter, "deferred", 0)  # older commits lack it
+        if outstanding := self._reporter.outstanding:
+            census.unreported += outstanding
+            if time.monotonic() > self._reported_s + DEFERRED_COMMIT_S:
+                census.unreported -= getattr(self._reporter, "deferred", 0)  # older commits lack it
 
     def skim_catalog(self, frame: bytes) -> bool:
         """Return whether an encoded frame is a page of the catalog, and take only the node's subnet from it.
@@ -231,8 +238,8 @@ class Node:
                     break
         return True
 
-    def _check_lease(self) -> None:
-        if 0 < self._deadline_ns < self.now_ns():
+    def _check_lease(self, now_ns: int) -> None:
+        if 0 < self._deadline_ns < now_ns:
             self._lapses += 1
             self._deadline_ns = 0
 
@@ -287,7 +294,7 @@ class Node:
         """Record that the lease was renewed."""
         self._dialer.confirmed()
         if message.lease_ms:
-            self._check_lease()
+            self._check_lease(self.now_ns())
             self._renewed_ns, self._lease_ms = sent_ns, message.lease_ms
             self._deadline_ns = max(self._deadline_ns, lease.deadline_ns(sent_ns, message.lease_ms * lease.MS_NS))
 
@@ -382,9 +389,9 @@ async def run(config: NodesConfig) -> None:
                 print(msgspec.json.encode(receipts).decode(), flush=True)
                 receipts.clear()
                 continue
-            census, since_ns = Census(session_ends=ends.reasons), int(line)
+            census, since_ns, now_ns = Census(session_ends=ends.reasons), int(line), SystemClock().now_ns()
             for node in nodes:
-                node.add_to(census, since_ns)
+                node.add_to(census, since_ns, now_ns)
             print(msgspec.json.encode(census).decode(), flush=True)
         for task in tasks:
             task.cancel()

@@ -128,7 +128,8 @@ class Watch:
         """Bypasses the stopwatch, so that the measurement does not time itself."""
         self._late_ms: list[float] = []
         self._written_s, self._written_used_s = time.monotonic(), time.thread_time()
-        self._begin(self._written_s, self._written_used_s)
+        # A replica loads its log and snapshot before it first yields. It does not listen yet, so that delays nobody.
+        self._timer = asyncio.get_running_loop().call_soon(lambda: self._begin(time.monotonic(), time.thread_time()))
 
     def end(self) -> None:
         """Stop measuring."""

@@ -48,6 +48,7 @@ S_NS = 10**9
         *(("hold", each) for each in ("lapsed_leases", "nodes_lost", "loss_pauses", "event_gaps", "declared_lost_s")),
         *(("overload", each) for each in ("lapsed_leases", "new_terms", "missing_jobs", "unplaced_jobs")),
         *((f"big-job {step}", "new_terms") for step in ("submit", "update", "stop")),
+        *(("fill", each) for each in ("lapsed_leases", "nodes_lost")),
         ("restart", "lapsed_leases"),
         ("mixed", "unplaced"),
         ("burst", "unplaced"),
@@ -75,7 +76,7 @@ def test_lease_runs_from_the_heartbeat_and_each_lapse_counts_once(monkeypatch: p
         monkeypatch.setattr(node, "now_ns", lambda: now_s * S_NS)
         if sent_s:
             node.on_heartbeat_confirmed(HeartbeatConfirmed(1, 1, lease_ms=10_000), sent_s * S_NS)
-        node.add_to(census := Census(), 0)
+        node.add_to(census := Census(), 0, node.now_ns())
         return census.renewed, census.lapses
 
     assert at(1) == (0, 0)
@@ -210,5 +211,5 @@ def test_phase_does_not_wait_for_a_deferred_acknowledgement(supports_deferral: b
     node.on_desired(Desired(1, 1, (Assignment("default/job.0", 1, 1, cast("Any", None)),), ()))
     assert node.next_status(0.0) is not None
     node._reported_s -= 2 * DEFERRED_COMMIT_S
-    node.add_to(census := Census(), 0)
+    node.add_to(census := Census(), 0, node.now_ns())
     assert census.unreported == unreported
