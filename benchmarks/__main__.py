@@ -347,7 +347,7 @@ def scale(
     output: str,
     **load: Any,
 ) -> int:
-    """Measure replicas with default settings and many simulated nodes. Exit with 1 if a run's condition fails.
+    """Measure replicas with many simulated nodes. Exit with 1 if a run's condition fails.
 
     \b
     The nodes register first. Then come the runs:
@@ -366,7 +366,9 @@ def scale(
       owners      idle and offered at --owners-rate, on new clusters of 3, 5 and 9 replicas
 
     Phases with a load also count log entries, consensus rounds, socket writes and task switches per placement, and
-    split the latency. benchmarks/scale/costs.py defines these figures. Each election is listed with its cause.
+    split the latency. docs/benchmarks.md defines these figures. Each election is listed with its cause.
+    The phase `clear` stops the jobs of the previous run. The replicas have default settings, except that
+    network.name_all_jobs is off and the default namespace may use the whole cluster.
 
     --docs takes docs/benchmarks.md. It also rewrites the charts and the sizing guide, from all phases in --save.
     Phases with the same name and cluster size count as repeats, and are shown as a median with its range.

@@ -48,7 +48,7 @@ COMPARISONS: Final = {
             "memory_mib": "Control plane memory afterwards (PSS), MiB",
         },
         rival="kubernetes",
-        target=5,
+        target=6,
         unequal=(
             "**In Kubernetes' favour:** it has no kubelets, node leases or controller manager, while Skerry's nodes "
             "send heartbeats, receive their work and report it through Raft. It runs one API server and one scheduler, "

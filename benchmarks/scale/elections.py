@@ -66,7 +66,7 @@ def _causes(cluster: Cluster, previous: RoleChange, losses: Sequence[RoleChange]
     first, leader = losses[0], previous.node
     if any(name == leader and previous.at_s < at_s < won.at_s for name, at_s in cluster.kills):
         yield f"the leader {leader} was killed"
-    yield f"{first.node} started it, because {first.why}"
+    yield f"{first.node} gave up on the leader first, because {first.why}"
     yield from (f"{leader} stepped down, because {loss.why}" for loss in losses[1:] if loss.node == leader)
     won_s = won.at_s
     for name in cluster.replicas:

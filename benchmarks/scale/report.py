@@ -20,7 +20,10 @@ COMPARED: Final = (
     "leader_cpu_percent", "follower_cpu_percent", "replicas_cpu_percent", "cpu_ms_per_placement",
     "busiest_cpu_ms_per_placement", "memory_mib", "stall_cpu_ms", "gc_ms",
     "placements_per_s", "p50_ms", "p95_ms", "p99_ms", "all_placed_s", "first_placement_ms", "all_renewed_s",
-    "declared_lost_s", "new_terms", "lapsed_leases", "nodes_lost",
+    "caught_up_s", "declared_lost_s", "new_terms", "lapsed_leases", "nodes_lost",
+    "log_entries_per_placement", "consensus_rounds_per_placement", "socket_writes_per_placement",
+    "task_switches_per_placement", "acknowledged_p50_ms", "queue_mean_ms", "plan_mean_ms", "commit_mean_ms",
+    "assigned_p50_ms",
 )  # fmt: skip
 _KEY: Final = ("phase", "nodes", "replicas", "filled")
 """Phases that agree in these are repeats of one measurement."""
@@ -60,9 +63,8 @@ def describe(phase: Phase) -> str:
     if "session_ends" not in phase:  # the cluster failed before it could be measured
         lines = [f"{phase['phase']}, {phase['nodes']:,} nodes"]
     else:
-        cpu = (
-            f"{name}{' (leader)' * (name == phase['leader'])} {used:g}" for name, used in phase["cpu_percent"].items()
-        )
+        roles = {phase["leader"]: " (first leader)" if phase["new_terms"] else " (leader)"}
+        cpu = (f"{name}{roles.get(name, '')} {used:g}" for name, used in phase["cpu_percent"].items())
         lines = [_COMMON.format(cpu=", ".join(cpu), **phase)]
         own = {name: value for name, value in phase.items() if name not in _IMPLIED and "{" + name not in _COMMON}
         if shown := [

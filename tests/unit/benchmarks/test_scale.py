@@ -126,7 +126,7 @@ def test_election_is_blamed_on_the_stalled_leader_and_not_on_an_earlier_pre_vote
         replicas=tuple(logs), log=logs.get, kills=[], readings=lambda name, *_: stalls if name == "n1" else []
     )
     assert explain_elections(cluster, 1, 2) == [
-        "n3 won term 2: n3 started it, because it heard no leader; "
+        "n3 won term 2: n3 gave up on the leader first, because it heard no leader; "
         "n1 was stalled for 1200 ms (1150 ms of CPU, GC 1100 ms)"
     ]
     assert explain_elections(cluster, 2, 2) == []
