@@ -80,5 +80,10 @@ async def test_a_full_disk_refuses_writes_serves_reads_and_recovers_by_itself(cl
 
     await cluster.until(takes_writes)
     assert set(await cluster.jobs("n1")) == {*accepted, "default/after"}
-    assert (await cluster.call("GET", "/v1/status", via="n1"))["health"] == "healthy"
+
+    async def is_healthy() -> bool:
+        return bool((await cluster.call("GET", "/v1/status", via="n1"))["healthy"])
+
+    # The audit log is on the same disk, and its alert lasts until its next periodic write.
+    await cluster.until(is_healthy)
     assert process.returncode is None, "it is the same process"
