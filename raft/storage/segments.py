@@ -4,8 +4,8 @@ A segment is zero-filled under a temporary name, synced and then renamed. Overwr
 20 to 33 % faster than growing a file, and a short file proves truncation. The first 512 bytes hold the segment header.
 Segments are never reused.
 
-A frame holds one durable batch: a fixed header, a MessagePack body ``[hard state, entries]`` or ``[hard state, entries,
-base]``, and zero padding to a multiple of eight bytes. Integers are little-endian:
+A frame holds one durable batch: a fixed header, a MessagePack body ``[hard state, entries, base, true]``, and zero
+padding to a multiple of eight bytes. Readers need only the body's first two items. Integers are little-endian:
 
 ====== ====== =========================================================================
 offset bytes  meaning
@@ -274,7 +274,8 @@ def frame_size(length: int) -> int:
 
 def encode_body(hard_state: HardState, entries: Sequence[Entry], base: Base | None = None) -> bytes:
     """Encode a frame body. It does not depend on the segment or sequence number."""
-    return _encoder.encode((hard_state, entries) if base is None else (hard_state, entries, base))
+    # Recovery takes a damaged last frame that ends in a zero byte for a torn write, so none may end in one.
+    return _encoder.encode((hard_state, entries, base, True))
 
 
 def encode_frame(

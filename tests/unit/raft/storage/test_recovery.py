@@ -115,9 +115,12 @@ def test_a_flipped_bit_never_changes_what_is_read(offset: int, bit: int) -> None
     assert content(found) == (HardState(1, "n2"), entries(1, 6))
 
 
-def test_every_changed_byte_of_the_last_frame_is_corruption_and_every_missing_end_is_torn() -> None:
+@pytest.mark.parametrize("data", [b"ends in a letter", b"ends in a zero\0"])
+def test_every_changed_byte_of_the_last_frame_is_corruption_and_every_missing_end_is_torn(data: bytes) -> None:
     original = FaultyDisk(Random(1))
-    filled(original).close()
+    store = filled(original, 5)
+    store.append(None, [Entry(1, 6, COMMAND, data)])
+    store.close()
     original = original.reopen()
     start, end = frames(original)[-1]
     written_end = len(original.open(segment_name(1)).read_at(0, end).rstrip(b"\0"))
