@@ -182,10 +182,15 @@ async def test_killed_harness_leaves_no_fault(cluster: IsolatedCluster) -> None:
         process.kill()
         await process.wait()
     async with harness(cluster) as workloads:
+
+        async def all_expired() -> bool:
+            return not await workloads.active()
+
+        # Each agent has its own lease of each fault, so the workloads can run again before the last one expires.
+        await eventually(all_expired, "every lease has expired", timeout_s=10)
         await in_state(workloads, FIRST, "running")
         await in_state(workloads, SECOND, "running")
         assert not is_frozen(cluster, FIRST)
-        assert await workloads.active() == []
 
 
 async def test_pause_ends_with_a_killed_agent_and_returns_after_its_restart(cluster: IsolatedCluster) -> None:
