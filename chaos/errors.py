@@ -17,6 +17,12 @@ class ScenarioInvalid(ChaosError):
     code = "scenario-invalid"
 
 
+class SearchInvalid(ChaosError):
+    """The limits of a search leave no fault to try, or its directory cannot be resumed."""
+
+    code = "search-invalid"
+
+
 class FaultUnsupported(ChaosError):
     """The backend cannot inject this kind of fault."""
 

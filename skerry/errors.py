@@ -26,6 +26,7 @@ _EXIT_BY_CODE = {
     "bad-config": USAGE,
     "break-unknown": USAGE,
     "scenario-invalid": USAGE,
+    "search-invalid": USAGE,
     "history-invalid": USAGE,
     "fault-unsupported": USAGE,
     "run-directory": USAGE,

@@ -28,6 +28,7 @@ from chaos.checkers import CHECKERS
 from chaos.faults.parameters import PARAMETERS
 from chaos.faults.registry import BACKENDS, FAULTS, WORKLOAD_BACKENDS
 from chaos.scenario.schema import ClusterSize, builtin_scenarios
+from chaos.scenario.triggers import TRIGGERS
 from cluster.auth import Access, Scope
 from cluster.config.settings import Config, all_keys
 from cluster.http.problems import STATUSES, Problem
@@ -566,6 +567,10 @@ def faults_page() -> Iterator[str]:
         yield table(("Fault", "Effect", "Parameters", "On nodes", "On workloads"), rows)
     yield "## Parameters"
     yield table(("Parameter", "Meaning"), ((f"`{name}`", prose(each.description)) for name, each in PARAMETERS.items()))
+    yield "## Triggers"
+    yield 'A step with `on = "EVENT"` [waits for that event](../guides/search.md#time-a-fault-at-an-event).'
+    triggers = ((f"`{name}`", prose(each.description), f"that {each.subject}") for name, each in TRIGGERS.items())
+    yield table(("Event", "Meaning", "The selector `trigger`"), triggers)
 
 
 def scenarios_page() -> Iterator[str]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import functools
-from collections.abc import AsyncIterator, Awaitable, Mapping
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Mapping
 from pathlib import Path
 from random import Random
 from typing import Any, Protocol
@@ -36,13 +36,16 @@ from chaos.scenario.proof import Proof
 from chaos.scenario.results import RunResult
 from chaos.scenario.runner import Progress, Run, evaluate_run, no_progress
 from chaos.scenario.schema import Scenario, ScheduledFault, Step
-from chaos.trace.events import FLUSH_MS
-from chaos.trace.reader import read_trace
+from chaos.trace.events import FLUSH_MS, Event
+from chaos.trace.reader import TraceTail, read_trace
 from cluster.identity.tls import api_client_context
 from cluster.net.connector import tcp_connector
 from cluster.runtime.clock import SystemClock
 from cluster.runtime.rng import SystemRng
 from cluster.telemetry.trace import file_tracer, new_incarnation
+from skerry.base.errors import SkerryError
+
+FOLLOW_INTERVAL_S = 0.05
 
 
 class Cluster(LiveProcesses, Protocol):
@@ -135,6 +138,29 @@ class HttpGateway:
         return await self._api.request(replica, path, body=body, timeout_s=timeout_s, method=method)
 
 
+class LiveEvents:
+    """Follow the trace files of a live cluster."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self._cluster = cluster
+        self._collecting = asyncio.Lock()  # two downloads would append the same lines twice
+
+    async def follow(self, kind: str) -> AsyncGenerator[Event]:
+        """Yield the events of a kind that any process traces from now on."""
+        await self._collect()
+        tail = await asyncio.to_thread(TraceTail, self._cluster.trace, kind)
+        while True:
+            await asyncio.sleep(FOLLOW_INTERVAL_S)
+            await self._collect()
+            for event in await asyncio.to_thread(tail.read):
+                yield event
+
+    async def _collect(self) -> None:
+        async with self._collecting:
+            with contextlib.suppress(SkerryError):  # a fault may have stopped the replica that serves the files
+                await self._cluster.collect_trace()
+
+
 class LeasedProcesses:
     """Process control in which every kill and pause is a lease."""
 
@@ -214,6 +240,7 @@ async def open_backend(cluster: Cluster, *, lease_ms: int = LEASE_MS, **meta: An
             gateway=gateway,
             workloads=workloads,
             workloads_unavailable="" if workloads else cluster.workloads_unavailable,
+            events=LiveEvents(cluster),
         )
         if cluster.netns:
             topology = msgspec.convert(cluster.netns, Topology)
@@ -245,6 +272,8 @@ async def run_scenario(
     """
     chosen = scenario.seed if seed is None else seed
     id = f"c{new_incarnation(SystemRng())}"
+    if any(step.on for step in scenario.at):
+        await cluster.collect_trace()  # so that a trigger does not wait for the download of a long trace
     async with open_backend(cluster, scenario=scenario.name, seed=chosen) as backend:
         run = Run(replace(scenario, seed=chosen), backend, id, Random(f"scenario:{chosen}"), say)  # noqa: S311
         await run.execute()

@@ -5,7 +5,7 @@ There are two implementations: one for real processes and one for the simulator.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import AsyncGenerator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from typing import TYPE_CHECKING, Any, Literal, Protocol
 
@@ -13,6 +13,7 @@ from msgspec import Struct
 
 from chaos.faults.links import LinkFault, Pair
 from chaos.faults.registry import Fault
+from chaos.trace.events import Event
 
 if TYPE_CHECKING:
     from chaos.backends.links import LinkMatrix  # loads `requests`, which `skerry dev` does not need
@@ -312,6 +313,14 @@ class Gateway(Protocol):
         ...
 
 
+class EventFeed(Protocol):
+    """The cluster's trace, while it is being written."""
+
+    def follow(self, kind: str) -> AsyncGenerator[Event]:
+        """Yield the events of a kind that any process traces from now on."""
+        ...
+
+
 class Backend(Struct, frozen=True):
     """The handles that a scenario needs on one cluster."""
 
@@ -325,6 +334,7 @@ class Backend(Struct, frozen=True):
     workloads: Workloads | None = None
     workloads_unavailable: str = "this backend runs no real workloads"
     """The reason why `workloads` is None."""
+    events: EventFeed | None = None
 
 
 class LiveBackend(Backend, frozen=True):

@@ -135,8 +135,10 @@ class MemberWatcher:
         # Rounds overlap, because a fault does not wait for the periodic round. A slow, older answer must not win.
         if allocation.id not in self._roles or self._roles[allocation.id][0] < number:
             roles = tuple(role for role, answer in zip(self._probes, answers, strict=True) if answer)
+            *_, before = self._roles.get(allocation.id, (roles,))
             self._roles[allocation.id] = (number, allocation.attempt, roles)
-            self._trace(each for each in self._allocations if each.id == allocation.id)
+            gained = [role for role in roles if role not in before]
+            self._trace((each for each in self._allocations if each.id == allocation.id), gained)
 
     async def _probe(self, allocation: str, role: str) -> bool:
         command = ("sh", "-c", self._probes[role])
@@ -163,9 +165,9 @@ class MemberWatcher:
             roles if current else (),
         )
 
-    def _trace(self, allocations: Iterable[Allocation]) -> None:
+    def _trace(self, allocations: Iterable[Allocation], gained: Sequence[str] = ()) -> None:
         for member in map(self._member, allocations):
             if job_of(member.id) in self._watched and self._traced.get(member.id) != member:
                 self._traced[member.id] = member
-                fields = asdict(member) | {"roles": list(member.roles)}
+                fields = asdict(member) | {"roles": list(member.roles)} | ({"gained": list(gained)} if gained else {})
                 self._tracer.emit("member", run=self._run, allocation=fields.pop("id"), **fields)

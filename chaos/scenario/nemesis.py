@@ -18,11 +18,13 @@ from chaos.backends.protocols import Backend, Evidence, LiveBackend
 from chaos.errors import ChaosError, FaultUnsupported, ScenarioInvalid, SelectorUnresolved
 from chaos.faults.registry import FAULTS, Fault
 from chaos.scenario.cluster_status import StatusReader
+from chaos.scenario.majority import keeps_majority
 from chaos.scenario.members import MemberWatcher
 from chaos.scenario.proof import Proof
 from chaos.scenario.resolution import ResolvedFault, check_resolvable, resolve_together, uses_leader
 from chaos.scenario.schema import ScheduledFault, check_fault, check_steps_supported
-from chaos.scenario.selectors import Member, job_selectors
+from chaos.scenario.selectors import Member, job_of, job_selectors
+from chaos.scenario.triggers import TRIGGERS, wait_for_trigger
 from skerry.base.errors import SkerryError
 
 SIGNALS: Final = {"kill": "SIGKILL", "pause": "SIGSTOP"}
@@ -64,15 +66,26 @@ class Nemesis:
         rng: Chooses among equivalent nodes and allocations.
         run: The run's ID.
         members: Resolves ``job:`` selectors. The default knows no roles.
+        keep_majority: Skip the faults that would leave no majority connected.
 
     Attributes:
         proofs: What each fault did to workloads, by the fault's ID.
     """
 
     def __init__(
-        self, backend: Backend, status: StatusReader, rng: Random, run: str, members: MemberWatcher | None = None
+        self,
+        backend: Backend,
+        status: StatusReader,
+        rng: Random,
+        run: str,
+        members: MemberWatcher | None = None,
+        *,
+        keep_majority: bool = False,
     ) -> None:
         self.proofs: dict[str, Proof] = {}
+        self._keep_majority = keep_majority
+        self._skipped: list[str] = []
+        self._untriggered: list[str] = []
         if members is None and backend.workloads is not None:
             members = MemberWatcher(backend.workloads, (), {}, backend.tracer, run)
         self._members = members
@@ -85,13 +98,15 @@ class Nemesis:
 
     @property
     def unproven(self) -> list[str]:
-        """Describe the healed faults that touched nothing or lapsed. A run with such a fault cannot pass."""
-        return [problem for proof in self.proofs.values() if (problem := proof.problem)]
+        """Describe the faults that never began, touched nothing or lapsed. A run with such a fault cannot pass."""
+        problems = [problem for proof in self.proofs.values() if (problem := proof.problem)]
+        all_skipped = ["every fault was skipped to keep a majority"] if self._skipped and not self.proofs else []
+        return [*problems, *self._untriggered, *all_skipped]
 
     @property
     def notes(self) -> list[str]:
         """Describe what the faults did not reach, where that does not invalidate them."""
-        return [note for proof in self.proofs.values() for note in proof.notes]
+        return [*self._skipped, *(note for proof in self.proofs.values() for note in proof.notes)]
 
     async def check(self, schedule: Sequence[ScheduledFault]) -> None:
         """Check a schedule against the cluster without injecting anything.
@@ -102,7 +117,12 @@ class Nemesis:
         """
         self._check_supported(schedule)
         roles, matrix = await self._status.known_roles(refresh_leader=False), await self._matrix(schedule)
-        for faults in _by_start(schedule).values():
+        triggered = [
+            [replace(fault, step=fault.step.aimed_at(TRIGGERS[fault.step.on].example_subject))]
+            for fault in schedule
+            if fault.step.on
+        ]
+        for faults in (*_by_start(schedule).values(), *triggered):
             with _blaming(faults, "injected"):
                 if self._members is not None:
                     self._members.watch(selector for fault in faults for selector in fault.step.selectors)
@@ -149,8 +169,21 @@ class Nemesis:
             with _blaming(faults, "injected"):
                 descriptions = await self.inject_together(faults)
             for fault, description in zip(faults, descriptions, strict=True):
-                tell(self._active[fault.id].began_s, description)
-            await _all(end(fault) for fault in faults)
+                tell(self._active[fault.id].began_s if fault.id in self._active else _now_s(), description)
+            await _all(end(fault) for fault in faults if fault.id in self._active)
+
+        async def start_on_trigger(fault: ScheduledFault, name: str) -> None:
+            assert self._backend.events is not None, "every backend that runs scenarios has a trace"
+            await asyncio.sleep(origin_s + fault.start_s - _now_s())
+            subject = await wait_for_trigger(self._backend.events, TRIGGERS[name], self._run, fault.wait_s)
+            if subject is None:
+                period = f"between {fault.start_s:g} s and {fault.start_s + fault.wait_s:g} s"
+                self._untriggered.append(f"{fault.step.fault} never began: there was no {name} {period}")
+                return
+            tell(_now_s(), f"trigger {name}: {subject}")
+            at_s = _now_s() - origin_s
+            end_s = at_s + fault.end_s - fault.start_s
+            await start(at_s, [ScheduledFault(fault.id, fault.step.aimed_at(subject), at_s, end_s)])
 
         async def end(fault: ScheduledFault) -> None:
             await asyncio.sleep(origin_s + fault.end_s - _now_s())
@@ -158,7 +191,8 @@ class Nemesis:
                 description = await self.heal(fault.id)
             tell(_now_s(), f"healed: {description}")
 
-        await _all(start(at_s, faults) for at_s, faults in _by_start(schedule).items())
+        timed = [start(at_s, faults) for at_s, faults in _by_start(schedule).items()]
+        await _all([*timed, *(start_on_trigger(fault, fault.step.on) for fault in schedule if fault.step.on)])
 
     async def inject(self, scheduled: ScheduledFault) -> str:
         """Inject a fault and return a description of it, such as ``partition n1 | n2, n3``.
@@ -172,7 +206,12 @@ class Nemesis:
         """Resolve all faults against the same roles, and then inject them concurrently. Return their descriptions."""
         for each in faults:
             check_fault(each.step, each.id)
+            if each.step.on:
+                raise ScenarioInvalid(f"fault {each.id} has a trigger, which only a scenario can wait for")
         self._check_supported(faults)
+        if self._keep_majority:
+            # A fault that is being healed still takes its members away, but not for long.
+            await _all(self.heal(id) for id, active in list(self._active.items()) if active.ending.is_set())
         members = await self._current_members(faults)
         roles = await self._status.known_roles(refresh_leader=any(uses_leader(each.step) for each in faults))
         matrix = await self._matrix(faults)
@@ -181,16 +220,28 @@ class Nemesis:
         faulty = tuple(node for each in self._active.values() for node in each.fault.nodes)
         resolved = resolve_together(faults, replace(roles, faulty=faulty, members=members), matrix, self._rng)
         has_system = self._members is not None and bool(self._members.jobs)
-        started = {
-            each.id: _Active(each, f"{self._run}-{each.id}", Proof(each, has_system), _now_s()) for each in resolved
-        }
+        started: dict[str, _Active] = {}
+        descriptions = []
+        for fault in resolved:
+            together = [*(active.fault for active in (self._active | started).values()), fault]
+            if self._keep_majority and not keeps_majority(together, roles.replicas, self._system_members()):
+                self._skipped.append(f"skipped to keep a majority: {fault.description}")
+                descriptions.append(self._skipped[-1])
+            else:
+                started[fault.id] = _Active(fault, f"{self._run}-{fault.id}", Proof(fault, has_system), _now_s())
+                descriptions.append(fault.description)
         self.proofs |= {id: each.proof for id, each in started.items()}
         self._active |= started
         await _all(self._inject(each) for each in started.values())
         if self._backend.workloads is not None:
             for active in started.values():
                 active.proof.miss(self._backend.workloads.unreached(roles.agents))
-        return [each.description for each in resolved]
+        return descriptions
+
+    def _system_members(self) -> list[Member]:
+        if self._members is None:
+            return []
+        return [member for member in self._members.members if job_of(member.id) in self._members.jobs]
 
     async def heal(self, id: str) -> str | None:
         """Heal one fault and return its description. Return None if it is not active."""
@@ -381,7 +432,8 @@ def _workload_id(fault: ResolvedFault, phase: str) -> str:
 
 
 def _by_start(schedule: Sequence[ScheduledFault]) -> dict[float, list[ScheduledFault]]:
-    ordered = sorted(schedule, key=lambda fault: fault.start_s)
+    """Group the faults without a trigger by their start."""
+    ordered = sorted((fault for fault in schedule if not fault.step.on), key=lambda fault: fault.start_s)
     return {at_s: list(faults) for at_s, faults in groupby(ordered, key=lambda fault: fault.start_s)}
 
 

@@ -58,6 +58,15 @@ def substitute_known(document: Any, params: Mapping[str, Value], source: str) ->
     return _substitute(document, _OrUnchanged(params), source, 0)
 
 
+def escape_references(value: Any) -> Any:
+    """Return part of a TOML document in the form from which `apply_params` restores it."""
+    if isinstance(value, dict):
+        return {key: escape_references(item) for key, item in value.items()}
+    if isinstance(value, list):
+        return [escape_references(item) for item in value]
+    return re.sub(rf"\$\{{{_NAME.pattern}\}}", r"$\g<0>", value) if isinstance(value, str) else value
+
+
 class _OrUnchanged(dict[str, Value]):
     def __missing__(self, name: str) -> str:
         return f"${{{name}}}"

@@ -35,6 +35,8 @@ REPORT_FILE: Final = "report.html"
 JUNIT_FILE: Final = "junit.xml"
 RESULT_FILE: Final = "result.json"
 RESULT_BYTES_MAX: Final = 8 << 20
+NOT_HEALED: Final = "not healed"
+"""The entry of `RunResult.failed` if a fault may still be in place."""
 
 Value = str | int | float | bool
 """The value of a scenario parameter or a cluster setting."""
@@ -58,6 +60,8 @@ class RunResult(Struct, frozen=True):
         report: The path of ``report.html``.
         history: What the model says about the history of the ``[clients]``.
         notes: Remarks that do not change the verdict, such as traffic that a fault could not reach.
+        failed: The names of the expectations that did not hold. ``check`` stands for the check command.
+        injected: The faults that began, by ID, such as ``{"f1": "isolate n2"}``.
     """
 
     scenario: str
@@ -81,6 +85,8 @@ class RunResult(Struct, frozen=True):
     report: str = ""
     notes: tuple[str, ...] = ()
     history: Verdict | None = None
+    failed: tuple[str, ...] = ()
+    injected: dict[str, str] = field(default_factory=dict)
 
 
 def worst_verdict(results: Iterable[RunResult]) -> str:

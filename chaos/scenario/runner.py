@@ -23,7 +23,7 @@ from chaos.scenario.metrics import client_recoveries, metrics, recovery, sides, 
 from chaos.scenario.nemesis import Nemesis
 from chaos.scenario.proof import Proof, idle_cuts
 from chaos.scenario.recovery import Recovery
-from chaos.scenario.results import RunResult
+from chaos.scenario.results import NOT_HEALED, RunResult
 from chaos.scenario.schema import MINIMUMS, ClusterSize, Scenario, fault_schedule, parse_seconds
 from chaos.scenario.selectors import Roles, resolve_groups
 from chaos.system.experiment import SystemExperiment
@@ -75,7 +75,8 @@ class Run:
         self._scenario = scenario
         self._say = say
         self._status = StatusReader(backend.api)
-        self._nemesis = Nemesis(backend, self._status, rng, id, self.system.members if self.system else None)
+        members = self.system.members if self.system else None
+        self._nemesis = Nemesis(backend, self._status, rng, id, members, keep_majority=scenario.keep_majority)
         self._duration_s = parse_seconds(scenario.duration, "duration")
         self._load = LoadGenerator(scenario.load, backend.api, backend.tracer, id, self._duration_s)
         self._http: HttpLoadGenerator | None = None
@@ -98,6 +99,11 @@ class Run:
     def proofs(self) -> list[Proof]:
         """What each of the faults touched."""
         return list(self._nemesis.proofs.values())
+
+    @property
+    def injected(self) -> dict[str, str]:
+        """The description of each fault that began, by its ID."""
+        return {id: proof.description for id, proof in self._nemesis.proofs.items()}
 
     async def execute(self) -> None:
         """Execute the scenario. `evaluate_run` computes the verdict afterwards."""
@@ -179,7 +185,7 @@ class Run:
             raise
         except TimeoutError:
             failed = [f"healing took more than {HEAL_TIMEOUT_S:g} s"]
-        self.failures += [f"not healed: {each}" for each in failed]
+        self.failures += [f"{NOT_HEALED}: {each}" for each in failed]
         self.unknowns += self._nemesis.unproven
         self.notes += self._nemesis.notes
 
@@ -310,6 +316,11 @@ def ended_early(trace: Trace, run: str) -> list[str]:
     ]
 
 
+def _expectation_of(failure: str) -> str:
+    """Return the name of the expectation, with which every failure begins."""
+    return NOT_HEALED if failure.startswith(NOT_HEALED) else failure.split()[0].removesuffix(":")
+
+
 def evaluate_run(scenario: Scenario, trace: Trace, run: Run, where: str) -> RunResult:
     """Compute the result of a finished run. `where` is the location of its trace."""
     checked = check_trace(trace)
@@ -359,5 +370,7 @@ def evaluate_run(scenario: Scenario, trace: Trace, run: Run, where: str) -> RunR
         settings=scenario.settings,
         breaks=scenario.breaks,
         history=history,
+        failed=tuple(dict.fromkeys(map(_expectation_of, failed))),
+        injected=run.injected,
         notes=tuple(dict.fromkeys([*run.notes, *idle_by_design])),
     )

@@ -1,6 +1,7 @@
 """The scenario file format (TOML): schema, validation and loading of built-in and user scenarios.
 
-Every fault must end, either after its `for` duration or at a later ``heal = "<fault id>"`` step.
+Every fault must end, either after its `for` duration or at a later ``heal = "<fault id>"`` step. A fault with a trigger
+(`on`) starts at an unknown time, so it needs `for`.
 """
 
 from __future__ import annotations
@@ -9,7 +10,7 @@ import os
 import re
 import stat
 import tomllib
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from importlib import resources
 from pathlib import Path
 from typing import Annotated, Any, Literal
@@ -27,6 +28,7 @@ from chaos.scenario.params import apply_params
 from chaos.scenario.results import Value
 from chaos.scenario.selectors import check_role, check_selector, in_namespace, job_selectors
 from chaos.scenario.settings import check_settings, flatten
+from chaos.scenario.triggers import SUBJECT, TRIGGERS
 from chaos.system.schema import PROPERTIES, Clients, Command, System
 from scheduler.errors import RouteInvalid
 from scheduler.jobspec.resolve import parse_job, resolve
@@ -43,6 +45,8 @@ HTTP_RATE_MAX = 1_000
 CLIENT_RATE_MAX = 1_000
 SYSTEM_AGENTS = 3
 """The default of ``cluster.agents`` in a scenario with a system."""
+SELF_DIRECTED_GROUPS = ("leaders", "members")
+"""The groups of faults that choose or add replicas while they are active."""
 
 _BUILTIN_NAME = re.compile(r"[a-z0-9-]{1,63}")
 _RATE = re.compile(r"([0-9]{1,12}(?:\.[0-9]{1,9})?)/s")
@@ -249,6 +253,10 @@ class Step(Struct, frozen=True, forbid_unknown_fields=True, rename={"from_": "fr
     fault: str | None = None
     heal: str | None = None
     for_: str | None = None
+    on: str | None = None
+    """A key of `TRIGGERS`. The fault starts at the first such event after `t`."""
+    within: str | None = None
+    """How long after `t` that event may come. By default, as long as the fault still fits into the scenario."""
     groups: tuple[str, ...] = ()
     bridge: str | None = None
     from_: str | None = None
@@ -283,8 +291,23 @@ class Step(Struct, frozen=True, forbid_unknown_fields=True, rename={"from_": "fr
 
     @property
     def selectors(self) -> list[str]:
-        """All selectors that the step uses."""
-        return [each for each in (*self.groups, self.bridge, self.from_, self.to, self.target) if each is not None]
+        """All selectors that the step uses. An example stands in for ``trigger``."""
+        step = self.aimed_at(TRIGGERS[self.on].example_subject) if self.on in TRIGGERS else self
+        return [each for each in (*step.groups, step.bridge, step.from_, step.to, step.target) if each is not None]
+
+    def map_selectors(self, change: Callable[[str], str]) -> Step:
+        """Return the step with `change` applied to each of its selectors."""
+        selectors = {name: getattr(self, name) for name in ("bridge", "from_", "to", "target")}
+        changed = {name: change(selector) for name, selector in selectors.items() if selector}
+        return replace(self, groups=tuple(map(change, self.groups)), **changed)
+
+    def aimed_at(self, subject: str) -> Step:
+        """Return the step as it is injected once its trigger has fired for the selector `subject`."""
+
+        def aim(selector: str) -> str:
+            return "+".join(subject if part == SUBJECT else part for part in selector.split("+"))
+
+        return replace(self.map_selectors(aim), on=None, within=None)
 
     @property
     def workloads_only(self) -> bool:
@@ -328,6 +351,8 @@ class Scenario(Struct, frozen=True, forbid_unknown_fields=True):
     """Cluster settings by ``[PROCESS:]SECTION.KEY``."""
     breaks: tuple[str, ...] = ()
     """Names of deliberate bugs to enable."""
+    keep_majority: bool = False
+    """Skip a fault that would leave no replica, or no allocation of a job, connected to a majority."""
     cluster: ClusterSize = field(default_factory=ClusterSize)
     load: Load = field(default_factory=Load)
     """With a `system` and no ``[load]`` table, its rate is zero."""
@@ -363,23 +388,19 @@ class Scenario(Struct, frozen=True, forbid_unknown_fields=True):
 
     def in_namespace(self, namespace: str) -> Scenario:
         """Return the scenario in which ``job:NAME`` selects the job in the system's namespace."""
-
-        def move(step: Step) -> Step:
-            selectors = {name: getattr(step, name) for name in ("bridge", "from_", "to", "target")}
-            moved = {name: in_namespace(selector, namespace) for name, selector in selectors.items() if selector}
-            return replace(step, groups=tuple(in_namespace(group, namespace) for group in step.groups), **moved)
-
+        steps = tuple(step.map_selectors(lambda selector: in_namespace(selector, namespace)) for step in self.at)
         clients = self.clients and replace(self.clients, per=in_namespace(self.clients.per, namespace))
-        return replace(self, at=tuple(map(move, self.at)), clients=clients)
+        return replace(self, at=steps, clients=clients)
 
 
 class ScheduledFault(Struct, frozen=True):
-    """A fault with its start and end, in seconds from the start of the load."""
+    """A fault with its start and end, in seconds of load. A trigger delays both by at most `wait_s`."""
 
     id: str
     step: Step
     start_s: float
     end_s: float
+    wait_s: float = 0
 
 
 def parse_scenario(
@@ -599,15 +620,21 @@ def fault_schedule(scenario: Scenario, source: str = "scenario") -> list[Schedul
             if id in starts:
                 raise ScenarioInvalid(f"{where}: id {id!r} is used twice")
             check_fault(step, where)
+            _check_fits_scenario(step, scenario, where)
             starts[id] = (at, step)
             if step.for_ is not None:
                 ends[id] = at + parse_seconds(step.for_, f"{where}.for")
             continue
+        if step.on is not None or step.within is not None:
+            raise ScenarioInvalid(f"{where}: a heal step cannot have a trigger", hint="give the fault a `for` instead")
         begun = [id for id, (start, _) in starts.items() if start < at]
         healed = begun if step.heal == "*" else [step.heal or ""]
         for id in healed:
             if id not in starts:
                 raise ScenarioInvalid(f"{where}: heal names {id!r}, and no earlier fault has that id")
+            if starts[id][1].on is not None:
+                hint = "a fault with a trigger ends after its `for`; heal the other faults by their ids"
+                raise ScenarioInvalid(f"{where}: heal cannot end {id!r}, which may not have started yet", hint=hint)
             ends[id] = min(at, ends.get(id, at))
     for id, (start, _) in starts.items():
         if id not in ends:
@@ -616,8 +643,40 @@ def fault_schedule(scenario: Scenario, source: str = "scenario") -> list[Schedul
             )
         if not start < ends[id] <= duration:
             raise ScenarioInvalid(f"{source}: fault {id!r} must end after it starts and before the scenario ends")
-    found = [ScheduledFault(id, step, start, ends[id]) for id, (start, step) in starts.items()]
+    found = [
+        ScheduledFault(id, step, start, ends[id], _wait_s(step, duration - ends[id], f"{source}: fault {id!r}"))
+        for id, (start, step) in starts.items()
+    ]
     return sorted(found, key=lambda fault: fault.start_s)
+
+
+def _wait_s(step: Step, spare_s: float, where: str) -> float:
+    """Return how long a fault may wait for its trigger. `spare_s` is the time from its earliest end to the run's."""
+    if step.on is None:
+        return 0
+    wait_s = spare_s if step.within is None else parse_seconds(step.within, f"{where}: within")
+    if not 0 < round(wait_s, 6) <= round(spare_s, 6):
+        hint = "t + within + for must not exceed the scenario's duration"
+        raise ScenarioInvalid(f"{where} has no time to wait for its trigger and then last {step.for_}", hint=hint)
+    return wait_s
+
+
+def _check_fits_scenario(step: Step, scenario: Scenario, where: str) -> None:
+    if step.on and TRIGGERS[step.on].subject == "allocation" and not (scenario.system and scenario.system.roles):
+        raise ScenarioInvalid(f"{where}: the trigger {step.on} needs roles", hint="set roles.NAME in [system]")
+    if scenario.keep_majority and FAULTS[step.fault or ""].group in SELF_DIRECTED_GROUPS:
+        hint = 'use a trigger, such as on = "new-leader"'
+        raise ScenarioInvalid(f"{where}: keep_majority cannot tell which replicas {step.fault} will affect", hint=hint)
+
+
+def _check_trigger(step: Step, where: str) -> None:
+    if step.on is None:
+        if step.within is not None or step != step.aimed_at(""):
+            raise ScenarioInvalid(f"{where}: `within` and the selector `{SUBJECT}` need `on`", hint='add on = "EVENT"')
+    elif step.on not in TRIGGERS:
+        raise ScenarioInvalid(f"{where}: there is no trigger {step.on!r}", hint=f"valid options: {', '.join(TRIGGERS)}")
+    elif step.for_ is None:
+        raise ScenarioInvalid(f"{where}: a fault with a trigger needs a duration", hint='set for = "5s"')
 
 
 def check_fault(step: Step, where: str) -> None:
@@ -635,6 +694,7 @@ def check_fault(step: Step, where: str) -> None:
     if len(step.groups) == 1:
         raise ScenarioInvalid(f"{where}: a partition needs at least two groups")
     step.amounts(where)
+    _check_trigger(step, where)
     for selector in step.selectors:
         check_selector(selector, where)
     if step.workloads_only:

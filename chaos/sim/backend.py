@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import AsyncGenerator, Sequence
 from itertools import permutations, product
 from typing import Any
 
@@ -16,6 +16,10 @@ from chaos.faults.registry import Fault
 from chaos.sim.cluster import SimCluster
 from chaos.sim.injector import Injector, Membership
 from chaos.sim.net.links import CUT, MS, Impairment, Link
+from chaos.sim.recording import Recording
+from chaos.trace.events import Event
+
+FOLLOW_INTERVAL_S = 0.001
 
 
 def sim_backend(cluster: SimCluster, api: Api, trace: Emitter) -> Backend:
@@ -23,7 +27,29 @@ def sim_backend(cluster: SimCluster, api: Api, trace: Emitter) -> Backend:
     membership = Membership(api, cluster)
     injector = Injector(cluster, trace, membership)
     links, processes = SimLinks(cluster, trace), SimProcesses(cluster, injector)
-    return Backend("sim", api, links, processes, trace, SimFaults(injector, membership))
+    events = SimEvents(cluster.world.recording)
+    return Backend("sim", api, links, processes, trace, SimFaults(injector, membership), events=events)
+
+
+class SimEvents:
+    """Follow the recording of a simulated run."""
+
+    def __init__(self, recording: Recording) -> None:
+        self._recording = recording
+
+    async def follow(self, kind: str) -> AsyncGenerator[Event]:
+        """Yield the events of a kind that any process traces from now on."""
+        seen = {process: len(records) for process, records in self._recording.records_by_process.items()}
+        while True:
+            await asyncio.sleep(FOLLOW_INTERVAL_S)
+            events = []
+            for process, records in self._recording.records_by_process.items():
+                for number, wall_ns, _, hlc, traced_kind, fields in records[seen.get(process, 0) :]:
+                    if traced_kind == kind:
+                        events.append(Event(hlc, *process, number, wall_ns / 1e9, kind, fields))
+                seen[process] = len(records)
+            for event in sorted(events, key=lambda event: event.hlc):
+                yield event
 
 
 class SimLinks:

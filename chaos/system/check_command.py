@@ -24,7 +24,8 @@ async def apply_check(result: RunResult, command: str, home: Path, directory: Pa
     if code == 0:
         return replace(result, notes=(*result.notes, f"the check passed: {last_line}"))
     if code == 1:
-        return replace(result, verdict="fail", reasons=(f"the check failed: {last_line}", *result.reasons))
+        reasons = (f"the check failed: {last_line}", *result.reasons)
+        return replace(result, verdict="fail", reasons=reasons, failed=("check", *result.failed))
     ending = f"did not finish within {TIMEOUT_S:g} s" if code is None else f"exited with {code}"
     verdict = "fail" if result.verdict == "fail" else "unknown"
     return replace(result, verdict=verdict, reasons=(*result.reasons, f"the check {ending}: {last_line}"))

@@ -6,6 +6,7 @@ the file and line. `damage` lists what is missing from a trace that could be rea
 
 from __future__ import annotations
 
+import contextlib
 from pathlib import Path
 from typing import Any, BinaryIO
 
@@ -96,6 +97,41 @@ def unexplained_truncations(trace: Trace) -> list[str]:
         if not crashed:
             found.append(name)
     return found
+
+
+class TraceTail:
+    """Read the events of one kind that are appended to the files in a directory after this object is created."""
+
+    def __init__(self, directory: Path, kind: str) -> None:
+        self._directory = directory
+        self._kind = kind
+        self._offsets: dict[Path, int] = {}
+        for file in directory.glob("*.jsonl"):
+            with contextlib.suppress(FileNotFoundError):  # rotated away
+                self._offsets[file] = file.stat().st_size
+
+    def read(self) -> list[Event]:
+        """Return the events since the last call, in order."""
+        events, marker = [], f'"{self._kind}"'.encode()
+        for file in self._directory.glob("*.jsonl"):
+            for line in self._new_lines(file):
+                # Most lines are not worth decoding. The first one may be the rest of a line that began earlier.
+                with contextlib.suppress(TraceUnreadable):
+                    if marker in line and (event := _event(line, file, 0)).k == self._kind:
+                        events.append(event)
+        return sorted(events, key=lambda event: event.hlc)
+
+    def _new_lines(self, file: Path) -> list[bytes]:
+        offset = self._offsets.get(file, 0)
+        try:
+            with file.open("rb") as stream:
+                stream.seek(offset)
+                data = stream.read(4 * LINE_BYTES_MAX)
+        except FileNotFoundError:
+            return []
+        complete = data[: data.rfind(b"\n") + 1]
+        self._offsets[file] = offset + len(complete)
+        return complete.splitlines()
 
 
 def _read_file(file: Path, events: list[Event]) -> Incarnation | None:

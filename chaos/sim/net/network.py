@@ -207,6 +207,9 @@ class Pipe:
         if halted and not far.host.powered:
             self._lose([(kind, data), *self._cancel_in_flight()], "down")
             return
+        if self.stopped and self.cut:  # a stopped pipe has left its link, so the cut did not drop its segments
+            self._lose([(kind, data), *self._cancel_in_flight()], "cut")
+            return
         self.link.arrived += 1
         self.route.arrived += 1
         if kind >= FIN:

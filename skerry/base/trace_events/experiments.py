@@ -84,6 +84,8 @@ class Member(Declaration, frozen=True, tag="member"):
     address: str
     state: str
     roles: list[str]
+    gained: list[str] = []
+    """The roles that the allocation's previous probes did not find. Its first probes gain none."""
 
 
 class Operation(Declaration, frozen=True, tag="operation"):

@@ -1,9 +1,10 @@
-"""``skerry chaos ls|run|sweep|faults|inject|heal|proxy``."""
+"""``skerry chaos ls|run|sweep|search|faults|inject|heal|proxy``."""
 
 from __future__ import annotations
 
 import asyncio
 import os
+import re
 import tempfile
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -12,15 +13,21 @@ from typing import Any
 
 import click
 import msgspec
+from click.core import ParameterSource
+from msgspec.structs import replace
 
 from chaos.backends.live import heal_everything, hold_fault
+from chaos.errors import SearchInvalid
 from chaos.faults.parameters import PARAMETERS, parse_seconds
 from chaos.faults.registry import BACKENDS, FAULTS, WORKLOAD_BACKENDS, FaultSpec, check_supported, find_fault
 from chaos.history.wording import COLUMNS, operation_rows
 from chaos.scenario.proof import Proof
-from chaos.scenario.results import RUNS, RunResult, new_run_directory, prepare_run_directory, worst_verdict
+from chaos.scenario.results import REPORT_FILE, RUNS, RunResult, new_run_directory, prepare_run_directory, worst_verdict
 from chaos.scenario.schema import Scenario, Step, builtin_scenarios, check_fault, check_steps_supported
 from chaos.scenario.selectors import check_role
+from chaos.search.results import BASE_FILE, MINIMAL_FILE, STATE_FILE, SearchOptions, SearchState, read_state, summarize
+from chaos.search.space import Limits, Space
+from skerry.base.errors import SkerryError
 from skerry.cli.admin.daemons import break_option
 from skerry.cli.common import (
     directory_option,
@@ -44,11 +51,15 @@ from skerry.lab.experiments.runs import (
     run_with_cleanup,
     spread,
 )
+from skerry.lab.experiments.search import SearchDirectory, base_scenario
 from skerry.lab.experiments.sweep import DEFAULT_METRICS, check_metrics, prepare_sweep, run_sweep, table, write_sweep
 
 PROCESS_FAULTS = ("kill", "pause")
 SEED_MAX = (1 << 63) - 1
 EXIT_BY_VERDICT = {"pass": OK, "fail": FAILED, "unknown": UNKNOWN}
+EXIT_BY_OUTCOME = {"nothing-found": OK, "found": FAILED, "fails-without-faults": FAILED, "inconclusive": UNKNOWN}
+RESUME_OPTIONS = ("resume", "trials", "time_limit", "temporary", "address", "token", "chaos_api", "directory", "output")
+"""The parameters of `chaos search` that may accompany ``--resume``."""
 
 
 def remote_options(command: Callable[..., Any]) -> Callable[..., Any]:
@@ -102,7 +113,7 @@ def list_scenarios(output: str) -> int:
 
 
 def experiment_options(command: Callable[..., Any]) -> Callable[..., Any]:
-    """Add the options that `run` and `sweep` share. The command passes them on as `ExperimentOptions`."""
+    """Add the options that `run`, `sweep` and `search` share. The command passes them on as `ExperimentOptions`."""
     for option in (
         output_option,
         directory_option,
@@ -324,6 +335,164 @@ def sweep_scenario(scenario: str, vary: str, seeds: int, metrics: tuple[str, ...
         print_table(*table(sweep, metrics or DEFAULT_METRICS))
         print(f"plot: {sweep.plot}\ndata: {sweep.csv}")
     return EXIT_BY_VERDICT[sweep.verdict]
+
+
+@chaos.command("search")
+@click.argument("scenario", required=False)
+@click.option(
+    "--fault",
+    "faults",
+    multiple=True,
+    metavar="KIND",
+    help="Use only this kind of fault; repeatable.  [default: most that the backend supports]",
+)
+@click.option(
+    "--target",
+    "targets",
+    multiple=True,
+    metavar="SELECTOR",
+    help="Aim faults only at these; repeatable.  [default: the system's allocations, or else all replicas and agents]",
+)
+@click.option(
+    "--max-faults", type=click.IntRange(1, 32), default=4, show_default=True, help="Most faults in one schedule."
+)
+@click.option(
+    "--keep-majority",
+    is_flag=True,
+    help="Skip a fault that would leave no replica, or no allocation of a job, connected to a majority.",
+)
+@click.option(
+    "--trials", type=click.IntRange(1, 100_000), default=100, show_default=True, help="Most schedules to try."
+)
+@click.option("--time-limit", metavar="DURATION", help="Start no run after this time, such as 90s, 20m or 8h.")
+@click.option(
+    "--repeats",
+    type=click.IntRange(1, 100),
+    default=3,
+    show_default=True,
+    help="How often to repeat a live failure, to measure its rate.",
+)
+@click.option(
+    "--strategy",
+    type=click.Choice(("guided", "random")),
+    default="guided",
+    show_default=True,
+    help="guided: build on schedules that reached rare situations. random: draw each schedule afresh.",
+)
+@click.option(
+    "--resume",
+    type=click.Path(path_type=Path, file_okay=False),
+    help="Continue the search in this directory, instead of SCENARIO. --trials may be raised.",
+)
+@backend_option("proxy")
+@experiment_options
+def search_scenario(
+    scenario: str | None,
+    faults: tuple[str, ...],
+    targets: tuple[str, ...],
+    max_faults: int,
+    keep_majority: bool,
+    trials: int,
+    time_limit: str | None,
+    repeats: int,
+    strategy: str,
+    resume: Path | None,
+    **shared: Any,
+) -> int:
+    """Search for faults that make SCENARIO fail, and shrink the first failure.
+
+    It keeps the scenario's system, load and expectations, and replaces its faults with generated ones. A failure is
+    written to minimal.toml, which `chaos run` accepts, and to report.html. Ctrl-C heals all faults and keeps the
+    results so far. The cluster is chosen as in `chaos run`.
+
+    Exit codes: 0 no schedule failed; 1 one failed, or the scenario fails without faults; 6 nothing could be checked.
+
+    \b
+    Examples:
+      skerry chaos search leader-killed --backend sim --keep-majority
+      skerry chaos search redis-lost-writes --trials 20 --time-limit 30m
+      skerry chaos search --resume runs/20260102T030405-redis-lost-writes-search
+    """
+    options = ExperimentOptions(**shared)
+    time_limit_s = None if time_limit is None else _parse_time_limit(time_limit)
+    if resume is not None:
+        search_options = _resumed_options(resume, trials)
+        options = replace(options, backend=search_options.backend, images=search_options.images)
+        experiment = prepare(str(resume.absolute() / BASE_FILE), Overrides(), options.backend)
+        base = experiment.scenario
+    elif scenario is not None:
+        experiment = prepare(scenario, options.overrides(), options.backend, without_faults=True)
+        base = base_scenario(experiment, keep_majority=keep_majority)
+        search_options = SearchOptions(
+            backend=options.backend,
+            seed=options.seeds(experiment, 1)[0],
+            limits=Limits(faults, targets, max_faults),
+            guided=strategy == "guided",
+            trials=trials,
+            repeats=repeats,
+            images=options.images,
+        )
+        if options.out is not None and (options.out / STATE_FILE).exists():
+            raise UsageError(
+                f"{options.out} already has a search", hint=f"pass --resume {options.out}, or another --out"
+            )
+    else:
+        raise UsageError("no scenario was given", hint="name one from `skerry chaos ls`, or pass --resume DIRECTORY")
+    space = Space(base, search_options.limits, options.backend)
+    runner = options.runner(experiment, lambda _: None)
+    directory = resume.absolute() if resume else options.results_directory(f"{base.name}-search")
+    progress(f"searching in {directory}, with {', '.join(space.kinds)}")
+    search = SearchDirectory(directory, base, search_options, space, runner, progress)
+    try:
+        search.run(time_limit_s)
+    except (KeyboardInterrupt, SkerryError):
+        if (saved := read_state(directory)) is not None and options.output != "json":
+            _print_search(saved, directory)
+        raise
+    if options.output == "json":
+        state = search.state
+        print_json({"outcome": state.outcome, **msgspec.to_builtins(state), **_search_files(directory)})
+    else:
+        _print_search(search.state, directory)
+    return EXIT_BY_OUTCOME[search.state.outcome]
+
+
+def _parse_time_limit(text: str) -> float:
+    """Parse a duration. Unlike the times in a scenario, it may have hours."""
+    found = re.fullmatch(r"([0-9]{1,6}(?:\.[0-9]{1,3})?)([smh])", text)
+    if found is None or not float(found[1]):
+        raise UsageError(f"--time-limit {text} is not a duration above zero", hint="write it like 90s, 20m or 8h")
+    return float(found[1]) * {"s": 1, "m": 60, "h": 3600}[found[2]]
+
+
+def _resumed_options(directory: Path, trials: int) -> SearchOptions:
+    """Return the options of an earlier search. Raise a SkerryError if there is none, or the command contradicts it."""
+    context = click.get_current_context()
+    sources = {each: context.get_parameter_source(each.name or "") for each in context.command.params}
+    given = [each for each, source in sources.items() if source is ParameterSource.COMMANDLINE]
+    if fixed := [each.opts[0] for each in given if each.expose_value and each.name not in RESUME_OPTIONS]:
+        raise UsageError(f"{fixed[0]} cannot be combined with --resume", hint="omit it; the search remembers its own")
+    if (saved := read_state(directory)) is None:
+        raise SearchInvalid(f"{directory} has no readable {STATE_FILE}", hint="pass the directory of a search")
+    if "trials" not in (each.name for each in given):
+        return saved.options
+    if trials < saved.trials:
+        raise UsageError(f"the search has already run {saved.trials} trials", hint="--trials counts those too")
+    return replace(saved.options, trials=trials)
+
+
+def _search_files(directory: Path) -> dict[str, str]:
+    files = {"minimal": directory / MINIMAL_FILE, "report": directory / REPORT_FILE, "directory": directory}
+    return {name: str(path) for name, path in files.items() if path.exists()}
+
+
+def _print_search(state: SearchState, directory: Path) -> None:
+    headline, *details = summarize(state)
+    print(f"{state.scenario}: {headline}")
+    for line in (*details, *(f"{name}: {path}" for name, path in _search_files(directory).items())):
+        print(f"  {line}")
+    if state.phase != "done":
+        print(f"  to continue: skerry chaos search --resume {directory}")
 
 
 class _Summary(msgspec.Struct, frozen=True):

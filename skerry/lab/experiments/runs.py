@@ -62,7 +62,7 @@ class Experiment(Struct, frozen=True):
         return bool(self.scenario.settings or self.scenario.breaks)
 
 
-def prepare(name_or_path: str, overrides: Overrides, backend: str) -> Experiment:
+def prepare(name_or_path: str, overrides: Overrides, backend: str, *, without_faults: bool = False) -> Experiment:
     """Load a scenario, apply the overrides and check that the backend can run the result.
 
     Raises:
@@ -70,6 +70,8 @@ def prepare(name_or_path: str, overrides: Overrides, backend: str) -> Experiment
     """
     text = scenario_text(name_or_path)
     scenario = parse_scenario(text, name_or_path, overrides.params)
+    if without_faults:
+        scenario = replace(scenario, at=())
     check_settings(overrides.settings, scenario.cluster.names, "--set")
     breaks = tuple(dict.fromkeys((*scenario.breaks, *overrides.breaks)))
     scenario = replace(scenario, settings={**scenario.settings, **overrides.settings}, breaks=breaks)
@@ -104,8 +106,16 @@ class Runner:
         self._connect = connect
         self._say = say
 
-    def run(self, experiment: Experiment, seed: int, directory: Path) -> RunResult:
-        """Run the experiment once, and write its trace, report and result to `directory`."""
+    @property
+    def reuses_cluster(self) -> bool:
+        """Whether all runs share one cluster, and so one trace."""
+        return self._connect is not None
+
+    def run(self, experiment: Experiment, seed: int, directory: Path, *, always_report: bool = True) -> RunResult:
+        """Run the experiment once, and write its trace, report and result to `directory`.
+
+        Without `always_report`, only a run that failed gets a report, which takes about as long as a simulated run.
+        """
         scenario, traces = experiment.scenario, directory / TRACE_DIRECTORY
         copy = directory / SCENARIO_FILE
         if copy.exists() and copy.read_text(encoding="utf-8", errors="replace") != experiment.text:
@@ -124,7 +134,10 @@ class Runner:
             self._say("running the check command")
             result = run_with_cleanup(apply_check(result, scenario.expect.check, experiment.home, directory), self._say)
         try:
-            write_report(read_trace(traces), result, directory / REPORT_FILE)
+            if always_report or result.verdict == "fail":
+                write_report(read_trace(traces), result, directory / REPORT_FILE)
+            else:
+                result = replace(result, report="")
         except TraceUnreadable as error:
             self._say(f"no report was written: {error.message}")
             result = replace(result, report="")

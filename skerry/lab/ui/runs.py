@@ -1,4 +1,4 @@
-"""Scenario files and run directories: list them, save a scenario, and run one.
+"""Scenario files and run directories: list them, save a scenario, and run or search one.
 
 Runs and reports are produced by child processes. Checking a trace takes seconds of CPU time, which would otherwise
 stall the dashboard and distort the latencies of its load.
@@ -18,18 +18,23 @@ from collections import deque
 from collections.abc import Mapping, Sequence
 from importlib import resources
 from pathlib import Path
-from typing import Any
+from typing import Annotated, Any
+
+from msgspec import Meta, Struct
+from msgspec.structs import replace
 
 from chaos.errors import ScenarioInvalid
 from chaos.faults.parameters import parse_seconds
 from chaos.scenario.results import REPORT_FILE, RESULT_FILE, RunResult, list_runs, new_run_directory, read_result
 from chaos.scenario.schema import FILE_BYTES_MAX, Scenario, parse_scenario
+from chaos.search.results import MINIMAL_FILE, STATE_FILE, SearchState, is_running, read_state, summarize
 from skerry.base.errors import SkerryError
 from skerry.errors import DashboardConflict, DashboardError, DashboardNotFound
 
 SAVED = "scenarios"
 """The directory of saved scenarios, below the directory of runs."""
 SAVED_MAX = 200
+SEARCHES_MAX = 50
 LINES_KEPT = 200
 LINE_LENGTH_MAX = 1000
 STOP_S = 60.0
@@ -99,8 +104,22 @@ class Library:
             raise DashboardNotFound(f"the run {id} has no result")
         return _describe_run(directory, result)
 
+    def searches(self) -> list[dict[str, Any]]:
+        """Describe the latest searches, newest first, including those that were started on the command line."""
+        directories = sorted((file.parent for file in self.directory.glob(f"*/{STATE_FILE}")), reverse=True)
+        states = ((directory, read_state(directory)) for directory in directories[:SEARCHES_MAX])
+        return [_describe_search(directory, state) for directory, state in states if state is not None]
+
+    def search(self, id: str) -> dict[str, Any]:
+        """Describe one search, with the text of its smallest failing scenario. Raise DashboardNotFound."""
+        directory = _child_of(self.directory, id)
+        if (state := read_state(directory)) is None:
+            raise DashboardNotFound(f"{id} is not a search")
+        minimal = _read(_child_of(directory, MINIMAL_FILE)) if state.finding else None
+        return _describe_search(directory, state) | {"minimal": minimal}
+
     def report(self, id: str) -> Path:
-        """Return a run's report. Raise DashboardNotFound if there is none."""
+        """Return the report of a run, or of a search's finding. Raise DashboardNotFound if there is none."""
         return _child_of(_child_of(self.directory, id), REPORT_FILE)
 
     async def record(self, trace: Path, run: str) -> str:
@@ -154,6 +173,22 @@ def _describe_run(directory: Path, result: RunResult) -> dict[str, Any]:
     }
 
 
+def _describe_search(directory: Path, state: SearchState) -> dict[str, Any]:
+    fields = {name: getattr(state, name) for name in ("scenario", "phase", "outcome", "trials", "passed", "runs")}
+    return fields | {
+        "id": directory.name,
+        "directory": str(directory),
+        "time_s": (directory / STATE_FILE).stat().st_mtime,
+        "running": is_running(directory),
+        "backend": state.options.backend,
+        "trials_max": state.options.trials,
+        "situations": state.situations,
+        "summary": summarize(state),
+        "finding": state.finding and state.finding.trial.number,
+        "has_report": (directory / REPORT_FILE).is_file(),
+    }
+
+
 async def _spawn(module: str, *arguments: str, environment: Mapping[str, str] = {}) -> asyncio.subprocess.Process:
     return await asyncio.create_subprocess_exec(
         sys.executable,
@@ -169,8 +204,16 @@ async def _spawn(module: str, *arguments: str, environment: Mapping[str, str] = 
     )
 
 
+class SearchRequest(Struct, frozen=True, forbid_unknown_fields=True):
+    """The options of `skerry chaos search` that the dashboard offers."""
+
+    trials: Annotated[int, Meta(ge=1, le=10_000)]
+    max_faults: Annotated[int, Meta(ge=1, le=32)]
+    keep_majority: bool = False
+
+
 class ScenarioRunner:
-    """Run one scenario at a time with `skerry chaos run`, and keep its progress.
+    """Run one scenario at a time with `skerry chaos run` or `skerry chaos search`, and keep its progress.
 
     Args:
         library: Has the scenarios, and receives the runs.
@@ -201,18 +244,32 @@ class ScenarioRunner:
         progress = {"running": self.running, "elapsed_s": time.monotonic() - self._started_s}
         return self._current and self._current | progress | {"lines": list(self._lines)}
 
-    def start(self, file: Path, backend: str, seed: int | None, params: Mapping[str, str]) -> None:
-        """Start a run. Raise a SkerryError if another is running, or this one is invalid or unsupported."""
+    def start(
+        self, file: Path, backend: str, seed: int | None, params: Mapping[str, str], search: SearchRequest | None = None
+    ) -> None:
+        """Start a run or a search. Raise a SkerryError if another is running, or this one is invalid or unsupported."""
         if self.running:
             raise DashboardConflict("another scenario is running", hint="wait for it, or cancel it")
         scenario = parse_scenario(_read(file), str(file), params, confined=True)
-        scenario.check_backend(backend)
+        (replace(scenario, at=()) if search else scenario).check_backend(backend)
         seed = scenario.seed if seed is None else seed
-        directory = new_run_directory(self._library.directory, f"{scenario.name}-seed{seed}")
-        arguments = [str(file), f"--backend={backend}", f"--seed={seed}", f"--out={directory}"]
+        directory = new_run_directory(
+            self._library.directory, f"{scenario.name}-{'search' if search else f'seed{seed}'}"
+        )
+        arguments = [
+            "search" if search else "run",
+            str(file),
+            f"--backend={backend}",
+            f"--seed={seed}",
+            f"--out={directory}",
+        ]
         arguments += [f"--param={name}={value}" for name, value in params.items()]
+        if search is not None:
+            arguments += [f"--trials={search.trials}", f"--max-faults={search.max_faults}"]
+            arguments += ["--keep-majority"] * search.keep_majority
         duration_s = parse_seconds(scenario.duration, "duration")
         self._current = {"scenario": scenario.name, "backend": backend, "duration_s": duration_s}
+        self._current["search"] = search and directory.name
         self._lines.clear()
         self._started_s, self._cancelled = time.monotonic(), asyncio.Event()
         self._task = asyncio.create_task(self._run(arguments, directory, self._current))
@@ -220,7 +277,7 @@ class ScenarioRunner:
     async def _run(self, arguments: Sequence[str], directory: Path, current: dict[str, Any]) -> None:
         current["outcome"] = "error"
         environment = {} if current["backend"] == "sim" else self._environment
-        process = await _spawn("skerry", "chaos", "run", *arguments, environment=environment)
+        process = await _spawn("skerry", "chaos", *arguments, environment=environment)
         stopping = asyncio.create_task(self._stop_when_cancelled(process))
         assert process.stderr is not None, "it is a pipe"
         while not process.stderr.at_eof():
@@ -234,6 +291,8 @@ class ScenarioRunner:
             self._lines.extend(reason[:LINE_LENGTH_MAX] for reason in result.reasons)
         elif self._cancelled.is_set():
             current["outcome"] = "cancelled"
+        elif (state := read_state(directory)) is not None and state.phase == "done":
+            current["outcome"] = state.outcome
 
     async def _stop_when_cancelled(self, process: asyncio.subprocess.Process) -> None:
         await self._cancelled.wait()

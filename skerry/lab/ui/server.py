@@ -36,7 +36,7 @@ from skerry.errors import ApiError, DashboardConflict, DashboardError, Dashboard
 from skerry.lab.ui.access import login_token, matches, sign
 from skerry.lab.ui.manual import BackgroundLoad, ManualFaults, scenario_text
 from skerry.lab.ui.monitor import Monitor, ring_document
-from skerry.lab.ui.runs import Library, ScenarioRunner
+from skerry.lab.ui.runs import Library, ScenarioRunner, SearchRequest
 
 BODY_BYTES_MAX = 512 << 10
 BODY_TIMEOUT_S = 10.0
@@ -96,6 +96,7 @@ class _Run(Struct, forbid_unknown_fields=True):
     backend: Literal["proxy", "sim"] = "proxy"
     seed: Annotated[int, Meta(ge=0, le=1 << 53)] | None = None
     params: dict[str, Annotated[str, Meta(pattern=r"^[ -~]{1,200}$")]] = {}
+    search: SearchRequest | None = None
 
 
 class _Pages:
@@ -234,6 +235,8 @@ class Dashboard(_Pages):
             ("GET", "/api/runs/{id}", self._show_run),
             ("POST", "/api/runs", self._start_run),
             ("POST", "/api/runs/cancel", _command(self._runner.cancel)),
+            ("GET", "/api/searches", self._list_searches),
+            ("GET", "/api/searches/{id}", self._show_search),
         ):
             app.router.add_route(method, path, _as_json(handler))
         app.on_cleanup.append(self._close)
@@ -384,12 +387,18 @@ class Dashboard(_Pages):
     async def _show_run(self, request: web.Request) -> Any:
         return self._with_report_url(await asyncio.to_thread(self._library.run, request.match_info["id"]))
 
+    async def _list_searches(self, _: web.Request) -> Any:
+        return {"searches": await asyncio.to_thread(self._library.searches), "directory": str(self._library.directory)}
+
+    async def _show_search(self, request: web.Request) -> Any:
+        return self._with_report_url(await asyncio.to_thread(self._library.search, request.match_info["id"]))
+
     async def _start_run(self, request: web.Request) -> Any:
         body = await _body(request, _Run)
         if body.backend != "sim" and (self._faults.active or self._load.running):
             raise DashboardConflict("a scenario needs an undisturbed cluster", hint="heal all faults and stop the load")
         file = self._library.scenario_file(body.scenario, saved=body.saved)
-        self._runner.start(file, body.backend, body.seed, body.params)
+        self._runner.start(file, body.backend, body.seed, body.params, body.search)
         return {}
 
 
@@ -438,7 +447,7 @@ def _stale_read(path: str, request: web.Request) -> str:
 def _only_uses_the_api(request: web.Request) -> bool:
     """Return whether the replicas decide on a request. Faults, the load and runs use this machine's own means."""
     return request.path.startswith("/api/jobs") or (
-        request.method == "GET" and not request.path.startswith("/api/runs/")
+        request.method == "GET" and not request.path.startswith(("/api/runs/", "/api/searches/"))
     )
 
 

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import subprocess
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
+from chaos.scenario.schema import load_scenario
 from tests.support.budget import sample
 from tests.support.experiments import CONTROLS, experiment_cluster, run, run_mixed, surprises
 from tests.support.isolated_cluster import IsolatedCluster
@@ -37,3 +40,22 @@ def test_default_reads_of_etcd_are_linearizable_under_mixed_partitions(
 ) -> None:
     result = run_mixed(cluster, seed, tmp_path)
     assert result.verdict == "pass", result.reasons
+
+
+@pytest.mark.soak
+@pytest.mark.timeout(3600)
+def test_search_finds_the_lost_writes_of_redis(cluster: IsolatedCluster, tmp_path: Path) -> None:
+    command = [
+        sys.executable,
+        "-m",
+        "skerry",
+        "chaos",
+        "search",
+        "redis-lost-writes",
+        "--out",
+        str(tmp_path / "search"),
+    ]
+    assert subprocess.run(command, env=cluster.environment, check=False).returncode == 1
+    minimal = str(tmp_path / "search" / "minimal.toml")
+    assert len(load_scenario(minimal).at) <= 3
+    assert run(cluster, minimal, tmp_path).failed == ("no-lost-elements",)

@@ -12,6 +12,8 @@ from pathlib import Path
 
 import pytest
 
+from chaos.scenario.schema import load_scenario
+from chaos.search.results import read_state
 from tests.support.isolated_cluster import IsolatedCluster, isolated_cluster
 
 pytestmark = [pytest.mark.root, pytest.mark.netns]
@@ -103,6 +105,30 @@ def test_store_that_forgets_fails_and_leaves_the_users_job_alone(cluster, scenar
     assert (tmp_path / "run" / "history.edn").stat().st_size
     assert cluster.json("job", "show", "store")["state"] == "running"
     assert_removed(cluster)
+
+
+def test_search_finds_the_fault_that_makes_a_store_forget(cluster, scenario, tmp_path):
+    Path(scenario).write_text(SCENARIO.replace('"2500ms"', '"2s"').replace('t = "2s"', 't = "1s"'))
+    limits = ("--fault", "kill", "--max-faults", "1", "--repeats", "1")
+    command = [sys.executable, "-m", "skerry", "chaos", "search", scenario, *limits, "--out", str(tmp_path / "search")]
+    with subprocess.Popen(command, env=cluster.environment, stderr=subprocess.PIPE, text=True) as process:
+        assert any("repeat 1/1: fail" in line for line in process.stderr)
+        process.send_signal(signal.SIGINT)
+        assert "interrupted" in process.stderr.read()
+    assert_removed(cluster)
+    finding = read_state(tmp_path / "search").finding
+    assert (finding.expectation, finding.repeats, finding.failures) == ("no-lost-elements", 1, 1)
+    assert load_scenario(str(tmp_path / "search" / "minimal.toml")).at == finding.trial.schedule
+    assert (tmp_path / "search" / "report.html").stat().st_size
+
+
+def test_fault_waits_for_an_allocation_to_gain_a_role(cluster, scenario, tmp_path):
+    roles = 'roles.writer = "[ $(wc -l < /memory/set) -gt 5 ]"\n\n[clients]'
+    step = 't = "0s"\non = "role-change"\nfault = "pause"\ntarget = "trigger"'
+    text = SCENARIO.replace('t = "2s"\nfault = "kill"\ntarget = "job:store"', step).replace("[clients]", roles)
+    Path(scenario).write_text(text.replace('"2500ms"', '"6s"'))
+    result = cluster.json("chaos", "run", scenario, "--out", str(tmp_path / "run"))
+    assert result["injected"] == {"f1": f"pause {result['run']}/store.0"}
 
 
 @pytest.mark.soak

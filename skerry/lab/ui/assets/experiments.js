@@ -1,4 +1,4 @@
-// The pages for running scenarios and for browsing past runs.
+// The pages for running and searching scenarios, and for browsing the results.
 
 import { api } from './api.js';
 import { h } from './dom.js';
@@ -10,7 +10,15 @@ const when = (run) => new Date(run.time_s * 1000).toLocaleString('en-GB', { date
 const milliseconds = (value) => (value == null ? null : `${value} ms`);
 const reportLink = (run, label) => run.report_url && h('a.button', { href: run.report_url, target: '_blank', rel: 'noopener' }, label);
 
-function runDialog(state, scenario) {
+const searchFields = () => [
+  field('Trials', h('input', { name: 'trials', type: 'number', value: 50, min: 1, max: 10000, required: true }), 'The most schedules to try. The scenario’s own faults are not used.'),
+  field('Faults per schedule', h('input', { name: 'max_faults', type: 'number', value: 4, min: 1, max: 32, required: true })),
+  field('Majority', h('select', { name: 'majority' }, h('option', { value: 'keep' }, 'Keep a majority connected'), h('option', { value: 'any' }, 'Allow any faults'))),
+];
+
+/** Ask how to run a scenario or, with `search`, how to search it. */
+function runDialog(state, scenario, search = false) {
+  const verb = search ? 'Search' : 'Run';
   const { replicas, agents } = scenario.cluster;
   const tooSmall = replicas > state.replicas.length || agents > state.nodes.length;
   const notLive = scenario.not_live || (tooSmall && `It needs ${plural(replicas, 'replica')} and ${plural(agents, 'node')}, more than this cluster has.`);
@@ -18,25 +26,36 @@ function runDialog(state, scenario) {
     h('p.soft', scenario.lesson),
     field('Run on', h('select', { name: 'backend', required: true }, Object.entries(BACKENDS).map(([value, label]) => h('option', { value, disabled: !!(value === 'proxy' ? notLive : scenario.not_simulated) }, label))), [notLive, scenario.not_simulated].filter(Boolean).join(' ')),
     field('Seed', h('input', { name: 'seed', value: scenario.seed, required: true, pattern: '[0-9]{1,15}' })),
+    search && searchFields(),
     Object.entries(scenario.params).map(([name, value]) => field(name, h('input', { name: `param.${name}`, value: String(value), required: true }))),
     h('details', h('summary', 'Scenario file'), h('pre', { tabindex: 0 }, scenario.text)),
   ];
-  dialog(`Run ${scenario.name}`, body, 'Run', async ({ backend, seed, ...rest }) => {
+  dialog(`${verb} ${scenario.name}`, body, verb, async ({ backend, seed, trials, max_faults, majority, ...rest }) => {
+    const limits = search ? { trials: Number(trials), max_faults: Number(max_faults), keep_majority: majority === 'keep' } : null;
     const params = Object.fromEntries(Object.entries(rest).map(([name, value]) => [name.replace('param.', ''), value]));
-    await post('runs', { scenario: scenario.name, saved: scenario.saved, backend, seed: Number(seed), params });
+    await post('runs', { scenario: scenario.name, saved: scenario.saved, backend, seed: Number(seed), params, search: limits });
     scrollTo(0, 0);
   });
 }
 
+const log = (run) => h('div.log', { tabindex: 0, role: 'log' }, h('div', run.lines.length ? run.lines.map((line) => h('div', line)) : 'Starting…'));
+const cancelButton = () => button('Cancel', () => post('runs/cancel'), { kind: 'danger' });
+
+function searchProgress(run) {
+  const link = run.outcome !== 'error' || run.running ? h('a.button.primary', { href: `#/searches/${run.search}` }, 'Open the search') : null;
+  return card(`Search of ${run.scenario} on ${BACKENDS[run.backend].toLowerCase()}`, [run.running ? cancelButton() : badge(run.outcome), run.lines.length > 0 && link], log(run));
+}
+
 function progress(run) {
+  if (run.search) return searchProgress(run);
   const known = run.backend === 'proxy' && run.elapsed_s < run.duration_s;
   const phase = known ? `${seconds(run.elapsed_s)} of about ${seconds(run.duration_s)}` : run.backend === 'sim' ? 'simulating' : 'waiting for recovery and checking the trace';
   const tools = run.running
-    ? [h('span.soft', phase), run.backend === 'proxy' && h('a.button', { href: '#/cluster' }, 'Watch the topology'), button('Cancel', () => post('runs/cancel'), { kind: 'danger' })]
+    ? [h('span.soft', phase), run.backend === 'proxy' && h('a.button', { href: '#/cluster' }, 'Watch the topology'), cancelButton()]
     : [badge(run.outcome), run.id && h('a.button.primary', { href: `#/runs/${run.id}` }, 'Open the report')];
   return card(`${run.scenario} on ${BACKENDS[run.backend].toLowerCase()}`, tools,
     run.running && h('progress.whole', { value: run.backend === 'proxy' ? Math.min(0.95, (0.85 * run.elapsed_s) / run.duration_s) : null, 'aria-label': 'Progress' }),
-    h('div.log', { tabindex: 0, role: 'log' }, h('div', run.lines.length ? run.lines.map((line) => h('div', line)) : 'Starting…')));
+    log(run));
 }
 
 export const scenariosPage = {
@@ -46,7 +65,8 @@ export const scenariosPage = {
     state.run && progress(state.run), errors.map((error) => h('p.notice.warn', error)),
     card(plural(scenarios.length, 'scenario'), null, table(['Scenario', 'Lesson', 'Faults', '#Duration', ''], scenarios.map((scenario) => [
       [scenario.name, ' ', scenario.saved && h('span.badge.accent', 'saved')], scenario.lesson, h('span.soft', scenario.faults.join(', ')), scenario.duration,
-      h('div.tools', button('Run…', () => runDialog(state, scenario), { 'aria-label': `Run ${scenario.name}`, unless: state.run?.running && 'Another scenario is running.' }))]))),
+      h('div.tools.nowrap', ['Run', 'Search'].map((verb) => button(`${verb}…`, () => runDialog(state, scenario, verb === 'Search'),
+        { 'aria-label': `${verb} ${scenario.name}`, unless: state.run?.running && 'Another scenario is running.' })))]))),
   ],
 };
 
@@ -68,5 +88,33 @@ export const runPage = {
     heading([h('a', { href: '#/runs' }, 'Runs'), h('span.soft', ' / '), run.scenario], [when(run), ' · ', h('code', run.directory)], badge(run.verdict), reportLink(run, 'Open in a new tab')),
     run.report_url ? h('iframe.card.report', { src: run.report_url, title: 'Report and trace', sandbox: 'allow-scripts' })
       : card('Result', null, run.reasons.map((reason) => h('p.notice.warn', reason)), facts(run.metrics)),
+  ],
+};
+
+const searchBadges = (search) => (search.running ? badge(search.phase) : [badge(search.outcome), ' ', search.phase !== 'done' && badge('unfinished')]);
+
+export const searchesPage = {
+  load: () => api('searches'),
+  size: ({ searches }) => 10 * searches.length,
+  view: (_, { searches, directory }) => [
+    heading('Searches', ['Searches for the faults that make a scenario fail, in ', h('code', directory)]),
+    card(`${searches.length} ${searches.length === 1 ? 'search' : 'searches'}`, null, table(['Scenario', 'State', 'Result so far', '#Trials', 'Backend', 'Updated'], searches.map((search) => [
+      h('a', { href: `#/searches/${search.id}` }, search.scenario), searchBadges(search), search.summary[0], `${search.trials} of ${search.trials_max}`, search.backend, when(search)]),
+    'No searches yet. Start one on the Scenarios page, or with skerry chaos search.')),
+  ],
+};
+
+export const searchPage = {
+  load: (id) => api(`searches/${id}`),
+  view: (_, search) => [
+    heading([h('a', { href: '#/searches' }, 'Searches'), h('span.soft', ' / '), search.scenario], [when(search), ' · ', h('code', search.directory)], searchBadges(search)),
+    card(search.summary[0], null,
+      search.running && h('progress.whole', { value: search.phase === 'searching' ? search.trials / search.trials_max : null, 'aria-label': 'Progress' }),
+      facts({ Trials: `${search.trials} of ${search.trials_max}`, Passed: search.passed, 'Situations reached': search.situations, 'Runs in all': search.runs, Backend: search.backend }),
+      h('ul.summary', search.summary.slice(1).map((line) => h('li', line)),
+        !search.running && search.phase !== 'done' && h('li', 'To continue: ', h('code', `skerry chaos search --resume ${search.directory}`)))),
+    search.minimal && card('minimal.toml', reportLink(search, 'Open the report in a new tab'), h('pre', { tabindex: 0 }, search.minimal)),
+    // The key reloads the report when a smaller failure replaces it.
+    search.report_url && h('iframe.card.report', { key: search.finding, src: search.report_url, title: 'Report and trace', sandbox: 'allow-scripts' }),
   ],
 };

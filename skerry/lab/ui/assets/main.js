@@ -3,7 +3,7 @@
 import { api, setToken, takeToken } from './api.js';
 import { h, patch } from './dom.js';
 import { clusterPage } from './cluster.js';
-import { runPage, runsPage, scenariosPage } from './experiments.js';
+import { runPage, runsPage, scenariosPage, searchPage, searchesPage } from './experiments.js';
 import { routesPage } from './traffic.js';
 import { badge, button, dialog, empty, field, problem, table } from './widgets.js';
 import { jobPage, jobsPage, nodePage, nodesPage } from './workloads.js';
@@ -17,8 +17,9 @@ const SECTIONS = [
   { name: 'routes', title: 'Routes', list: routesPage },
   { name: 'scenarios', title: 'Scenarios', list: scenariosPage },
   { name: 'runs', title: 'Runs', list: runsPage, item: runPage },
+  { name: 'searches', title: 'Searches', list: searchesPage, item: searchPage },
 ];
-const SHORTCUTS = [['1 to 6', 'Go to a page'], ['Tab, Enter', 'Select a process or a link, or press a button'], ['i', 'Isolate the leader'], ['s', 'Split the cluster'],
+const SHORTCUTS = [['1 to 7', 'Go to a page'], ['Tab, Enter', 'Select a process or a link, or press a button'], ['i', 'Isolate the leader'], ['s', 'Split the cluster'],
   ['f', 'Inject any fault'], ['h', 'Heal all faults'], ['l', 'Start or stop the load'], ['t', 'Switch between light and dark'], ['Esc', 'Close a dialog']];
 
 const root = document.documentElement;

@@ -6,9 +6,10 @@ import { h, patch } from './dom.js';
 const TONES = {
   good: ['healthy', 'ready', 'running', 'pass', 'complete', 'ok', 'applied', 'adopted', 'succeeded'],
   warn: ['degraded', 'pending', 'waiting', 'placed', 'stopping', 'unknown', 'paused', 'cordoned', 'draining', 'candidate',
-    'pre-candidate', 'unready', 'disconnected', 'provisional', 'evicted'],
-  bad: ['unavailable', 'lost', 'failed', 'fail', 'crash-looping', 'quarantined', 'killed', 'unreachable', 'error', 'conflict', 'rejected'],
-  accent: ['leader'],
+    'pre-candidate', 'unready', 'disconnected', 'provisional', 'evicted', 'inconclusive'],
+  bad: ['unavailable', 'lost', 'failed', 'fail', 'crash-looping', 'quarantined', 'killed', 'unreachable', 'error', 'conflict', 'rejected',
+    'found', 'fails-without-faults'],
+  accent: ['leader', 'baseline', 'searching', 'confirming', 'shrinking', 'repeating'],
 };
 export const ROWS_MAX = 200;
 const EMPTY_PAGES_MAX = 25;

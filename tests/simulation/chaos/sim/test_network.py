@@ -54,6 +54,17 @@ def test_everything_arrives_once_and_in_order_however_bad_the_links_are(kind: ty
         assert pair.a.end is pair.b.end is None
 
 
+def test_cut_drops_a_reset_that_is_in_flight(kind: type[Pair]) -> None:
+    with World(1) as world:
+        pair = kind(world)
+        pair.start()
+        pair.processes["a"].post(pair.a.abort, 0)
+        world.run_for(0.000_1)
+        world.network.impair("cut", [("a", "b")], CUT)
+        world.run_for(1)
+        assert pair.b.end is None
+
+
 @pytest.mark.parametrize(("healed_ms", "arrives_ms"), [(100, 200), (250, 600), (601, 1400)])
 def test_segments_lost_in_a_cut_arrive_with_the_first_retransmission_after_healing(
     kind: type[Pair], healed_ms: int, arrives_ms: int

@@ -285,6 +285,7 @@ async def test_roles_are_probed_afresh_and_a_fault_waits_for_an_election():
     assert await harness.apply("kill", target="job:etcd/leader") == {E2}
     changes = [(event["allocation"], event["roles"]) for event in harness.traced("member")]
     assert changes == [(E0, []), (E1, ["leader"]), (E2, []), (E1, []), (E2, ["leader"])]
+    assert [event["allocation"] for event in harness.traced("member") if event.get("gained") == ["leader"]] == [E2]
 
 
 @pytest.mark.parametrize(

@@ -292,6 +292,24 @@ async def test_scenario_runs_with_progress_and_leaves_a_report(client):
     assert (await state_when(client, lambda state: not state["run"]["running"]))["run"]["outcome"] == "cancelled"
 
 
+async def test_search_shows_its_progress_and_its_finding(client):
+    text = 'duration = "3s"\n[load]\njobs = 2\n[expect]\nbudget.elections = 0'
+    await call(client, "scenarios", {"name": "calm", "text": text})
+    request = {"scenario": "calm", "saved": True, "backend": "sim"}
+    await call(client, "runs", request | {"search": {"trials": 0, "max_faults": 1}}, 400)
+    await call(client, "runs", request | {"search": {"trials": 50, "max_faults": 1, "keep_majority": True}})
+    id = (await state_when(client, lambda state: len(state["run"]["lines"]) > 1))["run"]["search"]
+    assert (await call(client, f"searches/{id}"))["running"]
+    assert (await state_when(client, lambda state: not state["run"]["running"]))["run"]["outcome"] == "found"
+    (listed,) = (await call(client, "searches"))["searches"]
+    assert (listed["id"], listed["running"], listed["phase"]) == (id, False, "done")
+    search = await call(client, f"searches/{id}")
+    assert search["summary"][0].startswith("elections fails with 1 fault")
+    assert "keep_majority = true" in search["minimal"]
+    assert "<title>calm" in await (await client.get(search["report_url"])).text()
+    await call(client, "searches/scenarios", None, 404)
+
+
 async def test_unreadable_trace_is_an_error_and_leaves_no_run(client, cluster, tmp_path):
     cluster.trace.mkdir()
     (cluster.trace / "n1-1.jsonl").write_text("not an event\n")

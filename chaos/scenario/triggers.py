@@ -1,0 +1,106 @@
+"""Triggers: the events at which a step with ``on = "NAME"`` starts its fault.
+
+Triggers read the trace, and not the API. The trace has events that no endpoint reports, such as a vote or a snapshot,
+and every backend writes it. In the simulator a fault starts within a millisecond of its event. Real processes flush
+their trace periodically, so a live fault starts about 0.1 s later.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Callable
+from typing import Final, Literal
+
+from msgspec import Struct
+
+from chaos.backends.protocols import EventFeed
+from chaos.trace.events import Event
+from chaos.trace.raft_state import SNAPSHOT_WRITE
+
+SUBJECT: Final = "trigger"
+"""The selector for the replica, agent or allocation that the event concerns."""
+
+MemberKind = Literal["replica", "agent", "allocation"]
+
+
+class Trigger(Struct, frozen=True):
+    """A kind of event.
+
+    Attributes:
+        description: When it happens.
+        subject: What the selector ``trigger`` selects.
+        kind: The kind of its trace event.
+        matches: Whether a trace event of that kind is this event.
+    """
+
+    name: str
+    description: str
+    subject: MemberKind
+    kind: str
+    matches: Callable[[Event], bool]
+
+    @property
+    def example_subject(self) -> str:
+        """A selector of the subject's kind, to validate a step before its event has happened."""
+        return {"replica": "replica:1", "agent": "agent:1", "allocation": "job:default:trigger/0"}[self.subject]
+
+    def subject_of(self, event: Event) -> str:
+        """Return the selector of the member that a matching event concerns."""
+        if self.subject == "allocation":
+            job, _, index = event.text("allocation").rpartition(".")
+            return f"job:{job.replace('/', ':')}/{index}"
+        return f"replica:{event.n}" if self.subject == "replica" else f"agent:{event.text('node')}"
+
+
+_TRIGGERS: Final = (
+    Trigger(
+        "election",
+        "A replica becomes a candidate.",
+        "replica",
+        "role",
+        lambda event: event.text("role") == "candidate",
+    ),
+    Trigger(
+        "vote",
+        "A replica votes for another one.",
+        "replica",
+        "vote",
+        lambda event: event.text("candidate") not in ("", event.n),
+    ),
+    Trigger(
+        "new-leader", "A replica wins an election.", "replica", "role", lambda event: event.text("role") == "leader"
+    ),
+    Trigger(
+        "snapshot",
+        "A replica has written a snapshot. Lower `raft.snapshot_entries` to make that happen in a short run.",
+        "replica",
+        "disk",
+        lambda event: event.text("op") == SNAPSHOT_WRITE,
+    ),
+    Trigger(
+        "placement", "An allocation is placed on an agent.", "agent", "place", lambda event: event.text("do") == "bind"
+    ),
+    Trigger(
+        "node-lost", "The leader declares an agent lost.", "agent", "lease", lambda event: event.text("do") == "lost"
+    ),
+    Trigger(
+        "role-change",
+        "An allocation of the `[system]` gains a role. Roles are probed once a second.",
+        "allocation",
+        "member",
+        lambda event: bool(event.sequence("gained")),
+    ),
+)
+TRIGGERS: Final = {trigger.name: trigger for trigger in _TRIGGERS}
+
+
+async def wait_for_trigger(feed: EventFeed, trigger: Trigger, run: str, timeout_s: float) -> str | None:
+    """Wait for the trigger's next event, and return the selector of its subject. Return None after the timeout."""
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(timeout_s), contextlib.aclosing(feed.follow(trigger.kind)) as events:
+            async for event in events:
+                of_another_run = event.k == "member" and event.text("run") != run
+                if trigger.matches(event) and not of_another_run:
+                    return trigger.subject_of(event)
+    return None

@@ -1,0 +1,194 @@
+"""The steps of a search: a run without faults, trials until one fails, and then shrinking and repeats.
+
+A search is a deterministic function of its seed and of the outcomes of its runs, even when those runs are live. So it
+is resumed by running it again from the start, with an `Execute` that first returns the recorded outcomes. That works in
+every phase, and needs no checkpoint of the guidance or the shrinker.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterator
+from random import Random
+from typing import Final
+
+from chaos.errors import ChaosError
+from chaos.fuzz.shrink import shrink
+from chaos.scenario.results import NOT_HEALED
+from chaos.scenario.schema import EVENTUALLY, Step
+from chaos.search.guidance import Proposal, Proposer
+from chaos.search.results import Finding, SearchState, Trial
+from chaos.search.simplify import fewer_targets, shorter
+from chaos.search.space import Schedule, Space
+
+SIMULATED_CANDIDATES_MAX: Final = 80
+LIVE_CANDIDATES_MAX: Final = 16
+"""How many smaller schedules are tried. A live run takes about thirty times as long as a simulated one."""
+UNSTARTED_MAX: Final = 3
+"""After this many trials in a row that could not begin, the cluster is taken to be broken."""
+REASONS_MAX: Final = 20
+
+Execute = Callable[[Schedule, int], Trial]
+"""Runs a schedule with a seed. It may raise to stop the search, whose state then stays valid."""
+
+
+class Search:
+    """One search. `run` keeps `state` up to date.
+
+    Args:
+        state: A new state, with the options.
+        space: The schedules to choose from.
+        execute: Runs one schedule.
+        say: Called with a line of progress after each run, when `state` includes that run.
+    """
+
+    def __init__(self, state: SearchState, space: Space, execute: Execute, say: Callable[[str], None]) -> None:
+        self.state = state
+        self._options = state.options
+        self._execute = execute
+        self._say = say
+        rng = Random(f"search:{state.options.seed}")  # noqa: S311  deterministic on purpose
+        self._proposer = Proposer(space, rng, guided=state.options.guided)
+        self._is_live = state.options.backend != "sim"
+        self._tried: dict[Schedule, bool] = {}
+        self._is_reliable = True
+        self._is_tainted = False
+
+    def run(self) -> None:
+        """Search until the result is final.
+
+        Raises:
+            ChaosError: A fault could not be healed, or the cluster stopped working.
+        """
+        if self._baseline_allows_search() and (finding := self._find_failure()):
+            self._minimize(finding)
+        self.state.phase = "done"
+
+    def _run(self, schedule: Schedule, seed: int) -> Trial:
+        trial = self._execute(schedule, seed)
+        self.state.runs += 1
+        self._is_tainted |= trial.taints_cluster
+        if NOT_HEALED in trial.failed:
+            reason = next(reason for reason in trial.reasons if reason.startswith(NOT_HEALED))
+            raise ChaosError(f"the search stopped, because a fault was {reason}", hint="run `skerry chaos heal`")
+        return trial
+
+    def _baseline_allows_search(self) -> bool:
+        trial = self._run((), self._options.seed)
+        self._proposer.learn(Proposal((), trial.seed), trial.observation)
+        if trial.failed:
+            self.state.finding = _finding(trial)
+        elif not trial.began:
+            self.state.notes.append(f"The run without faults did not begin: {trial.reasons[0]}")
+        self._say(f"without faults: {_verdict(trial)}")
+        return trial.began and not trial.failed
+
+    def _find_failure(self) -> Finding | None:
+        state, unstarted = self.state, 0
+        state.phase = "searching"
+        while state.trials < self._options.trials and state.finding is None:
+            proposal = self._proposer.propose()
+            trial = self._run(proposal.schedule, proposal.seed)
+            self._proposer.learn(proposal, trial.observation)
+            self._count(trial)
+            if trial.failed:
+                state.finding = _finding(trial)
+            kinds = ", ".join(str(step.fault) for step in trial.schedule)
+            self._say(f"trial {state.trials}/{self._options.trials} ({kinds}): {_verdict(trial)}")
+            unstarted = 0 if trial.began else unstarted + 1
+            if unstarted == UNSTARTED_MAX:
+                raise ChaosError(f"{unstarted} trials in a row did not begin: {trial.reasons[0]}")
+        return state.finding
+
+    def _count(self, trial: Trial) -> None:
+        state = self.state
+        state.trials += 1
+        state.passed += trial.verdict == "pass"
+        state.situations = len(self._proposer.reached)
+        for position in trial.injected:
+            kind = str(trial.schedule[position].fault)
+            state.injected[kind] = state.injected.get(kind, 0) + 1
+        if trial.verdict == "unknown":
+            reason = re.sub(r"\b[0-9][0-9.]*", "N", trial.reasons[0])  # so that similar reasons are counted together
+            if reason in state.unchecked or len(state.unchecked) < REASONS_MAX:
+                state.unchecked[reason] = state.unchecked.get(reason, 0) + 1
+
+    def _minimize(self, finding: Finding) -> None:
+        state = self.state
+        if self._is_live:
+            state.phase = "confirming"
+            self._repeat(finding)
+            self._is_reliable = finding.failures == finding.repeats
+        original, repeats, failures = finding.trial, finding.repeats, finding.failures
+        if self._is_live and not failures and not self._is_tainted:
+            state.notes.append("It was not shrunk, because it is too rare. Its report shows the run that failed.")
+            return
+        state.phase = "shrinking"
+        self._shrink(finding)
+        if self._is_live and finding.trial is not original:
+            state.phase = "repeating"
+            self._repeat(finding)
+            if finding.repeats and not finding.failures:
+                finding.trial, finding.repeats, finding.failures = original, repeats, failures
+                state.notes.append("A smaller schedule failed, but not in its repeats. This is the original one.")
+        if self._is_tainted:
+            state.notes.append(
+                "The search ended early. The cluster's trace now has a violated invariant, so every further run on it "
+                "would fail. To shrink and repeat the failure, search again with --temporary."
+            )
+
+    def _repeat(self, finding: Finding) -> None:
+        """Measure the failure rate with new runs. The runs that selected the schedule would overstate it."""
+        while finding.repeats < self._options.repeats and not self._is_tainted:
+            trial = self._run(finding.trial.schedule, finding.trial.seed)
+            finding.repeats += 1
+            finding.failures += finding.expectation in trial.failed
+            self._say(f"repeat {finding.repeats}/{self._options.repeats}: {_verdict(trial)}")
+
+    def _shrink(self, finding: Finding) -> None:
+        """Remove faults, then targets, then time. Each can enable the others, so go on until nothing changes."""
+        before = None
+        while finding.trial.schedule != before:
+            before = finding.trial.schedule
+            shrink(before, lambda schedule: self._accept(finding, schedule))
+            self._simplify_steps(finding, fewer_targets)
+            # A live failure needs a margin. The shortest fault that fails once would rarely fail again.
+            self._simplify_steps(finding, lambda step: shorter(step, fine=not self._is_live))
+
+    def _simplify_steps(self, finding: Finding, simpler: Callable[[Step], Iterator[Step]]) -> None:
+        for position in range(len(finding.trial.schedule)):
+            before, after = finding.trial.schedule[:position], finding.trial.schedule[position + 1 :]
+            while any(
+                self._accept(finding, (*before, step, *after)) for step in simpler(finding.trial.schedule[position])
+            ):
+                pass
+
+    def _accept(self, finding: Finding, schedule: Schedule) -> bool:
+        """Make a schedule the finding if it fails in the same way. Return whether it does."""
+        candidates_max = LIVE_CANDIDATES_MAX if self._is_live else SIMULATED_CANDIDATES_MAX
+        if schedule in self._tried or len(self._tried) >= candidates_max or self._is_tainted:
+            return False
+        if any(self._options.backend not in step.backends for step in schedule):
+            return False  # for example, only agents are left of a partition, and they have no simulated links
+        trial = self._run(schedule, finding.trial.seed)
+        fails = finding.expectation in trial.failed
+        # A reliable live failure must stay so, and so has to happen twice. A rare one gets a second chance.
+        if self._is_live and fails == self._is_reliable and not self._is_tainted:
+            trial = self._run(schedule, finding.trial.seed)
+            fails = finding.expectation in trial.failed
+        self._tried[schedule] = fails
+        if fails:
+            finding.trial, finding.repeats, finding.failures = trial, 0, 0
+        steps = ", ".join(f"{step.fault} for {step.for_}" for step in schedule) or "no faults"
+        self._say(f"shrinking, candidate {len(self._tried)} {'still fails' if fails else 'does not fail'}: {steps}")
+        return fails
+
+
+def _finding(trial: Trial) -> Finding:
+    # A cluster that violated an invariant often fails to recover too, but the invariant is closer to the cause.
+    expectation = min(trial.failed, key=lambda name: name in EVENTUALLY)
+    return Finding(expectation=expectation, trial=trial, original_faults=len(trial.schedule))
+
+
+def _verdict(trial: Trial) -> str:
+    return "; ".join((trial.verdict, *trial.reasons[:1]))

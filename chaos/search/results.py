@@ -1,0 +1,196 @@
+"""The state of a search, and the directory that stores it.
+
+```
+runs/20260102T030405-availability-search/
+    search.json     the `SearchState`, replaced after every run; locked through search.lock while the search runs
+    base.toml       the scenario with its overrides applied, and without faults
+    trials.jsonl    one `Trial` for each run, from which the search is resumed
+    minimal.toml    the smallest failing scenario so far
+    report.html     its report
+    runs/NNNN/      the run directories of the runs that failed
+```
+"""
+
+from __future__ import annotations
+
+import fcntl
+from collections import Counter
+from pathlib import Path
+from typing import Final, Literal
+
+import msgspec
+from msgspec import Struct, field
+
+from chaos.scenario.results import RESULT_BYTES_MAX
+from chaos.scenario.schema import Step
+from chaos.search.guidance import Observation
+from chaos.search.space import Limits, Schedule, in_order
+
+STATE_FILE: Final = "search.json"
+LOCK_FILE: Final = "search.lock"
+BASE_FILE: Final = "base.toml"
+TRIALS_FILE: Final = "trials.jsonl"
+MINIMAL_FILE: Final = "minimal.toml"
+
+Phase = Literal["baseline", "searching", "confirming", "shrinking", "repeating", "done"]
+Outcome = Literal["found", "fails-without-faults", "nothing-found", "inconclusive"]
+
+
+class SearchOptions(Struct, frozen=True, kw_only=True):
+    """How a search runs.
+
+    Attributes:
+        trials: The most schedules to try. The runs that confirm and shrink a failure do not count.
+        repeats: How often a live failure is repeated, before and after shrinking.
+        images: What to push to the cluster.
+    """
+
+    backend: str
+    seed: int = 0
+    limits: Limits = field(default_factory=Limits)
+    guided: bool = True
+    trials: int = 100
+    repeats: int = 3
+    images: tuple[str, ...] = ()
+
+
+class Trial(Struct, frozen=True, kw_only=True):
+    """One run of a schedule. `verdict`, `failed` and `reasons` are as in `RunResult`.
+
+    Attributes:
+        number: Its position among all runs of the search, from 0.
+        began: The cluster was healthy and the load started.
+        injected: The description of each fault that began, by its position in the schedule.
+        taints_cluster: It violated an invariant in a trace that later runs share, so they will all fail.
+    """
+
+    number: int
+    seed: int
+    schedule: Schedule
+    verdict: str
+    failed: tuple[str, ...] = ()
+    reasons: tuple[str, ...] = ()
+    began: bool = True
+    injected: dict[int, str] = {}
+    taints_cluster: bool = False
+    observation: Observation = field(default_factory=Observation)
+
+
+class Finding(Struct, kw_only=True):
+    """A failing schedule.
+
+    Attributes:
+        expectation: The name of what failed. Shrinking keeps this the same.
+        trial: A failed run of the smallest schedule so far.
+        original_faults: The number of faults before shrinking.
+        repeats: How often that schedule was run again after it had been chosen.
+        failures: How many of those runs failed in the same way.
+    """
+
+    expectation: str
+    trial: Trial
+    original_faults: int
+    repeats: int = 0
+    failures: int = 0
+
+
+class SearchState(Struct, kw_only=True):
+    """The progress and the result of a search.
+
+    Attributes:
+        phase: What it is doing or, after an interruption or its time limit, what it would do next.
+        trials: The number of schedules tried.
+        passed: How many of them met every expectation.
+        unchecked: How many trials were inconclusive for each reason.
+        injected: How many faults of each kind the trials injected.
+        situations: The number of distinct situations that they reached.
+        runs: The number of all runs, including those that confirm and shrink.
+        notes: Remarks on the result.
+    """
+
+    scenario: str
+    options: SearchOptions
+    phase: Phase = "baseline"
+    trials: int = 0
+    passed: int = 0
+    unchecked: dict[str, int] = {}
+    injected: dict[str, int] = {}
+    situations: int = 0
+    runs: int = 0
+    finding: Finding | None = None
+    notes: list[str] = []
+
+    @property
+    def outcome(self) -> Outcome:
+        """The result so far."""
+        if self.finding is not None:
+            return "found" if self.finding.trial.schedule else "fails-without-faults"
+        return "nothing-found" if self.passed else "inconclusive"
+
+
+def describe_step(step: Step) -> str:
+    """Describe a step in one line, such as ``at 1s for 2s: isolate target=leader``."""
+    start = f"at the first {step.on} after {step.t}" if step.on else f"at {step.t}"
+    values = {name: " | ".join(value) if isinstance(value, tuple) else value for name, value in step.parameters.items()}
+    return " ".join([f"{start} for {step.for_}: {step.fault}", *(f"{name}={value}" for name, value in values.items())])
+
+
+def summarize(state: SearchState) -> list[str]:
+    """Describe the result so far, for the terminal and the dashboard. The first line is the headline."""
+    finding = state.finding
+    if finding is None:
+        return [*_describe_trials(state), *state.notes]
+    trial = finding.trial
+    if not trial.schedule:
+        advice = "Fix the system or the expectation first. Until then a search cannot tell what faults add."
+        return [f"{finding.expectation} fails without any fault", *trial.reasons[:1], advice, *state.notes]
+    count = len(trial.schedule)
+    shrunk = "" if count == finding.original_faults else f", shrunk from {finding.original_faults}"
+    lines = [f"{finding.expectation} fails with {count} fault{'s' * (count != 1)} (trial {state.trials}{shrunk})"]
+    lines += [*map(describe_step, in_order(trial.schedule)), *trial.reasons[:3]]
+    if finding.repeats:
+        lines.append(f"It failed again in {finding.failures} of {finding.repeats} repeats.")
+    elif state.options.backend != "sim":
+        lines.append("It has not been repeated, so its failure rate is unknown.")
+    if state.phase != "done":
+        lines.append("The search has not finished, so a smaller schedule may also fail.")
+    return [*lines, *state.notes]
+
+
+def _describe_trials(state: SearchState) -> list[str]:
+    unchecked = state.trials - state.passed
+    counts = f"{state.passed} passed, {unchecked} inconclusive"
+    trials = f"{state.trials} trial{'s' * (state.trials != 1)}"
+    if not state.trials:
+        lines = ["no schedule has been tried"]
+    elif not state.passed:
+        lines = [f"no schedule could be checked in {trials}"]
+    else:
+        lines = [f"no failure in {trials} ({counts})"]
+    if state.injected:
+        kinds = ", ".join(f"{kind} {count}" for kind, count in Counter(state.injected).most_common())
+        lines.append(f"Injected {sum(state.injected.values())} faults: {kinds}.")
+        lines.append(f"Reached {state.situations} distinct situations.")
+    lines += [f"Inconclusive ({count}): {reason}" for reason, count in Counter(state.unchecked).most_common(3)]
+    if state.passed:
+        lines.append("This does not show that the system is safe. Other schedules, or longer ones, may still fail.")
+    return lines
+
+
+def read_state(directory: Path) -> SearchState | None:
+    """Return the state in a search's directory, or None if it has no readable one."""
+    try:
+        with (directory / STATE_FILE).open("rb") as file:
+            return msgspec.json.decode(file.read(RESULT_BYTES_MAX), type=SearchState)
+    except (OSError, msgspec.MsgspecError):
+        return None
+
+
+def is_running(directory: Path) -> bool:
+    """Return whether a process is running the search. Its state cannot tell, because it may have been killed."""
+    try:
+        with (directory / LOCK_FILE).open("rb") as lock:
+            fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
+    except OSError as error:
+        return isinstance(error, BlockingIOError)
+    return False

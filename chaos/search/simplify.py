@@ -1,0 +1,41 @@
+"""Simpler versions of a step, for shrinking. `chaos.fuzz.shrink` removes whole steps."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from msgspec.structs import replace
+
+from chaos.scenario.schema import Step
+from chaos.search.space import as_duration, rounded_ms, to_ms
+
+
+def fewer_targets(step: Step) -> Iterator[Step]:
+    """Yield versions of a step that affect fewer members or links, or need no trigger."""
+    if step.on is not None and step.aimed_at("") == (timed := replace(step, on=None, within=None)):
+        yield timed
+    for position, group in enumerate(step.groups):
+        before, after = step.groups[:position], step.groups[position + 1 :]
+        if len(step.groups) > 2:
+            yield replace(step, groups=(*before, *after))
+        for smaller in _without_one_part(group):
+            yield replace(step, groups=(*before, smaller, *after))
+    for smaller in _without_one_part(step.target or ""):
+        if step.fault != "ring" or smaller.count("+") >= 3:
+            yield replace(step, target=smaller)
+
+
+def _without_one_part(selector: str) -> Iterator[str]:
+    parts = selector.split("+")
+    for position in range(len(parts) if len(parts) > 1 else 0):
+        yield "+".join(parts[:position] + parts[position + 1 :])
+
+
+def shorter(step: Step, *, fine: bool) -> Iterator[Step]:
+    """Yield versions of a step that last half as long and, if `fine`, three quarters as long."""
+    at_ms, for_ms = to_ms(step.t), to_ms(step.for_)
+    for share in (0.5, 0.75) if fine else (0.5,):
+        if shorter_ms := rounded_ms(share * for_ms):
+            yield replace(step, for_=as_duration(shorter_ms))
+            if fine and step.on is None:
+                yield replace(step, t=as_duration(at_ms + for_ms - shorter_ms), for_=as_duration(shorter_ms))

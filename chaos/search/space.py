@@ -1,0 +1,283 @@
+"""The fault schedules that a search may try: the user's limits, and random steps within them.
+
+The fuzzer's generators (`chaos.fuzz.faults`) name simulated machines and tune each fault to a seed's profile. A search
+must also name roles and allocations, on any backend. So it builds scenario steps from the registry's description of
+each fault, and keeps those that the scenario format and the backend accept. A new fault needs no code here.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from random import Random
+from typing import Any, Final
+
+import msgspec
+from msgspec import Struct
+from msgspec.structs import replace
+
+from chaos.errors import ScenarioInvalid, SearchInvalid
+from chaos.faults.parameters import CRASH_POINTS, parse_seconds
+from chaos.faults.registry import FAULTS, FaultSpec, find_fault
+from chaos.scenario.schema import SELF_DIRECTED_GROUPS, Scenario, Step, check_fault
+from chaos.scenario.selectors import check_selector, job_selectors
+from chaos.scenario.triggers import SUBJECT, TRIGGERS, MemberKind
+
+Schedule = tuple[Step, ...]
+
+FIRST_MS: Final = 500
+"""No fault starts earlier, so that the load has written something that can be lost."""
+TAIL_PERCENT: Final = 20
+"""The last part of a run has no fault, so that recovery is measured under load."""
+SHORT_MS: Final = (50, 1_000)
+"""The range of a short fault's duration. All times are multiples of its lower end."""
+DRAWS_MAX: Final = 200
+
+ON_REQUEST: Final = ("wipe", "bit-rot", "wipe-agent", "clock-drift", "upgrade")
+"""Faults that break what a correct system may assume, if they are large or repeated. They need ``--fault``."""
+AMOUNTS: Final[dict[str, Sequence[str | int]]] = {
+    "latency": ("20ms", "100ms", "400ms"),
+    "jitter": ("20ms", "100ms"),
+    "loss": ("10%", "30%"),
+    "rate": ("16KB/s", "128KB/s"),
+    "period": ("200ms", "500ms", "1500ms"),
+    "offset": ("-30s", "-1s", "1s", "30s"),
+    "drift": ("-20%", "20%"),
+    "point": range(CRASH_POINTS),
+}
+"""The values to try for a parameter. Any other parameter keeps the value of the registry's example."""
+
+
+class Limits(Struct, frozen=True):
+    """What the user allows. Empty `faults` and `targets` mean the defaults."""
+
+    faults: tuple[str, ...] = ()
+    targets: tuple[str, ...] = ()
+    faults_max: int = 4
+
+
+class _Family(Struct, frozen=True):
+    """The replicas, the agents or the system's allocations, as selectors.
+
+    Attributes:
+        members: All of them.
+        targets: Those that faults may act on.
+        roles: Further targets, whose member is only known at run time, such as ``leader``.
+    """
+
+    kind: MemberKind
+    members: tuple[str, ...]
+    targets: tuple[str, ...]
+    roles: tuple[str, ...]
+
+
+def as_duration(milliseconds: int) -> str:
+    """Write a time as in a scenario file."""
+    return f"{milliseconds / 1000:.10g}s"
+
+
+def to_ms(duration: str | None) -> int:
+    """Parse a time of a step. A missing one is 0."""
+    return round(1000 * parse_seconds(duration, "step")) if duration else 0
+
+
+def rounded_ms(milliseconds: float) -> int:
+    """Round a time down, so that schedules are easy to read."""
+    return int(milliseconds) // SHORT_MS[0] * SHORT_MS[0]
+
+
+def in_order(steps: Sequence[Step]) -> Schedule:
+    """Return the steps sorted by their start."""
+    return tuple(sorted(steps, key=lambda step: to_ms(step.t)))
+
+
+class Space:
+    """Draw steps and schedules for a scenario.
+
+    Attributes:
+        kinds: The faults that can be drawn.
+        last_ms: Every fault has ended by this time.
+        trigger_slack_ms: How much earlier or later an event may happen when a schedule is run again.
+
+    Raises:
+        SkerryError: A limit is invalid, or the limits leave nothing to draw.
+    """
+
+    def __init__(self, scenario: Scenario, limits: Limits, backend: str) -> None:
+        self.faults_max = limits.faults_max
+        self.last_ms = rounded_ms(to_ms(scenario.duration) * (100 - TAIL_PERCENT) / 100)
+        if self.last_ms < FIRST_MS + SHORT_MS[1]:
+            raise SearchInvalid(f"{scenario.duration} is too short to search", hint='set duration = "10s" or more')
+        self.trigger_slack_ms = 100 if backend == "sim" else rounded_ms(self.last_ms / 6)
+        self._backend = backend
+        self._keep_majority = scenario.keep_majority
+        self._families = _families(scenario, limits.targets)
+        self._is_unlimited = not limits.targets and scenario.system is None
+        self.kinds = tuple(kind for kind in dict.fromkeys(limits.faults or _default_kinds()) if self._can_draw(kind))
+        unusable = [kind for kind in limits.faults if kind not in self.kinds]
+        if unusable or not self.kinds:
+            subject = f"{unusable[0]} cannot" if unusable else "no fault can"
+            limit = " and --keep-majority" if scenario.keep_majority else ""
+            raise SearchInvalid(
+                f"{subject} be used with these targets{limit} on the {backend} backend",
+                hint=f"`skerry chaos faults --backend {backend}` lists the faults and what they act on",
+            )
+
+    def _can_draw(self, kind: str) -> bool:
+        spec = find_fault(kind, "--fault")
+        if self._keep_majority and (spec.group in SELF_DIRECTED_GROUPS or kind == "power-all"):
+            return False
+        return self.draw_fault(Random(0), [kind]) is not None  # noqa: S311  a dry run
+
+    def draw_schedule(self, rng: Random) -> Schedule:
+        """Draw a schedule from a few kinds. With all kinds at once, some faults would mask others (swarm testing)."""
+        count = rng.randint((self.faults_max + 1) // 2, self.faults_max)
+        kinds = rng.sample(self.kinds, min(len(self.kinds), rng.randint(1, count + 1)))
+        faults = (self.draw_fault(rng, kinds) for _ in range(count))
+        return in_order([self.placed(fault, *self.draw_window(rng)) for fault in faults if fault is not None])
+
+    def draw_window(self, rng: Random) -> tuple[int, int]:
+        """Draw a fault's start and duration in milliseconds. Most last long enough for timeouts to expire."""
+        if rng.random() < 0.25:
+            for_ms = rounded_ms(math.exp(rng.uniform(*map(math.log, SHORT_MS))) + 1)
+        else:
+            for_ms = rounded_ms(rng.uniform(SHORT_MS[1], self.last_ms - FIRST_MS))
+        return rounded_ms(rng.uniform(FIRST_MS, self.last_ms - for_ms)), for_ms
+
+    def placed(self, step: Step, at_ms: int, for_ms: int) -> Step:
+        """Return the step with this start and duration, moved and shortened as needed to fit into the run."""
+        unit_ms, wait_ms = SHORT_MS[0], to_ms(step.within)
+        at_ms = max(FIRST_MS, min(rounded_ms(at_ms), self.last_ms - wait_ms - unit_ms))
+        for_ms = max(unit_ms, min(rounded_ms(for_ms), self.last_ms - wait_ms - at_ms))
+        return replace(step, t=as_duration(at_ms), for_=as_duration(for_ms))
+
+    def draw_fault(self, rng: Random, kinds: Sequence[str], on: str | None = None) -> Step | None:
+        """Draw a step with one of these kinds, to be `placed` later. Return None if none seems to exist.
+
+        With the trigger `on`, the fault usually acts on the trigger's subject, if the limits allow any subject.
+        """
+        for _ in range(DRAWS_MAX):
+            spec, family = FAULTS[rng.choice(kinds)], rng.choice(self._families)
+            by_role = family.roles and (not family.targets or rng.random() < 0.4)
+            target = rng.choice(family.roles if by_role else family.targets)
+            subjects = (each for each in self._families if each.targets == each.members)
+            subject = next((each for each in subjects if on and each.kind == TRIGGERS[on].subject), None)
+            if subject is not None and rng.random() < 0.75:
+                family, target = subject, SUBJECT
+            if (selectors := self._draw_selectors(rng, spec, family, target)) is None:
+                continue
+            amounts = {name: rng.choice(AMOUNTS.get(name, [spec.example[name]])) for name in spec.required}
+            fields = {"t": "0s", "for": "1s", "fault": spec.name, "on": on, **amounts, **selectors}
+            step = msgspec.convert(fields, Step)
+            try:
+                check_fault(step, "search")
+            except ScenarioInvalid:
+                continue
+            if self._backend in step.backends:
+                return step
+        return None
+
+    def _draw_selectors(self, rng: Random, spec: FaultSpec, family: _Family, target: str) -> dict[str, Any] | None:
+        """Draw the selectors of a fault on `target`. Return None if the fault does not suit it."""
+        if spec.acts_on not in ("node", family.kind):
+            return None
+        if "groups" in spec.parameters:
+            return self._draw_groups(rng, family, target, bridged="bridge" in spec.required)
+        if spec.name == "ring":
+            is_possible = family.targets == family.members and len(family.members) >= 4
+            return {"target": "+".join(rng.sample(family.members, len(family.members)))} if is_possible else None
+        if "from" in spec.parameters and not (spec.directional and rng.random() < 0.5):
+            peers = [member for member in family.members if member != target and target in family.members]
+            peer = rng.choice(peers) if peers and rng.random() < 0.6 else "rest"
+            return dict(zip(("from", "to"), rng.sample([target, peer], 2), strict=True))
+        if "target" in spec.parameters:
+            return {"target": target}
+        # The fault chooses its own targets, so it would escape a limit on them.
+        has_targets = spec.name != "isolate-agents" or any(each.kind == "agent" for each in self._families)
+        return {} if self._is_unlimited and has_targets else None
+
+    def _draw_groups(self, rng: Random, family: _Family, target: str, *, bridged: bool) -> dict[str, Any] | None:
+        """Split a family. The members that may not be targets stay together, in the group ``rest``."""
+        others = [member for member in family.members if member != target]
+        if family.kind == "agent" or target not in family.members:
+            rest = "+".join([*others, "rest"]) if family.kind == "agent" and target != SUBJECT else "rest"
+            is_alone = family.kind != "agent" and len(family.members) < 2
+            return None if bridged or is_alone else {"groups": rng.sample([target, rest], 2)}
+        if len(others) < 1 + bridged:
+            return None
+        rng.shuffle(others)
+        others.sort(key=lambda member: member in family.targets)
+        others.pop(0)  # so that `rest` is not empty
+        bridge = {"bridge": others.pop(rng.randrange(len(others)))} if bridged else {}
+        movable = [member for member in others if member in family.targets]
+        if self._keep_majority and not bridged:  # larger splits would only be skipped
+            movable = movable[: max(0, (len(family.members) - 1) // 2 - 1)]
+        groups = [[target], *([movable.pop()] for _ in range(rng.randint(0, len(movable)))), ["rest"]]
+        agents = [agent for each in self._families if each.kind == "agent" for agent in each.targets]
+        for member in (*movable, *(agents if family.kind == "replica" and rng.random() < 0.5 else ())):
+            group = rng.choice(groups)
+            if group[0] != "rest" or member in agents:
+                group.append(member)
+        rng.shuffle(groups)
+        return {"groups": ["+".join(group) for group in groups], **bridge}
+
+
+def _default_kinds() -> list[str]:
+    return [name for name, spec in FAULTS.items() if name not in ON_REQUEST and spec.group not in SELF_DIRECTED_GROUPS]
+
+
+def _families(scenario: Scenario, selectors: Sequence[str]) -> list[_Family]:
+    """Return the families that have targets. By default those are the system's allocations, or else all nodes."""
+    size = scenario.cluster
+    jobs = scenario.system.bundle(scenario.params).jobs if scenario.system else []
+    roles = scenario.system.roles if scenario.system else {}
+    replicas = tuple(f"replica:{number + 1}" for number in range(size.replicas))
+    agents = tuple(f"agent:{number + 1}" for number in range(size.agents))
+    allocations = {job["name"]: [f"job:{job['name']}/{n}" for n in range(job.get("replicas", 1))] for job in jobs}
+    # A role may belong to any of the jobs. Without asking the cluster, it can be attributed only if there is one.
+    by_job = {
+        f"job:{name}": [*members, *(f"job:{name}/{role}" for role in roles if len(jobs) == 1)]
+        for name, members in allocations.items()
+    }
+    meanings: dict[str, Sequence[str]] = {
+        "replicas": (*replicas, "leader"),
+        "replica:*": (*replicas, "leader"),
+        "agent:*": agents,
+        "leader": ("leader",),
+        **({"follower": ("follower",), "followers": ("follower",)} if size.replicas > 1 else {}),
+        **{selector: (selector,) for selector in (*replicas, *agents)},
+        **{selector.replace(":", ":n"): (selector,) for selector in replicas},
+        **{selector.replace(":", ":a"): (selector,) for selector in agents},
+        **by_job,
+    }
+    allowed: list[str] = []
+    for selector in selectors or list(by_job) or ["replicas", "agent:*"]:
+        check_selector(selector, "--target")
+        for part in selector.split("+"):
+            allowed += meanings[part] if part in meanings else [_of_system(part, allocations, list(roles))]
+
+    def family(kind: MemberKind, members: Sequence[str], role_prefixes: tuple[str, ...]) -> _Family:
+        own_roles = (name for name in dict.fromkeys(allowed) if name.startswith(role_prefixes) and name not in members)
+        return _Family(kind, tuple(members), tuple(name for name in members if name in allowed), tuple(own_roles))
+
+    families = [
+        family("replica", replicas, ("leader", "follower")),
+        family("agent", agents, ()),
+        family("allocation", [member for members in allocations.values() for member in members], ("job:",)),
+    ]
+    if not (families := [each for each in families if each.targets or each.roles]):
+        raise SearchInvalid("the targets match nothing in the scenario", hint="check its [cluster] table")
+    return families
+
+
+def _of_system(part: str, allocations: dict[str, list[str]], roles: Sequence[str]) -> str:
+    """Return a ``job:`` selector unchanged. Raise SearchInvalid unless it selects allocations of the system."""
+    for selector in job_selectors([part]):
+        name = selector.job.partition("/")[2]
+        is_known = part in allocations.get(name, ()) if selector.index else selector.role in ("", *roles)
+        if part.count(":") == 1 and name in allocations and is_known:
+            return part
+    raise SearchInvalid(
+        f"--target {part} is not a target in this scenario",
+        hint="use replicas, leader, followers, replica:N, agent:*, agent:N, or a job, allocation or role of [system]",
+    )

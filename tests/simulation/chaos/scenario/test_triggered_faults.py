@@ -1,0 +1,65 @@
+"""Faults start at their trigger's event and act on its subject, and ``keep_majority`` skips faults."""
+
+from __future__ import annotations
+
+import pytest
+
+from chaos.scenario.schema import parse_scenario
+from chaos.scenario.triggers import TRIGGERS
+from chaos.sim.scenarios import run_scenario
+from chaos.trace.reader import read_trace
+
+ELECTION = '{t = "0.5s", fault = "isolate", target = "leader", for = "1s"}'
+CAUSES = {
+    "election": ELECTION,
+    "vote": ELECTION,
+    "new-leader": ELECTION,
+    "snapshot": "",
+    "placement": "",
+    "node-lost": '{t = "0.5s", fault = "isolate", target = "agent:2", for = "8s"}',
+}
+
+
+def run(tmp_path, *steps: str, top: str = 'duration = "3s"'):
+    text = f'name = "t"\n{top}\nat = [{", ".join(filter(None, steps))}]'
+    return run_scenario(parse_scenario(text, "t.toml"), out=tmp_path)
+
+
+@pytest.mark.parametrize("name", [name for name, trigger in TRIGGERS.items() if trigger.subject != "allocation"])
+def test_fault_hits_the_subject_right_after_the_event(tmp_path, name):
+    top = f"""
+        duration = "{9 if name == "node-lost" else 3}s"
+        settings = {{raft.snapshot_entries = 16, lease.duration_ms = 3000, agent.heartbeat_ms = 500}}
+        cluster.agents = 2
+        load = {{rate = "10/s", jobs = 3, replicas = 1, order = "sequential"}}
+    """
+    step = f'{{t = "0.4s", on = "{name}", fault = "pause", target = "trigger", for = "0.3s"}}'
+    result = run(tmp_path, CAUSES[name], step, top=top)
+    assert result.verdict == "pass", result.reasons
+    trace, trigger = read_trace(tmp_path), TRIGGERS[name]
+    event = next(each for each in trace.kind(trigger.kind) if trigger.matches(each) and each.t > result.started_s + 0.4)
+    pause, heal = (each for each in trace.kind("fault", "heal") if each.text("kind") == "pause")
+    assert trigger.subject_of(event) == f"{trigger.subject}:{pause.text('target')}"
+    assert 0 <= pause.t - event.t < 0.002
+    assert heal.t - pause.t == pytest.approx(0.3, abs=0.002)
+
+
+def test_run_whose_trigger_never_fires_cannot_pass(tmp_path):
+    result = run(tmp_path, '{t = "1s", on = "election", within = "1s", fault = "kill", target = "trigger", for = "1s"}')
+    assert (result.verdict, result.injected) == ("unknown", {})
+    assert result.reasons == ("kill never began: there was no election between 1 s and 2 s",)
+
+
+@pytest.mark.parametrize("keeps", [True, False])
+def test_fault_that_would_take_the_majority_is_skipped(tmp_path, keeps):
+    steps = [
+        f'{{t = "{t}s", fault = "kill", target = "replica:{n}", for = "1s"}}' for n, t in enumerate((0, 0.5, 1), 1)
+    ]
+    result = run(tmp_path, *steps, top=f'duration = "3s"\nkeep_majority = {str(keeps).lower()}')
+    assert list(result.injected) == (["f1", "f3"] if keeps else ["f1", "f2", "f3"])
+    assert ("skipped to keep a majority: kill n2" in result.notes) is keeps
+
+
+def test_run_in_which_every_fault_was_skipped_cannot_pass(tmp_path):
+    step = '{t = "1s", fault = "kill", target = "replicas", for = "1s"}'
+    assert run(tmp_path, step, top='duration = "3s"\nkeep_majority = true').verdict == "unknown"

@@ -1,0 +1,128 @@
+"""The search's decisions, against made-up systems whose failures are known."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from itertools import count, cycle
+
+import pytest
+
+from chaos.errors import ChaosError
+from chaos.scenario.results import NOT_HEALED
+from chaos.scenario.schema import parse_scenario
+from chaos.search.engine import LIVE_CANDIDATES_MAX, Search
+from chaos.search.results import SearchOptions, SearchState, Trial, summarize
+from chaos.search.space import Limits, Schedule, Space, to_ms
+
+SCENARIO = parse_scenario('name = "nodes"\nduration = "10s"\ncluster = {replicas = 5, agents = 3}', "nodes.toml")
+LOST = {"verdict": "fail", "failed": ("acked_lost",), "reasons": ("acked_lost is 1, over its budget of 0",)}
+SLOW = {"verdict": "fail", "failed": ("unavailable_ms",), "reasons": ("unavailable_ms is 9, over its budget of 1",)}
+PASSED = {"verdict": "pass"}
+
+
+def search(outcome: Callable[[Schedule], dict], backend: str = "sim", trials: int = 100) -> SearchState:
+    numbers, limits = count(), Limits(faults=("kill", "pause", "partition"))
+
+    def execute(schedule: Schedule, seed: int) -> Trial:
+        injected = {position: str(step.fault) for position, step in enumerate(schedule)}
+        return Trial(number=next(numbers), seed=seed, schedule=schedule, injected=injected, **outcome(schedule))
+
+    state = SearchState(scenario="nodes", options=SearchOptions(backend=backend, limits=limits, trials=trials))
+    Search(state, Space(SCENARIO, limits, backend), execute, lambda _: None).run()
+    assert state.phase == "done"
+    return state
+
+
+def has(schedule: Schedule, kind: str, for_ms: int = 0) -> bool:
+    return any(step.fault == kind and to_ms(step.for_) >= for_ms for step in schedule)
+
+
+def test_failure_is_shrunk_in_faults_targets_and_durations():
+    def outcome(schedule):
+        is_large = len(schedule) == 4 and any(len(step.groups) > 2 for step in schedule)
+        found.append(is_large and has(schedule, "kill", 2_000))
+        return LOST if any(found) and has(schedule, "kill", 1_000) and has(schedule, "partition") else PASSED
+
+    found: list[bool] = []
+    state = search(outcome)
+    steps = {step.fault: step for step in state.finding.trial.schedule}
+    assert (state.outcome, state.finding.original_faults, len(state.finding.trial.schedule)) == ("found", 4, 2)
+    assert 1_000 <= to_ms(steps["kill"].for_) < 1_400
+    assert to_ms(steps["partition"].for_) == 50
+    assert ["+" in group for group in steps["partition"].groups] == [False, False]
+
+
+def test_shrinking_does_not_slip_to_another_failure():
+    def outcome(schedule):
+        if has(schedule, "kill") and has(schedule, "pause"):
+            found.append(schedule)
+            return LOST
+        return SLOW if found and schedule else PASSED
+
+    found: list[Schedule] = []
+    finding = search(outcome).finding
+    assert (finding.expectation, sorted(step.fault for step in finding.trial.schedule)) == (
+        "acked_lost",
+        ["kill", "pause"],
+    )
+
+
+@pytest.mark.parametrize("passes_once", [False, True])
+def test_failure_without_faults_is_reported_as_that(passes_once):
+    outcomes = iter([PASSED] * passes_once)
+    state = search(lambda _: next(outcomes, LOST))
+    assert (state.outcome, state.trials) == ("fails-without-faults", passes_once)
+    assert summarize(state)[0] == "acked_lost fails without any fault"
+
+
+def test_clean_search_says_what_it_tried_and_claims_no_safety():
+    state = search(lambda _: PASSED, trials=7)
+    assert (state.outcome, state.trials, state.runs) == ("nothing-found", 7, 8)
+    assert set(state.injected) == {"kill", "pause", "partition"}
+    assert "does not show that the system is safe" in summarize(state)[-1]
+
+
+def test_search_without_a_conclusive_trial_is_inconclusive():
+    reasons = (f"{number} requests could not be resolved" for number in count())
+    state = search(lambda _: {"verdict": "unknown", "reasons": (next(reasons),)}, trials=4)
+    assert (state.outcome, state.unchecked) == ("inconclusive", {"N requests could not be resolved": 4})
+
+
+def test_system_that_never_starts_is_not_searched():
+    state = search(lambda _: {"verdict": "unknown", "reasons": ("not ready",), "began": False})
+    assert (state.outcome, state.runs) == ("inconclusive", 1)
+    assert "not ready" in summarize(state)[-1]
+
+
+@pytest.mark.parametrize(
+    "broken",
+    [
+        {"verdict": "fail", "failed": (NOT_HEALED,), "reasons": (f"{NOT_HEALED}: kill n1",)},
+        {"verdict": "unknown", "reasons": ("not healthy",), "began": False},
+    ],
+)
+def test_broken_cluster_stops_the_search_and_is_no_finding(broken):
+    with pytest.raises(ChaosError, match=broken["reasons"][0]):
+        search(lambda schedule: broken if schedule else PASSED, "proxy")
+
+
+def test_live_failure_comes_with_the_rate_of_new_runs():
+    flaky = cycle([LOST, LOST, PASSED])
+    state = search(lambda schedule: next(flaky) if has(schedule, "kill") else PASSED, "proxy")
+    assert [step.fault for step in state.finding.trial.schedule] == ["kill"]
+    assert "It failed again in 2 of 3 repeats." in summarize(state)
+    assert state.runs <= 1 + state.trials + 2 * 3 + 2 * LIVE_CANDIDATES_MAX
+
+
+def test_live_failure_that_never_recurs_is_kept_but_not_shrunk():
+    outcomes = iter([PASSED, LOST])
+    state = search(lambda _: next(outcomes, PASSED), "proxy")
+    assert (state.outcome, state.runs, state.finding.trial.number) == ("found", 5, 1)
+    assert "It failed again in 0 of 3 repeats." in summarize(state)
+
+
+def test_violated_invariant_in_a_shared_trace_is_not_shrunk_to_nothing():
+    outcomes = iter([PASSED])
+    state = search(lambda _: next(outcomes, LOST | {"taints_cluster": True}), "proxy")
+    assert (state.outcome, state.runs) == ("found", 2)
+    assert "--temporary" in summarize(state)[-1]

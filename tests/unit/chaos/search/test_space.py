@@ -1,0 +1,105 @@
+"""Every generated schedule is a valid scenario within the user's limits, and can be written and read back."""
+
+from __future__ import annotations
+
+from random import Random
+
+import pytest
+from msgspec.structs import replace
+
+from chaos.errors import ScenarioInvalid, SearchInvalid
+from chaos.faults.registry import BACKENDS, FAULTS
+from chaos.scenario.schema import Scenario, Step, builtin_scenarios, load_scenario, parse_scenario
+from chaos.scenario.triggers import TRIGGERS
+from chaos.scenario.writer import format_scenario
+from chaos.search.guidance import Observation, Proposer
+from chaos.search.simplify import fewer_targets, shorter
+from chaos.search.space import Limits, Space, to_ms
+
+NODES = parse_scenario('name = "nodes"\nduration = "10s"\ncluster = {replicas = 5, agents = 3}', "nodes.toml")
+REDIS = replace(load_scenario("redis-lost-writes"), at=())
+
+
+def schedules(scenario: Scenario, limits: Limits, backend: str, count: int = 60) -> list[tuple[Step, ...]]:
+    """Return guided proposals, for which every run reaches something new and has every event."""
+    space = Space(scenario, limits, backend)
+    proposer = Proposer(space, Random(1), guided=True)
+    names = [name for name, trigger in TRIGGERS.items() if scenario.system or trigger.subject != "allocation"]
+    events = dict.fromkeys(names, (0, 3_000, to_ms(scenario.duration)))
+    drawn = []
+    for number in range(count):
+        proposal = proposer.propose()
+        proposer.learn(proposal, Observation((str(number),), events))
+        drawn.append(proposal.schedule)
+    return drawn
+
+
+def parts(step: Step) -> set[str]:
+    selectors = (*step.groups, step.from_, step.to, step.target)
+    return {part for selector in selectors if selector for part in selector.split("+")}
+
+
+@pytest.mark.parametrize(("scenario", "backend"), [*((NODES, name) for name in BACKENDS), (REDIS, "proxy")])
+@pytest.mark.parametrize("faults_max", [1, 4])
+def test_schedules_and_their_simplifications_are_valid_scenarios(scenario, backend, faults_max):
+    drawn = schedules(scenario, Limits(faults_max=faults_max), backend)
+    assert any(step.on for schedule in drawn for step in schedule)
+    for schedule in drawn:
+        assert 1 <= len(schedule) <= faults_max
+        simpler = [each for step in schedule for each in (*fewer_targets(step), *shorter(step, fine=True))]
+        written = replace(scenario, at=(*schedule, *simpler))
+        assert parse_scenario(format_scenario(written), "elsewhere/minimal.toml") == written
+        replace(scenario, at=schedule).check_backend(backend)
+
+
+@pytest.mark.parametrize("kind", FAULTS)
+def test_every_fault_can_be_requested(kind):
+    assert {step.fault for schedule in schedules(NODES, Limits(faults=(kind,)), "sim", 5) for step in schedule} == {
+        kind
+    }
+
+
+@pytest.mark.parametrize(
+    ("scenario", "target", "expected"),
+    [(NODES, "replica:n2", "replica:2"), (NODES, "agent:3", "agent:3"), (REDIS, "job:redis/primary", None)],
+)
+def test_every_fault_acts_on_the_only_target(scenario, target, expected):
+    for schedule in schedules(scenario, Limits(targets=(target,)), "sim" if scenario is NODES else "proxy"):
+        for step in schedule:
+            assert (expected or target) in parts(step), step
+            assert len(step.groups) in (0, 2), "the other members must stay together"
+
+
+def test_system_is_the_default_target_if_there_is_one():
+    selected = {part for schedule in schedules(REDIS, Limits(), "proxy") for step in schedule for part in parts(step)}
+    assert selected == {"rest", "trigger", "job:redis/primary", *(f"job:redis/{index}" for index in range(3))}
+
+
+@pytest.mark.parametrize(
+    ("scenario", "limits", "words"),
+    [
+        (NODES, Limits(faults=("isolat",)), "did you mean isolate"),
+        (NODES, Limits(faults=("power",)), "power cannot be used .* proxy"),
+        (NODES, Limits(faults=("ring",), targets=("leader",)), "ring cannot be used"),
+        (NODES, Limits(targets=("replica:9",)), "not a target"),
+        (NODES, Limits(targets=("job:web",)), "not a target"),
+        (NODES, Limits(targets=("nobody",)), "not a valid selector"),
+        (REDIS, Limits(targets=("job:redis/7",)), "not a target"),
+        (REDIS, Limits(targets=("job:redis/typo",)), "not a target"),
+        (replace(NODES, duration="1s"), Limits(), "too short"),
+    ],
+)
+def test_limits_that_cannot_be_met_are_rejected(scenario, limits, words):
+    with pytest.raises((SearchInvalid, ScenarioInvalid), match=words):
+        Space(scenario, limits, "proxy")
+
+
+@pytest.mark.parametrize("scenario", builtin_scenarios(), ids=lambda scenario: scenario.name)
+def test_builtin_scenario_is_read_back_unchanged(scenario):
+    assert parse_scenario(format_scenario(scenario), "elsewhere/minimal.toml") == scenario
+
+
+@pytest.mark.parametrize("text", ["${home}", "$${home}", "a $$${home} ${HOME} \"'\n\\"])
+def test_text_that_looks_like_a_parameter_is_read_back_unchanged(text):
+    scenario = replace(NODES, params={"home": text}, load=replace(NODES.load, command=(text,)))
+    assert parse_scenario(format_scenario(scenario), "minimal.toml") == scenario
