@@ -306,3 +306,23 @@ async def test_large_cluster_is_shown_in_pages(browser, large_cluster, tmp_path)
         await visit("routes", "200 routes on page 1")
         assert log.errors == []
     assert large_cluster.largest_bytes < 1 << 19
+
+
+async def test_search_is_started_from_a_scenario_and_shows_its_finding(browser, tmp_path):
+    (tmp_path / "scenarios").mkdir()
+    scenario = 'name = "calm"\nduration = "3s"\nload.jobs = 2\nexpect.budget.elections = 0'
+    (tmp_path / "scenarios" / "calm.toml").write_text(scenario)
+    async with dashboard(FakeCluster(tmp_path), tmp_path) as client, tab(browser) as page:
+        log = PageLog(page)
+        await load(page, str(client.make_url(f"/?token={TOKEN}#/scenarios")))
+        await page.click('[aria-label="Search calm"]')
+        await page.select_option("[name=backend]", "sim")
+        await page.fill("[name=max_faults]", "1")
+        await page.click("dialog [type=submit]")
+        await page.click("text=Open the search")
+        await page.wait_for_selector("iframe.report", timeout=120_000)
+        await shows(page, "elections fails with 1 fault")
+        await shows(page, "keep_majority = true")
+        await type_key(page, "7")
+        await shows(page, "1 search")
+        assert log.errors == []

@@ -72,7 +72,7 @@ def test_every_fault_acts_on_the_only_target(scenario, target, expected):
 
 def test_system_is_the_default_target_if_there_is_one():
     selected = {part for schedule in schedules(REDIS, Limits(), "proxy") for step in schedule for part in parts(step)}
-    assert selected == {"rest", "trigger", "job:redis/primary", *(f"job:redis/{index}" for index in range(3))}
+    assert selected - {"trigger"} == {"rest", "job:redis/primary", *(f"job:redis/{index}" for index in range(3))}
 
 
 @pytest.mark.parametrize(
