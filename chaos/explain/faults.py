@@ -65,6 +65,9 @@ MACHINE_FAULTS = {
     "wipe": "{node} was powered off and its disk was erased",
     "wipe-agent": "The agent and the sandboxer of {node} were killed and their data was erased",
     "add-member": "{node} started joining the cluster",
+    "delay-across-elections": "The messages of {node} began to be held until later terms",
+    "power-mid-write": "{node} began to lose power during file operations",
+    "reset-mid-request": "The connections to {node} began to be reset between request and response",
 }
 """Sentences for the faults that do not act on links. Faults aimed at a leader change are traced as their parts."""
 

@@ -20,7 +20,7 @@ WORKLOAD_BACKENDS: Final = ("proxy", "netns")
 """The backends that run real workloads. Agents apply the faults, so both backends support the same ones."""
 _SIM: Final = ("sim",)
 
-Group = Literal["network", "process", "machine", "clock", "disk", "leaders", "members"]
+Group = Literal["network", "process", "machine", "clock", "disk", "leaders", "members", "windows"]
 Example = dict[str, Value | tuple[str, ...]]
 
 
@@ -253,6 +253,25 @@ _SPECS: Final = (
         {},
     ),
     FaultSpec("add-member", "members", "Add an extra replica, and remove it at the end.", {}, ("role",)),
+    FaultSpec(
+        "delay-across-elections",
+        "windows",
+        "Repeatedly hold what the target sends, cause up to three elections, and then deliver it.",
+        {"target": "follower"},
+    ),
+    FaultSpec(
+        "power-mid-write",
+        "windows",
+        "Repeatedly cut a target's power for a moment, just before or after it syncs, renames or removes a file.",
+        {"target": "replicas"},
+    ),
+    FaultSpec(
+        "reset-mid-request",
+        "windows",
+        "Reset the connections of some requests from clients, replicas and agents between arrival and response.",
+        {"target": "replicas"},
+        acts_on="replica",
+    ),
 )
 
 FAULTS: Final[dict[str, FaultSpec]] = {spec.name: spec for spec in _SPECS}

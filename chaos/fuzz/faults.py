@@ -34,7 +34,9 @@ INTERRUPT_TRANSFER_PERCENT: Final = 30
 """Percentage of leader isolations that are ``interrupt-transfer`` faults."""
 ADD_MEMBER_DELAY_MS: Final = 100
 """Delay from isolating the leader to adding a replica, so that the leader may accept a change it cannot commit."""
-SEPARATE_GROUPS: Final = ("members", "leaders")
+WINDOW_PERCENT: Final = 60
+"""Percentage of seeds that aim one more fault at narrow windows."""
+SEPARATE_GROUPS: Final = ("members", "leaders", "windows")
 """Fault groups that are drawn separately from the others."""
 
 
@@ -241,7 +243,23 @@ def _add_member(rng: Random, profile: Profile) -> Fault:
     return Fault("add-member", *window, (EXTRA_REPLICA,), amount=rng.choice((0, 1)))
 
 
+def _delay_across_elections(rng: Random, profile: Profile) -> Fault:
+    """Draw a delay of one replica's messages, and of those of up to two agents."""
+    senders = (_replica(rng, profile), *sorted(rng.sample(profile.agent_names, rng.randint(0, 2))))
+    return Fault("delay-across-elections", *_window(rng, profile, 2_000, profile.safety_ms // 2), senders)
+
+
+def _power_mid_write(rng: Random, profile: Profile) -> Fault:
+    machines = rng.choice((profile.replica_names, profile.replica_names, profile.agent_names))
+    return Fault("power-mid-write", *_window(rng, profile, 3_000, profile.safety_ms // 2), machines)
+
+
+def _reset_mid_request(rng: Random, profile: Profile) -> Fault:
+    return Fault("reset-mid-request", *_window(rng, profile, 2_000, profile.safety_ms // 2), profile.replica_names)
+
+
 # Seeds draw kinds by their position in this table, so reordering or extending it changes every seed's schedule.
+# A kind in one of the `SEPARATE_GROUPS` changes only the seeds that draw from its group.
 GENERATORS: Final[tuple[tuple[str, Callable[[Random, Profile], Fault]], ...]] = (
     ("interrupt-transfer", draw_interrupt_transfer),
     ("bridge", _bridge),
@@ -283,6 +301,9 @@ GENERATORS: Final[tuple[tuple[str, Callable[[Random, Profile], Fault]], ...]] = 
     ("upgrade", _upgrade),
     ("wipe", _outage("wipe", _named_replica)),
     ("wipe-agent", _outage("wipe-agent", _agent)),
+    ("delay-across-elections", _delay_across_elections),
+    ("power-mid-write", _power_mid_write),
+    ("reset-mid-request", _reset_mid_request),
 )
 
 
@@ -301,7 +322,7 @@ def draw_faults(profile: Profile) -> tuple[Fault, ...]:
         add_member = _add_member(members_rng, profile)
         at_ms = leader_faults[0].at_ms + ADD_MEMBER_DELAY_MS if leader_faults else add_member.at_ms
         faults.append(replace(add_member, at_ms=at_ms, for_ms=min(add_member.for_ms, profile.safety_ms - at_ms)))
-    faults += leader_faults
+    faults += leader_faults + _window_faults(profile)
     position = [name for name, _ in GENERATORS].index
     return make_survivable(tuple(sorted(faults, key=lambda fault: (fault.at_ms, position(fault.kind)))), profile)
 
@@ -318,6 +339,15 @@ def _leader_faults(profile: Profile) -> list[Fault]:
     if share < KILL_SUCCESSOR_PERCENT + INTERRUPT_TRANSFER_PERCENT:
         return [draw_interrupt_transfer(variant_rng, profile)]
     return [draw_leader_isolation(isolation_rng, profile)]
+
+
+def _window_faults(profile: Profile) -> list[Fault]:
+    """Maybe draw one fault that aims at narrow windows."""
+    rng = stream(profile.seed, "windows")
+    if rng.randrange(100) >= WINDOW_PERCENT:
+        return []
+    draw = rng.choice([draw for name, draw in GENERATORS if FAULTS[name].group == "windows"])
+    return [draw(rng, profile)]
 
 
 def make_survivable(faults: tuple[Fault, ...], profile: Profile) -> tuple[Fault, ...]:

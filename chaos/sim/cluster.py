@@ -133,6 +133,10 @@ class SimCluster:
         leading = [(one.driver.core.term, name) for name, one in self._running() if one.driver.leader == name]
         return max(leading)[1] if leading else None
 
+    def terms(self) -> dict[str, int]:
+        """Return the term of each running replica."""
+        return {name: one.driver.core.term for name, one in self._running()}
+
     def is_contested(self) -> bool:
         """Return whether a candidate is campaigning in a higher term than the current leader's."""
         cores = [one.driver.core for _, one in self._running()]

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Coroutine, Iterable, Sequence
-from itertools import cycle
+from itertools import count, cycle
 from typing import Any, Final
 
 import msgspec
@@ -17,6 +17,7 @@ import msgspec
 from chaos.backends.protocols import Api, Emitter, NoResponse, NotSent
 from chaos.faults.links import Pair, affected_links
 from chaos.faults.registry import FAULTS, Fault
+from chaos.sim import windows
 from chaos.sim.cluster import SimCluster
 from chaos.sim.configs import peer_address
 from chaos.sim.net.links import CUT, US, Impairment
@@ -62,10 +63,11 @@ class Membership:
         """Queue removing `name`. It keeps running until the removal succeeds."""
         self._enqueue(self._leave(name))
 
-    async def transfer(self, leader: str) -> None:
-        """Ask the leader once to transfer its leadership. The outcome does not matter."""
+    async def transfer(self, leader: str, to: str = "") -> None:
+        """Ask the leader once to transfer its leadership, to any voter by default. The outcome does not matter."""
+        body = {"to": to} if to else {}
         with contextlib.suppress(NotSent, NoResponse):
-            await self._api.request(leader, "/v1/members/transfer", body={}, timeout_s=MEMBERSHIP_TIMEOUT_S)
+            await self._api.request(leader, "/v1/members/transfer", body=body, timeout_s=MEMBERSHIP_TIMEOUT_S)
 
     async def settled(self, within_s: float) -> bool:
         """Return whether all queued changes finished within this time."""
@@ -116,6 +118,10 @@ class Injector:
         self._paused: dict[str, set[str]] = {}
         self._tasks: dict[str, asyncio.Task[None]] = {}
         """Background tasks of faults that act repeatedly or wait for a condition."""
+        self._power_cutters: dict[str, windows.PowerMidWrite] = {}
+        self._outages: dict[str, str] = {}
+        """The ID of the latest power loss that each ``power-mid-write`` fault has caused."""
+        self._outage_numbers = count(1)
         self._extra_replicas: tuple[str, ...] = ()
         """Replicas that this schedule adds at some point. Isolating a machine also cuts it off from them."""
 
@@ -151,6 +157,8 @@ class Injector:
         self._emit("fault", id, fault)
         if FAULTS[fault.kind].group == "network":
             self._inject_network_fault(id, fault)
+        elif FAULTS[fault.kind].group == "windows":
+            self._tasks[id] = asyncio.get_running_loop().create_task(self._aim_at_windows(id, fault))
         elif fault.kind == "add-member":
             self._membership.add(fault.nodes[0], learner=bool(fault.amount))
         else:
@@ -170,6 +178,10 @@ class Injector:
             return
         if FAULTS[fault.kind].group == "network":
             self._cluster.heal(id)
+        elif FAULTS[fault.kind].group == "windows":
+            if id in self._power_cutters:
+                self._power_cutters.pop(id).disarm()
+            self.heal(self._outages.pop(id, ""))
         elif fault.kind == "add-member":
             self._membership.remove(fault.nodes[0])
         else:
@@ -234,6 +246,28 @@ class Injector:
         while not self._cluster.is_contested() and loop.time() < ends_s:  # noqa: ASYNC110  as above
             await asyncio.sleep(CAMPAIGN_POLL_S)
         self.inject(f"{id}-isolate", Fault("isolate", 0, 0, fault.nodes))
+
+    # -- windows ------------------------------------------------------------------------------
+
+    async def _aim_at_windows(self, id: str, fault: Fault) -> None:
+        cluster = self._cluster
+        rng = cluster.world.stream(f"{fault.kind}:{fault.at_ms}")
+
+        def power_off(name: str) -> None:
+            self._outages[id] = f"{id}-power{next(self._outage_numbers)}"
+            self.inject(self._outages[id], Fault("power-agent" if name in cluster.agents else "power", 0, 0, (name,)))
+
+        def power_on() -> None:
+            self.heal(self._outages.pop(id))
+
+        match fault.kind:
+            case "delay-across-elections":
+                await windows.delay_across_elections(cluster, id, fault.nodes, rng, self._membership.transfer)
+            case "power-mid-write":
+                self._power_cutters[id] = windows.PowerMidWrite(cluster, self._trace, rng, power_off, power_on)
+                await self._power_cutters[id].run(fault.nodes)
+            case "reset-mid-request":
+                await windows.reset_mid_request(cluster, self._trace, fault.nodes, rng)
 
     # -- machines -----------------------------------------------------------------------------
 

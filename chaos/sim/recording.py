@@ -7,7 +7,7 @@ which tells checkers that a missing event did not happen.
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from itertools import starmap
 from pathlib import Path
 from typing import Any
@@ -18,16 +18,26 @@ from chaos.trace.events import Incarnation, Record
 from cluster.telemetry.trace import COMMON_FIELDS, meta_event
 from skerry.base.trace_events import mismatch
 
+Observer = Callable[[str, str, dict[str, Any]], None]
+"""Is called with the node, kind and fields of each event as it is emitted."""
+
 
 class MemorySink:
     """The trace sink of one process incarnation."""
 
-    __slots__ = ("lost", "put", "records")
+    __slots__ = ("_node", "_observers", "lost", "records")
 
-    def __init__(self) -> None:
+    def __init__(self, node: str, observers: list[Observer]) -> None:
         self.records: list[Record] = []
-        self.put = self.records.append
         self.lost = 0
+        self._node = node
+        self._observers = observers
+
+    def put(self, record: Record) -> None:
+        """Store a record and show it to the observers."""
+        self.records.append(record)
+        for observer in self._observers:
+            observer(self._node, record[4], record[5])
 
     def flush(self, timeout_s: float) -> bool:
         """Return True: nothing is buffered."""
@@ -42,6 +52,7 @@ class Recording:
 
     def __init__(self, meta: dict[str, Any] | None = None) -> None:
         self.meta = meta or {}
+        self.observers: list[Observer] = []
         self._sinks: dict[Incarnation, MemorySink] = {}
         self._headers: dict[Incarnation, dict[str, Any]] = {}
 
@@ -49,7 +60,7 @@ class Recording:
         """Create the sink for a new process incarnation."""
         key = (node, incarnation)
         assert key not in self._sinks, "incarnation ids must be unique"
-        sink = self._sinks[key] = MemorySink()
+        sink = self._sinks[key] = MemorySink(node, self.observers)
         self._headers[key] = meta_event(node, incarnation, wall_ns, {**meta, **self.meta, "whole": True})
         return sink
 

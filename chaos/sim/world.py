@@ -259,6 +259,8 @@ class SimProcess:
 
     def _finish(self, result: Any, error: Exception | None) -> None:
         """Terminate the process and its remaining tasks, and resolve `exited`."""
+        if self.incarnation.dead:
+            error = None  # it lost power inside a file operation, and only the simulation saw that operation fail
         self.host.terminate(self.incarnation)
         if self.exited.done():
             return

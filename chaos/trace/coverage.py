@@ -5,6 +5,7 @@ A clean fuzzing campaign says nothing about a situation that it never reached, s
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections.abc import Callable
 from itertools import combinations
 from typing import Final
@@ -237,6 +238,36 @@ def _early_agents(trace: Trace) -> int:
     return count
 
 
+def _stale_messages(type_: str, *roles: str) -> Count:
+    """Return a function that counts the messages of an earlier term that reached a replica in one of these roles."""
+
+    def count(trace: Trace) -> int:
+        latest: dict[Incarnation, Event] = {}
+        found = 0
+        for event in trace.kind("role", "recv"):
+            if event.k == "role":
+                latest[event.n, event.inc] = event
+            elif event.get("type") == type_ and not event.get("pre") and (role := latest.get((event.n, event.inc))):
+                found += role.get("role") in roles and event.number("term") < role.number("term")
+        return found
+
+    return count
+
+
+def _reports_across_elections(trace: Trace) -> int:
+    """Count the status reports of agents that were sent before a leader was elected, and received afterwards."""
+    elections = [event.t for event in _leaders(trace)]
+    sent = {event.text("m"): event.t for event in trace.kind("send") if event.get("type") == "Status"}
+    received = (event for event in trace.kind("recv") if event.text("m") in sent)
+    return sum(bisect_right(elections, sent[event.text("m")]) < bisect_right(elections, event.t) for event in received)
+
+
+def _node_power_losses_in_writes(trace: Trace) -> int:
+    """Count the windows that were hit on nodes. Those of requests are all on replicas."""
+    nodes = {event.text("node") for event in trace.kind("node")}
+    return sum(event.text("node") in nodes for event in trace.kind("window"))
+
+
 COVERAGE_POINTS: Final[dict[str, Count]] = {
     "leader-changed": _leader_changes,
     "elected-under-partition": _elected_under_partition,
@@ -308,4 +339,20 @@ COVERAGE_POINTS: Final[dict[str, Count]] = {
     "split-during-merge": _count_forks(lambda _, fork, unmerged: _is_resumed(fork, unmerged, restarted=False)),
     "agent-back-before-merge": _early_agents,
     "digests-compared": _count_events("digest"),
+    "stale-vote-at-candidate": _stale_messages("vote-reply", "candidate"),
+    "stale-append-reply-at-leader": _stale_messages("append-reply", "leader"),
+    "stale-append-delivered": _stale_messages("append", "follower", "candidate", "leader"),
+    "report-delayed-across-election": _reports_across_elections,
+    "power-lost-before-sync": _count_events("window", window="sync", when="before"),
+    "power-lost-after-sync": _count_events("window", window="sync", when="after"),
+    "power-lost-before-rename": _count_events("window", window="rename", when="before"),
+    "power-lost-after-rename": _count_events("window", window="rename", when="after"),
+    "power-lost-at-remove": _count_events("window", window="remove"),
+    "power-lost-at-directory-sync": _count_events("window", window="directory-sync"),
+    "power-lost-at-snapshot-install": _count_events("window", window="snapshot-install"),
+    "power-lost-at-vote": _count_events("window", window="vote"),
+    "power-lost-in-node-write": _node_power_losses_in_writes,
+    "client-request-reset": _count_events("window", window="client-request"),
+    "forwarded-request-reset": _count_events("window", window="forwarded-request"),
+    "agent-request-reset": _count_events("window", window="agent-request"),
 }

@@ -21,6 +21,7 @@ class Impairment(Struct, frozen=True, omit_defaults=True):
     Attributes:
         cut: Drop every segment.
         refuse: Refuse new connections.
+        hold: Keep the segments that arrive from their receivers, and deliver them when the impairment ends.
         loss: Fraction of segments to drop.
         delay_ns: Extra latency. It may be negative with jitter; the sum of the two is clipped at zero.
         jitter_ns: Maximum extra random latency.
@@ -33,9 +34,11 @@ class Impairment(Struct, frozen=True, omit_defaults=True):
     delay_ns: int = 0
     jitter_ns: int = 0
     bytes_per_s: int = 0
+    hold: bool = False
 
 
 CUT: Final = Impairment(cut=True)
+HOLD: Final = Impairment(hold=True)
 
 
 class Link:
@@ -53,6 +56,8 @@ class Link:
         "bytes_per_s",
         "cut",
         "free_ns",
+        "held",
+        "hold",
         "impairments",
         "loss",
         "pipes",
@@ -71,7 +76,9 @@ class Link:
         """When a throttled link can start sending the next segment."""
         self.pipes: dict[Any, None] = {}
         self.impairments: dict[str, Impairment] = {}
-        self.cut = self.refuse = False
+        self.held: dict[Any, None] = {}
+        """The endpoints whose segments are held."""
+        self.cut = self.refuse = self.hold = False
         self.base_ns, self.span_ns, self.loss, self.bytes_per_s = base_ns, span_ns, loss, 0
         self.plain = True
 
@@ -97,12 +104,13 @@ class Link:
 
     def _changed(self) -> None:
         was_cut = self.cut
-        self.cut = self.refuse = False
+        self.cut = self.refuse = self.hold = False
         self.base_ns, self.span_ns, self.bytes_per_s = self.baseline_ns, self.baseline_span_ns, 0
         arrives = 1.0 - self.baseline_loss
         for each in self.impairments.values():
             self.cut |= each.cut
             self.refuse |= each.refuse
+            self.hold |= each.hold
             arrives *= 1.0 - each.loss
             self.base_ns += each.delay_ns
             self.span_ns += each.jitter_ns
@@ -112,3 +120,7 @@ class Link:
         self.plain = not (self.cut or self.bytes_per_s or self.base_ns < self.baseline_ns)
         for pipe in tuple(self.pipes):
             pipe.link_changed(cut_now=self.cut and not was_cut)
+        if not self.hold:
+            held, self.held = self.held, {}
+            for end in held:
+                end.net.loop.call_soon(end.resumed, context=end.context)

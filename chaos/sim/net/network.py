@@ -214,6 +214,9 @@ class Pipe:
             self._detach()
         if halted:
             far.arrive_halted(kind, data)
+        elif self.link.hold:
+            self.link.held[far] = None
+            far.backlog.append((kind, data))
         else:
             far.arrive(kind, data)
 
@@ -539,7 +542,7 @@ class Endpoint:
         """Whether the endpoint is closed, reset or dead, and so no longer sends or receives data."""
         self.fin_sent = self.fin_received = False
         self.backlog: list[tuple[int, Any]] = []
-        """Segments that arrived while the machine was paused."""
+        """Segments that arrived while the machine was paused or the link was held."""
 
     # -- called by the pipe ---------------------------------------------------------------------
 
@@ -566,7 +569,7 @@ class Endpoint:
             self.backlog.append((kind, data))
 
     def resumed(self) -> None:
-        """Process the backlog after a pause. Runs in `context`."""
+        """Process the backlog after a pause or a hold. Runs in `context`."""
         backlog, self.backlog = self.backlog, []
         for kind, data in backlog:
             self.arrive(kind, data)

@@ -25,6 +25,8 @@ SECTOR_BYTES = 512
 """A torn write is cut at a sector boundary half of the time, and at an arbitrary byte otherwise."""
 
 Operation = Literal["open", "write", "read", "sync", "rename", "remove", "sync_directory"]
+Observer = Callable[[Operation, str], None]
+"""Is called with the file's name before each operation. If it cuts the power, the operation fails."""
 
 
 class PowerLost(OSError):
@@ -78,6 +80,7 @@ class DiskState:
         self.operations = 0
         self.crash_at: int | None = None
         self.on_crash: Callable[[], None] | None = None
+        self.observers: dict[object, Observer] = {}
         self.faults: list[InjectedError] = []
         self.counts: dict[str, int] = {}
         self.mutex = threading.RLock()
@@ -180,7 +183,7 @@ class FaultyDisk:
     def open(self, name: str, *, create: bool = False) -> FaultyFile:
         """Open for reading and writing; FileNotFoundError unless it exists or `create`."""
         with self._state.mutex:
-            self._begin_operation("open")
+            self._begin_operation("open", name)
             if not name or "/" in name or name in {".", ".."}:
                 raise OSError(errno.EINVAL, "the file name must not contain path separators", name)
             content = self._state.names.get(name)
@@ -189,7 +192,7 @@ class FaultyDisk:
                     raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), name)
                 content = FileContent()
                 self._state.change_names(create_entry(name, content))
-            return FaultyFile(self, content)
+            return FaultyFile(self, content, name)
 
     def names(self) -> list[str]:
         """All file names, sorted."""
@@ -200,7 +203,7 @@ class FaultyDisk:
     def rename(self, old: str, new: str) -> None:
         """Atomically replace `new` by `old`; durable after `sync_directory`."""
         with self._state.mutex:
-            self._begin_operation("rename")
+            self._begin_operation("rename", old)
             content = self._state.names.get(old)
             if content is None:
                 raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), old)
@@ -209,7 +212,7 @@ class FaultyDisk:
     def set_aside(self, name: str, directory: str) -> None:
         """Move a file into the subdirectory `directory`; durable after `sync_directory`."""
         with self._state.mutex:
-            self._begin_operation("rename")
+            self._begin_operation("rename", name)
             content = self._state.names.get(name)
             if content is None:
                 raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), name)
@@ -221,7 +224,7 @@ class FaultyDisk:
     def remove(self, name: str) -> None:
         """Remove a file; durable after `sync_directory`."""
         with self._state.mutex:
-            self._begin_operation("remove")
+            self._begin_operation("remove", name)
             if name not in self._state.names:
                 raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), name)
             self._state.change_names(remove_entry(name))
@@ -229,7 +232,7 @@ class FaultyDisk:
     def sync_directory(self) -> None:
         """Make creations, renames and removals durable."""
         with self._state.mutex:
-            self._begin_operation("sync_directory")
+            self._begin_operation("sync_directory", "")
             if not self.lying:
                 self._state.durable_names = dict(self._state.names)
                 self._state.directory_pending.clear()
@@ -330,13 +333,16 @@ class FaultyDisk:
         if self._generation != self._state.generation:
             raise PowerLost
 
-    def _begin_operation(self, operation: Operation, *, partly: Callable[[], None] | None = None) -> None:
+    def _begin_operation(self, operation: Operation, name: str, *, partly: Callable[[], None] | None = None) -> None:
         """Count one operation, and crash or fail if one is scheduled here.
 
         `partly` performs part of the operation before a crash interrupts it.
         """
         self._check_alive()
         state = self._state
+        for observer in state.observers.values():
+            observer(operation, name)
+            self._check_alive()
         state.operations += 1
         state.counts[operation] = state.counts.get(operation, 0) + 1
         if state.crash_at is not None and state.operations >= state.crash_at:
@@ -368,8 +374,9 @@ class FaultyDisk:
 class FaultyFile:
     """An open file on a `FaultyDisk`. Implements Raft's `File` protocol."""
 
-    def __init__(self, disk: FaultyDisk, content: FileContent) -> None:
+    def __init__(self, disk: FaultyDisk, content: FileContent, name: str) -> None:
         self._disk = disk
+        self._name = name
         self._content = content
         self._closed = False
 
@@ -378,7 +385,7 @@ class FaultyFile:
         data = bytes(data)
         with self._disk._state.mutex:
             self._check_open()
-            self._disk._begin_operation("write", partly=lambda: self._content.pending.append((offset, data)))
+            self._disk._begin_operation("write", self._name, partly=lambda: self._content.pending.append((offset, data)))
             self._disk._check_capacity(offset + len(data) - len(self._content.visible))
             write_into(self._content.visible, offset, data)
             self._content.pending.append((offset, data))
@@ -387,7 +394,7 @@ class FaultyFile:
         """Read up to `length` bytes; shorter at the end of the file."""
         with self._disk._state.mutex:
             self._check_open()
-            self._disk._begin_operation("read")
+            self._disk._begin_operation("read", self._name)
             return bytes(self._content.visible[offset : offset + length])
 
     def size(self) -> int:
@@ -402,7 +409,7 @@ class FaultyFile:
         with self._disk._state.mutex:
             self._check_open()
             try:
-                self._disk._begin_operation("sync")
+                self._disk._begin_operation("sync", self._name)
             except PowerLost:
                 raise
             except OSError:
@@ -432,6 +439,8 @@ class Disks:
     """
 
     def __init__(self, stream: Callable[[str], Random], *, torn: bool = False) -> None:
+        self.observers: dict[object, Observer] = {}
+        """The observers of all directories, by their owners."""
         self._stream = stream
         self._torn = torn
         self._capacity_bytes: int | None = None
@@ -446,6 +455,7 @@ class Disks:
             last = self._handles.get(directory)
             handle = FaultyDisk(self._stream(directory), torn=self._torn) if last is None else last.reopen()
             handle.capacity_bytes = self._capacity_bytes
+            handle._state.observers = self.observers
             handles[directory] = self._handles[directory] = handle
         return handle
 

@@ -28,6 +28,15 @@ class Heal(_Fault, frozen=True, tag="heal"):
     """The fault with the same `id` ended."""
 
 
+class Window(Declaration, frozen=True, tag="window"):
+    """A simulated fault hit a narrow window: a file operation, or a request that was not answered yet."""
+
+    window: str
+    node: str
+    when: str
+    """`before` or `after` the operation, or the arrival of the request."""
+
+
 class Op(Declaration, frozen=True, tag="op"):
     """A request to Skerry was invoked or completed, as seen by a client or by the replica that serves it."""
 
