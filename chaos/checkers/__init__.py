@@ -19,6 +19,7 @@ from chaos.checkers.agent_processes import (
     surplus_copy_stops,
 )
 from chaos.checkers.base import Checker, Finding, RuleChecker
+from chaos.checkers.catalog import published_endpoints, published_services
 from chaos.checkers.client_locks import LockExclusive, LockFifo, NoEarlySessionExpiry, SessionRequestOnce
 from chaos.checkers.client_requests import (
     idempotent_retry,
@@ -30,7 +31,7 @@ from chaos.checkers.client_requests import (
 )
 from chaos.checkers.harness import internal_assertions, link_cut_silent, trace_complete, weaknesses
 from chaos.checkers.identity import no_impersonation, relayed_by_members
-from chaos.checkers.migrations import live_drain_keeps_memory, resumed_by_decision
+from chaos.checkers.migrations import live_drain_keeps_memory, migration_outcome, resumed_by_decision
 from chaos.checkers.node_leases import (
     Fencing,
     LeaseStartsAtSend,
@@ -80,6 +81,7 @@ from chaos.checkers.raft.reads import LeaderLeaseWait, no_stale_read
 from chaos.checkers.scheduler.autoscaling import no_scale_down_without_metrics, scaling_decision_current
 from chaos.checkers.scheduler.isolation import minimum_isolation
 from chaos.checkers.scheduler.limits import namespace_share
+from chaos.checkers.scheduler.outcomes import completion_accurate, preemption_by_priority
 from chaos.checkers.scheduler.placement import (
     AppliedOnce,
     NoSlotLeaked,
@@ -175,6 +177,8 @@ CHECKERS: dict[str, Checker] = {
     "virtual-ips": virtual_ips,
     "unique-subnets": unique_subnets,
     "unique-addresses": unique_addresses,
+    "published-endpoints": published_endpoints,
+    "published-services": published_services,
     "quota": quota,
     "namespace-share": namespace_share,
     "local-volumes": local_volumes,
@@ -183,6 +187,8 @@ CHECKERS: dict[str, Checker] = {
     "placeable": placeable,
     "capacity-on-nodes": capacity_on_nodes,
     "disruption-budget": disruption_budget,
+    "preemption-by-priority": preemption_by_priority,
+    "completion-accurate": completion_accurate,
     "rollout-limits": rollout_limits,
     "surge-limits": surge_limits,
     "gang-atomicity": gang_atomicity,
@@ -201,6 +207,7 @@ CHECKERS: dict[str, Checker] = {
     "relayed-by-members": relayed_by_members,
     "at-most-one-process": at_most_one_process,
     "resumed-by-decision": resumed_by_decision,
+    "migration-outcome": migration_outcome,
     "live-drain-keeps-memory": live_drain_keeps_memory,
     "surplus-copy-stops": surplus_copy_stops,
     "no-unrequested-stop": no_unrequested_stop,

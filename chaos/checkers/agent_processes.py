@@ -13,7 +13,7 @@ from chaos.trace.attempts import Attempt, attempts, overlap_candidates, overlap_
 from chaos.trace.capacity import Allocatable
 from chaos.trace.events import Event, Trace
 from chaos.trace.faults import FaultInterval, fault_intervals, timing_fault
-from chaos.trace.migrations import is_destination, surplus_copies
+from chaos.trace.migrations import is_destination, stopped_epochs, surplus_copies
 from chaos.trace.provisional import NOT_ADOPTED, fork_events, is_adopted_between, log_position
 from scheduler.model.provisional import is_provisional
 
@@ -168,6 +168,7 @@ def no_unrequested_stop(trace: Trace) -> Finding:
 
     A fork may also stop the attempts of available jobs. A provisional attempt may be evicted for committed work, or
     stopped because the merge did not adopt it. Adoption itself is no reason, so an adopted attempt is not restarted.
+    A migration that fails is no reason to stop its source, unless the source could not be resumed.
     """
     verdict = Verdict("no-unrequested-stop")
     causes = _stop_causes(trace)
@@ -232,7 +233,7 @@ def is_lease_granted(event: Event) -> bool:
 
 
 def _stop_causes(trace: Trace) -> dict[str, list[Event]]:
-    """Return the committed changes that can cause a stop, by job, node and allocation."""
+    """Return the committed changes that can cause a stop, by job, node, allocation and attempt."""
     found: dict[str, list[Event]] = {}
     for event in trace.kind("job"):
         if event.get("do") in STOPPING_JOB and event.get("outcome") != "unchanged":
@@ -248,10 +249,11 @@ def _stop_causes(trace: Trace) -> dict[str, list[Event]]:
         for allocation in event.sequence("evicted"):
             found.setdefault(f"allocation {allocation}", []).append(event)
     for event in trace.kind("place"):
-        if event.get("do") == "bind":
+        if event.get("do") == "bind" and not is_destination(event):
             found.setdefault(f"allocation {event.text('allocation')}", []).append(event)
     for event in trace.kind("migrate"):
-        found.setdefault(f"allocation {event.text('allocation')}", []).append(event)
+        for epoch in stopped_epochs(event):
+            found.setdefault(f"attempt {event.text('allocation')} {epoch}", []).append(event)
     for event in trace.kind("preempt"):
         for victim in event.sequence("victims"):
             found.setdefault(f"allocation {victim}", []).append(event)
@@ -262,7 +264,7 @@ def _was_requested(trace: Trace, stop: Event, causes: dict[str, list[Event]]) ->
     """Return whether a change committed after the placement and before the stop explains it."""
     allocation, epoch = stop.text("allocation"), stop.number("epoch")
     job = allocation.rpartition(".")[0]
-    keys = [f"job {job}", f"node {stop.n}", f"allocation {allocation}"]
+    keys = [f"job {job}", f"node {stop.n}", f"allocation {allocation}", f"attempt {allocation} {epoch}"]
     candidates = [event for key in keys for event in causes.get(key, [])]
     placed = log_position(trace, allocation, epoch)
     return any(event.number("index") > placed and event.hlc <= stop.hlc for event in candidates)

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from chaos.checkers.agent_processes import attempt_of, lifecycle_actions
+from chaos.checkers.agent_processes import SETTLED_NOTE, AttemptId, attempt_of, lifecycle_actions
 from chaos.checkers.base import Finding, Verdict
 from chaos.checkers.scheduler.placement import applied_from_start
 from chaos.trace.events import Event, Trace
-from chaos.trace.migrations import is_resumed, phases
-from scheduler.model.migration import Phase
+from chaos.trace.migrations import is_paused, is_resumed, phases
+from scheduler.model.migration import RESTART, STOP_START, Phase
 
 
 def resumed_by_decision(trace: Trace) -> Finding:
@@ -34,6 +34,72 @@ def resumed_by_decision(trace: Trace) -> Finding:
             text = f"{event.n} resumed {allocation} (epoch {epoch}) before its migration was {needed}"
             verdict.violated(text, involved[number][Phase.TRANSFERRING], event)
     return verdict.finding("no workload was resumed")
+
+
+def migration_outcome(trace: Trace) -> Finding:
+    """Check that a migration ends once, and that the kernels confirm the outcome that the state reports.
+
+    After a success the destination has run, with the source's memory if the migration was live, and the source goes
+    away. After a failure the destination goes away. `no-unrequested-stop` checks that a failure spares the source.
+    """
+    verdict = Verdict("migration-outcome")
+    history: dict[tuple[str, AttemptId], list[Event]] = {}
+    for event in trace.kind("run"):
+        if event.get("do") in ("began", "switched", "ended", "emptied"):
+            history.setdefault((event.n, attempt_of(event)), []).append(event)
+    # Only a run that has converged shows that something never happens.
+    settled = next((event for event in trace.kind("note") if event.text("text") == SETTLED_NOTE), None)
+    for number, events in trace.derive(phases).items():
+        outcomes = [events[phase] for phase in (Phase.SUCCEEDED, Phase.FAILED) if phase in events]
+        latest = outcomes[0] if outcomes else list(events.values())[-1]
+        allocation = latest.text("allocation")
+        source = history.get((latest.text("source"), (allocation, latest.number("source_epoch"))), [])
+        destination = history.get((latest.text("destination"), (allocation, number)), [])
+        is_over = settled is not None and latest.hlc < settled.hlc
+        if not source or not (outcomes or is_over):
+            verdict.unknown(f"the kernel's events or the end of the migration of {allocation} are not in the trace")
+            continue
+        verdict.checked += 1
+        if len(outcomes) != 1:
+            problem = "both succeeded and failed" if outcomes else f"never left the phase {latest.text('do')}"
+        else:
+            problem = _false_success(latest, source, destination) if Phase.SUCCEEDED in events else ""
+        if not problem and is_over:
+            problem = _leftover(events, source, destination)
+        if problem:
+            verdict.violated(f"the migration of {allocation} {problem}", latest, *outcomes, *source, *destination)
+    return verdict.finding("nothing was migrated")
+
+
+def _false_success(success: Event, source: list[Event], destination: list[Event]) -> str:
+    """Return why the kernel events of the two attempts contradict a success at the time it was recorded, or ""."""
+    before = [event for event in destination if event.ms <= success.ms]
+    if not before:
+        return "succeeded before its destination had started"
+    if success.text("method") in (RESTART, STOP_START):
+        return ""
+    resumed = next((event for event in before if is_resumed(event, by_kernel=True)), None)
+    if resumed is None:
+        # A simulated program may run to its end while it is paused.
+        has_completed = any(event.get("do") == "ended" and event.get("code") == 0 for event in before)
+        return "" if has_completed else "succeeded before its destination was resumed"
+    switches = [event for event in source if event.get("do") == "switched"]
+    if not switches or not is_paused(switches[-1]):
+        return "succeeded as a live one, but its source was not left paused"
+    saved, restored = switches[-1].number("counter"), resumed.number("counter")
+    return "" if saved == restored else f"succeeded with the memory state {restored}, but the source had {saved}"
+
+
+def _leftover(events: dict[str, Event], source: list[Event], destination: list[Event]) -> str:
+    """Return which attempt should be gone at the end of a converged run but is not, or ""."""
+    is_committed = Phase.COMMITTED in events or Phase.SUCCEEDED in events
+    if is_committed and source[-1].get("do") != "emptied":
+        return "was committed, but its source still runs"
+    # A restart that times out after its commit has failed too, but its destination is the only copy.
+    keeps_destination = Phase.SUCCEEDED in events or (is_committed and Phase.STOPPING in events)
+    if not keeps_destination and destination and destination[-1].get("do") != "emptied":
+        return "failed, but its destination still runs"
+    return ""
 
 
 def live_drain_keeps_memory(trace: Trace) -> Finding:

@@ -350,6 +350,13 @@ def _window_faults(profile: Profile) -> list[Fault]:
     return [draw(rng, profile)]
 
 
+def window_settings(faults: tuple[Fault, ...], profile: Profile) -> dict[str, int]:
+    """Return the settings that make replicas write and install snapshots often, if a fault waits for that."""
+    if any(fault.kind == "power-mid-write" and fault.nodes == profile.replica_names for fault in faults):
+        return {"raft.snapshot_entries": 16, "raft.snapshot_catchup_entries": 0}
+    return {}
+
+
 def make_survivable(faults: tuple[Fault, ...], profile: Profile) -> tuple[Fault, ...]:
     """Replace faults that no correct cluster could survive with milder ones.
 

@@ -16,6 +16,7 @@ from chaos.backends.protocols import Emitter
 from chaos.faults.links import both_ways
 from chaos.fuzz.oracles import convergence
 from chaos.fuzz.oracles.affinity import affinity_model
+from chaos.fuzz.oracles.catalogs import check_catalogs
 from chaos.fuzz.oracles.restarts import check_restarts
 from chaos.fuzz.plan import Plan
 from chaos.fuzz.report import Failure
@@ -249,6 +250,7 @@ class Phases:
         if at_end:
             nodes = dict(zip(self._plan.profile.agent_names, self._plan.profile.nodes, strict=True))
             living = {name: cpu for name, cpu in cluster.millicores().items() if name in self._plan.surviving_agents}
+            catalogs = {name: cluster.nodes[name].catalog for name in agents}
             no_clock_steps = all(fault.kind != "clock-offset" for fault in self._plan.faults)
             checks += [
                 lambda: convergence.check_processes(state, cluster.processes()),
@@ -256,6 +258,7 @@ class Phases:
                 lambda: convergence.check_attempts_decided(views),
                 lambda: convergence.check_adopted_revisions(state, cluster.processes()),
                 lambda: convergence.check_migrations(state, cluster.processes()),
+                lambda: check_catalogs(state, cluster.processes(), catalogs),
                 lambda: convergence.check_drains(state),
                 lambda: convergence.check_out_of_service(state),
                 lambda: convergence.check_accounting(state),

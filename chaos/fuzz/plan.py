@@ -9,7 +9,7 @@ import msgspec
 from msgspec import Struct
 
 from chaos.faults.registry import FAULTS, Fault
-from chaos.fuzz.faults import draw_faults, replicas_losing_data
+from chaos.fuzz.faults import draw_faults, replicas_losing_data, window_settings
 from chaos.fuzz.splits import AvailableLoad, draw_available, has_available_jobs
 from chaos.fuzz.workloads.generator import START_MS, Call, draw_load, qualified_name
 from chaos.sim.profile import Policy, Profile, Transport, draw_profile, stream
@@ -391,9 +391,8 @@ def draw_plan(seed: int, transport: Transport | None = None, available: bool | N
         load, splits = draw_available(profile)
         faults = tuple(sorted((*faults, *splits), key=lambda fault: fault.at_ms))
         plan = msgspec.structs.replace(plan, available=load, faults=faults)
-    return msgspec.structs.replace(
-        plan, settings=draw_commit_wait(plan), migrations=draw_migrations(profile, faults, plan.load)
-    )
+    settings = draw_commit_wait(plan) | window_settings(faults, profile)
+    return msgspec.structs.replace(plan, settings=settings, migrations=draw_migrations(profile, faults, plan.load))
 
 
 def draw_core(profile: Profile, faults: tuple[Fault, ...]) -> tuple[str, ...]:

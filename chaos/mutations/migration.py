@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+from msgspec.structs import replace
+
 from agents.migration.migrator import Migrator, _Part
-from scheduler.model.migration import Migration
+from scheduler.model.migration import Migration, Phase
 from scheduler.state.apply.live_drain import LiveDrainPolicy
+from scheduler.state.apply.migrations import _abort, _commit, _stop
 from scheduler.state.moves import Batch
+from scheduler.state.store import StateStore
 
 _send, _receive = Migrator._send, Migrator._receive
 
@@ -25,6 +29,17 @@ async def resume_after_receiving(self: Migrator, part: _Part) -> None:
 def start_at_once(migration: Migration) -> bool:
     """`restart-overlaps-source`: start the destination without waiting for the source to exit."""
     return bool(migration.method)
+
+
+def succeed_at_commit(store: StateStore, migration: Migration, index: int) -> Migration:
+    """`migration-succeeds-at-commit`: report success without waiting for the destination to run."""
+    return replace(_commit(store, migration, index), phase=Phase.SUCCEEDED)
+
+
+def abort_and_stop_source(store: StateStore, migration: Migration, why: str, index: int) -> Migration:
+    """`abort-stops-source`: stop both attempts of a migration that is aborted."""
+    _stop(store, migration, migration.source_epoch, why, index)
+    return _abort(store, migration, why, index)
 
 
 def never_wait(self: LiveDrainPolicy, batch: Batch, time_ms: int) -> None:

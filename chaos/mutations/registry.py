@@ -9,10 +9,12 @@ from msgspec import Struct
 
 from chaos.mutations import (
     autoscaling,
+    catalog,
     consensus,
     identity,
     migration,
     nodes,
+    outcomes,
     provisional,
     rebalancing,
     state,
@@ -528,6 +530,44 @@ ALL = (
         "restart-overlaps-source",
         "only a job with on_disconnect: replace may have two copies during a migration",
         _AGENT, "agents.migration.migrator", "may_start", migration.start_at_once, "at-most-one-process",
+    ),
+    Mutation(
+        "migration-succeeds-at-commit",
+        "the commit only allows the destination to run, and it may still fail to",
+        _REPLICA, "scheduler.state.apply.migrations", "_commit", migration.succeed_at_commit, "migration-outcome",
+    ),
+    Mutation(
+        "abort-stops-source",
+        "a migration that fails must leave the workload running where it was",
+        _REPLICA, "scheduler.state.apply.migrations", "_abort", migration.abort_and_stop_source, "no-unrequested-stop",
+    ),
+    Mutation(
+        "unready-endpoint-published",
+        "a process that has started cannot serve traffic until it passes its readiness probe",
+        _REPLICA, "scheduler.state.catalog", "CatalogFeed._endpoint", catalog.ready_once_started, "published-endpoints",
+    ),
+    Mutation(
+        "ended-endpoint-kept",
+        "the address of an attempt that has ended may soon belong to another workload",
+        _REPLICA, "scheduler.state.tables.nodes", "NodeTable.touch_endpoint", catalog.ignore_change,
+        "published-endpoints",
+    ),
+    Mutation(
+        "virtual-ip-not-from-state",
+        "nodes get their catalogs from different replicas, so only the log can assign virtual IPs",
+        _REPLICA, "scheduler.state.catalog", "CatalogFeed._service", catalog.virtual_ip_by_position,
+        "published-services",
+    ),
+    Mutation(
+        "failure-recorded-as-complete",
+        "a failed allocation that is recorded as complete is never retried",
+        _REPLICA, "scheduler.state.store", "exit_event", outcomes.any_code_succeeds, "completion-accurate",
+    ),
+    Mutation(
+        "priority-forgotten",
+        "an attempt that loses its job's priority can be preempted by less important work",
+        _REPLICA, "scheduler.state.store", "StateStore.note_address", outcomes.forget_priority,
+        "preemption-by-priority",
     ),
     Mutation(
         "late-start-past-deadline",

@@ -12,8 +12,10 @@ from agents.network.addresses import AddressPool
 from agents.network.overlay import NodeCatalog
 from agents.sandboxer.linux.network import NetworkAttachment, VethConfig
 from agents.sandboxer.spec import Spec
+from cluster.telemetry.trace import Tracer
+from scheduler.engine.rules.resources import format_port, port_key
 from scheduler.model.agent_protocol import Key, ProbeReply, ProbeRequest
-from scheduler.model.catalog import CatalogUpdate
+from scheduler.model.catalog import Catalog, CatalogUpdate, Endpoint
 
 
 @dataclass
@@ -24,12 +26,43 @@ class NetworkFiles:
     address_history: list[tuple[str, str]] = field(default_factory=list)
 
 
+class CatalogTracer:
+    """Trace the catalogs of one agent process. It compares whole catalogs, so it does not trust the deltas."""
+
+    def __init__(self, tracer: Tracer) -> None:
+        self._tracer = tracer
+        self._endpoints: dict[Key, Endpoint] = {}
+        self._services: dict[str, str] = {}
+
+    def trace(self, catalog: Catalog) -> None:
+        """Emit a `catalog` event with the differences from the previous one."""
+        endpoints = {key: endpoint for of_job in catalog.endpoints.values() for key, endpoint in of_job.items()}
+        services = {name: service.address for name, service in catalog.services.items()}
+        addresses = dict.fromkeys(self._services, "") | services
+        self._tracer.emit(
+            "catalog",
+            generation=catalog.generation,
+            index=catalog.index,
+            endpoints=[_row(endpoint) for key, endpoint in endpoints.items() if endpoint != self._endpoints.get(key)],
+            gone_endpoints=[key for key in self._endpoints if key not in endpoints],
+            services=[(name, address) for name, address in addresses.items() if address != self._services.get(name)],
+        )
+        self._endpoints, self._services = endpoints, services
+
+
+def _row(endpoint: Endpoint) -> tuple[str, int, str, str, str, str]:
+    ports = sorted(str(format_port(port_key(port.host_port, port.protocol))) for port in endpoint.ports)
+    state = "ready" if endpoint.ready else "terminating" if endpoint.terminating else "unready"
+    return endpoint.allocation, endpoint.epoch, endpoint.node, endpoint.address, ",".join(ports), state
+
+
 class SimNodeNetwork:
     """The agent's side: `NodeNetwork` without routes, firewall rules and DNS."""
 
     has_bridge = True
 
-    def __init__(self, node: str, files: NetworkFiles) -> None:
+    def __init__(self, node: str, files: NetworkFiles, tracer: Tracer) -> None:
+        self._catalog_tracer = CatalogTracer(tracer)
         self.addresses = AddressPool(files.address_history)
         self.problems: list[str] = []
         self._node = node
@@ -48,7 +81,8 @@ class SimNodeNetwork:
 
     def on_catalog(self, update: CatalogUpdate) -> None:
         """Take a page of a catalog update. Raises CatalogGap."""
-        self._catalogs.on_committed(update)
+        if self._catalogs.on_committed(update):
+            self._catalog_tracer.trace(self._catalogs.committed)
         self._follow_subnet()
 
     def on_provisional_catalog(self, update: CatalogUpdate) -> None:

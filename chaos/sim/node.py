@@ -32,6 +32,7 @@ from chaos.sim.volumes import SimVolumeFiles
 from chaos.sim.world import ProcessHost, SimHost, SimProcess
 from cluster.telemetry.trace import Tracer
 from scheduler.model.agent_protocol import LogsRequest, ValuesReply, ValuesRequest
+from scheduler.model.catalog import Catalog
 
 AGENT_DIRECTORY: Final = "agent"
 RESTART_S: Final = 1.0
@@ -85,6 +86,11 @@ class SimNode:
         """The kernel of the current boot."""
         assert self._kernel is not None, f"{self.name} is not powered on"
         return self._kernel
+
+    @property
+    def catalog(self) -> Catalog:
+        """The service catalog that the node would use for traffic."""
+        return self._network_files.catalogs.current
 
     def running(self) -> list[tuple[str, int]]:
         """Return the sorted (allocation, epoch) pairs that have a live process."""
@@ -154,7 +160,7 @@ class SimNode:
             disk_is_full=lambda: self.host.disks.full,
             hooks=[Snooper(self._overheard, fetch), volumes],
             local_volumes=volumes,
-            network=SimNodeNetwork(self.name, self._network_files),
+            network=SimNodeNetwork(self.name, self._network_files, tracer),
             run_action=self._probe,
             new_endpoint=lambda: SimEndpoint(self.name, machine.network, machine.rng.token(4)),
         )

@@ -32,10 +32,10 @@ PAUSE_S: Final = (0.2, 1.5)
 
 WRITE_WINDOWS: Final = {
     "sync": 0.03,
-    "rename": 0.5,
-    "remove": 0.5,
-    "directory-sync": 0.2,
-    "snapshot-install": 0.4,
+    "rename": 0.2,
+    "remove": 0.2,
+    "directory-sync": 0.05,
+    "snapshot-install": 0.6,
     "vote": 0.4,
 }
 """The probability of a power loss in each kind of file operation. Frequent ones would otherwise mask the rare ones."""

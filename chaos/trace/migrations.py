@@ -7,6 +7,8 @@ from chaos.trace.events import Event, Trace
 from scheduler.model.migration import RESTART, Phase
 
 COMMITTED_PHASES = (Phase.COMMITTED, Phase.SUCCEEDED)
+NOT_RESUMED = "could not be resumed on {node}"
+"""A part of the error of a migration whose paused workload is lost."""
 
 
 def phases(trace: Trace) -> dict[int, dict[str, Event]]:
@@ -20,6 +22,17 @@ def phases(trace: Trace) -> dict[int, dict[str, Event]]:
 def is_destination(event: Event) -> bool:
     """Return whether a `place` event reserves the destination of a migration, which replaces nothing yet."""
     return event.has("migrates")
+
+
+def stopped_epochs(event: Event) -> list[int]:
+    """Return the epochs of the attempts that a `migrate` event may order to stop."""
+    source, destination = event.number("source_epoch"), event.number("id")
+    if event.get("do") in (Phase.STOPPING, *COMMITTED_PHASES):
+        return [source]
+    if event.get("do") in (Phase.ABORTING, Phase.FAILED):
+        is_source_lost = NOT_RESUMED.format(node=event.text("source")) in event.text("why")
+        return [source, destination] if is_source_lost else [destination]
+    return []
 
 
 def surplus_copies(trace: Trace) -> set[tuple[str, int]]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterable
-from itertools import islice
+from itertools import groupby, islice
 from operator import eq
 from typing import Any
 
@@ -63,6 +63,29 @@ def applied_from_start(trace: Trace, *kinds: str) -> list[tuple[Incarnation, lis
     """Return each incarnation's applied changes from index 1 until it exits or installs a snapshot."""
     views = applied_streams(trace, *kinds).items()
     return sorted((incarnation, events) for incarnation, events in views if "#" not in incarnation[1])
+
+
+def committed_changes(trace: Trace, *kinds: str) -> list[Event]:
+    """Return the changes of these kinds in log order, each index as one incarnation applied it.
+
+    `deterministic-apply` checks that it does not matter which one. See `has_complete_log` for missing indexes.
+    """
+    by_index: dict[int, list[Event]] = {}
+    for events in applied_streams(trace, *kinds).values():
+        for index, changes in groupby(events, lambda event: event.number("index")):
+            by_index.setdefault(index, list(changes))
+    return [event for index in sorted(by_index) for event in by_index[index]]
+
+
+def has_complete_log(trace: Trace) -> bool:
+    """Return whether every index up to the last was applied by an incarnation whose trace has no gaps."""
+    applies = [event for event in trace.kind("apply") if not trace.incarnations[event.n, event.inc].gap]
+    reached = 0
+    for first, last in sorted((event.number("first"), event.number("index")) for event in applies):
+        if first > reached + 1:
+            return False
+        reached = max(reached, last)
+    return reached >= max((event.number("index") for event in trace.kind("apply")), default=1)
 
 
 class _Node:

@@ -534,14 +534,15 @@ def _bookings_in_the_way(bind: Event, jobs: Mapping[str, Event], bookings: Mappi
     cpu = requests.get("cpu_millicores") if isinstance(requests, dict) else None
     for holder, booking in bookings.items():
         is_peer = holder in jobs and holder.partition("/")[0] == name.partition("/")[0]
-        if is_peer and _priority(jobs[holder]) >= _priority(jobs[name]):
+        if is_peer and priority_of(jobs[holder]) >= priority_of(jobs[name]):
             for row in booking.sequence("nodes"):
                 match row, cpu:
                     case [node, _, int(spare)], int(wanted) if node == bind.text("node") and wanted > spare:
                         yield booking
 
 
-def _priority(submission: Event) -> int:
+def priority_of(submission: Event) -> int:
+    """Return the priority in a `job` event, which omits the default."""
     return submission.number("priority") if submission.has("priority") else 0
 
 

@@ -385,7 +385,9 @@ class FaultyFile:
         data = bytes(data)
         with self._disk._state.mutex:
             self._check_open()
-            self._disk._begin_operation("write", self._name, partly=lambda: self._content.pending.append((offset, data)))
+            self._disk._begin_operation(
+                "write", self._name, partly=lambda: self._content.pending.append((offset, data))
+            )
             self._disk._check_capacity(offset + len(data) - len(self._content.visible))
             write_into(self._content.visible, offset, data)
             self._content.pending.append((offset, data))

@@ -1,4 +1,4 @@
-"""Events of nodes: their leases, workloads, secrets and volumes."""
+"""Events of nodes: their leases, workloads, catalogs, secrets and volumes."""
 
 from __future__ import annotations
 
@@ -64,6 +64,18 @@ class Run(Declaration, frozen=True, tag="run"):
     why: str = ""
     name: str = ""
     """The name of a process that is no workload, but received a signal."""
+
+
+class Catalog(Declaration, frozen=True, tag="catalog"):
+    """A simulated agent accepted a committed service catalog. The lists hold what changed since its last such event."""
+
+    generation: int
+    index: int
+    endpoints: list[tuple[str, int, str, str, str, str]]
+    """(allocation, epoch, node, address, host ports, `ready`, `unready` or `terminating`) of each endpoint."""
+    gone_endpoints: list[tuple[str, int]]
+    services: list[tuple[str, str]]
+    """(service, virtual IP), where the IP is empty if the service is gone or has none."""
 
 
 class Secret(Declaration, frozen=True, tag="secret"):

@@ -1,0 +1,29 @@
+"""Mutations of why attempts end."""
+
+from __future__ import annotations
+
+import numpy as np
+from msgspec.structs import replace
+
+from scheduler.model.lifecycle import AttemptEvent, exit_event
+from scheduler.model.types import Exit
+from scheduler.state.store import StateStore
+
+LOWEST_PRIORITY = -1_000
+
+_note_address = StateStore.note_address
+
+
+def any_code_succeeds(end: Exit) -> AttemptEvent:
+    """`failure-recorded-as-complete`: classify an exit without looking at its code."""
+    return exit_event(replace(end, code=0))
+
+
+def forget_priority(self: StateStore, row: int, address: str) -> None:
+    """`priority-forgotten`: give an attempt the lowest priority once its node reports it."""
+    _note_address(self, row, address)
+    attempts, rows = self.attempts, np.array([row], dtype=np.int64)
+    amounts = attempts.vectors(rows, self.nodes.capacities.resources)
+    if attempts.priority[row] != LOWEST_PRIORITY:
+        self.nodes.by_priority.move(rows, attempts.node.gather(rows), amounts, attempts.priority[row], LOWEST_PRIORITY)
+        attempts.priority[row] = LOWEST_PRIORITY
