@@ -250,8 +250,10 @@ def _delay_across_elections(rng: Random, profile: Profile) -> Fault:
 
 
 def _power_mid_write(rng: Random, profile: Profile) -> Fault:
+    """Draw power losses for most of the fault phase, so that a replica can fall behind and install a snapshot."""
     machines = rng.choice((profile.replica_names, profile.replica_names, profile.agent_names))
-    return Fault("power-mid-write", *_window(rng, profile, 3_000, profile.safety_ms // 2), machines)
+    window = _window(rng, profile, profile.safety_ms // 2, profile.safety_ms - QUIET_MS - 1)
+    return Fault("power-mid-write", *window, machines)
 
 
 def _reset_mid_request(rng: Random, profile: Profile) -> Fault:

@@ -32,6 +32,7 @@ PAUSE_S: Final = (0.2, 1.5)
 
 WRITE_WINDOWS: Final = {
     "sync": 0.03,
+    "node-sync": 0.1,
     "rename": 0.2,
     "remove": 0.2,
     "directory-sync": 0.05,
@@ -42,6 +43,8 @@ WRITE_WINDOWS: Final = {
 RECEIVED_SNAPSHOT_SUFFIX: Final = ".part"
 OUTAGES_S: Final = (0.02, 0.1, 0.5, 2.0)
 """A replica that returns at once is still in the same election. One that stays away may need a snapshot."""
+CATCH_UP_S: Final = 1.5
+"""For this long after the longest outage, only a snapshot install is interrupted. Otherwise few would be reached."""
 
 RESET_PROBABILITY: Final = 0.2
 SESSION_REQUESTS: Final = ("AgentHello", "Status", "Heartbeat", "ValuesRequest")
@@ -117,6 +120,7 @@ class PowerMidWrite:
         self._due: tuple[str, str] | None = None
         """The machine that loses power before its next file operation, and the window that it has just passed."""
         self._is_armed = True
+        self._catch_up_ends_ms = 0.0
         self._struck = asyncio.Event()
 
     async def run(self, machines: Sequence[str]) -> None:
@@ -127,7 +131,10 @@ class PowerMidWrite:
         try:
             while True:
                 await self._struck.wait()
-                await asyncio.sleep(self._rng.choice(OUTAGES_S))
+                outage_s = self._rng.choice(OUTAGES_S)
+                await asyncio.sleep(outage_s)
+                if outage_s == OUTAGES_S[-1]:
+                    self._catch_up_ends_ms = self._cluster.wall_ms() + CATCH_UP_S * 1000
                 self._struck.clear()
                 self._power_on()
         finally:
@@ -155,6 +162,10 @@ class PowerMidWrite:
         """Return the key of `WRITE_WINDOWS` that an operation belongs to, or ""."""
         if operation in ("sync", "rename") and file.endswith(RECEIVED_SNAPSHOT_SUFFIX):
             return "snapshot-install"
+        if self._cluster.wall_ms() < self._catch_up_ends_ms:
+            return ""
+        if operation == "sync" and machine in self._cluster.agents:
+            return "node-sync"
         if operation == "sync":
             term = self._cluster.terms().get(machine, 0)
             is_new_term = term > self._synced_terms.get(machine, term)
@@ -195,7 +206,10 @@ async def reset_mid_request(cluster: SimCluster, trace: Emitter, replicas: Seque
             window, connections = "agent-request", ((fields["fr"], node),)
         else:
             return
-        if rng.random() < RESET_PROBABILITY and sum(world.network.reset(*pair) for pair in connections):
+        if rng.random() >= RESET_PROBABILITY:
+            return
+        resets = [world.network.reset(*pair) for pair in connections]
+        if any(resets):
             trace.emit("window", window=window, node=node, when="after")
 
     world.recording.observers.append(observe)

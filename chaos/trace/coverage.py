@@ -262,12 +262,6 @@ def _reports_across_elections(trace: Trace) -> int:
     return sum(bisect_right(elections, sent[event.text("m")]) < bisect_right(elections, event.t) for event in received)
 
 
-def _node_power_losses_in_writes(trace: Trace) -> int:
-    """Count the windows that were hit on nodes. Those of requests are all on replicas."""
-    nodes = {event.text("node") for event in trace.kind("node")}
-    return sum(event.text("node") in nodes for event in trace.kind("window"))
-
-
 COVERAGE_POINTS: Final[dict[str, Count]] = {
     "leader-changed": _leader_changes,
     "elected-under-partition": _elected_under_partition,
@@ -351,7 +345,7 @@ COVERAGE_POINTS: Final[dict[str, Count]] = {
     "power-lost-at-directory-sync": _count_events("window", window="directory-sync"),
     "power-lost-at-snapshot-install": _count_events("window", window="snapshot-install"),
     "power-lost-at-vote": _count_events("window", window="vote"),
-    "power-lost-in-node-write": _node_power_losses_in_writes,
+    "power-lost-at-node-sync": _count_events("window", window="node-sync"),
     "client-request-reset": _count_events("window", window="client-request"),
     "forwarded-request-reset": _count_events("window", window="forwarded-request"),
     "agent-request-reset": _count_events("window", window="agent-request"),

@@ -33,6 +33,8 @@ from chaos.sim.os.syscalls import CRASH_POINTS
 from chaos.sim.sandboxer import SANDBOXER_DIRECTORY
 from chaos.sim.scenarios import scenario_profile
 from chaos.sim.world import ProcessHost, SimHost, World
+from chaos.trace.coverage import COVERAGE_POINTS
+from chaos.trace.events import trace_of
 from tests.support.faults.network_effects import MEASUREMENTS, measure, network_faults
 from tests.support.faults.probes import PORT, REPLICAS, FixedRoles, ProbedNetwork, scheduled
 from tests.support.polling import eventually
@@ -402,6 +404,50 @@ async def member_joins_and_leaves(lab: Lab) -> None:
         assert await members() == (3, 3)
 
 
+async def keep_writing(lab: Lab, seconds: float) -> None:
+    """Submit short jobs to each replica in turn, whatever becomes of them."""
+    for number in range(int(seconds / 0.1)):
+        name = f"short{lab.cluster.wall_ms()}"
+        body = {"job": {"name": name, "kind": "batch", "command": ["sleep", "0.3"]}, "request_id": name}
+        with contextlib.suppress(NotSent, NoResponse):
+            await lab.api.request(lab.cluster.replicas[number % 3], "/v1/jobs", body=body, timeout_s=0.1)
+        await asyncio.sleep(0.1)
+
+
+async def windows_are_hit(lab: Lab, target: str, seconds: float, *points: str) -> None:
+    """The coverage points are reached during the fault, and no window is hit after it."""
+
+    def reached() -> list[int]:
+        trace = trace_of(lab.cluster.world.recording.records_by_process)
+        return [COVERAGE_POINTS[point](trace) for point in points]
+
+    await keep_writing(lab, 1)
+    assert not any(reached())
+    async with lab.fault(f'target = "{target}"'):
+        await keep_writing(lab, seconds)
+    await lab.recovers()
+    during = reached()
+    assert all(during), dict(zip(points, during, strict=True))
+    await keep_writing(lab, 2)
+    assert reached() == during
+    assert all(host.powered for host in lab.cluster.world.hosts.values())
+    assert (lab.cluster.unexpected_exits, lab.cluster.world.loop.failures) == ([], [])
+
+
+async def messages_arrive_in_later_terms(lab: Lab) -> None:
+    points = "stale-vote-at-candidate", "stale-append-reply-at-leader", "report-delayed-across-election"
+    await windows_are_hit(lab, "follower+agent:a1", 20, *points)
+
+
+async def power_fails_in_writes(lab: Lab) -> None:
+    await windows_are_hit(lab, "replicas", 20, "power-lost-before-sync", "power-lost-after-sync", "power-lost-at-vote")
+    await windows_are_hit(lab, "agent:a1", 5, "power-lost-at-node-sync")
+
+
+async def requests_lose_their_responses(lab: Lab) -> None:
+    await windows_are_hit(lab, "replicas", 5, "client-request-reset", "forwarded-request-reset", "agent-request-reset")
+
+
 CLUSTER_MEASUREMENTS: dict[str, Callable[[Lab], Awaitable[None]]] = {
     "kill": partial(replica_exits, graceful=False),
     "restart": partial(replica_exits, graceful=True),
@@ -428,6 +474,9 @@ CLUSTER_MEASUREMENTS: dict[str, Callable[[Lab], Awaitable[None]]] = {
     "kill-successor": successor_loses_power,
     "interrupt-transfer": leader_is_isolated_in_a_transfer,
     "add-member": member_joins_and_leaves,
+    "delay-across-elections": messages_arrive_in_later_terms,
+    "power-mid-write": power_fails_in_writes,
+    "reset-mid-request": requests_lose_their_responses,
 }
 
 

@@ -39,6 +39,13 @@ QUICK = (
     "renewal-without-quorum-round",
     "addresses-not-adopted",
     "provisional-address-freed",
+    "migration-succeeds-at-commit",
+    "abort-stops-source",
+    "unready-endpoint-published",
+    "ended-endpoint-kept",
+    "virtual-ip-not-from-state",
+    "failure-recorded-as-complete",
+    "priority-forgotten",
 )
 SEEDS_MAX = 25
 

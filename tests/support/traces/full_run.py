@@ -47,6 +47,8 @@ def full_run() -> TraceBuilder:
     booked(made)
     migrated(made)
     drained_live(made)
+    moved(made)
+    published(made)
     status(made, "default/web.0", 1)
     status(made, "default/web.0", 2)
     delivered(made)
@@ -224,6 +226,7 @@ def displaced(made: TraceBuilder) -> None:
         epoch = made.bind(ALL, f"default/two.{ordinal}", "a1", 0)
         reports = [[f"default/two.{ordinal}", epoch, 1, "running"]]
         made.append_and_commit(ALL, [("status", {"node": "a1", "reports": reports})])
+    made.append_and_commit(ALL, [("job", {**fields, "job": "default/x", "request_id": "r-x", "priority": 5})])
     victims = ["default/two.0"]
     made.append_and_commit(ALL, [("preempt", {"job": "default/x", "allocation": "default/x.0", "victims": victims})])
 
@@ -316,6 +319,56 @@ def migrated(made: TraceBuilder) -> None:
         made.append_and_commit(ALL, [("migrate", {"do": phase, **migration})])
     for state in ("resuming", "paused"):
         made.emit("a1", "run", do="switched", allocation="default/mover.0", epoch=800, migration=state)
+
+
+def moved(made: TraceBuilder) -> None:
+    """A live migration from a5 to a6 succeeds, and the workload later completes there."""
+    allocation = "shop/mover.2"
+    for node in ("a5", "a6"):
+        made.start(node, f"{node}-1")
+        made.register(ALL, node)
+    source = {"allocation": allocation, "attempt": 1, "epoch": made.bind(ALL, allocation, "a5", 0)}
+    made.emit("a5", "run", do="began", **source)
+    reserved = made._place("bind", allocation, "a6", 0, 2, len(made.hashes)) | {"migrates": source["epoch"]}
+    destination = source | {"attempt": 2, "epoch": made.append_and_commit(ALL, [("place", reserved)])}
+    migration = {"id": destination["epoch"], "allocation": allocation, "source_epoch": source["epoch"]}
+    migration |= {"source": "a5", "destination": "a6", "method": "simulated"}
+    made.emit("a6", "run", do="began", migration="incoming", **destination)
+    made.append_and_commit(ALL, [("migrate", {"do": "transferring", **migration})])
+    made.emit("a5", "run", do="switched", migration="paused", counter=7, **source)
+    made.append_and_commit(ALL, [("migrate", {"do": "committed", **migration})])
+    made.emit("a5", "run", do="emptied", **source)
+    made.release(ALL, allocation, "a5", 0, source["epoch"])
+    made.emit("a6", "run", do="switched", migration="resuming", counter=7, **destination)
+    made.append_and_commit(ALL, [("migrate", {"do": "succeeded", **migration})])
+    made.emit("a6", "run", do="ended", code=0, signal=None, **destination)
+    made.emit("a6", "run", do="emptied", **destination)
+    released = made._place("release", allocation, "a6", 0, 2, destination["epoch"]) | {"why": "complete: exited"}
+    made.append_and_commit(ALL, [("place", released)])
+
+
+def published(made: TraceBuilder) -> None:
+    """Node a6 follows an endpoint on a5 from its placement to its end. Another job's endpoint stays listed."""
+    allocation = "shop/cart.0"
+    made.submit(ALL, "shop/cart", "r-shop")
+    epoch = made.bind(ALL, allocation, "a5", 0)
+    web = [line for line in made.lines("place") if line["allocation"] == "default/web.0"][-1]
+
+    def catalog(state: str, **changes: Any) -> None:
+        endpoints = [[allocation, epoch, "a5", "10.192.5.2", "", state]] if state else []
+        endpoints.append([web["allocation"], web["epoch"], web["node"], "", "8080", "terminating"])
+        fields = {"generation": 1, "index": len(made.hashes) - 1, "gone_endpoints": [], "services": []}
+        made.emit("a6", "catalog", endpoints=endpoints, **(fields | changes))
+
+    catalog("unready", services=[["default/web", "242.64.0.1"]])
+    made.emit("a5", "run", do="began", allocation=allocation, epoch=epoch, address="10.192.5.2")
+    made.append_and_commit(ALL, [("status", {"node": "a5", "reports": [[allocation, epoch, 1, "running"]]})])
+    catalog("ready")
+    made.append_and_commit(ALL, [("job", {"do": "stop", "job": "shop/cart", "version": 1, "outcome": "stopped"})])
+    catalog("terminating")
+    made.emit("a5", "run", do="emptied", allocation=allocation, attempt=1, epoch=epoch)
+    made.release(ALL, allocation, "a5", 0, epoch)
+    catalog("", gone_endpoints=[[allocation, epoch]])
 
 
 def drained_live(made: TraceBuilder) -> None:

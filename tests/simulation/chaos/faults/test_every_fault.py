@@ -10,6 +10,7 @@ from chaos.faults.registry import FAULTS
 from chaos.scenario.schema import parse_scenario
 from chaos.sim.backend import sim_backend
 from chaos.sim.scenarios import run_scenario
+from chaos.trace.coverage import sometimes
 from chaos.trace.reader import read_trace
 from tests.support.budget import sample
 
@@ -93,6 +94,10 @@ def clock_errors(at_start_ms, after_heal_ms):
     return lambda run: run.clock_errors_ms[1:3] == pytest.approx([at_start_ms, after_heal_ms], abs=2)
 
 
+def reaches(*points):
+    return lambda run: all(sometimes(run.trace)[point] for point in points)
+
+
 EFFECTS = {
     **dict.fromkeys(("partition", "one-way-partition", "cut", "isolate", "drop-inbound"), elections(1)),
     **dict.fromkeys(("drop-outbound", "reset", "refuse", "pause", "stall", "slow-disk", "hung-disk"), elections(1)),
@@ -114,6 +119,9 @@ EFFECTS = {
     "kill-successor": elections(2),
     "interrupt-transfer": elections(1),
     "add-member": lambda run: bool(run.trace.incarnations_of("g1")),
+    "delay-across-elections": elections(1),
+    "power-mid-write": lambda run: any(each.mapping("args").get("fault") == "power" for each in run.faults),
+    "reset-mid-request": reaches("client-request-reset", "forwarded-request-reset"),
 }
 
 

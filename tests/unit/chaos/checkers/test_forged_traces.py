@@ -60,6 +60,99 @@ def drained_after_a_failed_migration(made: TraceBuilder) -> None:
             line["do"] = "failed"
 
 
+def migrated_without_its_memory(made: TraceBuilder) -> None:
+    first(made, "run", "a6", do="switched")["counter"] = 0
+
+
+def succeeded_while_paused(made: TraceBuilder) -> None:
+    made.remove(lambda line: line["n"] == "a6" and line.get("do") == "switched")
+
+
+def succeeded_without_a_destination(made: TraceBuilder) -> None:
+    made.remove(lambda line: line["n"] == "a6" and line["k"] == "run")
+
+
+def source_survives_its_migration(made: TraceBuilder) -> None:
+    made.remove(lambda line: line["n"] == "a5" and line.get("do") == "emptied")
+    made.emit("client", "note", text="final-state: holds")
+
+
+def migration_never_ends(made: TraceBuilder) -> None:
+    made.remove(lambda line: line["k"] == "migrate" and line["do"] == "succeeded")
+    made.emit("client", "note", text="final-state: holds")
+
+
+def destination_survives_a_failure(made: TraceBuilder) -> None:
+    drained_after_a_failed_migration(made)
+    made.remove(lambda line: line["n"] == "a6" and line.get("do") in ("ended", "emptied"))
+    made.emit("client", "note", text="final-state: holds")
+
+
+def failed_migration_stops_its_source(made: TraceBuilder) -> None:
+    made.remove(lambda line: line["k"] == "migrate" and line["do"] == "committed")
+    drained_after_a_failed_migration(made)
+    source = first(made, "run", "a5", do="began")
+    made.emit("a5", "run", do="stop", allocation=source["allocation"], epoch=source["epoch"])
+
+
+def completed_with_an_error(made: TraceBuilder) -> None:
+    first(made, "run", "a6", do="ended")["code"] = 1
+
+
+def preempted_by_an_equal(made: TraceBuilder) -> None:
+    for line in made.lines("job"):
+        line.pop("priority", None)
+
+
+def _endpoint(made: TraceBuilder, update: int) -> list[Any]:
+    return made.lines("catalog")[update]["endpoints"][0]
+
+
+def published_before_it_is_ready(made: TraceBuilder) -> None:
+    _endpoint(made, 0)[5] = "ready"
+
+
+def ready_endpoint_withheld(made: TraceBuilder) -> None:
+    _endpoint(made, 1)[5] = "unready"
+
+
+def published_at_another_address(made: TraceBuilder) -> None:
+    _endpoint(made, 1)[3] = "10.192.5.3"
+
+
+def published_at_another_port(made: TraceBuilder) -> None:
+    _endpoint(made, 1)[4] = "81"
+
+
+def published_after_its_stop(made: TraceBuilder) -> None:
+    _endpoint(made, 2)[5] = "ready"
+
+
+def published_on_a_lost_node(made: TraceBuilder) -> None:
+    index = made.lines("catalog")[1]["index"]
+    for line in made.lines("status"):
+        if line["index"] == index:
+            made.insert(line["n"], "node", line, do="lost", node="a5", index=index)
+
+
+def published_after_its_end(made: TraceBuilder) -> None:
+    made.lines("catalog")[3]["gone_endpoints"] = []
+
+
+def endpoint_with_a_port_missing(made: TraceBuilder) -> None:
+    made.lines("catalog")[0]["endpoints"].pop()
+
+
+def catalog_goes_back(made: TraceBuilder) -> None:
+    older = made.lines("catalog")[1]
+    fields = ("generation", "index", "endpoints", "gone_endpoints", "services")
+    made.emit("a6", "catalog", **{name: older[name] for name in fields})
+
+
+def published_with_another_virtual_ip(made: TraceBuilder) -> None:
+    made.lines("catalog")[0]["services"] = [["default/web", "242.64.0.2"]]
+
+
 def vote_forgotten(made: TraceBuilder) -> None:
     first(made, "store", "n3", term=2)["candidate"] = "n1"
 
@@ -773,6 +866,25 @@ FORGERIES: list[tuple[Forge, str]] = [
     (timestamp_before_the_request, "external-consistency"),
     (drained_after_a_failed_migration, "live-drain-keeps-memory"),
     (resumed_without_abort, "resumed-by-decision"),
+    (migrated_without_its_memory, "migration-outcome"),
+    (succeeded_while_paused, "migration-outcome"),
+    (succeeded_without_a_destination, "migration-outcome"),
+    (source_survives_its_migration, "migration-outcome"),
+    (migration_never_ends, "migration-outcome"),
+    (destination_survives_a_failure, "migration-outcome"),
+    (failed_migration_stops_its_source, "no-unrequested-stop"),
+    (completed_with_an_error, "completion-accurate"),
+    (preempted_by_an_equal, "preemption-by-priority"),
+    (published_before_it_is_ready, "published-endpoints"),
+    (ready_endpoint_withheld, "published-endpoints"),
+    (published_at_another_address, "published-endpoints"),
+    (published_at_another_port, "published-endpoints"),
+    (published_after_its_stop, "published-endpoints"),
+    (published_on_a_lost_node, "published-endpoints"),
+    (published_after_its_end, "published-endpoints"),
+    (endpoint_with_a_port_missing, "published-endpoints"),
+    (catalog_goes_back, "published-endpoints"),
+    (published_with_another_virtual_ip, "published-services"),
     (vote_forgotten, "vote-durability"),
     (term_forgotten, "vote-durability"),
     (learner_votes, "only-voters-vote"),
@@ -1047,6 +1159,11 @@ EVIDENCE: dict[str, Callable[[Line], bool]] = {
     "election-safety": lambda line: line["k"] == "role",
     "live-drain-keeps-memory": lambda line: line["k"] == "live-drain",
     "resumed-by-decision": lambda line: line["k"] == "migrate",
+    "migration-outcome": lambda line: line["k"] == "run" and line["n"] == "a5",
+    "completion-accurate": lambda line: line["k"] == "run",
+    "preemption-by-priority": lambda line: line["k"] == "job",
+    "published-endpoints": lambda line: line["k"] == "apply" and line["first"] == 1,
+    "published-services": lambda line: line["k"] == "catalog",
     "atomic-submission": lambda line: line["k"] == "op",
     "timestamps-increase": lambda line: line["k"] == "job",
     "repeatable-reads": lambda line: line["k"] == "version",

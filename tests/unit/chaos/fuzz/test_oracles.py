@@ -7,10 +7,12 @@ import pytest
 
 from chaos.fuzz.oracles import convergence
 from chaos.fuzz.oracles.affinity import REQUIRED, AffinityModel, check_affinity
+from chaos.fuzz.oracles.catalogs import check_catalogs
 from chaos.fuzz.workloads.generator import EXCLUSIVE_LABELS, Call
 from chaos.fuzz.workloads.watch import EventRange, check_watch
 from chaos.sim.profile import SPECIAL_TAINT, NodeProfile
 from scheduler.model import commands
+from scheduler.model.catalog import Catalog, CatalogUpdate, Endpoint, Service
 from scheduler.model.network import ClusterNetwork
 from scheduler.model.types import OUT_OF_SERVICE, CronSchedule, Gpus, Taint, TaintEffect, Toleration
 from tests.support.scheduler_world import World, job
@@ -143,6 +145,26 @@ def test_state_must_have_the_address_that_a_process_runs_with():
     assert "the state has ''" in convergence.check_addresses(world.state, processes)
     world.report("default/web.0", "running", address="10.192.0.2")
     assert convergence.check_addresses(world.state, processes) == ""
+
+
+def test_every_catalog_must_list_exactly_the_ready_processes():
+    world = World("a1", network=ClusterNetwork())
+    key = running(world)
+    processes = {"a1": {key: Program(env={"SKERRY_IP": "10.192.0.2"})}}
+    world.runs("default/web.0")
+
+    def problem(*addresses, services=(), processes=processes):
+        catalog = Catalog()
+        endpoints = tuple(Endpoint(*key, address, "a1", "", (), ready=True) for address in addresses)
+        catalog.merge(CatalogUpdate(1, 1, services=services, endpoints=endpoints))
+        return check_catalogs(world.state, processes, {"a2": catalog})
+
+    assert problem("10.192.0.2") == ""
+    assert "the catalog of a2 has no ready endpoint" in problem()
+    assert "10.192.0.3" in problem("10.192.0.3")
+    assert "is ready at no address" in problem("10.192.0.2", processes={})
+    service = Service("default", "web", "242.64.0.1", (), ("default/web",))
+    assert "still has the service" in problem("10.192.0.2", services=(service,))
 
 
 def test_processes_must_match_the_last_job_file():

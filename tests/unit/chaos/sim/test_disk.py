@@ -7,7 +7,8 @@ from random import Random
 
 import pytest
 
-from chaos.sim.os.disk import FaultyDisk, PowerLost
+from chaos.sim.loop.incarnation import ROOT, Incarnation
+from chaos.sim.os.disk import Disks, FaultyDisk, PowerLost, read_file, replace_file
 from raft.errors import StoreLocked
 from raft.protocols import Disk
 
@@ -186,3 +187,21 @@ def test_missing_and_malformed_names_are_refused() -> None:
     for name in ("", "a/b", ".."):
         with pytest.raises(OSError, match="separators"):
             on.open(name, create=True)
+
+
+def test_observer_that_cuts_the_power_fails_the_operation_before_it_has_an_effect() -> None:
+    disks, process = Disks(Random), Incarnation("test", None, ROOT.clock)
+    disk = disks.open("data", process)
+    replace_file(disk, "file", b"old")
+    seen = []
+
+    def observe(operation: str, name: str) -> None:
+        seen.append((operation, name))
+        if operation == "rename":
+            disks.lose_power()
+
+    disks.observers["test"] = observe
+    with pytest.raises(PowerLost):
+        replace_file(disk, "file", b"new")
+    assert seen == [(operation, "file.new") for operation in ("open", "write", "sync", "rename")]
+    assert read_file(disks.open("data", process), "file") == b"old"

@@ -50,6 +50,17 @@ def append(first: int, index: int, **more: Any) -> Told:
     return "n1", "append", {"first": first, "index": index, "term": 1, "last_term": 1, **more}
 
 
+def window(name: str, when: str = "after") -> Told:
+    return "c", "window", {"window": name, "node": "n1", "when": when}
+
+
+def receives(type_: str, term: int, role: str) -> list[Told]:
+    """Return the events of a replica that receives a message of `term` when it has a role in term 2."""
+    return [("n2", "role", {"role": role, "term": 2}), ("n2", "recv", {"type": type_, "term": term})]
+
+
+REPORT_SENT: Told = ("a1", "send", {"type": "Status", "m": "a1/1"})
+REPORT_RECEIVED: Told = ("n1", "recv", {"type": "Status", "m": "a1/1"})
 HAS_TWO: Told = ("n1", "node", {"do": "register", "node": "a1", "capacity": {"cpu_millicores": 2000}})
 REACHED: dict[str, list[Told]] = {
     "leader-changed": [LEADS, follows("x"), LEADS_TOO],
@@ -125,6 +136,22 @@ REACHED: dict[str, list[Told]] = {
         ("n1", "provisional", {"do": "merged"}),
     ],
     "digests-compared": [("n1", "digest", {"index": 4, "digest": "x"})],
+    "stale-vote-at-candidate": receives("vote-reply", 1, "candidate"),
+    "stale-append-reply-at-leader": receives("append-reply", 1, "leader"),
+    "stale-append-delivered": receives("append", 1, "follower"),
+    "report-delayed-across-election": [REPORT_SENT, LEADS, REPORT_RECEIVED],
+    "power-lost-before-sync": [window("sync", "before"), window("sync")],
+    "power-lost-after-sync": [window("sync", "before"), window("sync")],
+    "power-lost-before-rename": [window("rename", "before"), window("rename")],
+    "power-lost-after-rename": [window("rename", "before"), window("rename")],
+    "power-lost-at-remove": [window("remove")],
+    "power-lost-at-directory-sync": [window("directory-sync")],
+    "power-lost-at-snapshot-install": [window("snapshot-install")],
+    "power-lost-at-vote": [window("vote")],
+    "power-lost-at-node-sync": [window("node-sync"), window("sync")],
+    "client-request-reset": [window("client-request")],
+    "forwarded-request-reset": [window("forwarded-request")],
+    "agent-request-reset": [window("agent-request")],
 }
 
 
@@ -147,6 +174,9 @@ def test_coverage_point_is_counted_once(name: str) -> None:
     ("name", "told"),
     [
         ("leader-changed", [LEADS]),
+        ("stale-vote-at-candidate", receives("vote-reply", 2, "candidate")),
+        ("stale-vote-at-candidate", receives("vote-reply", 1, "follower")),
+        ("report-delayed-across-election", [LEADS, REPORT_SENT, REPORT_RECEIVED]),
         ("three-way-split", [CUT, *map(fork, ("n1", "n2", "n3"))]),
         ("restart-during-split", REACHED["split-during-merge"]),
         ("split-during-merge", [fork("n1"), ("n1", "provisional", {"do": "merged"}), fork("n1")]),
