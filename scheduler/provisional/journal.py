@@ -14,8 +14,10 @@ from zlib import crc32
 
 import msgspec
 from msgspec import Struct
+from msgspec.structs import astuple
 
 from raft.protocols import Disk
+from raft.storage.recovery import SECTOR_BYTES
 from scheduler.provisional.fork import Entry, Ledger
 from skerry.base.decoding import DECODE_ERRORS
 
@@ -25,6 +27,8 @@ COMPACT_BYTES: Final = 4 << 20
 _TEMPORARY_NAME: Final = "provisional.new"
 _DAMAGED_DIRECTORY: Final = "damaged"
 _HEADER: Final = struct.Struct("<QI")
+_BATCH_BYTES_MAX: Final = 1 << 32
+"""No batch of commands is this long, so a header that says so is damaged."""
 
 
 class Checkpoint(Struct, frozen=True, array_like=True):
@@ -100,7 +104,9 @@ class Journal:
     def append(self, entries: Sequence[Entry]) -> None:
         """Durably add commands. Raises OSError, after which a restart may or may not find them."""
         assert self._end is not None, "a checkpoint comes first"
-        offset, self._end, record = self._end, None, _record(entries)
+        # A record that ends in a zero byte would look torn once it is damaged. Readers ignore the extra item.
+        record = _record([(*astuple(entry), True) for entry in entries])
+        offset, self._end = self._end, None
         with closing(self._disk.open(FILE_NAME)) as file:
             file.write_at(offset, record)
             file.sync()
@@ -127,5 +133,23 @@ def _records(data: bytes) -> Iterator[bytes]:
     while (body := _body_at(data, offset)) is not None:
         yield body
         offset += _HEADER.size + len(body)
-    if not offset or any(_body_at(data, later) for later in range(offset + 1, len(data))):
+    is_followed = any(_body_at(data, later) for later in range(offset + 1, len(data)))
+    if not offset or is_followed or not _is_partly_unwritten(data, offset):
         raise ValueError(f"the record at byte {offset} fails its checksum")
+
+
+def _is_partly_unwritten(data: bytes, offset: int) -> bool:
+    """Return whether the last record lacks its end or one of its sectors, as after a power loss during its write.
+
+    A record that was written completely may have been acknowledged, so it must not be dropped silently. As for the Raft
+    log, a sector is assumed to be written atomically, and to read as zeros until then.
+    """
+    start = offset + _HEADER.size
+    if start > len(data) or data.endswith(b"\0"):
+        return True
+    sectors = range(offset - offset % SECTOR_BYTES, len(data), SECTOR_BYTES)
+    if any(not any(data[max(sector, offset) : sector + SECTOR_BYTES]) for sector in sectors):
+        return True
+    length, checksum = _HEADER.unpack_from(data, offset)
+    # If the checksum fits the rest of the file, the record is complete and its length is damaged.
+    return len(data) - start < length < _BATCH_BYTES_MAX and (start == len(data) or crc32(data[start:]) != checksum)

@@ -7,7 +7,7 @@ from random import Random
 
 import pytest
 
-from chaos.sim.os.disk import FaultyDisk, PowerLost
+from chaos.sim.os.disk import SECTOR_BYTES, FaultyDisk, PowerLost, replace_file
 from scheduler.model.commands import StopJob
 from scheduler.provisional.fork import Entry, Ledger
 from scheduler.provisional.journal import FILE_NAME, Checkpoint, Journal
@@ -48,3 +48,40 @@ def test_damage_before_the_last_record_is_not_taken_for_a_torn_write(offset: int
         journal.load()
     journal.set_aside()
     assert not journal.exists
+
+
+def two_batches() -> tuple[bytes, int]:
+    """Return a journal whose last record spans several sectors, and the offset of that record."""
+    disk = FaultyDisk(Random(1))
+    journal = Journal(disk)
+    journal.rewrite(Checkpoint(0, 1, LEDGER))
+    journal.append([entry(1)])
+    offset = len(disk.durable(FILE_NAME))
+    journal.append([entry(index) for index in range(2, 7)])
+    return disk.durable(FILE_NAME), offset
+
+
+def loaded_indexes(data: bytes) -> list[int]:
+    disk = FaultyDisk(Random(1))
+    replace_file(disk, FILE_NAME, data)
+    return [each.index for each in Journal(disk).load()[1]]
+
+
+@pytest.mark.parametrize("mask", [0x01, 0x80])
+def test_flipped_bit_anywhere_in_the_last_record_is_reported(mask: int) -> None:
+    data, offset = two_batches()
+    assert loaded_indexes(data) == [1, 2, 3, 4, 5, 6]
+    for position in range(offset, len(data)):
+        damaged = bytearray(data)
+        damaged[position] ^= mask
+        with pytest.raises(ValueError, match="checksum"):
+            loaded_indexes(bytes(damaged))
+
+
+def test_last_record_without_its_end_or_a_sector_is_dropped() -> None:
+    data, offset = two_batches()
+    for end in range(offset, len(data)):
+        assert loaded_indexes(data[:end]) == loaded_indexes(data[:end].ljust(len(data), b"\0")) == [1]
+    for sector in range(offset - offset % SECTOR_BYTES, len(data), SECTOR_BYTES):
+        start, end = max(sector, offset), min(sector + SECTOR_BYTES, len(data))
+        assert loaded_indexes(data[:start] + bytes(end - start) + data[end:]) == [1]
