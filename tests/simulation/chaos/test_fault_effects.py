@@ -436,11 +436,11 @@ async def windows_are_hit(lab: Lab, target: str, seconds: float, *points: str) -
 
 async def messages_arrive_in_later_terms(lab: Lab) -> None:
     points = "stale-vote-at-candidate", "stale-append-reply-at-leader", "report-delayed-across-election"
-    await windows_are_hit(lab, "follower+agent:a1", 20, *points)
+    await windows_are_hit(lab, "follower+agent:a1", 12, *points)
 
 
 async def power_fails_in_writes(lab: Lab) -> None:
-    await windows_are_hit(lab, "replicas", 20, "power-lost-before-sync", "power-lost-after-sync", "power-lost-at-vote")
+    await windows_are_hit(lab, "replicas", 10, "power-lost-before-sync", "power-lost-after-sync", "power-lost-at-vote")
     await windows_are_hit(lab, "agent:a1", 5, "power-lost-at-node-sync")
 
 
