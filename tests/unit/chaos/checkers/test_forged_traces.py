@@ -120,6 +120,10 @@ def published_at_another_address(made: TraceBuilder) -> None:
     _endpoint(made, 1)[3] = "10.192.5.3"
 
 
+def published_without_an_address(made: TraceBuilder) -> None:
+    _endpoint(made, 1)[3] = ""
+
+
 def published_at_another_port(made: TraceBuilder) -> None:
     _endpoint(made, 1)[4] = "81"
 
@@ -878,6 +882,7 @@ FORGERIES: list[tuple[Forge, str]] = [
     (published_before_it_is_ready, "published-endpoints"),
     (ready_endpoint_withheld, "published-endpoints"),
     (published_at_another_address, "published-endpoints"),
+    (published_without_an_address, "published-endpoints"),
     (published_at_another_port, "published-endpoints"),
     (published_after_its_stop, "published-endpoints"),
     (published_on_a_lost_node, "published-endpoints"),
