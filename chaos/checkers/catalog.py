@@ -100,9 +100,7 @@ def _endpoint_problem(endpoint: _Endpoint | None, attempt: _Attempt | None, addr
         return "is not ready, although it was reported as ready"
     if endpoint.state == READY and attempt.state not in ("running", "adopted"):
         return f"is ready, although its state is {attempt.state}"
-    # A fork that does not know a node's subnet keeps no address. The node's first report after the merge supplies it.
-    awaits_address = attempt.state == "adopted" and not endpoint.address
-    if endpoint.state == READY and addresses and endpoint.address not in addresses and not awaits_address:
+    if endpoint.state == READY and addresses and endpoint.address not in addresses:
         return f"has the address {endpoint.address!r}, but its process has {addresses[-1]}"
     return ""
 

@@ -177,7 +177,11 @@ class Fork:
         return result, events
 
     def _apply(self, entry: Entry) -> Result:
-        return self.state.apply(entry.index, self.state.term, commands.encode(entry.command, commands.RULES))
+        command = entry.command
+        if isinstance(command, commands.RegisterNode):
+            # Only the quorum assigns subnets. It may have given the next one to another node since the base.
+            command = replace(command, network=None)
+        return self.state.apply(entry.index, self.state.term, commands.encode(command, commands.RULES))
 
     def _apply_edit(self, entry: Entry, command: SubmitJob | ScaleJob | StopJob) -> tuple[Result, list[Change]]:
         action: Action

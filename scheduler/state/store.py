@@ -28,7 +28,7 @@ from scheduler.model.lifecycle import (
     next_state,
 )
 from scheduler.model.network import address_number, address_text, allocation_addresses
-from scheduler.model.provisional import ProvisionalAttempt
+from scheduler.model.provisional import ProvisionalAttempt, is_provisional
 from scheduler.model.types import NO_CRON, AllocationState, Exit, ExitReason, PortMapping, ResolvedJob
 from scheduler.state.claims import FreeCapacity
 from scheduler.state.estimates import Estimates
@@ -432,7 +432,7 @@ class StateStore:
         if not address and attempts.address[row]:
             return
         node = self.nodes.entries[slot]
-        if address and node.subnet and (number := address_number(address)) in allocation_addresses(node.subnet):
+        if address and self._may_have_address(row, number := address_number(address)):
             attempts.address[row] = number
         else:
             mode = self.jobs.spec_of(self.job_of(row), attempts.version[row]).workload.network
@@ -440,6 +440,14 @@ class StateStore:
                 return
             attempts.address[row] = ON_HOST
         self.nodes.add_endpoint(slot, row)
+
+    def _may_have_address(self, row: int, number: int) -> bool:
+        node = self.nodes.entries[self.attempts.node[row]]
+        if node.subnet:
+            return number in allocation_addresses(node.subnet)
+        # A fork that is older than a node's registration cannot know its subnet. The merge checks the address again.
+        is_in_fork = node.bridge and is_provisional(self.attempts.epoch[row])
+        return is_in_fork and number > 0 and not self.nodes.subnets.is_taken(number)
 
     def address_of(self, row: int) -> str:
         """Return the address of a live attempt, which is its node's on the host network, or ""."""

@@ -25,7 +25,7 @@ from scheduler.model.catalog import DYNAMIC_PORTS
 from scheduler.model.commands import RemovePool, SetPool
 from scheduler.model.features.rebalancing import NO_REBALANCING, RebalancePolicy
 from scheduler.model.limits import POOLS_MAX
-from scheduler.model.network import ClusterNetwork
+from scheduler.model.network import ClusterNetwork, address_text
 from scheduler.model.resources import EXTENDED_FROM, NO_OVERCOMMIT, Overcommit, amounts_of, vector
 from scheduler.model.types import (
     CPU_POLICY_LABEL,
@@ -324,6 +324,13 @@ class Subnets:
             return None
         numbers = (number % count for number in range(self._cursor, self._cursor + count))
         return next(number for number in numbers if network.subnet(number) not in self.taken)
+
+    def is_taken(self, address: int) -> bool:
+        """Return whether an address, as a number, is in the subnet of a node."""
+        if self.network is None:
+            return False
+        host_bits = 32 - self.network.subnet_prefix
+        return f"{address_text(address >> host_bits << host_bits)}/{self.network.subnet_prefix}" in self.taken
 
     def take(self, network: ClusterNetwork, number: int) -> str:
         """Return the subnet that `find` has found, and continue after it."""

@@ -95,6 +95,26 @@ def test_running_allocation_is_adopted_with_its_epoch_port_and_address() -> None
     assert not world.schedule().placed
 
 
+@pytest.mark.parametrize(
+    ("reported", "in_fork", "merged"),
+    [("10.192.2.7", "10.192.2.7", "10.192.2.7"), ("10.192.0.7", "", ""), ("10.192.9.7", "10.192.9.7", "")],
+)
+def test_fork_keeps_the_address_of_a_newer_node_unless_it_belongs_to_another(reported, in_fork, merged) -> None:
+    world = World("a1", network=ClusterNetwork())
+    side = Side(world, 1, "a2")
+    world.register("also-new")
+    world.register("a2")
+    side.network = world.network
+    side.register("a2")
+    assert side.state.registration("a2").subnet == ""
+    side.submit(available())
+    side.start()
+    side.report(WEB_0, "running", address=reported)
+    assert side.formatted(WEB_0).address == in_fork
+    side.merge()
+    assert world.formatted(WEB_0).address == merged
+
+
 def test_reboot_ends_an_adopted_attempt_only_if_the_earlier_boot_reported_it() -> None:
     world = World("a1")
     side = Side(world, 1, "a1")
