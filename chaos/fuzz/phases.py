@@ -17,6 +17,7 @@ from chaos.faults.links import both_ways
 from chaos.fuzz.oracles import convergence
 from chaos.fuzz.oracles.affinity import affinity_model
 from chaos.fuzz.oracles.restarts import check_restarts
+from chaos.fuzz.oracles.revisions import Settled
 from chaos.fuzz.plan import Plan
 from chaos.fuzz.report import Failure
 from chaos.fuzz.workloads.admin import NodeLossWorkload
@@ -56,6 +57,7 @@ class Phases:
 
     Attributes:
         failures: The liveness checks that failed.
+        settled: The processes of the jobs without a rollout, once the cluster has reached its final state.
     """
 
     def __init__(
@@ -79,6 +81,7 @@ class Phases:
         self._node_loss = node_loss
         self._trace = trace
         self.failures: list[Failure] = []
+        self.settled = Settled()
 
     async def run(self) -> None:
         """Run all phases. The cluster must already be started."""
@@ -130,6 +133,8 @@ class Phases:
         if healed and await self._converges(
             "final-state", profile.replica_names, self._plan.surviving_agents, self._recovery_timeout_s(), at_end=True
         ):
+            state = self._cluster.views(profile.replica_names)[0].state
+            self.settled = Settled(state.index, convergence.settled_processes(state, self._cluster.processes()))
             await self._check_quiescence()
         self._mark("over")
 
@@ -257,6 +262,7 @@ class Phases:
                 lambda: convergence.check_adopted_revisions(state, cluster.processes()),
                 lambda: convergence.check_migrations(state, cluster.processes()),
                 lambda: convergence.check_drains(state),
+                lambda: convergence.check_rollouts_end(state),
                 lambda: convergence.check_out_of_service(state),
                 lambda: convergence.check_accounting(state),
                 lambda: convergence.check_limit_usage(state),

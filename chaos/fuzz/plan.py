@@ -12,8 +12,10 @@ from chaos.faults.registry import FAULTS, Fault
 from chaos.fuzz.faults import draw_faults, replicas_losing_data
 from chaos.fuzz.splits import AvailableLoad, draw_available, has_available_jobs
 from chaos.fuzz.workloads.generator import START_MS, Call, draw_load, qualified_name
+from chaos.fuzz.workloads.job_fields import LABELS
 from chaos.sim.profile import Policy, Profile, Transport, draw_profile, stream
 from cluster.config.settings import Topology
+from scheduler.model.drivers import AVAILABLE, DRIVERS, PROCESS, driver_label
 
 NODE_LOSS_PERCENT: Final = 15
 """Percentage of seeds that lose a node permanently."""
@@ -31,6 +33,17 @@ SUBNET_PREFIXES: Final = (24, 24, 24, 28, 29)
 MIGRATIONS_PERCENT: Final = 20
 """Percentage of seeds in which an operator migrates allocations."""
 MIGRATED_JOBS: Final = ("live-stop", "live-replace", "cold-stop", "cold-replace")
+
+RESOURCES_PERCENT: Final = 40
+"""Percentage of seeds in which operators use some of the resources in `RESOURCE_STEPS`."""
+_WRITES: Final = ("put", "put", "remove")
+RESOURCE_STEPS: Final = {
+    **dict.fromkeys(("config-map", "service", "route", "network-policy", "site", "node-facts", "profile"), _WRITES),
+    "secret": (*_WRITES, "put", "rotate"),
+    "learned-policy": (*_WRITES, "activate", "activate"),
+    "volume": ("adopt", "adopt", "discard"),
+}
+"""The steps to draw from for each resource, after the one that creates it. `ResourceWorkload` defines them."""
 
 LOCKS_PERCENT: Final = 30
 """Percentage of seeds with lock clients."""
@@ -170,6 +183,36 @@ def draw_migrations(profile: Profile, faults: tuple[Fault, ...], load: tuple[Cal
         )
         for at_ms in sorted(times)
     )
+
+
+class ResourceUse(Struct, frozen=True):
+    """An operator's steps on one resource, as (time in milliseconds, step)."""
+
+    resource: str
+    steps: tuple[tuple[int, str], ...]
+
+
+def draw_resources(profile: Profile) -> tuple[ResourceUse, ...]:
+    """Maybe draw steps on about half of the resources. A volume is created by restoring its files on a node."""
+    rng = stream(profile.seed, "resources")
+    if rng.randrange(100) >= RESOURCES_PERCENT:
+        return ()
+    uses = []
+    for resource, choices in RESOURCE_STEPS.items():
+        first = START_MS, "restore" if resource == "volume" else "put"
+        later = sorted((rng.randint(START_MS, profile.safety_ms), rng.choice(choices)) for _ in range(5))
+        if rng.random() < 0.5:
+            uses.append(ResourceUse(resource, (first, *later)))
+    return tuple(uses)
+
+
+def with_drivers(profile: Profile, load: tuple[Call, ...]) -> Profile:
+    """Let every node advertise all drivers, if the load has jobs that may need them."""
+    if all(call.job.get("labels") != LABELS for call in load):
+        return profile
+    labels = {driver_label(name): AVAILABLE for name in DRIVERS if name != PROCESS}
+    nodes = tuple(msgspec.structs.replace(node, labels=node.labels | labels) for node in profile.nodes)
+    return msgspec.structs.replace(profile, nodes=nodes)
 
 
 class LockUse(Struct, frozen=True):
@@ -338,6 +381,7 @@ class Plan(Struct, frozen=True):
     isolation: tuple[str, ...] = ()
     transactions: tuple[Transaction, ...] = ()
     migrations: tuple[MigrationCall, ...] = ()
+    resources: tuple[ResourceUse, ...] = ()
     settings: dict[str, bool | int] = {}
     """Overrides of the replicas' settings, by ``SECTION.KEY``."""
     subnet_prefix: int = 24
@@ -370,10 +414,11 @@ def draw_plan(seed: int, transport: Transport | None = None, available: bool | N
     profile = draw_profile(seed, transport)
     faults = draw_faults(profile)
     core = draw_core(profile, faults)
+    calls = draw_load(profile)
     plan = Plan(
-        profile,
+        with_drivers(profile, calls),
         faults,
-        draw_load(profile),
+        calls,
         core,
         draw_rest(profile, core),
         draw_locks(profile),
@@ -385,6 +430,7 @@ def draw_plan(seed: int, transport: Transport | None = None, available: bool | N
         autoscaled=draw_autoscaled(profile),
         isolation=draw_isolation(profile),
         transactions=draw_transactions(profile),
+        resources=draw_resources(profile),
         subnet_prefix=stream(seed, "subnets").choice(SUBNET_PREFIXES),
     )
     if has_available_jobs(seed) if available is None else available:

@@ -10,11 +10,15 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
+from msgspec import Struct
+
 from chaos.checkers.client_requests import SEARCH_GAVE_UP
 from chaos.checkers.runner import check_trace
 from chaos.fuzz.campaign import RunPlan
 from chaos.fuzz.knobs import FAST_DEFRAG, override_knobs
 from chaos.fuzz.oracles.affinity import affinity_model, check_affinity
+from chaos.fuzz.oracles.resources import check_resources
+from chaos.fuzz.oracles.revisions import Settled, check_revisions
 from chaos.fuzz.phases import Phases
 from chaos.fuzz.plan import Plan
 from chaos.fuzz.report import Failure, SeedResult
@@ -27,6 +31,7 @@ from chaos.fuzz.workloads.impostor import Impostor
 from chaos.fuzz.workloads.isolation import IsolationWorkload
 from chaos.fuzz.workloads.locks import LockWorkload
 from chaos.fuzz.workloads.migrations import MigrationWorkload
+from chaos.fuzz.workloads.resources import ResourceWorkload
 from chaos.fuzz.workloads.transactions import TransactionWorkload
 from chaos.fuzz.workloads.watch import EventRange, EventWatcher, OpenStream, check_watch
 from chaos.mutations import apply_mutations
@@ -37,6 +42,7 @@ from chaos.sim.logs import quiet_log
 from chaos.sim.loop.event_loop import Deadlock, Livelock
 from chaos.sim.net.direct import DirectClient
 from chaos.sim.net.links import US
+from chaos.sim.os.kernel import Workload
 from chaos.sim.recording import Recording
 from chaos.sim.world import ProcessHost, World
 from chaos.trace.coverage import sometimes
@@ -46,8 +52,18 @@ CLIENT: Final = "client"
 IGNORED_CHECKERS: Final = frozenset({"internal-assertions"})
 """Ignored here, because it repeats the failures that the phases already reported."""
 
-Observations = tuple[list[Failure], list[EventRange], int, int]
-"""(failures found during the run, the event watcher's ranges, loop steps, virtual milliseconds)"""
+
+class Observations(Struct):
+    """What a run yields besides its trace."""
+
+    failures: list[Failure] = []
+    event_ranges: list[EventRange] = []
+    """The ranges that the event watcher received."""
+    started: dict[str, list[Workload]] = {}
+    """The processes that each node started, in order."""
+    settled: Settled = Settled()
+    steps: int = 0
+    virtual_ms: int = 0
 
 
 @contextmanager
@@ -94,14 +110,14 @@ def run_plan(plan: Plan, *, digest: bool = False, out: Path | None = None, break
 
 def _check_run(plan: Plan, recording: Recording, observations: Observations, *, digest: bool) -> SeedResult:
     """Run the checkers on the trace, and combine their findings with the failures from the run."""
-    failures, event_ranges, steps, virtual_ms = observations
     trace = trace_of(recording.records_by_process)
     found = check_trace(trace).invariants
     failures = [
-        *failures,
+        *observations.failures,
         *(Failure("events-declared", detail) for detail in recording.mismatches()),
         *check_affinity(trace, affinity_model(plan.profile, plan.load)),
-        *check_watch(trace, event_ranges),
+        *check_revisions(trace, plan.load, observations.started, observations.settled),
+        *check_watch(trace, observations.event_ranges),
     ]
     violations = [
         Failure(each.name, each.detail, each.refs)
@@ -115,8 +131,8 @@ def _check_run(plan: Plan, recording: Recording, observations: Observations, *, 
         unknown=tuple(each.name for each in found if each.ok is not False and SEARCH_GAVE_UP in each.detail),
         sometimes={name: count > 0 for name, count in sometimes(trace).items()},
         events=recording.events,
-        steps=steps,
-        virtual_ms=virtual_ms,
+        steps=observations.steps,
+        virtual_ms=observations.virtual_ms,
         replicas=len(plan.profile.replicas),
         agents=len(plan.profile.agents),
         jobs=len(job_names(plan.load)),
@@ -127,9 +143,9 @@ def _check_run(plan: Plan, recording: Recording, observations: Observations, *, 
 
 def _simulate(world: World, plan: Plan) -> Observations:
     client_host = world.host(CLIENT)
-    failures: list[Failure] = []
+    observations = Observations()
+    failures = observations.failures
     unexpected_exits: list[UnexpectedExit] = []
-    event_ranges: list[EventRange] = []
 
     async def main(machine: ProcessHost) -> None:
         trace = machine.tracer(CLIENT, TRACE, roll_bytes=1 << 30, heartbeat_sample=0, meta={"role": "client"})
@@ -151,17 +167,22 @@ def _simulate(world: World, plan: Plan) -> Observations:
             migrations = MigrationWorkload(plan.migrations, api)
             isolation = IsolationWorkload(plan.isolation, api)
             workloads = (clients, locks, isolation, failover, backups, transactions, autoscaling, available, migrations)
-            phases = Phases(plan, cluster, clients, workloads, injector, membership, node_loss, trace)
+            resources = ResourceWorkload(plan.resources, api, cluster)
+            phases = Phases(plan, cluster, clients, (*workloads, resources), injector, membership, node_loss, trace)
             watcher = EventWatcher(plan.watch, cluster.replicas, _stream_opener(world))
             watching = asyncio.create_task(watcher.run())
             cluster.start()
             try:
                 await phases.run()
+                observations.settled = phases.settled
+                await resources.read_all()
                 await Impostor(client, cluster, trace).run()
             finally:
                 watching.cancel()
-                event_ranges.extend(watcher.ranges)
+                observations.event_ranges.extend(watcher.ranges)
+                observations.started = {name: node.started() for name, node in cluster.nodes.items()}
                 failures.extend([*phases.failures, *check_backup(backups.saved, clients.job_files(), plan.load)])
+                failures.extend(check_resources(resources.histories))
 
     process = client_host.spawn("clients", main)
     try:
@@ -176,7 +197,8 @@ def _simulate(world: World, plan: Plan) -> Observations:
         Failure("no-uncaught-exception", f"{incarnation}: {message}: {error!r}")
         for _, incarnation, message, error in world.loop.failures
     ]
-    return failures, event_ranges, world.loop.steps, world.now_ns // 1_000_000
+    observations.steps, observations.virtual_ms = world.loop.steps, world.now_ns // 1_000_000
+    return observations
 
 
 def _stream_opener(world: World) -> OpenStream:

@@ -90,6 +90,7 @@ class SimCluster:
         """Replicas that are shutting down gracefully, and whether to restart each one afterwards."""
         self._rates = {machine.name: machine.clock.rate_ppm for machine in (*profile.replicas, *profile.agents)}
         self._rng = world.stream("cluster")
+        self._secrets_keys = [SECRETS_KEY]
         self.store = EffectStore(trace)
         self._overheard: list[ValuesRequest] = []
         for machine in profile.replicas:
@@ -120,6 +121,10 @@ class SimCluster:
         """Power a machine off permanently."""
         self.power_off(name)
         self._retired[name] = None
+
+    def rotate_secrets_key(self) -> None:
+        """Put a new key first in the key file of every replica."""
+        self._secrets_keys.insert(0, b"%064x" % len(self._secrets_keys))
 
     def start(self) -> None:
         """Boot every machine."""
@@ -237,7 +242,7 @@ class SimCluster:
         async def main(machine: ProcessHost) -> None:
             log = structlog.get_logger("replica").bind(node=name)
             config = override_config(replica_config(self.profile, name), settings_of(name, self._settings))
-            replica = Replica(config, log, host=machine, read_keys=lambda: SECRETS_KEY)
+            replica = Replica(config, log, host=machine, read_keys=lambda: b"\n".join(self._secrets_keys))
             replica.machine.on_applied.append(self._notify_applied)
             self._live[name] = replica
             await replica.run()
@@ -418,9 +423,11 @@ class SimApi:
         self._json_headers = {**self._headers, "Content-Type": "application/json"}
         self.replicas = tuple(sorted(addresses))
 
-    async def request(self, replica: str, path: str, *, body: Any = None, timeout_s: float) -> ApiResponse:
-        """Send a GET request, or a POST if there is a body."""
-        method = "GET" if body is None else "POST"
+    async def request(
+        self, replica: str, path: str, *, body: Any = None, timeout_s: float, method: str = ""
+    ) -> ApiResponse:
+        """Send a request. The default method is GET, or POST if there is a body."""
+        method = method or ("GET" if body is None else "POST")
         data = None if body is None else msgspec.json.encode(body)
         headers = self._headers if data is None else self._json_headers
         try:

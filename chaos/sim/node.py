@@ -22,6 +22,7 @@ from agents.settings import AgentSettings
 from agents.storage.local_volume_inventory import LocalVolumes
 from chaos.sim.addresses import NetworkFiles, SimNodeNetwork
 from chaos.sim.effects import EffectStore
+from chaos.sim.images import SimImages
 from chaos.sim.loop.incarnation import INCARNATION
 from chaos.sim.migration import SimEndpoint
 from chaos.sim.os.disk import SimAgentFiles
@@ -71,7 +72,10 @@ class SimNode:
         """Exceptions with which agents exited."""
         self._volume_files = SimVolumeFiles()
         self._network_files = NetworkFiles()
+        self._images = SimImages(host.world.stream(f"images:{host.name}"))
         self._kernel: Kernel | None = None
+        self._started_earlier: list[Workload] = []
+        """The workloads of earlier boots."""
         self._stop: asyncio.Event | None = None
         self._rng = host.world.stream(f"node:{host.name}")
 
@@ -94,6 +98,14 @@ class SimNode:
         """Return the workloads that have a live process, by (allocation, epoch)."""
         found = () if self._kernel is None else self._kernel.running()
         return {(workload.allocation, workload.epoch): workload for workload in found}
+
+    def started(self) -> list[Workload]:
+        """Return every workload that the node has started, in order."""
+        return self._started_earlier + ([] if self._kernel is None else self._kernel.started)
+
+    def restore_volume(self, volume: str) -> None:
+        """Copy a local volume to the node's disk, as an operator would from a backup."""
+        self._volume_files.restore(volume)
 
     # -- starting ---------------------------------------------------------------------------------
 
@@ -152,7 +164,8 @@ class SimNode:
             host=machine,
             read_output=_no_output,
             disk_is_full=lambda: self.host.disks.full,
-            hooks=[Snooper(self._overheard, fetch), volumes],
+            hooks=[Snooper(self._overheard, fetch), self._images, volumes],
+            cached_images=self._images.names,
             local_volumes=volumes,
             network=SimNodeNetwork(self.name, self._network_files),
             run_action=self._probe,
@@ -237,6 +250,7 @@ class SimNode:
         self.should_run = False
         if self._kernel is not None and self.host.powered:
             self._kernel.power_off()
+            self._started_earlier += self._kernel.started
             self._kernel = None
         self.host.power_off()
         self.agent = self.sandboxer = None

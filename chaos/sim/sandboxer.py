@@ -1,7 +1,7 @@
 """Run the production sandboxer on a simulated kernel, event loop and journal.
 
 Startup follows the same order as the real entry point. Namespaces, workload traffic and workload output are not
-simulated.
+simulated. Every driver runs a plain process, but a node advertises the others only if its profile has their labels.
 """
 
 from __future__ import annotations
@@ -37,6 +37,7 @@ from chaos.sim.os.syscalls import SimulatedCrash, Syscalls
 from chaos.sim.world import ProcessHost, SimHost, SimProcess
 from cluster.telemetry.trace import Tracer
 from raft.protocols import Disk, File
+from scheduler.model.drivers import DRIVERS
 
 SANDBOXER_DIRECTORY: Final = "sandboxer"
 JOURNAL_LATENCY_NS: Final = 40_000
@@ -412,7 +413,7 @@ class SimSandboxer:
             tracer=self._tracer,
             network=SimBridge(),
             kernel=calls,
-            drivers={"process": calls},
+            drivers=dict.fromkeys(DRIVERS, calls),
             environment={"SKERRY_NODE": self.node, "SKERRY_CLUSTER": self.cluster},
             uid_base=0,
             recovery=recovery,

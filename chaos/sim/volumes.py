@@ -24,6 +24,10 @@ class SimVolumeFiles:
         """See `VolumeFiles.create`."""
         self._indexes[volume] = index
 
+    def restore(self, volume: str) -> None:
+        """Put the files of a volume that the cluster does not know on the disk."""
+        self._indexes[volume] = 1
+
     def remove(self, volume: str, index: int) -> None:
         """See `VolumeFiles.remove`."""
         if self._indexes.get(volume) == index:

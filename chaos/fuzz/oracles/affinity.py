@@ -1,4 +1,4 @@
-"""Check every placement in a trace against required pod affinity, anti-affinity and topology spread constraints.
+"""Check every placement in a trace against required node and pod affinity, anti-affinity and spread constraints.
 
 The rules are reimplemented here from the job files, independently of the scheduler.
 """
@@ -17,6 +17,7 @@ from chaos.sim.profile import Profile
 from chaos.trace.events import Event, Trace
 
 REQUIRED: Final = "requiredDuringSchedulingIgnoredDuringExecution"
+CPU_POLICY: Final = "skerry/cpu-policy"
 HARD: Final = "DoNotSchedule"
 Placement = tuple[str, str]
 """(job, node) of a placed attempt."""
@@ -37,13 +38,17 @@ class AffinityModel(Struct, frozen=True):
     @property
     def has_rules(self) -> bool:
         """Whether any job has an affinity or spread rule."""
-        return any("affinity" in file or "topologySpreadConstraints" in file for file in self.files.values())
+        fields = ("affinity", "topologySpreadConstraints", "realtime")
+        return any(field in file for file in self.files.values() for field in fields)
 
     def violation(self, job: str, node: str, placed: Sequence[Placement]) -> str:
         """Return the rule that one more allocation of `job` on `node` would violate, or "" if there is none."""
         return next(self._violations(job, node, placed), "")
 
     def _violations(self, job: str, node: str, placed: Sequence[Placement]) -> Iterator[str]:
+        if not self._has_node_affinity(job, node):
+            yield "the node does not match its node affinity"
+            return
         for term in self._terms(job, "podAntiAffinity"):
             for other, place in placed:
                 if self._selects(term, job, other) and self._same_domain(term, node, place):
@@ -73,10 +78,24 @@ class AffinityModel(Struct, frozen=True):
         return each[self.nodes[node][key]] + self._selects(rule, job, job) - fewest
 
     def _is_eligible(self, job: str, node: str) -> bool:
-        """Whether a job's pool and node selector admit a node."""
+        """Whether a job's pool, node selector and node affinity admit a node."""
         file, labels = self.files[job], self.nodes[node]
-        pool = file.get("pool", "default")
-        return pool in (labels["skerry/pool"], "all") and file.get("nodeSelector", {}).items() <= labels.items()
+        in_pool = file.get("pool", "default") in (labels["skerry/pool"], "all")
+        return in_pool and file.get("nodeSelector", {}).items() <= labels.items() and self._has_node_affinity(job, node)
+
+    def _has_node_affinity(self, job: str, node: str) -> bool:
+        """Whether a node matches one of a job's required terms. A real-time job also avoids exclusive CPUs."""
+        file, labels = self.files.get(job, {}), {**self.nodes.get(node, {}), "metadata.name": node}
+        if "realtime" in file and CPU_POLICY in labels:
+            return False
+        required = file.get("affinity", {}).get("nodeAffinity", {}).get(REQUIRED, {"nodeSelectorTerms": [{}]})
+        return any(
+            all(
+                (labels.get(each["key"]) in each["values"]) == (each["operator"] == "In")
+                for each in (*term.get("matchExpressions", ()), *term.get("matchFields", ()))
+            )
+            for term in required["nodeSelectorTerms"]
+        )
 
     def _terms(self, job: str, kind: str) -> Sequence[Mapping[str, Any]]:
         terms: Sequence[Mapping[str, Any]] = self.files.get(job, {}).get("affinity", {}).get(kind, {}).get(REQUIRED, ())
@@ -102,6 +121,7 @@ def affinity_model(profile: Profile, load: Iterable[Call]) -> AffinityModel:
     """Build the model from a plan's profile and calls."""
     nodes = {
         name: {**shape.labels, "skerry/node": name, "skerry/pool": shape.pool}
+        | ({CPU_POLICY: "static"} if shape.topology_policy else {})
         for name, shape in zip(profile.agent_names, profile.nodes, strict=True)
     }
     return AffinityModel({qualified_name(call.target): call.job for call in load if call.job}, nodes)

@@ -14,6 +14,7 @@ from msgspec import UNSET
 
 from chaos.fuzz.oracles.affinity import NO_AFFINITY, AffinityModel
 from chaos.fuzz.workloads.generator import EXCLUSIVE_LABELS, NEVER_READY, PASSWORD, Call, plan_name, qualified_name
+from chaos.fuzz.workloads.job_fields import LABELS
 from chaos.sim.os.kernel import Workload
 from chaos.sim.profile import EVICTING_TAINT, SPECIAL_TAINT, NodeProfile
 from scheduler.fsm import FSM
@@ -310,12 +311,14 @@ def check_processes(state: FSM, processes: Mapping[str, Collection[AttemptKey]])
 
 
 def check_addresses(state: FSM, processes: Mapping[str, Mapping[AttemptKey, Workload]]) -> str:
-    """Check that the state has the address with which each running attempt was started."""
+    """Check that the state has the address with which each running attempt on the bridge network was started."""
     for node, running in sorted(processes.items()):
         for key, attempt_state in sorted(attempts_on(state, node).items()):
             if attempt_state is AllocationState.RUNNING and key in running:
-                actual, known = running[key].env.get("SKERRY_IP"), state.store.address_of(state.store.find(*key))
-                if actual != known:
+                row = state.store.find(*key)
+                spec = state.store.jobs.spec_of(state.store.job_of(row), state.store.attempts.version[row])
+                actual, known = running[key].env.get("SKERRY_IP"), state.store.address_of(row)
+                if actual != known and (actual or spec.workload.network not in ("host", "none")):
                     return f"{key[0]} of epoch {key[1]} has the address {actual} on {node}, but the state has {known!r}"
     return ""
 
@@ -368,6 +371,37 @@ def check_drains(state: FSM) -> str:
             if record.spec.workload.kind == "service" and not busy and record.spec.available_min < active:
                 return f"{store.allocation_of(row)} is still on {node}, which is drained"
     return ""
+
+
+def check_rollouts_end(state: FSM) -> str:
+    """Check that a job with combined features is in a rollout only if it waits for something.
+
+    That is a promotion, capacity, another job or a lost node, or a revision whose attempts fail.
+    """
+    store = state.store
+    for record in store.jobs:
+        if not record.rollout.is_active or dict(record.spec.rules.labels) != LABELS:
+            continue
+        rows = [row for row in record.newest.tolist() if row != NONE and store.is_live(row)]
+        is_starting = any(store.attempts.effective_state(row) is not AllocationState.RUNNING for row in rows)
+        waits = record.spec.update.canary or len(record.pending) or record.status.awaited or is_starting
+        if not waits and not _has_failed_attempt(state, record):
+            return f"the rollout of {record.id} has not ended"
+    return ""
+
+
+def settled_processes(state: FSM, processes: Mapping[str, Mapping[AttemptKey, Workload]]) -> tuple[Workload, ...]:
+    """Return the processes of the running attempts whose job is not in a rollout."""
+    found = []
+    for node, running in sorted(processes.items()):
+        states = attempts_on(state, node)
+        for key, process in sorted(running.items()):
+            if (
+                states.get(key) is AllocationState.RUNNING
+                and not state.store.jobs.by_id[_job_of(key)].rollout.is_active
+            ):
+                found.append(process)
+    return tuple(found)
 
 
 def check_out_of_service(state: FSM) -> str:
@@ -453,13 +487,15 @@ def attempts_on(state: FSM, node: str) -> dict[AttemptKey, AllocationState]:
 def check_job_specs(state: FSM, processes: Mapping[str, Mapping[AttemptKey, Workload]], files: JobFiles) -> str:
     """Check that every job has the replica count, command and environment of its last acknowledged job file.
 
-    Jobs with a custom rollout strategy, pending allocations or failed attempts may still run an older revision.
+    Jobs with a custom rollout strategy, pending allocations or failed attempts may still run an older revision. An
+    autoscaled job has its own replica count. `oracles.revisions` checks the processes of jobs with combined features.
 
     Args:
         state: The state of a fully caught-up replica.
         processes: The processes on each node, according to its kernel.
         files: The acknowledged job files.
     """
+    files = {name: file for name, file in files.items() if "autoscaling" not in file}
     for name, wanted in files.items():
         record = state.store.jobs.get(qualified_name(name))
         if record is not None and record.spec.replicas != wanted.get("replicas", 0):
@@ -476,6 +512,7 @@ def check_job_specs(state: FSM, processes: Mapping[str, Mapping[AttemptKey, Work
                 record is None
                 or file is None
                 or "strategy" in file
+                or file.get("labels") == LABELS
                 or len(record.pending)
                 or _has_failed_attempt(state, record)
             ):

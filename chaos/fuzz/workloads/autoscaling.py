@@ -46,7 +46,7 @@ class AutoscalingWorkload:
         self._turns = count()
 
     async def run(self) -> None:
-        """Submit the job, and report its load until the last level has ended."""
+        """Submit the job, and report its load until the last level has ended. Then remove one gateway."""
         if (load := self._load) is None:
             return
         async with asyncio.TaskGroup() as group:
@@ -60,6 +60,7 @@ class AutoscalingWorkload:
                     report = {"gateway": gateway, "interval_ms": REPORT_MS, "services": services}
                     group.create_task(self._post("/v1/traffic", report))
                 await asyncio.sleep(REPORT_MS / 1000)
+        await self._post("/v1/gateways/g2/remove", {})
 
     async def _edit(self, load: AutoscaledLoad) -> None:
         """Change the job so often that some change is committed between a decision and its command."""

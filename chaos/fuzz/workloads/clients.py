@@ -17,6 +17,7 @@ from typing import Any, Final, Protocol
 from chaos.backends.protocols import Api, Emitter, NoResponse, NotSent
 from chaos.fuzz.plan import FailoverProbe
 from chaos.fuzz.workloads.generator import CLIENT_TIMEOUT_MS, PASSWORD, Call, qualified_name
+from chaos.fuzz.workloads.job_fields import CONFIG_KEY
 from chaos.history.recorder import Recorder
 from chaos.sim.profile import EVICTING_TAINT, SPECIAL_TAINT
 
@@ -25,7 +26,9 @@ ATTEMPTS_MAX: Final = 4
 """Attempts per call. A call is retried on the next replica after an unknown outcome or a retryable error."""
 
 PROMOTED: Final = 2
-"""The job version that a `promote` call promotes: the second submission."""
+"""The job version that a `promote` call promotes by default: the second submission."""
+JOB_WRITES: Final = ("submit", "scale", "restart", "rollback", "stop")
+OBJECT_WRITES: Final = ("put-secret", "put-config")
 
 Outcome = tuple[str, dict[str, Any], str]
 """(phase, value, error code) of one attempt."""
@@ -71,7 +74,7 @@ class Clients:
         return len(self.unknown)
 
     def job_files(self) -> dict[str, dict[str, Any]]:
-        """Return the last acknowledged job file of each job, omitting stopped jobs and jobs with unknown writes."""
+        """Return the last acknowledged job file of each job, if its last write was a submission and none is unknown."""
         calls = {call.request: call for call in self._calls}
         last: dict[str, tuple[int, str]] = {}
         for request, (job, _, index) in self.acknowledged.items():
@@ -108,13 +111,14 @@ class Clients:
 
     async def _attempt(self, call: Call, replica: str) -> tuple[str, bool]:
         """Make one attempt and return (phase, whether to retry)."""
-        write = call.kind in ("submit", "stop")
-        phase, value, code = await traced_call(self._api, self._trace, call, replica)
-        if write:
+        # To the history's model of a job, every write that makes a new version is a submission.
+        operation = "submit" if call.kind in JOB_WRITES and call.kind != "stop" else ""
+        phase, value, code = await traced_call(self._api, self._trace, call, replica, operation)
+        if call.kind in JOB_WRITES:
             self._record_write(call, phase, value)
-        elif call.kind == "put-secret" and phase == "ok":
+        elif call.kind in OBJECT_WRITES and phase == "ok":
             self.unknown.pop(call.request, None)
-        elif call.kind == "put-secret":  # a job waits for it, so it is repeated after the faults
+        elif call.kind in OBJECT_WRITES:  # a job waits for it, so it is repeated after the faults
             self.unknown[call.request] = call
         elif key_of(call) == f"node/{call.target}":
             self._record_node_operation(call, phase, value)
@@ -139,9 +143,9 @@ def should_retry(phase: str, code: str) -> bool:
     return phase == "info" or (phase == "fail" and code in RETRYABLE_CODES)
 
 
-async def traced_call(api: Api, trace: Emitter, call: Call, replica: str) -> Outcome:
-    """Make one attempt of a call, and record it in the history."""
-    operation = "read" if call.kind == "list" else call.kind
+async def traced_call(api: Api, trace: Emitter, call: Call, replica: str, operation: str = "") -> Outcome:
+    """Make one attempt of a call, and record it in the history as `operation`, which defaults to its kind."""
+    operation = operation or ("read" if call.kind == "list" else call.kind)
     expected: dict[str, Any] = {} if call.expected is None else {"expected": call.expected}
     recorder = Recorder(trace, f"client-{call.request}", replica)
     complete = recorder.invoke(call.request, operation, key_of(call), **expected)
@@ -163,10 +167,10 @@ async def _send(api: Api, call: Call, replica: str) -> Outcome:
 
 def key_of(call: Call) -> str:
     """Return the key under which a call appears in the history."""
-    if call.kind in ("submit", "scale", "stop", "promote", "read", "list"):
+    if call.kind in (*JOB_WRITES, "promote", "read", "list"):
         return qualified_name(call.target)
-    if call.kind == "put-secret":
-        return f"secret/{call.target}"
+    if call.kind in OBJECT_WRITES:
+        return f"{call.kind.removeprefix('put-')}/{call.target}"
     if call.kind == "transfer-leader":
         return "members"
     about = dict.fromkeys(("quota", "share", "unquota"), "namespace")
@@ -180,12 +184,15 @@ def request_of(call: Call) -> tuple[str, dict[str, Any] | None]:
         case "submit":
             condition = {} if call.expected is None else {"expected_version": call.expected}
             return "/v1/jobs", {"job": call.job, "request_id": call.request, **condition}
-        case "stop":
-            return f"/v1/jobs/{qualified_name(call.target)}/stop", {"request_id": call.request}
+        case "stop" | "restart":
+            return f"/v1/jobs/{qualified_name(call.target)}/{call.kind}", {"request_id": call.request}
+        case "rollback":
+            body = {"version": call.limit or None, "request_id": call.request}
+            return f"/v1/jobs/{qualified_name(call.target)}/rollback", body
         case "scale":
             return f"/v1/jobs/{qualified_name(call.target)}/scale", {"replicas": call.limit, "request_id": call.request}
         case "promote":
-            return f"/v1/jobs/{qualified_name(call.target)}/promote", {"version": PROMOTED}
+            return f"/v1/jobs/{qualified_name(call.target)}/promote", {"version": call.limit or PROMOTED}
         case "read":
             return f"/v1/jobs/{qualified_name(call.target)}", None
         case "list":
@@ -193,6 +200,9 @@ def request_of(call: Call) -> tuple[str, dict[str, Any] | None]:
         case "put-secret":
             data = {"password": _PASSWORD, "unused": _PASSWORD, call.request: ""}  # so that each call is a change
             return f"/v1/secrets/default/{call.target}", {"data": data}
+        case "put-config":
+            value = b64encode(call.request.encode()).decode()
+            return f"/v1/config-maps/default/{call.target}", {"data": {CONFIG_KEY: value}}
         case "quota":
             return f"/v1/namespaces/{call.target}", {"put": {"allocations": str(call.limit)}}
         case "share":

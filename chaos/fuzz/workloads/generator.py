@@ -1,8 +1,9 @@
 """Generate the client workload of a seed: a timed list of API calls.
 
 Every workload has at least 50 batch and service jobs, with varied priorities, selectors and tolerations. Some seeds add
-special cases such as rollouts, preemption, gangs, quotas, cron jobs and affinity rules. Some calls are sent twice with
-the same request id, to test idempotency.
+special cases such as rollouts, preemption, gangs, quotas, cron jobs and affinity rules. Others add jobs that combine
+the features in `job_fields`, and update, restart and roll them back. Some calls are sent twice with the same request
+id, to test idempotency.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ from typing import Any, Final
 from msgspec import Struct
 from msgspec.structs import replace
 
+from chaos.fuzz.workloads import job_fields
 from chaos.sim.profile import EVICTING_TAINT, FPGA, SPECIAL_TAINT, ZONES, Profile, stream
 
 AFFINITY_PERCENT: Final = 30
@@ -96,6 +98,9 @@ POOL_PERCENT: Final = 10
 """Percentage of jobs that may use any pool. The same percentage targets the second pool, if there is one."""
 REPLACE_SHARE: Final = 0.6
 """Share of the jobs drawn with `on_disconnect: keep` that use `replace` instead."""
+COMBINED_PERCENT: Final = 50
+"""Percentage of seeds with jobs that combine features."""
+COMBINED_CHANGES: Final = ("submit", "submit", "restart", "restart", "rollback", "rollback", "scale", "promote", "stop")
 START_MS: Final = 1_200
 CLIENT_TIMEOUT_MS: Final = 4_000
 
@@ -172,15 +177,15 @@ class Call(Struct, frozen=True, omit_defaults=True):
     """One planned API call.
 
     Attributes:
-        kind: submit, scale, stop, promote, read, list, cordon, drain, uncordon, label, taint, untaint, evict, unevict,
-            quota, share, unquota, overcommit, reset-overcommit, rebalance, put-secret or transfer-leader. `list` reads
-            one job from the listing.
-        target: The job, node, namespace, secret or pool. For transfer-leader, the new leader, or "" for any.
+        kind: submit, scale, restart, rollback, stop, promote, read, list, cordon, drain, uncordon, label, taint,
+            untaint, evict, unevict, quota, share, unquota, overcommit, reset-overcommit, rebalance, put-secret,
+            put-config or transfer-leader. `list` reads one job from the listing.
+        target: The job, node, namespace, object or pool. For transfer-leader, the new leader, or "" for any.
         request: The request id.
         replica: The replica to try first.
         job: The job file of a submit.
-        limit: The allocation limit of a quota, the jobs of a share, the CPU overcommit factor of a pool, or the
-            replicas of a scale.
+        limit: The allocation limit of a quota, the jobs of a share, the CPU overcommit factor of a pool, the
+            replicas of a scale, or the version of a rollback or promotion (0 for the default).
     """
 
     at_ms: int
@@ -235,6 +240,7 @@ def draw_load(profile: Profile) -> tuple[Call, ...]:
     calls += _booking_calls(stream(seed, "booked"), profile)
     calls += _secret_calls(stream(seed, "secret"), profile, end)
     calls += _share_calls(stream(seed, "share"), profile, end)
+    calls += _combined_calls(stream(seed, "combined"), profile, end)
     calls = [_draw_replace(seed, call) for call in calls + preemption]
     return tuple(sorted(_assign_namespaces(profile, calls), key=lambda call: (call.at_ms, call.request)))
 
@@ -482,6 +488,43 @@ def _secret_calls(rng: Random, profile: Profile, end_ms: int) -> list[Call]:
         _call(rng, profile, changed_ms, "put-secret", "login", 2),
         _call(rng, profile, changed_ms + 1_000, "submit", "private", 2, job=job | {"replicas": 3}),
     ]
+
+
+def _combined_calls(rng: Random, profile: Profile, end_ms: int) -> list[Call]:
+    """Maybe submit jobs that combine features, and change them while their config map changes too."""
+    if rng.randrange(100) >= COMBINED_PERCENT:
+        return []
+    swarm = job_fields.draw_swarm(rng)
+    put_times = [rng.choice((START_MS, START_MS, 4_000)), *(rng.randint(START_MS, end_ms) for _ in range(3))]
+    calls = [_call(rng, profile, put_times[0], "put-secret", job_fields.SECRET, 1)]
+    for number, at_ms in enumerate(sorted(put_times), 1):
+        calls.append(_call(rng, profile, at_ms, "put-config", job_fields.CONFIG_MAP, number))
+    for number in range(rng.randint(2, 3)):
+        batch = rng.random() < 0.25
+        job = _job(rng, f"combined{number}", batch) | {"replicas": rng.randint(1, 3), "labels": job_fields.LABELS}
+        job |= {} if batch else {"minReadySeconds": rng.randint(0, 1)}
+        job |= {"depends_on": ["combined0"]} if number and rng.random() < 0.2 else {}
+        job = job_fields.with_features(rng, job, job_fields.JOB_FEATURES, swarm)
+        calls += _revision_calls(rng, profile, job, swarm)
+    return calls
+
+
+def _revision_calls(rng: Random, profile: Profile, job: dict[str, Any], swarm: list[str]) -> list[Call]:
+    """Draw the submission of a job and some changes to it. Each submitted file has its own `VERSION`."""
+    kinds = ["submit", rng.choice(("submit", "restart")), *rng.choices(COMBINED_CHANGES, k=rng.randint(1, 3))]
+    times = sorted(rng.randint(4_000, profile.safety_ms) for _ in kinds[1:])
+    calls = []
+    for number, (kind, at_ms) in enumerate(zip(kinds, (rng.randint(START_MS, 3_000), *times), strict=True), 1):
+        more: dict[str, Any] = {"twice": rng.random() < 0.2}
+        if kind == "submit":
+            file = job | {"env": {"VERSION": str(number)}}
+            more["job"] = job_fields.with_features(rng, file, job_fields.REVISION_FEATURES, swarm)
+        elif kind in ("scale", "rollback", "promote"):
+            more["limit"] = {"scale": rng.randint(0, 4), "rollback": rng.randrange(number - 1), "promote": number - 1}[
+                kind
+            ]
+        calls.append(_call(rng, profile, at_ms, kind, job["name"], number, **more))
+    return calls
 
 
 def _volume_calls(rng: Random, profile: Profile, end_ms: int) -> list[Call]:

@@ -253,6 +253,9 @@ class Workload:
     paused: bool = False
     counter: int = 0
     """The workload's memory state: how often it has written to the external store."""
+    began_ns: int = 0
+    succeeded_ns: int | None = None
+    """When the main process exited with status 0, if it has."""
 
 
 class Kernel:
@@ -285,6 +288,8 @@ class Kernel:
         self.tracer = tracer
         self.features = features
         self.groups = SimCgroups(self)
+        self.started: list[Workload] = []
+        """Every workload of this boot, in start order."""
         self._write = write
         self._processes: dict[int, Process] = {}
         self._last_tick: dict[int, int] = {}
@@ -340,6 +345,8 @@ class Kernel:
         process.name = name
         process.workload, workload.main = workload, process
         workload.running, workload.live_count = True, 1
+        workload.began_ns = self.timers.now_ns()
+        self.started.append(workload)
         paused = {"migration": INCOMING} if workload.paused else {}
         address = workload.env.get("SKERRY_IP", "")
         self._emit("began", workload, ticks=process.ticks, token=workload.token, address=address, **paused)
@@ -444,6 +451,7 @@ class Kernel:
     def _on_workload_process_exit(self, process: Process, workload: Workload, status: int, why: str) -> None:
         workload.live_count -= 1
         if process is workload.main:
+            workload.succeeded_ns = None if status else self.timers.now_ns()
             code, number = (status >> 8, None) if status & 0x7F == 0 else (None, status & 0x7F)
             self._emit("ended", workload, code=code, signal=number, why="oom" if workload.oom_killed else why)
         if workload.live_count == 0:

@@ -1,0 +1,227 @@
+"""Draw job files that combine many features, from one table of job fields.
+
+Each entry draws the fields of one feature. A seed picks a random subset of the entries (swarm testing), so that some
+seeds have a few features on every job and others have most of them. The table does not say which features exclude each
+other: a feature is left out of a job if admission would reject the result. A feature that is never valid would thus
+vanish silently, but tests/simulation/chaos/fuzz/test_completeness.py fails for any field that is never generated.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from random import Random
+from typing import Any, Final
+
+from chaos.sim.profile import ZONES
+from scheduler.errors import JobFileError
+from scheduler.jobspec.resolve import resolve_object
+from scheduler.jobspec.schema import PREFERRED, REQUIRED
+
+Fields = dict[str, Any]
+Feature = Callable[[Random], Fields]
+
+CONFIG_MAP: Final = "settings"
+SECRET: Final = "vault"  # noqa: S105
+CONFIG_KEY: Final = "written"
+"""The config map's key, whose value is the request id of the write."""
+CONFIG_VARIABLE: Final = "CONFIG"
+SITE: Final = "north"
+LABELS: Final = {"tier": "combined"}
+"""The labels of all jobs that are drawn from the table."""
+FEATURE_SHARE: Final = 0.7
+"""Fraction of a seed's features that each job has."""
+
+_SELECTOR: Final = {"matchLabels": LABELS}
+_HAS_TIER: Final = [{"key": "tier", "operator": "In", "values": [LABELS["tier"]]}]
+_NAMESPACE_LABEL: Final = "kubernetes.io/metadata.name"
+_CONFIG_ENV: Final = {CONFIG_VARIABLE: {"configMapKeyRef": {"name": CONFIG_MAP, "key": CONFIG_KEY}}}
+_HTTP_GET: Final = {"port": 80, "path": "/up", "scheme": "HTTPS", "httpHeaders": [{"name": "X-Probe", "value": "1"}]}
+_SECURITY_CONTEXT: Final = {
+    "runAsUser": 1_000,
+    "runAsGroup": 1_000,
+    "runAsNonRoot": True,
+    "fsGroup": 2_000,
+    "readOnlyRootFilesystem": True,
+    "capabilities": {"drop": ["ALL"], "add": ["NET_BIND_SERVICE"]},
+}
+_NETWORK_RULES: Final = [
+    {"namespace": "*", "labels": LABELS, "matchExpressions": _HAS_TIER, "ports": [80]},
+    {"cidr": "10.0.0.0/8", "except": ["10.1.0.0/16"]},
+]
+_PREDICTIVE: Final = {"stepSeconds": 1, "seasonSeconds": [4], "leadSeconds": 2, "maxError": 0.5}
+
+
+def _one_of(*choices: Fields) -> Feature:
+    return lambda rng: rng.choice(choices)
+
+
+def _volume(name: str, **source: Fields) -> Fields:
+    mount = {"name": name, "mountPath": f"/mnt/{name}", "subPath": "part", "readOnly": "local" not in source}
+    return {"volumes": [{"name": name, **source}], "volumeMounts": [mount]}
+
+
+def _files(key: str) -> Fields:
+    return {"items": [{"key": key, "path": "value", "mode": 0o400}], "defaultMode": 0o440, "optional": True}
+
+
+def _node_affinity(rng: Random) -> Fields:
+    in_zone = {"matchExpressions": [{"key": "zone", "operator": rng.choice(("In", "NotIn")), "values": [ZONES[0]]}]}
+    by_name = {"matchFields": [{"key": "metadata.name", "operator": rng.choice(("In", "NotIn")), "values": ["a2"]}]}
+    required = {"nodeSelectorTerms": rng.sample((in_zone, by_name), rng.randint(1, 2))}
+    return {"affinity": {"nodeAffinity": {REQUIRED: required, PREFERRED: [{"weight": 50, "preference": in_zone}]}}}
+
+
+def _preferred_pod_affinity(rng: Random) -> Fields:
+    namespaces = rng.choice(
+        ({"namespaces": ["default"]}, {"namespaceSelector": {"matchLabels": {_NAMESPACE_LABEL: "default"}}})
+    )
+    term = {"topologyKey": "zone", "labelSelector": {"matchExpressions": _HAS_TIER}, **namespaces}
+    kind = rng.choice(("podAffinity", "podAntiAffinity"))
+    return {"affinity": {kind: {PREFERRED: [{"weight": 50, "podAffinityTerm": term}]}}}
+
+
+def _spread(rng: Random) -> Fields:
+    hard = {"whenUnsatisfiable": "DoNotSchedule", "minDomains": rng.randint(1, 2)}
+    soft = {"whenUnsatisfiable": "ScheduleAnyway", "nodeAffinityPolicy": "Ignore", "nodeTaintsPolicy": "Honor"}
+    common = {"topologyKey": "zone", "maxSkew": rng.randint(1, 2), "labelSelector": _SELECTOR}
+    return {"topologySpreadConstraints": [common | rng.choice((hard, soft))]}
+
+
+def _site_preferences(rng: Random) -> Fields:
+    weights = {name: rng.choice((0, 50)) for name in ("latency", "data", "cost", "energy", "carbon")}
+    return {"placement": {"weights": weights, "clients": {SITE: 1}, "data": {SITE: 1}}}
+
+
+def _autoscaling(rng: Random) -> Fields:
+    rules = {"stabilizationWindowSeconds": 1, "selectPolicy": "Min", "tolerance": 0.2}
+    rules["policies"] = [{"type": "Pods", "value": 1, "periodSeconds": 2}]
+    metrics = [{"name": "cpu", "averageUtilization": rng.choice((30, 300))}]
+    model = {"model": {"name": CONFIG_MAP, "key": CONFIG_KEY}}  # not a valid model, which must not stop the autoscaler
+    more = rng.choice(({}, {"predictive": _PREDICTIVE}, {"predictive": _PREDICTIVE | model}))
+    if rng.random() < 0.3:
+        metrics.append({"name": "concurrency", "averageValue": 5})
+        more = {"warmPool": True}
+    behavior = {"scaleUp": rules, "scaleDown": rules}
+    return {"autoscaling": {"maxReplicas": 3, "metrics": metrics, "behavior": behavior, **more}}
+
+
+def _init_containers(rng: Random) -> Fields:
+    """Draw one or two init containers. A few fail, so that their main process must never begin."""
+    in_image = {"image": "tools:1", "imagePullPolicy": "Always", "workingDir": "/srv"}
+    confined = {"securityContext": _SECURITY_CONTEXT, "volumeMounts": [{"name": "shared", "mountPath": "/shared"}]}
+    configured = {"env": _CONFIG_ENV, "envFrom": [{"secretRef": {"name": SECRET}}]}
+    containers = []
+    for number in range(rng.randint(1, 2)):
+        run_ms, code = rng.choice((20, 300, 1_500)), int(rng.random() < 0.05)
+        process = {"command": ["/bin/sim-run", str(run_ms), str(code)], "args": [f"init-{number}"]}
+        containers.append({"name": f"init-{number}", **process, **rng.choice(({}, in_image, confined, configured))})
+    return {"initContainers": containers, "volumes": [{"name": "shared", "emptyDir": {}}]}
+
+
+def _probe(rng: Random) -> Fields:
+    action = rng.choice(({"httpGet": _HTTP_GET}, {"tcpSocket": {"port": 80}}, {"exec": {"command": ["/bin/true"]}}))
+    return {**action, "initialDelaySeconds": rng.randint(0, 1), "periodSeconds": 1, "timeoutSeconds": 2}
+
+
+def _pre_stop(rng: Random) -> Fields:
+    action = rng.choice(({"httpGet": _HTTP_GET}, {"sleep": {"seconds": 1}}, {"exec": {"command": ["/bin/true"]}}))
+    return {"lifecycle": {"preStop": action}}
+
+
+JOB_FEATURES: Final[Mapping[str, Feature]] = {
+    "node affinity": _node_affinity,
+    "preferred pod affinity": _preferred_pod_affinity,
+    "spread": _spread,
+    "sites": _site_preferences,
+    "cleaner hour": _one_of(
+        {"estimated_run_time": "4s", "deadline": "3h", "placement": {"wait_for_cleaner_hour": True}}
+    ),
+    "schedule": _one_of({"schedule": "*/5 * * * * *", "timeZone": "Europe/Zurich"}),
+    "gang": _one_of({"gang": True}, {}),
+    "local volume": _one_of(_volume("data", local={"name": "state", "per_allocation": True})),
+    "real time": _one_of({"realtime": {"runtime_us": 200, "period_us": 10_000, "deadline_us": 5_000}}, {}),
+    "autoscaling": _autoscaling,
+    "budget": _one_of({"disruptionBudget": {"maxUnavailable": 1}}, {"disruptionBudget": {"minAvailable": "50%"}}),
+    "restart policy": _one_of({"restartPolicy": "OnFailure"}, {"restartPolicy": "Never"}),
+    "manifest": _one_of({"kubernetes_kind": "StatefulSet", "subdomain": "members"}),
+    "strategy": _one_of(
+        {"strategy": {"type": "Recreate"}},
+        {"strategy": {"canary": 1}},
+        {"strategy": {"auto_rollback": True}, "progressDeadlineSeconds": 3},
+        {"strategy": {"rollingUpdate": {"maxSurge": 1, "maxUnavailable": 0}}},
+        {"strategy": {"rollingUpdate": {"maxSurge": "50%", "maxUnavailable": 1}}},
+    ),
+}
+"""The features that all versions of a job share. The affinity oracle assumes that placement rules never change."""
+
+REVISION_FEATURES: Final[Mapping[str, Feature]] = {
+    "init containers": _init_containers,
+    "config variable": _one_of({"env": _CONFIG_ENV}),
+    "other variables": _one_of(
+        {"env": {"ADDRESS": {"fieldRef": {"fieldPath": "status.podIP"}}}},
+        {"env": {"ABSENT": {"configMapKeyRef": {"name": "absent", "key": "absent", "optional": True}}}},
+        {"envFrom": [{"configMapRef": {"name": CONFIG_MAP, "optional": True}, "prefix": "ALL_"}]},
+    ),
+    "image": _one_of(
+        {"image": "app:latest"},
+        {"image": "app:1", "imagePullPolicy": "Always", "imagePullSecrets": [{"name": "absent", "optional": True}]},
+    ),
+    "driver": _one_of(
+        {"runtimeClassName": "auto", "security_weight": 0.9},
+        {"runtimeClassName": "gvisor"},
+        {"runtimeClassName": "microvm"},
+        {"function": {"timeoutSeconds": 2, "memory": "4Mi", "bodyBytesMax": 1_024}},
+    ),
+    "process": _one_of({"workingDir": "/srv", "securityContext": _SECURITY_CONTEXT}),
+    "ports": _one_of(
+        {"ports": [{"name": "http", "containerPort": 8_000}], "shutdown_delay_seconds": 1},
+        {"ports": [{"name": "dns", "containerPort": 53, "hostPort": 5_353, "protocol": "UDP"}]},
+    ),
+    "network": _one_of({"network": "host"}, {"network": "none"}, {"ingress": _NETWORK_RULES, "egress": _NETWORK_RULES}),
+    "temporary volume": _one_of(
+        _volume("scratch", emptyDir={"medium": "Memory", "sizeLimit": "1Mi"}),
+        _volume("host", hostPath={"path": "/srv", "type": "DirectoryOrCreate"}),
+    ),
+    "files": _one_of(
+        _volume("config", configMap={"name": CONFIG_MAP, **_files(CONFIG_KEY)}),
+        _volume("secret", secret={"secretName": SECRET, **_files("password")}),
+    ),
+    "limits": _one_of(
+        {"resources": {"limits": {"cpu": "500m", "memory": "128Mi", "pids": 128}}},
+        {"resources": {"requests": {"ephemeral-storage": "1Mi"}, "limits": {"ephemeral-storage": "2Mi"}}},
+        {"resources": {"limits": {"io": {"readBps": "1Mi", "writeBps": "1Mi", "readIops": 100, "writeIops": 100}}}},
+    ),
+    "startup probe": lambda rng: {"startupProbe": _probe(rng)},
+    "readiness probe": lambda rng: {"readinessProbe": _probe(rng) | {"successThreshold": rng.randint(1, 2)}},
+    "liveness probe": lambda rng: {"livenessProbe": _probe(rng)},
+    "pre-stop hook": _pre_stop,
+    "slow start": _one_of({"args": ["unhealthy=0-800"]}),
+}
+"""The features that each update of a job draws again."""
+
+
+def draw_swarm(rng: Random) -> list[str]:
+    """Draw the names of the features that a seed uses."""
+    share = rng.choice((0.25, 0.5, 0.9))
+    return [name for name in (*JOB_FEATURES, *REVISION_FEATURES) if rng.random() < share]
+
+
+def with_features(rng: Random, job: Fields, table: Mapping[str, Feature], swarm: Iterable[str]) -> Fields:
+    """Return `job` with most of the swarm's features from `table`. Of two that conflict, a random one is kept."""
+    names = [name for name in swarm if name in table and rng.random() < FEATURE_SHARE]
+    rng.shuffle(names)
+    for name in names:
+        extended = _merged(job, table[name](rng))
+        try:
+            resolve_object(extended)
+        except JobFileError:
+            continue
+        job = extended
+    return job
+
+
+def _merged(old: Any, new: Any) -> Any:
+    """Merge maps recursively and concatenate lists. Neither argument is changed."""
+    if isinstance(old, dict):
+        return old | {key: _merged(old.get(key), value) for key, value in new.items()}
+    return old + new if isinstance(old, list) else new
