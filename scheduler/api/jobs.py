@@ -68,7 +68,7 @@ from scheduler.replication.proposals import Applied
 from scheduler.state.apply import pinning
 from scheduler.state.tables.jobs import JobRecord
 from scheduler.state.views import AllocationListing, counts, describe_drain, job_summary
-from skerry.base.errors import SkerryError
+from skerry.base.errors import OutcomeUnknown, SkerryError
 
 ANY_VERSION = -1
 DRY_RUN_S = 5.0
@@ -293,7 +293,13 @@ class JobHandlers:
             raise CommandRejected("no-such-version", f"{key} has {wanted}", "see `skerry job history`")
         if spec.update.canary:  # otherwise the rollback would wait for a manual promotion
             promote = PromoteJob(namespace, name, response.version, self._services.wall_ms())
-            await self._services.proposer.propose(promote, timeout_s=WRITE_S)
+            try:
+                await self._services.proposer.propose(promote, timeout_s=WRITE_S)
+            except SkerryError as error:  # its outcome may be not-done, but the rollback itself is committed
+                raise OutcomeUnknown(
+                    f"{key} was rolled back as version {response.version}, but may await promotion: {error.message}",
+                    hint=f"retry with the same request id, or run `skerry job promote {key}`",
+                ) from error
         gone = pinning.deleted(state.store, spec)
         return replace(response, warnings=tuple(f"{each} was deleted, so the current one is used" for each in gone))
 

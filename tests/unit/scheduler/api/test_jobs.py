@@ -10,15 +10,17 @@ from unittest.mock import AsyncMock
 
 import pytest
 
+from raft.errors import NoQuorum
 from scheduler.api.heavy_reads import dry_run_turns
 from scheduler.api.jobs import JobHandlers, JobQuery, JobWriteResponse, RollbackRequest, SubmitRequest
 from scheduler.errors import JobFileError, NeverFits
 from scheduler.fsm import FSM
-from scheduler.model.commands import Command, Run, StartRuns
+from scheduler.model.commands import Command, PromoteJob, Run, StartRuns
 from scheduler.model.types import CronSchedule, UpdatePolicy
 from scheduler.replication.overload import SubmissionLimiter
 from scheduler.replication.proposals import Applied
 from scheduler.state.results import JobResult
+from skerry.base.errors import OutcomeUnknown
 from tests.support.api_calls import api_call
 from tests.support.scheduler_world import OK, STOPPED, World, job
 
@@ -100,6 +102,29 @@ def test_rollback_stops_the_canaries_of_the_abandoned_revision() -> None:
     assert (told.version, told.outcome) == (3, "replaced")
     assert [stop.allocation for stop in world.state.desired_for("a1")[1]] == [canary]
     assert asyncio.run(JobHandlers(services).rollback(call)).version == 3, "asked again it is the same rollback"
+
+
+def test_committed_rollback_is_not_reported_as_not_done_if_its_promotion_fails() -> None:
+    world = World("a1")
+    for version in ("1", "2"):
+        world.submit(job(replicas=2, env={"V": version}, update=UpdatePolicy(unavailable_max=1, canary=1)))
+
+    async def propose(command: Command, *, timeout_s: float) -> Applied:
+        if isinstance(command, PromoteJob):
+            raise NoQuorum("the leader is gone")
+        result = world.apply(command)
+        return Applied(result.index, 1, result)
+
+    services: Any = SimpleNamespace(
+        node="n1",
+        state=world.state,
+        wall_ms=lambda: world.now_ms,
+        proposer=SimpleNamespace(propose=propose, barrier=AsyncMock()),
+        trace=SimpleNamespace(emit=lambda *_, **__: None),
+    )
+    call: Any = api_call(path={"namespace": "default", "name": "web"}, body=RollbackRequest("back"))
+    with pytest.raises(OutcomeUnknown, match="rolled back as version 3"):
+        asyncio.run(JobHandlers(services).rollback(call))
 
 
 def test_a_job_that_is_being_stopped_has_no_next_run() -> None:
