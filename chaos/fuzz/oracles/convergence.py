@@ -158,17 +158,23 @@ def check_acknowledged_writes(
     Args:
         state: The state of any replica.
         acknowledged: (job, call kind, log index) by request id.
-        files: The acknowledged job files. Stopped jobs and one-off batch jobs may have been garbage collected.
+        files: The acknowledged job files. Stopped jobs and jobs that can finish may have been garbage collected.
     """
     for request, (job, _, index) in acknowledged.items():
         record = state.store.jobs.get(qualified_name(job))
         if record is None:
-            if (file := files.get(job)) is None or (file["kind"] == "batch" and "schedule" not in file):
+            if (file := files.get(job)) is None or _can_finish(file):
                 continue
             return f"{request} was acknowledged at {index}, but there is no job {job}"
         if record.submitted_index < index and request not in record.requests:
             return f"{request} was acknowledged at {index}, but {job} does not reflect it"
     return ""
+
+
+def _can_finish(file: Mapping[str, Any]) -> bool:
+    """Return whether a job is not periodic, and does not restart every attempt that ends."""
+    always_restarts = file["kind"] != "batch" and file.get("restartPolicy", "Always") == "Always"
+    return "schedule" not in file and not always_restarts
 
 
 def check_placement(state: FSM, reachable: Collection[str], now_ms: int, affinity: AffinityModel = NO_AFFINITY) -> str:

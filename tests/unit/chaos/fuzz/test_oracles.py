@@ -8,12 +8,22 @@ import pytest
 from chaos.fuzz.oracles import convergence
 from chaos.fuzz.oracles.affinity import REQUIRED, AffinityModel, check_affinity
 from chaos.fuzz.workloads.generator import EXCLUSIVE_LABELS, Call
+from chaos.fuzz.workloads.job_fields import LABELS
 from chaos.fuzz.workloads.watch import EventRange, check_watch
 from chaos.sim.profile import SPECIAL_TAINT, NodeProfile
 from scheduler.model import commands
 from scheduler.model.network import ClusterNetwork
-from scheduler.model.types import OUT_OF_SERVICE, CronSchedule, Gpus, Taint, TaintEffect, Toleration
-from tests.support.scheduler_world import World, job
+from scheduler.model.types import (
+    OUT_OF_SERVICE,
+    CronSchedule,
+    Gpus,
+    PlacementRules,
+    Taint,
+    TaintEffect,
+    Toleration,
+    UpdatePolicy,
+)
+from tests.support.scheduler_world import STOPPED, World, job
 from tests.support.traces.builder import TraceBuilder
 
 
@@ -62,6 +72,40 @@ def test_missing_acknowledged_job_is_reported():
     assert "does not reflect it" in convergence.check_acknowledged_writes(
         world.state, {"web.2": ("web", "submit", result.index + 5)}, files
     )
+
+
+def test_service_that_is_not_always_restarted_may_be_garbage_collected():
+    acknowledged = {"web.1": ("web", "submit", 3)}
+    for policy, is_lost in (("Never", False), ("OnFailure", False), ("Always", True)):
+        files = {"web": {"kind": "service", "restartPolicy": policy}}
+        assert bool(convergence.check_acknowledged_writes(World("a1").state, acknowledged, files)) == is_lost
+
+
+def test_rollout_that_waits_for_nothing_must_end():
+    world = World("a1")
+    rules, update = PlacementRules(labels=tuple(LABELS.items())), UpdatePolicy(unavailable_max=1)
+    world.submit(job(rules=rules, update=update))
+    world.schedule()
+    world.runs("default/web.0")
+    assert convergence.check_rollouts_end(world.state) == ""
+    world.submit(job(rules=rules, update=update, env={"V": "2"}))
+    world.ends("default/web.0", STOPPED)
+    assert convergence.check_rollouts_end(world.state) == "", "its replacement is pending"
+    world.schedule()
+    world.runs("default/web.0")
+    assert convergence.check_rollouts_end(world.state) == "the rollout of default/web has not ended"
+
+
+def test_required_node_affinity_and_real_time_exclude_nodes():
+    in_zone = {"matchExpressions": [{"key": "zone", "operator": "In", "values": ["x"]}]}
+    by_name = {"matchFields": [{"key": "metadata.name", "operator": "In", "values": ["a2"]}]}
+    files = {
+        "default/web": {"affinity": {"nodeAffinity": {REQUIRED: {"nodeSelectorTerms": [in_zone, by_name]}}}},
+        "default/audio": {"realtime": {}},
+    }
+    model = AffinityModel(files, {"a1": {"zone": "x", "skerry/cpu-policy": "static"}, "a2": {}, "a3": {"zone": "y"}})
+    assert [node for node in model.nodes if model.violation("default/web", node, [])] == ["a3"]
+    assert [node for node in model.nodes if model.violation("default/audio", node, [])] == ["a1"]
 
 
 def test_finished_or_stopped_job_may_be_garbage_collected():
