@@ -382,15 +382,15 @@ def check_drains(state: FSM) -> str:
 def check_rollouts_end(state: FSM) -> str:
     """Check that a job with combined features is in a rollout only if it waits for something.
 
-    That is a promotion, capacity, another job or a lost node, or a revision whose attempts fail.
+    That is a promotion, capacity, another job or a lost node, or an allocation that fails or is not restarted.
     """
     store = state.store
     for record in store.jobs:
         if not record.rollout.is_active or dict(record.spec.rules.labels) != LABELS:
             continue
-        rows = [row for row in record.newest.tolist() if row != NONE and store.is_live(row)]
-        is_starting = any(store.attempts.effective_state(row) is not AllocationState.RUNNING for row in rows)
-        waits = record.spec.update.canary or len(record.pending) or record.status.awaited or is_starting
+        rows = [row for row in record.newest[: record.wanted].tolist() if row != NONE]
+        is_down = any(store.attempts.effective_state(row) is not AllocationState.RUNNING for row in rows)
+        waits = record.spec.update.canary or len(record.pending) or record.status.awaited or is_down
         if not waits and not _has_failed_attempt(state, record):
             return f"the rollout of {record.id} has not ended"
     return ""
