@@ -22,7 +22,7 @@ from scheduler.model.migration import BatchState
 from scheduler.model.provisional import is_provisional
 from scheduler.model.resources import capacity_fields
 from scheduler.model.task import has_local_volumes
-from scheduler.model.types import OUT_OF_SERVICE, AllocationState, NodeState, format_taint
+from scheduler.model.types import NO_CRON, OUT_OF_SERVICE, AllocationState, NodeState, format_taint
 from scheduler.state.estimates import NEVER
 from scheduler.state.holds import HoldKind
 from scheduler.state.moves import LIVE_DRAIN
@@ -397,15 +397,18 @@ def check_rollouts_end(state: FSM) -> str:
 
 
 def settled_processes(state: FSM, processes: Mapping[str, Mapping[AttemptKey, Workload]]) -> tuple[Workload, ...]:
-    """Return the processes of the running attempts whose job is not in a rollout."""
+    """Return the processes of the running attempts whose job is not in a rollout.
+
+    Periodic jobs are left out, because they change only with their next run.
+    """
     found = []
     for node, running in sorted(processes.items()):
         states = attempts_on(state, node)
         for key, process in sorted(running.items()):
-            if (
-                states.get(key) is AllocationState.RUNNING
-                and not state.store.jobs.by_id[_job_of(key)].rollout.is_active
-            ):
+            if states.get(key) is not AllocationState.RUNNING:
+                continue
+            record = state.store.jobs.by_id[_job_of(key)]
+            if not record.rollout.is_active and record.spec.cron == NO_CRON:
                 found.append(process)
     return tuple(found)
 

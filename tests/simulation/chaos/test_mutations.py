@@ -9,6 +9,7 @@ from __future__ import annotations
 import importlib
 from collections.abc import Iterable
 from pathlib import Path
+from typing import Any
 
 import pytest
 from msgspec.structs import replace
@@ -20,12 +21,16 @@ from chaos.fuzz.knobs import KNOBS, draw_knobs, override_knobs
 from chaos.fuzz.mutation_score import Detection, MutationScore, markdown, run_until_caught
 from chaos.fuzz.plan import draw_plan
 from chaos.fuzz.run import runner
+from chaos.fuzz.workloads.job_fields import CONFIG_VARIABLE
 from chaos.mutations import MUTATIONS
 from chaos.scenario.schema import parse_scenario
 from chaos.sim.scenarios import run_scenario
 from chaos.trace.reader import read_trace
 from raft.core import quorum
-from scheduler.state.apply import plan_apply
+from scheduler.model.pins import NO_PINS
+from scheduler.model.types import ResolvedJob
+from scheduler.state.apply import pinning, plan_apply
+from scheduler.state.store import StateStore
 from tests.support.budget import sample
 
 QUICK = (
@@ -149,6 +154,19 @@ def test_recreated_volume_is_caught_when_its_node_is_wiped() -> None:
     wipes = tuple(Fault("wipe-agent", 9_128, 1_000, (name,)) for name in plan.profile.agent_names)
     with runner(("missing-volume-recreated",)) as run:
         assert {each.checker for each in run(replace(plan, faults=wipes), False).failures} == {"local-volumes"}
+
+
+def _restart_keeps_pins(store: StateStore, spec: ResolvedJob, pin: Any = pinning.with_current_pins) -> ResolvedJob:
+    return spec if spec.pins != NO_PINS else pin(store, spec)
+
+
+@pytest.mark.timeout(900)
+@pytest.mark.soak
+def test_restart_that_keeps_the_old_config_map_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(pinning, "with_current_pins", _restart_keeps_pins)
+    plans = (draw_plan(seed) for seed in range(300))
+    suitable = (plan.seed for plan in plans if any(CONFIG_VARIABLE in call.job.get("env", {}) for call in plan.load))
+    assert _violated(suitable) == {"revisions"}
 
 
 def test_leader_that_stays_on_a_full_disk_is_caught(tmp_path: Path) -> None:
