@@ -39,6 +39,10 @@ class Revision(Struct, frozen=True):
     """The value of the config map that it pins. None if the model cannot tell."""
 
 
+UNKNOWN: Final = Revision(0, "", None, None)
+"""Also stands in where a mutation has made the logs diverge, which the Raft checkers report."""
+
+
 class Settled(Struct, frozen=True):
     """The running processes of the jobs that have no rollout in progress at a log index."""
 
@@ -71,9 +75,10 @@ def check_revisions(
         for process in processes:
             if (process.allocation, process.epoch) not in migrated:  # a destination runs the revision of its source
                 attempts.setdefault((node, process.allocation, process.epoch), []).append(process)
+    configs = _config_values(trace)
     for job in jobs:
         changes = _changes(trace, job)
-        revisions = revisions_of(changes, calls, _config_values(trace))
+        revisions = _revisions(changes, calls, configs)
         ran = {key: processes for key, processes in attempts.items() if _job(key[1]) == job}
         problems = (
             *_check_attempts(revisions, ran, wiped),
@@ -108,25 +113,26 @@ def _config_values(trace: Trace) -> dict[int, str | None]:
     return {index: acknowledged.get(index) for index in written}
 
 
-def revisions_of(
+def _revisions(
     changes: Iterable[Event], calls: Mapping[str, Call], configs: Mapping[int, str | None]
 ) -> list[Revision]:
     """Replay a job's committed changes, and return its revisions in order."""
-    revisions: list[Revision] = []
+    revisions = [UNKNOWN]
     by_version: dict[int, Revision] = {}
     for event in changes:
         index, version = event.number("index"), event.number("version")
         config = configs.get(max((written for written in configs if written < index), default=0))
         if event.k == "roll":
             if event.has("back_to"):
-                revisions.append(replace(by_version[event.number("back_to")], index=index, cause="rollback"))
+                target = by_version.get(event.number("back_to"), UNKNOWN)
+                revisions.append(replace(target, index=index, cause="rollback"))
         elif event.text("do") == "submit" and (call := calls.get(event.text("request_id"))) is not None:
             if call.kind == "submit":
                 revisions.append(Revision(index, call.kind, call.job, config))
             elif call.kind == "restart":
                 revisions.append(Revision(index, call.kind, revisions[-1].file, config))
             elif call.kind == "rollback":
-                target = by_version[call.limit] if call.limit else _previous(revisions)
+                target = by_version.get(call.limit, UNKNOWN) if call.limit else _previous(revisions)
                 revisions.append(replace(target, index=index, cause=call.kind))
         if event.k == "job" or event.has("back_to"):
             by_version[version] = revisions[-1]
@@ -135,7 +141,7 @@ def revisions_of(
 
 def _previous(revisions: Sequence[Revision]) -> Revision:
     """Return the default target of a rollback. After a restart or rollback, it depends on which pins have changed."""
-    return revisions[-2] if revisions[-1].cause == "submit" else Revision(0, "", None, None)
+    return revisions[-2] if revisions[-1].cause == "submit" else UNKNOWN
 
 
 def _current(revisions: Sequence[Revision], index: int) -> Revision:

@@ -97,7 +97,7 @@ def _autoscaling(rng: Random) -> Fields:
     rules["policies"] = [{"type": "Pods", "value": 1, "periodSeconds": 2}]
     metrics = [{"name": "cpu", "averageUtilization": rng.choice((30, 300))}]
     model = {"model": {"name": CONFIG_MAP, "key": CONFIG_KEY}}  # not a valid model, which must not stop the autoscaler
-    more = rng.choice(({}, {"predictive": _PREDICTIVE}, {"predictive": _PREDICTIVE | model}))
+    more: Fields = rng.choice(({}, {"predictive": _PREDICTIVE}, {"predictive": _PREDICTIVE | model}))
     if rng.random() < 0.3:
         metrics.append({"name": "concurrency", "averageValue": 5})
         more = {"warmPool": True}
