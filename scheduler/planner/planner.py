@@ -74,6 +74,8 @@ class Unschedulable(Struct, frozen=True):
     """Whether only freed capacity or a relaxed disruption budget could help it."""
     stamp: tuple[int, int]
     """Changes when a retry is worthwhile."""
+    backing_off: int = 0
+    """Its allocations that were in backoff. No event marks the end of a backoff, but this number then changes."""
 
 
 class SchedulingCycle:
@@ -381,9 +383,8 @@ class SchedulingCycle:
         unschedulable = self._planner.unschedulable.get(job.id)
         if unschedulable is None:
             return False
-        if unschedulable.version != job.version or unschedulable.stamp != self._stamp(
-            capacity_only=unschedulable.capacity_only
-        ):
+        is_same_job = (unschedulable.version, unschedulable.backing_off) == (job.version, job.pending.backing_off())
+        if not is_same_job or unschedulable.stamp != self._stamp(capacity_only=unschedulable.capacity_only):
             del self._planner.unschedulable[job.id]
             return False
         self.blocked[job.id] = None
@@ -489,7 +490,7 @@ class SchedulingCycle:
             placed += 1
             if placed >= limit or self.budget <= 0:
                 return
-        if failed and job.pending.backing_off():  # no event marks the end of a backoff, so keep trying
+        if failed and job.pending.backing_off() and self._ownership is not None:  # `BlockedEvals` ignores backoffs
             self.blocked[job.id] = self.failed[job.namespace] = None
         elif failed:
             self._mark_unschedulable(job, request)
@@ -684,7 +685,7 @@ class SchedulingCycle:
             self._block(job, "full" if capacity_only else "held")
             return
         self._planner.unschedulable[job.id] = Unschedulable(
-            job.version, capacity_only, self._stamp(capacity_only=capacity_only)
+            job.version, capacity_only, self._stamp(capacity_only=capacity_only), job.pending.backing_off()
         )
 
     def _needs_capacity_only(self, job: JobRecord, request: PlacementRequest) -> bool:

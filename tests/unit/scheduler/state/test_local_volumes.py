@@ -14,9 +14,11 @@ from scheduler.jobspec.resolve import resolve_object
 from scheduler.jobspec.storage import DEFAULT_CAPABILITIES
 from scheduler.model import commands
 from scheduler.model.types import ResolvedJob
+from scheduler.planner.planner import Planner
 from scheduler.sessions.desired_state import DesiredStateTracker
 from scheduler.state.apply import plan_apply
 from scheduler.state.apply.deployment import rollback_target
+from tests.support.scheduler_world import BAD, job
 from tests.unit.chaos.checkers.test_against_fsm import Told
 
 REMOVE = commands.RemoveVolume("default", "data")
@@ -38,6 +40,25 @@ def bound_to_a2() -> Told:
 
 def reason(world: Told, name: str) -> str:
     return str(explain(world.state, f"default/{name}", world.now_ms).reason)
+
+
+def test_planner_rests_while_one_allocation_cannot_fit_and_another_backs_off() -> None:
+    world = Told("a1", "a2", "a3")
+    world.submit(user("db", each=True, replicas=2, ports=[{"hostPort": 80}]))
+    assert world.plan(world.at("default/db.0", "a1"), world.at("default/db.1", "a2")).placed
+    world.submit(job("filler", priority=-1))  # makes preemption worth a try
+    world.submit(job("rival", ports=(80,)))
+    assert world.plan(world.at("default/filler.0", "a3")).placed
+    world.ends("default/db.0", BAD)
+    assert world.plan(world.at("default/rival.0", "a1")).placed
+    world.now_ms += 10_000
+    world.ends("default/db.1", BAD)
+    planner = Planner(world.state)
+    plans = [planner.plan(world.now_ms, limit=16) for _ in range(20)]
+    assert not any(plan.placements for plan in plans)
+    assert not any(plan.more for plan in plans[1:]), "each cycle would try the same allocation again"
+    after_backoff = planner.plan(world.now_ms + 10_000, limit=64)
+    assert [each.allocation for each in after_backoff.placements] == ["default/db.1"]
 
 
 def test_second_writer_waits_for_the_first_and_then_runs_on_its_node() -> None:
