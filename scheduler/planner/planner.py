@@ -170,7 +170,7 @@ class SchedulingCycle:
             or has_plugin
             or self._state.store.failures.of(job)
         ):
-            return job.id, job.version
+            return job.id, job.version, job.pending.backing_off()  # see `Unschedulable.backing_off`
         fit = job.feasibility_key, job.needs_address
         return job.namespace, spec.priority, spec.preemption, spec.profile, spec.estimate_ms, fit
 
@@ -490,9 +490,7 @@ class SchedulingCycle:
             placed += 1
             if placed >= limit or self.budget <= 0:
                 return
-        if failed and job.pending.backing_off() and self._ownership is not None:  # `BlockedEvals` ignores backoffs
-            self.blocked[job.id] = self.failed[job.namespace] = None
-        elif failed:
+        if failed:
             self._mark_unschedulable(job, request)
 
     def _place_gang(self, job: JobRecord) -> None:
