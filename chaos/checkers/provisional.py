@@ -87,7 +87,7 @@ def _rivals(trace: Trace) -> Iterator[tuple[Event, list[Event], list[Event]]]:
     for event in decisions:
         job, origin, index = event.text("job"), event.text("origin"), event.number("index")
         fork = (job, origin, event.number("base"))
-        earlier = [each for each in changes.get(job, ()) if each.number("index") < index]
+        earlier = _without_forgotten([each for each in changes.get(job, ()) if each.number("index") < index])
         if event.text("do") == "duplicate" and event.text("action") == "submit":
             same = [each.number("index") for each in earlier if each.text("request_id") == event.text("request_id")]
             seen[fork] = max(seen.get(fork, 0), *same, 0)
@@ -108,6 +108,17 @@ def _rivals(trace: Trace) -> Iterator[tuple[Event, list[Event], list[Event]]]:
         yield event, committed, others
         if event.text("do") == "applied":
             applied.setdefault(job, []).append(event)
+
+
+def _without_forgotten(changes: list[Event]) -> list[Event]:
+    """Drop the changes of jobs that were collected without ever being available. A fork cannot have edited those."""
+    first = 0
+    for position, change in enumerate(changes):
+        if change.get("available"):
+            break
+        if change.text("do") == "collect":
+            first = position + 1
+    return changes[first:]
 
 
 def committed_edit_wins(trace: Trace) -> Finding:

@@ -2,7 +2,7 @@
 
 A search is a deterministic function of its seed and of the outcomes of its runs, even when those runs are live. So it
 is resumed by running it again from the start, with an `Execute` that first returns the recorded outcomes. That works in
-every phase, and needs no checkpoint of the guidance or the shrinker.
+every phase, and needs no checkpoint of the generator or the shrinker.
 """
 
 from __future__ import annotations
@@ -16,7 +16,6 @@ from chaos.errors import ChaosError
 from chaos.fuzz.shrink import shrink
 from chaos.scenario.results import NOT_HEALED
 from chaos.scenario.schema import EVENTUALLY, Step
-from chaos.search.guidance import Proposal, Proposer
 from chaos.search.results import Finding, SearchState, Trial
 from chaos.search.simplify import fewer_targets, shorter
 from chaos.search.space import Schedule, Space
@@ -47,8 +46,8 @@ class Search:
         self._options = state.options
         self._execute = execute
         self._say = say
-        rng = Random(f"search:{state.options.seed}")  # noqa: S311  deterministic on purpose
-        self._proposer = Proposer(space, rng, guided=state.options.guided)
+        self._rng = Random(f"search:{state.options.seed}")  # noqa: S311  deterministic on purpose
+        self._space = space
         self._is_live = state.options.backend != "sim"
         self._tried: dict[Schedule, bool] = {}
         self._is_reliable = True
@@ -75,7 +74,6 @@ class Search:
 
     def _baseline_allows_search(self) -> bool:
         trial = self._run((), self._options.seed)
-        self._proposer.learn(Proposal((), trial.seed), trial.observation)
         if trial.failed:
             self.state.finding = _finding(trial)
         elif not trial.began:
@@ -87,9 +85,7 @@ class Search:
         state, unstarted = self.state, 0
         state.phase = "searching"
         while state.trials < self._options.trials and state.finding is None:
-            proposal = self._proposer.propose()
-            trial = self._run(proposal.schedule, proposal.seed)
-            self._proposer.learn(proposal, trial.observation)
+            trial = self._run(self._space.draw_schedule(self._rng), self._rng.randrange(1 << 31))
             self._count(trial)
             if trial.failed:
                 state.finding = _finding(trial)
@@ -104,9 +100,7 @@ class Search:
         state = self.state
         state.trials += 1
         state.passed += trial.verdict == "pass"
-        state.situations = len(self._proposer.reached)
-        for position in trial.injected:
-            kind = str(trial.schedule[position].fault)
+        for kind in trial.injected:
             state.injected[kind] = state.injected.get(kind, 0) + 1
         if trial.verdict == "unknown":
             reason = re.sub(r"\b[0-9][0-9.]*", "N", trial.reasons[0])  # so that similar reasons are counted together

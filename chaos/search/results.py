@@ -23,7 +23,6 @@ from msgspec import Struct, field
 
 from chaos.scenario.results import RESULT_BYTES_MAX
 from chaos.scenario.schema import Step
-from chaos.search.guidance import Observation
 from chaos.search.space import Limits, Schedule, in_order
 
 STATE_FILE: Final = "search.json"
@@ -48,7 +47,6 @@ class SearchOptions(Struct, frozen=True, kw_only=True):
     backend: str
     seed: int = 0
     limits: Limits = field(default_factory=Limits)
-    guided: bool = True
     trials: int = 100
     repeats: int = 3
     images: tuple[str, ...] = ()
@@ -60,7 +58,7 @@ class Trial(Struct, frozen=True, kw_only=True):
     Attributes:
         number: Its position among all runs of the search, from 0.
         began: The cluster was healthy and the load started.
-        injected: The description of each fault that began, by its position in the schedule.
+        injected: The kinds of the faults that began.
         taints_cluster: It violated an invariant in a trace that later runs share, so they will all fail.
     """
 
@@ -71,9 +69,8 @@ class Trial(Struct, frozen=True, kw_only=True):
     failed: tuple[str, ...] = ()
     reasons: tuple[str, ...] = ()
     began: bool = True
-    injected: dict[int, str] = {}
+    injected: tuple[str, ...] = ()
     taints_cluster: bool = False
-    observation: Observation = field(default_factory=Observation)
 
 
 class Finding(Struct, kw_only=True):
@@ -103,7 +100,6 @@ class SearchState(Struct, kw_only=True):
         passed: How many of them met every expectation.
         unchecked: How many trials were inconclusive for each reason.
         injected: How many faults of each kind the trials injected.
-        situations: The number of distinct situations that they reached.
         runs: The number of all runs, including those that confirm and shrink.
         notes: Remarks on the result.
     """
@@ -115,7 +111,6 @@ class SearchState(Struct, kw_only=True):
     passed: int = 0
     unchecked: dict[str, int] = {}
     injected: dict[str, int] = {}
-    situations: int = 0
     runs: int = 0
     finding: Finding | None = None
     notes: list[str] = []
@@ -130,9 +125,10 @@ class SearchState(Struct, kw_only=True):
 
 def describe_step(step: Step) -> str:
     """Describe a step in one line, such as ``at 1s for 2s: isolate target=leader``."""
-    start = f"at the first {step.on} after {step.t}" if step.on else f"at {step.t}"
     values = {name: " | ".join(value) if isinstance(value, tuple) else value for name, value in step.parameters.items()}
-    return " ".join([f"{start} for {step.for_}: {step.fault}", *(f"{name}={value}" for name, value in values.items())])
+    return " ".join(
+        [f"at {step.t} for {step.for_}: {step.fault}", *(f"{name}={value}" for name, value in values.items())]
+    )
 
 
 def summarize(state: SearchState) -> list[str]:
@@ -170,7 +166,6 @@ def _describe_trials(state: SearchState) -> list[str]:
     if state.injected:
         kinds = ", ".join(f"{kind} {count}" for kind, count in Counter(state.injected).most_common())
         lines.append(f"Injected {sum(state.injected.values())} faults: {kinds}.")
-        lines.append(f"Reached {state.situations} distinct situations.")
     lines += [f"Inconclusive ({count}): {reason}" for reason, count in Counter(state.unchecked).most_common(3)]
     if state.passed:
         lines.append("This does not show that the system is safe. Other schedules, or longer ones, may still fail.")

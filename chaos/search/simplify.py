@@ -11,9 +11,7 @@ from chaos.search.space import as_duration, rounded_ms, to_ms
 
 
 def fewer_targets(step: Step) -> Iterator[Step]:
-    """Yield versions of a step that affect fewer members or links, or need no trigger."""
-    if step.on is not None and step.aimed_at("") == (timed := replace(step, on=None, within=None)):
-        yield timed
+    """Yield versions of a step that affect fewer members or links."""
     for position, group in enumerate(step.groups):
         before, after = step.groups[:position], step.groups[position + 1 :]
         if len(step.groups) > 2:
@@ -37,5 +35,5 @@ def shorter(step: Step, *, fine: bool) -> Iterator[Step]:
     for share in (0.5, 0.75) if fine else (0.5,):
         if shorter_ms := rounded_ms(share * for_ms):
             yield replace(step, for_=as_duration(shorter_ms))
-            if fine and step.on is None:
+            if fine:
                 yield replace(step, t=as_duration(at_ms + for_ms - shorter_ms), for_=as_duration(shorter_ms))

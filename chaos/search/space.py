@@ -3,6 +3,9 @@
 The fuzzer's generators (`chaos.fuzz.faults`) name simulated machines and tune each fault to a seed's profile. A search
 must also name roles and allocations, on any backend. So it builds scenario steps from the registry's description of
 each fault, and keeps those that the scenario format and the backend accept. A new fault needs no code here.
+
+Schedules are independent of each other. Guiding them by the coverage of earlier trials, and timing their faults with
+triggers, found failures no sooner; chaos/DESIGN.md has the measurements.
 """
 
 from __future__ import annotations
@@ -14,14 +17,13 @@ from typing import Any, Final
 
 import msgspec
 from msgspec import Struct
-from msgspec.structs import replace
 
 from chaos.errors import ScenarioInvalid, SearchInvalid
 from chaos.faults.parameters import CRASH_POINTS, parse_seconds
 from chaos.faults.registry import FAULTS, FaultSpec, find_fault
 from chaos.scenario.schema import SELF_DIRECTED_GROUPS, Scenario, Step, check_fault
 from chaos.scenario.selectors import check_selector, job_selectors
-from chaos.scenario.triggers import SUBJECT, TRIGGERS, MemberKind
+from chaos.scenario.triggers import MemberKind
 
 Schedule = tuple[Step, ...]
 
@@ -32,6 +34,8 @@ TAIL_PERCENT: Final = 20
 SHORT_MS: Final = (50, 1_000)
 """The range of a short fault's duration. All times are multiples of its lower end."""
 DRAWS_MAX: Final = 200
+CUT_WEIGHT: Final = 4
+"""How much more often a fault that cuts links is drawn than another. It has far more shapes to try."""
 
 ON_REQUEST: Final = ("wipe", "bit-rot", "wipe-agent", "clock-drift", "upgrade")
 """Faults that break what a correct system may assume, if they are large or repeated. They need ``--fault``."""
@@ -96,19 +100,16 @@ class Space:
 
     Attributes:
         kinds: The faults that can be drawn.
-        last_ms: Every fault has ended by this time.
-        trigger_slack_ms: How much earlier or later an event may happen when a schedule is run again.
 
     Raises:
         SkerryError: A limit is invalid, or the limits leave nothing to draw.
     """
 
     def __init__(self, scenario: Scenario, limits: Limits, backend: str) -> None:
-        self.faults_max = limits.faults_max
-        self.last_ms = rounded_ms(to_ms(scenario.duration) * (100 - TAIL_PERCENT) / 100)
-        if self.last_ms < FIRST_MS + SHORT_MS[1]:
+        self._faults_max = limits.faults_max
+        self._last_ms = rounded_ms(to_ms(scenario.duration) * (100 - TAIL_PERCENT) / 100)
+        if self._last_ms < FIRST_MS + SHORT_MS[1]:
             raise SearchInvalid(f"{scenario.duration} is too short to search", hint='set duration = "10s" or more')
-        self.trigger_slack_ms = 100 if backend == "sim" else rounded_ms(self.last_ms / 6)
         self._backend = backend
         self._keep_majority = scenario.keep_majority
         self._families = _families(scenario, limits.targets)
@@ -127,48 +128,35 @@ class Space:
         spec = find_fault(kind, "--fault")
         if self._keep_majority and (spec.group in SELF_DIRECTED_GROUPS or kind == "power-all"):
             return False
-        return self.draw_fault(Random(0), [kind]) is not None  # noqa: S311  a dry run
+        return self._draw_step(Random(0), kind) is not None  # noqa: S311  a dry run
 
     def draw_schedule(self, rng: Random) -> Schedule:
-        """Draw a schedule from a few kinds. With all kinds at once, some faults would mask others (swarm testing)."""
-        count = rng.randint((self.faults_max + 1) // 2, self.faults_max)
-        kinds = rng.sample(self.kinds, min(len(self.kinds), rng.randint(1, count + 1)))
-        faults = (self.draw_fault(rng, kinds) for _ in range(count))
-        return in_order([self.placed(fault, *self.draw_window(rng)) for fault in faults if fault is not None])
+        """Draw a schedule. Most have as many faults as allowed, because shrinking removes the needless ones."""
+        count = max(1, self._faults_max - rng.choice((0, 0, 0, 1, 2)))
+        weights = [CUT_WEIGHT if _cuts_links(FAULTS[kind]) else 1 for kind in self.kinds]
+        steps = (self._draw_step(rng, kind) for kind in rng.choices(self.kinds, weights, k=count))
+        return in_order([step for step in steps if step is not None])
 
-    def draw_window(self, rng: Random) -> tuple[int, int]:
-        """Draw a fault's start and duration in milliseconds. Most last long enough for timeouts to expire."""
-        if rng.random() < 0.25:
+    def _draw_times(self, rng: Random) -> dict[str, str]:
+        """Draw a fault's start and duration. Most are long, so that faults overlap until timeouts expire."""
+        window_ms, share = self._last_ms - FIRST_MS, rng.random()
+        if share < 0.2:
             for_ms = rounded_ms(math.exp(rng.uniform(*map(math.log, SHORT_MS))) + 1)
         else:
-            for_ms = rounded_ms(rng.uniform(SHORT_MS[1], self.last_ms - FIRST_MS))
-        return rounded_ms(rng.uniform(FIRST_MS, self.last_ms - for_ms)), for_ms
+            for_ms = rounded_ms(rng.uniform(SHORT_MS[1] if share < 0.5 else 0.6 * window_ms, window_ms))
+        at_ms = rounded_ms(rng.uniform(FIRST_MS, self._last_ms - for_ms))
+        return {"t": as_duration(at_ms), "for": as_duration(for_ms)}
 
-    def placed(self, step: Step, at_ms: int, for_ms: int) -> Step:
-        """Return the step with this start and duration, moved and shortened as needed to fit into the run."""
-        unit_ms, wait_ms = SHORT_MS[0], to_ms(step.within)
-        at_ms = max(FIRST_MS, min(rounded_ms(at_ms), self.last_ms - wait_ms - unit_ms))
-        for_ms = max(unit_ms, min(rounded_ms(for_ms), self.last_ms - wait_ms - at_ms))
-        return replace(step, t=as_duration(at_ms), for_=as_duration(for_ms))
-
-    def draw_fault(self, rng: Random, kinds: Sequence[str], on: str | None = None) -> Step | None:
-        """Draw a step with one of these kinds, to be `placed` later. Return None if none seems to exist.
-
-        With the trigger `on`, the fault usually acts on the trigger's subject, if the limits allow any subject.
-        """
+    def _draw_step(self, rng: Random, kind: str) -> Step | None:
+        """Draw a step with this fault. Return None if none seems to exist."""
         for _ in range(DRAWS_MAX):
-            spec, family = FAULTS[rng.choice(kinds)], rng.choice(self._families)
+            spec, family = FAULTS[kind], rng.choice(self._families)
             by_role = family.roles and (not family.targets or rng.random() < 0.4)
             target = rng.choice(family.roles if by_role else family.targets)
-            subjects = (each for each in self._families if each.targets == each.members)
-            subject = next((each for each in subjects if on and each.kind == TRIGGERS[on].subject), None)
-            if subject is not None and rng.random() < 0.75:
-                family, target = subject, SUBJECT
             if (selectors := self._draw_selectors(rng, spec, family, target)) is None:
                 continue
             amounts = {name: rng.choice(AMOUNTS.get(name, [spec.example[name]])) for name in spec.required}
-            fields = {"t": "0s", "for": "1s", "fault": spec.name, "on": on, **amounts, **selectors}
-            step = msgspec.convert(fields, Step)
+            step = msgspec.convert({"fault": spec.name, **self._draw_times(rng), **amounts, **selectors}, Step)
             try:
                 check_fault(step, "search")
             except ScenarioInvalid:
@@ -200,7 +188,7 @@ class Space:
         """Split a family. The members that may not be targets stay together, in the group ``rest``."""
         others = [member for member in family.members if member != target]
         if family.kind == "agent" or target not in family.members:
-            rest = "+".join([*others, "rest"]) if family.kind == "agent" and target != SUBJECT else "rest"
+            rest = "+".join([*others, "rest"]) if family.kind == "agent" else "rest"
             is_alone = family.kind != "agent" and len(family.members) < 2
             return None if bridged or is_alone else {"groups": rng.sample([target, rest], 2)}
         if len(others) < 1 + bridged:
@@ -220,6 +208,10 @@ class Space:
                 group.append(member)
         rng.shuffle(groups)
         return {"groups": ["+".join(group) for group in groups], **bridge}
+
+
+def _cuts_links(spec: FaultSpec) -> bool:
+    return spec.group == "network" and "netns" in spec.backends and not spec.directional
 
 
 def _default_kinds() -> list[str]:

@@ -23,13 +23,14 @@ def check_catalogs(
     """
     store = state.store
     actual = {
-        key: (node, workload.env.get("SKERRY_IP"))
+        key: (node, address)
         for node, running in processes.items()
         for key, workload in running.items()
         if store.is_live(row := store.find(*key)) and store.attempts.is_ready(row)
+        if (address := workload.env.get("SKERRY_IP") or _host_address(state, row))
     }
     for node, catalog in sorted(catalogs.items()):
-        ready = [endpoint for endpoint in catalog.full().endpoints if endpoint.ready]
+        ready = [endpoint for endpoint in catalog.full().endpoints if endpoint.ready and endpoint.address]
         listed = {(endpoint.allocation, endpoint.epoch): (endpoint.node, endpoint.address) for endpoint in ready}
         for key in sorted(listed | actual):
             if listed.get(key) != actual.get(key):
@@ -41,3 +42,10 @@ def check_catalogs(
             if (service is None or service.is_own) and is_due != (service is not None):
                 return f"the catalog of {node} {'lacks' if is_due else 'still has'} the service of {name}"
     return ""
+
+
+def _host_address(state: FSM, row: int) -> str:
+    """Return the node's address if an attempt uses the host's network, or "" if it has no network at all."""
+    store = state.store
+    spec = store.jobs.spec_of(store.job_of(row), store.attempts.version[row])
+    return store.nodes.entries[store.attempts.node[row]].address if spec.workload.network == "host" else ""

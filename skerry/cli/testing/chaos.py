@@ -373,13 +373,6 @@ def sweep_scenario(scenario: str, vary: str, seeds: int, metrics: tuple[str, ...
     help="How often to repeat a live failure, to measure its rate.",
 )
 @click.option(
-    "--strategy",
-    type=click.Choice(("guided", "random")),
-    default="guided",
-    show_default=True,
-    help="guided: build on schedules that reached rare situations. random: draw each schedule afresh.",
-)
-@click.option(
     "--resume",
     type=click.Path(path_type=Path, file_okay=False),
     help="Continue the search in this directory, instead of SCENARIO. --trials may be raised.",
@@ -395,7 +388,6 @@ def search_scenario(
     trials: int,
     time_limit: str | None,
     repeats: int,
-    strategy: str,
     resume: Path | None,
     **shared: Any,
 ) -> int:
@@ -427,7 +419,6 @@ def search_scenario(
             backend=options.backend,
             seed=options.seeds(experiment, 1)[0],
             limits=Limits(faults, targets, max_faults),
-            guided=strategy == "guided",
             trials=trials,
             repeats=repeats,
             images=options.images,

@@ -17,13 +17,12 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from chaos.errors import SearchInvalid, TraceUnreadable
-from chaos.scenario.results import NOT_HEALED, REPORT_FILE, TRACE_DIRECTORY, RunResult, prepare_run_directory
+from chaos.errors import SearchInvalid
+from chaos.scenario.results import NOT_HEALED, REPORT_FILE, RunResult, prepare_run_directory
 from chaos.scenario.runner import Progress
 from chaos.scenario.schema import Scenario, parse_scenario
 from chaos.scenario.writer import format_scenario
 from chaos.search.engine import Search
-from chaos.search.guidance import Observation, observe
 from chaos.search.results import (
     BASE_FILE,
     LOCK_FILE,
@@ -35,7 +34,6 @@ from chaos.search.results import (
     Trial,
 )
 from chaos.search.space import Schedule, Space
-from chaos.trace.reader import read_trace
 from skerry.lab.experiments.runs import Experiment, Runner
 
 LOCK_ATTEMPTS: Final = 5
@@ -134,7 +132,7 @@ class SearchDirectory:
         text = format_scenario(replace(self._base, at=schedule, seed=seed))
         experiment = Experiment(parse_scenario(text, str(self._directory / BASE_FILE)), text, self._directory)
         result = self._runner.run(experiment, seed, prepare_run_directory(directory), always_report=False)
-        trial = self._trial(result, schedule, directory)
+        trial = self._trial(result, schedule)
         # A run that shows a broken cluster is not recorded, so that a resumed search tries it again.
         if NOT_HEALED not in trial.failed and (trial.began or schedule):
             with (self._directory / TRIALS_FILE).open("ab") as file:
@@ -143,11 +141,7 @@ class SearchDirectory:
             shutil.rmtree(directory)
         return trial
 
-    def _trial(self, result: RunResult, schedule: Schedule, directory: Path) -> Trial:
-        try:
-            observation = observe(read_trace(directory / TRACE_DIRECTORY), result)
-        except TraceUnreadable:
-            observation = Observation()
+    def _trial(self, result: RunResult, schedule: Schedule) -> Trial:
         return Trial(
             number=self.state.runs,
             seed=result.seed,
@@ -156,9 +150,10 @@ class SearchDirectory:
             failed=result.failed,
             reasons=result.reasons,
             began=result.started_s is not None,
-            injected={int(id.removeprefix("f")) - 1: description for id, description in result.injected.items()},
+            injected=tuple(
+                str(step.fault) for number, step in enumerate(schedule, 1) if f"f{number}" in result.injected
+            ),
             taints_cluster=self._runner.reuses_cluster and any(each.ok is False for each in result.invariants),
-            observation=observation,
         )
 
     def _run_directory(self, number: int) -> Path:

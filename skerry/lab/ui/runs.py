@@ -182,7 +182,6 @@ def _describe_search(directory: Path, state: SearchState) -> dict[str, Any]:
         "running": is_running(directory),
         "backend": state.options.backend,
         "trials_max": state.options.trials,
-        "situations": state.situations,
         "summary": summarize(state),
         "finding": state.finding and state.finding.trial.number,
         "has_report": (directory / REPORT_FILE).is_file(),

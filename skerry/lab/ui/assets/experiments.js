@@ -110,7 +110,7 @@ export const searchPage = {
     heading([h('a', { href: '#/searches' }, 'Searches'), h('span.soft', ' / '), search.scenario], [when(search), ' · ', h('code', search.directory)], searchBadges(search)),
     card(search.summary[0], null,
       search.running && h('progress.whole', { value: search.phase === 'searching' ? search.trials / search.trials_max : null, 'aria-label': 'Progress' }),
-      facts({ Trials: `${search.trials} of ${search.trials_max}`, Passed: search.passed, 'Situations reached': search.situations, 'Runs in all': search.runs, Backend: search.backend }),
+      facts({ Trials: `${search.trials} of ${search.trials_max}`, Passed: search.passed, 'Runs in all': search.runs, Backend: search.backend }),
       h('ul.summary', search.summary.slice(1).map((line) => h('li', line)),
         !search.running && search.phase !== 'done' && h('li', 'To continue: ', h('code', `skerry chaos search --resume ${search.directory}`)))),
     search.minimal && card('minimal.toml', reportLink(search, 'Open the report in a new tab'), h('pre', { tabindex: 0 }, search.minimal)),

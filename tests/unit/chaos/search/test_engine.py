@@ -24,7 +24,7 @@ def search(outcome: Callable[[Schedule], dict], backend: str = "sim", trials: in
     numbers, limits = count(), Limits(faults=("kill", "pause", "partition"))
 
     def execute(schedule: Schedule, seed: int) -> Trial:
-        injected = {position: str(step.fault) for position, step in enumerate(schedule)}
+        injected = tuple(str(step.fault) for step in schedule)
         return Trial(number=next(numbers), seed=seed, schedule=schedule, injected=injected, **outcome(schedule))
 
     state = SearchState(scenario="nodes", options=SearchOptions(backend=backend, limits=limits, trials=trials))

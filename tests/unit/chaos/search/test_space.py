@@ -10,28 +10,17 @@ from msgspec.structs import replace
 from chaos.errors import ScenarioInvalid, SearchInvalid
 from chaos.faults.registry import BACKENDS, FAULTS
 from chaos.scenario.schema import Scenario, Step, builtin_scenarios, load_scenario, parse_scenario
-from chaos.scenario.triggers import TRIGGERS
 from chaos.scenario.writer import format_scenario
-from chaos.search.guidance import Observation, Proposer
 from chaos.search.simplify import fewer_targets, shorter
-from chaos.search.space import Limits, Space, to_ms
+from chaos.search.space import Limits, Space
 
 NODES = parse_scenario('name = "nodes"\nduration = "10s"\ncluster = {replicas = 5, agents = 3}', "nodes.toml")
 REDIS = replace(load_scenario("redis-lost-writes"), at=())
 
 
 def schedules(scenario: Scenario, limits: Limits, backend: str, count: int = 60) -> list[tuple[Step, ...]]:
-    """Return guided proposals, for which every run reaches something new and has every event."""
-    space = Space(scenario, limits, backend)
-    proposer = Proposer(space, Random(1), guided=True)
-    names = [name for name, trigger in TRIGGERS.items() if scenario.system or trigger.subject != "allocation"]
-    events = dict.fromkeys(names, (0, 3_000, to_ms(scenario.duration)))
-    drawn = []
-    for number in range(count):
-        proposal = proposer.propose()
-        proposer.learn(proposal, Observation((str(number),), events))
-        drawn.append(proposal.schedule)
-    return drawn
+    space, rng = Space(scenario, limits, backend), Random(1)
+    return [space.draw_schedule(rng) for _ in range(count)]
 
 
 def parts(step: Step) -> set[str]:
@@ -43,7 +32,6 @@ def parts(step: Step) -> set[str]:
 @pytest.mark.parametrize("faults_max", [1, 4])
 def test_schedules_and_their_simplifications_are_valid_scenarios(scenario, backend, faults_max):
     drawn = schedules(scenario, Limits(faults_max=faults_max), backend)
-    assert any(step.on for schedule in drawn for step in schedule)
     for schedule in drawn:
         assert 1 <= len(schedule) <= faults_max
         simpler = [each for step in schedule for each in (*fewer_targets(step), *shorter(step, fine=True))]
@@ -72,7 +60,7 @@ def test_every_fault_acts_on_the_only_target(scenario, target, expected):
 
 def test_system_is_the_default_target_if_there_is_one():
     selected = {part for schedule in schedules(REDIS, Limits(), "proxy") for step in schedule for part in parts(step)}
-    assert selected - {"trigger"} == {"rest", "job:redis/primary", *(f"job:redis/{index}" for index in range(3))}
+    assert selected == {"rest", "job:redis/primary", *(f"job:redis/{index}" for index in range(3))}
 
 
 @pytest.mark.parametrize(
