@@ -23,6 +23,13 @@ class SearchInvalid(ChaosError):
     code = "search-invalid"
 
 
+class SearchStopped(ChaosError):
+    """A search cannot go on, because its cluster does not work. It can be resumed."""
+
+    code = "search-stopped"
+    outcome = "unknown"
+
+
 class FaultUnsupported(ChaosError):
     """The backend cannot inject this kind of fault."""
 

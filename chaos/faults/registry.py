@@ -48,6 +48,11 @@ class FaultSpec(Struct, frozen=True):
     on_workloads: bool = False
 
     @property
+    def is_self_directed(self) -> bool:
+        """Whether the fault, while it is active, chooses or adds replicas beyond its target."""
+        return self.group in ("leaders", "members") or self.name == "delay-across-elections"
+
+    @property
     def required(self) -> tuple[str, ...]:
         """The parameters that every step must set."""
         return tuple(name for name in self.example if not (self.directional and name in ("from", "to", "target")))

@@ -117,17 +117,15 @@ class Nemesis:
         """
         self._check_supported(schedule)
         roles, matrix = await self._status.known_roles(refresh_leader=False), await self._matrix(schedule)
-        triggered = [
-            [replace(fault, step=fault.step.aimed_at(TRIGGERS[fault.step.on].example_subject))]
-            for fault in schedule
-            if fault.step.on
-        ]
+        triggered = [[fault] for fault in schedule if fault.step.on]
         for faults in (*_by_start(schedule).values(), *triggered):
             with _blaming(faults, "injected"):
                 if self._members is not None:
                     self._members.watch(selector for fault in faults for selector in fault.step.selectors)
-                # Allocations may yet start, move or change their roles.
-                on_nodes = [fault for fault in faults if not job_selectors(fault.step.selectors)]
+                # Allocations may yet start, move or change their roles, and a trigger's subject is not known yet.
+                on_nodes = [
+                    each for each in faults if not job_selectors(each.step.selectors) and not each.step.names_subject
+                ]
                 await self._check_supervised(check_resolvable(on_nodes, roles, matrix))
 
     def _check_supported(self, faults: Sequence[ScheduledFault]) -> None:
@@ -151,8 +149,15 @@ class Nemesis:
                 hint="choose another target; for a remote cluster, list the supervisors in SKERRY_SUPERVISORS",
             )
 
-    async def run(self, schedule: Sequence[ScheduledFault], say: Callable[[str], None]) -> None:
+    async def run(
+        self,
+        schedule: Sequence[ScheduledFault],
+        say: Callable[[str], None],
+        on_change: Callable[[bool], None] = lambda _: None,
+    ) -> None:
         """Inject and heal each fault at its time, counted from now. A slow step does not delay the later ones.
+
+        `on_change` is called with True after an injection, and with False when a heal leaves no fault active.
 
         Raises:
             SkerryError: A step failed. The faults that are active stay so until `heal_all`.
@@ -170,7 +175,9 @@ class Nemesis:
                 descriptions = await self.inject_together(faults)
             for fault, description in zip(faults, descriptions, strict=True):
                 tell(self._active[fault.id].began_s if fault.id in self._active else _now_s(), description)
-            await _all(end(fault) for fault in faults if fault.id in self._active)
+            if begun := [fault for fault in faults if fault.id in self._active]:
+                on_change(True)
+                await _all(end(fault) for fault in begun)
 
         async def start_on_trigger(fault: ScheduledFault, name: str) -> None:
             assert self._backend.events is not None, "every backend that runs scenarios has a trace"
@@ -190,6 +197,8 @@ class Nemesis:
             with _blaming([fault], "healed"):
                 description = await self.heal(fault.id)
             tell(_now_s(), f"healed: {description}")
+            if not self._active:
+                on_change(False)
 
         timed = [start(at_s, faults) for at_s, faults in _by_start(schedule).items()]
         await _all([*timed, *(start_on_trigger(fault, fault.step.on) for fault in schedule if fault.step.on)])

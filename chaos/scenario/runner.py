@@ -91,6 +91,8 @@ class Run:
         self._side_rng = copy.copy(rng)  # so that declaring sides does not change which nodes the faults choose
         self._sides: dict[str, tuple[str, ...]] = {}
         self._held: list[str] = []
+        self._recoveries: dict[str, asyncio.Task[float | None]] = {}
+        """For each `eventually` condition, the seconds from the latest heal until it held, or None if it was late."""
         self.failures: list[str] = []
         self.unknowns: list[str] = []
         self.notes: list[str] = []
@@ -158,17 +160,37 @@ class Run:
                 if self._http is not None:
                     tasks.create_task(self._http.run(stop))
                 if await self._faults():
-                    for name, condition in self._conditions(under_load=True).items():
-                        tasks.create_task(self._expect_eventually(name, condition))
+                    if not self._recoveries:
+                        self._time_recovery(is_faulty=False)
+                    for name, recovery_s in self._recoveries.items():
+                        tasks.create_task(self._expect_eventually(name, recovery_s))
                     await asyncio.sleep(max(0.0, end - loop.time()))
                 stop.set()
         finally:
+            self._time_recovery(is_faulty=True)
             await self._heal_shielded()
+
+    def _time_recovery(self, is_faulty: bool) -> None:
+        """Stop the `eventually` timers and, unless a fault is active, start them anew."""
+        for task in self._recoveries.values():
+            task.cancel()
+        conditions = {} if is_faulty else self._conditions(under_load=True)
+        self._recoveries = {
+            name: asyncio.create_task(self._time_until(name, each)) for name, each in conditions.items()
+        }
+
+    async def _time_until(self, name: str, condition: Condition) -> float | None:
+        loop = asyncio.get_running_loop()
+        healed_s, limit_s = loop.time(), parse_seconds(self._scenario.expect.eventually[name], name)
+        return loop.time() - healed_s if await self._status.until_any(condition, limit_s) else None
 
     async def _faults(self) -> bool:
         """Inject and heal on schedule. Returns True after the last heal, or False as soon as a step fails."""
+        # If a later fault may never begin, any heal can turn out to be the last one.
+        may_omit = self._scenario.keep_majority or any(step.on for step in self._scenario.at)
         try:
-            await self._nemesis.run(fault_schedule(self._scenario), self._say)
+            on_change = self._time_recovery if may_omit else lambda _: None
+            await self._nemesis.run(fault_schedule(self._scenario), self._say, on_change)
         except SkerryError as error:
             self.unknowns.append(str(error))
             return False
@@ -201,14 +223,13 @@ class Run:
         }
         return {name: conditions[name] for name in self._scenario.expect.eventually}
 
-    async def _expect_eventually(self, name: str, condition: Condition) -> None:
-        loop = asyncio.get_running_loop()
-        healed, limit = loop.time(), self._scenario.expect.eventually[name]
+    async def _expect_eventually(self, name: str, recovery_s: Awaitable[float | None]) -> None:
+        limit = self._scenario.expect.eventually[name]
         if name == "all-placed" and not self._load.has_allocations:
             self.unknowns.append("all-placed had nothing to check: load.replicas is 0")
-        elif await self._status.until_any(condition, parse_seconds(limit, name)):
+        elif (elapsed_s := await recovery_s) is not None:
             self._held.append(name)
-            self._say(f"{name} held {loop.time() - healed:.1f} s after the last heal")
+            self._say(f"{name} held {elapsed_s:.1f} s after the last heal")
         else:
             self.failures.append(f"{name} did not hold within {limit} after the last heal")
 

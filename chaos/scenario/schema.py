@@ -45,8 +45,6 @@ HTTP_RATE_MAX = 1_000
 CLIENT_RATE_MAX = 1_000
 SYSTEM_AGENTS = 3
 """The default of ``cluster.agents`` in a scenario with a system."""
-SELF_DIRECTED_GROUPS = ("leaders", "members")
-"""The groups of faults that choose or add replicas while they are active."""
 
 _BUILTIN_NAME = re.compile(r"[a-z0-9-]{1,63}")
 _RATE = re.compile(r"([0-9]{1,12}(?:\.[0-9]{1,9})?)/s")
@@ -294,6 +292,11 @@ class Step(Struct, frozen=True, forbid_unknown_fields=True, rename={"from_": "fr
         """All selectors that the step uses. An example stands in for ``trigger``."""
         step = self.aimed_at(TRIGGERS[self.on].example_subject) if self.on in TRIGGERS else self
         return [each for each in (*step.groups, step.bridge, step.from_, step.to, step.target) if each is not None]
+
+    @property
+    def names_subject(self) -> bool:
+        """Whether the step uses the selector ``trigger``."""
+        return self.aimed_at("") != replace(self, on=None, within=None)
 
     def map_selectors(self, change: Callable[[str], str]) -> Step:
         """Return the step with `change` applied to each of its selectors."""
@@ -664,14 +667,14 @@ def _wait_s(step: Step, spare_s: float, where: str) -> float:
 def _check_fits_scenario(step: Step, scenario: Scenario, where: str) -> None:
     if step.on and TRIGGERS[step.on].subject == "allocation" and not (scenario.system and scenario.system.roles):
         raise ScenarioInvalid(f"{where}: the trigger {step.on} needs roles", hint="set roles.NAME in [system]")
-    if scenario.keep_majority and FAULTS[step.fault or ""].group in SELF_DIRECTED_GROUPS:
+    if scenario.keep_majority and FAULTS[step.fault or ""].is_self_directed:
         hint = 'use a trigger, such as on = "new-leader"'
         raise ScenarioInvalid(f"{where}: keep_majority cannot tell which replicas {step.fault} will affect", hint=hint)
 
 
 def _check_trigger(step: Step, where: str) -> None:
     if step.on is None:
-        if step.within is not None or step != step.aimed_at(""):
+        if step.within is not None or step.names_subject:
             raise ScenarioInvalid(f"{where}: `within` and the selector `{SUBJECT}` need `on`", hint='add on = "EVENT"')
     elif step.on not in TRIGGERS:
         raise ScenarioInvalid(f"{where}: there is no trigger {step.on!r}", hint=f"valid options: {', '.join(TRIGGERS)}")

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator
 from random import Random
 from typing import Final
 
-from chaos.errors import ChaosError
+from chaos.errors import SearchStopped
 from chaos.fuzz.shrink import shrink
 from chaos.scenario.results import NOT_HEALED
 from chaos.scenario.schema import EVENTUALLY, Step
@@ -23,8 +23,8 @@ from chaos.search.space import Schedule, Space
 SIMULATED_CANDIDATES_MAX: Final = 80
 LIVE_CANDIDATES_MAX: Final = 16
 """How many smaller schedules are tried. A live run takes about thirty times as long as a simulated one."""
-UNSTARTED_MAX: Final = 3
-"""After this many trials in a row that could not begin, the cluster is taken to be broken."""
+STARTS_MAX: Final = 3
+"""How often a run with faults is started before the cluster is taken to be broken."""
 REASONS_MAX: Final = 20
 
 Execute = Callable[[Schedule, int], Trial]
@@ -57,32 +57,33 @@ class Search:
         """Search until the result is final.
 
         Raises:
-            ChaosError: A fault could not be healed, or the cluster stopped working.
+            SearchStopped: A fault could not be healed, or the cluster or the system did not become ready.
         """
         if self._baseline_allows_search() and (finding := self._find_failure()):
             self._minimize(finding)
         self.state.phase = "done"
 
     def _run(self, schedule: Schedule, seed: int) -> Trial:
-        trial = self._execute(schedule, seed)
-        self.state.runs += 1
-        self._is_tainted |= trial.taints_cluster
-        if NOT_HEALED in trial.failed:
-            reason = next(reason for reason in trial.reasons if reason.startswith(NOT_HEALED))
-            raise ChaosError(f"the search stopped, because a fault was {reason}", hint="run `skerry chaos heal`")
-        return trial
+        for _ in range(STARTS_MAX if schedule else 1):
+            trial = self._execute(schedule, seed)
+            if trial.is_result:
+                self.state.runs += 1
+                self._is_tainted |= trial.taints_cluster
+                return trial
+            if NOT_HEALED in trial.failed:
+                reason = next(reason for reason in trial.reasons if reason.startswith(NOT_HEALED))
+                raise SearchStopped(f"a fault was {reason}", hint="run `skerry chaos heal`, and resume the search")
+        raise SearchStopped(f"a run did not begin: {trial.reasons[0]}", hint="fix the cause, and resume the search")
 
     def _baseline_allows_search(self) -> bool:
         trial = self._run((), self._options.seed)
         if trial.failed:
             self.state.finding = _finding(trial)
-        elif not trial.began:
-            self.state.notes.append(f"The run without faults did not begin: {trial.reasons[0]}")
         self._say(f"without faults: {_verdict(trial)}")
-        return trial.began and not trial.failed
+        return not trial.failed
 
     def _find_failure(self) -> Finding | None:
-        state, unstarted = self.state, 0
+        state = self.state
         state.phase = "searching"
         while state.trials < self._options.trials and state.finding is None:
             trial = self._run(self._space.draw_schedule(self._rng), self._rng.randrange(1 << 31))
@@ -91,9 +92,6 @@ class Search:
                 state.finding = _finding(trial)
             kinds = ", ".join(str(step.fault) for step in trial.schedule)
             self._say(f"trial {state.trials}/{self._options.trials} ({kinds}): {_verdict(trial)}")
-            unstarted = 0 if trial.began else unstarted + 1
-            if unstarted == UNSTARTED_MAX:
-                raise ChaosError(f"{unstarted} trials in a row did not begin: {trial.reasons[0]}")
         return state.finding
 
     def _count(self, trial: Trial) -> None:
@@ -162,7 +160,7 @@ class Search:
         candidates_max = LIVE_CANDIDATES_MAX if self._is_live else SIMULATED_CANDIDATES_MAX
         if schedule in self._tried or len(self._tried) >= candidates_max or self._is_tainted:
             return False
-        if any(self._options.backend not in step.backends for step in schedule):
+        if not all(map(self._space.allows, schedule)):
             return False  # for example, only agents are left of a partition, and they have no simulated links
         trial = self._run(schedule, finding.trial.seed)
         fails = finding.expectation in trial.failed

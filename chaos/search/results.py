@@ -21,7 +21,8 @@ from typing import Final, Literal
 import msgspec
 from msgspec import Struct, field
 
-from chaos.scenario.results import RESULT_BYTES_MAX
+from chaos.errors import ScenarioInvalid
+from chaos.scenario.results import NOT_HEALED, RESULT_BYTES_MAX
 from chaos.scenario.schema import Step
 from chaos.search.space import Limits, Schedule, in_order
 
@@ -72,6 +73,11 @@ class Trial(Struct, frozen=True, kw_only=True):
     injected: tuple[str, ...] = ()
     taints_cluster: bool = False
 
+    @property
+    def is_result(self) -> bool:
+        """Whether it says something about its schedule. Other runs are not recorded, so that they can be retried."""
+        return NOT_HEALED not in self.failed and (self.began or bool(self.failed))
+
 
 class Finding(Struct, kw_only=True):
     """A failing schedule.
@@ -95,6 +101,7 @@ class SearchState(Struct, kw_only=True):
     """The progress and the result of a search.
 
     Attributes:
+        digest: A hash of ``base.toml``, which the recorded runs depend on.
         phase: What it is doing or, after an interruption or its time limit, what it would do next.
         trials: The number of schedules tried.
         passed: How many of them met every expectation.
@@ -106,6 +113,7 @@ class SearchState(Struct, kw_only=True):
 
     scenario: str
     options: SearchOptions
+    digest: str = ""
     phase: Phase = "baseline"
     trials: int = 0
     passed: int = 0
@@ -165,7 +173,7 @@ def _describe_trials(state: SearchState) -> list[str]:
         lines = [f"no failure in {trials} ({counts})"]
     if state.injected:
         kinds = ", ".join(f"{kind} {count}" for kind, count in Counter(state.injected).most_common())
-        lines.append(f"Injected {sum(state.injected.values())} faults: {kinds}.")
+        lines.append(f"Faults injected ({sum(state.injected.values())}): {kinds}.")
     lines += [f"Inconclusive ({count}): {reason}" for reason, count in Counter(state.unchecked).most_common(3)]
     if state.passed:
         lines.append("This does not show that the system is safe. Other schedules, or longer ones, may still fail.")
@@ -176,9 +184,11 @@ def read_state(directory: Path) -> SearchState | None:
     """Return the state in a search's directory, or None if it has no readable one."""
     try:
         with (directory / STATE_FILE).open("rb") as file:
-            return msgspec.json.decode(file.read(RESULT_BYTES_MAX), type=SearchState)
-    except (OSError, msgspec.MsgspecError):
+            state = msgspec.json.decode(file.read(RESULT_BYTES_MAX), type=SearchState)
+        in_order(state.finding.trial.schedule if state.finding else ())  # raises if a time is malformed
+    except (OSError, msgspec.MsgspecError, ScenarioInvalid):
         return None
+    return state
 
 
 def is_running(directory: Path) -> bool:

@@ -12,17 +12,21 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from itertools import permutations, product
 from random import Random
 from typing import Any, Final
 
 import msgspec
 from msgspec import Struct
 
-from chaos.errors import ScenarioInvalid, SearchInvalid
+from chaos.backends.links import LinkMatrix
+from chaos.errors import ScenarioInvalid, SearchInvalid, SelectorUnresolved
 from chaos.faults.parameters import CRASH_POINTS, parse_seconds
 from chaos.faults.registry import FAULTS, FaultSpec, find_fault
-from chaos.scenario.schema import SELF_DIRECTED_GROUPS, Scenario, Step, check_fault
-from chaos.scenario.selectors import check_selector, job_selectors
+from chaos.scenario.majority import keeps_majority
+from chaos.scenario.resolution import check_resolvable
+from chaos.scenario.schema import Scenario, ScheduledFault, Step, check_fault
+from chaos.scenario.selectors import Roles, check_selector, job_selectors
 from chaos.scenario.triggers import MemberKind
 
 Schedule = tuple[Step, ...]
@@ -100,6 +104,7 @@ class Space:
 
     Attributes:
         kinds: The faults that can be drawn.
+        examples: One step with each of them.
 
     Raises:
         SkerryError: A limit is invalid, or the limits leave nothing to draw.
@@ -114,7 +119,15 @@ class Space:
         self._keep_majority = scenario.keep_majority
         self._families = _families(scenario, limits.targets)
         self._is_unlimited = not limits.targets and scenario.system is None
-        self.kinds = tuple(kind for kind in dict.fromkeys(limits.faults or _default_kinds()) if self._can_draw(kind))
+        names, count = scenario.cluster.names, scenario.cluster.replicas
+        self._roles = Roles(names[0], tuple(names[:count]), tuple(names[count:]))
+        replicas = self._roles.replicas
+        self._matrix = LinkMatrix([*permutations(replicas, 2), *product(self._roles.agents, replicas)])
+        examples = (
+            self._example(find_fault(kind, "--fault")) for kind in dict.fromkeys(limits.faults or _default_kinds())
+        )
+        self.examples = tuple(step for step in examples if step is not None)
+        self.kinds = tuple(str(step.fault) for step in self.examples)
         unusable = [kind for kind in limits.faults if kind not in self.kinds]
         if unusable or not self.kinds:
             subject = f"{unusable[0]} cannot" if unusable else "no fault can"
@@ -124,11 +137,22 @@ class Space:
                 hint=f"`skerry chaos faults --backend {backend}` lists the faults and what they act on",
             )
 
-    def _can_draw(self, kind: str) -> bool:
-        spec = find_fault(kind, "--fault")
-        if self._keep_majority and (spec.group in SELF_DIRECTED_GROUPS or kind == "power-all"):
+    def _example(self, spec: FaultSpec) -> Step | None:
+        if spec.is_self_directed and (self._keep_majority or not self._is_unlimited):
+            return None
+        return self._draw_step(Random(0), spec.name)  # noqa: S311  a dry run
+
+    def allows(self, step: Step) -> bool:
+        """Return whether a step is valid, and could be injected into the scenario's cluster if it were the only one."""
+        try:
+            check_fault(step, "search")
+            # Which allocations exist, and their roles, is only known once the system runs.
+            on_nodes = [] if job_selectors(step.selectors) else [ScheduledFault("f", step, 0, 1)]
+            resolved = check_resolvable(on_nodes, self._roles, self._matrix)
+        except (ScenarioInvalid, SelectorUnresolved):
             return False
-        return self._draw_step(Random(0), kind) is not None  # noqa: S311  a dry run
+        would_be_skipped = self._keep_majority and not keeps_majority(resolved, self._roles.replicas, ())
+        return self._backend in step.backends and not would_be_skipped
 
     def draw_schedule(self, rng: Random) -> Schedule:
         """Draw a schedule. Most have as many faults as allowed, because shrinking removes the needless ones."""
@@ -157,11 +181,7 @@ class Space:
                 continue
             amounts = {name: rng.choice(AMOUNTS.get(name, [spec.example[name]])) for name in spec.required}
             step = msgspec.convert({"fault": spec.name, **self._draw_times(rng), **amounts, **selectors}, Step)
-            try:
-                check_fault(step, "search")
-            except ScenarioInvalid:
-                continue
-            if self._backend in step.backends:
+            if self.allows(step):
                 return step
         return None
 
@@ -169,6 +189,9 @@ class Space:
         """Draw the selectors of a fault on `target`. Return None if the fault does not suit it."""
         if spec.acts_on not in ("node", family.kind):
             return None
+        needs_peer = "groups" in spec.parameters or "from" in spec.parameters
+        if needs_peer and family.kind == "allocation" and len(family.members) < 2:
+            return {"target": target} if spec.directional else None
         if "groups" in spec.parameters:
             return self._draw_groups(rng, family, target, bridged="bridge" in spec.required)
         if spec.name == "ring":
@@ -181,16 +204,14 @@ class Space:
         if "target" in spec.parameters:
             return {"target": target}
         # The fault chooses its own targets, so it would escape a limit on them.
-        has_targets = spec.name != "isolate-agents" or any(each.kind == "agent" for each in self._families)
-        return {} if self._is_unlimited and has_targets else None
+        return {} if self._is_unlimited else None
 
     def _draw_groups(self, rng: Random, family: _Family, target: str, *, bridged: bool) -> dict[str, Any] | None:
         """Split a family. The members that may not be targets stay together, in the group ``rest``."""
         others = [member for member in family.members if member != target]
         if family.kind == "agent" or target not in family.members:
             rest = "+".join([*others, "rest"]) if family.kind == "agent" else "rest"
-            is_alone = family.kind != "agent" and len(family.members) < 2
-            return None if bridged or is_alone else {"groups": rng.sample([target, rest], 2)}
+            return None if bridged else {"groups": rng.sample([target, rest], 2)}
         if len(others) < 1 + bridged:
             return None
         rng.shuffle(others)
@@ -215,7 +236,7 @@ def _cuts_links(spec: FaultSpec) -> bool:
 
 
 def _default_kinds() -> list[str]:
-    return [name for name, spec in FAULTS.items() if name not in ON_REQUEST and spec.group not in SELF_DIRECTED_GROUPS]
+    return [name for name, spec in FAULTS.items() if name not in ON_REQUEST and not spec.is_self_directed]
 
 
 def _families(scenario: Scenario, selectors: Sequence[str]) -> list[_Family]:

@@ -11,7 +11,7 @@ from chaos.scenario.results import RunResult
 from chaos.scenario.runner import Progress, Run, evaluate_run, no_progress
 from chaos.scenario.schema import Scenario
 from chaos.sim.backend import sim_backend
-from chaos.sim.cluster import SimApi, SimCluster
+from chaos.sim.cluster import SimApi, SimCluster, UnexpectedExit
 from chaos.sim.configs import API_TOKEN, TRACE, api_address
 from chaos.sim.logs import quiet_log
 from chaos.sim.net.links import US
@@ -59,6 +59,7 @@ def run_scenario(
     recording = Recording({"seed": chosen, "backend": "sim", "scenario": scenario.name} | breaks)
     latency_ns = (profile.latency_us.low * US, profile.latency_us.high * US)
     runs: list[Run] = []
+    unexpected_exits: list[UnexpectedExit] = []
     with (
         apply_mutations(scenario.breaks),
         quiet_log(),
@@ -69,6 +70,7 @@ def run_scenario(
         async def main(machine: ProcessHost) -> None:
             tracer = machine.tracer(CLIENT, TRACE, roll_bytes=1 << 30, heartbeat_sample=0, meta={"role": "client"})
             cluster = SimCluster(world, profile, tracer, scenario.settings)
+            cluster.unexpected_exits = unexpected_exits
             async with machine.network.client() as client:
                 api = SimApi(client, {name: api_address(name) for name in cluster.replicas}, API_TOKEN)
                 backend = sim_backend(cluster, api, tracer)
@@ -85,6 +87,9 @@ def run_scenario(
             await world.loop.sleep_until(world.now_ns + int(SETTLE_S * 1e9))
 
         world.run(harness())
+        crashes = [f"no-unexpected-exit: {crash}" for crash in unexpected_exits]
+        crashes += [f"no-uncaught-exception: {name}: {text}: {error!r}" for _, name, text, error in world.loop.failures]
+        runs[0].failures[:0] = crashes  # first, as the likely cause of any other failure
     recording.write(out)
     return evaluate_run(scenario, trace_of(recording.records_by_process), runs[0], str(out))
 

@@ -427,10 +427,13 @@ def search_scenario(
             raise UsageError(
                 f"{options.out} already has a search", hint=f"pass --resume {options.out}, or another --out"
             )
+        if options.out is not None and options.out.is_dir() and any(options.out.iterdir()):
+            raise UsageError(f"{options.out} is not empty", hint="pass a new directory as --out")
     else:
         raise UsageError("no scenario was given", hint="name one from `skerry chaos ls`, or pass --resume DIRECTORY")
     space = Space(base, search_options.limits, options.backend)
-    runner = options.runner(experiment, lambda _: None)
+    # With the examples, the choice of the cluster checks that it supports every kind of fault.
+    runner = options.runner(replace(experiment, scenario=replace(base, at=space.examples)), lambda _: None)
     directory = resume.absolute() if resume else options.results_directory(f"{base.name}-search")
     progress(f"searching in {directory}, with {', '.join(space.kinds)}")
     search = SearchDirectory(directory, base, search_options, space, runner, progress)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import fcntl
+import hashlib
 import os
 import shlex
 import shutil
@@ -18,7 +19,7 @@ import msgspec
 from msgspec.structs import replace
 
 from chaos.errors import SearchInvalid
-from chaos.scenario.results import NOT_HEALED, REPORT_FILE, RunResult, prepare_run_directory
+from chaos.scenario.results import REPORT_FILE, RunResult, prepare_run_directory
 from chaos.scenario.runner import Progress
 from chaos.scenario.schema import Scenario, parse_scenario
 from chaos.scenario.writer import format_scenario
@@ -32,6 +33,7 @@ from chaos.search.results import (
     SearchOptions,
     SearchState,
     Trial,
+    read_state,
 )
 from chaos.search.space import Schedule, Space
 from skerry.lab.experiments.runs import Experiment, Runner
@@ -97,9 +99,7 @@ class SearchDirectory:
         self._deadline_s = None if time_limit_s is None else time.monotonic() + time_limit_s
         handler = signal.getsignal(signal.SIGTERM)
         with _locked(self._directory):
-            self._recorded = deque(_read_trials(self._directory / TRIALS_FILE))
-            self._is_replaying = bool(self._recorded)
-            _replace_file(self._directory / BASE_FILE, format_scenario(self._base).encode())
+            self._load_record()
             try:
                 search.run()
                 self._is_replaying = False
@@ -108,6 +108,23 @@ class SearchDirectory:
             finally:
                 signal.signal(signal.SIGTERM, handler)
                 self._publish()
+
+    def _load_record(self) -> None:
+        """Read the runs of an earlier search. Raise SearchInvalid unless they would lead to its saved state."""
+        base = format_scenario(self._base).encode()
+        self.state.digest = hashlib.sha256(base).hexdigest()
+        self._recorded = deque(_read_trials(self._directory / TRIALS_FILE))
+        self._is_replaying = bool(self._recorded)
+        if (saved := read_state(self._directory)) is None:
+            _replace_file(self._directory / BASE_FILE, base)
+        elif saved.digest != self.state.digest:
+            raise SearchInvalid(
+                f"{self._directory / BASE_FILE} was edited", hint="pass it as the scenario of a new search"
+            )
+        elif len(self._recorded) < saved.runs:
+            raise SearchInvalid(f"{self._directory / TRIALS_FILE} lacks some runs", hint="start a new search")
+        elif saved.finding is not None:
+            self._published = saved.finding.trial
 
     def _progress(self, line: str) -> None:
         if not self._is_replaying:
@@ -133,8 +150,7 @@ class SearchDirectory:
         experiment = Experiment(parse_scenario(text, str(self._directory / BASE_FILE)), text, self._directory)
         result = self._runner.run(experiment, seed, prepare_run_directory(directory), always_report=False)
         trial = self._trial(result, schedule)
-        # A run that shows a broken cluster is not recorded, so that a resumed search tries it again.
-        if NOT_HEALED not in trial.failed and (trial.began or schedule):
+        if trial.is_result:
             with (self._directory / TRIALS_FILE).open("ab") as file:
                 file.write(msgspec.json.encode(trial) + b"\n")
         if not trial.failed and trial.began:
@@ -164,7 +180,7 @@ class SearchDirectory:
         if self._is_replaying:
             return
         finding = self.state.finding
-        if finding is not None and finding.trial is not self._published:
+        if finding is not None and finding.trial != self._published:
             trial = finding.trial
             lesson = f"A search found that these faults make {finding.expectation} fail."
             if not trial.schedule:

@@ -8,6 +8,7 @@ from chaos.scenario.schema import parse_scenario
 from chaos.scenario.triggers import TRIGGERS
 from chaos.sim.scenarios import run_scenario
 from chaos.trace.reader import read_trace
+from scheduler.server.server import Replica
 
 ELECTION = '{t = "0.5s", fault = "isolate", target = "leader", for = "1s"}'
 CAUSES = {
@@ -63,3 +64,38 @@ def test_fault_that_would_take_the_majority_is_skipped(tmp_path, keeps):
 def test_run_in_which_every_fault_was_skipped_cannot_pass(tmp_path):
     step = '{t = "1s", fault = "kill", target = "replicas", for = "1s"}'
     assert run(tmp_path, step, top='duration = "3s"\nkeep_majority = true').verdict == "unknown"
+
+
+@pytest.mark.parametrize(
+    "omitted",
+    [
+        '{t = "2.8s", fault = "kill", target = "replicas", for = "0.1s"}',
+        '{t = "0s", on = "snapshot", fault = "kill", target = "trigger", for = "0.1s"}',
+    ],
+)
+@pytest.mark.parametrize(("limit", "failed"), [("10ms", ("state-hash-equal",)), ("1s", ())])
+def test_fault_that_never_begins_does_not_extend_a_deadline(tmp_path, omitted, limit, failed):
+    top = f'duration = "3s"\nkeep_majority = true\nexpect.eventually.state-hash-equal = "{limit}"'
+    assert (
+        run(tmp_path, '{t = "0.5s", fault = "kill", target = "follower", for = "1s"}', omitted, top=top).failed
+        == failed
+    )
+
+
+def test_step_may_name_a_replica_beside_its_trigger(tmp_path):
+    step = '{t = "0s", on = "new-leader", fault = "cut", from = "trigger", to = "replica:1", for = "1s"}'
+    assert run(tmp_path, ELECTION, step).started_s is not None
+
+
+def test_replica_that_crashes_by_itself_fails_the_run(tmp_path, monkeypatch):
+    real_run, starts = Replica.run, []
+
+    async def crash_on_restart(replica, *arguments):
+        starts.append(replica)
+        assert len(starts) <= 3, "a planted bug"
+        await real_run(replica, *arguments)
+
+    monkeypatch.setattr(Replica, "run", crash_on_restart)
+    result = run(tmp_path, '{t = "0.5s", fault = "kill", target = "follower", for = "1s"}')
+    assert result.failed[0] == "no-unexpected-exit"
+    assert "a planted bug" in result.reasons[0]

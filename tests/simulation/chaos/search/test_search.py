@@ -42,13 +42,13 @@ def test_search_that_is_interrupted_in_every_phase_ends_like_an_uninterrupted_on
     assert chaos("search", EXAMPLE, *BUG, "--out", tmp_path / "whole")[0] == 1
     real_run, calls = Runner.run, []
 
-    def interrupt_every_third_run(*arguments, **options):
-        calls.append(real_run(*arguments, **options) if len(calls) % 3 < 2 else None)
+    def interrupt_every_other_run(*arguments, **options):
+        calls.append(real_run(*arguments, **options) if len(calls) % 2 == 0 else None)
         if calls[-1] is None:
             raise KeyboardInterrupt
         return calls[-1]
 
-    monkeypatch.setattr(Runner, "run", interrupt_every_third_run)
+    monkeypatch.setattr(Runner, "run", interrupt_every_other_run)
     parts, phases = tmp_path / "parts", set()
     code, _ = chaos("search", EXAMPLE, *BUG, "--out", parts)
     while code == 130:
@@ -96,9 +96,14 @@ def test_directory_of_a_search_is_protected(chaos, tmp_path):
     with (tmp_path / "search.lock").open() as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         assert_refused("already running", "--resume", tmp_path)
-    base = tmp_path / "base.toml"
-    base.write_text(base.read_text().replace('duration = "3s"', 'duration = "9s"'))
+    assert_refused("is not empty", EXAMPLE, *SMALL, "--out", tmp_path.parent)
+    record, base = tmp_path / "trials.jsonl", tmp_path / "base.toml"
+    record.write_text(record.read_text().replace('"seed":1,', '"seed":2,'))
     assert_refused("not the expected one", "--resume", tmp_path)
+    record.unlink()
+    assert_refused("lacks some runs", "--resume", tmp_path)
+    base.write_text(base.read_text().replace("4000", "9000"))
+    assert_refused("was edited", "--resume", tmp_path)
 
 
 @pytest.mark.soak

@@ -7,7 +7,7 @@ from itertools import count, cycle
 
 import pytest
 
-from chaos.errors import ChaosError
+from chaos.errors import SearchStopped
 from chaos.scenario.results import NOT_HEALED
 from chaos.scenario.schema import parse_scenario
 from chaos.search.engine import LIVE_CANDIDATES_MAX, Search
@@ -17,6 +17,7 @@ from chaos.search.space import Limits, Schedule, Space, to_ms
 SCENARIO = parse_scenario('name = "nodes"\nduration = "10s"\ncluster = {replicas = 5, agents = 3}', "nodes.toml")
 LOST = {"verdict": "fail", "failed": ("acked_lost",), "reasons": ("acked_lost is 1, over its budget of 0",)}
 SLOW = {"verdict": "fail", "failed": ("unavailable_ms",), "reasons": ("unavailable_ms is 9, over its budget of 1",)}
+UNSTARTED = {"verdict": "unknown", "reasons": ("not ready",), "began": False}
 PASSED = {"verdict": "pass"}
 
 
@@ -89,20 +90,25 @@ def test_search_without_a_conclusive_trial_is_inconclusive():
 
 
 def test_system_that_never_starts_is_not_searched():
-    state = search(lambda _: {"verdict": "unknown", "reasons": ("not ready",), "began": False})
-    assert (state.outcome, state.runs) == ("inconclusive", 1)
-    assert "not ready" in summarize(state)[-1]
+    with pytest.raises(SearchStopped, match="not ready"):
+        search(lambda _: UNSTARTED)
+
+
+def test_run_that_did_not_begin_is_retried_and_not_counted():
+    outcomes = iter([PASSED, UNSTARTED, UNSTARTED])
+    state = search(lambda _: next(outcomes, PASSED), trials=2)
+    assert (state.trials, state.passed, state.runs) == (2, 2, 3)
 
 
 @pytest.mark.parametrize(
     "broken",
     [
         {"verdict": "fail", "failed": (NOT_HEALED,), "reasons": (f"{NOT_HEALED}: kill n1",)},
-        {"verdict": "unknown", "reasons": ("not healthy",), "began": False},
+        UNSTARTED,
     ],
 )
 def test_broken_cluster_stops_the_search_and_is_no_finding(broken):
-    with pytest.raises(ChaosError, match=broken["reasons"][0]):
+    with pytest.raises(SearchStopped, match=broken["reasons"][0]):
         search(lambda schedule: broken if schedule else PASSED, "proxy")
 
 

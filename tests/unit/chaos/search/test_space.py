@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from chaos.errors import ScenarioInvalid, SearchInvalid
 from chaos.faults.registry import BACKENDS, FAULTS
-from chaos.scenario.schema import Scenario, Step, builtin_scenarios, load_scenario, parse_scenario
+from chaos.scenario.schema import ClusterSize, Scenario, Step, builtin_scenarios, load_scenario, parse_scenario
 from chaos.scenario.writer import format_scenario
 from chaos.search.simplify import fewer_targets, shorter
 from chaos.search.space import Limits, Space
@@ -58,6 +58,14 @@ def test_every_fault_acts_on_the_only_target(scenario, target, expected):
             assert len(step.groups) in (0, 2), "the other members must stay together"
 
 
+@pytest.mark.parametrize("kind", [name for name, spec in FAULTS.items() if spec.is_self_directed])
+def test_fault_that_reaches_beyond_its_target_cannot_escape_a_limit(kind):
+    assert kind not in Space(NODES, Limits(), "sim").kinds
+    for scenario, targets in ((NODES, ("agent:1",)), (replace(NODES, keep_majority=True), ())):
+        with pytest.raises(SearchInvalid):
+            Space(scenario, Limits((kind,), targets), "sim")
+
+
 def test_system_is_the_default_target_if_there_is_one():
     selected = {part for schedule in schedules(REDIS, Limits(), "proxy") for step in schedule for part in parts(step)}
     assert selected == {"rest", "job:redis/primary", *(f"job:redis/{index}" for index in range(3))}
@@ -74,6 +82,8 @@ def test_system_is_the_default_target_if_there_is_one():
         (NODES, Limits(targets=("nobody",)), "not a valid selector"),
         (REDIS, Limits(targets=("job:redis/7",)), "not a target"),
         (REDIS, Limits(targets=("job:redis/typo",)), "not a target"),
+        (replace(NODES, keep_majority=True, cluster=ClusterSize(2)), Limits(), "no fault can"),
+        (replace(NODES, cluster=ClusterSize(1)), Limits(faults=("cut",)), "cut cannot be used"),
         (replace(NODES, duration="1s"), Limits(), "too short"),
     ],
 )
