@@ -16,7 +16,7 @@ from chaos.errors import SearchStopped
 from chaos.fuzz.shrink import shrink
 from chaos.scenario.results import NOT_HEALED
 from chaos.scenario.schema import EVENTUALLY, Step
-from chaos.search.results import Finding, SearchState, Trial
+from chaos.search.results import Finding, SearchState, Trial, describe_step
 from chaos.search.simplify import fewer_targets, shorter
 from chaos.search.space import Schedule, Space
 
@@ -90,7 +90,8 @@ class Search:
             self._count(trial)
             if trial.failed:
                 state.finding = _finding(trial)
-            kinds = ", ".join(str(step.fault) for step in trial.schedule)
+            omitted = len(trial.schedule) - len(trial.injected)
+            kinds = ", ".join([*trial.injected, *([f"{omitted} not injected"] if omitted else [])])
             self._say(f"trial {state.trials}/{self._options.trials} ({kinds}): {_verdict(trial)}")
         return state.finding
 
@@ -98,6 +99,7 @@ class Search:
         state = self.state
         state.trials += 1
         state.passed += trial.verdict == "pass"
+        state.omitted += len(trial.schedule) - len(trial.injected)
         for kind in trial.injected:
             state.injected[kind] = state.injected.get(kind, 0) + 1
         if trial.verdict == "unknown":
@@ -169,10 +171,10 @@ class Search:
             trial = self._run(schedule, finding.trial.seed)
             fails = finding.expectation in trial.failed
         self._tried[schedule] = fails
+        change = _describe_change(finding.trial.schedule, schedule)
         if fails:
             finding.trial, finding.repeats, finding.failures = trial, 0, 0
-        steps = ", ".join(f"{step.fault} for {step.for_}" for step in schedule) or "no faults"
-        self._say(f"shrinking, candidate {len(self._tried)} {'still fails' if fails else 'does not fail'}: {steps}")
+        self._say(f"shrinking, {'still fails' if fails else 'does not fail'} {change}")
         return fails
 
 
@@ -180,6 +182,12 @@ def _finding(trial: Trial) -> Finding:
     # A cluster that violated an invariant often fails to recover too, but the invariant is closer to the cause.
     expectation = min(trial.failed, key=lambda name: name in EVENTUALLY)
     return Finding(expectation=expectation, trial=trial, original_faults=len(trial.schedule))
+
+
+def _describe_change(before: Schedule, after: Schedule) -> str:
+    if changed := [step for step in after if step not in before]:
+        return f"with: {describe_step(changed[0])}"
+    return f"without: {', '.join(str(step.fault) for step in before if step not in after)}"
 
 
 def _verdict(trial: Trial) -> str:

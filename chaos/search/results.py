@@ -107,6 +107,7 @@ class SearchState(Struct, kw_only=True):
         passed: How many of them met every expectation.
         unchecked: How many trials were inconclusive for each reason.
         injected: How many faults of each kind the trials injected.
+        omitted: How many faults of their schedules did not begin.
         runs: The number of all runs, including those that confirm and shrink.
         notes: Remarks on the result.
     """
@@ -119,6 +120,7 @@ class SearchState(Struct, kw_only=True):
     passed: int = 0
     unchecked: dict[str, int] = {}
     injected: dict[str, int] = {}
+    omitted: int = 0
     runs: int = 0
     finding: Finding | None = None
     notes: list[str] = []
@@ -166,7 +168,7 @@ def _describe_trials(state: SearchState) -> list[str]:
     counts = f"{state.passed} passed, {unchecked} inconclusive"
     trials = f"{state.trials} trial{'s' * (state.trials != 1)}"
     if not state.trials:
-        lines = ["no schedule has been tried"]
+        lines = ["no trial has finished"]
     elif not state.passed:
         lines = [f"no schedule could be checked in {trials}"]
     else:
@@ -174,6 +176,8 @@ def _describe_trials(state: SearchState) -> list[str]:
     if state.injected:
         kinds = ", ".join(f"{kind} {count}" for kind, count in Counter(state.injected).most_common())
         lines.append(f"Faults injected ({sum(state.injected.values())}): {kinds}.")
+    if state.omitted:
+        lines.append(f"Faults not injected ({state.omitted}): skipped to keep a majority, or a selector did not match.")
     lines += [f"Inconclusive ({count}): {reason}" for reason, count in Counter(state.unchecked).most_common(3)]
     if state.passed:
         lines.append("This does not show that the system is safe. Other schedules, or longer ones, may still fail.")

@@ -131,10 +131,11 @@ class Space:
         unusable = [kind for kind in limits.faults if kind not in self.kinds]
         if unusable or not self.kinds:
             subject = f"{unusable[0]} cannot" if unusable else "no fault can"
-            limit = " and --keep-majority" if scenario.keep_majority else ""
+            given = " with these targets" * bool(limits.targets) + " while keeping a majority" * scenario.keep_majority
+            size = f"{scenario.cluster.replicas} replicas and {scenario.cluster.agents} agents"
             raise SearchInvalid(
-                f"{subject} be used with these targets{limit} on the {backend} backend",
-                hint=f"`skerry chaos faults --backend {backend}` lists the faults and what they act on",
+                f"{subject} be used{given} on the {backend} backend, in a cluster of {size}",
+                hint=f"`skerry chaos faults {unusable[0] if unusable else 'KIND'}` shows what it needs",
             )
 
     def _example(self, spec: FaultSpec) -> Step | None:

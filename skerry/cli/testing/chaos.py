@@ -397,7 +397,8 @@ def search_scenario(
     written to minimal.toml, which `chaos run` accepts, and to report.html. Ctrl-C heals all faults and keeps the
     results so far. The cluster is chosen as in `chaos run`.
 
-    Exit codes: 0 no schedule failed; 1 one failed, or the scenario fails without faults; 6 nothing could be checked.
+    Exit codes: 0 no schedule failed; 1 one failed, or the scenario fails without faults; 6 nothing could be checked;
+    130 interrupted.
 
     \b
     Examples:
@@ -435,7 +436,8 @@ def search_scenario(
     # With the examples, the choice of the cluster checks that it supports every kind of fault.
     runner = options.runner(replace(experiment, scenario=replace(base, at=space.examples)), lambda _: None)
     directory = resume.absolute() if resume else options.results_directory(f"{base.name}-search")
-    progress(f"searching in {directory}, with {', '.join(space.kinds)}")
+    cluster = "the running cluster" if runner.reuses_cluster else "a new cluster for each run"
+    progress(f"search {directory}: backend {options.backend}, {cluster}; faults: {', '.join(space.kinds)}")
     search = SearchDirectory(directory, base, search_options, space, runner, progress)
     try:
         search.run(time_limit_s)
@@ -468,6 +470,8 @@ def _resumed_options(directory: Path, trials: int) -> SearchOptions:
         raise UsageError(f"{fixed[0]} cannot be combined with --resume", hint="omit it; the search remembers its own")
     if (saved := read_state(directory)) is None:
         raise SearchInvalid(f"{directory} has no readable {STATE_FILE}", hint="pass the directory of a search")
+    if saved.phase == "done" and saved.finding is not None:
+        progress("this search has finished, so its result is only shown again")
     if "trials" not in (each.name for each in given):
         return saved.options
     if trials < saved.trials:
