@@ -221,27 +221,44 @@ class TransferTargetCaughtUp(Rule):
 class TransferOverridesStickiness(Rule):
     """Voters do not reject a transfer target because of leader stickiness (dissertation §4.2.3).
 
-    Such a rejection is recognised by its term: a sticky voter stays in the old leader's term.
+    Such a rejection is recognised by its term: a sticky voter stays in the old leader's term. A late response to an
+    earlier campaign can have that term too, so responses are matched to the requests that the voter received.
     """
 
     name = "transfer-overrides-stickiness"
     empty_reason = "no transfer target became a candidate"
-    types = {"recv": ("timeout-now", "vote-reply")}  # noqa: RUF012
+    types = {"recv": ("timeout-now", "vote-request", "vote-reply"), "send": ("vote-reply",)}  # noqa: RUF012
 
     def __init__(self) -> None:
         super().__init__()
         self._timeout_now: dict[Incarnation, Event] = {}
         self._campaigns: dict[Incarnation, Event] = {}
+        self._unanswered: dict[tuple[str, str, str], list[int]] = {}
+        """The terms of the vote requests, by the voter's incarnation and the candidate."""
+        self._request_terms: dict[str, int] = {}
+        """The term of the request that each response answers, by the response's message ID."""
+
+    def on_send(self, event: Event) -> None:
+        """Match a vote response to the oldest unanswered request."""
+        terms = self._unanswered.get((event.n, event.inc, event.text("to")))
+        if terms and not event.get("pre"):
+            self._request_terms[event.text("m")] = terms.pop(0)
 
     def on_recv(self, event: Event) -> None:
-        """Record a TimeoutNow message, or check a vote response to the target."""
+        """Record a TimeoutNow message or a vote request, or check a vote response to the target."""
         incarnation = (event.n, event.inc)
         if event.get("type") == "timeout-now":
             self._timeout_now[incarnation] = event
             return
-        campaign = self._campaigns.get(incarnation)
+        if event.get("type") == "vote-request":
+            if not event.get("pre"):
+                self._unanswered.setdefault((*incarnation, event.text("fr")), []).append(event.number("term"))
+            return
+        if (campaign := self._campaigns.get(incarnation)) is None:
+            return
+        term = campaign.number("term")
         rejected = event.get("granted") is event.get("pre") is False
-        if campaign is not None and rejected and event.number("term") == campaign.number("term") - 1:
+        if rejected and event.number("term") == term - 1 and self._request_terms.get(event.text("m"), term) == term:
             text = f"{event.text('fr')} rejected {event.n}, the transfer target for term {campaign.number('term')}"
             self.verdict.violated(text, campaign, event)
 
