@@ -1,7 +1,8 @@
 """Commit commands and serve linearizable reads from any replica.
 
-A follower forwards proposals to the leader and retries across elections. Every command is idempotent at apply (by
+A follower forwards proposals to the leader and retries across elections. Most commands are idempotent at apply (by
 request ID, attempt or sequence number), so an attempt with an unknown outcome can be repeated through the next leader.
+The exceptions are in `OVERWRITES`.
 If the deadline passes, the error has ``outcome: unknown``, or ``not-done`` when no attempt can have taken effect.
 """
 
@@ -20,6 +21,7 @@ from msgspec import Struct
 from cluster.errors import PeerError
 from raft.errors import NoQuorum, NotLeader, Overloaded
 from scheduler.errors import CommandRejected
+from scheduler.model import commands
 from scheduler.model.commands import Command, encode
 from skerry.base.decoding import DECODE_ERRORS
 from skerry.base.errors import OutcomeUnknown, SkerryError
@@ -51,7 +53,42 @@ TIMEOUT_S_MAX = 60.0
 # Error codes that call for a retry, possibly at another replica.
 RETRYABLE_CODES = frozenset({"not-leader", "no-quorum", "proposal-dropped", "peer-unreachable", "state-diverged"})
 
+OVERWRITES = (
+    commands.PutObject,
+    commands.RemoveObject,
+    commands.PutService,
+    commands.RemoveService,
+    commands.PutRoute,
+    commands.RemoveRoute,
+    commands.PutNetworkPolicy,
+    commands.RemoveNetworkPolicy,
+    commands.SetSite,
+    commands.RemoveSite,
+    commands.SetNodeFacts,
+    commands.SetProfile,
+    commands.SetLearnedPolicy,
+    commands.SetNamespace,
+    commands.SetPool,
+    commands.RemovePool,
+    commands.SetNodeLabels,
+    commands.SetNodeTaints,
+    commands.SetNodeState,
+    commands.RemoveNode,
+    commands.RemoveVolume,
+    commands.AdoptVolume,
+)
+"""Commands that set or remove a value, and carry nothing by which apply could recognise a repetition.
+
+If a first attempt took effect, a second one would undo whatever was written in between. So they are not repeated after
+an unknown outcome. Wrapped in `Once`, they are.
+"""
+
 T = TypeVar("T")
+
+
+def is_repeatable(command: Command) -> bool:
+    """Return whether a command may be proposed again after an attempt with an unknown outcome."""
+    return not isinstance(command, OVERWRITES)
 
 
 class Batcher(Generic[RequestT, ResponseT]):
@@ -472,7 +509,7 @@ class Proposals:
                 raise
 
         with self._count_pending():
-            return await self.through_leader(attempt, timeout_s)
+            return await self.through_leader(attempt, timeout_s, repeatable=is_repeatable(command))
 
     async def barrier(self, *, timeout_s: float) -> int:
         """Return a linearizable read point: an index confirmed after this call and applied locally.
@@ -524,9 +561,17 @@ class Proposals:
             raise OutcomeUnknown(f"{leader} sent a malformed {method} response: {error}", leader=leader) from None
 
     async def through_leader(
-        self, attempt: Callable[[str, float], Awaitable[T]], timeout_s: float, *, writes: bool = True
+        self,
+        attempt: Callable[[str, float], Awaitable[T]],
+        timeout_s: float,
+        *,
+        writes: bool = True,
+        repeatable: bool = True,
     ) -> T:
-        """Retry ``attempt(leader, seconds_left)`` until it has a final result or times out. Raises like `propose`."""
+        """Retry ``attempt(leader, seconds_left)`` until it has a final result or times out. Raises like `propose`.
+
+        Unless the request is `repeatable`, an unknown outcome is final.
+        """
         clock = asyncio.get_running_loop().time
         timeout_s += self._slack_s()
         deadline = clock() + timeout_s
@@ -544,6 +589,9 @@ class Proposals:
                 except SkerryError as error:
                     unknown = unknown or (writes and error.outcome == "unknown")
                     last = error
+                    if unknown and not repeatable:
+                        hint = "check whether the change was made, and otherwise make it again"
+                        raise OutcomeUnknown(f"the outcome is unknown: {error.message}", hint=hint) from error
                     if error.outcome != "unknown" and error.code not in RETRYABLE_CODES:
                         break
                 leader_seen_s, wait_s = clock(), pause_s

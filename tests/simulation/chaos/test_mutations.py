@@ -11,6 +11,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import pytest
 from msgspec.structs import replace
 
@@ -19,7 +20,7 @@ from chaos.fuzz.campaign import without_gc
 from chaos.fuzz.faults import Fault
 from chaos.fuzz.knobs import KNOBS, draw_knobs, override_knobs
 from chaos.fuzz.mutation_score import Detection, MutationScore, markdown, run_until_caught
-from chaos.fuzz.plan import draw_plan
+from chaos.fuzz.plan import Plan, draw_plan
 from chaos.fuzz.run import runner
 from chaos.fuzz.workloads.job_fields import CONFIG_VARIABLE
 from chaos.mutations import MUTATIONS
@@ -29,6 +30,7 @@ from chaos.trace.reader import read_trace
 from raft.core import quorum
 from scheduler.model.pins import NO_PINS
 from scheduler.model.types import ResolvedJob
+from scheduler.replication import proposals
 from scheduler.state.apply import pinning, plan_apply
 from scheduler.state.store import StateStore
 from tests.support.budget import sample
@@ -85,6 +87,14 @@ def test_lease_read_after_transfer_is_caught() -> None:
     cut_off = [seed for seed, plan in plans.items() if any(fault.kind == "interrupt-transfer" for fault in plan.faults)]
     may_read = [seed for seed in cut_off if plans[seed].profile.raft.read_lease_ms]
     assert "no-stale-read" in _violated(may_read, "lease-read-after-transfer")
+
+
+def test_overwrite_that_is_repeated_after_an_unknown_outcome_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(proposals, "is_repeatable", lambda command: True)
+    saved = Path(__file__).parents[1] / "seeds" / "soak" / "overwrite-applied-twice.json"
+    with runner() as run:
+        failures = run(msgspec.json.decode(saved.read_bytes(), type=Plan), False).failures
+    assert [failure.checker for failure in failures] == ["resources-readable"]
 
 
 @pytest.mark.soak

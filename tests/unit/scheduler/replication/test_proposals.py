@@ -11,13 +11,13 @@ import pytest
 from cluster.errors import PeerNotReached, PeerUnreachable
 from raft.errors import NoQuorum, NotLeader, Overloaded
 from scheduler.errors import CommandRejected
-from scheduler.model.commands import SetNodeState
+from scheduler.model.commands import PromoteJob, SetNodeState
 from scheduler.replication import proposals as proposals_module
 from scheduler.replication.proposals import Applied, Proposals
 from scheduler.state.results import NodeResult, decode_result, encode_result
 from skerry.base.errors import OutcomeUnknown, SkerryError
 
-COMMAND = SetNodeState("a1", "cordoned", 1)
+COMMAND = PromoteJob("default", "web", 2, 1)
 DONE = Applied(7, 3, NodeResult(index=7, node="a1", outcome="cordoned"))
 
 
@@ -165,6 +165,14 @@ async def test_an_attempt_without_an_answer_ends_as_unknown() -> None:
     assert len(wire.asked) > 1, "it is asked again until the deadline"
 
 
+async def test_overwrite_is_repeated_only_if_it_certainly_had_no_effect() -> None:
+    replica = Replica("n2")
+    replica.answers = [NotLeader("not yet"), OutcomeUnknown("the leader changed"), DONE]
+    with pytest.raises(OutcomeUnknown):
+        await make("n2", replica, Wire()).propose(SetNodeState("a1", "cordoned", 1), timeout_s=5)
+    assert len(replica.proposed) == 2
+
+
 async def test_a_request_that_never_left_is_not_done() -> None:
     replica, wire = Replica("n1"), Wire()
 
@@ -181,7 +189,6 @@ async def test_a_request_that_never_left_is_not_done() -> None:
     ("first", "outcome"), [(OutcomeUnknown("timed out"), "unknown"), (NotLeader("not any more"), "not-done")]
 )
 async def test_rejection_after_an_unknown_attempt_is_in_doubt(first: Exception, outcome: str) -> None:
-    """A taint that was taken back is not there to be taken back again."""
     replica = Replica("n2")
     replica.answers = [first, Applied(8, 3, NodeResult(index=8, node="a1", code="bad-node-mark", message="no taint"))]
     applied = await make("n2", replica, Wire()).propose(COMMAND, timeout_s=5)
