@@ -130,6 +130,7 @@ class Fork:
 
     def __init__(self, state: ClusterState, ledger: Ledger) -> None:
         self.state = state
+        state.store.is_fork = True
         self.ledger = ledger
         self.usage = LimitUsage(state.store.namespaces)
         """What the edits count against the limits."""

@@ -28,7 +28,7 @@ from scheduler.model.lifecycle import (
     next_state,
 )
 from scheduler.model.network import address_number, address_text, allocation_addresses
-from scheduler.model.provisional import ProvisionalAttempt, is_provisional
+from scheduler.model.provisional import ProvisionalAttempt
 from scheduler.model.types import NO_CRON, AllocationState, Exit, ExitReason, PortMapping, ResolvedJob
 from scheduler.state.claims import FreeCapacity
 from scheduler.state.estimates import Estimates
@@ -88,6 +88,8 @@ class StateStore:
 
     def __init__(self, features: Sequence[Callable[[StateStore], FeatureState]]) -> None:
         store = weakref.proxy(self)  # a cycle would keep a replaced store in memory; see `cluster.runtime.collector`
+        self.is_fork = False
+        """This is the private copy of a replica without a quorum. The flag is not part of a snapshot."""
         self.namespaces = NamespaceTable()
         self.usage = LimitUsage(self.namespaces)
         self.jobs = JobTable(self.usage, partial(StateStore._job_saved, store))
@@ -446,8 +448,7 @@ class StateStore:
         if node.subnet:
             return number in allocation_addresses(node.subnet)
         # A fork that is older than a node's registration cannot know its subnet. The merge checks the address again.
-        is_in_fork = node.bridge and is_provisional(self.attempts.epoch[row])
-        return is_in_fork and number > 0 and not self.nodes.subnets.is_taken(number)
+        return self.is_fork and node.bridge and number > 0 and not self.nodes.subnets.is_taken(number)
 
     def address_of(self, row: int) -> str:
         """Return the address of a live attempt, which is its node's on the host network, or ""."""

@@ -485,6 +485,8 @@ def rollback_target(store: StateStore, job: JobRecord) -> Revision | None:
     ]
     if not job.status.restarted:
         usable = [each for each in usable if each.spec.runtime_spec() != job.spec.runtime_spec()]
+    if store.is_fork and usable and not usable[-1].spec.is_available:
+        return None  # changing a job's consistency needs a quorum, which rolls back after the merge
     return usable[-1] if usable else None
 
 

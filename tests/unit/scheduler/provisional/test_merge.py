@@ -385,6 +385,23 @@ def test_automatic_rollback_does_not_launder_the_edit_of_a_revoked_token() -> No
     assert spec_of(world).replicas == 1
 
 
+def test_only_a_quorum_rolls_back_to_a_strong_revision() -> None:
+    world = World("a1")
+    file = {"name": "web", "command": ["/bin/a"], "strategy": {"auto_rollback": True}}
+    world.submit(resolve_object(file))
+    world.schedule()
+    world.runs(WEB_0)
+    world.now_ms += 3_600_000
+    world.submit(resolve_object(file | {"command": ["/bin/b"], "replicas": 30, "consistency": "available"}))
+    side = Side(world, 1, "a1")
+    for each in (side, world):
+        for _ in range(3):
+            each.now_ms += 3_600_000
+            if step := rollout_due(each.state.store, each.now_ms, list(each.state.store.jobs.rolling))[0]:
+                each.apply(step)
+    assert (spec_of(side).is_available, spec_of(world).is_available) == (True, False)
+
+
 def test_exit_text_from_an_agent_cannot_make_the_merge_too_large() -> None:
     world = World("a1")
     side = Side(world, 1, "a1")
