@@ -24,7 +24,8 @@ def checked(fault, **fields):
 
 
 def test_every_parameter_is_a_step_field_and_some_fault_takes_it():
-    fields = {field.encode_name for field in msgspec.structs.fields(Step)} - {"t", "id", "fault", "heal", "for"}
+    timing = {"t", "for", "on", "within"}
+    fields = {field.encode_name for field in msgspec.structs.fields(Step)} - {"id", "fault", "heal", *timing}
     assert fields == set(parameters.PARAMETERS) == {name for spec in FAULTS.values() for name in spec.parameters}
     assert len(syscalls.CRASH_POINTS) == parameters.CRASH_POINTS
 
