@@ -171,7 +171,7 @@ class Run:
             await self._heal_shielded()
 
     def _time_recovery(self, is_faulty: bool) -> None:
-        """Stop the `eventually` timers and, unless a fault is active, start them anew."""
+        """Stop the `eventually` timers and, unless a fault is active, restart them."""
         for task in self._recoveries.values():
             task.cancel()
         conditions = {} if is_faulty else self._conditions(under_load=True)
