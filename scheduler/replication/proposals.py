@@ -72,10 +72,12 @@ OVERWRITES = (
     commands.RemovePool,
     commands.SetNodeLabels,
     commands.SetNodeTaints,
+    commands.SetNodeImages,
     commands.SetNodeState,
     commands.RemoveNode,
     commands.RemoveVolume,
     commands.AdoptVolume,
+    commands.RevokeIdentity,
 )
 """Commands that set or remove a value, and carry nothing by which apply could recognise a repetition.
 

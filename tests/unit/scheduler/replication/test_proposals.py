@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
-from typing import Any
+from typing import Any, get_args
 
 import pytest
 
 from cluster.errors import PeerNotReached, PeerUnreachable
 from raft.errors import NoQuorum, NotLeader, Overloaded
 from scheduler.errors import CommandRejected
-from scheduler.model.commands import PromoteJob, SetNodeState
+from scheduler.model.commands import Command, PromoteJob, SetNodeState
 from scheduler.replication import proposals as proposals_module
 from scheduler.replication.proposals import Applied, Proposals
 from scheduler.state.results import NodeResult, decode_result, encode_result
@@ -163,6 +163,24 @@ async def test_an_attempt_without_an_answer_ends_as_unknown() -> None:
         await make("n2", replica, wire).propose(COMMAND, timeout_s=0.1)
     assert caught.value.outcome == "unknown"
     assert len(wire.asked) > 1, "it is asked again until the deadline"
+
+
+def test_every_command_is_known_to_be_repeatable_or_an_overwrite() -> None:
+    repeatable = {
+        "by request ID or serial number": "SubmitJob SubmitJobs StopJob ScaleJob RestartJob Once MergeProvisional",
+        "by the version, epoch or index that it names": (
+            "AutoscaleJob QuarantineJob DelayJob RollOut PromoteJob StartRuns Plan ReportStatus ReportStatuses "
+            "StopUnknown NodesLost NodeSettled SetOwners PinRevision ReencryptSecret RemoveGateway RecordDecision "
+            "Migrate ReportMigration AbortMigration Rebalance AdvanceMoves"
+        ),
+        "by a random ID or key": "CreateApiToken RevokeApiToken CreateJoinToken RevokeJoinToken Enrol EndSessions",
+        "apply selects what is due": "AdvanceTime Collect Evict Reserve",
+        "its only writer waits for it": "RegisterNode ReportVolumes SetLeaseBound AddGateway",
+        "a surplus one expires": "OpenSession",
+    }
+    classified = [name for names in repeatable.values() for name in names.split()]
+    classified += [command.__name__ for command in proposals_module.OVERWRITES]
+    assert sorted(classified) == sorted(command.__name__ for command in get_args(Command))
 
 
 async def test_overwrite_is_repeated_only_if_it_certainly_had_no_effect() -> None:
