@@ -92,6 +92,8 @@ class ExitStatusAccurate(Rule):
         reported, actual = event.mapping("exit"), self._ended.get(key)
         if actual is None or reported.get("status_known") is not True:
             return
+        if actual.get("pid") != event.get("pid"):  # an init container's: the main process was stopped before exec
+            return
         self.verdict.checked += 1
         for name in ("code", "signal"):
             if actual.has(name) and actual.get(name) != reported.get(name):

@@ -81,6 +81,8 @@ class RunningAllocations:
         self._stopped: dict[str, int] = {}
         """The last epoch of each allocation that was stopped or exited. Its "running" report may arrive later."""
         self._adopted: dict[tuple[str, int], int] = {}
+        self._replicas: dict[str, int] = {}
+        self._surge: dict[str, int] = {}
 
     def apply(self, event: Event) -> list[str]:
         """Apply a change and return the running allocations that it preempted or moved."""
@@ -125,6 +127,8 @@ class RunningAllocations:
                 return self._stop([name for name in victims if self._reserved_on.get(name) != node])
             case "roll":
                 job, moved = event.text("job"), event.sequence("moved")
+                if event.get("phase") not in (PROMOTED, "stable"):
+                    self._surge[job] = event.number("surge")
                 replaced = [ordinal for ordinal in event.sequence("replaced") if ordinal not in moved]
                 self._stop([f"{job}.{ordinal}" for ordinal in replaced])
                 return self._stop([f"{job}.{ordinal}" for ordinal in moved])
@@ -158,6 +162,14 @@ class RunningAllocations:
             self.needed[job] = event
         else:
             self.needed.pop(job, None)
+        if event.has("replicas"):
+            self._scaled(job, event.number("replicas"))
+
+    def _scaled(self, job: str, replicas: int) -> None:
+        """Stop the allocations that a scale-down removes. A later surge may use their ordinals again."""
+        before, surge = self._replicas.get(job, 0), self._surge.get(job, 0)
+        self._replicas[job] = replicas
+        self._stop([f"{job}.{ordinal}" for ordinal in range(replicas + surge, before + surge)])
 
     def _ended(self, event: Event) -> None:
         allocation = event.text("allocation")
