@@ -1,8 +1,13 @@
-"""uvloop rounds timers to milliseconds. A timer that fires early must not make an idle process spin."""
+"""uvloop rounds timers to milliseconds. A timer that fires early must not make an idle process spin.
+
+libuv also truncates its clock to milliseconds, so a timer may still fire early once. How often depends on what else
+wakes the loop. The next tick is always past the deadline.
+"""
 
 from __future__ import annotations
 
 import time
+from collections import Counter
 
 import pytest
 import uvloop
@@ -12,31 +17,34 @@ from raft.node.driver import DeadlineTimer
 from tests.support.raft.driver_cluster import DriverCluster
 
 
-def test_waiting_for_a_deadline_takes_one_wait() -> None:
+def test_waiting_for_a_deadline_does_not_spin() -> None:
     async def main() -> int:
-        bell, waits = Wakeup(), 0
+        wakeup, most_waits = Wakeup(), 0
         for part in range(20):
             due_s = time.monotonic() + 0.01 + part / 20_000
+            waits = 0
             while (left_s := due_s - time.monotonic()) > 0:
-                await bell.wait(left_s)
+                await wakeup.wait(left_s)
                 waits += 1
-        return waits
+            most_waits = max(most_waits, waits)
+        return most_waits
 
-    assert uvloop.run(main()) <= 25
+    assert uvloop.run(main()) <= 2
 
 
-def test_idle_replicas_are_not_woken_early(monkeypatch: pytest.MonkeyPatch) -> None:
-    rung, early = DeadlineTimer._fire, []
+def test_idle_replicas_do_not_spin_before_a_deadline(monkeypatch: pytest.MonkeyPatch) -> None:
+    fire = DeadlineTimer._fire
+    firings: Counter[tuple[DeadlineTimer, int]] = Counter()
 
-    def noted(alarm: DeadlineTimer) -> None:
-        early.append(alarm.deadline_ns > alarm._clock.now_ns())
-        rung(alarm)
+    def count_and_fire(timer: DeadlineTimer) -> None:
+        firings[timer, timer.deadline_ns] += 1
+        fire(timer)
 
     async def main() -> None:
         async with DriverCluster() as cluster:
             await cluster.leader()
-            monkeypatch.setattr(DeadlineTimer, "_fire", noted)
-            await cluster.until(lambda: len(early) >= 60, "heartbeats")
+            monkeypatch.setattr(DeadlineTimer, "_fire", count_and_fire)
+            await cluster.until(lambda: len(firings) >= 60, "heartbeats")
 
     uvloop.run(main())
-    assert early.count(True) <= len(early) // 10
+    assert max(firings.values()) <= 2
