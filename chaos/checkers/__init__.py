@@ -104,7 +104,7 @@ from chaos.checkers.scheduler.policies import (
     rollout_limits,
     surge_limits,
 )
-from chaos.checkers.scheduler.shards import MinimalShardMovement, NoStaleOwner, OneOwnerPerShard
+from chaos.checkers.scheduler.shards import MinimalShardMovement, NoStaleOwner, OneOwnerPerShard, shard_move_rate
 from chaos.checkers.scheduler.volumes import local_volumes
 from chaos.checkers.secrets import revision_keeps_its_values, secrets_only_where_needed
 from chaos.checkers.timestamps import atomic_submission, external_consistency, repeatable_reads, timestamps_increase
@@ -173,6 +173,7 @@ CHECKERS: dict[str, Checker] = {
     "timestamps-increase": timestamps_increase,
     "repeatable-reads": repeatable_reads,
     "external-consistency": external_consistency,
+    "shard-move-rate": shard_move_rate,
     "capacity": capacity,
     "virtual-ips": virtual_ips,
     "unique-subnets": unique_subnets,

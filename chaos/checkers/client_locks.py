@@ -197,7 +197,9 @@ class NoEarlySessionExpiry(LeaderRule):
             ]
             if opened is None or not appends:
                 continue
-            leader, entry = max(appends, key=lambda pair: pair[0].number("term"))
+            # Several leaders may have written this index, and even the oldest entry can win (Raft, Figure 8). The trace
+            # does not say which one did, so the leader that waited longest is judged.
+            leader, entry = max(appends, key=lambda pair: pair[1].t - pair[0].t)
             since = max(opened, leader, key=lambda event: event.t)
             if timing_fault(trace, [leader.n], since.t, entry.t) is not None:
                 self.verdict.unknown(f"the clock of {leader.n} was out of bounds")

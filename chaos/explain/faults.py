@@ -68,6 +68,7 @@ MACHINE_FAULTS = {
     "delay-across-elections": "The messages of {node} began to be held until later terms",
     "power-mid-write": "{node} began to lose power during file operations",
     "reset-mid-request": "The connections to {node} began to be reset between request and response",
+    "isolate-mid-request": "{node} began to be isolated while waiting for the result of a forwarded write",
 }
 """Sentences for the faults that do not act on links. Faults aimed at a leader change are traced as their parts."""
 

@@ -277,6 +277,13 @@ _SPECS: Final = (
         {"target": "replicas"},
         acts_on="replica",
     ),
+    FaultSpec(
+        "isolate-mid-request",
+        "windows",
+        "Isolate one replica at a time for a few seconds, just as a write that it has forwarded reaches the leader.",
+        {"target": "replicas"},
+        acts_on="replica",
+    ),
 )
 
 FAULTS: Final[dict[str, FaultSpec]] = {spec.name: spec for spec in _SPECS}

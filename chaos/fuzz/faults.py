@@ -36,6 +36,9 @@ ADD_MEMBER_DELAY_MS: Final = 100
 """Delay from isolating the leader to adding a replica, so that the leader may accept a change it cannot commit."""
 WINDOW_PERCENT: Final = 60
 """Percentage of seeds that aim one more fault at narrow windows."""
+WRONG_CLOCK_PERCENT: Final = 20
+"""Percentage of seeds in which one replica's clock is so wrong that the others must overrule it."""
+WRONG_CLOCK_MS: Final = (600_000, 4 * 3_600_000, 400 * 86_400_000)
 SEPARATE_GROUPS: Final = ("members", "leaders", "windows")
 """Fault groups that are drawn separately from the others."""
 
@@ -260,6 +263,11 @@ def _reset_mid_request(rng: Random, profile: Profile) -> Fault:
     return Fault("reset-mid-request", *_window(rng, profile, 2_000, profile.safety_ms // 2), profile.replica_names)
 
 
+def _isolate_mid_request(rng: Random, profile: Profile) -> Fault:
+    window = _window(rng, profile, profile.safety_ms // 2, profile.safety_ms - QUIET_MS - 1)
+    return Fault("isolate-mid-request", *window, profile.replica_names)
+
+
 # Seeds draw kinds by their position in this table, so reordering or extending it changes every seed's schedule.
 # A kind in one of the `SEPARATE_GROUPS` changes only the seeds that draw from its group.
 GENERATORS: Final[tuple[tuple[str, Callable[[Random, Profile], Fault]], ...]] = (
@@ -306,6 +314,7 @@ GENERATORS: Final[tuple[tuple[str, Callable[[Random, Profile], Fault]], ...]] = 
     ("delay-across-elections", _delay_across_elections),
     ("power-mid-write", _power_mid_write),
     ("reset-mid-request", _reset_mid_request),
+    ("isolate-mid-request", _isolate_mid_request),
 )
 
 
@@ -325,6 +334,7 @@ def draw_faults(profile: Profile) -> tuple[Fault, ...]:
         at_ms = leader_faults[0].at_ms + ADD_MEMBER_DELAY_MS if leader_faults else add_member.at_ms
         faults.append(replace(add_member, at_ms=at_ms, for_ms=min(add_member.for_ms, profile.safety_ms - at_ms)))
     faults += leader_faults + _window_faults(profile)
+    faults += _wrong_clock_faults(profile, faults)
     position = [name for name, _ in GENERATORS].index
     return make_survivable(tuple(sorted(faults, key=lambda fault: (fault.at_ms, position(fault.kind)))), profile)
 
@@ -350,6 +360,16 @@ def _window_faults(profile: Profile) -> list[Fault]:
         return []
     draw = rng.choice([draw for name, draw in GENERATORS if FAULTS[name].group == "windows"])
     return [draw(rng, profile)]
+
+
+def _wrong_clock_faults(profile: Profile, others: list[Fault]) -> list[Fault]:
+    """Maybe set one replica's clock far ahead or back, if no other fault affects a clock."""
+    rng = stream(profile.seed, "wrong-clock")
+    if rng.randrange(100) >= WRONG_CLOCK_PERCENT or any(FAULTS[fault.kind].group == "clock" for fault in others):
+        return []
+    window = _window(rng, profile, profile.safety_ms // 2, profile.safety_ms - QUIET_MS - 1)
+    offset_ms = rng.choice((-1, 1)) * rng.choice(WRONG_CLOCK_MS)
+    return [Fault("clock-offset", *window, (_replica(rng, profile),), amount=offset_ms)]
 
 
 def window_settings(faults: tuple[Fault, ...], profile: Profile) -> dict[str, int]:

@@ -56,6 +56,11 @@ KNOBS: Final = (
     Knob("scheduler.sessions.fanout", "PER_ITERATION", (1,)),
     Knob("scheduler.sessions.fanout", "BATCH_MAX", (1, 2)),
     Knob("scheduler.sessions.fanout", "BARRIER_S", (0.3,)),
+    # A queue that leaks a little with each item is full only after hours in production, but here within a run.
+    Knob("cluster.transport.outbound", "CALLS_BYTES_MAX", (32 << 10,)),
+    Knob("cluster.transport.outbound", "CALLS_MAX", (32,)),
+    Knob("cluster.transport.outbound", "CONSENSUS_MESSAGES_MAX", (16,)),
+    Knob("agents.reporter", "REPORTS_MAX", (1, 3)),
 )
 FAST_DEFRAG: Final = (
     Knob("scheduler.state.apply.reservation", "WAITED_MS", (1_000,)),

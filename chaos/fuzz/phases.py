@@ -250,6 +250,7 @@ class Phases:
             lambda: convergence.check_acknowledged_writes(state, self._clients.acknowledged, self._clients.job_files()),
             lambda: convergence.check_no_transient_attempts(state, agents),
             lambda: convergence.check_placement(state, agents, cluster.wall_ms(), self._affinity),
+            lambda: convergence.check_lost_nodes(state),
             lambda: convergence.check_replicas_equal(views),
         ]
         if at_end:

@@ -10,6 +10,7 @@ from msgspec import Struct
 
 from chaos.faults.registry import FAULTS, Fault
 from chaos.fuzz.faults import draw_faults, replicas_losing_data, window_settings
+from chaos.fuzz.knobs import OVERRIDE_PROBABILITY
 from chaos.fuzz.splits import AvailableLoad, draw_available, has_available_jobs
 from chaos.fuzz.workloads.generator import START_MS, Call, draw_load, qualified_name
 from chaos.fuzz.workloads.job_fields import LABELS
@@ -29,6 +30,8 @@ AUTOSCALED_PERCENT: Final = 12
 AUTOSCALED_LEVEL_MS: Final = 3_000
 SUBNET_PREFIXES: Final = (24, 24, 24, 28, 29)
 """A /29 has five addresses, so nodes reuse them and run out of them."""
+PEER_REQUESTS_MAX: Final = 24
+"""A limit that bursts of forwarded writes reach. Like a knob, it applies to some seeds."""
 
 MIGRATIONS_PERCENT: Final = 20
 """Percentage of seeds in which an operator migrates allocations."""
@@ -438,6 +441,8 @@ def draw_plan(seed: int, transport: Transport | None = None, available: bool | N
         faults = tuple(sorted((*faults, *splits), key=lambda fault: fault.at_ms))
         plan = msgspec.structs.replace(plan, available=load, faults=faults)
     settings = draw_commit_wait(plan) | window_settings(faults, profile)
+    if stream(seed, "peer requests").random() < OVERRIDE_PROBABILITY:
+        settings["links.requests_max"] = PEER_REQUESTS_MAX
     return msgspec.structs.replace(plan, settings=settings, migrations=draw_migrations(profile, faults, plan.load))
 
 

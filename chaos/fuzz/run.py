@@ -17,6 +17,7 @@ from chaos.checkers.runner import check_trace
 from chaos.fuzz.campaign import RunPlan
 from chaos.fuzz.knobs import FAST_DEFRAG, override_knobs
 from chaos.fuzz.oracles.affinity import affinity_model, check_affinity
+from chaos.fuzz.oracles.clocks import check_cluster_time
 from chaos.fuzz.oracles.resources import check_resources
 from chaos.fuzz.oracles.revisions import Settled, check_revisions
 from chaos.fuzz.phases import Phases
@@ -117,6 +118,7 @@ def _check_run(plan: Plan, recording: Recording, observations: Observations, *, 
         *(Failure("events-declared", detail) for detail in recording.mismatches()),
         *check_affinity(trace, affinity_model(plan.profile, plan.load)),
         *check_revisions(trace, plan.load, observations.started, observations.settled),
+        *check_cluster_time(trace, plan.faults),
         *check_watch(trace, observations.event_ranges),
     ]
     violations = [

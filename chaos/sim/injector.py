@@ -120,7 +120,7 @@ class Injector:
         """Background tasks of faults that act repeatedly or wait for a condition."""
         self._power_cutters: dict[str, windows.PowerMidWrite] = {}
         self._outages: dict[str, str] = {}
-        """The ID of the latest power loss that each ``power-mid-write`` fault has caused."""
+        """The ID of the latest power loss that each ``power-mid-write`` or ``isolate-mid-request`` fault has caused."""
         self._outage_numbers = count(1)
         self._extra_replicas: tuple[str, ...] = ()
         """Replicas that this schedule adds at some point. Isolating a machine also cuts it off from them."""
@@ -257,17 +257,23 @@ class Injector:
             self._outages[id] = f"{id}-power{next(self._outage_numbers)}"
             self.inject(self._outages[id], Fault("power-agent" if name in cluster.agents else "power", 0, 0, (name,)))
 
-        def power_on() -> None:
+        def isolate(name: str) -> None:
+            self._outages[id] = f"{id}-isolate{next(self._outage_numbers)}"
+            self.inject(self._outages[id], Fault("isolate", 0, 0, (name,)))
+
+        def end_outage() -> None:
             self.heal(self._outages.pop(id))
 
         match fault.kind:
             case "delay-across-elections":
                 await windows.delay_across_elections(cluster, id, fault.nodes, rng, self._membership.transfer)
             case "power-mid-write":
-                self._power_cutters[id] = windows.PowerMidWrite(cluster, self._trace, rng, power_off, power_on)
+                self._power_cutters[id] = windows.PowerMidWrite(cluster, self._trace, rng, power_off, end_outage)
                 await self._power_cutters[id].run(fault.nodes)
             case "reset-mid-request":
                 await windows.reset_mid_request(cluster, self._trace, fault.nodes, rng)
+            case "isolate-mid-request":
+                await windows.isolate_mid_request(cluster, self._trace, fault.nodes, rng, isolate, end_outage)
 
     # -- machines -----------------------------------------------------------------------------
 

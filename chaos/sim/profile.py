@@ -77,7 +77,7 @@ class NodeProfile(Struct, frozen=True):
 
 
 class RaftProfile(Struct, frozen=True):
-    """Raft settings."""
+    """Raft settings. Segments are far smaller than any user's, so that a short log has many of them."""
 
     election_timeout_ms: int
     snapshot_entries: int
@@ -225,7 +225,7 @@ def _raft(rng: Random, reads: Random) -> RaftProfile:
         election_timeout_ms=rng.choice((800, 1_200, 1_600, 2_400)),
         snapshot_entries=rng.choice((48, 96, 192, 50_000)),
         snapshot_catchup_entries=rng.choice((0, 8, 32)),
-        segment_bytes=rng.choice((1 << 16, 1 << 17)),
+        segment_bytes=rng.choice((1 << 13, 1 << 16)),
         snapshot_chunk_bytes=rng.choice((1 << 10, 1 << 12, 256 << 10)),
         max_inflight_messages=rng.choice((1, 4, 8)),
     )

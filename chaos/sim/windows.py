@@ -16,10 +16,11 @@ from random import Random
 from typing import Any, Final
 
 from chaos.backends.protocols import Emitter
-from chaos.faults.links import towards
+from chaos.faults.links import both_ways, towards
 from chaos.sim.cluster import SimCluster
 from chaos.sim.net.links import HOLD
 from chaos.sim.os.disk import Operation
+from scheduler.replication.proposals import PROPOSE
 
 POLL_S: Final = 0.000_5
 """Short enough to see most candidates before their votes arrive."""
@@ -48,6 +49,10 @@ CATCH_UP_S: Final = 1.5
 
 RESET_PROBABILITY: Final = 0.2
 SESSION_REQUESTS: Final = ("AgentHello", "Status", "Heartbeat", "ValuesRequest")
+
+ISOLATION_PROBABILITY: Final = 0.3
+ISOLATIONS_S: Final = (0.3, 2.5, 4.0)
+"""The longer ones outlast the time for which a replica waits for a leader, so it must answer without knowing."""
 
 
 async def delay_across_elections(
@@ -217,3 +222,47 @@ async def reset_mid_request(cluster: SimCluster, trace: Emitter, replicas: Seque
         await asyncio.Event().wait()
     finally:
         world.recording.observers.remove(observe)
+
+
+async def isolate_mid_request(
+    cluster: SimCluster,
+    trace: Emitter,
+    replicas: Sequence[str],
+    rng: Random,
+    isolate: Callable[[str], None],
+    reconnect: Callable[[], None],
+) -> None:
+    """Isolate one of these replicas when a write that it has forwarded arrives, reconnect it later, and repeat.
+
+    The write is then committed, but the replica cannot learn that. It must not tell its client that nothing happened.
+
+    Args:
+        isolate: Cuts a replica off from all other machines.
+        reconnect: Undoes the last `isolate`.
+    """
+    while True:
+        sender = await _forwarded_write_arrives(cluster, replicas, rng)
+        trace.emit("window", window="forwarded-write", node=sender, when="after")
+        # A reset fails the request at once, and its retries then fail in other ways. Without one, it times out.
+        if rng.random() < 0.5:
+            cluster.reset(both_ways([sender], [name for name in cluster.replicas if name != sender]))
+        isolate(sender)
+        await asyncio.sleep(rng.choice(ISOLATIONS_S))
+        reconnect()
+        await asyncio.sleep(rng.uniform(*PAUSE_S))
+
+
+async def _forwarded_write_arrives(cluster: SimCluster, senders: Sequence[str], rng: Random) -> str:
+    """Wait until one of the writes that these replicas forward is received, and return its sender."""
+    arrived: asyncio.Future[str] = asyncio.get_running_loop().create_future()
+
+    def observe(node: str, kind: str, fields: dict[str, Any]) -> None:
+        is_write = kind == "recv" and fields.get("method") == PROPOSE and fields["fr"] in senders
+        if is_write and not arrived.done() and rng.random() < ISOLATION_PROBABILITY:
+            arrived.set_result(fields["fr"])
+
+    cluster.world.recording.observers.append(observe)
+    try:
+        return await arrived
+    finally:
+        cluster.world.recording.observers.remove(observe)

@@ -348,5 +348,6 @@ COVERAGE_POINTS: Final[dict[str, Count]] = {
     "power-lost-at-node-sync": _count_events("window", window="node-sync"),
     "client-request-reset": _count_events("window", window="client-request"),
     "forwarded-request-reset": _count_events("window", window="forwarded-request"),
+    "isolated-after-forwarding": _count_events("window", window="forwarded-write"),
     "agent-request-reset": _count_events("window", window="agent-request"),
 }

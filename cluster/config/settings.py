@@ -7,6 +7,8 @@ size ("64MiB"). Addresses are ``host:port``; port 0 lets the kernel choose.
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+from functools import cache
 from typing import Annotated, Any, Literal
 
 import msgspec
@@ -535,7 +537,8 @@ def _section_keys(section: str, struct: type[Struct]) -> dict[str, Key]:
     return keys
 
 
-def all_keys() -> dict[str, Key]:
+@cache
+def all_keys() -> Mapping[str, Key]:
     """Return all settings by dotted name, in declaration order."""
     keys: dict[str, Key] = {}
     for section in msgspec.structs.fields(Config):

@@ -6,8 +6,13 @@ records the owner of its node.
 
 from __future__ import annotations
 
-from chaos.checkers.base import Rule
-from chaos.trace.events import Event
+from itertools import pairwise
+
+from chaos.checkers.base import Finding, Rule, Verdict
+from chaos.trace.events import Event, Trace
+
+MOVE_PAUSE_MS_MIN = 9_900
+"""Ten seconds, less the time between a leader's decision and its timestamp."""
 
 
 class OneOwnerPerShard(Rule):
@@ -83,6 +88,26 @@ class MinimalShardMovement(Rule):
                     after,
                 )
                 return
+
+
+def shard_move_rate(trace: Trace) -> Finding:
+    """Check that no shard changes its owner twice within ten seconds, by the clocks of the deciding leaders."""
+    verdict = Verdict("shard-move-rate")
+    epochs = {event.number("epoch"): event for event in trace.kind("shard") if event.has("time_ms")}
+    last_moves: dict[int, Event] = {}
+    for before, after in pairwise(epochs[epoch] for epoch in sorted(epochs)):
+        if after.number("epoch") != before.number("epoch") + 1:
+            continue
+        owners = zip(before.sequence("probes"), after.sequence("probes"), strict=False)
+        for probe in [probe for probe, (old, new) in enumerate(owners) if old != new]:
+            if (last := last_moves.get(probe)) is not None:
+                verdict.checked += 1
+                pause_ms = abs(after.number("time_ms") - last.number("time_ms"))
+                if pause_ms < MOVE_PAUSE_MS_MIN:
+                    text = f"probe {probe} moved again at epoch {after.number('epoch')}, after only {pause_ms} ms"
+                    verdict.violated(text, last, after)
+            last_moves[probe] = after
+    return verdict.finding("no shard moved twice")
 
 
 class NoStaleOwner(Rule):

@@ -22,7 +22,7 @@ from scheduler.model.migration import BatchState
 from scheduler.model.provisional import is_provisional
 from scheduler.model.resources import capacity_fields
 from scheduler.model.task import has_local_volumes
-from scheduler.model.types import NO_CRON, OUT_OF_SERVICE, AllocationState, NodeState, format_taint
+from scheduler.model.types import NO_CRON, OUT_OF_SERVICE, AllocationState, NodeState, RestartPolicy, format_taint
 from scheduler.state.estimates import NEVER
 from scheduler.state.holds import HoldKind
 from scheduler.state.moves import LIVE_DRAIN
@@ -421,15 +421,34 @@ def check_out_of_service(state: FSM) -> str:
             continue
         for row in sorted(store.nodes.rows[slot]):
             record, ordinal = store.job_of(row), store.attempts.ordinal[row]
-            wanted = (
-                not (record.stopped or record.is_system or record.gang_failed)
-                and ordinal < record.replicas
-                and record.newest_row(ordinal) == row
-            )
             tolerates = any(each.key in ("", OUT_OF_SERVICE) for each in record.spec.tolerations)
-            if wanted and not tolerates and ordinal not in record.pending:
+            if _is_wanted(state, row) and not tolerates and ordinal not in record.pending:
                 return f"{record.allocation(ordinal)} was not moved off {node}, which is out of service"
     return ""
+
+
+def check_lost_nodes(state: FSM) -> str:
+    """Check that the `stop` and `replace` allocations on lost nodes were replaced or requeued.
+
+    `check_placement` relies on the scheduler's own queue, so it cannot see an allocation that never entered it.
+    """
+    store = state.store
+    for node, slot in sorted(store.nodes.slot_of.items()):
+        for row in sorted(store.nodes.rows[slot]) if store.nodes.entries[slot].lost_index else ():
+            record, ordinal = store.job_of(row), store.attempts.ordinal[row]
+            policy = store.jobs.spec_of(record, store.attempts.version[row]).workload.on_disconnect
+            is_idle = record.quarantine or record.awaits_first_run or record.status.awaited
+            is_replaced = policy != "keep" and record.policy is not RestartPolicy.NEVER
+            if is_replaced and _is_wanted(state, row) and not is_idle and ordinal not in record.pending:
+                return f"{record.allocation(ordinal)} is not being replaced, although {node} is lost"
+    return ""
+
+
+def _is_wanted(state: FSM, row: int) -> bool:
+    """Return whether an attempt is the newest of an allocation that should run, and that may run on another node."""
+    record, ordinal = state.store.job_of(row), state.store.attempts.ordinal[row]
+    is_movable = not (record.stopped or record.is_system or record.gang_failed)
+    return is_movable and ordinal < record.replicas and record.newest_row(ordinal) == row
 
 
 def check_locks(state: FSM) -> str:

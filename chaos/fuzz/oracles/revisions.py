@@ -4,7 +4,7 @@ The model restates docs/guides/rollouts.md. It takes only the order of the commi
 content from the plan. The processes come from the simulated kernels.
 
 - A submission creates a revision from its job file, and a restart from the current one. Both pin the config map.
-- A rollback returns to an earlier revision with its pins. Scaling changes no revision.
+- A rollback returns to an earlier revision with its pins. It keeps the replica count. Scaling changes no revision.
 - An attempt runs the revision that was current when it was placed: first the init containers, then the main process.
 """
 
@@ -84,6 +84,7 @@ def check_revisions(
             *_check_attempts(revisions, ran, wiped),
             *_check_settled(revisions, settled, job),
             *_check_replaced_once(changes),
+            *_check_replicas(changes, calls),
         )
         if problems:
             return [Failure(CHECKER, problems[0])]
@@ -218,6 +219,21 @@ def _check_replaced_once(changes: Iterable[Event]) -> Iterator[str]:
                 if ordinal in replaced:
                     yield f"one restart replaced {job}.{ordinal} again at index {index}"
                 replaced.append(ordinal)
+
+
+def _check_replicas(changes: Iterable[Event], calls: Mapping[str, Call]) -> Iterator[str]:
+    """Check that a submission or scale sets the replica count, and that a restart or rollback keeps it."""
+    replicas = None
+    for event in changes:
+        call = calls.get(event.text("request_id")) if event.k == "job" else None
+        if call is None or event.text("do") != "submit":
+            continue
+        if "autoscaling" in call.job:  # the autoscaler owns the count from here on
+            return
+        wanted = {"submit": call.job.get("replicas"), "scale": call.limit}.get(call.kind, replicas)
+        replicas = event.get("replicas")
+        if wanted is not None and replicas != wanted:
+            yield f"{event.text('job')} has {replicas} replicas after the {call.kind} {call.request}, not {wanted}"
 
 
 def _job(allocation: str) -> str:

@@ -98,6 +98,8 @@ POOL_PERCENT: Final = 10
 """Percentage of jobs that may use any pool. The same percentage targets the second pool, if there is one."""
 REPLACE_SHARE: Final = 0.6
 """Share of the jobs drawn with `on_disconnect: keep` that use `replace` instead."""
+SLOW_EXIT_SHARE: Final = 0.4
+"""Share of the services that run until they are killed at the end of their grace period."""
 COMBINED_PERCENT: Final = 50
 """Percentage of seeds with jobs that combine features."""
 COMBINED_CHANGES: Final = ("submit", "submit", "restart", "restart", "rollback", "rollback", "scale", "promote", "stop")
@@ -241,7 +243,7 @@ def draw_load(profile: Profile) -> tuple[Call, ...]:
     calls += _secret_calls(stream(seed, "secret"), profile, end)
     calls += _share_calls(stream(seed, "share"), profile, end)
     calls += _combined_calls(stream(seed, "combined"), profile, end)
-    calls = [_draw_replace(seed, call) for call in calls + preemption]
+    calls = [_draw_slow_exit(seed, _draw_replace(seed, call)) for call in calls + preemption]
     return tuple(sorted(_assign_namespaces(profile, calls), key=lambda call: (call.at_ms, call.request)))
 
 
@@ -249,6 +251,14 @@ def _draw_replace(seed: int, call: Call) -> Call:
     """Switch some `keep` jobs to `replace`. The RNG is per job, so all versions of a job agree."""
     if call.job.get("on_disconnect") == "keep" and stream(seed, f"replace {call.target}").random() < REPLACE_SHARE:
         return replace(call, job=call.job | {"on_disconnect": "replace"})
+    return call
+
+
+def _draw_slow_exit(seed: int, call: Call) -> Call:
+    """Let some services ignore SIGTERM. Otherwise no process would outlive a wait that omits its grace period."""
+    is_service = call.job.get("command") == ["/bin/sim-run", "forever", "0"]
+    if is_service and stream(seed, f"slow exit {call.target}").random() < SLOW_EXIT_SHARE:
+        return replace(call, job=call.job | {"command": [*call.job["command"], "ignores"]})
     return call
 
 
@@ -510,14 +520,14 @@ def _combined_calls(rng: Random, profile: Profile, end_ms: int) -> list[Call]:
 
 
 def _revision_calls(rng: Random, profile: Profile, job: dict[str, Any], swarm: list[str]) -> list[Call]:
-    """Draw the submission of a job and some changes to it. Each submitted file has its own `VERSION`."""
+    """Draw the submission of a job and some changes to it. Each file has another `VERSION` and replica count."""
     kinds = ["submit", rng.choice(("submit", "restart")), *rng.choices(COMBINED_CHANGES, k=rng.randint(1, 3))]
     times = sorted(rng.randint(4_000, profile.safety_ms) for _ in kinds[1:])
     calls = []
     for number, (kind, at_ms) in enumerate(zip(kinds, (rng.randint(START_MS, 3_000), *times), strict=True), 1):
         more: dict[str, Any] = {"twice": rng.random() < 0.2}
         if kind == "submit":
-            file = job | {"env": {"VERSION": str(number)}}
+            file = job | {"env": {"VERSION": str(number)}, "replicas": 1 + (job["replicas"] + number) % 3}
             more["job"] = job_fields.with_features(rng, file, job_fields.REVISION_FEATURES, swarm)
         elif kind in ("scale", "rollback", "promote"):
             more["limit"] = {"scale": rng.randint(0, 4), "rollback": rng.randrange(number - 1), "promote": number - 1}[
@@ -629,9 +639,15 @@ def _overcommit_calls(rng: Random, profile: Profile, end_ms: int) -> list[Call]:
         return []
     at_ms = rng.randint(START_MS, end_ms - 5_000)
     calls = [_call(rng, profile, at_ms, "overcommit", "default", 3, limit=rng.randint(2, 4))]
+    calls += _large_jobs(rng, profile, at_ms + 500, "o0")
     if rng.random() < 0.7:
-        calls.append(_call(rng, profile, rng.randint(at_ms, end_ms), "reset-overcommit", "default", 4))
-    return calls + _large_jobs(rng, profile, at_ms + 500, "o0")
+        # The reset may overtake a plan for this job, of which only a part then fits on each node.
+        reset_ms, size = rng.randint(at_ms + 200, end_ms - 2_000), {"cpu": "900m", "memory": "16Mi"}
+        wide = _job(rng, "wide", batch=False) | {"replicas": 12, "nodeSelector": {}, "resources": {"requests": size}}
+        calls.append(_call(rng, profile, reset_ms - rng.randrange(BURST_MS), "submit", "wide", 1, job=wide))
+        calls.append(_call(rng, profile, reset_ms, "reset-overcommit", "default", 4))
+        calls.append(_call(rng, profile, reset_ms + 2_000, "stop", "wide", 2))
+    return calls
 
 
 def _choose_nodes(profile: Profile, calls: list[Call]) -> None:

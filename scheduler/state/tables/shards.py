@@ -127,6 +127,7 @@ def set_owners(shards: ShardTable, index: int, command: SetOwners) -> OwnersResu
         "epoch": command.epoch,
         "owners": list(owners),
         "by": command.decided_by,
+        "time_ms": command.time_ms,
         "moved_ppm": round(1_000_000 * moved_share(before, owners)),
         "why": command.why,
         "probes": [shards.owner(key) for key in PROBES],

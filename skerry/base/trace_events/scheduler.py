@@ -197,6 +197,8 @@ class Shard(Applied, frozen=True, tag="shard"):
     why: str
     probes: list[str | None]
     """The owners of a fixed set of keys."""
+    time_ms: int = 0
+    """The leader's Unix time when it decided."""
 
 
 class Namespace(Applied, frozen=True, tag="namespace"):

@@ -448,6 +448,10 @@ async def requests_lose_their_responses(lab: Lab) -> None:
     await windows_are_hit(lab, "replicas", 5, "client-request-reset", "forwarded-request-reset", "agent-request-reset")
 
 
+async def forwarding_replicas_are_isolated(lab: Lab) -> None:
+    await windows_are_hit(lab, "replicas", 5, "isolated-after-forwarding")
+
+
 CLUSTER_MEASUREMENTS: dict[str, Callable[[Lab], Awaitable[None]]] = {
     "kill": partial(replica_exits, graceful=False),
     "restart": partial(replica_exits, graceful=True),
@@ -477,6 +481,7 @@ CLUSTER_MEASUREMENTS: dict[str, Callable[[Lab], Awaitable[None]]] = {
     "delay-across-elections": messages_arrive_in_later_terms,
     "power-mid-write": power_fails_in_writes,
     "reset-mid-request": requests_lose_their_responses,
+    "isolate-mid-request": forwarding_replicas_are_isolated,
 }
 
 

@@ -17,6 +17,7 @@ def full_run() -> TraceBuilder:
     read(made, "q1")
     transfer_leadership(made)
     catch_up_by_guesses(made, ["n1"])
+    shard(made, 0, ["n1"], [1, 1, 1, 1])
     for epoch, owners, probes in ((1, ["n1", "n2"], [1, 2, 1, 2]), (2, ["n1", "n2", "n3"], [1, 3, 1, 2])):
         shard(made, epoch, owners, probes)
         digest(made, f"d{epoch}")
@@ -172,7 +173,7 @@ def catch_up_by_guesses(made: TraceBuilder, nodes: list[str], count: int = 2) ->
 
 def shard(made: TraceBuilder, epoch: int, owners: list[str], probes: list[int]) -> None:
     fields = {"epoch": epoch, "owners": owners, "probes": [f"n{number}" for number in probes], "by": made.leader}
-    made.append_and_commit(ALL, [("shard", fields)])
+    made.append_and_commit(ALL, [("shard", fields | {"time_ms": 10_000 * epoch})])
 
 
 def digest(made: TraceBuilder, value: str) -> None:

@@ -122,6 +122,7 @@ EFFECTS = {
     "delay-across-elections": elections(1),
     "power-mid-write": lambda run: any(each.mapping("args").get("fault") == "power" for each in run.faults),
     "reset-mid-request": reaches("client-request-reset", "forwarded-request-reset"),
+    "isolate-mid-request": reaches("isolated-after-forwarding"),
 }
 
 

@@ -341,6 +341,11 @@ def moved_between_old_owners(made: TraceBuilder) -> None:
         made.lines("shard", node)[-1]["probes"] = ["n2", "n3", "n1", "n2"]
 
 
+def moved_again_too_soon(made: TraceBuilder) -> None:
+    for node in ALL:
+        made.lines("shard", node)[-1]["time_ms"] -= 1_000
+
+
 def stale_owner(made: TraceBuilder) -> None:
     for line in made.lines("place"):
         if line.get("ring_now") == 2:
@@ -962,6 +967,7 @@ FORGERIES: list[tuple[Forge, str]] = [
     (rows_kept, "no-slot-leaked"),
     (held_by_two, "lock-exclusive"),
     (held_by_two, "locks-linearizable"),
+    (moved_again_too_soon, "shard-move-rate"),
     (session_cut_short, "no-early-session-expiry"),
     (session_ended_by_a_new_leader, "no-early-session-expiry"),
     (granted_twice, "lock-exclusive"),
@@ -1118,6 +1124,15 @@ def test_leader_must_commit_under_its_newest_configuration() -> None:
     assert finding(made, "commit-by-quorum").ok is False
 
 
+def test_session_expiry_is_not_blamed_on_a_later_leader_whose_entry_was_overwritten() -> None:
+    made = full_run()
+    index = first(made, "session", made.leader, do="expired")["index"]
+    rival = next(node for node in ALL if node != made.leader)
+    made.emit(rival, "role", role="leader", term=made.term + 1, leader=rival, why="")
+    made.emit(rival, "append", term=made.term + 1, first=index, index=index, last_term=made.term + 1)
+    assert finding(made, "no-early-session-expiry").ok is True
+
+
 def test_late_configuration_event_does_not_turn_a_voter_back_into_a_learner() -> None:
     """They get the configurations between with one message."""
     made = full_run()
@@ -1194,6 +1209,7 @@ EVIDENCE: dict[str, Callable[[Line], bool]] = {
     "bounded-catch-up": lambda line: line.get("accepted") is False and line["k"] == "recv",
     "one-owner-per-shard": lambda line: line["k"] in ("shard", "place"),
     "minimal-shard-movement": lambda line: line["k"] == "shard" and line["epoch"] == 1,
+    "shard-move-rate": lambda line: line["k"] == "shard" and line["epoch"] == 0,
     "no-stale-owner": lambda line: line["k"] == "place" and "ring" in line,
     "lease-starts-at-send": lambda line: line["k"] == "lease" and line["n"] == "a1",
     "no-renewal-after-loss": lambda line: line["k"] == "lease",

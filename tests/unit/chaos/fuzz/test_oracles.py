@@ -5,13 +5,16 @@ from __future__ import annotations
 import msgspec
 import pytest
 
+from chaos.faults.registry import Fault
 from chaos.fuzz.oracles import convergence
 from chaos.fuzz.oracles.affinity import REQUIRED, AffinityModel, check_affinity
 from chaos.fuzz.oracles.catalogs import check_catalogs
+from chaos.fuzz.oracles.clocks import check_cluster_time
 from chaos.fuzz.workloads.generator import EXCLUSIVE_LABELS, Call
 from chaos.fuzz.workloads.job_fields import LABELS
 from chaos.fuzz.workloads.watch import EventRange, check_watch
 from chaos.sim.profile import SPECIAL_TAINT, NodeProfile
+from chaos.trace.events import trace_of
 from scheduler.model import commands
 from scheduler.model.catalog import Catalog, CatalogUpdate, Endpoint, Service
 from scheduler.model.network import ClusterNetwork
@@ -377,6 +380,29 @@ def test_allocations_must_leave_an_out_of_service_node():
         convergence.check_out_of_service(world.state)
         == f"default/keeps.0 was not moved off {node}, which is out of service"
     )
+
+
+@pytest.mark.parametrize(("policy", "is_replaced"), [("stop", True), ("replace", True), ("keep", False)])
+def test_allocations_on_a_lost_node_must_be_requeued(policy, is_replaced):
+    world = World("a1")
+    world.submit(job(on_disconnect=policy))
+    world.schedule()
+    world.lose("a1")
+    assert convergence.check_lost_nodes(world.state) == ""
+    world.state.store.jobs.get("default/web").pending.clear()
+    problem = "default/web.0 is not being replaced, although a1 is lost"
+    assert convergence.check_lost_nodes(world.state) == (problem if is_replaced else "")
+
+
+@pytest.mark.parametrize(
+    ("error_s", "wrong_clocks", "fails"), [(60, 1, False), (600, 1, True), (-600, 0, True), (600, 2, False)]
+)
+def test_one_wrong_clock_must_not_change_commit_timestamps(error_s, wrong_clocks, fails):
+    now_s = 1_000_000
+    fields = {"index": 7, "timestamp_us": (now_s + error_s) * 10**6}
+    trace = trace_of({("n1", "1"): [(0, now_s * 10**9, 0, 0, "job", fields)]})
+    failures = check_cluster_time(trace, [Fault("clock-offset", 0, 1, ("n1",))] * wrong_clocks)
+    assert [failure.checker for failure in failures] == ["cluster-time"] * fails
 
 
 def test_affinity_rules_justify_only_the_right_pending_allocations():

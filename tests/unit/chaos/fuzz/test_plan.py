@@ -96,7 +96,7 @@ def test_about_one_seed_in_twenty_runs_over_http(plans):
 def test_every_kind_of_fault_is_drawn_and_no_seed_has_them_all(plans):
     drawn = {fault.kind for plan in plans for fault in plan.faults}
     assert set(FAULTS) - drawn == {"jitter", "pause"}, "the fuzzer's delay and stall include them"
-    assert max(len({fault.kind for fault in plan.faults}) for plan in plans) <= 9
+    assert max(len({fault.kind for fault in plan.faults}) for plan in plans) <= 10
 
 
 def test_available_jobs_only_add_to_a_plan(plans):

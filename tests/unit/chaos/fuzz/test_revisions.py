@@ -35,11 +35,11 @@ class Run:
         self.commit("object", do="replaced", object=f"default/{CONFIG_MAP}")
         self.events.append(("op", {"op": "put-config", "ph": "ok", "id": value, "value": {"index": self.index}}))
 
-    def change(self, kind: str, request: str = "", **more: Any) -> None:
+    def change(self, kind: str, request: str = "", replicas: int = 2, **more: Any) -> None:
         self.version += 1
         request = request or f"web.{self.version}"
         self.calls.append(Call(0, kind, "web", request, "n1", **more))
-        fields = {"request_id": request, "outcome": OUTCOMES[kind], "replicas": 2}
+        fields = {"request_id": request, "outcome": OUTCOMES[kind], "replicas": replicas}
         self.commit("job", do="submit", job=JOB, version=self.version, **fields)
 
     def submit(self, version: str, **fields: Any) -> None:
@@ -73,7 +73,7 @@ def run() -> Run:
 
 @pytest.mark.parametrize(("change", "right", "wrong"), [("scale", "old", "new"), ("restart", "new", "old")])
 def test_only_a_new_revision_gets_the_new_config(run, change, right, wrong):
-    run.change(change)
+    run.change(change, limit=2)
     assert run.problem(run.start("1", right)) == ""
     run.roll()
     run.start("1", wrong)
@@ -108,6 +108,16 @@ def test_restart_must_replace_each_allocation_exactly_once(run):
     assert "replaced default/web.0 again" in run.problem()
 
 
+@pytest.mark.parametrize("change", ["restart", "rollback"])
+def test_restart_and_rollback_must_keep_the_replica_count(run, change):
+    run.submit("2")
+    run.change("scale", limit=5, replicas=5)
+    run.change(change, replicas=5)
+    assert run.problem() == ""
+    run.change(change, replicas=2)
+    assert f"has 2 replicas after the {change} web.5, not 5" in run.problem()
+
+
 def test_retried_restart_must_not_take_effect_twice(run):
     run.change("restart", "again")
     run.change("restart", "again")
@@ -138,6 +148,6 @@ def test_attempts_of_a_revision_must_run_the_same_image(run):
     run.change("restart")
     run.start("1", "new", digest="b")
     assert run.problem() == ""
-    run.change("scale")
+    run.change("scale", limit=2)
     run.start("1", "new", digest="c")
     assert "another digest of app" in run.problem()
