@@ -341,7 +341,7 @@ def one_bind_per_attempt(trace: Trace) -> Finding:
             if event.k in ("job", "roll"):
                 if event.k == "job" and isinstance(replicas := event.mapping("surge").get("replicas"), int):
                     first_surge[event.text("job")] = replicas
-                surges = event.k == "roll" and event.number("surge") and event.text("job") in first_surge
+                surges = event.k == "roll" and event.number("surge") > 0 and event.text("job") in first_surge
                 if surges or (event.k == "job" and event.get("do") in ("collect", "submit")):
                     first = first_surge[event.text("job")] if surges else 0
                     for attempt, each in tuple(bound.items()):

@@ -128,7 +128,7 @@ class RunningAllocations:
             case "roll":
                 job, moved = event.text("job"), event.sequence("moved")
                 if event.get("phase") not in (PROMOTED, "stable"):
-                    self._surge[job] = event.number("surge")
+                    self._surge[job] = max(0, event.number("surge"))
                 replaced = [ordinal for ordinal in event.sequence("replaced") if ordinal not in moved]
                 self._stop([f"{job}.{ordinal}" for ordinal in replaced])
                 return self._stop([f"{job}.{ordinal}" for ordinal in moved])

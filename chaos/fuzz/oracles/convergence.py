@@ -17,7 +17,6 @@ from chaos.fuzz.workloads.generator import EXCLUSIVE_LABELS, NEVER_READY, PASSWO
 from chaos.fuzz.workloads.job_fields import LABELS
 from chaos.sim.os.kernel import Workload
 from chaos.sim.profile import EVICTING_TAINT, SPECIAL_TAINT, NodeProfile
-from scheduler.engine.usage import Usage
 from scheduler.fsm import FSM
 from scheduler.model.migration import BatchState
 from scheduler.model.provisional import is_provisional
@@ -198,7 +197,7 @@ def check_placement(state: FSM, reachable: Collection[str], now_ms: int, affinit
         if not record.pending.ready_count() and (due is None or due > now_ms):
             continue  # all its pending allocations are in backoff
         needed = len(record.pending) if record.spec.gang else 1
-        if not _is_within_quota(state, record, needed):
+        if state.store.namespaces.shortfalls(record.namespace, record.usage, needed):
             continue
         entries = {node: state.registration(node) for node in sorted(reachable)}
         feasible = [
@@ -211,16 +210,6 @@ def check_placement(state: FSM, reachable: Collection[str], now_ms: int, affinit
         if len(feasible) >= needed:
             return f"{record.id} is pending, but fits on {', '.join(feasible)}"
     return ""
-
-
-def _is_within_quota(state: FSM, record: JobRecord, count: int) -> bool:
-    """Return whether the quota allows `count` more allocations, beside the members that other gangs hold it for."""
-    namespaces, held = state.store.namespaces, Usage()
-    for job, hold in state.store.holds.nominations():
-        if hold.kind is HoldKind.GANG and job is not record:
-            held.add(job.namespace, job.usage)
-    left = namespaces.quota_left(record.namespace, record.usage, lambda name: namespaces.usage.combined(name, held))
-    return left is None or left >= count
 
 
 def _fits(state: FSM, record: JobRecord, entry: Registration, node: str) -> bool:

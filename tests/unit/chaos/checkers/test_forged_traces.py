@@ -11,6 +11,7 @@ import pytest
 
 from chaos.checkers import CHECKERS, Finding
 from chaos.checkers.runner import check_trace
+from chaos.checkers.scheduler.policies import RunningAllocations
 from chaos.explain.summary import explain_trace
 from chaos.trace.events import Event, Trace, trace_of
 from tests.support.budget import sample
@@ -1131,6 +1132,19 @@ def test_session_expiry_is_not_blamed_on_a_later_leader_whose_entry_was_overwrit
     made.emit(rival, "role", role="leader", term=made.term + 1, leader=rival, why="")
     made.emit(rival, "append", term=made.term + 1, first=index, index=index, last_term=made.term + 1)
     assert finding(made, "no-early-session-expiry").ok is True
+
+
+def test_scale_down_after_a_rollout_without_surge_keeps_the_remaining_allocations() -> None:
+    changes = [
+        ("job", {"job": "a/web", "replicas": 3}),
+        ("roll", {"job": "a/web", "phase": "rolling"}),
+        ("status", {"node": "a1", "reports": [[f"a/web.{ordinal}", 5, 1, "running"] for ordinal in range(3)]}),
+        ("job", {"job": "a/web", "replicas": 2}),
+    ]
+    allocations = RunningAllocations()
+    for event in trace_of({("n1", "1"): [(at, at, at, at, *change) for at, change in enumerate(changes)]}).events:
+        allocations.apply(event)
+    assert list(allocations.running["a/web"]) == ["a/web.0", "a/web.1"]
 
 
 def test_late_configuration_event_does_not_turn_a_voter_back_into_a_learner() -> None:
