@@ -22,7 +22,7 @@ from scheduler.state.store import StateStore
 from scheduler.state.tables.allocations import IS_STOPPABLE, NONE
 from scheduler.state.tables.jobs import GangStatus, JobRecord
 
-GangAction = Literal["start-timer", "clear-timer", "requeue", "fail"]
+GangAction = Literal["start-timer", "clear-timer", "release-holds", "requeue", "fail"]
 
 INCOMPLETE_MS_MIN: Final = 4_000
 """How long a gang stays incomplete if no capacity is expected: until the leader's next periodic pass."""
@@ -108,9 +108,11 @@ def next_gang_action(
     if job.stopped or job.quarantine or job.gang_failed or not (job.live or len(job.pending)):
         return idle
     rows = [row for row in job.newest[: job.replicas].tolist() if row != NONE]
-    if job.rollout.is_active or store.budgets.violation(rows):  # both promise to keep members available
+    # A rollout and a budget promise to keep members available. They do not protect capacity that no member uses.
+    is_protected = job.rollout.is_active or bool(store.budgets.violation(rows))
+    if is_protected and not store.holds.has(job, (HoldKind.GANG,)):
         return idle
-    if any(_failed_permanently(store, job, row) for row in rows):
+    if not is_protected and any(_failed_permanently(store, job, row) for row in rows):
         return "fail"
     pending = sorted([*job.pending.ready(), *job.pending.in_backoff()])
     if not pending or not (job.live or store.holds.has(job, NOMINATED)) or store.has_stopping_member(job):
@@ -123,7 +125,9 @@ def next_gang_action(
         return idle  # bounded by the victims' grace period, or by the backoff
     if not since_ms or since_ms > now_ms:
         return "start-timer"
-    return "requeue" if now_ms - since_ms >= (INCOMPLETE_MS_MAX if may_fit(pending) else INCOMPLETE_MS_MIN) else None
+    if now_ms - since_ms < (INCOMPLETE_MS_MAX if may_fit(pending) else INCOMPLETE_MS_MIN):
+        return None
+    return "release-holds" if is_protected else "requeue"
 
 
 def _failed_permanently(store: StateStore, job: JobRecord, row: int) -> bool:
@@ -143,7 +147,9 @@ def apply_gang_action(store: StateStore, job: JobRecord, action: GangAction, ind
         failed_index=index if action == "fail" else job.gang_status.failed_index,
     )
     store.jobs.save(job)
-    if action in ("start-timer", "clear-timer"):
+    if action == "release-holds":
+        store.holds.release(job, (HoldKind.GANG,))
+    if action in ("start-timer", "clear-timer", "release-holds"):
         return []
     rows = job.newest[job.newest != NONE]
     running = rows[IS_STOPPABLE[store.attempts.states(rows)]].tolist()

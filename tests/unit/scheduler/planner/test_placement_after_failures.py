@@ -180,6 +180,16 @@ def test_gang_keeps_its_disruption_budget_and_reserves_no_node_that_it_fills() -
     assert cluster.state.store.holds.reservation() is None
 
 
+def test_incomplete_gang_that_its_budget_protects_releases_held_capacity() -> None:
+    cluster = running_gang(available_min=1, on_disconnect="stop")
+    cluster.submit(job("filler", cpu_millicores=1000))
+    lost = cluster.formatted("default/gang.1").node
+    cluster.ends("default/gang.0", BAD)
+    cluster.lose(lost)
+    cluster.run(70)
+    assert [item.id for item in cluster.allocations("running")] == ["default/gang.2", "default/filler.0"]
+
+
 @pytest.mark.parametrize("changes", [{"backoff_limit": 0}, {"restart_policy": RestartPolicy.NEVER}])
 def test_gang_fails_as_a_whole_when_a_member_fails_permanently(changes: dict[str, Any]) -> None:
     cluster = running_gang(**changes)
