@@ -200,13 +200,12 @@ def check_placement(state: FSM, reachable: Collection[str], now_ms: int, affinit
         if state.store.namespaces.shortfalls(record.namespace, record.usage, needed):
             continue
         entries = {node: state.registration(node) for node in sorted(reachable)}
-        feasible = [
-            node
-            for node, entry in entries.items()
-            if entry is not None
-            and _fits(state, record, entry, node)
-            and not affinity.violation(record.id, node, placed)
-        ]
+        feasible: list[str] = []
+        for node, entry in entries.items():
+            members = [(record.id, other) for other in feasible] if record.spec.gang else []
+            fits = entry is not None and _fits(state, record, entry, node)
+            if fits and not affinity.violation(record.id, node, placed + members):
+                feasible.append(node)
         if len(feasible) >= needed:
             return f"{record.id} is pending, but fits on {', '.join(feasible)}"
     return ""

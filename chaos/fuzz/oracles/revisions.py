@@ -225,7 +225,9 @@ def _check_replicas(changes: Iterable[Event], calls: Mapping[str, Call]) -> Iter
     """Check that a submission or scale sets the replica count, and that a restart or rollback keeps it."""
     replicas = None
     for event in changes:
-        call = calls.get(event.text("request_id")) if event.k == "job" else None
+        if event.k != "job":
+            continue
+        call = calls.get(event.text("request_id"))
         if call is None or event.text("do") != "submit":
             continue
         if "autoscaling" in call.job:  # the autoscaler owns the count from here on
