@@ -88,6 +88,8 @@ class Welcome(Struct, frozen=True, gc=False, array_like=True):
     store_id: Short
     incarnation: Short
     cluster_id: Short
+    wall_ns: int = 0
+    """As in `Pong`. A replica can win an election before its first pong, and must know the other clocks by then."""
 
 
 class Consensus(Struct, frozen=True, gc=False, array_like=True, tag=1):

@@ -78,6 +78,7 @@ class LinkAcceptor:
         peers: A live view of the known replica IDs.
         gate: Authenticates the dialer.
         on_hello: Called with a peer's ID and advertised address, before any of its items.
+        wall_ns: Returns this machine's Unix time for the dialer, or 0.
         on_item: Called with the link, the decoded item and its size in bytes.
         on_silent: Called when the last link from a peer has closed.
     """
@@ -90,6 +91,7 @@ class LinkAcceptor:
         gate: Gate,
         on_hello: Callable[[str, str], None],
         clock: Clock,
+        wall_ns: Callable[[], int],
         tracer: Tracer,
         on_item: OnItem,
         on_silent: Callable[[str], None],
@@ -100,6 +102,7 @@ class LinkAcceptor:
         self._gate = gate
         self._on_hello = on_hello
         self._clock = clock
+        self._wall_ns = wall_ns
         self._tracer = tracer
         self._on_item = on_item
         self._on_silent = on_silent
@@ -224,7 +227,7 @@ class LinkAcceptor:
 
     async def _send_welcome(self, channel: Channel) -> None:
         me = self._identity()
-        welcome = Welcome(PROTOCOL_VERSION, me.node, me.store_id, me.incarnation, me.cluster_id)
+        welcome = Welcome(PROTOCOL_VERSION, me.node, me.store_id, me.incarnation, me.cluster_id, self._wall_ns())
         await channel.send_bytes(encode_welcome(welcome))
 
     def _register(self, link: InboundLink) -> None:

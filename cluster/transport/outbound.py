@@ -468,6 +468,7 @@ class PeerLink:
             self._failures += 1  # an attempt that hangs counts as failed until it succeeds
 
     async def _attempt(self) -> None:
+        began_ns = self._context.clock.now_ns()
         try:
             async with asyncio.timeout(ATTEMPT_DEADLINE_S):
                 channel, welcome = await dial(self._context, self.peer, self.address)
@@ -481,6 +482,8 @@ class PeerLink:
         except ProtocolViolation as error:
             self._on_dial_failed(str(error))
         else:
+            if self._context.wall_clock is not None:
+                self._context.wall_clock.observe(self.peer, welcome.wall_ns, self._context.clock.now_ns() - began_ns)
             self._adopt(channel, welcome)
 
     def _adopt(self, channel: Channel, welcome: Welcome) -> None:

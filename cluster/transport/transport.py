@@ -90,7 +90,7 @@ class PeerTransport:
         ping_ns: The interval between pings.
         sampled_methods: Frequent RPC methods, which are traced by sampling.
         on_rejected: Called with (peer, code) when a peer rejects our handshake.
-        wall_clock: Learns the peers' wall clocks from their pongs.
+        wall_clock: Learns the peers' wall clocks from their handshakes and pongs.
     """
 
     def __init__(
@@ -144,6 +144,7 @@ class PeerTransport:
             gate=gate,
             on_hello=self._on_hello,
             clock=clock,
+            wall_ns=wall_clock.local_ns if wall_clock else lambda: 0,
             tracer=tracer,
             on_item=self._received,
             on_silent=self._check_peer_down,

@@ -8,17 +8,20 @@ relies on the clock's error bound (Spanner, OSDI 2012, §4.1.2).
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from contextlib import suppress
 from typing import Final
 
 from cluster.config.settings import ClockSection
 from cluster.runtime.bounded_clock import BoundedClock, Interval
 from raft.errors import NoQuorum
-from scheduler.errors import ClockUncertain, TimestampInFuture
+from raft.messages import COMMAND, Entry
+from scheduler.errors import ClockUncertain, CommandTooNew, TimestampInFuture
 from scheduler.model import commands
 from scheduler.replication.proposals import Proposer
 from scheduler.state import ClusterState
 from scheduler.state.apply.clock_steps import step_ms
+from skerry.base.decoding import DECODE_ERRORS
 from skerry.base.errors import OutcomeUnknown
 
 FUTURE_US_MAX: Final = 1_000_000
@@ -37,6 +40,15 @@ _NEED_TIME: Final = (
 _HINT: Final = (
     "synchronise its clock, use `skerry member transfer` to choose another leader, or unset clock.commit_wait"
 )
+
+
+def last_stamp_us(entries: Sequence[Entry]) -> int:
+    """Return the stamp of the last command that has one, in Unix microseconds, or 0."""
+    for entry in reversed(entries):
+        with suppress(CommandTooNew, *DECODE_ERRORS):  # apply reports these
+            if entry.kind == COMMAND and (stamp_us := commands.decode_envelope(entry.data).stamp_us):
+                return stamp_us
+    return 0
 
 
 class CommitClock:

@@ -80,7 +80,7 @@ from scheduler.replication.presence import NodePresence
 from scheduler.replication.proposals import Proposals
 from scheduler.replication.rpc import Replicas
 from scheduler.replication.state_machine import RaftStateMachine
-from scheduler.replication.timestamps import CommitClock
+from scheduler.replication.timestamps import CommitClock, last_stamp_us
 from scheduler.replication.versions import VersionGate
 from scheduler.server.identity import CertificateIssuer, LinkGuard, load_credentials
 from scheduler.server.metrics import add_metrics
@@ -192,7 +192,7 @@ class Replica:
         self.node = settings.id
         self._log = log
         self._clock = host.clock
-        self._wall_clock = MajorityClock(host.clock, lambda: 1000 * self.state.store.jobs.history.now_us)
+        self._wall_clock = MajorityClock(host.clock, self._log_time_ns)
         read_keys = read_keys or partial(read_key_file, config.security.secrets_key_file)
         self._keyring = Keyring(settings.id, read_keys, host.rng)
         self._stop = asyncio.Event()
@@ -218,6 +218,7 @@ class Replica:
         self._store_id = store.store_id
         self._log_damage = self._report_log_damage(store)
         self._end_at_start, self._is_repaired = store.last_index, False
+        self._stamp_at_start_us = last_stamp_us(store.recovered.entries)
         audit_directory = Path(settings.data_dir, "audit")
         self.audit_log = AuditLog(audit_directory, settings.id, config.security.audit_bytes_max, self._wall_ms)
         self.state = FSM(profiles)
@@ -965,6 +966,11 @@ class Replica:
         """Return the linked peers to which this leader replicates normally, and that are not catching up."""
         linked = self._linked_peers()
         return [peer for peer in self.driver.replicating_followers if peer in linked]
+
+    def _log_time_ns(self) -> int:
+        """Return the latest Unix time in the log. A restarted replica may lead before it has applied its log again."""
+        is_replaying = self.state.index < self._end_at_start
+        return 1000 * ((is_replaying and self._stamp_at_start_us) or self.state.store.jobs.history.now_us)
 
     def _wall_ms(self) -> int:
         return self._wall_clock.wall_ns() // 1_000_000
