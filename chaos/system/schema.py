@@ -15,7 +15,7 @@ from chaos.faults.parameters import parse_seconds
 from chaos.history.jepsen import FUNCTIONS, ModelName
 from chaos.scenario.params import substitute_known
 from chaos.scenario.results import Value
-from scheduler.jobspec.kubernetes import convert
+from scheduler.jobspec.kubernetes.convert import convert
 from scheduler.jobspec.manifest import Bundle
 from scheduler.jobspec.parse import parse_documents
 from scheduler.model.limits import JOB_FILE_BYTES_MAX

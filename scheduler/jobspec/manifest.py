@@ -1,4 +1,4 @@
-"""Read the fields of a Kubernetes manifest, and classify the fields that `kubernetes` does not translate."""
+"""Read the fields of a Kubernetes manifest, and classify the fields that are not translated."""
 
 from __future__ import annotations
 
@@ -161,3 +161,14 @@ class Fields:
                 self.refuse(key, f"not supported; did you mean {close[0]}?" if close else "not supported")
         for child in self._children:
             child.finish()
+
+
+def select_jobs(jobs: list[Json], namespace: str, selector: Json) -> list[Json]:
+    """Return the jobs in `namespace` that have all labels of `selector`."""
+    return [
+        job
+        for job in jobs
+        if job.get("namespace", "default") == namespace
+        and isinstance(labels := job.get("labels", {}), dict)
+        and selector.items() <= labels.items()
+    ]

@@ -11,7 +11,7 @@ import click
 import yaml
 
 from scheduler.errors import JobFileError
-from scheduler.jobspec.kubernetes import convert
+from scheduler.jobspec.kubernetes.convert import convert
 from scheduler.jobspec.manifest import Bundle, Resource
 from scheduler.jobspec.parse import parse_documents
 from scheduler.model.limits import JOB_FILE_BYTES_MAX

@@ -12,7 +12,7 @@ import pytest
 import yaml
 
 from scheduler.errors import JobFileError
-from scheduler.jobspec.kubernetes import convert
+from scheduler.jobspec.kubernetes.convert import convert
 from scheduler.jobspec.parse import parse_documents
 from skerry.cli.main import run
 

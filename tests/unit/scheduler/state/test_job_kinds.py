@@ -11,7 +11,7 @@ from chaos.mutations.state import no_live_copy
 from scheduler.errors import JobFileError
 from scheduler.explain.placement import explain, why_not_placed
 from scheduler.fsm import FSM
-from scheduler.jobspec.kubernetes import convert
+from scheduler.jobspec.kubernetes.convert import convert
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.model import commands
 from scheduler.model.responses.allocations import Allocation

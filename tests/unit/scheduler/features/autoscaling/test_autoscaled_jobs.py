@@ -9,7 +9,7 @@ import pytest
 from scheduler.errors import JobFileError
 from scheduler.features.autoscaling.table import ScalingTable
 from scheduler.fsm import FSM
-from scheduler.jobspec.kubernetes import convert
+from scheduler.jobspec.kubernetes.convert import convert
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.model import commands
 from scheduler.model.features.autoscaling import DECISIONS_KEPT

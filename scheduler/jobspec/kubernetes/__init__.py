@@ -1,0 +1,1 @@
+"""Translate Kubernetes manifests. `convert` is the entry point."""

@@ -1,0 +1,143 @@
+"""Translate pod specs and their containers."""
+
+from __future__ import annotations
+
+import re
+from typing import Any, Final
+
+from scheduler.jobspec.kubernetes.volumes import translate_volume
+from scheduler.jobspec.manifest import Fields, Json
+from scheduler.model.secrets import VARIABLE_REFERENCE
+from scheduler.model.types import PRIORITY_MAX
+
+DEFAULT_GRACE_S: Final = 30
+_RUNTIME_CLASSES: Final = {"runc": "oci", "runsc": "gvisor"}
+"""Common names of Kubernetes runtime classes. Skerry's own names are accepted too."""
+_POD_FIELDS: Final = ("nodeSelector", "tolerations", "affinity", "topologySpreadConstraints", "imagePullSecrets")
+_CONTAINER_FIELDS: Final = ("image", "imagePullPolicy", "command", "args", "workingDir", "envFrom")
+_USER_FIELDS: Final = ("runAsUser", "runAsGroup", "runAsNonRoot")
+_PROBES: Final = ("startupProbe", "readinessProbe", "livenessProbe")
+_PROBE_TIMING: Final = (
+    "initialDelaySeconds", "periodSeconds", "timeoutSeconds", "successThreshold", "failureThreshold",
+)  # fmt: skip
+_NODE_LABELS: Final = {
+    "kubernetes.io/hostname": "skerry/node",
+    "beta.kubernetes.io/os": "kubernetes.io/os",
+    "beta.kubernetes.io/arch": "kubernetes.io/arch",
+}
+_PRIORITY_CLASSES: Final = {"system-node-critical": PRIORITY_MAX, "system-cluster-critical": PRIORITY_MAX - 1}
+"""The classes that every Kubernetes cluster has."""
+
+
+def translate_pod(pod: Fields, job: Json) -> None:
+    """Add the fields of a pod spec to `job`."""
+    context = pod.child("securityContext").take(*_USER_FIELDS, "fsGroup")
+    containers = list(pod.children("containers"))
+    if len(containers) != 1:
+        pod.refuse("containers", f"an allocation runs one container, not {len(containers)}; make a job of each")
+    for container in containers:
+        job |= _container(container, context) | _main_container(container)
+    for container in pod.children("initContainers"):
+        if container.take("resources").get("resources"):
+            container.warn("resources", "ignored; init containers have the limits of the main container")
+        job.setdefault("initContainers", []).append(container.take("name") | _container(container, context))
+    if volumes := [translate_volume(volume) for volume in pod.children("volumes")]:
+        job["volumes"] = volumes
+    job["terminationGracePeriodSeconds"] = pod.get("terminationGracePeriodSeconds", int, DEFAULT_GRACE_S)
+    if deadline_s := pod.get("activeDeadlineSeconds", int, 0):  # a Job may have a deadline too
+        job["activeDeadlineSeconds"] = min(deadline_s, job.get("activeDeadlineSeconds", deadline_s))
+    if str(pod.value.get("priorityClassName")) in _PRIORITY_CLASSES:
+        pod.take("priority")  # the class's value, in the output of `kubectl get`
+        job["priority"] = _PRIORITY_CLASSES[pod.get("priorityClassName", str, "")]
+    else:
+        job |= pod.take("priority")
+    job |= pod.take("preemptionPolicy")
+    if runtime_class := pod.get("runtimeClassName", str, ""):
+        job["runtimeClassName"] = _RUNTIME_CLASSES.get(runtime_class, runtime_class)
+    job |= _rename_node_labels({key: value for key, value in pod.take(*_POD_FIELDS).items() if value})
+    if node := pod.get("nodeName", str, ""):
+        job["nodeSelector"] = _rename_node_labels(pod.get("nodeSelector", dict, {})) | {"skerry/node": node}
+    if subdomain := pod.get("subdomain", str, ""):
+        job["subdomain"] = subdomain
+    if pod.get("hostNetwork", bool, False):
+        job["network"] = "host"
+    if pod.value.get("dnsPolicy") == "ClusterFirstWithHostNet":
+        pod.take("dnsPolicy")
+
+
+def _rename_node_labels(value: Any) -> Any:
+    if isinstance(value, dict):
+        return {_NODE_LABELS.get(key, key): _rename_node_labels(item) for key, item in value.items()}
+    if isinstance(value, list):
+        return [_rename_node_labels(item) for item in value]
+    return _NODE_LABELS.get(value, value) if isinstance(value, str) else value
+
+
+def _container(container: Fields, pod_context: Json) -> Json:
+    """Translate the fields that init containers also have."""
+    container.take("name")
+    if not container.value.get("image"):
+        container.refuse("image", "is missing")
+    own = container.child("securityContext").take(*_USER_FIELDS, "readOnlyRootFilesystem", "capabilities")
+    mounts = [mount.take("name", "mountPath", "subPath", "readOnly") for mount in container.children("volumeMounts")]
+    optional = {"env": _environment(container), "securityContext": pod_context | own, "volumeMounts": mounts}
+    return container.take(*_CONTAINER_FIELDS) | {key: value for key, value in optional.items() if value}
+
+
+def _environment(container: Fields) -> Json:
+    """Translate ``env``. In Kubernetes ``$(NAME)`` sees only earlier entries, but in a job file it sees all."""
+    entries = [(variable.get("name", str, ""), variable) for variable in container.children("env")]
+    last = {name: position for position, (name, _) in enumerate(entries)}
+    env: Json = {}
+    for position, (name, variable) in enumerate(entries):
+
+        def keep_meaning(match: re.Match[str], position: int = position, variable: Fields = variable) -> str:
+            escaped, other = match.groups()
+            if escaped or last.get(other, -1) < position:
+                return match[0]
+            if other in env or (last[other] > position and container.value.get("envFrom")):
+                variable.refuse("value", f"$({other[:60]}) is redefined here or later; give each value its own name")
+            elif last[other] > position:
+                variable.warn("value", f"$({other[:60]}) is not expanded, because it is defined later")
+                return f"${match[0]}"
+            return match[0]
+
+        value = _variable(variable)
+        env[name] = VARIABLE_REFERENCE.sub(keep_meaning, value) if isinstance(value, str) else value
+    return env
+
+
+def _variable(variable: Fields) -> str | Json:
+    source = variable.child("valueFrom")
+    if not source.value:
+        return variable.get("value", str, "")
+    reference = source.child("fieldRef")
+    reference.take("apiVersion")
+    downward = {"fieldRef": reference.take("fieldPath")} if reference.value else {}
+    return source.take("secretKeyRef", "configMapKeyRef") | downward
+
+
+def _main_container(container: Fields) -> Json:
+    fields: Json = {
+        "ports": [port.take("name", "containerPort", "hostPort", "protocol") for port in container.children("ports")],
+        "resources": _resources(container.child("resources")),
+        "lifecycle": container.child("lifecycle").take("preStop"),
+    }
+    for name in _PROBES:
+        probe = container.child(name)
+        fields[name] = probe.take("exec", *_PROBE_TIMING)
+        for action, keys in (("httpGet", ("port", "path", "scheme", "httpHeaders")), ("tcpSocket", ("port",))):
+            if check := probe.child(action).take(*keys):
+                fields[name][action] = check
+    return {key: value for key, value in fields.items() if value}
+
+
+def _resources(resources: Fields) -> Json:
+    requests, limits = dict(resources.get("requests", dict, {})), dict(resources.get("limits", dict, {}))
+    if "ephemeral-storage" in requests and "ephemeral-storage" not in limits:
+        resources.warn("requests", "ephemeral-storage is also the limit; set a higher one under limits")
+    for name in [name for name in limits if "/" in name]:  # devices are requested, and never overcommitted
+        requests[name] = limits.pop(name)
+    if "nvidia.com/gpu" in requests:
+        requests["gpu"] = requests.pop("nvidia.com/gpu")
+    return {key: value for key, value in (("requests", requests), ("limits", limits)) if value}

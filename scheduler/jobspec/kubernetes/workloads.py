@@ -1,0 +1,101 @@
+"""Translate the controllers of pods: their replicas, schedules and update strategies."""
+
+from __future__ import annotations
+
+from scheduler.jobspec.kubernetes.pods import translate_pod
+from scheduler.jobspec.kubernetes.volumes import check_claim
+from scheduler.jobspec.manifest import Fields, Json
+from scheduler.model.types import BACKOFF_LIMIT_MAX
+
+
+def translate_workload(kind: str, spec: Fields, job: Json, labels: Json) -> None:
+    """Add the fields of a Pod or of a controller to `job`. `labels` holds the labels of a Pod."""
+    if kind in ("Pod", "StatefulSet"):
+        job["kubernetes_kind"] = kind
+    if kind == "Pod":
+        policy = spec.get("restartPolicy", str, "Always")
+        if policy != "Always":
+            job |= {"kind": "batch", "restartPolicy": policy}
+        if policy == "OnFailure":
+            job["backoffLimit"] = BACKOFF_LIMIT_MAX
+        translate_pod(spec, job)
+        job |= labels
+        return
+    if kind == "CronJob":
+        job |= {"schedule": spec.get("schedule", str, "")} | spec.take("timeZone", "concurrencyPolicy")
+        if job.get("concurrencyPolicy") == "Allow":
+            spec.refuse("concurrencyPolicy", "Allow is not supported; use Forbid or Replace")
+        elif "concurrencyPolicy" not in job:
+            spec.warn("concurrencyPolicy", "defaults to Forbid; a run is skipped while the previous one is active")
+        template = spec.child("jobTemplate")
+        template.take("metadata")
+        spec = template.child("spec")
+    spec.take("selector")  # it only ties pods to their controller
+    template = spec.child("template")
+    pod, pod_metadata = template.child("spec"), template.child("metadata")
+    pod_metadata.take("name", "namespace")
+    if kind in ("Job", "CronJob"):
+        _batch(spec, job)
+        pod.take("restartPolicy")  # with Never, a Job still retries, in a new pod
+    elif pod.get("restartPolicy", str, "Always") != "Always":
+        pod.refuse("restartPolicy", "must be Always")
+    elif kind == "DaemonSet":
+        job["kind"] = "system"
+    else:
+        job |= spec.take("replicas")
+    translate_pod(pod, job)
+    job |= pod_metadata.take("labels")
+    if kind == "StatefulSet":
+        _stateful(spec, job)
+    if kind not in ("Job", "CronJob"):
+        _strategy(kind, spec, job)
+
+
+def _batch(spec: Fields, job: Json) -> None:
+    parallelism = spec.get("parallelism", int, 1)
+    completions = spec.get("completions", int, parallelism)
+    if completions > parallelism:
+        spec.refuse("completions", "more completions than parallelism are not supported; all copies run at once")
+    job |= {"kind": "batch", "replicas": completions} | spec.take("backoffLimit")
+    if deadline_s := spec.get("activeDeadlineSeconds", int, 0):
+        job["activeDeadlineSeconds"] = deadline_s
+        spec.warn("activeDeadlineSeconds", "applies to each attempt, not to the whole job")
+
+
+def _stateful(spec: Fields, job: Json) -> None:
+    job["on_disconnect"] = "keep"
+    if service := spec.get("serviceName", str, ""):  # as in Kubernetes, it overrides the template's subdomain
+        job["subdomain"] = service
+    if spec.value.get("podManagementPolicy", "OrderedReady") == "OrderedReady":
+        spec.take("podManagementPolicy")
+        if job.get("replicas", 1) != 1:
+            spec.warn("podManagementPolicy", "allocations start in parallel, and are updated one at a time")
+    for claim in spec.children("volumeClaimTemplates"):
+        claim.take("apiVersion", "kind")
+        metadata = claim.child("metadata")
+        metadata.take("labels")
+        name = metadata.get("name", str, "")
+        check_claim(claim.child("spec"))
+        others = [volume for volume in job.get("volumes", ()) if volume.get("name") != name]
+        job["volumes"] = [*others, {"name": name, "local": {"name": f"{name}-{job['name']}", "per_allocation": True}}]
+
+
+def _strategy(kind: str, spec: Fields, job: Json) -> None:
+    job |= spec.take("minReadySeconds", "progressDeadlineSeconds")
+    strategy = spec.child("strategy" if kind == "Deployment" else "updateStrategy")
+    chosen = strategy.get("type", str, "RollingUpdate")
+    if chosen == "Recreate":
+        job["strategy"] = {"type": chosen}
+        return
+    if chosen != "RollingUpdate":
+        strategy.refuse("type", f"{chosen[:40]} is not supported")
+    pace = strategy.child("rollingUpdate")
+    if kind != "Deployment":
+        job["strategy"] = {"rollingUpdate": {"maxUnavailable": 1} | pace.take("maxUnavailable", "maxSurge")}
+    elif any("local" in volume for volume in job.get("volumes", ())):
+        job["strategy"] = {"type": "Recreate"}
+        pace.take("maxUnavailable", "maxSurge")
+        strategy.warn("type", "becomes Recreate, because two copies cannot share a claim")
+    else:
+        defaults = {"maxUnavailable": "25%", "maxSurge": "25%"}
+        job["strategy"] = {"rollingUpdate": defaults | pace.take("maxUnavailable", "maxSurge")}
