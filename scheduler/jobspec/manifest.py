@@ -97,6 +97,8 @@ class Bundle:
     resources: list[Resource] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)
     refusals: list[str] = field(default_factory=list)
+    application: str | None = None
+    """The application name that the documents imply, such as a Compose project's name."""
 
 
 class Fields:
