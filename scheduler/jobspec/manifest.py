@@ -37,7 +37,7 @@ _DEFAULTS: Final[Json] = {
 """Values that describe what Skerry does anyway. So do null, false and empty values."""
 NO_API: Final = "there is no Kubernetes API to authenticate to"
 _HARMLESS: Final = {
-    "annotations": "Skerry has no annotations",
+    "annotations": "only the annotations of pods are kept",
     "finalizers": "Skerry has no finalizers",
     "serviceAccount": NO_API,
     "serviceAccountName": NO_API,

@@ -86,6 +86,7 @@ HINTS: Final = {
     "effect": "use NoSchedule, PreferNoSchedule or NoExecute, or leave it out for all three",
     "tolerationSeconds": "use whole seconds from 1 to 1000000000; for none, leave the toleration out",
     "labels": 'write labels of the workloads, such as: labels: {app: "web"}',
+    "annotations": 'write keys with text values, such as: annotations: {checksum/config: "9f86d0"}',
     "affinity": "write nodeAffinity, podAffinity or podAntiAffinity, as in Kubernetes",
     "nodeAffinity": "write required… or preferredDuringSchedulingIgnoredDuringExecution, as in Kubernetes",
     "nodeSelectorTerms": "write terms such as: [{matchExpressions: [{key: disk, operator: In, values: [ssd]}]}]",
@@ -248,10 +249,11 @@ def _name_variable(path: str, job: Any) -> str:
     found = re.match(r"(?:initContainers\[(\d+)\]\.)?(\w+)\[\.\.\.\]", path)
     if found is None:
         return path
+    value_type = {"env": Text | EnvSource, "annotations": Text}.get(found[2], LabelValue)
     owner = job["initContainers"][int(found[1])] if found[1] else job
     for key, inner in owner[found[2]].items():
         try:
-            msgspec.convert(inner, Text | EnvSource if found[2] == "env" else LabelValue)
+            msgspec.convert(inner, value_type)
         except msgspec.ValidationError:
             return path.replace("[...]", f".{key[:80]}", 1)
     return path

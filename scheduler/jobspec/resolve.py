@@ -367,8 +367,9 @@ def _node_selector(given: dict[str, str], task: Task) -> tuple[tuple[str, str], 
 
 
 def _task(spec: JobSpec) -> Task:
-    """Extract the task. Environments are sorted, because a snapshot does not keep the order of a map."""
+    """Extract the task. Maps are sorted, because a snapshot does not keep the order of a map."""
     fields = {name: getattr(spec, name) for name in Task.__struct_fields__}
+    fields["annotations"] = dict(sorted(spec.annotations.items()))
     inits = tuple(msgspec.structs.replace(each, env=dict(sorted(each.env.items()))) for each in spec.init_containers)
     return Task(**fields | {"env": dict(sorted(spec.env.items())), "init_containers": inits})
 

@@ -83,6 +83,7 @@ TASK_FIELD_VERSIONS = {
     "livenessProbe": 2,
     "lifecycle": 2,
     "realtime": 2,
+    "annotations": 2,
 }
 """The command version that introduced each field of `Task`."""
 COMMAND_BYTES_MAX = 1 << 20

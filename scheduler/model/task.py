@@ -22,6 +22,7 @@ ACTIVE_DEADLINE_S_MAX = 31_536_000
 VOLUMES_MAX = 32
 INIT_CONTAINERS_MAX = 8
 KEYS_MAX = 256
+ANNOTATIONS_MAX = 64
 USER_ID_MAX = 65_535
 FUNCTION_INSTANCES_MAX = 64
 FUNCTION_SERVER_BYTES = 16 << 20
@@ -41,6 +42,14 @@ VolumeName = Annotated[str, Meta(pattern=r"^[a-z0-9][a-z0-9.-]*$(?!\n)", max_len
 """An `ObjectName`, possibly followed by an allocation's index."""
 DataKey = Annotated[
     str, Meta(pattern=r"^(?!\.\.|\.$)[-._a-zA-Z0-9]+$(?!\n)", max_length=253, description="a key such as nginx.conf")
+]
+AnnotationKey = Annotated[
+    str,
+    Meta(
+        pattern=r"^([A-Za-z0-9][-.A-Za-z0-9]*/)?[A-Za-z0-9][-._A-Za-z0-9]*$(?!\n)",
+        max_length=317,
+        description="a key such as checksum/config",
+    ),
 ]
 Quantity = Annotated[str, Meta(max_length=32, description="Kubernetes quantity, such as 250m or 64Mi")]
 PortNumber = Annotated[int, Meta(ge=1, le=65535)]
@@ -429,6 +438,10 @@ class Task(Container, frozen=True, kw_only=True, omit_defaults=True):
     """How long a ready allocation with ports keeps serving before it is stopped, while nodes remove its endpoint."""
     realtime: Realtime | None = None
     """Reserve CPU time in every period. It counts as a CPU request, and needs the `realtime` permission."""
+    annotations: Annotated[dict[AnnotationKey, SensitiveText], Meta(max_length=ANNOTATIONS_MAX)] = field(
+        default_factory=dict
+    )
+    """Free text by key. Skerry does not interpret it, but a change starts a rollout, as in a pod template."""
 
 
 def task_fields(task: Task) -> list[str]:

@@ -34,6 +34,7 @@ def read_bundle(files: Sequence[Path]) -> Bundle:
         JobFileError: The content is invalid or unsupported.
     """
     documents = []
+    names: list[str] = []  # the file of each document
     for file in files:
         try:
             documents += parse_documents(read_file(file), name=None if file == STDIN else file.name)
@@ -41,7 +42,8 @@ def read_bundle(files: Sequence[Path]) -> Bundle:
             if len(files) == 1:
                 raise
             raise JobFileError(f"{file}: {error.message}", hint=error.hint, **error.details) from None
-    bundle = convert(documents)
+        names += ["standard input" if file == STDIN else str(file)] * (len(documents) - len(names))
+    bundle = convert(documents, names)
     for warning in bundle.warnings:
         progress(f"warning: {escape_controls(warning)}")
     return bundle

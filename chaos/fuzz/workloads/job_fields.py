@@ -172,6 +172,7 @@ REVISION_FEATURES: Final[Mapping[str, Feature]] = {
         {"runtimeClassName": "microvm"},
         {"function": {"timeoutSeconds": 2, "memory": "4Mi", "bodyBytesMax": 1_024}},
     ),
+    "annotations": _one_of({"annotations": {"checksum": "a"}}, {"annotations": {"checksum": "b", "by": "fuzzer"}}),
     "process": _one_of({"workingDir": "/srv", "securityContext": _SECURITY_CONTEXT}),
     "ports": _one_of(
         {"ports": [{"name": "http", "containerPort": 8_000}], "shutdown_delay_seconds": 1},

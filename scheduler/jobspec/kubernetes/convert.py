@@ -7,8 +7,8 @@ or is refused by name. An unknown field is refused, so a manifest never runs wit
 from __future__ import annotations
 
 import base64
-from collections.abc import Iterable, Iterator
-from dataclasses import dataclass, field
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, field, replace
 from typing import Final
 
 import msgspec
@@ -39,6 +39,18 @@ class _DataNames(msgspec.Struct, frozen=True):
     keys: list[DataKey]
 
 
+@dataclass(frozen=True, slots=True)
+class _Origin:
+    """Where a job or resource came from. Its text starts each message about it."""
+
+    file: str
+    owner: str = ""
+    """The manifest's ``Kind/name``, or "" for a job file."""
+
+    def __str__(self) -> str:
+        return f"{self.file}: {self.owner}" if self.file else self.owner
+
+
 @dataclass(slots=True)
 class _Links:
     """The specs of manifests that affect other manifests. They are translated once all documents are read."""
@@ -54,28 +66,37 @@ class _Links:
     """(name, spec)."""
 
 
-def convert(documents: Iterable[Json]) -> Bundle:
+def convert(documents: Iterable[Json], files: Sequence[str] = ()) -> Bundle:
     """Translate Kubernetes manifests. Documents without ``apiVersion`` are Skerry jobs, and are only validated.
+
+    Args:
+        documents: The parsed documents.
+        files: The name of each document's file, for errors and warnings. It may be empty.
 
     Raises:
         JobFileError: A field is unsupported or invalid. The message lists all unsupported fields, and so does
             ``details["refused"]``.
     """
     bundle = Bundle()
-    owners: list[str] = []
     links = _Links()
-    for document in _flatten(documents):
+    origins: list[_Origin] = []  # of each job
+    resource_origins: list[_Origin] = []
+    for origin, document in _flatten(documents, files):
         if "apiVersion" not in document or "command" in document:
             bundle.jobs.append(document)
-            owners.append("")
+            origins.append(origin)
         else:
-            owners += _convert_manifest(document, bundle, links)
-    converted = [job for job, owner in zip(bundle.jobs, owners, strict=True) if owner]
+            origin = replace(origin, owner=_owner(document))
+            _convert_manifest(Fields(document, str(origin), "", bundle), bundle, links)
+            origins += [origin] * (len(bundle.jobs) - len(origins))
+            resource_origins += [origin] * (len(bundle.resources) - len(resource_origins))
+    owned = [(origin.owner, job) for job, origin in zip(bundle.jobs, origins, strict=True) if origin.owner]
+    converted = [job for _, job in owned]
     bind_volumes(links.volumes, links.claims, converted)
     for namespace, budget in links.budgets:
         apply_budget(budget, namespace, converted)
     for namespace, autoscaler in links.autoscalers:
-        apply_autoscaler(autoscaler, namespace, list(zip(filter(None, owners), converted, strict=True)))
+        apply_autoscaler(autoscaler, namespace, owned)
     for root in links.roots:
         root.finish()
     if refusals := bundle.refusals:
@@ -86,23 +107,33 @@ def convert(documents: Iterable[Json]) -> Bundle:
             field="",
             refused=refusals[:REFUSALS_SHOWN],
         )
-    for resource in bundle.resources:
-        _validate_resource(resource)
-    for job, owner in zip(bundle.jobs, owners, strict=True):
-        _validate(job, owner or (f"job {str(job.get('name'))[:63]}" if len(owners) > 1 else ""))
-        if owner and declare_target_ports(job, bundle.resources):
-            _validate(job, owner)
+    for resource, origin in zip(bundle.resources, resource_origins, strict=True):
+        _validate_resource(resource, str(origin))
+    for job, origin in zip(bundle.jobs, origins, strict=True):
+        if origin.owner:
+            _validate(job, str(origin))
+            if declare_target_ports(job, bundle.resources):
+                _validate(job, str(origin))
+        else:  # a single job file needs no introduction
+            named = replace(origin, owner=f"job {str(job.get('name'))[:63]}")
+            _validate(job, str(named) if len(origins) > 1 else "")
     _check_unique(bundle)
     return bundle
 
 
-def _flatten(documents: Iterable[Json]) -> Iterator[Json]:
-    for document in documents:
+def _flatten(documents: Iterable[Json], files: Sequence[str]) -> Iterator[tuple[_Origin, Json]]:
+    for position, document in enumerate(documents):
+        origin = _Origin(files[position] if files else "")
         items = document.get("items")
         if document.get("kind") == "List" and isinstance(items, list) and all(isinstance(i, dict) for i in items):
-            yield from items
+            yield from ((origin, item) for item in items)
         else:
-            yield document
+            yield origin, document
+
+
+def _owner(document: Json) -> str:
+    kind, metadata = str(document.get("kind"))[:63], document.get("metadata")
+    return f"{kind}/{str(metadata.get('name'))[:63]}" if isinstance(metadata, dict) else kind
 
 
 def _validate(job: Json, owner: str) -> None:
@@ -114,7 +145,7 @@ def _validate(job: Json, owner: str) -> None:
         raise JobFileError(f"{owner}: {error.message}", hint=error.hint, **error.details) from None
 
 
-def _validate_resource(resource: Resource) -> None:
+def _validate_resource(resource: Resource, owner: str) -> None:
     names: Json = {"namespace": resource.namespace, "name": resource.name}
     try:
         if resource.kind == "Service":
@@ -124,9 +155,7 @@ def _validate_resource(resource: Resource) -> None:
         else:
             msgspec.convert(names | {"keys": list(resource.body)}, _DataNames)
     except msgspec.ValidationError as error:
-        raise JobFileError(
-            f"{resource.kind}/{resource.name[:63]}: {error}", hint="correct the manifest", field=""
-        ) from None
+        raise JobFileError(f"{owner}: {error}", hint="correct the manifest", field="") from None
 
 
 def _check_unique(bundle: Bundle) -> None:
@@ -139,35 +168,34 @@ def _check_unique(bundle: Bundle) -> None:
         seen.add(key)
 
 
-def _convert_manifest(document: Json, bundle: Bundle, links: _Links) -> list[str]:
-    """Add one manifest to `bundle`. Return its ``Kind/name`` in a list if it became a job."""
-    kind, metadata = str(document.get("kind"))[:63], document.get("metadata")
-    owner = f"{kind}/{str(metadata.get('name'))[:63]}" if isinstance(metadata, dict) else kind
-    root = Fields(document, owner, "", bundle)
+def _convert_manifest(root: Fields, bundle: Bundle, links: _Links) -> None:
+    """Add one manifest to `bundle`."""
+    document = root.value
+    kind = str(document.get("kind"))[:63]
     root.take("apiVersion", "kind")
     if (
         kind == "NetworkPolicy" and document.get("apiVersion") != "networking.k8s.io/v1"
     ):  # Calico has a kind of this name
         root.refuse("apiVersion", "not supported; Skerry reads the NetworkPolicy of networking.k8s.io/v1")
-        return []
+        return
     if kind in _IGNORED_KINDS:
         root.warn("kind", f"ignored; {_IGNORED_KINDS[kind]}")
-        return []
+        return
     if kind in ("Ingress", "HTTPRoute"):
         root.refuse("kind", "not supported; write a route instead, see docs/guides/gateway.md")
-        return []
+        return
     if kind not in KINDS:
         root.refuse("kind", f"not supported; Skerry reads {', '.join(KINDS)}")
-        return []
+        return
     meta = root.child("metadata")
     name, namespace = meta.get("name", str, ""), meta.get("namespace", str, "") or "default"
-    labels = meta.take("labels")
+    meta.take("labels")
     if not name:
         meta.refuse("name", "is missing")
     if kind in WORKLOAD_KINDS:
         job: Json = {"name": name} | ({} if namespace == "default" else {"namespace": namespace})
         bundle.jobs.append(job)
-        translate_workload(kind, root.child("spec"), job, labels)
+        translate_workload(kind, root.child("spec"), job, meta)
     elif kind == "Service":
         bundle.resources.append(Resource(kind, namespace, name, translate_service(root.child("spec")), document))
     elif kind == "NetworkPolicy":
@@ -183,7 +211,6 @@ def _convert_manifest(document: Json, bundle: Bundle, links: _Links) -> list[str
     elif kind != "Namespace":  # namespaces need no creation
         bundle.resources.append(Resource(kind, namespace, name, _data(root, secret=kind == "Secret"), document))
     links.roots.append(root)
-    return [owner] if kind in WORKLOAD_KINDS else []
 
 
 def _data(root: Fields, *, secret: bool) -> Json:

@@ -8,8 +8,8 @@ from scheduler.jobspec.manifest import Fields, Json
 from scheduler.model.types import BACKOFF_LIMIT_MAX
 
 
-def translate_workload(kind: str, spec: Fields, job: Json, labels: Json) -> None:
-    """Add the fields of a Pod or of a controller to `job`. `labels` holds the labels of a Pod."""
+def translate_workload(kind: str, spec: Fields, job: Json, metadata: Fields) -> None:
+    """Add the fields of a Pod or of a controller to `job`. `metadata` is the object's own."""
     if kind in ("Pod", "StatefulSet"):
         job["kubernetes_kind"] = kind
     if kind == "Pod":
@@ -19,7 +19,7 @@ def translate_workload(kind: str, spec: Fields, job: Json, labels: Json) -> None
         if policy == "OnFailure":
             job["backoffLimit"] = BACKOFF_LIMIT_MAX
         translate_pod(spec, job)
-        job |= labels
+        job |= _pod_metadata(metadata)
         return
     if kind == "CronJob":
         job |= {"schedule": spec.get("schedule", str, "")} | spec.take("timeZone", "concurrencyPolicy")
@@ -44,11 +44,21 @@ def translate_workload(kind: str, spec: Fields, job: Json, labels: Json) -> None
     else:
         job |= spec.take("replicas")
     translate_pod(pod, job)
-    job |= pod_metadata.take("labels")
+    job |= _pod_metadata(pod_metadata)
     if kind == "StatefulSet":
         _stateful(spec, job)
     if kind not in ("Job", "CronJob"):
         _strategy(kind, spec, job)
+
+
+def _pod_metadata(metadata: Fields) -> Json:
+    """Return a pod's labels and annotations. As in Kubernetes, a null value is an empty string."""
+    maps = {key: metadata.get(key, dict, {}) for key in ("labels", "annotations")}
+    return {
+        key: {name: "" if value is None else value for name, value in entries.items()}
+        for key, entries in maps.items()
+        if entries
+    }
 
 
 def _batch(spec: Fields, job: Json) -> None:

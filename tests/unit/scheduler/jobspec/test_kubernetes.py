@@ -14,6 +14,7 @@ import yaml
 from scheduler.errors import JobFileError
 from scheduler.jobspec.kubernetes.convert import convert
 from scheduler.jobspec.parse import parse_documents
+from scheduler.jobspec.resolve import resolve_object
 from skerry.cli.main import run
 
 EXAMPLE = Path(__file__).parents[4] / "examples" / "kubernetes.yaml"
@@ -204,6 +205,24 @@ def test_storage_that_behaves_differently_warns() -> None:
     assert "also the limit" in limit
     assert "volumes[0].emptyDir" in restart
     assert "ignored" in convert([other("StorageClass", provisioner="example.com/disk")]).warnings[0]
+
+
+def test_changed_template_annotation_starts_a_rollout() -> None:
+    def running(**annotations: str) -> object:
+        deployment = manifest("Deployment")
+        deployment["spec"]["template"]["metadata"]["annotations"] = annotations
+        return resolve_object(convert([deployment]).jobs[0]).runtime_spec()
+
+    assert running(checksum="old") == running(checksum="old") != running(checksum="new")
+
+
+def test_messages_name_the_file_the_object_and_the_field(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    (first := tmp_path / "first.yaml").write_text(yaml.safe_dump(manifest("Pod", {"serviceAccountName": "a"})))
+    (second := tmp_path / "second.yaml").write_text(yaml.safe_dump(manifest("Job", pod={"hostPID": True})))
+    assert run(["convert", str(first)]) == 0
+    assert f"{first}: Pod/web: spec.serviceAccountName: ignored" in capsys.readouterr().err
+    assert run(["convert", str(first), str(second)]) != 0
+    assert f"{second}: Job/web: spec.template.spec.hostPID: not supported" in capsys.readouterr().err
 
 
 def test_variable_sees_only_earlier_variables() -> None:
