@@ -1,1 +1,1 @@
-"""Probes and the `preStop` hook."""
+"""Probes and lifecycle hooks."""

@@ -1,4 +1,4 @@
-"""Run the action of a probe or hook against a workload: an HTTP request, a TCP connection or a command."""
+"""Run the action of a probe or hook against a workload: an HTTP request, a TCP connection, gRPC or a command."""
 
 from __future__ import annotations
 
@@ -10,12 +10,20 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Final
 
 import aiohttp
+from msgspec import Struct
 
 from agents.health.probes import decode_checks
 from agents.sandboxer_client import SandboxClient, SandboxerRefused, WorkloadRecord
-from scheduler.model.task import ExecAction, HttpGetAction, TcpSocketAction
+from scheduler.model.task import ExecAction, GrpcAction, HttpGetAction, TcpSocketAction
 
-Action = ExecAction | HttpGetAction | TcpSocketAction
+
+class HttpHook(Struct, frozen=True):
+    """The `httpGet` of a hook. As in Kubernetes, a response with any status is success."""
+
+    request: HttpGetAction
+
+
+Action = ExecAction | HttpGetAction | HttpHook | TcpSocketAction | GrpcAction
 RunAction = Callable[[SandboxClient, WorkloadRecord, Action], Awaitable[str]]
 """Run an action and return why it failed, or "". The caller sets the timeout. The simulator has its own."""
 
@@ -33,10 +41,16 @@ async def run_action(client: SandboxClient, record: WorkloadRecord, action: Acti
     if isinstance(action, ExecAction):
         return await _execute(client, record, action.command, checks.confidential)
     host = record.address or HOST_NETWORK_ADDRESS
-    port = action.port if isinstance(action.port, int) else checks.ports[action.port]
+    target = action.request if isinstance(action, HttpHook) else action
+    port = target.port if isinstance(target.port, int) else checks.ports[target.port]
     try:
-        if isinstance(action, HttpGetAction):
-            return await _get(action, host, port)
+        if isinstance(target, HttpGetAction):
+            failure = await _get(target, host, port)
+            return "" if isinstance(action, HttpHook) else failure
+        if isinstance(target, GrpcAction):
+            from agents.health import grpc  # noqa: PLC0415 - see its docstring
+
+            return await grpc.check(host, port, target.service)
         transport, _ = await asyncio.get_running_loop().create_connection(asyncio.Protocol, host, port)
         transport.close()
     except (OSError, aiohttp.ClientError, ValueError) as error:

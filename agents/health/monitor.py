@@ -7,23 +7,27 @@ fencing happens in the sandboxer, so nothing here can delay it.
 from __future__ import annotations
 
 import asyncio
-from dataclasses import dataclass
+import contextlib
+from dataclasses import dataclass, replace
 from typing import Final
 
 import structlog
 
-from agents.health.actions import Action, RunAction
-from agents.health.probes import Checks, Kind, Prober, decode_checks
+from agents.health.actions import Action, HttpHook, RunAction
+from agents.health.probes import FAILURE_CHARS_MAX, FAST_INTERVAL_S, Checks, Kind, Prober, decode_checks
 from agents.metrics import MetricsTracker
 from agents.sandboxer import events
 from agents.sandboxer_client import SandboxClient, WorkloadRecord
 from cluster.runtime.clock import Pacer, WallClock
 from scheduler.model.agent_protocol import Key
+from scheduler.model.task import LifecycleHandler, TcpSocketAction
 
 log = structlog.get_logger(__name__)
 
 GRACE_LEFT_S_MIN: Final = 2.0
 """The time between SIGTERM and SIGKILL if `preStop` used up the grace period, as in Kubernetes."""
+LISTEN_WAIT_S: Final = 10.0
+"""How long the `httpGet` of a `postStart` hook waits for the workload to open its port."""
 SLEEP_S_MIN: Final = 0.001
 """uvloop rounds timers to whole milliseconds."""
 CHECKS_PER_ITERATION: Final = 8
@@ -44,7 +48,7 @@ class _Watched:
 
 
 class HealthMonitor:
-    """Run probes, shutdown delays and `preStop` hooks as tasks of `tasks`."""
+    """Run probes, shutdown delays and lifecycle hooks as tasks of `tasks`."""
 
     def __init__(
         self, client: SandboxClient, tasks: asyncio.TaskGroup, clock: WallClock, run: RunAction, metrics: MetricsTracker
@@ -98,17 +102,39 @@ class HealthMonitor:
             await asyncio.sleep(checks.shutdown_delay_s)
         if hook := checks.pre_stop:
             began_ns = self._clock.now_ns()
-            if hook.sleep is not None:
-                await asyncio.sleep(min(hook.sleep.seconds, grace_s))
-            elif failure := await self._check(record, hook.exec or hook.http_get, grace_s):
+            if failure := await self._run_hook(record, hook, grace_s):
                 log.warning("preStop hook failed", allocation=record.allocation, epoch=record.epoch, why=failure)
             grace_s = max(grace_s - (self._clock.now_ns() - began_ns) / 1e9, min(grace_s, GRACE_LEFT_S_MIN))
         await self._client.stop(record.allocation, record.epoch, grace_s, reason=reason)
 
+    async def _run_hook(self, record: WorkloadRecord, hook: LifecycleHandler, timeout_s: float | None) -> str:
+        if hook.sleep is not None:  # admission keeps the sleep of `preStop` within the grace period
+            await asyncio.sleep(hook.sleep.seconds)
+            return ""
+        return await self._check(record, HttpHook(hook.http_get) if hook.http_get else hook.exec, timeout_s)
+
+    async def _post_start(self, record: WorkloadRecord, hook: LifecycleHandler) -> str:
+        """Run the hook and return why it failed, or "". As in Kubernetes, only a stop limits its time."""
+        if hook.http_get is not None:  # the hook begins within milliseconds, sooner than any server listens
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(LISTEN_WAIT_S):
+                    while await self._check(record, TcpSocketAction(hook.http_get.port), None):  # noqa: ASYNC110
+                        await asyncio.sleep(FAST_INTERVAL_S)
+        return await self._run_hook(record, hook, None)
+
     async def _probe(self, watched: _Watched) -> None:
+        record, health = watched.record, health_of(watched.record)
+        if health.post_start_pending and (hook := watched.checks.post_start):
+            if failure := await self._post_start(record, hook):
+                failure = f"postStart hook failed: {failure}"[:FAILURE_CHARS_MAX]
+                log.warning("unhealthy", allocation=record.allocation, epoch=record.epoch, why=failure)
+                self._begin_stop(watched, events.UNHEALTHY, replace(health, failure=failure))
+                return
+            health = watched.checks.unprobed_health
+            await self._client.set_health(record.allocation, record.epoch, health)
         age_ns = max(0, self._clock.wall_ns() - watched.record.started_unix_ms * 1_000_000)
         started_ns = self._clock.now_ns() - age_ns
-        prober = Prober(watched.checks, health_of(watched.record), age_ns / 1e9)
+        prober = Prober(watched.checks, health, age_ns / 1e9)
         while kinds := prober.active():
             loops = [self._tasks.create_task(self._repeat(watched, prober, kind, started_ns)) for kind in kinds]
             try:
@@ -126,7 +152,8 @@ class HealthMonitor:
         while kind in prober.active():
             await asyncio.sleep(max(SLEEP_S_MIN, prober.due_s(kind) - age_s()))
             began_s = max(age_s(), prober.due_s(kind))
-            failure = await self._check(record, probe.http_get or probe.tcp_socket or probe.exec, probe.timeout_seconds)
+            action = probe.http_get or probe.tcp_socket or probe.grpc or probe.exec
+            failure = await self._check(record, action, probe.timeout_seconds)
             if failure:
                 self._metrics.probe_failed(record.allocation, kind)
             if health := prober.record(kind, failure, began_s, age_s()):
@@ -136,7 +163,7 @@ class HealthMonitor:
                     return
                 await self._client.set_health(record.allocation, record.epoch, health)
 
-    async def _check(self, record: WorkloadRecord, action: Action | None, timeout_s: float) -> str:
+    async def _check(self, record: WorkloadRecord, action: Action | None, timeout_s: float | None) -> str:
         assert action is not None, "admission requires an action"
         await self._pacer.wait()
         try:

@@ -44,6 +44,7 @@ class Checks(Struct, frozen=True, omit_defaults=True):
     """
 
     probes: dict[Kind, Probe] = {}
+    post_start: LifecycleHandler | None = None
     pre_stop: LifecycleHandler | None = None
     ports: dict[str, int] = {}
     """The ports that the workload listens on, by name."""
@@ -54,7 +55,12 @@ class Checks(Struct, frozen=True, omit_defaults=True):
 
     @property
     def initial_health(self) -> Health:
-        """The health of an attempt that has not been probed."""
+        """The health of an attempt that has just begun to run."""
+        return Health(False, False, post_start_pending=True) if self.post_start else self.unprobed_health
+
+    @property
+    def unprobed_health(self) -> Health:
+        """The health of an attempt that is past its `postStart` hook, and has not been probed."""
         started = "startup" not in self.probes
         return Health(started, started and "readiness" not in self.probes)
 
@@ -70,13 +76,15 @@ def encode_checks(workload: Workload) -> str:
     numbers = workload.container_ports or [number for _, number in workload.ports]
     checks = Checks(
         probes={kind: probe for kind, probe in probes.items() if probe is not None},
+        post_start=task.lifecycle.post_start if task.lifecycle else None,
         pre_stop=task.lifecycle.pre_stop if task.lifecycle else None,
         ports={name: number for (name, _), number in zip(workload.ports, numbers, strict=True)},
         shutdown_delay_s=task.shutdown_delay_seconds if workload.ports else 0,
         grace_s=task.termination_grace_period_seconds,
         confidential=sees_secrets(task),
     )
-    return msgspec.json.encode(checks).decode() if checks.probes or checks.pre_stop or checks.shutdown_delay_s else ""
+    needed = checks.probes or checks.post_start or checks.pre_stop or checks.shutdown_delay_s
+    return msgspec.json.encode(checks).decode() if needed else ""
 
 
 @lru_cache(maxsize=256)

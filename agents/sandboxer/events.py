@@ -83,6 +83,8 @@ class Health:
     """The last failure of any probe."""
     migration: str = ""
     """The attempt's state in a live migration, or "". The sandboxer sets it, and ignores probes meanwhile."""
+    post_start_pending: bool = False
+    """Whether the `postStart` hook has yet to succeed."""
 
 
 @dataclass(frozen=True, slots=True)

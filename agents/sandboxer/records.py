@@ -26,6 +26,7 @@ class HealthFields(TypedDict):
     ready: bool
     failure: str
     migration: str
+    post_start_pending: bool
 
 
 class ClientRecord(TypedDict):

@@ -170,7 +170,8 @@ class RequestHandler:
 
     def _health(self, caller: events.Caller, message: protocol.Json) -> None:
         failure = str(message.get("failure", ""))[:FAILURE_CHARS_MAX]
-        health = events.Health(message.get("started") is True, message.get("ready") is True, failure)
+        started, ready, pending = (message.get(flag) is True for flag in ("started", "ready", "post_start_pending"))
+        health = events.Health(started, ready, failure, post_start_pending=pending)
         self._runtime.dispatch(events.HealthReported(caller, _key(message), health))
 
     def _exec(self, caller: events.Caller, message: protocol.Json) -> None:

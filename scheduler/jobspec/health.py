@@ -1,4 +1,4 @@
-"""Validate a job's probes and its `preStop` hook."""
+"""Validate a job's probes and hooks."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import msgspec
 
 from scheduler.errors import JobFileError
 from scheduler.jobspec.schema import JobSpec
-from scheduler.model.task import CHECKS_BYTES_MAX, LifecycleHandler, Probe
+from scheduler.model.task import CHECKS_BYTES_MAX, GrpcAction, HttpGetAction, LifecycleHandler, Probe, TcpSocketAction
 
 _URL_PATH: Final = re.compile(r"[!-~]*")
 
@@ -20,6 +20,7 @@ def check_health(spec: JobSpec) -> None:
         "startupProbe": spec.startup_probe,
         "readinessProbe": spec.readiness_probe,
         "livenessProbe": spec.liveness_probe,
+        "lifecycle.postStart": spec.lifecycle.post_start if spec.lifecycle else None,
         "lifecycle.preStop": spec.lifecycle.pre_stop if spec.lifecycle else None,
     }
     size = 0
@@ -36,7 +37,7 @@ def check_health(spec: JobSpec) -> None:
         size += len(msgspec.json.encode(handler))
         if size > CHECKS_BYTES_MAX:
             raise JobFileError(
-                f"the probes and the preStop hook have more than {CHECKS_BYTES_MAX} bytes",
+                f"the probes and hooks have more than {CHECKS_BYTES_MAX} bytes",
                 hint="put long scripts in the image or in a config map",
                 field=field,
             )
@@ -50,9 +51,11 @@ def check_health(spec: JobSpec) -> None:
 
 
 def _check_action(spec: JobSpec, field: str, handler: Probe | LifecycleHandler) -> None:
-    tcp = handler.tcp_socket if isinstance(handler, Probe) else None
-    third = {"tcpSocket": tcp} if isinstance(handler, Probe) else {"sleep": handler.sleep}
-    actions = {"httpGet": handler.http_get, "exec": handler.exec, **third}
+    actions: dict[str, object] = {"httpGet": handler.http_get, "exec": handler.exec}
+    if isinstance(handler, Probe):
+        actions |= {"tcpSocket": handler.tcp_socket, "grpc": handler.grpc}
+    else:
+        actions |= {"sleep": handler.sleep}
     given = [name for name, action in actions.items() if action is not None]
     if len(given) != 1:
         raise JobFileError(
@@ -60,8 +63,8 @@ def _check_action(spec: JobSpec, field: str, handler: Probe | LifecycleHandler) 
             hint=f"set exactly one of {', '.join(actions)}",
             field=field,
         )
-    path, action = f"{field}.{given[0]}", handler.http_get or tcp
-    if action is None:
+    path, action = f"{field}.{given[0]}", actions[given[0]]
+    if not isinstance(action, HttpGetAction | TcpSocketAction | GrpcAction):
         return
     if spec.network == "none":
         raise JobFileError(f"{path} cannot reach a job with network none", hint="use exec", field=path)

@@ -64,8 +64,6 @@ _ADVICE: Final = {
     "priorityClassName": "Skerry has no priority classes; convert the file and set `priority`",
     "privileged": "workloads never get privileges on the node",
     "allowPrivilegeEscalation": "workloads run with no_new_privs",
-    "postStart": "use an init container or the command",
-    "grpc": "use tcpSocket or exec",
     "podManagementPolicy": "allocations start in parallel",
     "paused": "use `strategy.canary` to hold a rollout",
     "suspend": "use `skerry stop`",

@@ -20,6 +20,7 @@ def features_of(spec: JobSpec) -> tuple[str, ...]:
         spec.startup_probe,
         spec.readiness_probe,
         spec.liveness_probe,
+        spec.lifecycle and spec.lifecycle.post_start,
         spec.lifecycle and spec.lifecycle.pre_stop,
     )
     used = {

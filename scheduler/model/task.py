@@ -279,6 +279,15 @@ class TcpSocketAction(_Fields, frozen=True):
     """A container port, or the name of an entry in `ports`."""
 
 
+class GrpcAction(_Fields, frozen=True):
+    """Call the workload's `grpc.health.v1.Health/Check`, without TLS. The status `SERVING` is success."""
+
+    port: PortNumber | Name
+    """A container port, or the name of an entry in `ports`."""
+    service: Annotated[str, Meta(pattern=r"^[ -~]*$(?!\n)", max_length=256)] = ""
+    """The service to ask about. Default: the server as a whole."""
+
+
 class SleepAction(_Fields, frozen=True):
     """Wait."""
 
@@ -287,12 +296,14 @@ class SleepAction(_Fields, frozen=True):
 
 
 class Probe(_Fields, frozen=True):
-    """A periodic health check. Set exactly one of `httpGet`, `tcpSocket` and `exec`."""
+    """A periodic health check. Set exactly one of `httpGet`, `tcpSocket`, `grpc` and `exec`."""
 
     http_get: HttpGetAction | None = None
     """Check with an HTTP request."""
     tcp_socket: TcpSocketAction | None = None
     """Check with a TCP connection."""
+    grpc: GrpcAction | None = None
+    """Check with a gRPC call."""
     exec: ExecAction | None = None
     """Check with a command."""
     initial_delay_seconds: Seconds = 0
@@ -321,6 +332,8 @@ class LifecycleHandler(_Fields, frozen=True):
 class Lifecycle(_Fields, frozen=True):
     """Hooks in the life of a workload."""
 
+    post_start: LifecycleHandler | None = None
+    """Runs right after the start, and holds back probes and readiness. If it fails, the workload is restarted."""
     pre_stop: LifecycleHandler | None = None
     """Runs before SIGTERM is sent. Its time counts against the grace period."""
 
@@ -431,7 +444,7 @@ class Task(Container, frozen=True, kw_only=True, omit_defaults=True):
     liveness_probe: Probe | None = field(default=None, name="livenessProbe")
     """If it fails, the workload is restarted."""
     lifecycle: Lifecycle | None = None
-    """The `preStop` hook."""
+    """The `postStart` and `preStop` hooks."""
     function: Function | None = None
     """Run the job's WebAssembly module once per HTTP request."""
     shutdown_delay_seconds: Seconds = 2

@@ -1,4 +1,4 @@
-"""Probes, `preStop` and `maxSurge` with real workloads."""
+"""Probes, lifecycle hooks and `maxSurge` with real workloads."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ SERVER = """
 import http.server, os, signal, time
 class Handler(http.server.BaseHTTPRequestHandler):
     def do_GET(self):
-        if self.path == "/prestop":
-            print("preStop", flush=True)
+        if self.path != "/ready":
+            print(self.path[1:], flush=True)
         self.send_response(int(os.environ["STATUS"]))
         self.send_header("Location", "http://127.0.0.1:1/")
         self.end_headers()
@@ -57,7 +57,7 @@ def web(status: int) -> dict[str, Any]:
         "env": {"STATUS": str(status)},
         "startupProbe": {"tcpSocket": {"port": 8080}},
         "readinessProbe": {"httpGet": {"port": 8080, "path": "/ready"}},
-        "lifecycle": {"preStop": {"httpGet": {"port": 8080, "path": "/prestop"}}},
+        "lifecycle": {hook: {"httpGet": {"port": 8080, "path": f"/{hook}"}} for hook in ("postStart", "preStop")},
         "strategy": {"rollingUpdate": {"maxSurge": 1}},
     }
 
@@ -75,7 +75,8 @@ def test_unready_revision_never_replaces_the_ready_one(cluster: Cluster) -> None
     assert wait_for(cluster, "web", lambda job: len(job["allocations"]) == 1)["allocations"] == [before]
     cluster.json("stop", "web")
     wait_for(cluster, "web", lambda job: job["state"] == "stopped")
-    assert [line.split()[-1] for line in cluster.run("logs", "web").stdout.splitlines()] == ["preStop", "SIGTERM"]
+    lines = cluster.run("logs", "web").stdout.splitlines()
+    assert [line.split()[-1] for line in lines] == ["postStart", "preStop", "SIGTERM"]
 
 
 def test_failed_liveness_probe_fails_the_attempt_even_if_the_hook_hangs(cluster: Cluster) -> None:
@@ -95,3 +96,26 @@ def test_failed_liveness_probe_fails_the_attempt_even_if_the_hook_hangs(cluster:
     (allocation,) = wait_for(cluster, "stuck", lambda job: job["state"] == "failed")["allocations"]
     assert allocation["exit"]["reason"] == "unhealthy"
     assert allocation["exit"]["detail"] == "liveness probe failed: /bin/sh exited with code 3: deadlock"
+
+
+def test_failed_post_start_hook_fails_the_attempt(cluster: Cluster) -> None:
+    hook = {"exec": {"command": ["/bin/sh", "-c", "echo no schema; exit 4"]}}
+    job = {"name": "hook", "command": ["/bin/sleep", "600"], "restartPolicy": "Never", "lifecycle": {"postStart": hook}}
+    submit(cluster, job)
+    (allocation,) = wait_for(cluster, "hook", lambda job: job["state"] == "failed")["allocations"]
+    assert allocation["exit"]["detail"] == "postStart hook failed: /bin/sh exited with code 4: no schema"
+
+
+def test_grpc_probe_asks_a_real_server(cluster: Cluster) -> None:
+    urls = ["--listen-client-urls=http://0.0.0.0:2379", "--advertise-client-urls=http://127.0.0.1:2379"]
+    job = {
+        "name": "etcd",
+        "command": ["/usr/bin/etcd", *urls],
+        "resources": {"limits": {"memory": "256Mi"}},
+        "ports": [{"name": "client", "containerPort": 2379}],
+        "startupProbe": {"grpc": {"port": "client"}},
+        "readinessProbe": {"grpc": {"port": 2379, "service": "absent"}, "timeoutSeconds": 20},
+    }
+    submit(cluster, job)
+    expected = "readiness probe failed: gRPC health check failed with NOT_FOUND"  # so the startup probe has passed
+    wait_for(cluster, "etcd", lambda job: any(each.get("probe_failure") == expected for each in job["allocations"]))

@@ -120,12 +120,16 @@ def _init_containers(rng: Random) -> Fields:
 
 def _probe(rng: Random) -> Fields:
     action = rng.choice(({"httpGet": _HTTP_GET}, {"tcpSocket": {"port": 80}}, {"exec": {"command": ["/bin/true"]}}))
-    return {**action, "initialDelaySeconds": rng.randint(0, 1), "periodSeconds": 1, "timeoutSeconds": 2}
+    delay_s = rng.randint(0, 1)
+    if delay_s and "tcpSocket" in action:
+        action = {"grpc": {"port": 80, "service": "up"}}
+    return {**action, "initialDelaySeconds": delay_s, "periodSeconds": 1, "timeoutSeconds": 2}
 
 
-def _pre_stop(rng: Random) -> Fields:
+def _hooks(rng: Random) -> Fields:
     action = rng.choice(({"httpGet": _HTTP_GET}, {"sleep": {"seconds": 1}}, {"exec": {"command": ["/bin/true"]}}))
-    return {"lifecycle": {"preStop": action}}
+    # With "slow start", a command would fail after every start. A request waits until the workload is up.
+    return {"lifecycle": {"preStop": action} if "exec" in action else {"postStart": action, "preStop": action}}
 
 
 JOB_FEATURES: Final[Mapping[str, Feature]] = {
@@ -195,7 +199,7 @@ REVISION_FEATURES: Final[Mapping[str, Feature]] = {
     "startup probe": lambda rng: {"startupProbe": _probe(rng)},
     "readiness probe": lambda rng: {"readinessProbe": _probe(rng) | {"successThreshold": rng.randint(1, 2)}},
     "liveness probe": lambda rng: {"livenessProbe": _probe(rng)},
-    "pre-stop hook": _pre_stop,
+    "hooks": _hooks,
     "slow start": _one_of({"args": ["unhealthy=0-800"]}),
 }
 """The features that each update of a job draws again."""

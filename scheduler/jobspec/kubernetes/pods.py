@@ -121,11 +121,11 @@ def _main_container(container: Fields) -> Json:
     fields: Json = {
         "ports": [port.take("name", "containerPort", "hostPort", "protocol") for port in container.children("ports")],
         "resources": _resources(container.child("resources")),
-        "lifecycle": container.child("lifecycle").take("preStop"),
+        "lifecycle": container.child("lifecycle").take("postStart", "preStop"),
     }
     for name in _PROBES:
         probe = container.child(name)
-        fields[name] = probe.take("exec", *_PROBE_TIMING)
+        fields[name] = probe.take("exec", "grpc", *_PROBE_TIMING)
         for action, keys in (("httpGet", ("port", "path", "scheme", "httpHeaders")), ("tcpSocket", ("port",))):
             if check := probe.child(action).take(*keys):
                 fields[name][action] = check

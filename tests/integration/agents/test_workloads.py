@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from agents.sandboxer_client import SandboxClient
 from scheduler.model.agent_protocol import Assignment, StopOrder
-from scheduler.model.task import ExecAction, Probe, Task
+from scheduler.model.task import ExecAction, Lifecycle, LifecycleHandler, Probe, Task
 from scheduler.model.types import Capacity, Limits, Workload
 from tests.support.agent_process import AgentProcess
 from tests.support.fakes.replica import FakeReplica
@@ -270,13 +270,15 @@ async def test_probes_continue_after_the_agent_and_the_sandboxer_restart(node, r
 
     plain = shell("sleep 600")
     task = replace(plain.workload.task, startup_probe=exists("started"), readiness_probe=exists("ready"))
+    only_once = LifecycleHandler(exec=ExecAction(command=("mkdir", "hooked")))
+    task = replace(task, lifecycle=Lifecycle(post_start=only_once))
     await order(replica, replace(plain, workload=replace(plain.workload, task=task)))
     await replica.until(lambda: replica.state(ALLOCATION, 50) == "running")
     assert not replica.reports(ALLOCATION)[-1].ready
     await inside("touch", "started", "ready")
     await replica.until(lambda: replica.reports(ALLOCATION)[-1].ready)
 
-    sandboxer_pid = await inside("rm", "started")
+    sandboxer_pid = await inside("sh", "-c", "rm started && test -d hooked")
     replica.assignments = []
     await node.end(signal.SIGKILL)
     os.kill(sandboxer_pid, signal.SIGKILL)

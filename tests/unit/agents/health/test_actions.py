@@ -1,15 +1,20 @@
-"""The reason for a failed probe, which every read token can see, does not repeat the query of its path."""
+"""Probe actions against real servers. Every read token can see the reason for a failure."""
 
 from __future__ import annotations
 
 import asyncio
+import socket
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from grpclib.health.check import ServiceStatus
+from grpclib.health.service import OVERALL, Health
+from grpclib.health.v1.health_pb2 import HealthCheckResponse
+from grpclib.server import Server
 
 from agents.health import actions
-from scheduler.model.task import HttpGetAction
+from scheduler.model.task import GrpcAction, HttpGetAction
 
 
 @pytest.mark.parametrize("response", [b"HTTP/1.1 500 No\r\nContent-Length: 0\r\n\r\n", b"malformed\r\n\r\n"])
@@ -26,3 +31,48 @@ async def test_failure_leaves_out_the_query(response: bytes, monkeypatch: pytest
         failure = await actions.run_action(record, record, action)
     assert "/health" in failure
     assert "canary" not in failure
+
+
+async def grpc_failure(port: int, service: str = "") -> str:
+    record: Any = SimpleNamespace(checks="", address="127.0.0.1")
+    async with asyncio.timeout(20):
+        return await actions.run_action(record, record, GrpcAction(port, service))
+
+
+class HugeHealth(Health):
+    async def Check(self, stream: Any) -> None:
+        response = HealthCheckResponse(status=HealthCheckResponse.SERVING)
+        response.MergeFromString(b"\x10\x01" * 500_000)  # unknown fields, which a client skips
+        await stream.send_message(response)
+
+
+@pytest.mark.parametrize(
+    ("kind", "serving", "service", "expected"),
+    [
+        (Health, True, "", ""),
+        (Health, False, "", "gRPC health check returned NOT_SERVING"),
+        (Health, True, "absent", "gRPC health check failed with NOT_FOUND"),
+        (HugeHealth, True, "", "no valid gRPC response"),
+    ],
+)
+async def test_grpc_probe_passes_only_for_serving(kind: Any, serving: bool, service: str, expected: str) -> None:
+    status = ServiceStatus()
+    status.set(serving)
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        port = listener.getsockname()[1]
+        async with Server([kind({OVERALL: [status]})]) as server:
+            await server.start(sock=listener)
+            assert (await grpc_failure(port, service)).removeprefix(f"port {port}: ") == expected
+    assert await grpc_failure(port) == f"port {port}: connection refused"
+
+
+@pytest.mark.parametrize("response", [b"", b"HTTP/1.1 400 canary\r\n\r\n", b"\0\0\0\xee\0\0\0\0\0"])
+async def test_grpc_probe_of_another_protocol_fails(response: bytes) -> None:
+    async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        await reader.readuntil(b"SM\r\n\r\n")
+        writer.write(response)
+        writer.close()
+
+    async with await asyncio.start_server(serve, "127.0.0.1", 0) as server:
+        port = server.sockets[0].getsockname()[1]
+        assert await grpc_failure(port) == f"port {port}: no valid gRPC response"

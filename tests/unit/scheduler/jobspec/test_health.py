@@ -22,6 +22,8 @@ SURGE = {"strategy": {"rollingUpdate": {"maxSurge": 1}}}
         ({"startupProbe": TCP | {"successThreshold": 2}}, "must be 1"),
         ({"readinessProbe": {"httpGet": {"port": "http"}}}, "no TCP port named 'http'"),
         ({"readinessProbe": {"httpGet": {"port": 80, "path": "/a\r\nb"}}}, "printable ASCII"),
+        ({"readinessProbe": {"grpc": {"port": 80}}, "network": "none"}, "grpc cannot reach"),
+        ({"lifecycle": {"postStart": {}}}, "postStart has no action"),
         ({"readinessProbe": TCP, "network": "none"}, "network none"),
         ({"readinessProbe": {"exec": {"command": ["a" * 9000]}}}, "more than 8192 bytes"),
         ({"lifecycle": {"preStop": {"sleep": {"seconds": 6}}}}, "grace period of 5 s"),

@@ -157,8 +157,6 @@ def test_each_workload_kind_becomes_a_job(document: dict[str, Any], expected: di
     [
         (manifest("Pod", {"hostPID": True}), "spec.hostPID"),
         (manifest("Pod", container={"securityContext": {"privileged": True}}), "securityContext.privileged"),
-        (manifest("Pod", container={"lifecycle": {"postStart": {"exec": {}}}}), "lifecycle.postStart"),
-        (manifest("Pod", container={"livenessProbe": {"grpc": {"port": 1}}}), "livenessProbe.grpc"),
         (manifest("Pod", {"volumes": [{"name": "a", "nfs": {"path": "/"}}]}), "volumes[0].nfs"),
         (manifest("Pod", {"containers": [{"image": "a"}, {"image": "b"}]}), "spec.containers"),
         (

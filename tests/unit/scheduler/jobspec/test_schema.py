@@ -61,7 +61,7 @@ MEANINGFUL = {
 """Values that the schema cannot suggest, but that get a job past admission and onto a node."""
 ALTERNATIVES = {
     "Volume": ("emptyDir", "hostPath", "local", "configMap", "secret"),
-    "Probe": ("httpGet", "tcpSocket", "exec"),
+    "Probe": ("httpGet", "tcpSocket", "grpc", "exec"),
     "LifecycleHandler": ("httpGet", "sleep", "exec"),
     "EnvSource": ("secretKeyRef", "configMapKeyRef", "fieldRef"),
     "NetworkRule": ("namespace", "labels", "matchExpressions", "cidr"),
