@@ -156,8 +156,10 @@ class Zone:
         job_name, _, ordinal = host.rpartition("-")
         job = f"{namespace}/{job_name}"
         endpoints = self._of_allocation.get(f"{job}.{ordinal}")
-        is_selected = service is not None and job in service.jobs
-        if not endpoints or not (is_selected or subdomain in (job_name, self._catalog.job(job).subdomain)):
+        if not endpoints:
+            return None
+        is_selected = service is not None and job in service.jobs and service.includes(endpoints[0])
+        if not (is_selected or subdomain in (job_name, self._catalog.job(job).subdomain)):
             return None
         return Records([self._address(max(endpoints, key=_rank))])
 
@@ -166,7 +168,10 @@ class Zone:
 
     def _members(self, service: Service) -> Iterator[Endpoint]:
         """Like `Catalog.members`, but lazy and unsorted, because an answer holds only a few."""
-        endpoints = (each for job in service.jobs for each in self._catalog.endpoints.get(job, {}).values())
+        if (index := service.allocation_index) is None:
+            endpoints = (each for job in service.jobs for each in self._catalog.endpoints.get(job, {}).values())
+        else:
+            endpoints = (each for job in service.jobs for each in self._of_allocation.get(f"{job}.{index}", ()))
         return (each for each in endpoints if each.address and service.publishes(each))
 
     def _srv(self, service: Service, prefix: list[str] | None) -> list[str]:

@@ -36,6 +36,7 @@ LAST_LINES: Final = 5
 _COLLECTIONS: Final = {
     "Service": "services",
     "NetworkPolicy": "network-policies",
+    "Route": "routes",
     "Secret": "secrets",
     "ConfigMap": "config-maps",
 }

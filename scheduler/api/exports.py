@@ -237,7 +237,7 @@ def prometheus_targets(catalog: Catalog, includes: Includes) -> Iterator[Prometh
         for _, service in sorted(catalog.services.items())
         if includes(service.namespace)
         for job in service.jobs
-        for endpoint in catalog.of_job(job)
+        for endpoint in filter(service.includes, catalog.of_job(job))
         for port in service.ports
         if port.protocol == "TCP" and (target := port.target(endpoint.ports)) is not None
     )

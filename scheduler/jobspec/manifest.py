@@ -7,6 +7,8 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import Any, Final, TypeVar
 
+from scheduler.model.types import JOB_LABEL
+
 T = TypeVar("T")
 Json = dict[str, Any]
 
@@ -57,6 +59,7 @@ _HARMLESS: Final = {
     "fsGroupChangePolicy": "it only affects the speed of mounting",
     "appProtocol": "traffic is balanced per connection",
     "clusterIPs": "Skerry assigns virtual IPs",
+    "ingressClassName": "every gateway serves every route",
     "immutable": "running workloads keep their values anyway",
     "resizePolicy": "changing resources starts a rollout",
 }
@@ -67,6 +70,7 @@ _ADVICE: Final = {
     "podManagementPolicy": "allocations start in parallel",
     "paused": "use `strategy.canary` to hold a rollout",
     "suspend": "use `skerry stop`",
+    "tls": "give the gateway a certificate with --tls-cert; it uses that for all hosts",
     "externalName": "use the external name directly",
     "projected": "use one secret or configMap volume for each source",
 }
@@ -75,15 +79,15 @@ _TYPE_NAMES: Final = {dict: "a mapping", list: "a list", str: "a string", int: "
 
 @dataclass(frozen=True, slots=True)
 class Resource:
-    """A Service, NetworkPolicy, Secret or ConfigMap."""
+    """A Service, NetworkPolicy, Route, Secret or ConfigMap."""
 
     kind: str
     namespace: str
     name: str
     body: Json
-    """The spec of a service or network policy, or bytes by key."""
+    """The spec of a service, network policy or route, or bytes by key."""
     manifest: Json
-    """The document that it came from."""
+    """The document that it came from. The routes of an Ingress share one."""
 
 
 @dataclass(slots=True)
@@ -170,5 +174,5 @@ def select_jobs(jobs: list[Json], namespace: str, selector: Json) -> list[Json]:
         for job in jobs
         if job.get("namespace", "default") == namespace
         and isinstance(labels := job.get("labels", {}), dict)
-        and selector.items() <= labels.items()
+        and selector.items() <= (labels | {JOB_LABEL: job.get("name")}).items()
     ]

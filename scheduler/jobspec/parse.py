@@ -75,7 +75,7 @@ HINTS: Final = {
     "backoffLimit": "use a whole number from 0 to 1000",
     "terminationGracePeriodSeconds": "use whole seconds from 0 to 3600",
     "activeDeadlineSeconds": "use whole seconds from 1 to 31536000, or omit it for no limit",
-    "kubernetes_kind": "use Pod or StatefulSet, or leave it out",
+    "kubernetes_kind": "use Pod, StatefulSet, ReplicaSet or ReplicationController, or leave it out",
     "consistency": "use strong or available",
     "on_disconnect": "use replace, keep or stop",
     "priority": "use a whole number from -1000000000 to 1000000000; higher is placed first",

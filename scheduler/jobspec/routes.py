@@ -14,7 +14,7 @@ from scheduler.model.routes import RouteSpec
 _FIELD = re.compile(r"Object (contains unknown|missing required) field `(.*)`", re.DOTALL)
 _HINT = "see docs/guides/gateway.md for the fields of a route"
 _OTHER_FILES = {
-    "apiVersion": "Kubernetes manifests are not routes; see docs/guides/gateway.md for the format",
+    "apiVersion": "Kubernetes manifests are not routes; apply an Ingress with `skerry run`",
     **dict.fromkeys(("command", "image", "replicas"), "this looks like a job; submit it with `skerry run`"),
 }
 """Hints for the top-level fields by which another kind of file is recognised."""

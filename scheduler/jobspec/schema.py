@@ -216,7 +216,7 @@ class JobSpec(Task, frozen=True, forbid_unknown_fields=True, kw_only=True, omit_
     """The node pool to run in, or `all` for every pool."""
     kind: Literal["service", "batch", "system"] = "service"
     """A `service` runs until it is stopped, a `batch` job to completion, and a `system` job on every eligible node."""
-    kubernetes_kind: Literal["Pod", "StatefulSet"] | None = None
+    kubernetes_kind: Literal["Pod", "StatefulSet", "ReplicaSet", "ReplicationController"] | None = None
     """Set for a job from such a manifest, so that it cannot replace a running Deployment or Job of the same name."""
     replicas: Annotated[int, Meta(ge=0, le=REPLICAS_MAX)] | UnsetType = UNSET
     """The number of allocations. Default: 1. A system job cannot set it. With `autoscaling`, only the first count."""

@@ -18,6 +18,8 @@ T = TypeVar("T")
 Backends = Sequence[tuple[Endpoint, PortMapping]]
 Wanted = tuple[str, int | str]
 """A protocol, and the number or name of a container port."""
+_Members = tuple[str, int | None]
+"""A job's ID, and the `allocation_index` of a service that selects it."""
 
 
 def wanted_by(port: ServicePort) -> Wanted:
@@ -30,8 +32,9 @@ class PortIndex:
 
     def __init__(self, endpoints_of: Callable[[str], Iterable[Endpoint]]) -> None:
         self._endpoints_of = endpoints_of
-        self._by_port: dict[str, dict[Wanted, list[tuple[Endpoint, PortMapping]]]] = {}
-        self._published: dict[tuple[str, Wanted, bool, bool | None], Backends] = {}
+        self._endpoints: dict[str, list[Endpoint]] = {}
+        self._by_port: dict[_Members, dict[Wanted, list[tuple[Endpoint, PortMapping]]]] = {}
+        self._published: dict[tuple[_Members, Wanted, bool, bool | None], Backends] = {}
 
     def backends(self, service: Service, port: ServicePort, canary: bool | None = None) -> list[Backends]:
         """Return `Catalog.backends` as one shared list for each job, in time proportional to the service's jobs.
@@ -40,19 +43,22 @@ class PortIndex:
         """
         wanted, lists = wanted_by(port), []
         for job in service.jobs:
-            if job not in self._by_port:
-                self._index(job)
-            if listening := self._by_port[job].get(wanted):
-                key = job, wanted, service.publish_not_ready, canary
+            members = job, service.allocation_index
+            if members not in self._by_port:
+                self._index(job, service)
+            if listening := self._by_port[members].get(wanted):
+                key = members, wanted, service.publish_not_ready, canary
                 if key not in self._published:
                     published = ((each, to) for each, to in listening if service.publishes(each))
                     self._published[key] = [(each, to) for each, to in published if canary in (None, each.canary)]
                 lists.append(self._published[key])
         return lists
 
-    def _index(self, job: str) -> None:
-        by_port = self._by_port[job] = {}
-        for endpoint in self._endpoints_of(job):
+    def _index(self, job: str, service: Service) -> None:
+        if job not in self._endpoints:
+            self._endpoints[job] = list(self._endpoints_of(job))
+        by_port = self._by_port[job, service.allocation_index] = {}
+        for endpoint in filter(service.includes, self._endpoints[job]):
             for port in endpoint.ports:
                 for name in (port.container_port, port.name):
                     listening = by_port.setdefault((port.protocol, name), [])

@@ -23,6 +23,7 @@ from scheduler.model.types import (
     JOB_LABEL,
     NAMESPACE_NAME,
     PORTS_MAX,
+    REPLICAS_MAX,
     LabelKey,
     LabelSelector,
     LabelValue,
@@ -77,6 +78,8 @@ class ServiceSpec(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True)
     """Resolve the name to the addresses of the allocations, instead of a virtual IP."""
     publish_not_ready: bool = False
     """Also send traffic to allocations that are not ready."""
+    allocation_index: Annotated[int, Meta(ge=0, lt=REPLICAS_MAX)] | None = None
+    """Use only the allocation with this index in each selected job, such as 0 for `db.0`. Default: all."""
 
     def __post_init__(self) -> None:
         """Raise ValueError if the ports contradict each other. This also runs on decoding."""
@@ -140,6 +143,7 @@ class Service(Struct, frozen=True):
     jobs: tuple[str, ...]
     """The IDs of the jobs whose endpoints it uses, sorted."""
     publish_not_ready: bool = False
+    allocation_index: int | None = None
 
     @property
     def id(self) -> str:
@@ -151,9 +155,13 @@ class Service(Struct, frozen=True):
         """Whether it is the service of the job with the same name, and not a selector service."""
         return self.jobs == (self.id,)
 
+    def includes(self, endpoint: Endpoint) -> bool:
+        """Return whether an endpoint of one of its jobs belongs to the service."""
+        return self.allocation_index is None or endpoint.allocation.endswith(f".{self.allocation_index}")
+
     def publishes(self, endpoint: Endpoint) -> bool:
         """Return whether an endpoint of one of its jobs may get traffic."""
-        return endpoint.ready or (self.publish_not_ready and not endpoint.terminating)
+        return (endpoint.ready or (self.publish_not_ready and not endpoint.terminating)) and self.includes(endpoint)
 
 
 class Endpoint(Struct, frozen=True, gc=False):

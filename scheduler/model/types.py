@@ -527,7 +527,7 @@ class ResolvedJob(Struct, frozen=True, gc=False, array_like=True):
     """The deadline as a duration after the submission or the scheduled time, or 0."""
     deadline_at_ms: Annotated[int, Meta(ge=0, le=UNIX_MS_MAX)] = 0
     """The deadline as a Unix time, or 0."""
-    kubernetes_kind: Literal["Pod", "StatefulSet"] | None = None
+    kubernetes_kind: Literal["Pod", "StatefulSet", "ReplicaSet", "ReplicationController"] | None = None
     """The kind of its manifest, where `Workload.kind` and `cron` do not tell it from other kinds."""
     pins: Pins = NO_PINS
     """Apply fills these in. Only a rollback submits a job that has them."""

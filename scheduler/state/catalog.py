@@ -376,9 +376,11 @@ class CatalogFeed:
         if row is None:
             return None
         if (spec := row.spec) is not None:
-            jobs = sorted(store.jobs.selections.jobs_of[name])
+            jobs = tuple(sorted(store.jobs.selections.jobs_of[name]))
             address = "" if spec.headless else format_address(row.address)
-            return Service(spec.namespace, spec.name, address, spec.ports, tuple(jobs), spec.publish_not_ready)
+            return Service(
+                spec.namespace, spec.name, address, spec.ports, jobs, spec.publish_not_ready, spec.allocation_index
+            )
         if job is None or job.stopped or not job.spec.workload.ports:
             return None
         ports = job.spec.workload.port_mappings()
@@ -387,7 +389,15 @@ class CatalogFeed:
         return Service(job.namespace, job.name, format_address(row.address), tuple(unique.values()), (name,))
 
     def _kinds_of(self, service: Service) -> list[tuple[Endpoint, int]]:
-        return [each for job in service.jobs for each in self._kinds.get(job, {}).items()]
+        if (ordinal := service.allocation_index) is None:
+            return [each for job in service.jobs for each in self._kinds.get(job, {}).items()]
+        store = self._state.store
+        keys = [
+            (job.allocation(ordinal), store.attempts.epoch[row])
+            for job in filter(None, map(store.jobs.get, service.jobs))
+            for row in store.attempts.chain(job.newest_row(ordinal))
+        ]
+        return [(endpoint, 1) for endpoint in map(self.catalog.endpoint, keys) if endpoint is not None]
 
     def count_targets(self, namespace: str, backend: Backend) -> int:
         """Return the length of `Catalog.targets`, without looking at each endpoint."""
@@ -418,6 +428,7 @@ class CatalogFeed:
             address=service.address or None,
             ports=[ServicePortSummary(**asdict(port)) for port in service.ports],
             selector=None if spec is None else spec.selector,
+            allocation_index=service.allocation_index,
             jobs=list(service.jobs[:JOBS_LISTED_MAX]),
             jobs_omitted=max(0, len(service.jobs) - JOBS_LISTED_MAX),
             ready=sum(count for endpoint, count in served if endpoint.ready),
@@ -430,8 +441,8 @@ class CatalogFeed:
 
 
 def describe_endpoint(service: Service, endpoint: Endpoint) -> ServiceEndpoint | None:
-    """Describe an endpoint of one of a service's jobs, or return None if it has none of the service's ports."""
-    if not _serves(service, endpoint):
+    """Describe an endpoint of one of a service's jobs, or return None if it does not serve the service."""
+    if not service.includes(endpoint) or not _serves(service, endpoint):
         return None
     targets = (port.target(endpoint.ports) for port in service.ports)
     return ServiceEndpoint(

@@ -63,14 +63,17 @@ def read_file(file: Path) -> bytes:
 
 
 async def put_resource(client: Client, resource: Resource) -> str:
-    """Create or update a service, network policy, secret or config map. Return its description."""
+    """Create or update a service, route, network policy, secret or config map. Return its description."""
     put = {
         "Service": client.services.put,
         "NetworkPolicy": client.network_policies.put,
         "Secret": client.secrets.put,
         "ConfigMap": client.config_maps.put,
     }
-    await put[resource.kind](resource.namespace, resource.name, resource.body)
+    if resource.kind == "Route":
+        await client.routes.put(resource.body | {"namespace": resource.namespace, "name": resource.name})
+    else:
+        await put[resource.kind](resource.namespace, resource.name, resource.body)
     return f"{resource.kind} {resource.namespace}/{resource.name}"
 
 
@@ -80,15 +83,16 @@ async def put_resource(client: Client, resource: Resource) -> str:
 def convert_files(files: tuple[Path, ...], output: str) -> int:
     """Print the Skerry jobs for the Kubernetes manifests in FILE. No cluster is needed.
 
-    Services, NetworkPolicies, ConfigMaps and Secrets are printed unchanged, so `skerry run` accepts the output. Ignored
-    fields cause a warning on standard error. Fields that Skerry cannot honour are refused by name.
+    Services, Ingresses, NetworkPolicies, ConfigMaps and Secrets are printed unchanged, so `skerry run` accepts the
+    output. Ignored fields cause a warning on standard error. Fields that Skerry cannot honour are refused by name.
 
     \b
     Examples:
       skerry convert deployment.yaml > web.yaml
     """
     bundle = read_bundle(files)
-    manifests: list[dict[str, Any]] = [resource.manifest for resource in bundle.resources]
+    # The routes of an Ingress share its manifest, which is printed once.
+    manifests = list({id(resource.manifest): resource.manifest for resource in bundle.resources}.values())
     if output == "json":
         print_json({"jobs": bundle.jobs, "resources": manifests, "warnings": bundle.warnings})
     else:

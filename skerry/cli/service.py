@@ -136,4 +136,5 @@ def _format_ports(row: ServiceSummary) -> str:
 
 
 def _format_selector(row: ServiceSummary) -> str | None:
-    return ",".join(f"{key}={value}" for key, value in (row.selector or {}).items()) or None
+    labels = ",".join(f"{key}={value}" for key, value in (row.selector or {}).items())
+    return (labels or None) if row.allocation_index is None else f"{labels}, only allocation {row.allocation_index}"

@@ -61,6 +61,19 @@ kind: Service
 metadata: {name: peers}
 spec: {clusterIP: None, selector: {app: store}, ports: [{port: 80}]}
 ---
+apiVersion: v1
+kind: Service
+metadata: {name: second}
+spec: {selector: {statefulset.kubernetes.io/pod-name: store-1}, ports: [{port: 80}]}
+---
+apiVersion: networking.k8s.io/v1
+kind: Ingress
+metadata: {name: store}
+spec:
+  rules:
+    - host: store.example.com
+      http: {paths: [{path: /, pathType: Prefix, backend: {service: {name: second, port: {number: 80}}}}]}
+---
 apiVersion: apps/v1
 kind: StatefulSet
 metadata: {name: store}
@@ -166,14 +179,20 @@ def test_update_and_drain_under_load_drop_no_request(cluster: IsolatedCluster) -
 
 def test_kubernetes_manifests(cluster: IsolatedCluster) -> None:
     succeed(cluster, "run", str(EXAMPLES / "kubernetes.yaml"), "-", *WAIT, stdin=STATEFUL_SET % images.ARCHITECTURE)
-    hosts = "www:8080 store-0.peers store-1.peers.default.svc.cluster.local"
+    hosts = "www:8080 store-0.peers store-1.peers.default.svc.cluster.local" + 6 * " second"
     script = f"for host in {hosts}; do until wget -qO- $host; do sleep 0.1; done; done"
     client = {"name": "client", "kind": "batch", "image": "busybox:1", "command": ["sh", "-c", script]}
     succeed(cluster, "run", "-", *WAIT, stdin=json.dumps(client))
     output = succeed(cluster, "logs", "client")
     assert re.findall(r"Hello from Skerry|store-\d \w+", output) == [
-        "Hello from Skerry", "store-0 s3cr3t", "store-1 s3cr3t",
+        "Hello from Skerry", "store-0 s3cr3t", *7 * ["store-1 s3cr3t"],
     ]  # fmt: skip
+    second = cluster.json("service", "show", "second")
+    assert (second["total"], [each["allocation"] for each in second["endpoints"]]) == (1, ["default/store.1"])
+    request = urllib.request.Request(cluster.info["gateway_url"], headers={"Host": "store.example.com"})
+    for _ in range(4):
+        with urllib.request.urlopen(request, timeout=60) as response:
+            assert response.read() == b"store-1 s3cr3t\n"
     assert re.findall(r"data-store-\d", succeed(cluster, "volume", "ls")) == ["data-store-0", "data-store-1"]
 
 

@@ -1,4 +1,4 @@
-"""Translate Kubernetes manifests to Skerry jobs, services, network policies, secrets and config maps.
+"""Translate Kubernetes manifests to Skerry jobs, services, routes, network policies, secrets and config maps.
 
 Every field of a manifest is accounted for. It is translated, has its default value, is harmless and causes a warning,
 or is refused by name. An unknown field is refused, so a manifest never runs with part of its meaning missing.
@@ -14,23 +14,54 @@ from typing import Final
 import msgspec
 
 from scheduler.errors import JobFileError
+from scheduler.jobspec.kubernetes.ingress import translate_ingress
 from scheduler.jobspec.kubernetes.network_policy import translate_network_policy
 from scheduler.jobspec.kubernetes.scaling import apply_autoscaler, apply_budget
-from scheduler.jobspec.kubernetes.services import declare_target_ports, translate_service
+from scheduler.jobspec.kubernetes.services import check_pod_selection, declare_target_ports, translate_service
 from scheduler.jobspec.kubernetes.volumes import bind_volumes
 from scheduler.jobspec.kubernetes.workloads import translate_workload
 from scheduler.jobspec.manifest import NO_API, Bundle, Fields, Json, Resource
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.model.catalog import NetworkPolicySpec, ServiceSpec
+from scheduler.model.routes import RouteSpec
 from scheduler.model.task import DataKey, Name, ObjectName
 
-WORKLOAD_KINDS: Final = ("Pod", "Deployment", "StatefulSet", "DaemonSet", "Job", "CronJob")
-KINDS: Final = (
-    *WORKLOAD_KINDS, "Service", "ConfigMap", "Secret", "PersistentVolumeClaim", "PersistentVolume",
-    "PodDisruptionBudget", "HorizontalPodAutoscaler", "NetworkPolicy", "Namespace",
-)  # fmt: skip
+WORKLOAD_KINDS: Final = {
+    "Pod": ("v1",),
+    "Deployment": ("apps/v1",),
+    "ReplicaSet": ("apps/v1",),
+    "ReplicationController": ("v1",),
+    "StatefulSet": ("apps/v1",),
+    "DaemonSet": ("apps/v1",),
+    "Job": ("batch/v1",),
+    "CronJob": ("batch/v1",),
+}
+_RBAC: Final = "rbac.authorization.k8s.io/v1"
+IGNORED_KINDS: Final = {
+    "ServiceAccount": ("v1", NO_API),
+    "Role": (_RBAC, NO_API),
+    "RoleBinding": (_RBAC, NO_API),
+    "ClusterRole": (_RBAC, NO_API),
+    "ClusterRoleBinding": (_RBAC, NO_API),
+    "StorageClass": ("storage.k8s.io/v1", "claims become local volumes"),
+    "IngressClass": ("networking.k8s.io/v1", "every gateway serves every route"),
+}
+"""The ``apiVersion`` of each, and why it only causes a warning."""
+KINDS: Final = {
+    **WORKLOAD_KINDS,
+    "Service": ("v1",),
+    "Ingress": ("networking.k8s.io/v1",),
+    "NetworkPolicy": ("networking.k8s.io/v1",),
+    "ConfigMap": ("v1",),
+    "Secret": ("v1",),
+    "PersistentVolumeClaim": ("v1",),
+    "PersistentVolume": ("v1",),
+    "PodDisruptionBudget": ("policy/v1",),
+    "HorizontalPodAutoscaler": ("autoscaling/v2", "autoscaling/v1"),
+    "Namespace": ("v1",),
+}
+"""The values of ``apiVersion`` for each kind. Removed versions had other defaults, and other groups reuse the names."""
 REFUSALS_SHOWN: Final = 20
-_IGNORED_KINDS: Final = {"ServiceAccount": NO_API, "StorageClass": "claims become local volumes"}
 
 
 class _DataNames(msgspec.Struct, frozen=True):
@@ -56,6 +87,7 @@ class _Links:
     """The specs of manifests that affect other manifests. They are translated once all documents are read."""
 
     roots: list[Fields] = field(default_factory=list)
+    services: list[tuple[Fields, Resource]] = field(default_factory=list)
     budgets: list[tuple[str, Fields]] = field(default_factory=list)
     """(namespace, spec)."""
     autoscalers: list[tuple[str, Fields]] = field(default_factory=list)
@@ -93,6 +125,8 @@ def convert(documents: Iterable[Json], files: Sequence[str] = ()) -> Bundle:
     owned = [(origin.owner, job) for job, origin in zip(bundle.jobs, origins, strict=True) if origin.owner]
     converted = [job for _, job in owned]
     bind_volumes(links.volumes, links.claims, converted)
+    for spec, service in links.services:
+        check_pod_selection(spec, service, converted)
     for namespace, budget in links.budgets:
         apply_budget(budget, namespace, converted)
     for namespace, autoscaler in links.autoscalers:
@@ -125,7 +159,8 @@ def _flatten(documents: Iterable[Json], files: Sequence[str]) -> Iterator[tuple[
     for position, document in enumerate(documents):
         origin = _Origin(files[position] if files else "")
         items = document.get("items")
-        if document.get("kind") == "List" and isinstance(items, list) and all(isinstance(i, dict) for i in items):
+        is_list = (document.get("apiVersion"), document.get("kind")) == ("v1", "List")
+        if is_list and isinstance(items, list) and all(isinstance(item, dict) for item in items):
             yield from ((origin, item) for item in items)
         else:
             yield origin, document
@@ -152,6 +187,8 @@ def _validate_resource(resource: Resource, owner: str) -> None:
             msgspec.convert(resource.body | names, ServiceSpec)
         elif resource.kind == "NetworkPolicy":
             msgspec.convert(resource.body | names, NetworkPolicySpec)
+        elif resource.kind == "Route":
+            msgspec.convert(resource.body | names, RouteSpec)
         else:
             msgspec.convert(names | {"keys": list(resource.body)}, _DataNames)
     except msgspec.ValidationError as error:
@@ -168,24 +205,28 @@ def _check_unique(bundle: Bundle) -> None:
         seen.add(key)
 
 
+def _is_translated(root: Fields, kind: str) -> bool:
+    """Check ``kind`` and ``apiVersion``. Refuse the manifest, or warn, if it is not to be translated."""
+    versions = IGNORED_KINDS[kind][:1] if kind in IGNORED_KINDS else KINDS.get(kind)
+    if kind == "HTTPRoute":
+        root.refuse("kind", "not supported; write a route instead, see docs/guides/gateway.md")
+    elif versions is None:
+        root.refuse("kind", f"not supported; Skerry reads {', '.join(KINDS)}")
+    elif root.value["apiVersion"] not in versions:
+        root.refuse("apiVersion", f"not supported; Skerry reads the {kind} of {' or '.join(versions)}")
+    elif kind in IGNORED_KINDS:
+        root.warn("kind", f"ignored; {IGNORED_KINDS[kind][1]}")
+    else:
+        return True
+    return False
+
+
 def _convert_manifest(root: Fields, bundle: Bundle, links: _Links) -> None:
     """Add one manifest to `bundle`."""
     document = root.value
     kind = str(document.get("kind"))[:63]
     root.take("apiVersion", "kind")
-    if (
-        kind == "NetworkPolicy" and document.get("apiVersion") != "networking.k8s.io/v1"
-    ):  # Calico has a kind of this name
-        root.refuse("apiVersion", "not supported; Skerry reads the NetworkPolicy of networking.k8s.io/v1")
-        return
-    if kind in _IGNORED_KINDS:
-        root.warn("kind", f"ignored; {_IGNORED_KINDS[kind]}")
-        return
-    if kind in ("Ingress", "HTTPRoute"):
-        root.refuse("kind", "not supported; write a route instead, see docs/guides/gateway.md")
-        return
-    if kind not in KINDS:
-        root.refuse("kind", f"not supported; Skerry reads {', '.join(KINDS)}")
+    if not _is_translated(root, kind):
         return
     meta = root.child("metadata")
     name, namespace = meta.get("name", str, ""), meta.get("namespace", str, "") or "default"
@@ -197,7 +238,12 @@ def _convert_manifest(root: Fields, bundle: Bundle, links: _Links) -> None:
         bundle.jobs.append(job)
         translate_workload(kind, root.child("spec"), job, meta)
     elif kind == "Service":
-        bundle.resources.append(Resource(kind, namespace, name, translate_service(root.child("spec")), document))
+        spec = root.child("spec")
+        bundle.resources.append(Resource(kind, namespace, name, translate_service(spec), document))
+        links.services.append((spec, bundle.resources[-1]))
+    elif kind == "Ingress":
+        routes = translate_ingress(name, meta, root.child("spec"))
+        bundle.resources += [Resource("Route", namespace, key, route, document) for key, route in routes.items()]
     elif kind == "NetworkPolicy":
         bundle.resources.append(Resource(kind, namespace, name, translate_network_policy(root.child("spec")), document))
     elif kind == "PersistentVolumeClaim":

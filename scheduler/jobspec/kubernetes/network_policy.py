@@ -15,10 +15,10 @@ import msgspec
 
 from scheduler.errors import JobFileError
 from scheduler.jobspec.affinity import check_requirement
+from scheduler.jobspec.kubernetes.labels import refuse_missing_labels
 from scheduler.jobspec.manifest import Fields, Json
 from scheduler.model.types import (
     ALL_NAMESPACES,
-    JOB_LABEL,
     NAME_PATTERN,
     NAMESPACE_NAME,
     NETWORK_RULES_MAX,
@@ -29,18 +29,6 @@ _EVERYONE: Final = {"cidr": "0.0.0.0/0"}
 _PORT_MAX: Final = 65535
 _PORT_NAME: Final = re.compile(r"(?=.*[a-z])[a-z0-9]+(-[a-z0-9]+)*")
 """It has a letter, so that it cannot be mistaken for a number or a range."""
-CONTROLLER_LABELS: Final = (
-    "apps.kubernetes.io/pod-index",
-    "batch.kubernetes.io/controller-uid",
-    "batch.kubernetes.io/job-completion-index",
-    "batch.kubernetes.io/job-name",
-    "controller-revision-hash",
-    "controller-uid",
-    "job-name",
-    "pod-template-hash",
-    "statefulset.kubernetes.io/pod-name",
-)
-"""Kubernetes adds these to pods, and Skerry does not. A policy or service would select nothing by them."""
 
 
 def translate_network_policy(spec: Fields) -> Json:
@@ -121,11 +109,10 @@ def _ip_block(block: Fields) -> Json | None:
 
 def _pod_selector(parent: Fields) -> LabelSelector:
     selector = _selector(parent, "podSelector")
-    for key in dict.fromkeys(each.key for each in selector.requirements()):
-        if key in CONTROLLER_LABELS:
-            parent.refuse("podSelector", f"Skerry does not add the label {key}; select by {JOB_LABEL} or by your own")
-        elif key == NAMESPACE_NAME:  # Skerry's rules would compare it with the namespace, and not with a pod's label
-            parent.refuse("podSelector", f"{key} is a label of namespaces; use a namespaceSelector")
+    keys = [each.key for each in selector.requirements()]
+    refuse_missing_labels(parent, "podSelector", keys)
+    if NAMESPACE_NAME in keys:  # Skerry's rules would compare it with the namespace, and not with a pod's label
+        parent.refuse("podSelector", f"{NAMESPACE_NAME} is a label of namespaces; use a namespaceSelector")
     return selector
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from typing import Any, Final
 
+from scheduler.jobspec.kubernetes.labels import refuse_missing_labels, selected_keys
 from scheduler.jobspec.kubernetes.volumes import translate_volume
 from scheduler.jobspec.manifest import Fields, Json
 from scheduler.model.secrets import VARIABLE_REFERENCE
@@ -55,6 +56,8 @@ def translate_pod(pod: Fields, job: Json) -> None:
     if runtime_class := pod.get("runtimeClassName", str, ""):
         job["runtimeClassName"] = _RUNTIME_CLASSES.get(runtime_class, runtime_class)
     job |= _rename_node_labels({key: value for key, value in pod.take(*_POD_FIELDS).items() if value})
+    for rules in ("affinity", "topologySpreadConstraints"):
+        refuse_missing_labels(pod, rules, selected_keys(pod.value.get(rules)))
     if node := pod.get("nodeName", str, ""):
         job["nodeSelector"] = _rename_node_labels(pod.get("nodeSelector", dict, {})) | {"skerry/node": node}
     if subdomain := pod.get("subdomain", str, ""):

@@ -2,8 +2,14 @@
 
 from __future__ import annotations
 
-from scheduler.jobspec.kubernetes.network_policy import CONTROLLER_LABELS
+import re
+from typing import Final
+
+from scheduler.jobspec.kubernetes.labels import POD_INDEX_LABEL, POD_NAME_LABEL, refuse_missing_labels
 from scheduler.jobspec.manifest import Fields, Json, Resource, select_jobs
+from scheduler.model.types import JOB_LABEL
+
+_INDEX: Final = re.compile(r"0|[1-9][0-9]{0,8}")
 
 
 def translate_service(spec: Fields) -> Json:
@@ -11,11 +17,6 @@ def translate_service(spec: Fields) -> Json:
     kind = spec.get("type", str, "ClusterIP")
     if kind not in ("ClusterIP", "NodePort", "LoadBalancer"):
         spec.refuse("type", f"{kind[:40]} is not supported")
-    selector = spec.get("selector", dict, {})
-    if not selector:
-        spec.refuse("selector", "a service without a selector is not supported")
-    for key in filter(selector.__contains__, CONTROLLER_LABELS):
-        spec.refuse("selector", f"Skerry does not add the label {key}; one pod has the name POD.SERVICE")
     ports = []
     for port in spec.children("ports"):
         number = port.get("port", int, 0)
@@ -28,11 +29,41 @@ def translate_service(spec: Fields) -> Json:
     if address not in ("", "None"):
         spec.warn("clusterIP", "ignored; Skerry assigns virtual IPs")
     return {
-        "selector": selector,
+        **_selection(spec),
         "ports": ports,
         "headless": address == "None",
         "publish_not_ready": spec.get("publishNotReadyAddresses", bool, False),
     }
+
+
+def _selection(spec: Fields) -> Json:
+    """Translate the selector. The labels of one pod of a StatefulSet become a job's name and an allocation's index."""
+    selector = dict(spec.get("selector", dict, {}))
+    indexes = []
+    if POD_NAME_LABEL in selector:
+        selector[JOB_LABEL], _, index = str(selector.pop(POD_NAME_LABEL)).rpartition("-")
+        indexes.append(index)
+    if POD_INDEX_LABEL in selector:
+        indexes.append(str(selector.pop(POD_INDEX_LABEL)))
+    refuse_missing_labels(spec, "selector", selector)
+    if not selector:
+        why = f"needs another label besides {POD_INDEX_LABEL}" if indexes else "a service without one is not supported"
+        spec.refuse("selector", why)
+    if not indexes:
+        return {"selector": selector}
+    if indexes[0] != indexes[-1] or not _INDEX.fullmatch(indexes[0]):
+        spec.refuse("selector", f"no pod has these labels; write, for example, {POD_NAME_LABEL}: db-0")
+        return {"selector": selector}
+    return {"selector": selector, "allocation_index": int(indexes[0])}
+
+
+def check_pod_selection(spec: Fields, service: Resource, jobs: list[Json]) -> None:
+    """Refuse a Service for one pod of a StatefulSet if it would also lead to another kind of workload."""
+    if "allocation_index" not in service.body:
+        return
+    for job in select_jobs(jobs, service.namespace, service.body["selector"]):
+        if job.get("kubernetes_kind") != "StatefulSet":
+            spec.refuse("selector", f"would also select {job['name'][:63]}, which is not a StatefulSet")
 
 
 def declare_target_ports(job: Json, resources: list[Resource]) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from scheduler.jobspec.kubernetes.labels import JOB_NAME_LABELS
 from scheduler.jobspec.kubernetes.pods import translate_pod
 from scheduler.jobspec.kubernetes.volumes import check_claim
 from scheduler.jobspec.manifest import Fields, Json
@@ -10,7 +11,7 @@ from scheduler.model.types import BACKOFF_LIMIT_MAX
 
 def translate_workload(kind: str, spec: Fields, job: Json, metadata: Fields) -> None:
     """Add the fields of a Pod or of a controller to `job`. `metadata` is the object's own."""
-    if kind in ("Pod", "StatefulSet"):
+    if kind in ("Pod", "StatefulSet", "ReplicaSet", "ReplicationController"):
         job["kubernetes_kind"] = kind
     if kind == "Pod":
         policy = spec.get("restartPolicy", str, "Always")
@@ -47,7 +48,12 @@ def translate_workload(kind: str, spec: Fields, job: Json, metadata: Fields) -> 
     job |= _pod_metadata(pod_metadata)
     if kind == "StatefulSet":
         _stateful(spec, job)
-    if kind not in ("Job", "CronJob"):
+    if kind in ("Job", "CronJob"):
+        job["labels"] = dict.fromkeys(JOB_NAME_LABELS, job["name"]) | job.get("labels", {})
+    elif kind in ("ReplicaSet", "ReplicationController"):
+        job |= spec.take("minReadySeconds") | {"strategy": {"rollingUpdate": {"maxUnavailable": 1}}}
+        spec.warn("template", "a change replaces the running allocations one at a time; Kubernetes would keep them")
+    else:
         _strategy(kind, spec, job)
 
 

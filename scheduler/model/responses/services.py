@@ -27,6 +27,7 @@ class ServiceSummary(Struct, frozen=True, kw_only=True, omit_defaults=True):
         service: ``namespace/name``.
         address: The virtual IP, or null if the service is headless.
         selector: Null for a job's own service.
+        allocation_index: The index of the only allocation of each job that the service uses, if it is limited to one.
         jobs: The first of the selected jobs. `jobs_omitted` counts the others.
         total: The number of endpoints, of which `ready` are ready.
     """
@@ -35,6 +36,7 @@ class ServiceSummary(Struct, frozen=True, kw_only=True, omit_defaults=True):
     address: str | None
     ports: list[ServicePortSummary]
     selector: dict[str, str] | None
+    allocation_index: int | None = None
     jobs: list[str]
     jobs_omitted: int = 0
     ready: int

@@ -12,7 +12,7 @@ import pytest
 import yaml
 
 from scheduler.errors import JobFileError
-from scheduler.jobspec.kubernetes.convert import convert
+from scheduler.jobspec.kubernetes.convert import KINDS, convert
 from scheduler.jobspec.parse import parse_documents
 from scheduler.jobspec.resolve import resolve_object
 from skerry.cli.main import run
@@ -26,11 +26,11 @@ def manifest(kind: str, spec: Any = None, pod: Any = None, container: Any = None
     body = pod if kind == "Pod" else {"template": {"metadata": {"labels": {"app": "web"}}, "spec": pod}}
     if kind == "CronJob":
         body = {"schedule": "*/5 * * * *", "jobTemplate": {"spec": body}}
-    return {"apiVersion": "v1", "kind": kind, "metadata": {"name": "web"}, "spec": body | (spec or {})}
+    return {"apiVersion": KINDS[kind][0], "kind": kind, "metadata": {"name": "web"}, "spec": body | (spec or {})}
 
 
 def other(kind: str, **fields: Any) -> dict[str, Any]:
-    return {"apiVersion": "v1", "kind": kind, "metadata": {"name": "web"}, **fields}
+    return {"apiVersion": KINDS.get(kind, ["v1"])[0], "kind": kind, "metadata": {"name": "web"}, **fields}
 
 
 def variables(*entries: str, **container: Any) -> dict[str, Any]:
@@ -38,6 +38,10 @@ def variables(*entries: str, **container: Any) -> dict[str, Any]:
     return manifest("Pod", container={"env": env, **container})
 
 
+POD_NAME, POD_INDEX = "statefulset.kubernetes.io/pod-name", "apps.kubernetes.io/pod-index"
+FIRST = {"topologyKey": "zone", "labelSelector": {"matchLabels": {POD_NAME: "db-0"}}}
+AVOID_FIRST = {"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [FIRST]}}
+BY_REVISION = FIRST | {"labelSelector": {"matchExpressions": [{"key": "pod-template-hash", "operator": "Exists"}]}}
 SECRET = {"secret": {"name": "db"}}
 BUDGET = other("PodDisruptionBudget", spec={"minAvailable": 2, "selector": {"matchLabels": {"app": "web"}}})
 HOST_VOLUME = other("PersistentVolume", spec={"storageClassName": "disk", "hostPath": {"path": "/srv/web"}})
@@ -129,6 +133,9 @@ def test_only_a_headless_service_may_have_no_ports() -> None:
             manifest("Deployment", pod={"volumes": [{"name": "d", "persistentVolumeClaim": {"claimName": "d"}}]}),
             {"strategy": {"type": "Recreate"}},
         ),
+        (manifest("ReplicaSet", {"replicas": 2}), {"replicas": 2, "kubernetes_kind": "ReplicaSet"}),
+        (manifest("ReplicationController", {"selector": {"app": "web"}}), {"labels": {"app": "web"}}),
+        (manifest("Job"), {"labels": {"app": "web", "job-name": "web", "batch.kubernetes.io/job-name": "web"}}),
         (manifest("DaemonSet", pod={"hostNetwork": True}), {"kind": "system", "network": "host"}),
         (
             manifest("Job", {"parallelism": 3, "backoffLimit": 2}, {"restartPolicy": "Never"}),
@@ -175,11 +182,19 @@ def test_each_workload_kind_becomes_a_job(document: dict[str, Any], expected: di
         (variables("B=$(A)", "A=2", envFrom=[{"secretRef": {"name": "db"}}]), "env[0].value"),
         (other("PersistentVolume", spec={"nfs": {"path": "/"}}), "spec.nfs"),
         (BUDGET, "spec.selector"),
-        (other("Ingress"), "kind"),
+        (other("HTTPRoute"), "kind"),
+        (manifest("Deployment") | {"apiVersion": "extensions/v1beta1"}, "apiVersion: not supported"),
+        (manifest("Job") | {"apiVersion": "batch.volcano.sh/v1alpha1"}, "the Job of batch/v1"),
+        (other("Role", apiVersion="iam.services.k8s.aws/v1alpha1"), "apiVersion"),
+        (manifest("Pod", {"affinity": AVOID_FIRST}), "spec.affinity: Skerry does not add the label"),
+        (manifest("Pod", {"topologySpreadConstraints": [BY_REVISION]}), "the label pod-template-hash"),
         (other("ConfigMap", data={"../a": "b"}), "keys[0]"),
         (other("Service", spec={"selector": {"a": "b"}, "ports": [{"port": 0}]}), "ports[0].port"),
         (other("Service", spec={"type": "ExternalName"}), "spec.type"),
-        (other("Service", spec={"selector": {"statefulset.kubernetes.io/pod-name": "db-0"}}), "POD.SERVICE"),
+        (other("Service", spec={"selector": {POD_NAME: "db"}}), "no pod has these labels"),
+        (other("Service", spec={"selector": {POD_NAME: "db-0", POD_INDEX: "1"}}), "no pod has these labels"),
+        (other("Service", spec={"selector": {POD_INDEX: "1"}}), "another label"),
+        (other("Service", spec={"selector": {"controller-revision-hash": "a"}}), "controller-revision-hash"),
         (other("Service", spec={"selector": {"a": "b"}, "sessionAffinity": "ClientIP"}), "sessionAffinity"),
         (other("PersistentVolumeClaim", spec={"accessModes": ["ReadWriteMany"]}), "accessModes"),
     ],
@@ -189,6 +204,21 @@ def test_field_that_changes_behaviour_is_refused_by_name(document: dict[str, Any
         convert([document])
     assert f"{document['kind']}/web" in caught.value.message
     assert named in caught.value.message
+
+
+@pytest.mark.parametrize("selector", [{POD_NAME: "web-1"}, {"app": "web", POD_INDEX: "1"}])
+def test_service_selects_one_pod_of_a_stateful_set(selector: dict[str, str]) -> None:
+    service = other("Service", spec={"selector": selector, "ports": [{"port": 80}]})
+    bundle = convert([service, manifest("StatefulSet")])
+    assert bundle.resources[0].body["allocation_index"] == 1
+    assert bundle.jobs[0]["ports"] == [{"containerPort": 80, "protocol": "TCP"}]
+    with pytest.raises(JobFileError, match="not a StatefulSet"):
+        convert([service, manifest("Deployment")])
+
+
+def test_rbac_object_only_warns() -> None:
+    bundle = convert([other("ClusterRole", apiVersion="rbac.authorization.k8s.io/v1", rules=[{"verbs": ["get"]}])])
+    assert bundle.warnings == ["ClusterRole/web: kind: ignored; there is no Kubernetes API to authenticate to"]
 
 
 def test_harmless_field_warns_and_default_value_does_not() -> None:
@@ -202,7 +232,10 @@ def test_storage_that_behaves_differently_warns() -> None:
     limit, restart = convert([manifest("Pod", {"volumes": [{"name": "a"}]}, container=container)]).warnings
     assert "also the limit" in limit
     assert "volumes[0].emptyDir" in restart
-    assert "ignored" in convert([other("StorageClass", provisioner="example.com/disk")]).warnings[0]
+    assert (
+        "ignored"
+        in convert([other("StorageClass", apiVersion="storage.k8s.io/v1", provisioner="example.com/disk")]).warnings[0]
+    )
 
 
 def test_changed_template_annotation_starts_a_rollout() -> None:

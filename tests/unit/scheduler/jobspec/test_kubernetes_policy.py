@@ -199,7 +199,7 @@ def test_rules_without_effect_cause_a_warning(spec: Json, warning: str) -> None:
         (peer(namespaceSelector={"matchLabels": {NAMESPACE_NAME: "*"}}), "namespaceSelector: Expected"),
         (peer(podSelector={"matchLabels": {NAMESPACE_NAME: "a"}}), "use a namespaceSelector"),
         (peer(podSelector={"app": "web"}), "podSelector.app: not supported"),
-        ({"podSelector": {"matchLabels": {"job-name": "a"}}}, "does not add the label job-name"),
+        ({"podSelector": {"matchLabels": {"controller-uid": "a"}}}, "does not add the label controller-uid"),
         ({"podSelector": {"matchExpressions": [{"key": "a", "operator": "NotIn"}]}}, "NotIn needs at least one"),
         ({"policyTypes": ["ingress"]}, "spec.policyTypes: expected"),
         ({"ingress": [{"to": [{"podSelector": {}}]}]}, "spec.ingress[0].to: not supported"),

@@ -24,10 +24,14 @@ ENDPOINTS = st.builds(
 @given(st.lists(ENDPOINTS), PROTOCOLS, st.sampled_from([None, 2, "a"]), st.booleans())
 def test_index_finds_what_the_catalog_finds(endpoints, protocol, target, publish_not_ready):
     port = ServicePort(port=1, target_port=target, protocol=protocol)
-    service, catalog = Service("n", "s", "", (port,), ("n/x", "n/y"), publish_not_ready), Catalog()
+    catalog = Catalog()
     catalog.merge(CatalogUpdate(0, 1, endpoints=tuple(endpoints)))
-    lists = PortIndex(catalog.of_job).backends(service, port)
-    assert subset(lists, 1000, "") == catalog.backends(service, port)
+    index = PortIndex(catalog.of_job)
+    for allocation in (1, None, 0):  # they share one index, and must not get each other's endpoints
+        service = Service("n", "s", "", (port,), ("n/x", "n/y"), publish_not_ready, allocation)
+        backends = subset(index.backends(service, port), 1000, "")
+        assert backends == catalog.backends(service, port)
+        assert all(allocation in (None, int(endpoint.allocation[-1])) for endpoint, _ in backends)
 
 
 @given(st.lists(st.integers(0, 20), max_size=6), st.integers(0, 60), st.text(max_size=2))

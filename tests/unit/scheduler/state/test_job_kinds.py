@@ -11,7 +11,7 @@ from chaos.mutations.state import no_live_copy
 from scheduler.errors import JobFileError
 from scheduler.explain.placement import explain, why_not_placed
 from scheduler.fsm import FSM
-from scheduler.jobspec.kubernetes.convert import convert
+from scheduler.jobspec.kubernetes.convert import KINDS, convert
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.model import commands
 from scheduler.model.responses.allocations import Allocation
@@ -260,7 +260,7 @@ def from_manifest(kind: str) -> ResolvedJob:
     body: dict[str, Any] = {"containers": [{"name": "main", "image": "app:1"}]}
     body = body if kind == "Pod" else {"template": {"spec": body}}
     body = {"schedule": "0 3 * * *", "jobTemplate": {"spec": body}} if kind == "CronJob" else body
-    [job] = convert([{"apiVersion": "v1", "kind": kind, "metadata": {"name": "shop"}, "spec": body}]).jobs
+    [job] = convert([{"apiVersion": KINDS[kind][0], "kind": kind, "metadata": {"name": "shop"}, "spec": body}]).jobs
     return resolve_object(job)
 
 

@@ -65,7 +65,7 @@ def test_invalid_section_names_its_field(policy: dict[str, Any], more: dict[str,
 
 def test_horizontal_pod_autoscaler_becomes_the_section() -> None:
     pod = {"spec": {"containers": [{"image": "nginx"}]}}
-    head = {"apiVersion": "v", "metadata": {"name": "web"}}
+    head = {"apiVersion": "apps/v1", "metadata": {"name": "web"}}
     deployment = head | {"kind": "Deployment", "spec": {"replicas": 1, "template": pod}}
     memory = {
         "type": "Resource",
@@ -75,7 +75,7 @@ def test_horizontal_pod_autoscaler_becomes_the_section() -> None:
         "scaleTargetRef": {"apiVersion": "apps/v1", "kind": "Deployment", "name": "web"},
         "minReplicas": 2, "maxReplicas": 9, "metrics": [memory], "behavior": {"scaleUp": {"tolerance": "50m"}},
     }  # fmt: skip
-    scaler = head | {"kind": "HorizontalPodAutoscaler", "spec": rules}
+    scaler = head | {"apiVersion": "autoscaling/v2", "kind": "HorizontalPodAutoscaler", "spec": rules}
     job = resolve_object(convert([scaler, deployment]).jobs[0])
     policy = {"minReplicas": 2, "metrics": [{"name": "memory", "averageValue": 1 << 20}]}
     assert job.autoscaling == spec(policy | {"behavior": {"scaleUp": {"tolerance": 0.05}}}).autoscaling
