@@ -149,6 +149,12 @@ class NetworkPolicyNotFound(SkerryError):
     code = "no-such-network-policy"
 
 
+class ApplicationNotFound(SkerryError):
+    """No application has this name."""
+
+    code = "no-such-application"
+
+
 class RouteInvalid(SkerryError):
     """A route is invalid. The detail `field` names the field."""
 

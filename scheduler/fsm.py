@@ -15,6 +15,7 @@ from scheduler.model.commands import Command
 from scheduler.model.limits import NODE_BYTES_MAX, SETTING_BYTES_MAX
 from scheduler.state import ClusterState
 from scheduler.state.apply import (
+    applications,
     atomic,
     deployment,
     gc,
@@ -163,6 +164,8 @@ class FSM(ClusterState):
                 return remove_network_policy(store.network_policies, index, command)
             case commands.RemoveVolume():
                 return remove_volume(store, index, command)
+            case commands.ChangeMember():
+                return applications.change_member(store, index, command, lambda inner: self._apply(index, inner))
             case commands.AdoptVolume():
                 return adopt_volume(store, index, command)
             case commands.ReportVolumes():

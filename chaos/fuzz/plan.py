@@ -25,6 +25,7 @@ WATCH_PERCENT: Final = 25
 BACKUP_PERCENT: Final = 15
 """Percentage of seeds that take a backup."""
 ISOLATION_PERCENT: Final = 12
+APPLICATIONS_PERCENT: Final = 8
 AUTOSCALED_PERCENT: Final = 12
 """Percentage of seeds with an autoscaled service."""
 AUTOSCALED_LEVEL_MS: Final = 3_000
@@ -147,6 +148,25 @@ def draw_isolation(profile: Profile) -> tuple[str, ...]:
         return ()
     steps = ("submit", "auto", "stop", "stop", "container", "sandbox", "vm")
     return tuple(rng.choice(steps) for _ in range(profile.safety_ms // 1_000))
+
+
+class ApplicationStep(Struct, frozen=True):
+    """Make an application consist of these objects, or remove it if there are none."""
+
+    application: str
+    objects: tuple[str, ...]
+
+
+def draw_applications(profile: Profile) -> tuple[ApplicationStep, ...]:
+    """Maybe add the steps of an `ApplicationWorkload`."""
+    rng = stream(profile.seed, "applications")
+    if rng.randrange(100) >= APPLICATIONS_PERCENT:
+        return ()
+    objects = ("job", "first", "second", "third", "foreign")
+    return tuple(
+        ApplicationStep(rng.choice(("a", "a", "b")), tuple(rng.sample(objects, rng.randint(0, 3))))
+        for _ in range(profile.safety_ms // 600)
+    )
 
 
 def draw_autoscaled(profile: Profile) -> AutoscaledLoad | None:
@@ -388,6 +408,7 @@ class Plan(Struct, frozen=True):
     settings: dict[str, bool | int] = {}
     """Overrides of the replicas' settings, by ``SECTION.KEY``."""
     subnet_prefix: int = 24
+    applications: tuple[ApplicationStep, ...] = ()
 
     @property
     def surviving_agents(self) -> tuple[str, ...]:
@@ -434,6 +455,7 @@ def draw_plan(seed: int, transport: Transport | None = None, available: bool | N
         isolation=draw_isolation(profile),
         transactions=draw_transactions(profile),
         resources=draw_resources(profile),
+        applications=draw_applications(profile),
         subnet_prefix=stream(seed, "subnets").choice(SUBNET_PREFIXES),
     )
     if has_available_jobs(seed) if available is None else available:

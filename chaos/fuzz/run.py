@@ -24,6 +24,7 @@ from chaos.fuzz.phases import Phases
 from chaos.fuzz.plan import Plan
 from chaos.fuzz.report import Failure, SeedResult
 from chaos.fuzz.workloads.admin import BackupWorkload, NodeLossWorkload, check_backup
+from chaos.fuzz.workloads.applications import ApplicationWorkload
 from chaos.fuzz.workloads.autoscaling import AutoscalingWorkload
 from chaos.fuzz.workloads.available import AvailableWorkload
 from chaos.fuzz.workloads.clients import Clients, FailoverWorkload
@@ -170,7 +171,10 @@ def _simulate(world: World, plan: Plan) -> Observations:
             isolation = IsolationWorkload(plan.isolation, api)
             workloads = (clients, locks, isolation, failover, backups, transactions, autoscaling, available, migrations)
             resources = ResourceWorkload(plan.resources, api, cluster)
-            phases = Phases(plan, cluster, clients, (*workloads, resources), injector, membership, node_loss, trace)
+            applications = ApplicationWorkload(plan.applications, api)
+            # An idle workload would still be a task, and change the order of tasks in every saved plan.
+            operators = (resources, applications) if plan.applications else (resources,)
+            phases = Phases(plan, cluster, clients, (*workloads, *operators), injector, membership, node_loss, trace)
             watcher = EventWatcher(plan.watch, cluster.replicas, _stream_opener(world))
             watching = asyncio.create_task(watcher.run())
             cluster.start()
@@ -184,7 +188,7 @@ def _simulate(world: World, plan: Plan) -> Observations:
                 observations.event_ranges.extend(watcher.ranges)
                 observations.started = {name: node.started() for name, node in cluster.nodes.items()}
                 failures.extend([*phases.failures, *check_backup(backups.saved, clients.job_files(), plan.load)])
-                failures.extend(check_resources(resources.histories))
+                failures.extend([*check_resources(resources.histories), *applications.failures])
 
     process = client_host.spawn("clients", main)
     try:

@@ -32,6 +32,10 @@ _REJECTIONS = {
     "/v1/jobs": "version-conflict request-id-reused port-taken over-quota "
     "journal-full clock-uncertain dependency-cycle isolation-too-weak bad-job-change deadline-infeasible "
     "selected-too-often",
+    "/v1/applications": "application-changed partly-applied clock-uncertain in-use volume-in-use",
+    "/v1/apply": "application-changed partly-applied not-owned clock-uncertain version-conflict request-id-reused "
+    "port-taken over-quota dependency-cycle in-use "
+    "isolation-too-weak bad-job-change deadline-infeasible selected-too-often host-taken hosts-required",
     "/v1/services": "selected-too-often port-taken",
     "/v1/routes": "host-taken hosts-required isolation-too-weak",
     "/v1/nodes": "bad-node-state bad-node-mark node-not-lost serial-reused answer-forgotten",

@@ -19,6 +19,7 @@ from cluster.net.interfaces import ListenLimits, Response
 from cluster.telemetry.audit import AuditQuery
 from cluster.telemetry.metrics import CONTENT_TYPE, Metrics
 from raft.errors import SnapshotLate, StateDiverged
+from scheduler.api.applications import ApplicationHandlers, ApplyRequest, RemoveApplicationRequest
 from scheduler.api.backup import BACKUP_MEDIA_TYPE, BackupHandler
 from scheduler.api.catalog import CatalogHandlers, CatalogQuery, NamespaceQuery, NetworkPolicyHandlers, RouteHandlers
 from scheduler.api.common import (
@@ -86,6 +87,7 @@ from scheduler.api.usage import NodeMetricsQuery, UsageQuery
 from scheduler.api.volumes import VolumeHandlers, VolumeQuery
 from scheduler.errors import (
     AllocationNotFound,
+    ApplicationNotFound,
     ExecFailed,
     JobFileError,
     JobNotFound,
@@ -111,6 +113,8 @@ from scheduler.jobspec.routes import RouteDocument, route_schemas
 from scheduler.jobspec.schema import job_schemas
 from scheduler.model.agent_protocol import ExecStart, ExecStep
 from scheduler.model.catalog import NetworkPolicySpec, ServiceSpec
+from scheduler.model.limits import APPLY_BYTES_MAX
+from scheduler.model.responses.applications import ApplicationList, ApplicationResponse, ApplyResponse
 from scheduler.model.responses.catalog import CatalogResponse, PrometheusTargetGroup, TraefikConfig
 from scheduler.model.responses.events import EventLine
 from scheduler.model.responses.explain import Explanation
@@ -192,6 +196,10 @@ SCHEDULER_STATUSES: dict[str, int] = {
     "host-taken": 409,
     "hosts-required": 403,
     "port-taken": 409,
+    "no-such-application": 404,
+    "application-changed": 409,
+    "not-owned": 409,
+    "partly-applied": 409,
     "no-such-volume": 404,
     "volume-in-use": 409,
     "no-such-token": 404,
@@ -284,6 +292,7 @@ def _table(services: Services, events: EventStreamHandler, metrics: Metrics, tra
     jobs, nodes, members = JobHandlers(services), NodeHandlers(services), MemberHandlers(services.members)
     namespaces, pools, profiles = NamespaceHandlers(services), PoolHandlers(services), ProfileHandlers(services)
     volumes = VolumeHandlers(services)
+    applications, application = ApplicationHandlers(services), "/v1/applications/{namespace}/{name}"
     transactions = TransactionHandlers(services)
     identities, tokens = IdentityHandlers(services), TokenHandlers(services)
     locks, status = LockHandlers(services), StatusHandler(services)
@@ -455,6 +464,40 @@ def _table(services: Services, events: EventStreamHandler, metrics: Metrics, tra
         ),
         exec_route(exec_path, summary="Start a command in an allocation.", body=ExecStart),
         exec_route(f"{exec_path}/io", summary="Exchange a command's input and output.", audited=False, body=ExecStep),
+        write(
+            "/v1/apply",
+            applications.apply,
+            "Create or replace several objects, and prune their application. All are checked before the first change.",
+            scope=Scope.SUBMIT,
+            reach=Reach.HANDLER,
+            body=ApplyRequest,
+            body_bytes_max=APPLY_BYTES_MAX,
+            errors=(*WRITE_ERRORS, JobFileError, NeverFits, RouteInvalid, NetworkPolicyInvalid, SecretsKeyError),
+            returns=ApplyResponse,
+        ),
+        listing(
+            "/v1/applications",
+            applications.list_all,
+            "List applications.",
+            query=NamespaceListQuery,
+            returns=ApplicationList,
+        ),
+        read(
+            application,
+            applications.show_members,
+            "Show an application and its members.",
+            query=PageQuery,
+            errors=(*READ_ERRORS, ApplicationNotFound),
+            returns=ApplicationResponse,
+        ),
+        write(
+            f"{application}/remove",
+            applications.remove,
+            "Remove an application's members, except those that are in use.",
+            scope=Scope.SUBMIT,
+            body=RemoveApplicationRequest,
+            returns=ApplyResponse,
+        ),
         listing("/v1/services", catalog.ls, "List services.", query=NamespaceListQuery, returns=ServiceList),
         read(
             service,

@@ -13,6 +13,7 @@ import msgspec
 from msgspec import Meta, Struct
 
 from scheduler.errors import REASON_MAX, BadCommand, CommandTooNew
+from scheduler.model.applications import ApplicationId
 from scheduler.model.catalog import NetworkPolicySpec, ServiceSpec
 from scheduler.model.drivers import Isolation
 from scheduler.model.features.learning import LearnedPolicy, Mode, PolicyDecision
@@ -50,7 +51,7 @@ from scheduler.model.types import (
 from scheduler.model.volumes import Entries
 from skerry.base.decoding import DECODE_ERRORS
 
-VERSION = 3
+VERSION = 4
 """The newest command version that this build supports."""
 RULES = 1
 """The newest version that changed the behaviour of an existing command.
@@ -59,6 +60,8 @@ The leader stamps it on every entry once all replicas support it. Entries with a
 """
 SUBMIT_PLAN_VERSION = 3
 """The command version that introduced `SubmitJob.plan`."""
+APPLICATIONS_VERSION = 4
+"""The command version that introduced `ChangeMember`."""
 TASK_FIELD_VERSIONS = {
     "command": 1,
     "env": 1,
@@ -575,6 +578,51 @@ class RemoveVolume(Struct, frozen=True, gc=False, array_like=True, tag=93):
     """Remove the unknown volume on this node instead of the one that the cluster knows."""
 
 
+class KeepObject(Struct, frozen=True, gc=False, array_like=True, tag=221):
+    """Stands for a `PutObject` in a `ChangeMember` if the object already has the values. It creates no version."""
+
+    kind: Kind
+    namespace: Name
+    name: ObjectName
+    previous_index: Serial
+    """The log index of the version that has these values."""
+
+
+MemberCommand = (
+    SubmitJob
+    | StopJob
+    | PutService
+    | RemoveService
+    | PutRoute
+    | RemoveRoute
+    | PutNetworkPolicy
+    | RemoveNetworkPolicy
+    | PutObject
+    | KeepObject
+    | RemoveObject
+    | RemoveVolume
+)
+
+
+class ChangeMember(Struct, frozen=True, array_like=True, tag=220):
+    """Put or remove an object on behalf of an application. It is rejected if the object is not the application's."""
+
+    application: ApplicationId
+    previous_index: Serial
+    """Compare-and-set on the log index of the application's last change. 0 requires a new application.
+
+    Two requests therefore cannot both succeed if their commands interleave.
+    """
+    adopt: bool
+    """A put may take over an existing object that belongs to no application."""
+    command: MemberCommand
+
+    @property
+    def time_ms(self) -> int:
+        """The Unix time of the inner command, or 0 if it has none."""
+        return getattr(self.command, "time_ms", 0)
+
+
 class AdoptVolume(Struct, frozen=True, gc=False, array_like=True, tag=94):
     """Make the unknown volume on a node the one that jobs get under its name."""
 
@@ -921,6 +969,7 @@ Command = (
     | PutNetworkPolicy
     | RemoveNetworkPolicy
     | RemoveVolume
+    | ChangeMember
     | AdoptVolume
     | ReportVolumes
     | RemoveNode
@@ -980,6 +1029,9 @@ def encode(command: Command, rules: int = 1, stamp_us: int = 0) -> bytes:
 
 def version_of(command: Command) -> int:
     """Return the lowest version that supports a command. Only commands that use a newer feature need more than 1."""
+    if isinstance(command, ChangeMember):
+        inner_version = 1 if isinstance(command.command, KeepObject) else version_of(command.command)
+        return max(APPLICATIONS_VERSION, inner_version)
     inner = command.command if isinstance(command, Once) else command
     if isinstance(inner, SubmitJobs):
         return max((version_of(SubmitJob(job, "", -1, 0)) for job, _ in inner.jobs), default=1)
@@ -1036,4 +1088,6 @@ def namespace_of(command: Command) -> str:
             return command.jobs[0][0].workload.namespace
         case PutService() | PutRoute() | PutNetworkPolicy():
             return command.spec.namespace
+        case ChangeMember():
+            return command.application.partition("/")[0]
     return getattr(command, "namespace", "")

@@ -152,6 +152,8 @@ EXPORT_TARGETS_MAX: Final = _fixed(
 )
 # In base64, an object of this size still fits into one API request.
 OBJECT_BYTES_MAX: Final = _fixed(512 * KIB, "bytes", "The keys and values of one secret or config map.")
+APPLY_OBJECTS_MAX: Final = _fixed(1_000, "count", "The jobs and other objects of one `skerry run`.")
+APPLY_BYTES_MAX: Final = _fixed(4 * MIB, "bytes", "These objects together, as one API request.")
 # Gateways download all routes whenever the catalog changes.
 ROUTE_BYTES_MAX: Final = _fixed(16 * KIB, "bytes", "One HTTP route.")
 NETWORK_POLICY_BYTES_MAX: Final = _fixed(32 * KIB, "bytes", "One network policy.")

@@ -30,6 +30,7 @@ _NEED_TIME: Final = (
     commands.AdvanceTime,
     commands.SubmitJob,
     commands.SubmitJobs,
+    commands.ChangeMember,
     commands.StopJob,
     commands.ScaleJob,
     commands.RestartJob,

@@ -57,7 +57,9 @@ class VersionGate:
         except DECODE_ERRORS as error:
             raise BadCommand.because(error) from None
         command = envelope.command
-        holds_jobs = isinstance(command, commands.SubmitJob | commands.SubmitJobs | commands.Once)
+        holds_jobs = isinstance(
+            command, commands.SubmitJob | commands.SubmitJobs | commands.Once | commands.ChangeMember
+        )
         if holds_jobs and len(data) > commands.COMMAND_BYTES_MAX:
             raise BadCommand.because(f"it is larger than {commands.COMMAND_BYTES_MAX} bytes")
         version = max(envelope.version, commands.version_of(command))

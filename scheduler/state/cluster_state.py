@@ -25,6 +25,7 @@ from scheduler.model.responses.nodes import NodeResponse, NodeSummary
 from scheduler.model.types import ResolvedJob
 from scheduler.state import views
 from scheduler.state.apply import (
+    applications,
     clock_steps,
     dependencies,
     deployment,
@@ -117,6 +118,8 @@ class ClusterState(ABC):
             for feature in self.store.features:
                 feature.before_command()
             result = self._apply(index, envelope.command)
+            if self.store.applications.named:
+                applications.follow_removal(self.store, envelope.command)
             if self.store.migrations.active:
                 timed = getattr(envelope.command, "command", envelope.command)
                 changes = migrations.follow(self.store, index, getattr(timed, "time_ms", 0))
@@ -131,7 +134,7 @@ class ClusterState(ABC):
         """Let system jobs follow the nodes that a command changed, and start jobs whose dependencies it satisfied."""
         jobs = self.store.jobs
         if jobs.system:
-            inner = command.command if isinstance(command, commands.Once) else command
+            inner = command.command if isinstance(command, commands.Once | commands.ChangeMember) else command
             attempts_only = isinstance(inner, _ATTEMPTS_ONLY)
             system_jobs.follow_changed_nodes(self.store, index, attempts_only=attempts_only)
         if jobs.awaited_by:

@@ -55,6 +55,7 @@ def rebuild(store: StateStore, index: int, checkpoint: Callable[[], None] = lamb
     store.nodes.rebuild(index)
     store.services.rebuild()
     store.routes.named.rebuild()
+    store.applications.rebuild()
     store.network_policies.named.rebuild()
     store.dynamic_ports.cursors.rebuild()
     store.volumes.rebuild()
@@ -174,7 +175,7 @@ def _count_holding(store: StateStore) -> dict[int, int]:
     return dict(zip(numbers.tolist(), counts.tolist(), strict=True))
 
 
-FORMAT: Final = 8
+FORMAT: Final = 9
 """The version of the stream and the digest. Raise it whenever the bytes of a page change."""
 CHUNK_BYTES: Final = 256 << 10
 _OBJECT_BYTES_MAX: Final = PAGE_BYTES_MAX

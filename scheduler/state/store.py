@@ -17,6 +17,7 @@ from msgspec.structs import replace
 
 from scheduler.engine.rules.resources import Amounts, port_key
 from scheduler.engine.usage import allocation_usage
+from scheduler.model.applications import Member
 from scheduler.model.drivers import AUTO, PROCESS, choose, driver_of
 from scheduler.model.lifecycle import (
     HOLDING,
@@ -47,6 +48,7 @@ from scheduler.state.tables.allocations import (
     AttemptTable,
     Failures,
 )
+from scheduler.state.tables.applications import ApplicationTable
 from scheduler.state.tables.budgets import Budgets
 from scheduler.state.tables.identities import IdentityTable
 from scheduler.state.tables.jobs import JobRecord, JobTable, is_ordinal, resource_fields_of
@@ -99,6 +101,7 @@ class StateStore:
         self.services = ServiceTable(self.usage, self.jobs.selections)
         self.routes = RouteTable(self.usage)
         self.network_policies = NetworkPolicyTable(self.usage)
+        self.applications = ApplicationTable()
         self.dynamic_ports = DynamicPorts(self.nodes, self.namespaces)
         self.identities = IdentityTable(self.usage)
         self.merges = MergeTable(self.usage)
@@ -197,6 +200,11 @@ class StateStore:
             self.nodes.count_dynamic(slot, job.namespace, ports, 1)
         if job.spec.workload.task.volumes:
             claims = claims_of(job.spec.workload, ordinal)
+            if application := self.applications.owner(Member("job", job.namespace, job.name)):
+                # Only the volumes that this placement creates: an existing one may hold someone else's data.
+                for volume in claims:
+                    if volume not in self.volumes.named:
+                        self.applications.join(Member("volume", *volume.split("/", 1)), application)
             self.volumes.attach(claims, self.nodes.names[slot], job.allocation(ordinal), index, time_ms)
         if job.gang_status.incomplete_ms:
             job.gang_status = replace(job.gang_status, incomplete_ms=0)
@@ -573,6 +581,7 @@ class StateStore:
             for feature in self.features:
                 feature.job_removed(job)
             self.failures.forget(job)
+            self.applications.leave(Member("job", job.namespace, job.name))
             self.jobs.remove(job)
 
     def sections(self) -> dict[str, Section]:
@@ -598,6 +607,7 @@ class StateStore:
             self.objects,
             self.volumes,
             self.routes,
+            self.applications,
             self.identities,
             *self.features,
         )

@@ -8,6 +8,7 @@ import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -17,11 +18,13 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from cluster.config.quantities import duration
+from raft.errors import NoQuorum, NotLeader
 from scheduler.jobspec import resolve
 from scheduler.jobspec.schema import DEFAULT_MIN_READY_S, JobSpec
 from scheduler.model.features.autoscaling import AutoscalingStatus, Decision, format_amount
 from scheduler.model.lifecycle import JobState
 from scheduler.model.responses.allocations import Allocation
+from scheduler.model.responses.applications import ApplyResponse, MemberChange
 from scheduler.model.responses.explain import DriverChoice, Explanation, NodeScore
 from scheduler.model.responses.jobs import (
     FieldChange,
@@ -34,6 +37,8 @@ from scheduler.model.responses.jobs import (
 from scheduler.model.responses.plan import JobPlan
 from scheduler.model.types import REPLICAS_MAX, AllocationState
 from scheduler.model.units import format_cpu, format_memory
+from skerry.base.errors import OutcomeUnknown, SkerryError
+from skerry.cli.app import format_member_change
 from skerry.cli.common import (
     POLL_S,
     Target,
@@ -44,13 +49,14 @@ from skerry.cli.common import (
     note_provisional,
     print_allocations,
     print_result,
+    split_name,
     target_options,
     wait_options,
     watch_option,
 )
 from skerry.cli.completion import job_argument
 from skerry.cli.limits import check_limits, print_limits
-from skerry.cli.manifests import files_argument, put_resource, read_bundle
+from skerry.cli.manifests import application_of, documents_of, files_argument, read_bundle
 from skerry.cli.output import (
     echo,
     escape_controls,
@@ -114,6 +120,10 @@ class _WaitRules(Struct, frozen=True):
 
 @click.command("run")
 @files_argument
+@click.option("--app", "app_name", metavar="NAME", help="Make the objects members of this application.")
+@click.option("--prune", is_flag=True, help="Remove the application's members that are not in FILE, except volumes.")
+@click.option("--adopt", is_flag=True, help="Take over existing objects that belong to no application.")
+@click.option("--dry-run", is_flag=True, help="Only check with the cluster, and print what would change.")
 @click.option("--request-id", help="Idempotency key: retrying with the same ID submits the job only once.")
 @click.option("--atomic", is_flag=True, help="Submit all jobs in one commit, or none of them.")
 @click.option(
@@ -128,6 +138,10 @@ class _WaitRules(Struct, frozen=True):
 def run_job(
     target: Target,
     files: tuple[Path, ...],
+    app_name: str | None,
+    prune: bool,
+    adopt: bool,
+    dry_run: bool,
     request_id: str | None,
     atomic: bool,
     conditions: tuple[str, ...],
@@ -136,7 +150,9 @@ def run_job(
 ) -> int:
     """Submit the jobs or Kubernetes manifests in FILE (TOML, YAML or JSON); use - for standard input.
 
-    A YAML file may hold several documents. All files are validated before anything is submitted.
+    A YAML file may hold several documents. The cluster checks all of them before anything is submitted.
+
+    With --app, they form an application, which `skerry app` lists and removes. A Compose file names its own.
 
     A service is ready when all its allocations pass their probes and have done so for minReadySeconds (default 5, or 0
     with a readiness probe).
@@ -147,12 +163,13 @@ def run_job(
       1  rejected; with --wait also failed, crash-looping or stopped
       3  accepted, but not ready or complete in time
       4  no leader is reachable
-      6  unknown outcome: retry with the same --request-id
+      6  unknown outcome, or partly applied: retry with the same --request-id
 
     \b
     Examples:
       skerry run examples/service.toml --wait
       skerry run database.yaml web.yaml
+      skerry run shop.yaml --app shop --prune
       skerry run --atomic api.yaml web.yaml --if-version api=3
     """
     bundle = read_bundle(files)
@@ -160,28 +177,81 @@ def run_job(
     bodies = [msgspec.to_builtins(resolve.job_from_object(job)) for job in bundle.jobs]
     by_name = {f"{body['namespace']}/{body['name']}": body for body in bodies}
     versions = _expected_versions(conditions, list(by_name))
-    if atomic and (bundle.resources or not bodies):
-        hint = "apply Services, NetworkPolicies, ConfigMaps and Secrets first, without --atomic"
+    application = application_of(bundle, app_name)
+    if atomic and (bundle.resources or not bodies or application or dry_run):
+        hint = "leave out --atomic; everything is still checked before the first change"
         raise UsageError("--atomic takes one or more jobs, and nothing else", hint=hint)
+    if (prune or adopt) and not application:
+        raise UsageError(f"{'--prune' if prune else '--adopt'} needs an application", hint="pass --app NAME")
+    if application and not bodies and not bundle.resources:  # a failed `helm template` must not prune everything
+        raise UsageError("the files define nothing", hint=f"to remove everything, run `skerry app rm {application}`")
+    is_only_jobs = not (bundle.resources or application or dry_run)
+    changes: list[MemberChange] = []
+
+    async def apply(client: Client) -> ApplyResponse:
+        return await client.applications.apply(
+            jobs=bodies,
+            **documents_of(bundle.resources),
+            application=application,
+            prune=prune,
+            adopt=adopt,
+            dry_run=dry_run,
+            request_id=request,
+            expected_versions=versions,
+        )
+
+    async def submit_singly(client: Client) -> list[JobWriteResponse]:
+        submit = partial(client.jobs.submit, request_id=request)
+        return [await submit(body, expected_version=versions.get(name)) for name, body in by_name.items()]
+
+    async def follow(client: Client, writes: Sequence[JobWriteResponse]) -> list[JobWriteResponse]:
+        # Jobs may need each other to become ready, so this begins only once all are submitted.
+        return [await _follow(client, write, by_name[write.job], request, wait, wait_s) for write in writes]
 
     async def submit_all(client: Client) -> list[JobWriteResponse]:
         if atomic:
             committed = await client.jobs.submit_all(bodies, request_id=request, expected_versions=versions)
             progress(f"committed atomically at {_format_timestamp(committed.timestamp_us)}")
-            return [await _follow(client, write, by_name[write.job], request, wait, wait_s) for write in committed.jobs]
-        checked = [(body, versions.get(f"{body['namespace']}/{body['name']}")) for body in bodies]
-        for resource in bundle.resources:  # first, so that no job starts without its network policies
-            progress(f"{await put_resource(client, resource)} applied")
-        if wait and len(bodies) > 1:  # jobs may need each other to become ready, so wait only once all are submitted
-            for body, version in checked:
-                await client.jobs.submit(body, request_id=request, expected_version=version)
-        return [await submit_and_wait(client, body, request, wait, wait_s, version) for body, version in checked]
+            return await follow(client, committed.jobs)
+        if (not by_name and not bundle.resources) or (is_only_jobs and len(bodies) == 1):
+            return await follow(client, await submit_singly(client))
+        try:
+            applied = await apply(client)
+        except SkerryError as error:
+            is_available = is_only_jobs and all(body.get("consistency") == "available" for body in bodies)
+            if not is_available or error.code not in (NoQuorum.code, NotLeader.code, OutcomeUnknown.code):
+                raise
+            progress("warning: without a quorum, the jobs cannot be checked together; submitting them one by one")
+            return await follow(client, await submit_singly(client))
+        changes.extend(applied.changes)
+        if dry_run:
+            return []
+        _print_changes([each for each in changes if each.member.kind != "job" or each.member.id not in by_name])
+        responses = await follow(client, applied.jobs)
+        kept = [each.member for each in changes if each.outcome == "kept"]
+        if wait and kept and application:  # the revisions that used them may be gone now
+            index = applied.application_index
+            pruned = await client.applications.remove(*split_name(application), only=kept, expected_index=index)
+            removed = {each.member: each for each in pruned.changes if each.outcome == "removed"}
+            _print_changes(list(removed.values()))
+            changes[:] = [removed.get(each.member, each) for each in changes]
+        return responses
 
     with spinner("waiting", shown=wait):
         responses = call(target, submit_all)
     lines = [f"job {r.job} version {r.version} {_format_acceptance(r)}: {r.state}" for r in responses]
+    if dry_run:
+        lines = [*map(format_member_change, changes), "dry run: nothing was changed"]
     result = msgspec.to_builtins(responses[0] if len(responses) == 1 and not atomic else {"jobs": responses})
+    result |= {"application": application, "changes": msgspec.to_builtins(changes)} if changes else {}
     return print_result(target, result | {"request_id": request}, "\n".join(lines) or "no jobs to submit")
+
+
+def _print_changes(changes: list[MemberChange]) -> None:
+    """Report changes to objects other than the submitted jobs. The volumes of an application are never in its files."""
+    for change in changes:
+        if change.member.kind != "volume":
+            progress(format_member_change(change))
 
 
 def _expected_versions(conditions: tuple[str, ...], jobs: list[str]) -> dict[str, int]:

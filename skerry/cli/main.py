@@ -28,6 +28,7 @@ TOPICS = {
         "run": ("skerry.cli.job", "run_job", "Submit job files or Kubernetes manifests."),
         "stop": ("skerry.cli.job", "stop_job", "Stop a job."),
         "job": ("skerry.cli.job", "job", "Inspect, update and roll back jobs."),
+        "app": ("skerry.cli.app", "app", "List, inspect and remove applications."),
         "logs": ("skerry.cli.logs", "logs", "Print the logs of a job or allocation."),
         "exec": ("skerry.cli.logs", "exec_command", "Run a command in a running allocation."),
         "explain": ("skerry.cli.job", "explain", "Explain a job's placement, or why it is pending."),

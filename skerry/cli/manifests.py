@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import sys
 from collections.abc import Sequence
 from pathlib import Path
@@ -12,14 +13,16 @@ import yaml
 
 from scheduler.errors import JobFileError
 from scheduler.jobspec.kubernetes.convert import convert
-from scheduler.jobspec.manifest import Bundle, Resource
+from scheduler.jobspec.manifest import Bundle, Json, Resource
 from scheduler.jobspec.parse import parse_documents
+from scheduler.model.applications import APPLICATION_PATTERN
 from scheduler.model.limits import JOB_FILE_BYTES_MAX
 from skerry.cli.output import escape_controls, print_json, progress
-from skerry.client.client import Client
 from skerry.errors import OK, UsageError
 
 STDIN = Path("-")
+_OBJECT_KINDS = {"Secret": "secret", "ConfigMap": "config-map"}
+_ARGUMENTS = {"Service": "services", "NetworkPolicy": "network_policies", "Route": "routes"}
 
 files_argument = click.argument(
     "files", metavar="FILE...", nargs=-1, required=True, type=click.Path(path_type=Path, dir_okay=False)
@@ -62,19 +65,37 @@ def read_file(file: Path) -> bytes:
         ) from None
 
 
-async def put_resource(client: Client, resource: Resource) -> str:
-    """Create or update a service, route, network policy, secret or config map. Return its description."""
-    put = {
-        "Service": client.services.put,
-        "NetworkPolicy": client.network_policies.put,
-        "Secret": client.secrets.put,
-        "ConfigMap": client.config_maps.put,
-    }
-    if resource.kind == "Route":
-        await client.routes.put(resource.body | {"namespace": resource.namespace, "name": resource.name})
-    else:
-        await put[resource.kind](resource.namespace, resource.name, resource.body)
-    return f"{resource.kind} {resource.namespace}/{resource.name}"
+def application_of(bundle: Bundle, name: str | None) -> str | None:
+    """Return ``namespace/name`` of the application that `name`, or else the bundle, names.
+
+    A bare name is in the namespace of the objects. Raises UsageError if they have several, or the name is invalid.
+    """
+    application = bundle.application if name is None else name
+    if application is None:
+        return None
+    if "/" not in application:
+        jobs = (job.get("namespace", "default") for job in bundle.jobs)
+        namespaces = sorted({*jobs, *(resource.namespace for resource in bundle.resources)}) or ["default"]
+        if len(namespaces) > 1:
+            hint = f"choose the application's own, as in --app {namespaces[0]}/{application}"
+            raise UsageError(f"the files use several namespaces: {', '.join(namespaces)}", hint=hint)
+        application = f"{namespaces[0]}/{application}"
+    if not re.fullmatch(APPLICATION_PATTERN, application):
+        hint = "pass --app with at most 63 lowercase letters, digits and -"
+        raise UsageError(f"{application[:200]!r} is not a valid application name", hint=hint)
+    return application
+
+
+def documents_of(resources: Sequence[Resource]) -> dict[str, list[Json]]:
+    """Return resources as the keyword arguments of `Applications.apply`."""
+    documents: dict[str, list[Json]] = {}
+    for resource in resources:
+        names = {"namespace": resource.namespace, "name": resource.name}
+        if kind := _OBJECT_KINDS.get(resource.kind):
+            documents.setdefault("objects", []).append(names | {"kind": kind, "data": resource.body})
+        else:
+            documents.setdefault(_ARGUMENTS[resource.kind], []).append(resource.body | names)
+    return documents
 
 
 @click.command("convert")

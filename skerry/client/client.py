@@ -10,6 +10,7 @@ from typing import Self
 from skerry.client.connection import Connection
 from skerry.client.discovery import discover, split_addresses
 from skerry.client.resources.allocations import Allocations
+from skerry.client.resources.applications import Applications
 from skerry.client.resources.cluster import Cluster
 from skerry.client.resources.config_maps import ConfigMaps
 from skerry.client.resources.events import Events
@@ -80,6 +81,7 @@ class Client:
         self._transport = Transport(split_addresses(addresses), token, connection, timeout_s, on_retry)
         self.jobs = Jobs(self._transport)
         self.allocations = Allocations(self._transport)
+        self.applications = Applications(self._transport)
         self.nodes = Nodes(self._transport)
         self.cluster = Cluster(self._transport)
         self.events = Events(self._transport)

@@ -207,6 +207,7 @@ class SyncClient:
         self._finalize = weakref.finalize(self, self._thread.close)
         self.jobs = BlockingResource(client.jobs, self._run)
         self.allocations = BlockingAllocations(client.allocations, self._run)
+        self.applications = BlockingResource(client.applications, self._run)
         self.nodes = BlockingResource(client.nodes, self._run)
         self.cluster = BlockingResource(client.cluster, self._run)
         self.events = BlockingResource(client.events, self._run)

@@ -16,10 +16,12 @@ from scheduler.api.common import PAGE_ITEMS_MAX
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.jobspec.routes import parse_route
 from scheduler.model import commands
+from scheduler.model.applications import Member
 from scheduler.model.catalog import NetworkPolicySpec, ServicePort, ServiceSpec
 from scheduler.model.features.sites import SITE_LABEL
 from scheduler.model.secrets import CONFIG_MAP, SECRET
 from scheduler.server.server import Replica
+from scheduler.state.tables.applications import ApplicationRow
 from scheduler.state.tables.secrets import ObjectRow
 from scheduler.state.tables.sessions_locks import LockRow
 from scheduler.state.tables.volumes import VolumeRow
@@ -45,12 +47,16 @@ def large_world() -> World:
             )
         )
         world.apply(commands.PutNetworkPolicy(NetworkPolicySpec(name="deny", namespace=name, ingress=())))
+        store.applications.join(Member("volume", "default", name), "default/web")
+        store.applications.join(Member("route", name, "r"), f"{name}/web")
+        store.applications.named.put(ApplicationRow(f"{name}/web", 1))
         store.locks.named.put(LockRow(name, "s1", 1, 0))
         store.volumes.named.put(VolumeRow(f"default/{name}", name, 0, ()))
         for kind in (SECRET, CONFIG_MAP):
             store.objects.named.put(
                 ObjectRow(kind, "default", name, (), b"\x80" if kind == CONFIG_MAP else bytes(64), 1, 1, 0)
             )
+    store.applications.named.put(ApplicationRow("default/web", 1))
     world.submit(resolve_object(task | {"name": "web", "replicas": COUNT, "labels": {"app": "shop"}}))
     world.apply(commands.PutService(ServiceSpec(name="shop", selector={"app": "shop"}, ports=(ServicePort(port=80),))))
     world.apply(commands.PutRoute(parse_route({"name": "web", "backends": [{"service": "web"}]})))

@@ -16,7 +16,7 @@ from scheduler.api.common import NAMES_LISTED_MAX, READ_S, WRITE_S, Services, re
 from scheduler.api.security.access import check_existing_job
 from scheduler.encryption import key_id_of
 from scheduler.errors import ObjectNotFound
-from scheduler.model.commands import PutObject, ReencryptSecret, RemoveObject
+from scheduler.model.commands import KeepObject, PutObject, ReencryptSecret, RemoveObject
 from scheduler.model.limits import OBJECT_BYTES_MAX
 from scheduler.model.responses.secrets import (
     ObjectList,
@@ -87,37 +87,53 @@ class ObjectHandlers:
         The command is conditional on the version that was read, so a delayed duplicate cannot undo a later write.
         All stored versions of a secret are encrypted with the first key afterwards, which is how keys are rotated.
         """
-        services, key, data = self._services, self._key(call), _checked(call.body.data)
-        await self._check_users(call, key)
+        services, key = self._services, self._key(call)
+        await self.check_users(call, key)
         for remaining in reversed(range(PUT_ATTEMPTS)):
             await services.proposer.barrier(timeout_s=READ_S)
-            table = services.state.store.objects
-            if self._kind == SECRET:  # a replica with another key would write a secret that no other can read
-                stored = (row for row in table.stored() if row.kind == SECRET)
-                services.keyring.check_covers((row.namespace, row.name, row.payload) for row in stored)
-            old, payload = table.get(*key), services.keyring.encode(*key, data)
-            versions = [*table.old_of(*key), old] if old is not None and self._kind == SECRET else []
-            rotated = [row for row in versions if key_id_of(row.payload) != key_id_of(payload)]
-            for row in rotated:
-                await self._reencrypt(row)
-            if old is not None and services.keyring.decode(*key, old.payload) == data:
-                return await self._written(key, old.version, old.index, "re-encrypted" if rotated else "unchanged")
-            command = PutObject(*key, tuple(sorted(data)), payload, old.index if old else 0, services.wall_ms())
+            old = services.state.store.objects.get(*key)
+            rotations, command = self.commands_to_put(key, call.body.data)
+            for rotation in rotations:
+                await services.write(rotation)
+            if isinstance(command, KeepObject):
+                assert old is not None, "only an existing object is kept"
+                return await self._written(key, old.version, old.index, "re-encrypted" if rotations else "unchanged")
             applied = await services.proposer.propose(command, timeout_s=WRITE_S)
             if applied.result.code != "version-conflict" or not remaining:
                 break
         result = applied.checked_result()
         return await self._written(key, result.version, result.index, result.outcome)
 
-    async def _reencrypt(self, row: ObjectRow) -> None:
-        keyring, key = self._services.keyring, (row.kind, row.namespace, row.name)
-        payload = keyring.encode(*key, keyring.decode(*key, row.payload))
-        await self._services.write(ReencryptSecret(row.namespace, row.name, row.index, payload))
+    def commands_to_put(
+        self, key: tuple[Kind, str, str], data: Values
+    ) -> tuple[list[ReencryptSecret], PutObject | KeepObject]:
+        """Return the commands that rotate an object's encryption key, and the one that gives it these values.
+
+        Raises:
+            BadRequest: The values are invalid.
+            SecretsKeyError: This replica lacks a key.
+        """
+        keyring, table, data = self._services.keyring, self._services.state.store.objects, _checked(data)
+        if self._kind == SECRET:  # a replica with another key would write a secret that no other can read
+            stored = (row for row in table.stored() if row.kind == SECRET)
+            keyring.check_covers((row.namespace, row.name, row.payload) for row in stored)
+        old, payload = table.get(*key), keyring.encode(*key, data)
+        versions = [*table.old_of(*key), old] if old is not None and self._kind == SECRET else []
+        rotations = [
+            ReencryptSecret(row.namespace, row.name, row.index, keyring.encode(*key, keyring.decode(*key, row.payload)))
+            for row in versions
+            if key_id_of(row.payload) != key_id_of(payload)
+        ]
+        if old is not None and keyring.decode(*key, old.payload) == data:
+            return rotations, KeepObject(*key, old.index)
+        return rotations, PutObject(
+            *key, tuple(sorted(data)), payload, old.index if old else 0, self._services.wall_ms()
+        )
 
     async def remove(self, call: Call) -> ObjectRemovedResponse:
         """Remove an object and its old versions. Running workloads keep their values."""
         key = self._key(call)
-        await self._check_users(call, key)
+        await self.check_users(call, key)
         command = RemoveObject(*key, call.body.force, self._services.wall_ms())
         return ObjectRemovedResponse(namespace=key[1], name=key[2], **await self._services.write(command))
 
@@ -132,7 +148,7 @@ class ObjectHandlers:
                 found.setdefault(key, []).extend(ids)
         return {key: sorted(ids) for key, ids in found.items()}
 
-    async def _check_users(self, call: Call, key: tuple[Kind, str, str]) -> None:
+    async def check_users(self, call: Call, key: tuple[Kind, str, str]) -> None:
         """Require the permissions of the jobs that use the object, because its values may decide what they run."""
         for job in (await self._users(key[1])).get(key, []):
             check_existing_job(call.caller, self._services.state.store, job)

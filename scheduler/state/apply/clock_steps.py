@@ -45,7 +45,7 @@ def step_ms(log_us: int, stamp_us: int) -> int:
 
 def with_leader_time(command: Command, stamp_us: int) -> Command:
     """Return the command with the leader's time if its proposer's clock was far from that."""
-    if isinstance(command, commands.Once):
+    if isinstance(command, commands.Once | commands.ChangeMember):
         inner = with_leader_time(command.command, stamp_us)  # type: ignore[arg-type]
         return command if inner is command.command else replace(command, command=inner)
     time_ms = getattr(command, "time_ms", 0)

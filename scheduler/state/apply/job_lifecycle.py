@@ -16,6 +16,7 @@ import msgspec
 from msgspec.structs import replace
 
 from scheduler.engine.usage import allocation_usage
+from scheduler.model.applications import Member
 from scheduler.model.commands import (
     QuarantineJob,
     RestartJob,
@@ -233,6 +234,7 @@ def stop(store: StateStore, index: int, command: StopJob) -> JobResult:
     stable_events = deployment.mark_stable(store, job, index, command.time_ms)
     if not job.stopped:
         job.stopped = True
+        store.applications.leave(Member("job", job.namespace, job.name))
         if job.quarantine:
             store.jobs.set_quarantine(job, "")
         store.holds.release(job)

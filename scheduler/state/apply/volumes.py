@@ -7,6 +7,7 @@ from collections.abc import Iterable
 import numpy as np
 from msgspec.structs import replace
 
+from scheduler.model.applications import Member
 from scheduler.model.commands import AdoptVolume, RemoveVolume, ReportVolumes
 from scheduler.model.types import AllocationState
 from scheduler.model.volumes import ABSENT, VolumeState
@@ -118,6 +119,7 @@ def _remove(store: StateStore, index: int, row: VolumeRow) -> Change:
     store.attempts.note_cause(waiting, f"its volume {row.volume} was removed")
     store.order_stop_rows(np.array(waiting, dtype=np.int64), index)
     store.volumes.forget(row)
+    store.applications.leave(Member("volume", *row.volume.split("/", 1)))
     # Missing files may only be on a disk that is not mounted. If they return, they are kept as an unknown volume.
     if row.state is not VolumeState.MISSING:
         store.volumes.order_deletion(row, index)

@@ -58,14 +58,7 @@ class Jobs(Resource):
         `expected_versions` maps ``name`` or ``namespace/name`` to the version that the job must have; 0 means that it
         must not exist.
         """
-        names = [f"{job.get('namespace', 'default')}/{job.get('name')}" for job in jobs]
-        expected = {"/".join(split_job(name)): version for name, version in (expected_versions or {}).items()}
-        if unknown := [name for name in expected if name not in names]:
-            raise ClientMisused(f"{unknown[0]} has an expected version, but is not submitted", hint="check its name")
-        items = [
-            {"job": dict(job), "expected_version": expected.get(name, -1)}
-            for name, job in zip(names, jobs, strict=True)
-        ]
+        items = with_versions(jobs, expected_versions)
         return await self._transport.call(
             "POST",
             "/v1/jobs/atomic",
@@ -152,3 +145,16 @@ class Jobs(Resource):
         return await self._transport.call(
             "GET", f"/v1/explain/{namespace}/{name}", query=PREFER_QUORUM, returns=Explanation
         )
+
+
+def with_versions(
+    jobs: Sequence[Mapping[str, Any]], expected_versions: Mapping[str, int] | None
+) -> list[dict[str, Any]]:
+    """Pair each job with the version that it must have. Raises ClientMisused for the version of another job."""
+    names = [f"{job.get('namespace', 'default')}/{job.get('name')}" for job in jobs]
+    expected = {"/".join(split_job(name)): version for name, version in (expected_versions or {}).items()}
+    if unknown := [name for name in expected if name not in names]:
+        raise ClientMisused(f"{unknown[0]} has an expected version, but is not submitted", hint="check its name")
+    return [
+        {"job": dict(job), "expected_version": expected.get(name, -1)} for name, job in zip(names, jobs, strict=True)
+    ]

@@ -49,6 +49,10 @@ GET    /v1/trace/{file}                              read                   none
 GET    /v1/backup                                    operate+secrets        none
 GET    /v1/audit                                     operate                none
 POST   /v1/jobs                                      submit                 own
+POST   /v1/apply                                     submit                 own
+GET    /v1/applications                              read                   any
+GET    /v1/applications/{namespace}/{name}           read                   own
+POST   /v1/applications/{namespace}/{name}/remove    submit                 own
 POST   /v1/plan                                      read                   own
 POST   /v1/jobs/atomic                               submit                 own
 GET    /v1/jobs/{namespace}/{name}/version           read                   own
@@ -162,6 +166,7 @@ JOB = {"name": "web", "namespace": "shop", "command": ["/bin/true"]}
 BODIES: dict[str, Any] = {
     "/v1/jobs/atomic": {"jobs": [{"job": JOB | {"name": "matrix-all"}}], "request_id": "matrix"},
     "/v1/jobs": {"job": JOB | {"name": "matrix"}, "request_id": "matrix"},
+    "/v1/apply": {"jobs": [{"job": JOB | {"name": "matrix-applied"}}], "request_id": "matrix", "dry_run": True},
     "/v1/plan": {"job": JOB},
     "/v1/tokens": {"name": "child", "namespaces": ["shop"]},
 }

@@ -20,18 +20,19 @@ from chaos.fuzz.campaign import without_gc
 from chaos.fuzz.faults import Fault
 from chaos.fuzz.knobs import KNOBS, draw_knobs, override_knobs
 from chaos.fuzz.mutation_score import Detection, MutationScore, markdown, run_until_caught
-from chaos.fuzz.plan import Plan, draw_plan
+from chaos.fuzz.plan import Plan, draw_applications, draw_plan
 from chaos.fuzz.run import runner
 from chaos.fuzz.workloads.job_fields import CONFIG_VARIABLE
 from chaos.mutations import MUTATIONS
 from chaos.scenario.schema import parse_scenario
+from chaos.sim.profile import draw_profile
 from chaos.sim.scenarios import run_scenario
 from chaos.trace.reader import read_trace
 from raft.core import quorum
 from scheduler.model.pins import NO_PINS
 from scheduler.model.types import ResolvedJob
 from scheduler.replication import proposals
-from scheduler.state.apply import pinning, plan_apply
+from scheduler.state.apply import applications, pinning, plan_apply
 from scheduler.state.store import StateStore
 from tests.support.budget import sample
 
@@ -95,6 +96,12 @@ def test_overwrite_that_is_repeated_after_an_unknown_outcome_is_caught(monkeypat
     with runner() as run:
         failures = run(msgspec.json.decode(saved.read_bytes(), type=Plan), False).failures
     assert [failure.checker for failure in failures] == ["resources-readable"]
+
+
+def test_application_that_takes_over_a_foreign_object_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(applications, "exists_without_owner", lambda store, member: False)
+    seeds = [seed for seed in range(100) if draw_applications(draw_profile(seed))]
+    assert "application-ownership" in _violated(seeds)
 
 
 @pytest.mark.soak

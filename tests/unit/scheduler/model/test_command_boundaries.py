@@ -148,6 +148,7 @@ def cluster() -> tuple[World, list[commands.Command]]:
         commands.RemoveNetworkPolicy("default", "web"),
         commands.PutService(ServiceSpec(name="web", selector={"app": "web"}, ports=(ServicePort(port=80),))),
         commands.RemoveService("default", "web"),
+        commands.ChangeMember("default/shop", 0, True, commands.SubmitJob(job(), "member", -1, now)),
         commands.StartRuns((commands.Run("default/cron", 1, now),), now),
         commands.Reserve(now),
         commands.DelayJob("default/web", 1, now + 1, "cleaner", now),

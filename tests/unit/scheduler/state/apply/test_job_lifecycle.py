@@ -264,6 +264,7 @@ def test_command_for_a_deleted_object_stops_no_replica() -> None:
         commands.RemovePool("gone", 1),
         commands.RemoveNetworkPolicy("default", "gone"),
         commands.RemoveRoute("default", "gone"),
+        commands.ChangeMember("default/gone", 1, False, commands.StopJob("default", "gone", "r", 1)),
         commands.RemoveVolume("default", "gone"),
         commands.RemoveService("default", "gone"),
         commands.RemoveNode("a9", 1),

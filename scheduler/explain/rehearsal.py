@@ -1,0 +1,216 @@
+"""Decide how to apply several objects and prune an application, by trying every command on a copy of the state.
+
+One log entry for everything would be atomic. But apply has no undo, so each rule would need a second form that only
+checks, and takes the commands before it into account. A rehearsal uses the real rules. Its commands are then committed
+one by one, and only a concurrent change can make one of them fail.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from typing import Final, get_args
+
+from msgspec import Struct
+
+from scheduler.errors import CommandRejected
+from scheduler.explain.placement import check_feasible
+from scheduler.model import commands
+from scheduler.model.applications import Member, MemberKind
+from scheduler.model.commands import ChangeMember, Command, MemberCommand
+from scheduler.model.responses.applications import MemberChange
+from scheduler.model.types import JOB_LABEL, matches
+from scheduler.state import ClusterState
+from scheduler.state.apply.applications import member_of
+from scheduler.state.results import Result
+from scheduler.state.tables import secrets
+from scheduler.state.tables.jobs import JobRecord
+from skerry.base.errors import SkerryError
+
+USERS_NAMED: Final = 3
+_ORDER: Final = get_args(MemberKind)
+_REMOVED_FIRST: Final = ("route", "job", "service")
+"""Their replacements may need their node ports and shares. The other kinds are in use until the new jobs are there."""
+
+
+class Intent(Struct, frozen=True, kw_only=True):
+    """What a request asks for.
+
+    Attributes:
+        application: The ID of the application, or "" if the objects are to join none.
+        puts: In the order in which to commit them.
+        removals: Members of the application, in any order.
+    """
+
+    application: str
+    puts: Sequence[MemberCommand] = ()
+    removals: Sequence[Member] = ()
+    adopt: bool = False
+    time_ms: int
+
+    def wrap(self, command: MemberCommand, previous_index: int) -> Command | None:
+        """Return the log entry for a command, or None if it needs none. See `ChangeMember` for `previous_index`."""
+        if self.application:
+            return ChangeMember(self.application, previous_index, self.adopt, command)
+        return None if isinstance(command, commands.KeepObject) else command
+
+
+class Step(Struct, frozen=True):
+    """What to do with one object. One that is kept has no `command`."""
+
+    change: MemberChange
+    command: MemberCommand | None = None
+    ends_application: bool = False
+    """The command removes the last member."""
+
+
+def rehearse(state: ClusterState, intent: Intent, checkpoint: Callable[[], None] = lambda: None) -> list[Step]:
+    """Return the steps that carry out `intent`, and apply them to `state`, which must be a private copy.
+
+    Args:
+        state: The copy.
+        intent: The objects to put and to remove.
+        checkpoint: Called between steps. It may raise an exception to abandon the work.
+
+    Raises:
+        SkerryError: One of the commands would be rejected. The message names its object.
+    """
+    rehearsal, steps = _Rehearsal(state, intent), []
+    removals = sorted(intent.removals, key=lambda member: (_ORDER.index(member.kind), member.id))
+    early = [member for member in removals if member.kind in _REMOVED_FIRST]
+    for each in (*early, *intent.puts, *removals[len(early) :]):
+        checkpoint()
+        member = each if isinstance(each, Member) else member_of(each)
+        try:
+            steps.append(rehearsal.remove(each) if isinstance(each, Member) else rehearsal.put(each))
+        except SkerryError as error:
+            raise naming(member, error) from None
+    return steps
+
+
+def naming(member: Member, error: SkerryError) -> SkerryError:
+    """Add the object that caused an error to its message and details, and return the error."""
+    error.message = f"{member}: {error.message}"
+    error.details["object"] = str(member)
+    return error
+
+
+class _Rehearsal:
+    def __init__(self, state: ClusterState, intent: Intent) -> None:
+        self._state = state
+        self._store = state.store
+        self._intent = intent
+        self._leaving = dict.fromkeys(intent.removals)
+        # Unique, because the application's index changes with every command.
+        self._stop_id = f"application-{state.store.applications.index_of(intent.application)}"
+
+    def put(self, command: MemberCommand) -> Step:
+        member = member_of(command)
+        if isinstance(command, commands.SubmitJob):
+            known = self._store.jobs.get(member.id)
+            is_retry = known is not None and command.request_id in known.requests
+            if not is_retry and (infeasible := check_feasible(self._state, command.job)):
+                raise infeasible
+        result = _checked(self._apply(command))
+        return Step(MemberChange(member=member, outcome=getattr(result, "outcome", "unchanged")), command)
+
+    def remove(self, member: Member) -> Step:
+        if users := sorted(map(str, dict.fromkeys(self._users(member)))):
+            more = f" and {len(users) - USERS_NAMED} more" if len(users) > USERS_NAMED else ""
+            reason = f"in use by {', '.join(users[:USERS_NAMED])}{more}"
+            return Step(MemberChange(member=member, outcome="kept", reason=reason))
+        if not self._store.applications.owner(member):  # a finished job that a submission collected for its room
+            return Step(MemberChange(member=member, outcome="removed"))
+        command = self._removal(member)
+        result = self._apply(command)
+        if result.code == "volume-in-use":
+            return Step(MemberChange(member=member, outcome="waiting", reason=result.message))
+        _checked(result)
+        is_last = not self._store.applications.members(self._intent.application)
+        return Step(MemberChange(member=member, outcome="removed"), command, is_last)
+
+    def _apply(self, command: MemberCommand) -> Result:
+        state = self._state
+        entry = self._intent.wrap(command, self._store.applications.index_of(self._intent.application))
+        if entry is None:
+            return Result(index=state.index)
+        return state.apply(state.index + 1, state.term, commands.encode(entry, commands.RULES))
+
+    def _removal(self, member: Member) -> MemberCommand:
+        names, time_ms = (member.namespace, member.name), self._intent.time_ms
+        match member.kind:
+            case "job":
+                return commands.StopJob(*names, self._stop_id, time_ms)
+            case "service":
+                return commands.RemoveService(*names)
+            case "route":
+                return commands.RemoveRoute(*names)
+            case "network-policy":
+                return commands.RemoveNetworkPolicy(*names)
+            case "secret" | "config-map":
+                return commands.RemoveObject(member.kind, *names, force=False, time_ms=time_ms)
+            case "volume":
+                return commands.RemoveVolume(*names)
+
+    def _users(self, member: Member) -> list[Member]:
+        """Return the objects for which a member must be kept."""
+        store = self._store
+        match member.kind:
+            case "route":
+                return []
+            case "secret" | "config-map":
+                used = secrets.users(store.jobs, member.namespace)
+                return [_job(name) for name in used.get((member.kind, member.namespace, member.name), [])]
+            case "volume":
+                return [_job(job.id) for job in self._live_jobs(member.namespace) if self._mounts(job, member.name)]
+            case "job":
+                found = [_job(name) for name in store.jobs.awaited_by.get(member.id, ())]
+                found += [] if member.id in store.services.specs else self._routes_to(member)
+                return [user for user in found if self._is_foreign(user)]
+            case "service":
+                selected = store.jobs.selections.jobs_of[member.id]
+                jobs = (job for job in self._live_jobs(member.namespace) if job.id in selected)
+                found = [*self._routes_to(member), *(_job(job.id) for job in jobs)]
+            case "network-policy":
+                policy = store.network_policies.named.get(member.id)
+                assert policy is not None, "a membership ends with its object"
+                selector = policy.selector.requirements()
+                jobs = (job for job in self._live_jobs(member.namespace) if matches(selector, _labels(job)))
+                found = [_job(job.id) for job in jobs]
+        # The application may take a service or policy from its own jobs, but not from one that is kept for others.
+        return [user for user in found if self._is_foreign(user) or user in self._leaving]
+
+    def _is_foreign(self, member: Member) -> bool:
+        return self._store.applications.owner(member) != self._intent.application
+
+    def _live_jobs(self, namespace: str) -> Iterator[JobRecord]:
+        jobs = self._store.jobs
+        return (job for job in jobs if job.namespace == namespace and not (job.stopped or job.number in jobs.finished))
+
+    def _routes_to(self, service: Member) -> list[Member]:
+        return [
+            Member("route", route.namespace, route.name)
+            for route in self._store.routes.named
+            if route.namespace == service.namespace and any(each.service == service.name for each in route.backends)
+        ]
+
+    def _mounts(self, job: JobRecord, name: str) -> bool:
+        """Return whether a job names a volume, even if no allocation has it at the moment."""
+        stem, _, ordinal = name.rpartition("-")
+        specs = self._store.jobs.active_specs(job)
+        volumes = [volume.local for spec in specs for volume in spec.workload.task.volumes if volume.local]
+        numbered = stem if ordinal.isdigit() else ""
+        return any(volume.name == (numbered if volume.per_allocation else name) for volume in volumes)
+
+
+def _job(name: str) -> Member:
+    return Member("job", *name.split("/"))
+
+
+def _labels(job: JobRecord) -> dict[str, str]:
+    return {**dict(job.spec.rules.labels), JOB_LABEL: job.name}
+
+
+def _checked(result: Result) -> Result:
+    if result.code:
+        raise CommandRejected(result.code, result.message, result.hint)
+    return result

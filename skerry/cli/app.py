@@ -1,0 +1,145 @@
+"""``skerry app``: list, inspect and remove applications. ``skerry run --app`` creates and updates them."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+
+import click
+from msgspec.structs import replace
+
+from scheduler.model.responses.applications import ApplicationSummary, ApplyResponse, MemberChange
+from skerry.cli.common import (
+    Target,
+    call,
+    namespace_filter,
+    namespaced_argument,
+    print_list,
+    print_result,
+    split_name,
+    target_options,
+    watch_option,
+)
+from skerry.cli.output import progress, spinner
+from skerry.client.client import Client
+from skerry.errors import FAILED, NOT_PLACED, OK
+
+VOLUME_POLL_S = 1.0
+"""Longer than other polls, because each one is a dry run on the replica."""
+
+application_argument = namespaced_argument("name", "APP")
+
+
+@click.group()
+def app() -> None:
+    """List, inspect and remove applications.
+
+    An application is what `skerry run --app` or a Compose file created: jobs, services, routes, network policies,
+    secrets, config maps and volumes. APP is a name, or namespace/name.
+
+    \b
+    Examples:
+      skerry app ls
+      skerry app rm shop
+    """
+
+
+@app.command("ls")
+@namespace_filter
+@target_options
+@watch_option
+def list_applications(target: Target, namespace: str) -> int:
+    """List applications, with the numbers of their members.
+
+    \b
+    Examples:
+      skerry app ls
+    """
+    response = call(target, lambda client: client.applications.list(namespace))
+    columns = ("application", "jobs", "volumes", "other objects")
+    return print_list(target, response, columns, map(_summary_row, response.applications))
+
+
+def _summary_row(summary: ApplicationSummary) -> list[object]:
+    jobs, volumes = summary.counts.get("job", 0), summary.counts.get("volume", 0)
+    return [summary.application, jobs, volumes, sum(summary.counts.values()) - jobs - volumes]
+
+
+@app.command("show")
+@application_argument
+@target_options
+@watch_option
+def show_application(target: Target, name: str) -> int:
+    """List the members of an application, with the states of its jobs and volumes.
+
+    \b
+    Examples:
+      skerry app show shop
+    """
+    response = call(target, lambda client: client.applications.get(*split_name(name)))
+    rows = ([each.member.kind, each.member.id, each.state or "-"] for each in response.members)
+    return print_list(target, response, ("kind", "name", "state"), rows)
+
+
+@app.command("rm")
+@application_argument
+@click.option("--volumes", is_flag=True, help="Also remove the volumes that it created, and delete their data.")
+@click.option(
+    "--wait-timeout",
+    "wait_s",
+    type=click.FloatRange(0, 86_400),
+    default=60.0,
+    show_default=True,
+    metavar="SECONDS",
+    help="With --volumes: how long to wait for the allocations to exit.",
+)
+@target_options
+def remove_application(target: Target, name: str, volumes: bool, wait_s: float) -> int:
+    """Stop the jobs of an application, and remove its other members except volumes.
+
+    A member that something outside the application uses is kept. The application is listed for as long as it has a
+    member, such as a volume.
+
+    \b
+    Exit codes:
+      0  success
+      1  rejected, or a member was kept because it is in use
+      3  a volume's allocation did not exit in time
+
+    \b
+    Examples:
+      skerry app rm shop
+      skerry app rm shop --volumes
+    """
+    namespace, bare = split_name(name)
+
+    async def remove(client: Client) -> ApplyResponse:
+        await client.applications.get(namespace, bare)  # a misspelt name is an error
+        deadline_s = time.monotonic() + wait_s
+        response = await client.applications.remove(namespace, bare, volumes=volumes)
+        while any(each.outcome == "waiting" for each in response.changes) and time.monotonic() < deadline_s:
+            await asyncio.sleep(VOLUME_POLL_S)
+            index = response.application_index
+            later = await client.applications.remove(namespace, bare, volumes=True, expected_index=index)
+            removed = [each for each in response.changes if each.outcome == "removed"]
+            response = replace(later, changes=[*removed, *later.changes])
+        return response
+
+    with spinner("removing", shown=volumes):
+        response = call(target, remove)
+    print_result(target, response, "\n".join(map(format_member_change, response.changes)))
+    outcomes = [each.outcome for each in response.changes]
+    if "orphaned" in outcomes:
+        progress(f"to delete the volumes and their data, run `skerry app rm {name} --volumes`")
+    if "kept" in outcomes or "waiting" in outcomes:
+        progress(f"application {name} is not completely removed; repeat the command once its members are unused")
+    return FAILED if "kept" in outcomes else NOT_PLACED if "waiting" in outcomes else OK
+
+
+def format_member_change(change: MemberChange) -> str:
+    """Say in one line what happened to an object."""
+    if change.outcome != "orphaned":
+        return f"{change.member}: {change.outcome}" + (f" ({change.reason})" if change.reason else "")
+    if change.member.kind == "volume":
+        return f"{change.member}: kept"
+    return f"{change.member}: kept (it is not in the files; --prune removes it)"

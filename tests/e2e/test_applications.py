@@ -1,0 +1,82 @@
+"""An application is created, refused as a whole, pruned and removed through the command line."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.support.dev_cluster import Cluster
+
+pytestmark = pytest.mark.root
+
+
+def job(name: str, script: str = "true", **fields: Any) -> dict[str, Any]:
+    command = ["/bin/sh", "-c", f"{script}; exec sleep 600"]
+    return {"name": name, "command": command, "minReadySeconds": 0, "terminationGracePeriodSeconds": 0, **fields}
+
+
+def config_map(name: str) -> dict[str, Any]:
+    return {"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name}, "data": {"COLOUR": name}}
+
+
+def web(settings: str) -> dict[str, Any]:
+    return job("web", envFrom=[{"configMapRef": {"name": settings}}])
+
+
+DB = job(
+    "db",
+    "echo kept >/data/application-row",
+    volumes=[{"name": "data", "local": {"name": "data"}}],
+    volumeMounts=[{"name": "data", "mountPath": "/data"}],
+)
+
+
+@pytest.fixture
+def small(tmp_path: Path) -> Iterator[Cluster]:
+    cluster = Cluster(tmp_path / "cluster")
+    try:
+        cluster.start("--replicas", "1", "--agents", "1")
+        yield cluster
+    finally:
+        cluster.run("dev", "stop")
+
+
+def test_application_is_updated_and_removed_as_one_thing(small: Cluster, tmp_path: Path) -> None:
+    def run(documents: list[dict[str, Any]], *options: str, code: int = 0) -> dict[str, Any]:
+        file = tmp_path / "shop.yaml"
+        file.write_text("\n---\n".join(map(json.dumps, documents)))
+        return small.json("run", str(file), *options, code=code)
+
+    def members() -> dict[str, str]:
+        return {each["member"]["name"]: each["state"] for each in small.json("app", "show", "shop")["members"]}
+
+    def states() -> dict[str, str]:
+        return {each["job"]: each["state"] for each in small.json("job", "ls")["jobs"]}
+
+    run([job("separate")])
+    run([config_map("blue"), web("blue"), DB, job("worker")], "--app", "shop", "--wait")
+
+    batch = {"name": "db", "kind": "batch", "command": ["/bin/true"]}
+    refused = run([config_map("red"), web("red"), batch], "--app", "shop", "--prune", code=1)["error"]
+    assert (refused["code"], refused["object"]) == ("bad-job-change", "job default/db")
+    assert refused["message"].endswith("nothing was changed")
+    assert members() == {"blue": "", "web": "running", "db": "running", "worker": "running", "data": "ready"}
+
+    run([config_map("green"), web("green"), DB], "--app", "shop", "--prune", "--wait")
+    assert members().keys() == {"green", "web", "db", "data"}, "the old config map goes once the rollout is done"
+    assert [each["name"] for each in small.json("config-map", "ls")["items"]] == ["green"]
+
+    removed = small.run("app", "rm", "shop")
+    assert (removed.returncode, "volume default/data: kept" in removed.stdout) == (0, True), removed.stderr
+    assert [name for name, state in states().items() if state != "stopped"] == ["default/separate"]
+    assert small.run("app", "ls").stdout.split()[-4:] == ["default/shop", "0", "1", "0"]
+    assert [file.read_text() for file in small.directory.rglob("application-row")] == ["kept\n"]
+
+    run([DB], "--app", "shop", "--wait")
+    small.json("app", "rm", "shop", "--volumes")
+    assert small.json("volume", "ls")["volumes"] == []
+    assert small.json("app", "rm", "shop", code=1)["error"]["code"] == "no-such-application"
