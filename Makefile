@@ -104,6 +104,7 @@ soak: $(STAMP)
 	@$(BIN)/python tools/fuzz_api.py out/soak/api $(API_FUZZ_S)
 	@$(BIN)/python -m pytest tests/e2e/soak_dask.py -o timeout=900 $(PYTEST_FLAGS)
 	@tools/system-packages criu
+	@$(BIN)/python -m pytest tests/e2e/soak_sidecars.py -o timeout=900 $(PYTEST_FLAGS)
 	@$(BIN)/python -m pytest tests/e2e/soak_criu.py -o timeout=1800 $(PYTEST_FLAGS)
 	@$(BIN)/python -m pytest tests/e2e/soak_migration.py -o timeout=900 $(PYTEST_FLAGS)
 	@$(MAKE) --no-print-directory test-ml

@@ -15,6 +15,7 @@ from collections.abc import Callable, Mapping
 from typing import Final
 
 from agents.sandboxer import events
+from agents.sandboxer.protocol import join_name
 from agents.sandboxer_client import SandboxClient, SandboxerRefused
 from scheduler.model.agent_protocol import EXEC_CHUNK_BYTES, EXEC_IDLE_S, ExecReply, ExecRequest, ExecStart, ExecStep
 from skerry.base.errors import SkerryError
@@ -153,7 +154,8 @@ class ExecSession:
             os.set_blocking(fd, False)
         self._input = _Input(writer, self._changed.set)
         self._outputs = [_Output(fd, self._changed.set) for fd in readers]
-        run = client.exec(allocation, epoch, start.argv, self._stdio, tty=start.size is not None, env=env)
+        name = join_name(allocation, start.container) if start.container else allocation
+        run = client.exec(name, epoch, start.argv, self._stdio, tty=start.size is not None, env=env)
         self._task = asyncio.create_task(run)
         self._task.add_done_callback(self._exited)
 

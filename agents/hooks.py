@@ -8,14 +8,17 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
-from typing import Any, Protocol
+from typing import Any, Final, Protocol
 
 from agents.sandboxer.spec import Mount
 from cluster.telemetry.spans import NO_SPAN, Span
 from scheduler.model.agent_protocol import Assignment, Key
 from scheduler.model.drivers import PROCESS, driver_of
 from scheduler.model.secrets import VARIABLE_REFERENCE, Kind, Values
-from scheduler.model.task import Container
+from scheduler.model.task import Container, Task, runs_to_completion
+
+POD: Final = Container(command=("pod",))
+"""Stands for the process that holds a pod's network. The sandboxer does not run its command."""
 
 
 class PrestartFailed(Exception):
@@ -45,7 +48,7 @@ class Launch:
 
     assignment: Assignment
     container: Container
-    """The task, or one of its init containers."""
+    """The task, one of its other containers, or `POD`."""
     progress: Callable[[str], None] = lambda _: None
     """Tell the user what the attempt is waiting for, such as ``pulling redis:7: 40%``."""
     span: Span = NO_SPAN
@@ -74,13 +77,18 @@ class Launch:
     uid_base: int = 0
     """The host UID and GID of the workload's root, or 0 if the node has no range."""
 
+    @property
+    def gpus(self) -> tuple[int, ...]:
+        """The assigned GPUs. They belong to the main container, and init containers use them before it."""
+        return self.assignment.gpus if isinstance(self.container, Task) or runs_to_completion(self.container) else ()
+
     @classmethod
     def of(cls, assignment: Assignment, container: Container | None = None) -> Launch:
         """Return the launch of `container`, or of the main process, before any hook has run."""
         container = container or assignment.workload.task
         env = {name: value for name, value in container.env.items() if isinstance(value, str)}
         argv = (*container.command, *container.args)
-        driver = driver_of(assignment.workload.task, container)
+        driver = PROCESS if container is POD else driver_of(assignment.workload.task, container)
         return cls(assignment, container, driver=driver, argv=argv, env=env, working_dir=container.working_dir)
 
 

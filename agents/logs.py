@@ -25,7 +25,7 @@ from msgspec import Struct
 
 from agents.sandboxer import output_times
 from agents.sandboxer.output import STREAMS
-from agents.sandboxer.protocol import OUTPUT_DIRECTORY, directory_name, split_name
+from agents.sandboxer.protocol import MAIN, OUTPUT_DIRECTORY, directory_name, join_name, split_name
 from scheduler.model.agent_protocol import LogLine, LogsReply, LogsRequest
 from scheduler.model.provisional import is_provisional
 
@@ -38,7 +38,7 @@ MARK_TRIES = 5
 MARK_RETRY_S = 0.002
 
 _ALLOCATION = re.compile(r"[a-z0-9-]{1,63}/[a-z0-9-]{1,63}\.[0-9]{1,9}(/[a-z0-9-]{1,63})?")
-"""An allocation, or one of its init containers."""
+"""An allocation, or one of its containers."""
 _CURSOR = re.compile(r"[0-9]{1,20}(\.[0-9]{1,20}){4}")
 
 CHUNK_BYTES = 256 << 10
@@ -213,6 +213,8 @@ class LogFiles:
 
     def _read_attempt(self, request: LogsRequest, cursor: Cursor, *, final: bool) -> Chunk:
         directory, lines_max = self._directory / directory_name(request.allocation, cursor.epoch), request.lines_max
+        if (main := self._directory / directory_name(join_name(request.allocation, MAIN), cursor.epoch)).is_dir():
+            directory = main  # a pod's own process prints nothing
         lines: list[LogLine] = []
         positions: list[StreamPosition] = []
         exhausted = True

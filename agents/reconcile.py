@@ -126,6 +126,10 @@ class Reconciler:
         """The highest `Desired.index` seen, 0 before the first."""
         return max(self._seen[1], 0)
 
+    def start_order(self, assignment: Assignment) -> StartWorkload:
+        """Return the order to start an assignment, or one of its containers, under the current set."""
+        return StartWorkload(assignment, self._seen[0], self._registration)
+
     def live(self) -> tuple[Key, ...]:
         """Return the attempts that are starting or running, sorted."""
         records = [key for key, record in self._records.items() if record.state != EXITED]
@@ -372,6 +376,7 @@ class Reconciler:
         already_reported = before is not None and before.state == status.state
         if before is not None and key not in self._stops:
             already_reported &= (before.ready, before.probe_failure) == (status.ready, status.probe_failure)
+            already_reported &= before.containers == status.containers
         return () if already_reported or status.state == STARTING else (Report(status),)
 
     def plan(self) -> tuple[Action, ...]:
@@ -387,7 +392,7 @@ class Reconciler:
         for key, item in self._wanted().items():
             if key[0] not in busy and self._may_start(key) and (key in self._undecided or not self.must_wait(item)):
                 self._starting[key] = busy[key[0]] = None
-                starts.append(StartWorkload(item, self._seen[0], self._registration))
+                starts.append(self.start_order(item))
         return (*stops, *starts)
 
     def _must_stop(self, key: Key) -> bool:

@@ -10,19 +10,22 @@ import asyncio
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any
+from operator import add
+from typing import Any, TypeVar, cast
 
 import structlog
 from msgspec.structs import replace
 
 from agents import pid_pressure
+from agents.containers import ContainerRecords, InitFailed
 from agents.health.actions import RunAction
 from agents.health.monitor import HealthMonitor, health_of
-from agents.hooks import Hook, Launch, NodeFault, PrestartDelayed, PrestartFailed
-from agents.init_containers import InitContainers, InitFailed
+from agents.hooks import POD, Hook, Launch, NodeFault, PrestartDelayed, PrestartFailed
 from agents.metrics import MetricsTracker
 from agents.migration.migrator import Migrator
 from agents.migration.transfer import Endpoint, TlsEndpoint
+from agents.pod import PodSupervisor, stop_containers
+from agents.pod_rules import statuses_of
 from agents.reconcile import (
     EXITED,
     RUNNING,
@@ -36,7 +39,7 @@ from agents.reconcile import (
 )
 from agents.reporter import Reporter
 from agents.sandboxer import events
-from agents.sandboxer.protocol import init_name, split_name
+from agents.sandboxer.protocol import join_name, split_name
 from agents.sandboxer.start_errors import is_node_error
 from agents.sandboxer_client import SandboxClient, SandboxerRefused, WorkloadRecord
 from agents.security_context import apply_security_context
@@ -48,10 +51,12 @@ from scheduler.model.agent_protocol import PROGRESS_CHARS_MAX, PROGRESS_MAX, Ass
 from scheduler.model.commands import AllocationStatus
 from scheduler.model.migration import MigrationReport
 from scheduler.model.secrets import sees_secrets
-from scheduler.model.task import Container, InitContainer
+from scheduler.model.task import Container, InitContainer, is_pod
 from scheduler.model.types import ExitReason
 
 log = structlog.get_logger(__name__)
+
+_Sample = TypeVar("_Sample", bound=tuple[int, ...])
 
 CONCURRENT_STARTS_MAX = 64
 STEPS_PER_ITERATION = 8
@@ -78,18 +83,30 @@ def to_status(record: WorkloadRecord) -> AllocationStatus:
     if exit_info is not None and len(exit_info.detail) > DETAIL_CHARS_MAX:
         exit_info = replace(exit_info, detail=exit_info.detail[:DETAIL_CHARS_MAX])
     health = health_of(record)
+    is_starting = record.is_pod and not health.started and exit_info is None
     return AllocationStatus(
         record.allocation,
         record.epoch,
         record.sequence,
-        _STATES[record.state],
+        STARTING if is_starting else _STATES[record.state],
         record.pid,
         record.cgroup,
         exit_info,
         ready=health.ready and record.state == events.RUNNING,
         probe_failure=health.failure,
         address=record.address,
+        containers=statuses_of(health),
     )
+
+
+def _by_allocation(samples: Mapping[str, _Sample]) -> dict[str, _Sample]:
+    """Add up the numbers of each allocation's containers."""
+    totals: dict[str, _Sample] = {}
+    for name, sample in samples.items():
+        allocation = split_name(name)[0]
+        before = totals.get(allocation)
+        totals[allocation] = sample if before is None else cast(_Sample, tuple(map(add, before, sample)))
+    return totals
 
 
 class AllocRunner:
@@ -131,7 +148,9 @@ class AllocRunner:
         self._health: HealthMonitor
         self._preparing: dict[Key, asyncio.Task[Any]] = {}
         """The start tasks that are still running hooks or init containers."""
-        self._inits = InitContainers()
+        self._containers = ContainerRecords()
+        self._pods: dict[Key, asyncio.Task[None]] = {}
+        """The supervisor of each running pod."""
         self._initializing: dict[Key, Assignment] = {}
         self._progress: dict[Key, str] = {}
         self._retries: dict[Key, int] = {}
@@ -157,8 +176,8 @@ class AllocRunner:
     async def adopt(self) -> dict[Key, str]:
         """Adopt the sandboxer's existing workloads, and return the addresses that they hold. Raises SandboxerGone."""
         listed = await self._client.list()
-        records = [record for record in listed if not self._inits.observe(record)]
-        self._adopted = records
+        records = [record for record in listed if not self._containers.observe(record)]
+        self._adopted = listed
         for record in records:
             if record.state in ("running", "stopping"):
                 self._emit(
@@ -174,7 +193,7 @@ class AllocRunner:
         if records:
             log.info("workloads adopted", records=len(records), sandboxer=self._client.incarnation)
         statuses = [to_status(record) for record in records]
-        self._pending = self._reconciler.adopt(statuses, self._client.hello.sequence, self._inits.running())
+        self._pending = self._reconciler.adopt(statuses, self._client.hello.sequence, self._containers.running())
         return {(split_name(each.allocation)[0], each.epoch): each.address for each in listed if each.address}
 
     def progress(self) -> dict[str, str]:
@@ -191,8 +210,10 @@ class AllocRunner:
                 self._metrics.forget_readiness()
                 while self._adopted:
                     self._health.observe(record := self._adopted.pop())
-                    self._note_readiness(record)
-                    self._migrator.observe(record)
+                    if not split_name(record.allocation)[1]:
+                        self._note_readiness(record)
+                        self._migrator.observe(record)
+                        self._follow_pod(record)
                 self.follow_migrations()
                 self.submit(self._pending)
                 tasks.create_task(self._watch_events())
@@ -274,9 +295,10 @@ class AllocRunner:
                 if self._collector is not None:  # the scheduler counts the storage of ended attempts as free
                     requests = self._reconciler.storage_requests
                     await self._collector.before_start(requests, assignment.requests.storage_bytes)
-                prepare = partial(self._prepare, assignment, assignment.workload.task, span)
+                task = assignment.workload.task
+                prepare = partial(self._prepare, assignment, POD if is_pod(task) else task, span)
                 incoming = await self._migrator.admit(assignment, prepare)
-                for container in () if incoming else assignment.workload.task.init_containers:
+                for container in () if incoming or is_pod(task) else task.init_containers:
                     with span.child("init container", {"container": container.name}) as init_span:
                         if not await self._run_init(order, container, init_span):
                             return
@@ -329,26 +351,67 @@ class AllocRunner:
             InitFailed: The container failed.
         """
         assignment = order.assignment
-        key, name = (assignment.allocation, assignment.epoch), init_name(assignment.allocation, container.name)
-        if not self._inits.has_started(key, name):
+        key, name = (assignment.allocation, assignment.epoch), join_name(assignment.allocation, container.name)
+        if not self._containers.has_started(key, name):
             try:
                 launch = await self._prepare(assignment, container, span)
             except PrestartFailed as error:
                 raise type(error)(f"init container {container.name}: {error}") from None
             launch.spec |= {"allocation": name, "ports": []}
-            self._inits.starting(key, name)
+            self._containers.starting(key, name)
             started = await self._request_start(order, launch)
             if started is None:
                 return False
-            self._inits.observe(started)
+            self._containers.observe(started)
             if started.address:  # it may wait for a peer whose policy must first learn this address
                 self.submit([Report(AllocationStatus(*key, 0, STARTING, 0, "", None, address=started.address))])
         self._initializing[key] = assignment
         self._progress[key] = f"init container {container.name}"
-        record = await self._inits.wait(key, name)
+        record = await self._containers.wait(key, name)
         if record.exit is None or (record.exit.reason, record.exit.code) != (ExitReason.EXITED, 0):
             raise InitFailed(record, confidential=sees_secrets(assignment.workload.task))
         return True
+
+    def _follow_pod(self, record: WorkloadRecord) -> None:
+        """Supervise a pod for as long as it runs. Call this for each adopted record, and then for each event."""
+        key = (record.allocation, record.epoch)
+        if not record.is_pod or record.state != events.RUNNING:
+            self._leave_pod(key)
+        elif key not in self._pods and not self._reconciler.is_stopping(key) and self._tasks is not None:
+            self._pods[key] = self._tasks.create_task(self._run_pod(record, self._tasks))
+
+    def _leave_pod(self, key: Key) -> None:
+        if supervisor := self._pods.pop(key, None):
+            supervisor.cancel()
+            self._progress.pop(key, None)
+
+    async def _run_pod(self, record: WorkloadRecord, tasks: asyncio.TaskGroup) -> None:
+        key = (record.allocation, record.epoch)
+        while (assignment := self._reconciler.assignment(key)) is None:  # noqa: ASYNC110 - only after an agent restart
+            await asyncio.sleep(RETRY_S)
+        if record.address and not health_of(record).started:  # see `_run_init`
+            self.submit([Report(AllocationStatus(*key, 0, STARTING, 0, "", None, address=record.address))])
+
+        async def start(container: Container, fields: dict[str, Any]) -> None:
+            current = self._reconciler.assignment(key) or assignment
+            launch = await self._prepare(current, container, spans.NO_SPAN)
+            launch.spec |= fields
+            await self._request_start(self._reconciler.start_order(current), launch)
+
+        supervisor = PodSupervisor(
+            assignment,
+            self._client,
+            self._containers,
+            tasks=tasks,
+            clock=self._clock,
+            start=start,
+            progress=partial(self._progress.__setitem__, key),
+        )
+        outcome = await supervisor.run()
+        self._metrics.starts.failures += outcome.reason in (ExitReason.START_FAILED, ExitReason.NODE_FAULT)
+        await stop_containers(key, self._containers, self._health, tasks)
+        await supervisor.report()
+        await self._client.stop(*key, outcome=replace(outcome, detail=outcome.detail[:DETAIL_CHARS_MAX]))
 
     async def _prepare(self, assignment: Assignment, container: Container, span: spans.Span) -> Launch:
         """Run the hooks. Raises PrestartFailed, also for a bug in a hook, which must not end the agent."""
@@ -425,15 +488,18 @@ class AllocRunner:
         self._retries.pop((allocation, epoch), None)
         if preparing := self._preparing.pop((allocation, epoch), None):
             preparing.cancel()
+        self._leave_pod((allocation, epoch))
+        assert self._tasks is not None, "actions run only while connected"
+        await stop_containers((allocation, epoch), self._containers, self._health, self._tasks)
         await self._health.stop((allocation, epoch))
         try:
             # no grace period: the sandboxer remembers the workload's own
             record = await self._client.stop(allocation, epoch)
-            for name in self._inits.names((allocation, epoch)):
+            for name in self._containers.names((allocation, epoch)):
                 init = await self._client.stop(name, epoch)
                 if init is not None and init.epoch == epoch:
-                    self._inits.observe(init)
-                    await self._inits.wait((allocation, epoch), name)  # the exit report frees its capacity
+                    self._containers.observe(init)
+                    await self._containers.wait((allocation, epoch), name)  # the exit report frees its capacity
         except SandboxerRefused as error:
             log.warning("stop rejected", allocation=allocation, epoch=epoch, code=error.reason, why=error.message)
             return
@@ -445,7 +511,7 @@ class AllocRunner:
     async def _forget(self, allocation: str, epoch: int) -> None:
         self._retries.pop((allocation, epoch), None)
         try:
-            for name in (allocation, *self._inits.forget((allocation, epoch))):
+            for name in (allocation, *self._containers.forget((allocation, epoch))):
                 await self._client.forget(name, epoch)
         except SandboxerRefused as error:
             log.warning("forget rejected", allocation=allocation, epoch=epoch, code=error.reason, why=error.message)
@@ -459,8 +525,9 @@ class AllocRunner:
                 log.warning("out of memory", allocation=event.record.allocation, epoch=event.record.epoch)
             if event.kind == "exited" and event.record.oom_kills:
                 self._metrics.oom_killed(split_name(event.record.allocation)[0])
-            if not self._inits.observe(event.record):
+            if not self._containers.observe(event.record):
                 self._note_readiness(event.record)
+                self._follow_pod(event.record)
                 self.submit(self._reconciler.observe(to_status(event.record)))
 
     def _note_readiness(self, record: WorkloadRecord) -> None:
@@ -489,7 +556,7 @@ class AllocRunner:
                     continue
                 log.warning("storage limit exceeded", allocation=key[0], epoch=key[1], why=reason)
                 with suppress(SandboxerRefused):
-                    for name in self._inits.live_names(key) if key in self._initializing else key[:1]:
+                    for name in self._containers.live_names(key) if key in self._initializing else key[:1]:
                         await self._client.stop(name, key[1], grace_s=0, eviction=reason)
             await asyncio.sleep(max(COLLECT_INTERVAL_S, STORAGE_IDLE_FACTOR * (loop.time() - began_s)))
 
@@ -504,22 +571,20 @@ class AllocRunner:
     async def _sample_usage(self, usage_s: float) -> None:
         while True:
             sample = await self._client.usage()
-            self._metrics.update(
-                {split_name(name)[0]: usage for name, usage in sample.workloads.items()},
-                {split_name(name)[0]: periods for name, periods in sample.throttling.items()},
-            )
-            self._metrics.update_pressure(
-                {split_name(name)[0]: stalled for name, stalled in sample.stalled_us.items()}, sample.node_stalled_us
-            )
+            self._metrics.update(_by_allocation(sample.workloads), _by_allocation(sample.throttling))
+            self._metrics.update_pressure(_by_allocation(sample.stalled_us), sample.node_stalled_us)
             if self._pids:
                 await self._relieve_pid_pressure(sample.workloads)
             await asyncio.sleep(usage_s)
 
     async def _relieve_pid_pressure(self, usage: Mapping[str, tuple[int, int, int]]) -> None:
         epochs = dict(self._reconciler.live())
-        used = {}
-        for name, (_, _, pids) in usage.items():
+        used, totals = {}, _by_allocation(usage)
+        for name in usage:
             allocation = split_name(name)[0]
+            if name != allocation and allocation in usage:  # a pod is evicted as a whole
+                continue
+            _, _, pids = totals[allocation]
             assignment = self._reconciler.assignment((allocation, epochs.get(allocation, 0)))
             used[name] = pids, pids if assignment is None else assignment.requests.pids
         for name in pid_pressure.evictions(used, self._pids):

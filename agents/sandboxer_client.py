@@ -25,13 +25,14 @@ from msgspec import Struct
 
 from agents.hardware import gpus
 from agents.health.probes import encode_checks
-from agents.hooks import Launch, expand
+from agents.hooks import POD, Launch, expand
 from agents.sandboxer import protocol
 from agents.sandboxer.events import STOPPED, Health
 from scheduler.model.agent_protocol import Assignment
 from scheduler.model.drivers import PROCESS, WASM
 from scheduler.model.provisional import is_provisional
-from scheduler.model.types import Exit
+from scheduler.model.task import NamedContainer, Task, is_pod
+from scheduler.model.types import ContainerAmounts, Exit, Limits
 from skerry.base.errors import SkerryError
 
 READS_PER_WAKE = 64
@@ -340,6 +341,12 @@ class WorkloadRecord(Struct, frozen=True):
     """None until the agent has reported one."""
     migration_method: str = ""
     """How its driver migrates a running workload, or "" if it cannot."""
+    is_pod: bool = False
+    """Whether it only holds the network of its containers, which have records of their own."""
+    restarts: int = 0
+    """For a container of a pod, how many runs came before."""
+    history: str = ""
+    """The encoded `pod_rules.History` of those runs."""
     paused: bool = False
     """Whether `SandboxClient.pause` has frozen it."""
 
@@ -386,13 +393,16 @@ def spec_of(assignment: Assignment, generation: int = 0, launch: Launch | None =
     launch = launch or Launch.of(assignment)
     # The program's name appears in error messages, so it cannot refer to a secret.
     public = {name: value for name, value in launch.env.items() if name not in launch.secret_variables}
+    container, amounts = launch.container, _amounts_of(launch)
+    # The deadline of a pod covers all runs of its containers.
+    has_deadline = container is POD or not is_pod(workload.task)
     task = {
         "command": [expand(argument, launch.env if at else public) for at, argument in enumerate(launch.argv)],
         "env": launch.env,
         "terminationGracePeriodSeconds": workload.task.termination_grace_period_seconds,
-        "activeDeadlineSeconds": workload.task.active_deadline_seconds,
+        "activeDeadlineSeconds": workload.task.active_deadline_seconds if has_deadline else None,
         "workingDir": launch.working_dir,
-        "realtime": msgspec.to_builtins(workload.task.realtime) if launch.container is workload.task else None,
+        "realtime": msgspec.to_builtins(workload.task.realtime) if isinstance(container, Task) else None,
         "function": _function_of(launch),
     }
     return {
@@ -401,23 +411,35 @@ def spec_of(assignment: Assignment, generation: int = 0, launch: Launch | None =
         "attempt": assignment.attempt,
         "job": f"{workload.namespace}/{workload.job}",
         "task": {name: value for name, value in task.items() if value is not None},
-        "agent_env": {**gpus.environment(launch.gpu_names or assignment.gpus), **token},
-        "cpu_millicores": workload.limits.cpu_millicores,
-        "memory_bytes": workload.limits.memory_bytes,
-        "pids": workload.limits.pids,
-        "cpu_request_millicores": assignment.requests.cpu_millicores,
-        "memory_request_bytes": assignment.requests.memory_bytes,
+        "agent_env": {**gpus.environment(launch.gpu_names or launch.gpus), **token},
+        "cpu_millicores": amounts.limits.cpu_millicores,
+        "memory_bytes": amounts.limits.memory_bytes,
+        "pids": amounts.limits.pids,
+        "cpu_request_millicores": amounts.cpu_millicores,
+        "memory_request_bytes": amounts.memory_bytes,
         "priority": assignment.priority,
         "cpus": list(assignment.cpus),
-        "io": list(io) if any(io := msgspec.structs.astuple(workload.limits.io)) else [],
+        "io": list(io) if any(io := msgspec.structs.astuple(amounts.limits.io)) else [],
         "on_disconnect": workload.on_disconnect,
         "network": workload.network,
         **({} if launch.driver == PROCESS else {"driver": launch.driver}),
         "mounts": [dataclasses.asdict(mount) for mount in launch.mounts],
         **({"confidential": True} if launch.secret_variables else {}),
-        "checks": encode_checks(workload) if launch.container is workload.task else "",
+        "checks": "" if container is POD else encode_checks(workload, container),
+        **({"is_pod": True} if container is POD else {}),
         **launch.spec,
     }
+
+
+def _amounts_of(launch: Launch) -> ContainerAmounts:
+    """Return the limits and requests of one process."""
+    workload, requests, container = launch.assignment.workload, launch.assignment.requests, launch.container
+    if container is POD:
+        return ContainerAmounts("", Limits(0, 0, 0), 0, 0, 0, 0)
+    if not workload.amounts:
+        return ContainerAmounts("", workload.limits, requests.cpu_millicores, requests.memory_bytes, 0, 0)
+    name = container.name if isinstance(container, NamedContainer) else ""
+    return next((each for each in workload.amounts if each.name == name), workload.amounts[0])
 
 
 def _function_of(launch: Launch) -> dict[str, int] | None:
@@ -526,17 +548,31 @@ class SandboxClient:
         await self._request("limit", pids=pids)
 
     async def stop(
-        self, allocation: str, epoch: int, grace_s: float | None = None, eviction: str = "", *, reason: str = STOPPED
+        self,
+        allocation: str,
+        epoch: int,
+        grace_s: float | None = None,
+        eviction: str = "",
+        *,
+        reason: str = STOPPED,
+        outcome: Exit | None = None,
     ) -> WorkloadRecord | None:
         """Fence `allocation` up to `epoch` and stop its attempts: SIGTERM, then SIGKILL after the grace period.
 
         `grace_s` defaults to the workload's own. Returns immediately with the newest record, or None if there is none.
         The exit arrives later as an event. With `eviction`, the limit that was exceeded, it is a failure. So it
-        is with the `reason` unhealthy, but not with killed.
+        is with the `reason` unhealthy, but not with killed. A pod reports `outcome` as its exit, unless it was
+        stopping already.
         """
         grace_ms = None if grace_s is None else int(grace_s * 1000)
         response = await self._request(
-            "stop", allocation=allocation, epoch=epoch, grace_ms=grace_ms, eviction=eviction, reason=reason
+            "stop",
+            allocation=allocation,
+            epoch=epoch,
+            grace_ms=grace_ms,
+            eviction=eviction,
+            reason=reason,
+            outcome=msgspec.to_builtins(outcome),
         )
         record = response["record"]
         return None if record is None else msgspec.convert(record, WorkloadRecord)

@@ -18,14 +18,14 @@ from pathlib import Path, PurePath
 from typing import Final
 
 from agents.hooks import Launch, NodeFault, PrestartFailed
-from agents.sandboxer.protocol import directory_name
+from agents.sandboxer.protocol import MAIN, directory_name
 from agents.sandboxer.spec import Mount
 from agents.sandboxer.start_errors import is_node_error
 from agents.secrets import ATTEMPT_BYTES_MAX
 from agents.security_context import apply_security_context
 from scheduler.model.agent_protocol import Key
 from scheduler.model.secrets import Values, object_of
-from scheduler.model.task import ConfigMapVolume, InitContainer, SecretVolume, Volume
+from scheduler.model.task import ConfigMapVolume, NamedContainer, SecretVolume, Volume
 
 MEMORY_DIRECTORY: Final = Path("/dev/shm")  # noqa: S108  only private directories are used in it
 ENTRIES_MAX: Final = 2048
@@ -97,7 +97,7 @@ class SecretFiles:
             if not _is_tmpfs(self._parent):
                 raise OSError("it is not a tmpfs, and secrets must not reach a disk")
             self._roots.append(Path(tempfile.mkdtemp(prefix=self._prefix, dir=self._parent)))
-        container = f"init-{launch.container.name}" if isinstance(launch.container, InitContainer) else "main"
+        container = launch.container.name if isinstance(launch.container, NamedContainer) else MAIN
         return self._roots[0] / directory_name(launch.assignment.allocation, launch.assignment.epoch) / container
 
 

@@ -22,6 +22,7 @@ from agents.faults.protocol import FaultReport, LeasedFault
 from agents.hooks import Launch
 from agents.sandboxer import events
 from agents.sandboxer.cgroups.base import processes
+from agents.sandboxer.protocol import split_name
 from agents.sandboxer_client import SandboxClient, SandboxerGone, SandboxerRefused, WorkloadRecord
 from cluster.errors import BadRequest
 from scheduler.model.agent_protocol import Key
@@ -44,12 +45,13 @@ class _Entry:
     lapsed: bool = False
     touched: dict[Key, int] = field(default_factory=dict)
 
-    def holds(self, allocation: str) -> bool:
-        return self.fault.processes is not None and allocation in self.fault.processes.allocations
+    def holds(self, name: str) -> bool:
+        return self.fault.processes is not None and split_name(name)[0] in self.fault.processes.allocations
 
     def report(self, packets: dict[Pair, int]) -> FaultReport:
         counts: dict[str, int] = {}
-        for (allocation, _), count in self.touched.items():
+        for (name, _), count in self.touched.items():
+            allocation = split_name(name)[0]
             counts[allocation] = counts.get(allocation, 0) + count
         return FaultReport(tuple(packets.items()), counts, self.lapsed)
 

@@ -143,7 +143,7 @@ class GpuDevices:
 
     async def prestart(self, launch: Launch) -> None:
         """See `Hook.prestart`."""
-        gpus, assigned = self._topology.gpus, launch.assignment.gpus
+        gpus, assigned = self._topology.gpus, launch.gpus
         if not gpus:
             return
         if any(index >= len(gpus) for index in assigned):

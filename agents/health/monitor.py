@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, replace
 from typing import Final
 
@@ -17,6 +18,7 @@ from agents.health.actions import Action, HttpHook, RunAction
 from agents.health.probes import FAILURE_CHARS_MAX, FAST_INTERVAL_S, Checks, Kind, Prober, decode_checks
 from agents.metrics import MetricsTracker
 from agents.sandboxer import events
+from agents.sandboxer.protocol import split_name
 from agents.sandboxer_client import SandboxClient, WorkloadRecord
 from cluster.runtime.clock import Pacer, WallClock
 from scheduler.model.agent_protocol import Key
@@ -36,6 +38,8 @@ CHECKS_PER_ITERATION: Final = 8
 
 def health_of(record: WorkloadRecord) -> events.Health:
     """Return the last known health of an attempt."""
+    if record.is_pod:
+        return record.health or events.Health(started=False, ready=False)
     return record.health or decode_checks(record.checks).initial_health
 
 
@@ -45,6 +49,7 @@ class _Watched:
     checks: Checks
     probing: asyncio.Task[None] | None = None
     stopping: asyncio.Task[None] | None = None
+    wait_for_turn: Callable[[], Awaitable[None]] | None = None
 
 
 class HealthMonitor:
@@ -80,9 +85,13 @@ class HealthMonitor:
                 if task is not None:
                     task.cancel()
 
-    async def stop(self, key: Key) -> None:
-        """Stop an attempt after its shutdown delay and `preStop` hook. Does nothing if it has no `Checks`."""
+    async def stop(self, key: Key, wait_for_turn: Callable[[], Awaitable[None]] | None = None) -> None:
+        """Stop an attempt after its shutdown delay, its `preStop` hook and `wait_for_turn`.
+
+        The last two share the grace period. Does nothing if the attempt has no `Checks`.
+        """
         if watched := self._watched.get(key):
+            watched.wait_for_turn = wait_for_turn
             await asyncio.wait([self._begin_stop(watched, events.STOPPED)])
 
     def _begin_stop(self, watched: _Watched, reason: str, verdict: events.Health | None = None) -> asyncio.Task[None]:
@@ -100,10 +109,14 @@ class HealthMonitor:
         grace_s: float = checks.grace_s
         if was_ready and grace_s:
             await asyncio.sleep(checks.shutdown_delay_s)
-        if hook := checks.pre_stop:
+        if checks.pre_stop or watched.wait_for_turn:
             began_ns = self._clock.now_ns()
-            if failure := await self._run_hook(record, hook, grace_s):
+            if checks.pre_stop and (failure := await self._run_hook(record, checks.pre_stop, grace_s)):
                 log.warning("preStop hook failed", allocation=record.allocation, epoch=record.epoch, why=failure)
+            if watched.wait_for_turn:
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(grace_s - (self._clock.now_ns() - began_ns) / 1e9):
+                        await watched.wait_for_turn()
             grace_s = max(grace_s - (self._clock.now_ns() - began_ns) / 1e9, min(grace_s, GRACE_LEFT_S_MIN))
         await self._client.stop(record.allocation, record.epoch, grace_s, reason=reason)
 
@@ -155,7 +168,7 @@ class HealthMonitor:
             action = probe.http_get or probe.tcp_socket or probe.grpc or probe.exec
             failure = await self._check(record, action, probe.timeout_seconds)
             if failure:
-                self._metrics.probe_failed(record.allocation, kind)
+                self._metrics.probe_failed(split_name(record.allocation)[0], kind)
             if health := prober.record(kind, failure, began_s, age_s()):
                 if prober.failed:
                     log.warning("unhealthy", allocation=record.allocation, epoch=record.epoch, why=health.failure)

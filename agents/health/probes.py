@@ -19,7 +19,7 @@ from msgspec import Struct
 
 from agents.sandboxer.events import Health
 from scheduler.model.secrets import sees_secrets
-from scheduler.model.task import LifecycleHandler, Probe
+from scheduler.model.task import Container, Lifecycle, LifecycleHandler, Probe, is_pod, runs_to_completion
 from scheduler.model.types import Workload
 
 Kind = Literal["startup", "readiness", "liveness"]
@@ -52,6 +52,8 @@ class Checks(Struct, frozen=True, omit_defaults=True):
     grace_s: int = 0
     confidential: bool = False
     """The task uses secrets, so a failure must not quote what the workload printed or sent."""
+    stop_rank: int = 0
+    """In a pod, a container gets SIGTERM after those with a lower rank have exited. It is 0 except for sidecars."""
 
     @property
     def initial_health(self) -> Health:
@@ -65,25 +67,32 @@ class Checks(Struct, frozen=True, omit_defaults=True):
         return Health(started, started and "readiness" not in self.probes)
 
 
-def encode_checks(workload: Workload) -> str:
-    """Return the workload's `Checks` as JSON, or "" if there is nothing to do."""
-    task = workload.task
+def encode_checks(workload: Workload, container: Container) -> str:
+    """Return the `Checks` of one of the workload's containers as JSON, or "" if there is nothing to do."""
+    task, lifecycle = workload.task, container.lifecycle or Lifecycle()
+    if runs_to_completion(container):
+        # The monitor stops all containers of a pod.
+        return (
+            msgspec.json.encode(Checks(grace_s=task.termination_grace_period_seconds)).decode() if is_pod(task) else ""
+        )
+    sidecars = [each for each in reversed(task.init_containers) if not runs_to_completion(each)]
     probes: dict[Kind, Probe | None] = {
-        "startup": task.startup_probe,
-        "readiness": task.readiness_probe,
-        "liveness": task.liveness_probe,
+        "startup": container.startup_probe,
+        "readiness": container.readiness_probe,
+        "liveness": container.liveness_probe,
     }
     numbers = workload.container_ports or [number for _, number in workload.ports]
     checks = Checks(
         probes={kind: probe for kind, probe in probes.items() if probe is not None},
-        post_start=task.lifecycle.post_start if task.lifecycle else None,
-        pre_stop=task.lifecycle.pre_stop if task.lifecycle else None,
+        post_start=lifecycle.post_start,
+        pre_stop=lifecycle.pre_stop,
         ports={name: number for (name, _), number in zip(workload.ports, numbers, strict=True)},
         shutdown_delay_s=task.shutdown_delay_seconds if workload.ports else 0,
         grace_s=task.termination_grace_period_seconds,
         confidential=sees_secrets(task),
+        stop_rank=next((rank for rank, each in enumerate(sidecars, 1) if each == container), 0),
     )
-    needed = checks.probes or checks.post_start or checks.pre_stop or checks.shutdown_delay_s
+    needed = checks.probes or checks.post_start or checks.pre_stop or checks.shutdown_delay_s or is_pod(task)
     return msgspec.json.encode(checks).decode() if needed else ""
 
 

@@ -119,6 +119,10 @@ def meta_from_record(record: Record) -> AttemptMeta:
         driver=str(record.get("i", PROCESS)),
         oom_limit_bytes=int(record.get("ol", 0)),
         priority=int(record.get("op", 0)),
+        is_pod=bool(record.get("is_pod")),
+        pod=str(record.get("pod", "")),
+        restarts=int(record.get("restarts", 0)),
+        history=str(record.get("history", "")),
     )
 
 
@@ -186,7 +190,9 @@ def rebuild(
 def compact_records(records: list[Record]) -> list[Record]:
     """Drop forgotten attempts and outdated health from a single boot's journal, keeping their epoch fences."""
     journal = _replay(records)
-    kept = [record for record in records if (record.get("a"), record.get("e")) in journal.attempts]
+    keyed = [((record.get("a"), record.get("e")), at, record) for at, record in enumerate(records)]
+    forgotten_at = {key: at for key, at, record in keyed if record.get("k") == "forget"}  # a container's earlier runs
+    kept = [record for key, at, record in keyed if key in journal.attempts and at > forgotten_at.get(key, -1)]
     kept = [record for record in kept if record.get("k") != "health"]
     kept += [core.health_to_record(key, entry.health) for key, entry in journal.attempts.items() if entry.health]
     return [{"k": "boot", "b": journal.boot}, *_fences(journal), *kept]

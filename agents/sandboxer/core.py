@@ -17,6 +17,8 @@
 5. An ``on_disconnect: stop`` workload starts only under the lease it was requested for. It gets SIGTERM at the lease
    deadline and SIGKILL one grace period later, even if the agent is dead.
 6. A workload that a migration paused is resumed only if it was not stopped, and only under the same lease rule.
+7. A container of a pod starts only while the pod runs, and is stopped with it. The pod's exit is announced after the
+   exits of all its containers. The pod is thus their fence, and a container that has exited may be started again.
 """
 
 from __future__ import annotations
@@ -70,6 +72,8 @@ class Attempt:
     stop_reason: str = ""
     """The first reason for stopping it (STOPPED, LEASE, TIMEOUT, EVICTED, UNHEALTHY or KILLED), or ""."""
     eviction: str = ""
+    outcome: ExitFields | None = None
+    """See `events.StopRequested.outcome`."""
     node_fault: bool = False
     """Whether the node caused its `failure` to start."""
     killed: bool = False
@@ -112,6 +116,9 @@ def client_record(attempt: Attempt) -> ClientRecord:
         "oom_kills": attempt.oom_kills,
         "started_unix_ms": attempt.unix_ms,
         "checks": "" if attempt.state is AttemptState.EXITED else meta.checks,
+        "is_pod": meta.is_pod,
+        "restarts": meta.restarts,
+        "history": meta.history,
         "stop_reason": attempt.stop_reason,
         "health": _health_fields(attempt.health) if attempt.health else None,
         "exit": exit_fields(attempt) if attempt.state is AttemptState.EXITED else None,
@@ -126,6 +133,8 @@ def exit_reason(attempt: Attempt) -> str:
     exited_unprompted = status is not None and status.known and not attempt.stop_reason
     if attempt.oom_kills and (exited_unprompted or (status is not None and status.signal == SIGKILL)):
         return "oom"  # even if the main process exited before the whole cgroup could be killed
+    if attempt.stop_reason == events.FINISHED:
+        return events.STOPPED  # reported only if the outcome was lost with an earlier sandboxer
     if attempt.stop_reason:
         return attempt.stop_reason
     if status is None or not status.known:
@@ -138,6 +147,8 @@ def exit_reason(attempt: Attempt) -> str:
 
 def exit_fields(attempt: Attempt) -> ExitFields:
     """Describe an attempt's exit, using the fields of the scheduler's `Exit`."""
+    if attempt.outcome is not None:
+        return attempt.outcome
     status = attempt.status or events.ExitStatus(None, None)
     failed = attempt.reason in (events.START_FAILED, events.NODE_FAULT)
     detail = attempt.failure or status.detail
@@ -178,6 +189,10 @@ def meta_to_record(meta: AttemptMeta) -> MetaRecord:
     }
     if meta.checks:
         record["c"] = meta.checks
+    if meta.is_pod:
+        record["is_pod"] = True
+    if meta.pod:
+        record["pod"], record["restarts"], record["history"] = meta.pod, meta.restarts, meta.history
     return record
 
 
@@ -211,6 +226,8 @@ class SandboxCore:
             effect for survivor in recovered.attempts for effect in self._restore(survivor, now_ns)
         ]
         self._recovery_effects += self._arm_lease(now_ns)
+        for attempt in list(self._attempts.values()):  # a container may have been restored after its pod
+            self._recovery_effects += self._stop_containers(attempt, attempt.meta.grace_ms, now_ns)
 
     # -- views ------------------------------------------------------------------------------------
 
@@ -328,14 +345,14 @@ class SandboxCore:
             case events.OomKilled():
                 return self._oom(attempt, event.oom_kills, now_ns)
             case events.CgroupEmpty():
-                return self._finish_attempt(attempt)
+                return [] if self._containers(attempt) else self._finish_attempt(attempt)
 
     # -- starting ---------------------------------------------------------------------------------
 
     def _start(self, event: events.StartRequested, now_ns: int) -> list[events.Effect]:
         meta = event.spec.meta
         existing = self._find(meta.key)
-        if existing is not None:
+        if existing is not None and not (meta.pod and meta.restarts > existing.meta.restarts):
             return self._repeated_start(event, existing)
         rejection = self._check_start(event, now_ns)
         if rejection is not None:
@@ -344,8 +361,11 @@ class SandboxCore:
         attempt = Attempt(meta, AttemptState.PENDING, spec=event.spec, floor_before=self.floor(scope))
         attempt.waiters.append(event.caller)
         self._attempts[meta.key] = attempt
-        self._floors[scope] = meta.epoch
-        effects: list[events.Effect] = [self._journal({"k": "intent", **meta_to_record(meta)})]
+        self._floors[scope] = max(self.floor(scope), meta.epoch)
+        effects: list[events.Effect] = []
+        if self._released.pop(meta.key, None) is not None:  # its output stays, and the new run appends to it
+            effects.append(self._journal({"k": "forget", "a": meta.allocation, "e": meta.epoch}))
+        effects.append(self._journal({"k": "intent", **meta_to_record(meta)}))
         if event.spec.incoming:
             attempt.health = events.Health(started=True, ready=False, migration=events.INCOMING)
             effects.append(self._journal(health_to_record(meta.key, attempt.health)))
@@ -368,7 +388,14 @@ class SandboxCore:
         if self._shutdown_callers is not None:
             return events.Reject(caller, events.SHUTTING_DOWN, "the sandboxer is shutting down", "reconnect", True)
         floor = self.floor(fence_scope(*meta.key))
-        if meta.epoch <= floor:
+        if meta.pod:
+            pod = self._attempts.get(meta.pod_key)
+            if pod is None or not pod.meta.is_pod or pod.state is not AttemptState.RUNNING:
+                return events.Reject(caller, events.NOT_RUNNING, f"the pod {meta.pod} is not running", "", False)
+            if meta.key in self._attempts:
+                message = f"the last run of {meta.allocation} has not been cleaned up"
+                return events.Reject(caller, events.EPOCH_BUSY, message, "start after its exit", True)
+        elif meta.epoch <= floor:
             message = f"epoch {meta.epoch} of {meta.allocation} is fenced by epoch {floor}"
             return events.Reject(caller, events.STALE_EPOCH, message, "fetch the current desired state", False)
         if any(
@@ -453,6 +480,8 @@ class SandboxCore:
                 grace_ms = attempt.meta.grace_ms if event.grace_ms is None else event.grace_ms
                 attempt.eviction = attempt.eviction or event.eviction
                 reason = events.EVICTED if event.eviction else event.reason
+                if event.outcome and attempt.meta.is_pod and attempt.state is AttemptState.RUNNING:
+                    attempt.outcome, reason = event.outcome, events.FINISHED
                 effects += self._order_stop(attempt, grace_ms, now_ns, reason)
                 newest = attempt if newest is None or attempt.meta.epoch > newest.meta.epoch else newest
         effects.append(events.Reply(event.caller, {"record": None if newest is None else client_record(newest)}))
@@ -473,8 +502,10 @@ class SandboxCore:
     def _order_stop(
         self, attempt: Attempt, grace_ms: int, now_ns: int, reason: str = events.STOPPED
     ) -> list[events.Effect]:
-        if attempt.state is AttemptState.EXITED or attempt.state is AttemptState.DRAINING:
+        if attempt.state is AttemptState.EXITED:
             return []
+        if attempt.state is AttemptState.DRAINING:
+            return self._stop_containers(attempt, grace_ms, now_ns)
         first, attempt.stop_reason = not attempt.stop_reason, attempt.stop_reason or reason
         if attempt.state is AttemptState.PENDING:
             return self._finish_attempt(attempt)
@@ -493,7 +524,18 @@ class SandboxCore:
                 effects += self._kill(attempt, now_ns)
             elif first:
                 effects.append(events.Terminate(attempt.meta.key, attempt.meta.stop_signal))
-        return effects
+        return effects + self._stop_containers(attempt, grace_ms, now_ns)
+
+    def _containers(self, pod: Attempt) -> list[Attempt]:
+        """Return the containers of a pod that have not exited."""
+        containers = (each for each in self._attempts.values() if each.meta.pod_key == pod.meta.key)
+        return [each for each in containers if each.state is not AttemptState.EXITED] if pod.meta.is_pod else []
+
+    def _stop_containers(self, pod: Attempt, grace_ms: int, now_ns: int) -> list[events.Effect]:
+        """Stop the containers of a pod, unless the pod is running."""
+        if pod.state is AttemptState.RUNNING:
+            return []
+        return [effect for each in self._containers(pod) for effect in self._order_stop(each, grace_ms, now_ns)]
 
     def _kill(self, attempt: Attempt, now_ns: int) -> list[events.Effect]:
         attempt.killed = True
@@ -579,7 +621,7 @@ class SandboxCore:
         attempt.state = AttemptState.DRAINING
         attempt.kill_at_ns = now_ns + KILL_REPEAT_NS
         attempt.reason = exit_reason(attempt)
-        return [events.Kill(attempt.meta.key)]
+        return [events.Kill(attempt.meta.key), *self._stop_containers(attempt, attempt.meta.grace_ms, now_ns)]
 
     def _finish_attempt(self, attempt: Attempt) -> list[events.Effect]:
         if attempt.state is not AttemptState.DRAINING:
@@ -600,6 +642,9 @@ class SandboxCore:
         )
         attempt.exit_sequence = exited.sequence
         effects = [exited, announced, *self._reply_to_waiters(attempt)]
+        pod = self._attempts.get(attempt.meta.pod_key)
+        if pod is not None and pod.state is AttemptState.DRAINING:
+            effects.append(events.Kill(pod.meta.key))  # its `CgroupEmpty` was ignored, and this repeats it
         return effects + (self._release_durable_exits() if self._journal_error else [])
 
     def _release_durable_exits(self) -> list[events.Effect]:
@@ -632,6 +677,7 @@ class SandboxCore:
 
     def _trim(self) -> list[events.Effect]:
         surplus = list(self._released.values())[: max(0, len(self._released) - EXITED_MAX)]
+        surplus = [each for each in surplus if each.meta.pod_key not in self._attempts]  # or it would run again
         return [effect for attempt in surplus for effect in self._drop(attempt)]
 
     def _find(self, key: Key) -> Attempt | None:

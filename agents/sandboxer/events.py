@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from agents.sandboxer.fence import NO_LEASE, Lease
-from agents.sandboxer.records import ClientRecord
+from agents.sandboxer.records import ClientRecord, ExitFields
 from agents.sandboxer.spec import SIGTERM, AttemptMeta, Key, Spec
 
 # Attempt states, as clients see them.
@@ -26,6 +26,8 @@ UNHEALTHY: Final = "unhealthy"
 """A client requested the stop because a probe failed."""
 KILLED: Final = "killed"
 """A client requested the stop to inject a fault."""
+FINISHED: Final = "finished"
+"""A client requested the stop of a pod because its containers have ended it. The exit is the one that it gave."""
 
 # Exit reasons of an attempt whose program never ran.
 START_FAILED: Final = "start-failed"
@@ -85,6 +87,8 @@ class Health:
     """The attempt's state in a live migration, or "". The sandboxer sets it, and ignores probes meanwhile."""
     post_start_pending: bool = False
     """Whether the `postStart` hook has yet to succeed."""
+    containers: str = ""
+    """For a pod, the agent's description of its containers."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -129,6 +133,8 @@ class StopRequested:
     eviction: str = ""
     """The storage limit that it exceeded, if that is the reason. The attempt then counts as failed."""
     reason: str = STOPPED
+    outcome: ExitFields | None = None
+    """For a pod whose containers have ended it: the exit to report instead of that of its own process."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -142,6 +142,13 @@ class Outputs:
             with contextlib.suppress(OSError):
                 os.posix_spawnp("rm", ["rm", "-rf", "--", path], os.environ)
 
+    def discard_work_dir(self, name: str) -> None:
+        """Delete the files of a container's last run in the background, but keep its output. Raises OSError."""
+        trash = f"{self.work_dir(name)}.{time.time_ns()}"
+        with contextlib.suppress(FileNotFoundError):
+            os.rename(self.work_dir(name), trash)
+            os.posix_spawnp("rm", ["rm", "-rf", "--", trash], os.environ)
+
     def check(self) -> None:
         """Record the time of new output in every watched file, and enforce the size limit."""
         started, all_marked = time.time(), True

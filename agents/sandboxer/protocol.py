@@ -11,7 +11,7 @@ a message appear in its field ``fds``.
 | hello | protocol | protocol, incarnation, pid, boot_id, node, cluster, isolation, isolation_why, drivers, sequence |
 | start | spec (see `spec.parse`), registration | record, after exec succeeded or failed |
 | renew | deadline_ns (CLOCK_BOOTTIME), registration | empty |
-| stop | allocation, epoch, grace_ms (null: the workload's) | record or null, at once; an event reports the exit |
+| stop | allocation, epoch, grace_ms (null: the workload's), outcome | record or null, at once; the exit is an event |
 | exec | allocation, epoch, argv, env, tty; three descriptors as stdio | status, when the command has exited |
 | migrate | allocation, epoch, action; a descriptor as the stream | paused_ms, when the step is complete |
 | pause | allocation, epoch, duration_ms | empty; freezes the attempt for that long, and 0 thaws it |
@@ -32,12 +32,14 @@ from array import array
 from collections.abc import Sequence
 from typing import Any, Final
 
-PROTOCOL_VERSION: Final = 4
+PROTOCOL_VERSION: Final = 5
 SOCKET_NAME: Final = "sandboxer.sock"
 LOCK_NAME: Final = "sandboxer.lock"
 LOG_NAME: Final = "sandboxer.log"
 JOURNAL_NAME: Final = "sandboxer.journal"
 OUTPUT_DIRECTORY: Final = "allocations"
+MAIN: Final = ".main"
+"""The name of a pod's main container. It is fixed, so that logs and exec find it without knowing the job."""
 
 INLINE_BYTES_MAX: Final = 64 << 10
 """Largest JSON sent inside a datagram."""
@@ -53,13 +55,13 @@ class ProtocolError(Exception):
     """The peer violated the protocol. Close the connection."""
 
 
-def init_name(allocation: str, container: str) -> str:
-    """Return the sandboxer's name for an init container, such as ``default/web.0/migrate``."""
+def join_name(allocation: str, container: str) -> str:
+    """Return the sandboxer's name for a container, such as ``default/web.0/migrate``."""
     return f"{allocation}/{container}"
 
 
 def split_name(name: str) -> tuple[str, str]:
-    """Return (allocation, init container) for a name in the sandboxer. The container is "" for the main process."""
+    """Return (allocation, container) for a name in the sandboxer. The container is "" for the attempt itself."""
     allocation, _, container = name.rpartition("/")
     return (allocation, container) if "/" in allocation else (name, "")
 

@@ -27,6 +27,7 @@ class HealthFields(TypedDict):
     failure: str
     migration: str
     post_start_pending: bool
+    containers: str
 
 
 class ClientRecord(TypedDict):
@@ -44,6 +45,9 @@ class ClientRecord(TypedDict):
     oom_kills: int
     started_unix_ms: int
     checks: str
+    is_pod: bool
+    restarts: int
+    history: str
     stop_reason: str
     health: HealthFields | None
     exit: ExitFields | None
@@ -75,6 +79,10 @@ class MetaRecord(TypedDict):
     ol: int
     op: int
     c: NotRequired[str]
+    is_pod: NotRequired[bool]
+    pod: NotRequired[str]
+    restarts: NotRequired[int]
+    history: NotRequired[str]
 
 
 class HealthRecord(TypedDict):

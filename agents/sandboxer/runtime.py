@@ -106,7 +106,9 @@ class Launcher:
         self._drivers = drivers
         self._boot_id = kernel.boot_id()
 
-    def launch(self, spec: Spec, name: str, may_run: Callable[[], bool]) -> tuple[Child, Callable[[], None]]:
+    def launch(
+        self, spec: Spec, name: str, may_run: Callable[[], bool], pod_pidfd: int = -1
+    ) -> tuple[Child, Callable[[], None]]:
         """Begin to launch one attempt. On OSError, its cgroup, network and processes are removed.
 
         Returns:
@@ -116,6 +118,8 @@ class Launcher:
         driver = self._drivers.get(spec.meta.driver)
         if driver is None:
             raise OSError(f"the {spec.meta.driver} driver is not available on this node")
+        if spec.meta.pod and pod_pidfd < 0:
+            raise OSError("its pod has exited")
         if spec.incoming and not isinstance(driver, migration.Migratable):
             raise OSError(f"the {spec.meta.driver} driver does not support live migration on this node")
         limits = Limits(
@@ -132,11 +136,13 @@ class Launcher:
         opened: list[int] = []
         try:
             attachment = self._network.connect(name, spec)
+            if spec.meta.restarts:
+                self._outputs.discard_work_dir(name)
             opened += self._outputs.open(name, self._uid_base + spec.user.uid, self._uid_base + spec.user.gid)
             cgroup_fds = self._backend.join_fds(name)
             opened += cgroup_fds
             config = self._spawn_config(spec, name, (opened[0], opened[1]), cgroup_fds, attachment)
-            child = driver.spawn(replace(config, limits=limits))
+            child = driver.spawn(replace(config, limits=limits, is_pod=spec.meta.is_pod, pod_pidfd=pod_pidfd))
         except OSError:
             self.abort(name, None)
             raise
@@ -380,6 +386,8 @@ class Runtime:
         env: dict[str, str],
     ) -> None:
         """Run a command inside a running attempt, and respond when it has exited. The caller closes `stdio`."""
+        if (pod := self._core.running(key)) is not None and pod.is_pod:
+            key = (protocol.join_name(key[0], protocol.MAIN), key[1])
         meta, handle = self._core.running(key), self._handles.get(key)
         if meta is None or handle is None or handle.name in self._pauses:
             message = f"{key[0]} epoch {key[1]} is {'paused' if meta and handle else 'not running'}"
@@ -495,7 +503,7 @@ class Runtime:
     def _trace_run(self, do: str, record: ClientRecord, **more: Any) -> None:
         allocation, container = protocol.split_name(record["allocation"])
         if container:  # the cluster did not place it, so it is not a run
-            self._tracer.emit("note", text=f"init container {container} of {allocation}: {do}")
+            self._tracer.emit("note", text=f"container {container} of {allocation}: {do}")
             return
         described = self.describe(record)
         fields = {name: described[name] for name in RUN_FIELDS}
@@ -520,8 +528,9 @@ class Runtime:
     def _spawn(self, spec: Spec) -> None:
         key = spec.meta.key
         name = protocol.directory_name(*key)
+        pod = self._handles.get(spec.meta.pod_key)
         try:
-            child, run = self._launcher.launch(spec, name, lambda: self._may_run(spec))
+            child, run = self._launcher.launch(spec, name, lambda: self._may_run(spec), pod.pidfd if pod else -1)
         except OSError as error:
             self.dispatch(_launch_failure(key, error))
             return
@@ -532,7 +541,12 @@ class Runtime:
         self._loop.add_reader(child.creating, lambda: self._run(key, child, run))
         why = f"the {spec.meta.driver} driver took more than {CREATE_TIMEOUT_S:.0f} s"
         late = events.StartFailed(key, why, node_fault=True)
-        self._loop.call_later(CREATE_TIMEOUT_S, lambda: self._cancel_creation(key, late))
+
+        def time_out() -> None:
+            if self._creating.get(key) is child:  # and not a later run of the same container
+                self._cancel_creation(key, late)
+
+        self._loop.call_later(CREATE_TIMEOUT_S, time_out)
 
     def _cancel_creation(self, key: Key, outcome: events.Event) -> None:
         child = self._creating.pop(key, None)

@@ -16,7 +16,7 @@ import struct
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, cast
 
 from agents.sandboxer import events, protocol
 from agents.sandboxer.core import SandboxCore
@@ -25,6 +25,7 @@ from agents.sandboxer.fence import LEASE_NS_MAX
 from agents.sandboxer.linux import syscalls
 from agents.sandboxer.loop import Loop
 from agents.sandboxer.pauses import PAUSE_MS_MAX
+from agents.sandboxer.records import ExitFields
 from agents.sandboxer.runtime import Runtime
 from agents.sandboxer.spec import (
     ALLOCATION_PATTERN,
@@ -35,6 +36,7 @@ from agents.sandboxer.spec import (
     parse_command,
     parse_environment,
     parse_integer,
+    parse_stored,
 )
 from agents.sandboxer.trace import Tracer
 
@@ -166,12 +168,18 @@ class RequestHandler:
         grace_ms = None if use_default else parse_integer(message, "grace_ms", 0, GRACE_MS_MAX)
         eviction = str(message.get("eviction", ""))[:512]
         reason = message["reason"] if message.get("reason") in (events.UNHEALTHY, events.KILLED) else events.STOPPED
-        self._runtime.dispatch(events.StopRequested(caller, allocation, epoch, grace_ms, eviction, reason))
+        outcome = message.get("outcome")
+        if outcome is not None and not (isinstance(outcome, dict) and outcome.keys() == ExitFields.__required_keys__):
+            raise BadSpec("outcome is not an exit")
+        outcome = cast(ExitFields | None, outcome)
+        self._runtime.dispatch(events.StopRequested(caller, allocation, epoch, grace_ms, eviction, reason, outcome))
 
     def _health(self, caller: events.Caller, message: protocol.Json) -> None:
         failure = str(message.get("failure", ""))[:FAILURE_CHARS_MAX]
         started, ready, pending = (message.get(flag) is True for flag in ("started", "ready", "post_start_pending"))
-        health = events.Health(started, ready, failure, post_start_pending=pending)
+        health = events.Health(
+            started, ready, failure, post_start_pending=pending, containers=parse_stored(message, "containers")
+        )
         self._runtime.dispatch(events.HealthReported(caller, _key(message), health))
 
     def _exec(self, caller: events.Caller, message: protocol.Json) -> None:

@@ -84,11 +84,24 @@ class AttemptMeta:
     oom_limit_bytes: int = 0
     """The memory limit, or else the request. The OOM kill order compares usage with it."""
     priority: int = 0
+    is_pod: bool = False
+    """Whether it runs no command, and only holds the network of its containers."""
+    pod: str = ""
+    """The allocation whose attempt of the same epoch it is a container of, or ""."""
+    restarts: int = 0
+    """How many runs of this container came before."""
+    history: str = ""
+    """The agent's summary of those runs. It is only stored and handed back."""
 
     @property
     def key(self) -> Key:
         """(allocation, epoch)"""
         return (self.allocation, self.epoch)
+
+    @property
+    def pod_key(self) -> Key:
+        """The key of its pod. Without a pod, no attempt has this key."""
+        return (self.pod, self.epoch)
 
 
 @dataclass(frozen=True, slots=True)
@@ -222,12 +235,18 @@ def parse(fields: Any) -> Spec:
         oom_limit_bytes=memory_bytes or memory_request_bytes,
         priority=parse_integer({**defaults, **fields}, "priority", -PRIORITY_MAX, PRIORITY_MAX),
         active_deadline_ms=round((task.active_deadline_seconds or 0) * 1000),
-        checks=_checks(fields.get("checks", "")),
+        checks=parse_stored(fields, "checks"),
+        is_pod=bool(fields.get("is_pod")),
+        pod=_text({"pod": "", **fields}, "pod"),
+        restarts=parse_integer({"restarts": 0, **fields}, "restarts", 0, EPOCH_MAX),
+        history=parse_stored(fields, "history"),
         stop_signal=parse_integer({"stop_signal": SIGTERM, **fields}, "stop_signal", 1, SIGNAL_MAX),
         driver=_text({"driver": PROCESS, **fields}, "driver"),
     )
     if task.realtime and meta.driver not in (PROCESS, OCI):
         raise BadSpec(f"the {meta.driver} driver cannot reserve real-time CPU")
+    if meta.pod and meta.driver not in (PROCESS, OCI):
+        raise BadSpec(f"the {meta.driver} driver cannot run a container of a pod")
     if meta.driver == PROCESS and fields.get("rootfs"):
         raise BadSpec("the process driver cannot use a rootfs")
     has_rootfs = meta.driver not in (PROCESS, WASM) or fields.get("rootfs")
@@ -258,9 +277,11 @@ def parse(fields: Any) -> Spec:
     )
 
 
-def _checks(value: Any) -> str:
+def parse_stored(fields: dict[str, Any], name: str) -> str:
+    """Return the optional text `fields[name]`, which the sandboxer stores for the agent. Raises BadSpec."""
+    value = fields.get(name, "")
     if not isinstance(value, str) or len(value) > CHECKS_CHARS_MAX:
-        raise BadSpec(f"checks is not a string of at most {CHECKS_CHARS_MAX} characters")
+        raise BadSpec(f"{name} is not a string of at most {CHECKS_CHARS_MAX} characters")
     return value
 
 

@@ -26,13 +26,13 @@ import structlog
 
 from agents.hooks import Launch, NodeFault, PrestartFailed
 from agents.sandboxer.linux import mounts, syscalls
-from agents.sandboxer.protocol import OUTPUT_DIRECTORY, directory_name, init_name
+from agents.sandboxer.protocol import MAIN, OUTPUT_DIRECTORY, directory_name, join_name
 from agents.sandboxer.spec import Mount
 from agents.sandboxer.start_errors import is_node_error
 from agents.security_context import apply_security_context
 from agents.storage.local_volume_inventory import volume_ids
 from scheduler.model.agent_protocol import Assignment, Key
-from scheduler.model.task import HostPath, SecurityContext, Volume, writes_volume
+from scheduler.model.task import HostPath, SecurityContext, Volume, is_pod, writes_volume
 from scheduler.model.units import format_memory, parse_memory_bytes
 from scheduler.model.volumes import ABSENT, INDEX_MAX, UNLABELLED, VOLUME_ID_PATTERN
 
@@ -228,9 +228,18 @@ class Volumes:
     def _limits(self, assignment: Assignment) -> list[tuple[str, int, list[Path]]]:
         """Return (description, bytes, directories that count) for each limit of an attempt."""
         found = []
-        inits = (init_name(assignment.allocation, each.name) for each in assignment.workload.task.init_containers)
-        names = (directory_name(name, assignment.epoch) for name in (assignment.allocation, *inits))
-        on_disk = [self._directory / OUTPUT_DIRECTORY / name for name in names]
+        workload, task = assignment.workload, assignment.workload.task
+
+        def output(container: str) -> Path:
+            name = join_name(assignment.allocation, container) if container else assignment.allocation
+            return self._directory / OUTPUT_DIRECTORY / directory_name(name, assignment.epoch)
+
+        main = MAIN if is_pod(task) else ""
+        on_disk = [output(main), *(output(each.name) for each in (*task.init_containers, *task.containers))]
+        for each in workload.amounts:
+            if limit := each.limits.storage_bytes or each.storage_bytes:
+                what = f"container {each.name or task.container_name} exceeded its ephemeral-storage"
+                found.append((what, limit, [output(each.name or main)]))
         for volume in assignment.workload.task.volumes:
             if volume.empty_dir is not None:
                 path = self._empty_dir(assignment, volume)
@@ -238,7 +247,8 @@ class Volumes:
                 if volume.empty_dir.size_limit is not None:
                     what = f"the storage in volume {volume.name} exceeded its sizeLimit"
                     found.append((what, parse_memory_bytes(volume.empty_dir.size_limit), [path]))
-        if limit := assignment.workload.limits.storage_bytes or assignment.requests.storage_bytes:
+        # Where containers have their own amounts, one without any leaves the total unlimited.
+        if limit := workload.limits.storage_bytes or (0 if workload.amounts else assignment.requests.storage_bytes):
             found.append(("it exceeded its ephemeral-storage", limit, on_disk))
         return found
 

@@ -168,6 +168,7 @@ def no_unrequested_stop(trace: Trace) -> Finding:
 
     A fork may also stop the attempts of available jobs. A provisional attempt may be evicted for committed work, or
     stopped because the merge did not adopt it. Adoption itself is no reason, so an adopted attempt is not restarted.
+    A pod is also stopped when its containers have finished.
     A migration that fails is no reason to stop its source, unless the source could not be resumed.
     """
     verdict = Verdict("no-unrequested-stop")
@@ -195,7 +196,7 @@ def no_unrequested_stop(trace: Trace) -> Finding:
             or _was_requested_by_fork(trace, event)
             or _was_not_adopted(trace, event)
             or _is_shutting_down(event, shutdowns)
-            or (event.get("reason") == "unhealthy" and attempt in unready)
+            or (event.get("reason") in ("unhealthy", "finished") and attempt in unready)
             or event.get("reason") == "killed"  # by a fault
             or event.get("reason") == "evicted"
         )

@@ -183,7 +183,8 @@ class SimNode:
 
     async def _probe(self, client: SandboxClient, record: WorkloadRecord, action: Action) -> str:
         """Answer a probe or hook of any kind as the workload's program prescribes."""
-        workload = self.workloads().get((record.allocation, record.epoch))
+        process = self.kernel.find(record.pid)
+        workload = process.workload if process is not None and process.alive else None
         if workload is None or workload.main is None or workload.paused:
             return "connection refused"
         age_ns = self.kernel.timers.now_ns() - workload.main.ticks * TICK_NS

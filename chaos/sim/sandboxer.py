@@ -314,6 +314,9 @@ class NullOutputs:
     def discard(self, name: str) -> None:
         """Do nothing."""
 
+    def discard_work_dir(self, name: str) -> None:
+        """Do nothing."""
+
     def check(self) -> None:
         """Do nothing."""
 

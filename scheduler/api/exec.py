@@ -7,9 +7,12 @@ from __future__ import annotations
 
 import re
 
+from msgspec.structs import replace
+
 from cluster.errors import BadRequest
 from cluster.http.server import Call
 from scheduler.api.common import ReadQuery, Services
+from scheduler.api.logs import container_suffix
 from scheduler.errors import AllocationNotFound, ExecFailed
 from scheduler.model.agent_protocol import ExecReply, ExecRequest, ExecStart
 from scheduler.model.responses.logs import ExecOutput
@@ -33,14 +36,19 @@ class ExecHandler:
         if isinstance(call.body, ExecStart):
             call.admission.target = call.body.argv[0].partition(" ")[0]  # arguments may hold secrets
         request = ExecRequest(0, allocation, int(match[1]), session, call.body)
-        reply = await self._services.agents.request(await self._node_of(request), request)
+        row, store = await self._row_of(request), self._services.state.store
+        if isinstance(call.body, ExecStart):
+            task = store.jobs.spec_of(store.job_of(row), store.attempts.version[row]).workload.task
+            if not container_suffix(allocation, task, call.body.container):  # the agent does not know the main's name
+                request = replace(request, action=replace(call.body, container=None))
+        reply = await self._services.agents.request(store.nodes.names[store.attempts.node[row]], request)
         assert isinstance(reply, ExecReply), "a session matches the type of each reply"
         if reply.error:
             raise ExecFailed(f"exec in {allocation} failed: {reply.error}")
         return ExecOutput(reply.written, reply.stdout, reply.stderr, reply.status)
 
-    async def _node_of(self, request: ExecRequest) -> str:
-        """Return the node of the attempt. That never changes, so only an unknown attempt needs a read barrier."""
+    async def _row_of(self, request: ExecRequest) -> int:
+        """Return the row of the attempt. Its node never changes, so only an unknown attempt needs a read barrier."""
         state, allocation = self._services.state, request.allocation
         if state.store.find(allocation, request.epoch) == NONE:
             await self._services.read_barrier(ReadQuery())
@@ -49,4 +57,4 @@ class ExecHandler:
         # The revision of a stopping attempt may be gone, so the permissions that it uses may be unknown.
         if isinstance(request.action, ExecStart) and state.store.attempts.stop_index[row]:
             raise ExecFailed(f"{allocation} is being stopped", hint="retry once its replacement is running")
-        return state.store.nodes.names[state.store.attempts.node[row]]
+        return row

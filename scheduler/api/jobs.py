@@ -539,4 +539,4 @@ def _may_be_preparing(task: Task, state_counts: AllocationCounts) -> bool:
     if not state_counts.placed and not state_counts.unknown:  # after a node's return, it is unknown until it runs
         return False
     references = any(not isinstance(value, str) for value in task.env.values())
-    return bool(task.image or task.init_containers or task.volumes or task.env_from or references)
+    return bool(task.image or task.init_containers or task.containers or task.volumes or task.env_from or references)

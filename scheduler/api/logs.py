@@ -21,7 +21,7 @@ from scheduler.errors import AllocationNotFound
 from scheduler.model.lifecycle import LIVE
 from scheduler.model.responses.allocations import Allocation, Attempt
 from scheduler.model.responses.logs import LogPage
-from scheduler.model.task import Name
+from scheduler.model.task import Name, Task
 from scheduler.model.types import NO_CRON, AllocationState, job_id
 from scheduler.sessions.logs import ALLOCATIONS_MAX, LINES_MAX, WAIT_MS_MAX
 from scheduler.state.tables.allocations import IS_LIVE, NONE
@@ -39,7 +39,7 @@ class LogsQuery(JobReadQuery, frozen=True):
     wait_ms: Annotated[int, Meta(ge=0, le=WAIT_MS_MAX)] = 0
     """How long to wait for new output (long polling)."""
     container: Name | None = None
-    """Read the output of this init container instead of the main process."""
+    """Read the output of this container instead of the main one."""
     previous: bool = False
     """Read the last attempt that was replaced, or that has exited and is waiting to be."""
     raw: bool = False
@@ -47,6 +47,18 @@ class LogsQuery(JobReadQuery, frozen=True):
 
 
 _cursor_decoder = msgspec.json.Decoder(dict[str, str])
+
+
+def container_suffix(owner: str, task: Task, name: str | None) -> str:
+    """Return what follows an allocation's ID to name one of its containers on the node. Raises AllocationNotFound."""
+    others = [container.name for container in (*task.init_containers, *task.containers)]
+    if name in others:
+        return f"/{name}"
+    if name not in (None, task.container_name):
+        raise AllocationNotFound(
+            f"{owner} has no container {name}", hint=f"it has {', '.join((task.container_name, *others))}"
+        )
+    return ""
 
 
 class LogsHandler:
@@ -63,12 +75,7 @@ class LogsHandler:
         placed, is_single, is_active = self._allocations(call.path["namespace"], call.path["name"])
         job = self._services.state.store.jobs.by_id[placed[0].id.rpartition(".")[0]]
         scheduled = job.spec.cron != NO_CRON and not job.stopped
-        names = [container.name for container in job.spec.workload.task.init_containers]
-        if query.container is not None and query.container not in names:
-            raise AllocationNotFound(
-                f"{job.id} has no init container {query.container}", hint=f"it has {', '.join(names) or 'none'}"
-            )
-        suffix = f"/{query.container}" if query.container else ""
+        suffix = container_suffix(job.id, job.spec.workload.task, query.container)
         nodes = {entry.id + suffix: entry.node for entry in placed if entry.node}
         epochs = None
         if query.previous:

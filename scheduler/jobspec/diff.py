@@ -88,7 +88,7 @@ def diff_jobs(before: ResolvedJob, after: ResolvedJob, *, reveal: bool = False) 
 
 def _diff(path: str, before: Any, after: Any, shown_before: Any, shown_after: Any) -> Iterator[FieldChange]:
     """Compare `before` with `after`, and describe the differences with the values to be shown in their place."""
-    if before == after or path in ("proportions.", "drivers."):  # they follow from fields that are compared
+    if before == after or path in ("proportions.", "drivers.", "amounts."):  # they follow from fields that are compared
         return
     if isinstance(before, Pins):
         yield from _diff_pins(before, after)

@@ -9,26 +9,41 @@ import msgspec
 
 from scheduler.errors import JobFileError
 from scheduler.jobspec.schema import JobSpec
-from scheduler.model.task import CHECKS_BYTES_MAX, GrpcAction, HttpGetAction, LifecycleHandler, Probe, TcpSocketAction
+from scheduler.model.task import (
+    CHECKS_BYTES_MAX,
+    Container,
+    GrpcAction,
+    HttpGetAction,
+    LifecycleHandler,
+    Probe,
+    TcpSocketAction,
+    containers_of,
+)
 
 _URL_PATH: Final = re.compile(r"[!-~]*")
 
 
 def check_health(spec: JobSpec) -> None:
     """Raise JobFileError if a probe or hook is incomplete or cannot reach the workload."""
+    for prefix, container in containers_of(spec).items():
+        _check_container(spec, container, prefix)
+
+
+def _check_container(spec: JobSpec, container: Container, prefix: str) -> None:
     handlers: dict[str, Probe | LifecycleHandler | None] = {
-        "startupProbe": spec.startup_probe,
-        "readinessProbe": spec.readiness_probe,
-        "livenessProbe": spec.liveness_probe,
-        "lifecycle.postStart": spec.lifecycle.post_start if spec.lifecycle else None,
-        "lifecycle.preStop": spec.lifecycle.pre_stop if spec.lifecycle else None,
+        "startupProbe": container.startup_probe,
+        "readinessProbe": container.readiness_probe,
+        "livenessProbe": container.liveness_probe,
+        "lifecycle.postStart": container.lifecycle.post_start if container.lifecycle else None,
+        "lifecycle.preStop": container.lifecycle.pre_stop if container.lifecycle else None,
     }
     size = 0
-    for field, handler in handlers.items():
+    for name, handler in handlers.items():
+        field = f"{prefix}{name}"
         if handler is None:
             continue
         _check_action(spec, field, handler)
-        if isinstance(handler, Probe) and handler.success_threshold > 1 and field != "readinessProbe":
+        if isinstance(handler, Probe) and handler.success_threshold > 1 and name != "readinessProbe":
             raise JobFileError(
                 f"{field}.successThreshold must be 1",
                 hint="only a readinessProbe can require several successes",
@@ -41,12 +56,13 @@ def check_health(spec: JobSpec) -> None:
                 hint="put long scripts in the image or in a config map",
                 field=field,
             )
-    hook, grace_s = spec.lifecycle.pre_stop if spec.lifecycle else None, spec.termination_grace_period_seconds
+    hook = container.lifecycle.pre_stop if container.lifecycle else None
+    grace_s = spec.termination_grace_period_seconds
     if hook is not None and (not grace_s or (hook.sleep is not None and hook.sleep.seconds > grace_s)):
         raise JobFileError(
-            f"lifecycle.preStop cannot finish within the grace period of {grace_s} s",
+            f"{prefix}lifecycle.preStop cannot finish within the grace period of {grace_s} s",
             hint="raise terminationGracePeriodSeconds",
-            field="lifecycle.preStop",
+            field=f"{prefix}lifecycle.preStop",
         )
 
 

@@ -1,31 +1,31 @@
-"""Validate a job's images and init containers."""
+"""Validate a job's images, and the names and commands of its containers."""
 
 from __future__ import annotations
 
 from scheduler.errors import JobFileError
 from scheduler.model.images import parse_image
-from scheduler.model.task import Container, Task
+from scheduler.model.task import Container, InitContainer, NamedContainer, Task, containers_of, is_pod
 
 
 def check_images(task: Task) -> None:
-    """Raise JobFileError if an image, a pull setting or an init container is invalid."""
+    """Raise JobFileError if an image, a pull setting or a container is invalid."""
     _check_image(task, "")
-    names = set()
-    for number, container in enumerate(task.init_containers):
-        prefix = f"initContainers[{number}]."
+    names = {task.container_name} if is_pod(task) else set()
+    for prefix, container in containers_of(task).items():
+        if not isinstance(container, NamedContainer):
+            continue
+        kind = "init container" if isinstance(container, InitContainer) else "container"
         _check_image(container, prefix)
         if container.name in names:
-            raise JobFileError(
-                f"two init containers are named {container.name}", hint="rename one", field=f"{prefix}name"
-            )
+            raise JobFileError(f"two {kind}s are named {container.name}", hint="rename one", field=f"{prefix}name")
         names.add(container.name)
         if not (container.command[0] if container.command else container.image):
             raise JobFileError(
-                f"init container {container.name} needs an image or a command",
+                f"{kind} {container.name} needs an image or a command",
                 hint="it does not inherit the job's image",
                 field=f"{prefix}command",
             )
-    if task.image_pull_secrets and not any(container.image for container in (task, *task.init_containers)):
+    if task.image_pull_secrets and not any(container.image for container in containers_of(task).values()):
         raise JobFileError("imagePullSecrets needs an image", hint="add image, or remove it", field="imagePullSecrets")
 
 

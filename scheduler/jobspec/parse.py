@@ -155,7 +155,6 @@ ALIASES: Final = {
     "gpu": "GPUs can only be requested, not limited: write gpu under resources.requests",
     "storage": "it is called ephemeral-storage, under resources.requests",
     "overhead": "Skerry adds the memory of a microVM itself; add any other overhead to requests",
-    "containers": "an allocation runs one program: write command, env, resources and ports in the job itself",
     "template": "there is no template: put its fields in the job itself",
     "spec": "put its fields in the job itself",
     "completions": "each replica of a batch runs to completion once: it is called replicas",
@@ -244,12 +243,12 @@ def _hint(path: str) -> str:
 
 def _name_variable(path: str, job: Any) -> str:
     """Replace msgspec's ``[...]`` in a path with the key of the first invalid variable or label."""
-    found = re.match(r"(?:initContainers\[(\d+)\]\.)?(\w+)\[\.\.\.\]", path)
+    found = re.match(r"(?:(initContainers|containers)\[(\d+)\]\.)?(\w+)\[\.\.\.\]", path)
     if found is None:
         return path
-    value_type = {"env": Text | EnvSource, "annotations": Text}.get(found[2], LabelValue)
-    owner = job["initContainers"][int(found[1])] if found[1] else job
-    for key, inner in owner[found[2]].items():
+    value_type = {"env": Text | EnvSource, "annotations": Text}.get(found[3], LabelValue)
+    owner = job[found[1]][int(found[2])] if found[1] else job
+    for key, inner in owner[found[3]].items():
         try:
             msgspec.convert(inner, value_type)
         except msgspec.ValidationError:

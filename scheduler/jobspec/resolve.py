@@ -21,11 +21,13 @@ from typing import Any, Final
 
 import msgspec
 from msgspec import UNSET
+from msgspec.structs import asdict
 
 from cluster.config.quantities import UnitError
 from scheduler.errors import JobFileError
 from scheduler.jobspec.affinity import resolve_rules
 from scheduler.jobspec.autoscaling import resolve_autoscaling
+from scheduler.jobspec.containers import check_containers, total_amounts
 from scheduler.jobspec.cron import resolve_schedule
 from scheduler.jobspec.health import check_health
 from scheduler.jobspec.images import check_images
@@ -36,6 +38,8 @@ from scheduler.jobspec.schema import (
     QUANTITY_RANGES,
     IoSpec,
     JobSpec,
+    LimitSet,
+    Requests,
     Resources,
     RollingUpdate,
     Strategy,
@@ -48,7 +52,14 @@ from scheduler.model.drivers import AUTO, AVAILABLE, PROCESS, driver_label, driv
 from scheduler.model.limits import JOB_FILE_BYTES_MAX, JOB_ITEMS_MAX
 from scheduler.model.proportions import scaled
 from scheduler.model.provisional import AVAILABLE_REPLICAS_MAX
-from scheduler.model.task import Task, has_local_volumes
+from scheduler.model.task import (
+    ContainerResources,
+    NamedContainer,
+    Task,
+    containers_of,
+    has_local_volumes,
+    runs_to_completion,
+)
 from scheduler.model.types import (
     AT_ONCE,
     CPU_POLICY_LABEL,
@@ -57,6 +68,7 @@ from scheduler.model.types import (
     NO_CRON,
     RESOURCE_PATTERN,
     UNITS_MAX,
+    ContainerAmounts,
     IoLimits,
     Limits,
     Proportions,
@@ -231,6 +243,7 @@ def resolve(spec: JobSpec) -> ResolvedJob:
     _check_command(spec)
     _check_system(spec)
     check_images(spec)
+    check_containers(spec)
     check_runtime(spec)
     check_variables(spec)
     network = resolve_network(spec)
@@ -239,6 +252,9 @@ def resolve(spec: JobSpec) -> ResolvedJob:
     limits, requests = _amounts(spec.resources, realtime_millicores(spec))
     check_function(spec, requests[1])
     requested = spec.resources.requests
+    total = ContainerAmounts("", limits, *requests, _storage(requested.storage, "requests") or limits.storage_bytes)
+    amounts = _container_amounts(spec, total)
+    total = total_amounts(spec, amounts) if amounts else total
     policy = spec.restart_policy or _default_policy(spec.kind)
     _check_policy(spec, policy)
     _check_gang(spec)
@@ -249,16 +265,19 @@ def resolve(spec: JobSpec) -> ResolvedJob:
         namespace=spec.namespace,
         kind=spec.kind,
         task=_task(spec),
-        limits=limits,
+        limits=total.limits,
+        amounts=amounts,
         on_disconnect="keep" if spec.on_disconnect == "replace" and is_pinned else spec.on_disconnect,
-        **msgspec.structs.asdict(network),
+        **asdict(network),
     )
     backoff = DEFAULT_BACKOFF_LIMIT[spec.kind] if spec.backoff_limit is None else spec.backoff_limit
     ingress, egress = resolve_network_rules(spec)
     job = ResolvedJob(
         workload,
         spec.count,
-        *requests,
+        total.cpu_millicores,
+        total.memory_bytes,
+        total.pids,
         policy,
         backoff,
         spec.priority,
@@ -270,7 +289,7 @@ def resolve(spec: JobSpec) -> ResolvedJob:
         spec.preemption_policy or ("Never" if spec.consistency == "available" else "PreemptLowerPriority"),
         spec.gang,
         resolve_schedule(spec),
-        _storage(requested.storage, "requests") or limits.storage_bytes,
+        total.storage_bytes,
         dict(sorted(requested.extended.items())),
         spec.pool,
         spec.scheduler_name or "",
@@ -281,7 +300,7 @@ def resolve(spec: JobSpec) -> ResolvedJob:
         consistency=spec.consistency,
         kubernetes_kind=spec.kubernetes_kind,
         autoscaling=resolve_autoscaling(spec),
-        **msgspec.structs.asdict(resolve_timing(spec)),
+        **asdict(resolve_timing(spec)),
     )
     job = scaled(job, spec.count)
     _check_available(job)
@@ -370,8 +389,9 @@ def _task(spec: JobSpec) -> Task:
     """Extract the task. Maps are sorted, because a snapshot does not keep the order of a map."""
     fields = {name: getattr(spec, name) for name in Task.__struct_fields__}
     fields["annotations"] = dict(sorted(spec.annotations.items()))
-    inits = tuple(msgspec.structs.replace(each, env=dict(sorted(each.env.items()))) for each in spec.init_containers)
-    return Task(**fields | {"env": dict(sorted(spec.env.items())), "init_containers": inits})
+    for name in ("init_containers", "containers"):
+        fields[name] = tuple(msgspec.structs.replace(each, env=dict(sorted(each.env.items()))) for each in fields[name])
+    return Task(**fields | {"env": dict(sorted(spec.env.items()))})
 
 
 def _spec(value: Mapping[str, Any]) -> JobSpec:
@@ -401,6 +421,9 @@ def _check_items(job: Mapping[str, Any]) -> None:
 
 def _quantities_as_text(value: Mapping[str, Any]) -> Mapping[str, Any]:
     """Allow ``cpu: 2``, ``cpu: 0.5`` and ``memory: 1048576`` without quotes, as Kubernetes does."""
+    for name in ("initContainers", "containers"):
+        if isinstance(listed := value.get(name), list | tuple):
+            value = {**value, name: [_container_quantities_as_text(each) for each in listed]}
     resources = value.get("resources")
     if not isinstance(resources, Mapping):
         return value
@@ -408,6 +431,12 @@ def _quantities_as_text(value: Mapping[str, Any]) -> Mapping[str, Any]:
     if isinstance(requests := normalised.get("requests"), Mapping):
         normalised["requests"] = _group_extended(requests)
     return {**value, "resources": normalised}
+
+
+def _container_quantities_as_text(container: object) -> object:
+    if not isinstance(container, Mapping) or not isinstance(container.get("resources"), Mapping):
+        return container
+    return {**container, "resources": {part: _stringify(amounts) for part, amounts in container["resources"].items()}}
 
 
 def _group_extended(requests: Mapping[str, Any]) -> dict[str, Any]:
@@ -488,6 +517,24 @@ def _amounts(resources: Resources, reserved_millicores: int) -> tuple[Limits, tu
     limit_storage = _storage(limited.storage, "limits")
     _check_within_limit("ephemeral-storage", _storage(requested.storage, "requests"), limit_storage, format_memory)
     return Limits(limit_cpu, limit_memory, limit_pids, limit_storage, _io(limited.io)), (cpu, memory, pids)
+
+
+def _container_amounts(spec: JobSpec, main: ContainerAmounts) -> tuple[ContainerAmounts, ...]:
+    """Return `Workload.amounts`. An init container without `resources` has no entry, and uses the main one's."""
+    found = []
+    for prefix, container in containers_of(spec).items():
+        if not isinstance(container, NamedContainer) or (runs_to_completion(container) and not container.resources):
+            continue
+        given = container.resources or ContainerResources()
+        resources = Resources(Requests(**asdict(given.requests)), LimitSet(**asdict(given.limits)))
+        try:
+            limits, requests = _amounts(resources, 0)
+            storage_bytes = _storage(given.requests.storage, "requests") or limits.storage_bytes
+        except JobFileError as error:
+            field = f"{prefix}{error.details['field']}"
+            raise JobFileError(f"{prefix}{error.message}", hint=error.hint, field=field) from None
+        found.append(ContainerAmounts(container.name, limits, *requests, storage_bytes))
+    return (main, *found) if found else ()
 
 
 def _io(io: IoSpec | None) -> IoLimits:

@@ -8,14 +8,14 @@ from cluster.config.quantities import UnitError
 from scheduler.errors import JobFileError
 from scheduler.jobspec.schema import JobSpec
 from scheduler.model.drivers import AUTO, AVAILABLE, DRIVERS, FEATURES, PROCESS, WASM, driver_label, runs_module
-from scheduler.model.task import FUNCTION_SERVER_BYTES, SecurityContext
+from scheduler.model.task import FUNCTION_SERVER_BYTES, SecurityContext, containers_of
 from scheduler.model.types import REQUIREMENTS_MAX, NodeTerm, PlacementRules, Requirement
 from scheduler.model.units import format_memory
 
 
 def features_of(spec: JobSpec) -> tuple[str, ...]:
     """Return the keys of `FEATURES` that a job uses."""
-    containers = (spec, *spec.init_containers)
+    containers = containers_of(spec).values()
     actions = (
         spec.startup_probe,
         spec.readiness_probe,
@@ -28,6 +28,8 @@ def features_of(spec: JobSpec) -> tuple[str, ...]:
         "program": not runs_module(spec) and any(not each.image for each in containers),
         "image": not runs_module(spec) and any(each.image for each in containers),
         "initContainers": spec.init_containers,
+        "containers": spec.containers,
+        "sidecars": any(each.restart_policy for each in spec.init_containers),
         "emptyDir": any(each.empty_dir is not None for each in spec.volumes),
         "hostPath": any(each.host_path for each in spec.volumes),
         "local": any(each.local for each in spec.volumes),

@@ -14,7 +14,7 @@ from cluster.config.quantities import QUANTITY_PATTERN
 from scheduler.model.catalog import DYNAMIC_PORTS
 from scheduler.model.features.autoscaling import Autoscaling
 from scheduler.model.features.sites import SitePreferences
-from scheduler.model.task import InitContainer, Quantity, Task
+from scheduler.model.task import InitContainer, NamedContainer, Quantity, ResourceSet, Task
 from scheduler.model.types import (
     BACKOFF_LIMIT_MAX,
     DEFAULT_POOL,
@@ -111,19 +111,6 @@ class Port(Struct, frozen=True, forbid_unknown_fields=True, rename="camel"):
     """The port that the program listens on. Default: the host port."""
     protocol: Literal["TCP", "UDP"] = "TCP"
     """The transport protocol."""
-
-
-class ResourceSet(Struct, frozen=True, forbid_unknown_fields=True):
-    """Amounts as written by the user."""
-
-    cpu: Quantity | None = None
-    """CPU in cores or millicores, such as `0.5` or `500m`."""
-    memory: Quantity | None = None
-    """Memory in bytes, with an optional suffix, such as `64Mi` or `1G`."""
-    pids: Annotated[int, Meta(ge=1, le=4_194_304)] | None = None
-    """The number of processes and threads."""
-    storage: Quantity | None = field(default=None, name="ephemeral-storage")
-    """Space for temporary files, logs and `emptyDir` volumes, such as `10Gi`. The limit defaults to the request."""
 
 
 class Requests(ResourceSet, frozen=True, forbid_unknown_fields=True):
@@ -317,7 +304,7 @@ def job_schemas() -> dict[str, Any]:
     """
     _, schemas = msgspec.json.schema_components([JobSpec], ref_template="#/components/schemas/{name}")
     requests = schemas[Requests.__name__]
-    for fields in (requests["properties"], schemas[LimitSet.__name__]["properties"]):
+    for fields in (schemas[each.__name__]["properties"] for each in (Requests, LimitSet, ResourceSet)):
         for name, (minimum, maximum) in QUANTITY_RANGES.items():
             if name in fields:
                 forms = fields[name]["anyOf"]
@@ -328,7 +315,7 @@ def job_schemas() -> dict[str, Any]:
     digits = {"type": "string", "pattern": "^[0-9]+$", "maxLength": 10}
     requests["patternProperties"] = {RESOURCE_PATTERN: {"anyOf": [extended["additionalProperties"], digits]}}
     requests["maxProperties"] = len(requests["properties"]) + EXTENDED_MAX
-    for container in (JobSpec, InitContainer):
+    for container in (JobSpec, NamedContainer, InitContainer):
         env = schemas[container.__name__]["properties"]["env"]
         env["propertyNames"] = {"pattern": ENV_NAME_PATTERN, "maxLength": ENV_NAME_MAX}
     return schemas

@@ -8,7 +8,7 @@ from typing import Final, NoReturn
 from cluster.config.quantities import UnitError
 from scheduler.errors import JobFileError
 from scheduler.jobspec.schema import JobSpec
-from scheduler.model.task import Container, SecurityContext, Volume, capability_name, writes_volume
+from scheduler.model.task import Container, SecurityContext, Volume, capability_name, containers_of, writes_volume
 from scheduler.model.units import parse_memory_bytes
 
 DEFAULT_CAPABILITIES: Final = (
@@ -42,8 +42,7 @@ def check_storage(spec: JobSpec) -> None:
         stem, _, index = name.rpartition("-")
         if name not in each_own and stem in each_own and index.isdigit():
             _fail("volumes", f"{name} is also allocation {index}'s copy of the local volume {stem}", "rename one")
-    containers: dict[str, Container] = {f"initContainers[{n}].": each for n, each in enumerate(spec.init_containers)}
-    for prefix, container in {"": spec, **containers}.items():
+    for prefix, container in containers_of(spec).items():
         _check_mounts(container, names, prefix)
         if container.security_context is not None:
             _check_security(container.security_context, container.image is not None, f"{prefix}securityContext")

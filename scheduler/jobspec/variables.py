@@ -1,4 +1,4 @@
-"""Validate ``env`` and ``envFrom`` of a job and its init containers. No message contains a variable's value."""
+"""Validate ``env`` and ``envFrom`` of a job's containers. No message contains a variable's value."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from msgspec.structs import astuple
 from scheduler.errors import JobFileError
 from scheduler.jobspec.schema import ENV_NAME_MAX, ENV_NAME_PATTERN
 from scheduler.model.secrets import expansion_order
-from scheduler.model.task import Container, Task
+from scheduler.model.task import Container, Task, containers_of
 
 _ENV_NAME: Final = re.compile(ENV_NAME_PATTERN)
 _RESERVED: Final = "SKERRY_"
@@ -21,9 +21,8 @@ _RESERVED_HINT: Final = f"names that begin with {_RESERVED} are set by the agent
 
 def check_variables(task: Task) -> None:
     """Raise JobFileError if a variable or a source of variables is invalid."""
-    _check_container(task, "")
-    for number, container in enumerate(task.init_containers):
-        _check_container(container, f"initContainers[{number}].")
+    for prefix, container in containers_of(task).items():
+        _check_container(container, prefix)
 
 
 def _check_container(container: Container, prefix: str) -> None:

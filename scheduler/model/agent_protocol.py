@@ -29,8 +29,10 @@ from scheduler.model.types import (
     Capacity,
     Cpus,
     Gpus,
+    Name,
     PoolName,
     PortMapping,
+    RestartPolicy,
     ShortText,
     Workload,
 )
@@ -186,6 +188,10 @@ class Assignment(Struct, frozen=True, gc=False, array_like=True):
     """The revision's `Pins.images`. For an empty digest, the agent must send a `DigestRequest` before it starts."""
     is_update: bool = False
     """Whether its revision replaces an earlier one. A tag is then resolved by the registry, and not by the cache."""
+    restart_policy: RestartPolicy = RestartPolicy.NEVER
+    """The job's policy, by which the node restarts the containers of a pod."""
+    retries: int = 0
+    """How many failures of those containers the job's ``backoffLimit`` still allows, or -1 for any number."""
 
 
 class StopOrder(Struct, frozen=True, gc=False, array_like=True):
@@ -308,6 +314,8 @@ class ExecStart(Struct, frozen=True, forbid_unknown_fields=True, tag=True):
     ]
     size: TerminalSize | None = None
     """The size of the command's terminal, or None for pipes."""
+    container: Name | None = None
+    """The container to run it in. Default: the main one."""
 
     def __post_init__(self) -> None:
         """Raise ValueError if the command is too long. This also runs on decoding."""

@@ -27,7 +27,15 @@ from scheduler.model.provisional import JobMerge, ProvisionalIndex
 from scheduler.model.resources import CpuPercent, MemoryPercent
 from scheduler.model.routes import RouteSpec
 from scheduler.model.secrets import Kind
-from scheduler.model.task import KEYS_MAX, DataKey, ObjectName, VolumeName, task_fields
+from scheduler.model.task import (
+    CONTAINERS_MAX,
+    INIT_CONTAINERS_MAX,
+    KEYS_MAX,
+    DataKey,
+    ObjectName,
+    VolumeName,
+    task_fields,
+)
 from scheduler.model.types import (
     DEFAULT_POOL,
     LABELS_MAX,
@@ -36,6 +44,7 @@ from scheduler.model.types import (
     REPLICAS_MAX,
     TAINTS_MAX,
     Capacity,
+    ContainerStatus,
     Cpus,
     Exit,
     Gpus,
@@ -81,6 +90,8 @@ TASK_FIELD_VERSIONS = {
     "volumeMounts": 2,
     "volumes": 2,
     "initContainers": 2,
+    "containers": 2,
+    "containerName": 2,
     "startupProbe": 2,
     "readinessProbe": 2,
     "livenessProbe": 2,
@@ -267,6 +278,8 @@ class AllocationStatus(Struct, frozen=True, gc=False, array_like=True):
     """The last failure of one of its probes."""
     address: Ipv4Address = ""
     """The attempt's address in the node's subnet, if it has one."""
+    containers: Annotated[tuple[ContainerStatus, ...], Meta(max_length=INIT_CONTAINERS_MAX + 1 + CONTAINERS_MAX)] = ()
+    """For a pod, its containers other than the init containers that run to completion."""
 
 
 class ReportStatus(Struct, frozen=True, gc=False, array_like=True, tag=5):

@@ -12,7 +12,7 @@ from typing import Final, Literal, get_args
 
 from msgspec import Struct
 
-from scheduler.model.task import Container, Task
+from scheduler.model.task import Container, Task, containers_of
 
 PROCESS: Final = "process"
 OCI: Final = "oci"
@@ -33,6 +33,8 @@ FEATURES: Final = {
     "image": "image",
     "module": "a WebAssembly module, also from an image",
     "initContainers": "initContainers",
+    "containers": "several containers",
+    "sidecars": "sidecars (initContainers with restartPolicy: Always)",
     "emptyDir": "emptyDir volumes",
     "hostPath": "hostPath volumes",
     "local": "local volumes",
@@ -63,20 +65,21 @@ class DriverInfo(Struct, frozen=True):
 
 
 _VOLUMES: Final = ("emptyDir", "hostPath", "local", "configMap", "secret")
+_POD: Final = ("containers", "sidecars")
 DRIVERS: Final = {
     PROCESS: DriverInfo("container", 0.2, ("image", "module")),
     OCI: DriverInfo("container", 0.3, ("program", "module"), "`criu`, if both nodes have it"),
-    "gvisor": DriverInfo("sandbox", 0.7, ("program", "module", "hostNetwork", "gpu"), "`checkpoint`"),
+    "gvisor": DriverInfo("sandbox", 0.7, ("program", "module", *_POD, "hostNetwork", "gpu"), "`checkpoint`"),
     WASM: DriverInfo(
         "sandbox",
         0.8,
-        ("program", "image", "initContainers", "exec", "gpu"),
+        ("program", "image", "initContainers", *_POD, "exec", "gpu"),
         address="on the interface of its runtime, which listens for a function",
     ),
     MICROVM: DriverInfo(
         "vm",
         1.0,
-        ("program", "module", *_VOLUMES, "capabilities", "hostNetwork", "exec", "gpu"),
+        ("program", "module", *_POD, *_VOLUMES, "capabilities", "hostNetwork", "exec", "gpu"),
         "`pre-copy`",
         "translated to the guest's: peers see and reach it, but the guest cannot bind it",
     ),
@@ -121,7 +124,7 @@ def runs_module(task: Task) -> bool:
 
 
 def driver_of(task: Task, container: Container) -> str:
-    """Return the driver that runs `container`, which is `task` or one of its init containers, or `AUTO`."""
+    """Return the driver that runs `container`, which is `task` or one of its other containers, or `AUTO`."""
     if task.runtime_class_name:
         return task.runtime_class_name
     if runs_module(task):
@@ -131,7 +134,7 @@ def driver_of(task: Task, container: Container) -> str:
 
 def drivers_of(task: Task) -> tuple[str, ...]:
     """Return the drivers of all containers of a task, without duplicates."""
-    return tuple(dict.fromkeys(driver_of(task, container) for container in (task, *task.init_containers)))
+    return tuple(dict.fromkeys(driver_of(task, container) for container in containers_of(task).values()))
 
 
 def microvm_overhead_bytes(limit_bytes: int) -> int:

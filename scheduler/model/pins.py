@@ -11,7 +11,7 @@ from msgspec import Meta, Struct
 
 from scheduler.model.images import parse_image
 from scheduler.model.secrets import Kind
-from scheduler.model.task import Task
+from scheduler.model.task import Task, containers_of
 
 UNPINNED: Final = 0
 ABSENT: Final = -1
@@ -51,7 +51,7 @@ NO_PINS: Final = Pins()
 
 def tagged_images(task: Task) -> list[str]:
     """Return the images of a task and its init containers that are not named by a digest, without duplicates."""
-    names = dict.fromkeys(each.image for each in (task, *task.init_containers) if each.image)
+    names = dict.fromkeys(each.image for each in containers_of(task).values() if each.image)
     return [name for name in names if not _has_digest(name)]
 
 

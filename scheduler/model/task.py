@@ -21,6 +21,7 @@ GRACE_S_MAX = 3_600
 ACTIVE_DEADLINE_S_MAX = 31_536_000
 VOLUMES_MAX = 32
 INIT_CONTAINERS_MAX = 8
+CONTAINERS_MAX = 8
 KEYS_MAX = 256
 ANNOTATIONS_MAX = 64
 USER_ID_MAX = 65_535
@@ -28,7 +29,7 @@ FUNCTION_INSTANCES_MAX = 64
 FUNCTION_SERVER_BYTES = 16 << 20
 """The part of a function's memory request that is set aside for its HTTP server and compiled code."""
 CHECKS_BYTES_MAX = 8_192
-"""Limit on the JSON of a task's probes and hooks together."""
+"""Limit on the JSON of a container's probes and hooks together."""
 
 NAME_PATTERN = r"^[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?$(?!\n)"
 """``$`` alone would let a trailing newline pass."""
@@ -377,8 +378,30 @@ class Function(_Fields, frozen=True):
         return min((request_bytes - FUNCTION_SERVER_BYTES) // self.instance_bytes, FUNCTION_INSTANCES_MAX)
 
 
+class ResourceSet(Struct, frozen=True, forbid_unknown_fields=True):
+    """Amounts as written by the user."""
+
+    cpu: Quantity | None = None
+    """CPU in cores or millicores, such as `0.5` or `500m`."""
+    memory: Quantity | None = None
+    """Memory in bytes, with an optional suffix, such as `64Mi` or `1G`."""
+    pids: Annotated[int, Meta(ge=1, le=4_194_304)] | None = None
+    """The number of processes and threads."""
+    storage: Quantity | None = field(default=None, name="ephemeral-storage")
+    """Space for temporary files, logs and `emptyDir` volumes, such as `10Gi`. The limit defaults to the request."""
+
+
+class ContainerResources(_Fields, frozen=True):
+    """The resources of one container. The defaults are those of the job's own `resources`."""
+
+    requests: ResourceSet = ResourceSet()
+    """What the scheduler allocates for it, in addition to the requests of the containers that run beside it."""
+    limits: ResourceSet = ResourceSet()
+    """What the kernel enforces through the container's cgroup."""
+
+
 class Container(Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The fields that the main process and init containers have in common."""
+    """The fields that the main container and all others have in common."""
 
     image: Annotated[str, Meta(min_length=1, max_length=512)] | None = None
     """The container image, such as `redis:7` or `oci:/srv/layout:TAG`. Without one, a program of the node runs."""
@@ -400,13 +423,30 @@ class Container(Struct, frozen=True, kw_only=True, omit_defaults=True):
         default=(), name="volumeMounts"
     )
     """Where to mount entries of `volumes`."""
+    startup_probe: Probe | None = field(default=None, name="startupProbe")
+    """Holds back the other probes until it passes. If it fails, the container is restarted."""
+    readiness_probe: Probe | None = field(default=None, name="readinessProbe")
+    """While it fails, the allocation receives no traffic and does not count as available."""
+    liveness_probe: Probe | None = field(default=None, name="livenessProbe")
+    """If it fails, the container is restarted."""
+    lifecycle: Lifecycle | None = None
+    """The `postStart` and `preStop` hooks."""
 
 
-class InitContainer(Container, frozen=True, kw_only=True, omit_defaults=True, forbid_unknown_fields=True):
-    """A process that must exit with status 0 before the next one starts. It has the job's resource limits."""
+class NamedContainer(Container, frozen=True, kw_only=True, omit_defaults=True, forbid_unknown_fields=True):
+    """A container that runs beside the main one. They share the allocation's network, ports and volumes."""
 
     name: Name
     """A name that is unique within the job."""
+    resources: ContainerResources | None = None
+    """Its own requests and limits. An init container without them has the main container's, unless it is a sidecar."""
+
+
+class InitContainer(NamedContainer, frozen=True, kw_only=True, omit_defaults=True, forbid_unknown_fields=True):
+    """A container that must exit with status 0 before the next one starts, or a sidecar."""
+
+    restart_policy: Literal["Always"] | None = field(default=None, name="restartPolicy")
+    """Make it a sidecar: it need only start, is always restarted, and is stopped after the other containers."""
 
 
 class Task(Container, frozen=True, kw_only=True, omit_defaults=True):
@@ -434,17 +474,13 @@ class Task(Container, frozen=True, kw_only=True, omit_defaults=True):
     init_containers: Annotated[tuple[InitContainer, ...], Meta(max_length=INIT_CONTAINERS_MAX)] = field(
         default=(), name="initContainers"
     )
-    """Processes that run one after another before each attempt."""
+    """Containers that run one after another before the main container, and sidecars."""
+    containers: Annotated[tuple[NamedContainer, ...], Meta(max_length=CONTAINERS_MAX)] = ()
+    """Further containers that run beside the main one. The job's `restartPolicy` applies to each."""
+    container_name: Name = field(default="main", name="containerName")
+    """The name of the main container, which the job's own `image`, `command` and `resources` describe."""
     volumes: Annotated[tuple[Volume, ...], Meta(max_length=VOLUMES_MAX)] = ()
     """The storage that the job's processes can mount."""
-    startup_probe: Probe | None = field(default=None, name="startupProbe")
-    """Holds back the other probes until it passes. If it fails, the workload is restarted."""
-    readiness_probe: Probe | None = field(default=None, name="readinessProbe")
-    """While it fails, the allocation receives no traffic and does not count as available."""
-    liveness_probe: Probe | None = field(default=None, name="livenessProbe")
-    """If it fails, the workload is restarted."""
-    lifecycle: Lifecycle | None = None
-    """The `postStart` and `preStop` hooks."""
     function: Function | None = None
     """Run the job's WebAssembly module once per HTTP request."""
     shutdown_delay_seconds: Seconds = 2
@@ -455,6 +491,24 @@ class Task(Container, frozen=True, kw_only=True, omit_defaults=True):
         default_factory=dict
     )
     """Free text by key. Skerry does not interpret it, but a change starts a rollout, as in a pod template."""
+
+
+def containers_of(task: Task) -> dict[str, Container]:
+    """Return all containers, the main one first, by the prefix of their fields, such as ``containers[0].``."""
+    found: dict[str, Container] = {"": task}
+    found |= {f"initContainers[{number}].": each for number, each in enumerate(task.init_containers)}
+    found |= {f"containers[{number}].": each for number, each in enumerate(task.containers)}
+    return found
+
+
+def runs_to_completion(container: Container) -> bool:
+    """Return whether it is an init container, and not a sidecar."""
+    return isinstance(container, InitContainer) and container.restart_policy is None
+
+
+def is_pod(task: Task) -> bool:
+    """Return whether several of the task's containers run at the same time."""
+    return bool(task.containers) or any(each.restart_policy for each in task.init_containers)
 
 
 def task_fields(task: Task) -> list[str]:
@@ -479,7 +533,7 @@ def local_volume_name(volume: LocalVolume, ordinal: int) -> str:
 
 def writes_volume(task: Task, name: str) -> bool:
     """Return whether any container mounts this entry of `volumes` without ``readOnly``."""
-    containers = (task, *task.init_containers)
+    containers = containers_of(task).values()
     return any(mount.name == name and not mount.read_only for each in containers for mount in each.volume_mounts)
 
 

@@ -22,7 +22,7 @@ from scheduler.model.pins import NO_PINS, Pins
 from scheduler.model.task import NAME_PATTERN as NAME_PATTERN
 from scheduler.model.task import Name as Name
 from scheduler.model.task import PortNumber as PortNumber
-from scheduler.model.task import Task
+from scheduler.model.task import Task, is_pod
 from scheduler.model.units import CPUS_MAX, GPUS_MAX, NUMA_NODES_MAX, whole_number
 
 PoolName = Annotated[str, Meta(pattern=rf"^(?!all$){NAME_PATTERN[1:]}", description="DNS label other than all")]
@@ -284,6 +284,18 @@ class Limits(Struct, frozen=True, gc=False, array_like=True):
     io: IoLimits = IoLimits()
 
 
+class ContainerAmounts(Struct, frozen=True, gc=False, array_like=True):
+    """The limits and requests of one container."""
+
+    name: str
+    """Empty for the main container."""
+    limits: Limits
+    cpu_millicores: Amount
+    memory_bytes: Amount
+    pids: Amount
+    storage_bytes: Amount
+
+
 class PortMapping(Struct, frozen=True, gc=False, rename="camel"):
     """A port of a workload, and where its node publishes it."""
 
@@ -368,6 +380,8 @@ class Workload(Struct, frozen=True, gc=False, array_like=True):
     """TCP | UDP, one for each of `ports`; empty: all TCP."""
     subdomain: Name | None = None
     """The service under which its allocations have their full names. None means the job's own name."""
+    amounts: tuple[ContainerAmounts, ...] = ()
+    """Each container's own resources, the main one's first. Empty if `limits` and the job's requests apply to all."""
 
     def __post_init__(self) -> None:
         """Raise ValueError if the port fields are inconsistent. This also runs on decoding."""
@@ -577,9 +591,11 @@ class ResolvedJob(Struct, frozen=True, gc=False, array_like=True):
         """How many CPUs a node with the static CPU policy gives to each allocation alone.
 
         The job must be Guaranteed (its CPU and memory requests equal its limits) and request whole CPUs. An available
-        job gets none, because only a quorum can assign them.
+        job gets none, because only a quorum can assign them. Nor does a pod, because a CPU belongs to one cgroup.
         """
         limits = self.workload.limits
+        if is_pod(self.workload.task):
+            return 0
         if limits.cpu_millicores != self.cpu_millicores or limits.memory_bytes != self.memory_bytes:
             return 0
         return 0 if self.cpu_millicores % 1000 or self.is_available else self.cpu_millicores // 1000
@@ -702,6 +718,24 @@ class Exit(Struct, frozen=True, gc=False):
     reason: str
     status_known: bool
     detail: str = ""
+
+
+class ContainerStatus(Struct, frozen=True, gc=False):
+    """One container of an attempt that has several."""
+
+    name: Name
+    state: Literal["waiting", "running", "exited"]
+    """`waiting` is before its first start or a restart."""
+    ready: bool
+    pid: Annotated[int, Meta(ge=0, le=1 << 31)]
+    """0 unless it is running."""
+    restarts: Annotated[int, Meta(ge=0, le=1 << 31)]
+    """How often the node has restarted it within this attempt."""
+    failures: Annotated[int, Meta(ge=0, le=1 << 31)]
+    """How many of its exits count against `backoffLimit`."""
+    streak: Annotated[int, Meta(ge=0, le=1 << 31)]
+    """While it waits for a restart: how many of its runs in a row were short."""
+    last_exit: Exit | None
 
 
 class NodeState(StrEnum):

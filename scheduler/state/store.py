@@ -368,7 +368,7 @@ class StateStore:
         same_run = job.is_current(attempts.version[before], attempts.epoch[before])
         if same_run and not attempts.stop_index[before]:
             attempts.streak[row], attempts.failures[row] = attempts.streak[before], attempts.failures[before]
-            attempts.restarts[row] = attempts.restarts[before] + 1
+            attempts.restarts[row] = attempts.restart_count(before) + 1
         if self.is_live(before):
             self._supersede(before, index)
 
@@ -532,8 +532,10 @@ class StateStore:
         if end is not None and end.reason == ExitReason.KILLED:  # the fault's heal decides when it runs again
             attempts.streak[row] = 0
             return
-        if ended is AllocationState.FAILED and not is_node_fault(end):
-            attempts.failures[row] = attempts.failures[row] + 1
+        has_failed = ended is AllocationState.FAILED and not is_node_fault(end)
+        # The failure that ended a pod is among those of its containers.
+        if failures := max(int(has_failed), sum(each.failures for each in attempts.containers.get(row, ()))):
+            attempts.failures[row] = attempts.failures[row] + failures
         started_ms = attempts.started_ms[row]
         stable = started_ms > 0 and time_ms - started_ms >= STABLE_AFTER_MS
         attempts.streak[row] = 1 if stable else attempts.streak[row] + 1

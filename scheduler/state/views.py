@@ -42,13 +42,14 @@ from scheduler.model.responses.nodes import (
     TiedAllocation,
 )
 from scheduler.model.responses.pools import PoolOvercommit, PoolSummary
-from scheduler.model.task import shown_task
+from scheduler.model.task import is_pod, shown_task
 from scheduler.model.types import (
     DEFAULT_POOL,
     NO_CRON,
     NO_RULES,
     POOL_LABEL,
     AllocationState,
+    ContainerStatus,
     PlacementRules,
     allocation_id,
     format_taint,
@@ -260,7 +261,7 @@ def describe_attempts(
                 cgroup=attempts.cgroups.get(row),
                 exit=attempts.exits.get(row),
                 ready=attempts.is_ready(row),
-                restarts=attempts.restarts[row],
+                restarts=attempts.restart_count(row),
                 placed_ms=attempts.placed_ms[row],
                 address=str(IPv4Address(address)) if address > 0 else "",
                 ports=attempts.mappings.get(row, ()),
@@ -268,6 +269,7 @@ def describe_attempts(
                 driver=attempts.drivers.get(row, ""),
                 gpus=() if gpu_share is None else gpu_share.devices,
                 cpus=attempts.cpus.get(row, ()),
+                containers=attempts.containers.get(row, ()),
             )
         )
     return described
@@ -377,7 +379,7 @@ def state_of(store: StateStore, job: JobRecord, state_counts: AllocationCounts) 
         complete=complete,
         broken=broken,
         unknown=state_counts.unknown,
-        exit_streak=_exit_streak(store, job, state_counts),
+        exit_streak=max(_exit_streak(store, job, state_counts), _container_streak(store, job)),
         batch=job.spec.workload.kind == "batch",
         periodic=job.spec.cron != NO_CRON,
     )
@@ -395,6 +397,19 @@ def _exit_streak(store: StateStore, job: JobRecord, state_counts: AllocationCoun
     exited = np.isin(attempts.states(rows), [STATE_CODE[AllocationState.FAILED], STATE_CODE[AllocationState.COMPLETE]])
     current = (row for row in rows[exited].tolist() if job.is_current(attempts.version[row], attempts.epoch[row]))
     return max((attempts.streak[row] for row in current), default=0)
+
+
+def _container_streak(store: StateStore, job: JobRecord) -> int:
+    """Return the most consecutive exits of any container that its node is about to restart."""
+    return max((each.streak for each in _containers(store, job)), default=0)
+
+
+def _containers(store: StateStore, job: JobRecord) -> list[ContainerStatus]:
+    """Return the containers of each allocation's newest attempt, unless that is being replaced."""
+    attempts = store.attempts
+    rows = job.replica_rows.tolist() if is_pod(job.spec.workload.task) else ()
+    current = (row for row in rows if row != NONE and job.is_current(attempts.version[row], attempts.epoch[row]))
+    return [each for row in current for each in attempts.containers.get(row, ())]
 
 
 def _total(store: StateStore, job: JobRecord, column: str) -> int:
@@ -450,7 +465,7 @@ def job_summary(store: StateStore, job: JobRecord) -> JobSummary:
         pool=job.spec.pool,
         counts=state_counts,
         failures=_total(store, job, "failures"),
-        restarts=_total(store, job, "restarts"),
+        restarts=_total(store, job, "restarts") + sum(each.restarts for each in _containers(store, job)),
         created_ms=job.status.created_ms,
         index=job.submitted_index,
         consistency="available" if job.spec.is_available else None,
@@ -746,6 +761,8 @@ def instruction_for(store: StateStore, row: int) -> Assignment | StopOrder:
         volumes=store.volumes.assigned(claims_of(workload, attempts.ordinal[row])) if workload.task.volumes else (),
         images=spec.pins.images,
         is_update=bool(spec.pins.images) and job.revision_start > 1,
+        restart_policy=spec.restart_policy,
+        retries=-1 if spec.backoff_limit < 0 else max(0, spec.backoff_limit - attempts.failures[row]),
         traceparent=traceparent_of(store, row) if job.traceparent else "",
     )
 

@@ -19,7 +19,7 @@ from raft.errors import NoQuorum, NotLeader
 from scheduler.model.responses.allocations import Allocation, Attempt
 from scheduler.model.responses.jobs import JobDetail
 from scheduler.model.responses.provisional import ProvisionalRead
-from scheduler.model.types import Exit, PortMapping
+from scheduler.model.types import ContainerStatus, Exit, PortMapping
 from skerry.base.errors import SkerryError
 from skerry.cli.output import echo, format_age, print_json, print_table, progress, watch
 from skerry.client.client import Client
@@ -306,11 +306,15 @@ def print_findings(
         )
 
 
+_WITH_DETAIL = ("start-failed", "node-fault", "timeout", "evicted", "unhealthy")
+"""The exit reasons that their detail explains better than the exit status."""
+
+
 def format_exit(end: Exit | None) -> str:
     """Format an exit status, such as ``code 3``, ``signal 9 (oom)`` or ``unknown (lost)``."""
     if end is None:
         return "-"
-    if end.reason in ("start-failed", "node-fault", "timeout", "evicted", "unhealthy"):
+    if end.reason in _WITH_DETAIL:
         return f"{end.reason}: {end.detail or 'no reason was reported'}"
     if not end.status_known:
         return f"unknown ({end.reason})"
@@ -320,8 +324,18 @@ def format_exit(end: Exit | None) -> str:
     return what if end.reason in ("exited", "signaled") else f"{what} ({end.reason})"
 
 
+def format_container_exit(container: ContainerStatus) -> str:
+    """Format a container's last exit, of which the cluster keeps no detail."""
+    end = container.last_exit
+    return end.reason if end and end.reason in _WITH_DETAIL else format_exit(end)
+
+
 def last_exit(newest: Attempt) -> str:
     """Describe an allocation's most recent exit, even if it has been restarted since."""
+    exited = [each for each in newest.containers if each.last_exit]
+    if exited and newest.exit is None:
+        container = max(exited, key=lambda each: (each.streak, each.restarts))
+        return f"{container.name}: {format_container_exit(container)}"
     attempts = (newest, *newest.previous) if isinstance(newest, Allocation) else (newest,)
     return format_exit(next((attempt.exit for attempt in attempts if attempt.exit), None))
 
@@ -372,6 +386,18 @@ def print_allocations(
     if all(attempt.driver in ("", "oci") for attempt in attempts):
         wide += ("driver",)
     print_table(columns, rows, hide=(*hide, *unused, *target.unless_wide(*wide)))
+
+
+def print_containers(attempts: Sequence[Attempt]) -> None:
+    """Print a table of the containers of the attempts that have several, after an empty line."""
+    rows = [
+        [attempt.id, each.name, each.state, "yes" if each.ready else "no", each.restarts, format_container_exit(each)]
+        for attempt in attempts
+        for each in attempt.containers
+    ]
+    if rows:
+        print()
+        print_table(("allocation", "container", "state", "ready", "restarts", "last exit"), rows)
 
 
 def format_resources(resources: dict[str, Any]) -> str:

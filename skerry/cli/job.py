@@ -48,6 +48,7 @@ from skerry.cli.common import (
     namespace_filter,
     note_provisional,
     print_allocations,
+    print_containers,
     print_result,
     split_name,
     target_options,
@@ -324,7 +325,9 @@ async def _wait_for(
                 elif current.reason and not reason_printed and time.monotonic() - since > STALL_NOTICE_S:
                     progress(f"  {current.reason}")
                     reason_printed = True
-                if (newest := [allocation.epoch for allocation in current.allocations]) != attempts:
+                if (
+                    newest := [allocation.epoch + allocation.restarts for allocation in current.allocations]
+                ) != attempts:
                     attempts, since = newest, time.monotonic()  # a restart between two polls
                 if _wait_is_over(current, current.rollout, rules, unchanged_s=time.monotonic() - since):
                     break
@@ -344,7 +347,8 @@ async def _wait_for(
     if response.state in ("failed", "crash-looping"):
         if current.next_token:
             current = await client.jobs.get(response.job)
-        exits = sorted({last_exit(a) for a in current.allocations if a.state == "failed" or a.waiting} - {"-"})
+        broken = (a for a in current.allocations if a.state == "failed" or a.waiting or (a.containers and not a.ready))
+        exits = sorted(set(map(last_exit, broken)) - {"-"})
         what = "failed" if response.state == "failed" else "is crash-looping"
         command = "job show" if all(text.startswith(("start-failed", "node-fault")) for text in exits) else "logs"
         raise JobFailed(f"job {response.job} {what}: {', '.join(exits)}", hint=f"see `skerry {command} {response.job}`")
@@ -387,7 +391,9 @@ def _wait_is_over(current: JobDetail, rollout: RolloutStatus, rules: _WaitRules,
 
 
 def _follows_an_exit(allocation: Allocation) -> bool:
-    """Return whether the allocation's previous attempt exited by itself."""
+    """Return whether one of the allocation's containers or its previous attempt exited by itself."""
+    if any(each.restarts for each in allocation.containers):
+        return True
     return any(attempt.state in ENDED_STATES for attempt in allocation.previous[:1])
 
 
@@ -572,6 +578,7 @@ def show_job(target: Target, name: str, limits: bool, show_all: bool, at: str | 
         echo(text)
     print()
     print_allocations(target, response.allocations, provisional_epoch=response.provisional_epoch)
+    print_containers(response.allocations)
     for allocation in response.allocations:
         if failure := allocation.probe_failure:
             print_note(f"last probe failure of {allocation.id}: {failure}")

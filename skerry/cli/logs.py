@@ -43,7 +43,7 @@ T = TypeVar("T")
 @click.option("-f", "--follow", is_flag=True, help="Keep printing, across restarts, until the job ends or is stopped.")
 @click.option("--tail", type=click.IntRange(min=0), help="Start with this many of each allocation's last lines.")
 @click.option("--times", is_flag=True, help="Print when each line was written. <TIME means at some point before TIME.")
-@click.option("-c", "--container", metavar="NAME", help="Print the output of this init container.")
+@click.option("-c", "--container", metavar="NAME", help="Print the output of this container.  [default: the main one]")
 @click.option("-p", "--previous", is_flag=True, help="Print the output from before the last restart.")
 @click.option("--raw", is_flag=True, help="Reproduce one allocation's stdout and stderr byte for byte.")
 @target_options
@@ -173,6 +173,7 @@ def _write_raw(pieces: list[Line]) -> None:
 @click.command("exec")
 @namespaced_argument("target_name", "ALLOCATION|JOB", shell_complete=complete_jobs)
 @click.argument("command", metavar="-- COMMAND...", nargs=-1, required=True)
+@click.option("-c", "--container", metavar="NAME", help="Run it in this container.  [default: the main one]")
 @click.option("-i", "--stdin", "has_input", is_flag=True, help="Pass standard input.  [default: with a terminal]")
 @click.option(
     "-t/-T",
@@ -183,7 +184,12 @@ def _write_raw(pieces: list[Line]) -> None:
 )
 @target_options
 def exec_command(
-    target: Target, target_name: str, command: tuple[str, ...], has_input: bool, has_tty: bool | None
+    target: Target,
+    target_name: str,
+    command: tuple[str, ...],
+    container: str | None,
+    has_input: bool,
+    has_tty: bool | None,
 ) -> int:
     """Run COMMAND in an allocation, or in the first ready allocation of a job.
 
@@ -199,7 +205,8 @@ def exec_command(
     is_interactive = has_tty and os.isatty(STDIN)
 
     async def run(client: Client) -> int:
-        async with client.allocations.exec(target_name, command, size=_terminal_size() if has_tty else None) as session:
+        size = _terminal_size() if has_tty else None
+        async with client.allocations.exec(target_name, command, size=size, container=container) as session:
             with _raw_mode() if is_interactive else contextlib.nullcontext():
                 try:
                     async with asyncio.TaskGroup() as tasks:

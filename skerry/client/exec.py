@@ -34,9 +34,12 @@ class ExecSession:
         self._written = 0
 
     @contextlib.asynccontextmanager
-    async def running(self, argv: Sequence[str], size: tuple[int, int] | None) -> AsyncIterator[None]:
+    async def running(
+        self, argv: Sequence[str], size: tuple[int, int] | None, container: str | None = None
+    ) -> AsyncIterator[None]:
         """Start the command and keep its session open. Leaving the context kills the command."""
-        await self._call("POST", self._path, {"argv": list(argv), "size": size}, returns=ExecOutput)
+        body = {"argv": list(argv), "size": size, "container": container}
+        await self._call("POST", self._path, body, returns=ExecOutput)
         keepalive = asyncio.create_task(self._keep_alive())
         try:
             yield

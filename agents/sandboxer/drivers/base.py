@@ -49,6 +49,10 @@ class SpawnConfig:
     own_network: bool = False
     veth: network.VethConfig | None = None
     """The workload's connection to the bridge, or None for loopback only."""
+    is_pod: bool = False
+    """Sleep instead of running the command."""
+    pod_pidfd: int = -1
+    """The process of the container's pod, or -1. With `own_network`, join its network instead of creating one."""
     memory_request_bytes: int = 0
     """The workload's memory request, or 0 if it has none."""
     address_space_bytes: int = 0

@@ -147,9 +147,8 @@ class OciDriver:
             os.setsid()
             os.umask(0o022)
             syscalls.set_name("skerry-runc")
-            syscalls.close_all_but(
-                *pipes, *config.cgroup_fds, config.stdout, config.stderr, shared.null_fd, shared.init_fd
-            )
+            kept = (config.stdout, config.stderr, config.pod_pidfd, shared.null_fd, shared.init_fd)
+            syscalls.close_all_but(*pipes, *config.cgroup_fds, *kept)
             init_pid, sync = self._start_init(config, context, parent)
             stdout, stderr = (start_copier(fd, config.uid_base) for fd in (config.stdout, config.stderr))
             enter_namespaces(config)
@@ -302,13 +301,16 @@ def enter_namespaces(config: SpawnConfig) -> None:
     The network namespace belongs to the node's user namespace, so NET_RAW does not let a workload forge packets. The
     read-only /sys also keeps runc from creating cgroups.
     """
-    host_netlink = Netlink() if config.veth else None
-    syscalls.unshare(syscalls.CLONE_NEWNS | (syscalls.CLONE_NEWNET if config.own_network else 0))
+    creates_network = config.own_network and config.pod_pidfd < 0
+    if config.own_network and not creates_network:
+        syscalls.setns(config.pod_pidfd, syscalls.CLONE_NEWNET)
+    host_netlink = Netlink() if config.veth and creates_network else None
+    syscalls.unshare(syscalls.CLONE_NEWNS | (syscalls.CLONE_NEWNET if creates_network else 0))
     syscalls.mount("none", "/", None, syscalls.MS_REC | syscalls.MS_PRIVATE)
     # A user namespace may mount /proc only where one is fully visible, which it is not inside a container.
     syscalls.mount("proc", "/proc", "proc", syscalls.MS_NOSUID | syscalls.MS_NODEV | syscalls.MS_NOEXEC)
     syscalls.mount_read_only("/sys")
-    if config.own_network:
+    if creates_network:
         network.configure_namespace(config.veth, host_netlink)
         groups = f"{config.uid_base} {config.uid_base + BLOCK_SIZE - 1}"
         syscalls.write_kernel_file("/proc/sys/net/ipv4/ip_unprivileged_port_start", "0")

@@ -239,6 +239,9 @@ def run_main(
         if config.task.working_dir:  # after dropping privileges, so that the workload's own permissions apply
             progress.step = f"entering workingDir {config.task.working_dir[:200]!r}"
             os.chdir(config.task.working_dir)
+        if config.is_pod:
+            syscalls.set_name("skerry-pod")
+            exec_init(shared.init_fd)
         if program is not None:
             progress.step = "starting its runtime"
             program(report)
@@ -291,12 +294,15 @@ class _SetupProgress:
 def _enter_namespaces(config: SpawnConfig, progress: _SetupProgress) -> None:
     """Unshare the host's namespaces, and set up the network and the file system."""
     progress.step = "opening netlink on the host"
-    host_netlink = Netlink() if config.veth else None
+    creates_network = config.own_network and config.pod_pidfd < 0
+    host_netlink = Netlink() if config.veth and creates_network else None
     progress.step = "creating its namespaces"
-    namespaces.enter(config.hostname, network=config.own_network)
+    namespaces.enter(config.hostname, network=creates_network)
     progress.step = "setting up its network"
-    if config.own_network:
+    if creates_network:
         network.configure_namespace(config.veth, host_netlink)
+    elif config.own_network:
+        syscalls.setns(config.pod_pidfd, syscalls.CLONE_NEWNET)
     if config.setup is not None:
         progress.step = "preparing its runtime"
         config.setup.prepare()

@@ -240,12 +240,13 @@ class Network:
             raise NetworkUnavailable(f"this node has no bridge network: {self._bridge_error}")
         if not spec.address or not spec.gateway:
             raise NetworkUnavailable("the bridge network needs an address and a gateway")
-        if spec.address in self._addresses.values():
-            raise NetworkUnavailable(f"another workload has the address {spec.address}")
-        self._addresses[name] = spec.address
         interface = self._bridge.veth_name(spec.address)
-        with contextlib.suppress(OSError), contextlib.closing(Netlink()) as netlink:
-            netlink.remove(socket.if_nametoindex(interface))  # the kernel removes a predecessor's only after a delay
+        if not spec.meta.pod:  # a container joins the namespace of its pod, which has the interface
+            if spec.address in self._addresses.values():
+                raise NetworkUnavailable(f"another workload has the address {spec.address}")
+            with contextlib.suppress(OSError), contextlib.closing(Netlink()) as netlink:
+                netlink.remove(socket.if_nametoindex(interface))  # the kernel removes a predecessor's after a delay
+        self._addresses[name] = spec.address
         return NetworkAttachment(True, VethConfig(interface, spec.address, spec.gateway, spec.mtu))
 
     def address(self, name: str) -> str:

@@ -36,6 +36,8 @@ class AttemptRecord(Struct, frozen=True):
     """For an adopted attempt, the failures before it. The state does not have the attempts of its fork."""
     node_fault: bool = False
     """Whether its node kept it from running. It is then repeated, and is not counted as a failure."""
+    container_failures: int = 0
+    """For a pod, the failures of its containers, including the one that ended it."""
 
 
 class RestartCounters(Struct, frozen=True):
@@ -98,6 +100,7 @@ def _history(state: FSM, record: JobRecord, ordinal: int) -> tuple[list[AttemptR
             attempts.ended_ms[row],
             attempts.failures[row] - (row in failed) if row == adopted else 0,
             row in faults,
+            0 if row == adopted else sum(each.failures for each in attempts.containers.get(row, ())),
         )
         for row in reversed(rows)
     ]
@@ -136,7 +139,9 @@ def _check_history(
 def _update_counters(count: RestartCounters, ended: AttemptRecord) -> RestartCounters:
     failed = ended.state is AllocationState.FAILED and not ended.node_fault
     long_run = ended.started_ms > 0 and ended.ended_ms - ended.started_ms >= LONG_RUN_MS
-    return RestartCounters(count.failures + failed, 1 if long_run else count.short_runs + 1)
+    return RestartCounters(
+        count.failures + max(failed, ended.container_failures), 1 if long_run else count.short_runs + 1
+    )
 
 
 def _should_restart(policy: RestartPolicy, ended: AllocationState, failures: int, limit: int) -> bool:

@@ -11,12 +11,13 @@ content from the plan. The processes come from the simulated kernels.
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from itertools import pairwise
+from itertools import pairwise, takewhile
 from typing import Any, Final
 
 from msgspec import Struct
 from msgspec.structs import replace
 
+from agents.sandboxer.protocol import MAIN
 from chaos.fuzz.report import Failure
 from chaos.fuzz.workloads.generator import Call, qualified_name
 from chaos.fuzz.workloads.job_fields import CONFIG_MAP, CONFIG_VARIABLE, LABELS
@@ -157,6 +158,9 @@ def _check_attempts(
         revision, attempt = _current(revisions, epoch), f"{allocation} of epoch {epoch}"
         if revision.file is None or node in wiped:
             continue
+        if processes[0].is_pod:
+            yield from (f"{attempt} {problem}" for problem in _check_pod(processes[1:], revision))
+            continue
         containers = (*revision.file.get("initContainers", ()), revision.file)
         if len(processes) > len(containers):
             yield f"{attempt} started {len(processes)} processes for {len(containers)} containers"
@@ -169,6 +173,29 @@ def _check_attempts(
         for before, after in pairwise(processes):
             if before.succeeded_ns is None or before.succeeded_ns > after.began_ns:
                 yield f"{attempt} began {after.command} before its init container {before.command} had succeeded"
+
+
+def _check_pod(processes: Sequence[Workload], revision: Revision) -> Iterator[str]:
+    """Check that a pod's containers begin in order, and that only the restart policy repeats one."""
+    file = revision.file or {}
+    inits = {each["name"]: each for each in file.get("initContainers", ())}
+    containers = {**inits, MAIN: file, **{each["name"]: each for each in file.get("containers", ())}}
+    newest: dict[str, Workload] = {}
+    for process in processes:
+        name = process.container
+        if name not in containers:
+            yield f"started {process.command}, which is none of its containers"
+            continue
+        if difference := _difference(process, containers[name], revision):
+            yield difference
+        for earlier in takewhile(name.__ne__, inits):
+            succeeded_ns = newest[earlier].succeeded_ns if earlier in newest else None
+            if "restartPolicy" not in inits[earlier] and (succeeded_ns is None or succeeded_ns > process.began_ns):
+                yield f"began {name} before its init container {earlier} had succeeded"
+        policy = inits[name].get("restartPolicy", "Never") if name in inits else file.get("restartPolicy")
+        if name in newest and policy == "Never":
+            yield f"restarted {name}, whose policy is Never"
+        newest[name] = process
 
 
 def _difference(process: Workload, container: Mapping[str, Any], revision: Revision) -> str:
@@ -225,7 +252,9 @@ def _check_replicas(changes: Iterable[Event], calls: Mapping[str, Call]) -> Iter
     """Check that a submission or scale sets the replica count, and that a restart or rollback keeps it."""
     replicas = None
     for event in changes:
-        call = calls.get(event.text("request_id")) if event.k == "job" else None
+        if event.k != "job":
+            continue
+        call = calls.get(event.text("request_id"))
         if call is None or event.text("do") != "submit":
             continue
         if "autoscaling" in call.job:  # the autoscaler owns the count from here on

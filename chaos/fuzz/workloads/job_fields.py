@@ -118,6 +118,32 @@ def _init_containers(rng: Random) -> Fields:
     return {"initContainers": containers, "volumes": [{"name": "shared", "emptyDir": {}}]}
 
 
+def _beside(rng: Random, name: str) -> Fields:
+    """Draw a container that runs beside the main one. Some exit after a while, and are restarted."""
+    run_ms, code = rng.choice((("forever", 0), ("forever", 0), ("6000", 0), ("2500", 1)))
+    amounts = {"cpu": "10m", "memory": "8Mi", "pids": 4, "ephemeral-storage": "1Mi"}
+    optional = (
+        {"image": "tools:1", "imagePullPolicy": "Always", "workingDir": "/srv"},
+        {"securityContext": _SECURITY_CONTEXT, "volumeMounts": [{"name": "common", "mountPath": "/common"}]},
+        {"env": _CONFIG_ENV, "envFrom": [{"secretRef": {"name": SECRET}}]},
+        {"startupProbe": _probe(rng), "readinessProbe": _probe(rng), "livenessProbe": _probe(rng)},
+        _hooks(rng),
+    )
+    container: Fields = {"name": name, "command": ["/bin/sim-run", run_ms, str(code)], "args": [name, "quiet"]}
+    container["resources"] = {"requests": amounts, "limits": amounts}
+    for fields in optional:
+        container |= fields if rng.random() < 0.4 else {}
+    return container
+
+
+def _pod(rng: Random) -> Fields:
+    """Draw sidecars, a further container, or both."""
+    sidecars = [_beside(rng, f"sidecar-{n}") | {"restartPolicy": "Always"} for n in range(rng.randint(0, 2))]
+    containers = [_beside(rng, "helper")] if not sidecars or rng.random() < 0.5 else []
+    volumes = [{"name": "common", "emptyDir": {}}]
+    return {"containerName": "app", "initContainers": sidecars, "containers": containers, "volumes": volumes}
+
+
 def _probe(rng: Random) -> Fields:
     action = rng.choice(({"httpGet": _HTTP_GET}, {"tcpSocket": {"port": 80}}, {"exec": {"command": ["/bin/true"]}}))
     delay_s = rng.randint(0, 1)
@@ -160,6 +186,7 @@ JOB_FEATURES: Final[Mapping[str, Feature]] = {
 
 REVISION_FEATURES: Final[Mapping[str, Feature]] = {
     "init containers": _init_containers,
+    "pod": _pod,
     "config variable": _one_of({"env": _CONFIG_ENV}),
     "other variables": _one_of(
         {"env": {"ADDRESS": {"fieldRef": {"fieldPath": "status.podIP"}}}},

@@ -256,6 +256,11 @@ class Workload:
     began_ns: int = 0
     succeeded_ns: int | None = None
     """When the main process exited with status 0, if it has."""
+    is_pod: bool = False
+    pod: Workload | None = None
+    """The pod that it is a container of. The trace shows it as part of the pod, which is empty only without it."""
+    container: str = ""
+    """Its name in that pod, as the sandboxer has it."""
 
 
 class Kernel:
@@ -335,7 +340,8 @@ class Kernel:
         found: dict[int, Workload] = {}
         for process in self._processes.values():
             if process.workload is not None and process.workload.live_count:
-                found[id(process.workload)] = process.workload
+                attempt = process.workload.pod or process.workload
+                found[id(attempt)] = attempt
         return list(found.values())
 
     # -- process lifecycle ----------------------------------------------------------------------
@@ -349,7 +355,10 @@ class Kernel:
         self.started.append(workload)
         paused = {"migration": INCOMING} if workload.paused else {}
         address = workload.env.get("SKERRY_IP", "")
-        self._emit("began", workload, ticks=process.ticks, token=workload.token, address=address, **paused)
+        if workload.pod is None:
+            self._emit("began", workload, ticks=process.ticks, token=workload.token, address=address, **paused)
+        else:
+            workload.pod.live_count += 1
         program = workload.program
         for _ in range(program.helpers):
             self.fork(name, None, init=process.init, group=process.group, workload=workload)
@@ -453,7 +462,11 @@ class Kernel:
         if process is workload.main:
             workload.succeeded_ns = None if status else self.timers.now_ns()
             code, number = (status >> 8, None) if status & 0x7F == 0 else (None, status & 0x7F)
-            self._emit("ended", workload, code=code, signal=number, why="oom" if workload.oom_killed else why)
+            status_fields = {} if workload.is_pod else {"code": code, "signal": number}  # its containers have those
+            self._emit("ended", workload, **status_fields, why="oom" if workload.oom_killed else why)
+        if workload.live_count == 0 and workload.pod is not None:
+            workload.running, workload = False, workload.pod
+            workload.live_count -= 1
         if workload.live_count == 0:
             workload.running = False
             self._emit("emptied", workload)

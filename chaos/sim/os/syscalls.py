@@ -17,6 +17,7 @@ from agents.sandboxer.drivers.migration import RECEIVE, SEND, MigrationStep
 from agents.sandboxer.drivers.process import EXEC_MARK, FAILED_STATUS, PRE_EXEC_NAME
 from agents.sandboxer.events import ExitStatus
 from agents.sandboxer.linux.syscalls import ProcessStat
+from agents.sandboxer.protocol import MAIN
 from chaos.sim.os.kernel import Kernel, Process, Workload
 from chaos.sim.os.programs import MS_NS, program_of
 from cluster.telemetry.trace import Tracer
@@ -287,6 +288,8 @@ class Syscalls:
         report = self._descriptors.add(Descriptor())
         child = SimChild(self, config, main, init, report, self._pidfd(main), self._pidfd(init))
         main.watchers.append(lambda: self._on_main_exit(main, report))
+        if config.pod_pidfd >= 0:
+            child.pod = self._descriptors.process(config.pod_pidfd).workload
         self._crash_point(FORKED)
         return child
 
@@ -345,7 +348,8 @@ class Syscalls:
         self._waiting.pop(child.pid, None)
         env = child.plan.env
         key = f"{env['SKERRY_ALLOCATION']}:{env['SKERRY_EPOCH']}"
-        rng = self._rng(f"work:{key}")
+        container = _group_of(child.plan).rpartition("@")[0].rpartition("_")[2] if child.pod else ""
+        rng = self._rng(f"work:{key}:{container}:{child.pid}" if container else f"work:{key}")
         program = program_of(child.plan.task.command, rng)
         token = env.get("SKERRY_FENCING_TOKEN", "")
 
@@ -362,7 +366,10 @@ class Syscalls:
             self._descriptors.feed(child.report, EXEC_MARK)
             workload = Workload(env["SKERRY_ALLOCATION"], int(env["SKERRY_EPOCH"]), token, program)
             workload.command, workload.env = child.plan.task.command, env
-            workload.paused = child.plan.incoming
+            workload.paused, workload.is_pod = child.plan.incoming, child.plan.is_pod
+            workload.pod, workload.container = child.pod, container
+            if child.pod is not None and container == MAIN:  # the oracles know an attempt by its main container
+                child.pod.command, child.pod.env = workload.command, env
             self._kernel.execute(child.main, workload, child.plan.task.command[0].rpartition("/")[2][:15])
             self._descriptors.feed_eof(child.report)
 
@@ -428,6 +435,7 @@ class SimChild:
         "pid",
         "pidfd",
         "plan",
+        "pod",
         "report",
     )
 
@@ -445,6 +453,7 @@ class SimChild:
         self.report = report
         self.context = b""
         self.creating = -1
+        self.pod: Workload | None = None
 
     def finish_creation(self) -> None:
         """Do nothing: the PIDs are already known."""

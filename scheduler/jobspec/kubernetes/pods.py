@@ -34,14 +34,9 @@ def translate_pod(pod: Fields, job: Json) -> None:
     """Add the fields of a pod spec to `job`."""
     context = pod.child("securityContext").take(*_USER_FIELDS, "fsGroup")
     containers = list(pod.children("containers"))
-    if len(containers) != 1:
-        pod.refuse("containers", f"an allocation runs one container, not {len(containers)}; make a job of each")
-    for container in containers:
-        job |= _container(container, context) | _main_container(container)
-    for container in pod.children("initContainers"):
-        if container.take("resources").get("resources"):
-            container.warn("resources", "ignored; init containers have the limits of the main container")
-        job.setdefault("initContainers", []).append(container.take("name") | _container(container, context))
+    if not containers:
+        pod.refuse("containers", "a pod needs a container")
+    _add_containers(containers, list(pod.children("initContainers")), context, job)
     if volumes := [translate_volume(volume) for volume in pod.children("volumes")]:
         job["volumes"] = volumes
     job["terminationGracePeriodSeconds"] = pod.get("terminationGracePeriodSeconds", int, DEFAULT_GRACE_S)
@@ -68,6 +63,32 @@ def translate_pod(pod: Fields, job: Json) -> None:
         pod.take("dnsPolicy")
 
 
+def _add_containers(containers: list[Fields], inits: list[Fields], context: Json, job: Json) -> None:
+    """Make the first container the job's main one. The ports of all containers become the job's."""
+    ports: list[Json] = []
+    for container in (*containers, *inits):
+        fields = _container(container, context) | _supervision(container)
+        own = [port.take("name", "containerPort", "hostPort", "protocol") for port in container.children("ports")]
+        is_init = container in inits
+        if is_init:
+            fields |= container.take("restartPolicy")
+        if not is_init or "restartPolicy" in fields:
+            ports += [port for port in own if port not in ports]
+        elif own:
+            container.refuse("ports", "an init container has no ports, unless it is a sidecar")
+        if is_init or container is not containers[0]:
+            if "gpu" in fields.get("resources", {}).get("requests", {}):
+                container.refuse("resources", "only the first container can have GPUs; list this one first")
+            job.setdefault("initContainers" if is_init else "containers", []).append(container.take("name") | fields)
+        else:
+            job |= fields
+    if ports:
+        job["ports"] = ports
+    has_sidecars = any("restartPolicy" in each for each in job.get("initContainers", ()))
+    if containers and (len(containers) > 1 or has_sidecars) and (name := containers[0].get("name", str, "")):
+        job["containerName"] = name
+
+
 def _rename_node_labels(value: Any) -> Any:
     if isinstance(value, dict):
         return {_NODE_LABELS.get(key, key): _rename_node_labels(item) for key, item in value.items()}
@@ -77,7 +98,7 @@ def _rename_node_labels(value: Any) -> Any:
 
 
 def _container(container: Fields, pod_context: Json) -> Json:
-    """Translate the fields that init containers also have."""
+    """Translate what a container runs."""
     container.take("name")
     if not container.value.get("image"):
         container.refuse("image", "is missing")
@@ -120,9 +141,9 @@ def _variable(variable: Fields) -> str | Json:
     return source.take("secretKeyRef", "configMapKeyRef") | downward
 
 
-def _main_container(container: Fields) -> Json:
+def _supervision(container: Fields) -> Json:
+    """Translate a container's resources, probes and hooks."""
     fields: Json = {
-        "ports": [port.take("name", "containerPort", "hostPort", "protocol") for port in container.children("ports")],
         "resources": _resources(container.child("resources")),
         "lifecycle": container.child("lifecycle").take("postStart", "preStop"),
     }

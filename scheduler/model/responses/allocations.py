@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from msgspec import Struct
 
-from scheduler.model.types import Exit, PortMapping
+from scheduler.model.types import ContainerStatus, Exit, PortMapping
 
 
 class Attempt(Struct, frozen=True, gc=False, omit_defaults=True):
@@ -25,7 +25,7 @@ class Attempt(Struct, frozen=True, gc=False, omit_defaults=True):
     exit: Exit | None
     ready: bool
     restarts: int
-    """How many earlier attempts exited or were lost since the job last changed."""
+    """How many earlier attempts exited or were lost since the job last changed, plus restarts of single containers."""
     placed_ms: int
     address: str = ""
     """The address on the workload network."""
@@ -38,6 +38,8 @@ class Attempt(Struct, frozen=True, gc=False, omit_defaults=True):
     """The indexes of the assigned devices."""
     cpus: tuple[int, ...] = ()
     """The exclusive CPUs."""
+    containers: tuple[ContainerStatus, ...] = ()
+    """Its containers and sidecars, if it has several, once all of them have been started."""
 
 
 class Allocation(Attempt, frozen=True, gc=False, kw_only=True):

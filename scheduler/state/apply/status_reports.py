@@ -6,7 +6,7 @@ from msgspec.structs import replace
 
 from scheduler.model.commands import AllocationStatus, ReportStatus, ReportStatuses, StopUnknown
 from scheduler.model.limits import STATUS_BYTES_MAX
-from scheduler.model.types import AllocationState, Exit, ExitReason
+from scheduler.model.types import AllocationState, ContainerStatus, Exit, ExitReason
 from scheduler.state.results import Change, StatusesResult, StatusResult, StopsResult
 from scheduler.state.store import StateStore
 from scheduler.state.tables.allocations import NONE, AttemptTable
@@ -162,6 +162,8 @@ def _apply(
         attempts.cgroups[row] = _cut(status.cgroup)
     if status.probe_failure:
         attempts.probe_failures[row] = _cut(status.probe_failure)
+    if status.containers:
+        attempts.containers[row] = _bounded_containers(status)
     if status.state == EXITED:
         changes.append(store.end(row, _bounded_exit(status.exit), index=index, time_ms=time_ms))
         return
@@ -174,7 +176,18 @@ def _apply(
 def bounded(status: AllocationStatus) -> AllocationStatus:
     """Truncate a report's free text to the stored length, so that a node cannot put more into the log."""
     end = status.exit and _bounded_exit(status.exit)
-    return replace(status, cgroup=_cut(status.cgroup), probe_failure=_cut(status.probe_failure), exit=end)
+    status = replace(status, cgroup=_cut(status.cgroup), probe_failure=_cut(status.probe_failure), exit=end)
+    return replace(status, containers=_bounded_containers(status))
+
+
+def _bounded_containers(status: AllocationStatus) -> tuple[ContainerStatus, ...]:
+    """Drop the free text of the containers' exits, and show none as running once the attempt has exited."""
+    bounded_containers = []
+    for container in status.containers:
+        end = container.last_exit and replace(_bounded_exit(container.last_exit), detail="")
+        ended = {"state": EXITED, "ready": False, "pid": 0, "streak": 0} if status.state == EXITED else {}
+        bounded_containers.append(replace(container, last_exit=end, **ended))
+    return tuple(bounded_containers)
 
 
 def _bounded_exit(end: Exit | None) -> Exit:

@@ -20,7 +20,7 @@ from numpy.typing import NDArray
 
 from scheduler.model.lifecycle import HOLDING, LIVE, TRANSITIONS, AttemptEvent
 from scheduler.model.resources import EXTENDED_FROM
-from scheduler.model.types import AllocationState, Capacity, Exit, GpuShare, PortMapping
+from scheduler.model.types import AllocationState, Capacity, ContainerStatus, Exit, GpuShare, PortMapping
 from scheduler.state.pages import Int64s, Objects, Section, Table, fill
 from scheduler.state.tables.jobs import JobRecord, JobTable
 
@@ -126,6 +126,8 @@ class AttemptTable:
         """The driver of each attempt, unless it is ``process``."""
         self.exits: Objects[Exit] = Objects(Exit)
         self.probe_failures: Objects[str] = Objects(str)
+        self.containers: Objects[tuple[ContainerStatus, ...]] = Objects(tuple[ContainerStatus, ...])
+        """The containers of pods, as their nodes last reported them."""
         self.causes: dict[int, str] = {}
         """Why the cluster stopped an attempt. Not in snapshots, so no decision may depend on it."""
         self.dropped = 0
@@ -360,7 +362,12 @@ class AttemptTable:
         self.drivers.discard(row)
         self.exits.discard(row)
         self.probe_failures.discard(row)
+        self.containers.discard(row)
         self.causes.pop(row, None)
+
+    def restart_count(self, row: int) -> int:
+        """Return the restarts of the allocation up to this attempt, including those of single containers."""
+        return self.restarts[row] + sum(each.restarts for each in self.containers.get(row, ()))
 
     def used_rows(self) -> Int64s:
         """Return the rows in use, ascending."""
@@ -376,6 +383,7 @@ class AttemptTable:
         )
         frozen.cgroups, frozen.exits = self.cgroups.snapshot(), self.exits.snapshot()
         frozen.probe_failures = self.probe_failures.snapshot()
+        frozen.containers = self.containers.snapshot()
         frozen.drivers = self.drivers.snapshot()
         frozen.mappings = self.mappings.snapshot()
         frozen.cpus = self.cpus.snapshot()
@@ -393,6 +401,7 @@ class AttemptTable:
             "attempts/drivers": self.drivers,
             "attempts/exits": self.exits,
             "attempts/probe_failures": self.probe_failures,
+            "attempts/containers": self.containers,
         }
         return {**self.table.sections("attempts"), **objects}
 

@@ -43,11 +43,11 @@ class Allocations(Resource):
 
     @asynccontextmanager
     async def exec(
-        self, target: str, argv: Sequence[str], *, size: tuple[int, int] | None = None
+        self, target: str, argv: Sequence[str], *, size: tuple[int, int] | None = None, container: str | None = None
     ) -> AsyncIterator[ExecSession]:
         """Run a command in an allocation, or in a job's first ready one. Leaving the context kills the command.
 
-        With `size` (rows, columns), the command gets a terminal.
+        With `size` (rows, columns), the command gets a terminal. `container` defaults to the main one.
 
         Raises:
             NotRunning: No such allocation is running.
@@ -65,7 +65,7 @@ class Allocations(Resource):
             raise NotRunning(what, hint=f"see `skerry job show {job}`")
         chosen = max(running, key=lambda allocation: allocation.ready)
         session = ExecSession(self._transport.call, chosen.id, chosen.epoch)
-        async with session.running(argv, size):
+        async with session.running(argv, size, container):
             yield session
 
     async def migrate(

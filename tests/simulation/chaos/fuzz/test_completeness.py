@@ -117,6 +117,7 @@ def test_every_job_field_is_generated():
 
 def test_feature_that_is_never_drawn_is_reported_with_its_nested_fields(monkeypatch):
     monkeypatch.delitem(job_fields.REVISION_FEATURES, "init containers")
+    monkeypatch.delitem(job_fields.REVISION_FEATURES, "pod")
     assert {"JobSpec.init_containers", "InitContainer.name"} <= missing_fields(range(10))
 
 

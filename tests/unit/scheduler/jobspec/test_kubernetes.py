@@ -165,9 +165,9 @@ def test_each_workload_kind_becomes_a_job(document: dict[str, Any], expected: di
         (manifest("Pod", {"hostPID": True}), "spec.hostPID"),
         (manifest("Pod", container={"securityContext": {"privileged": True}}), "securityContext.privileged"),
         (manifest("Pod", {"volumes": [{"name": "a", "nfs": {"path": "/"}}]}), "volumes[0].nfs"),
-        (manifest("Pod", {"containers": [{"image": "a"}, {"image": "b"}]}), "spec.containers"),
+        (manifest("Pod", {"containers": []}), "spec.containers"),
         (
-            manifest("Pod", {"initContainers": [{"name": "a", "image": "a", "restartPolicy": "Always"}]}),
+            manifest("Pod", {"initContainers": [{"name": "a", "image": "a", "restartPolicy": "OnFailure"}]}),
             "restartPolicy",
         ),
         (manifest("Pod", container={"imagee": "a"}), "imagee: not supported; did you mean image?"),

@@ -17,12 +17,13 @@ from scheduler.model.types import ResolvedJob
 PUBLIC = {
     # They identify the workload, and the security guide says that they are visible.
     "command", "args", "image", "working_dir", "mount_path", "sub_path", "HostPath.path", "KeyToPath.path",
-    "Task.env.key", "InitContainer.env.key", "Filter.module", "GrpcAction.service",
+    "Task.env.key", "InitContainer.env.key", "NamedContainer.env.key", "Filter.module", "GrpcAction.service",
     # These are names, quantities and keywords, which the job file's parser has checked.
     "drop", "add", "size_limit", "Function.memory", "schedule", "zone", "Workload.job", "Workload.namespace",
     "Workload.kind", "Workload.ports", "on_disconnect", "network", "protocols", "node_selector", "labels", "drivers",
     "pool", "profile", "depends_on", "average_value", "ModelSource.name", "ModelSource.key",
-    "ObjectPin.name", "Pins.images", "Pins.driver",
+    "ObjectPin.name", "Pins.images", "Pins.driver", "ResourceSet.cpu", "ResourceSet.memory", "ResourceSet.storage",
+    "ContainerAmounts.name",
 }  # fmt: skip
 """By the name of the field, or by ``Struct.field``."""
 

@@ -1,6 +1,6 @@
-"""Track the init containers of a node's attempts.
+"""Track the init containers of a node's attempts, and all containers of its pods.
 
-Each init container is an attempt of its own in the sandboxer, named ``ALLOCATION/CONTAINER`` and with the epoch of the
+Each of them is an attempt of its own in the sandboxer, named ``ALLOCATION/CONTAINER`` and with the epoch of the
 attempt that it belongs to. Fencing, the lease and adoption therefore apply to it, and the sandboxer's records tell a
 restarted agent where to resume. The reconciler and the cluster never see these records.
 """
@@ -22,7 +22,7 @@ OUTPUT_BYTES_SHOWN = 160
 
 
 class InitFailed(Exception):
-    """An init container did not exit with status 0. The attempt ends with `reason` and this message.
+    """An init container or sidecar failed. The attempt ends with `reason` and this message.
 
     The message reaches the replicated state and the trace. With `confidential`, it does not quote the output.
     """
@@ -50,16 +50,16 @@ def _last_output(record: WorkloadRecord) -> str:
     return " / ".join(filter(None, lines))
 
 
-class InitContainers:
-    """The newest sandboxer record of each init container, by the attempt that it belongs to."""
+class ContainerRecords:
+    """The newest sandboxer record of each container, by the attempt that it belongs to."""
 
     def __init__(self) -> None:
         self._records: dict[Key, dict[str, WorkloadRecord | None]] = {}
         """None stands for a start request without a response."""
-        self._changed = asyncio.Event()
+        self._changes: dict[Key, asyncio.Event] = {}
 
     def observe(self, record: WorkloadRecord) -> bool:
-        """Keep `record` and return True if it is an init container's."""
+        """Keep `record` and return True if it is a container's, and not the attempt's own."""
         allocation, container = split_name(record.allocation)
         if not container:
             return False
@@ -67,16 +67,28 @@ class InitContainers:
         before = records.get(record.allocation)
         if before is None or before.sequence <= record.sequence:
             records[record.allocation] = record
-        self._changed.set()
-        self._changed = asyncio.Event()
+        self.wake((allocation, record.epoch))
         return True
+
+    def next_change(self, key: Key) -> asyncio.Event:
+        """Return an event that is set at the attempt's next record or `wake`."""
+        return self._changes.setdefault(key, asyncio.Event())
+
+    def wake(self, key: Key) -> None:
+        """Set the attempt's `next_change`."""
+        if change := self._changes.pop(key, None):
+            change.set()
+
+    def of(self, key: Key) -> dict[str, WorkloadRecord]:
+        """Return the attempt's records by the container's part of their names."""
+        return {split_name(name)[1]: record for name, record in self._records.get(key, {}).items() if record}
 
     def starting(self, key: Key, name: str) -> None:
         """Note that a start request is about to be sent, so that a stop covers it."""
         self._records.setdefault(key, {}).setdefault(name, None)
 
     def names(self, key: Key) -> list[str]:
-        """Return the sandboxer's names for the attempt's init containers that may have started."""
+        """Return the sandboxer's names for the attempt's containers that may have started."""
         return list(self._records.get(key, ()))
 
     def has_started(self, key: Key, name: str) -> bool:
@@ -85,19 +97,21 @@ class InitContainers:
         return record is not None and record.state != "starting"  # a start that is not durable may be rolled back
 
     def live_names(self, key: Key) -> list[str]:
-        """Return the names of the attempt's init containers that have started and not exited."""
+        """Return the names of the attempt's containers that have started and not exited."""
         return [name for name, record in self._records.get(key, {}).items() if record and record.exit is None]
 
     def running(self) -> dict[Key, bool]:
-        """Return the attempts that have init containers, and for each whether one has not exited."""
+        """Return the attempts that have containers here, and for each whether one has not exited."""
         return {key: bool(self.live_names(key)) for key in self._records}
 
     async def wait(self, key: Key, name: str) -> WorkloadRecord:
         """Return a started container's record once it has exited."""
-        while (record := self._records[key][name]) is None or record.exit is None:
-            await self._changed.wait()
+        records = self._records[key]
+        while (record := records[name]) is None or record.exit is None:
+            await self.next_change(key).wait()
         return record
 
     def forget(self, key: Key) -> list[str]:
         """Drop the attempt's records and return their names."""
+        self._changes.pop(key, None)
         return list(self._records.pop(key, ()))

@@ -1,0 +1,109 @@
+"""Several containers in one allocation, sidecars, and restarts in place. The tests share one cluster."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import pytest
+
+from tests.e2e.test_stack import WAIT, allocations, succeed
+from tests.support import images
+from tests.support.dev_cluster import EXAMPLES
+from tests.support.isolated_cluster import IsolatedCluster, cluster_with_images
+from tests.support.polling import until
+
+pytestmark = [pytest.mark.root, pytest.mark.netns]
+
+SHARED = [{"name": "shared", "mountPath": "/shared"}]
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[IsolatedCluster]:
+    directory = tmp_path_factory.mktemp("containers")
+    with cluster_with_images(directory, {"library/busybox:latest": images.busybox(directory / "busybox")}) as running:
+        yield running
+
+
+def shell(script: str, **fields: Any) -> dict[str, Any]:
+    return {"command": ["sh", "-c", script], "volumeMounts": SHARED, **fields}
+
+
+def run(cluster: IsolatedCluster, job: dict[str, Any], *options: str) -> str:
+    file = cluster.directory.parent / "job.json"
+    file.write_text(json.dumps({"volumes": [{"name": "shared", "emptyDir": {}}], **job}))
+    ran = cluster.run("run", str(file), *options)
+    return "" if ran.returncode == 0 else ran.stderr
+
+
+def logs(cluster: IsolatedCluster, *arguments: str) -> list[str]:
+    return [line["text"] for line in cluster.json("logs", *arguments)["lines"]]
+
+
+def wait_for(cluster: IsolatedCluster, job: str, accept: Callable[[dict[str, Any]], object]) -> dict[str, Any]:
+    allocation: dict[str, Any] = until(lambda: allocations(cluster, job)[0], accept=accept, timeout_s=60, pause_s=0.5)
+    return allocation
+
+
+def test_job_with_a_sidecar_completes(cluster: IsolatedCluster) -> None:
+    succeed(cluster, "run", str(EXAMPLES / "sidecar.yaml"), *WAIT)
+    (allocation,) = allocations(cluster, "report")
+    assert (allocation["state"], allocation["attempt"], allocation["exit"]["code"]) == ("complete", 1, 0)
+    assert logs(cluster, "report") == ["hello", "hello"]
+    assert logs(cluster, "report", "-c", "files") == ["bye"]
+
+
+def test_each_container_is_probed_restarted_and_stopped_on_its_own(cluster: IsolatedCluster) -> None:
+    def serve(name: str, before: str = "") -> str:
+        """The order of the stops shows in the sidecar's log."""
+        on_stop = f"sleep 0.3; echo {name} >>/shared/stopped; cat /shared/stopped; exit"
+        return f"{before}trap '{on_stop}' TERM; echo {name} started; sleep 600 & wait"
+
+    healthy = {"exec": {"command": ["test", "-e", "/tmp/healthy"]}, "periodSeconds": 1, "failureThreshold": 2}
+    job = {
+        "name": "trio",
+        **shell(serve("main", "touch /tmp/healthy; "), livenessProbe=healthy),
+        "initContainers": [
+            shell(serve("sidecar"), name="sidecar", restartPolicy="Always"),
+            shell("echo init >>/shared/inits", name="setup"),
+        ],
+        "containers": [
+            shell(
+                serve("helper"),
+                name="helper",
+                image="busybox",
+                env={"WHO": "helper"},
+                lifecycle={"postStart": {"exec": {"command": ["touch", "/hooked"]}}},
+                readinessProbe={"exec": {"command": ["test", "-e", "/hooked"]}},
+            )
+        ],
+        "minReadySeconds": 0,
+    }
+    assert run(cluster, job, *WAIT) == ""
+    (before,) = allocations(cluster, "trio")
+    printed = succeed(cluster, "exec", "trio", "-c", "helper", "--", "sh", "-c", "echo $WHO $SKERRY_IP")
+    assert printed.split() == ["helper", before["address"]]
+
+    succeed(cluster, "exec", "trio", "--", "rm", "/tmp/healthy")
+    after = wait_for(cluster, "trio", lambda each: each["restarts"] and each["ready"])
+    assert [after[name] for name in ("epoch", "node", "address")] == [
+        before[name] for name in ("epoch", "node", "address")
+    ]
+    sidecar, main, helper = after["containers"]
+    assert [sidecar, helper] == before["containers"][::2]
+    assert (main["restarts"], main["last_exit"]["reason"]) == (1, "unhealthy")
+    assert succeed(cluster, "exec", "trio", "--", "sh", "-c", "cat /shared/inits; rm /shared/stopped") == "init\n"
+
+    succeed(cluster, "stop", "trio")
+    wait_for(cluster, "trio", lambda each: each["state"] == "stopped")
+    started, *stopped = logs(cluster, "trio", "-c", "sidecar")
+    assert (started, sorted(stopped[:2]), stopped[2:]) == ("sidecar started", ["helper", "main"], ["sidecar"])
+
+
+def test_failures_of_a_container_count_against_the_backoff_limit(cluster: IsolatedCluster) -> None:
+    job = {"name": "flaky", "kind": "batch", "backoffLimit": 1, **shell("echo once")}
+    failure = run(cluster, job | {"containers": [shell("echo again; exit 7", name="bad")]}, *WAIT)
+    assert "failed: code 7: container bad" in failure
+    assert (logs(cluster, "flaky"), logs(cluster, "flaky", "-c", "bad")) == (["once"], ["again", "again"])
+    assert allocations(cluster, "flaky")[0]["attempt"] == 1

@@ -1,0 +1,77 @@
+"""Which containers of a pod start, and what ends the pod."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import msgspec
+import pytest
+
+from agents.pod_rules import History, Member, deciding_member, members_of, pod_health, starts_of
+from agents.sandboxer.events import Health
+from agents.sandboxer.protocol import MAIN
+from agents.sandboxer_client import WorkloadRecord
+from scheduler.jobspec.resolve import resolve_object
+from scheduler.model.agent_protocol import Assignment
+from scheduler.model.types import Exit, RestartPolicy
+
+RUNS = {"command": ["x"]}
+INITS = [{"name": "proxy", "restartPolicy": "Always", **RUNS}, {"name": "setup", **RUNS}]
+JOB = resolve_object({"name": "web", **RUNS, "initContainers": INITS, "containers": [{"name": "helper", **RUNS}]})
+
+
+def record(code: int | None = None, streak: int = 0, **fields: Any) -> WorkloadRecord:
+    """Return a running container's record or, with a `code`, an exited one's. `streak` earlier runs have failed."""
+    end = None if code is None else Exit(code, None, "exited", True)
+    history = msgspec.json.encode(History(streak, streak)).decode()
+    state = "exited" if end else "running"
+    return WorkloadRecord(
+        "", 1, 1, "", state, 9, "", "", 1, False, 0, 0, end, restarts=streak, history=history, **fields
+    )
+
+
+def members(policy: str = "Always", **records: WorkloadRecord) -> list[Member]:
+    assignment = Assignment("default/web.0", 1, 1, JOB.workload, restart_policy=RestartPolicy(policy))
+    return members_of(assignment, {MAIN if name == "main" else name: each for name, each in records.items()}, 1000)
+
+
+@pytest.mark.parametrize(
+    ("records", "expected"),
+    [
+        ({}, [("proxy", 0)]),
+        ({"proxy": record(health=Health(started=False, ready=False))}, []),
+        ({"proxy": record()}, [("setup", 0)]),
+        ({"proxy": record(), "setup": record()}, []),
+        ({"proxy": record(0), "setup": record(0)}, [("proxy", 1000), ("main", 0)]),
+        ({"proxy": record(), "main": record(health=Health(False, False, post_start_pending=True))}, []),
+        ({"proxy": record(), "main": record(1, streak=2), "helper": record()}, [("main", 4000)]),
+    ],
+)
+def test_containers_start_in_order_and_restart_with_a_backoff(records: Any, expected: list[tuple[str, int]]) -> None:
+    assert [(each.member.name, each.delay_ms) for each in starts_of(members(**records))] == expected
+
+
+@pytest.mark.parametrize(
+    ("policy", "retries", "main", "helper", "deciding"),
+    [
+        ("Never", 0, record(1), record(), None),
+        ("Never", 0, record(0), record(1), "helper"),
+        ("OnFailure", 1, record(0), record(0), "main"),
+        ("OnFailure", 1, record(), record(1), None),
+        ("OnFailure", 1, record(streak=1), record(1), "helper"),
+        ("Always", -1, record(0), record(0), None),
+        ("Always", -1, record(1, streak=2), record(), None),
+        ("Always", -1, record(1, streak=2), record(1), "main"),
+    ],
+)
+def test_only_regular_containers_end_a_started_pod(
+    policy: str, retries: int, main: WorkloadRecord, helper: WorkloadRecord, deciding: str | None
+) -> None:
+    found = deciding_member(members(policy, proxy=record(1, streak=9), main=main, helper=helper), retries)
+    assert (found and found.name) == deciding
+
+
+def test_pod_is_ready_only_with_all_containers_and_sidecars() -> None:
+    assert pod_health(members(proxy=record(), main=record(), helper=record())).ready
+    assert not pod_health(members(proxy=record(0), main=record(), helper=record())).ready
+    assert not pod_health(members(proxy=record(), main=record())).started

@@ -1,0 +1,54 @@
+"""Jobs with several containers: their resources, their refusals, and their conversion from pods."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from scheduler.errors import JobFileError
+from scheduler.jobspec.kubernetes.convert import convert
+from scheduler.jobspec.resolve import resolve_object
+from tests.unit.scheduler.jobspec.test_kubernetes import manifest
+
+HELPER = {"name": "helper", "image": "app:1"}
+SIDECAR = {"name": "proxy", "image": "app:1", "restartPolicy": "Always"}
+
+
+def limited(container: dict[str, Any], cpu: float) -> dict[str, Any]:
+    return container | {"resources": {"limits": {"cpu": cpu}}}
+
+
+@pytest.mark.parametrize(("init_cpu", "request_millicores"), [(1, 3500), (4, 4500)])
+def test_request_is_that_of_the_largest_stage(init_cpu: float, request_millicores: int) -> None:
+    inits = [limited(SIDECAR, 0.5), limited({"name": "setup", "image": "app:1"}, init_cpu)]
+    job = resolve_object(limited(HELPER, 1) | {"initContainers": inits, "containers": [limited(HELPER, 2)]})
+    assert (job.cpu_millicores, job.workload.limits.cpu_millicores) == (request_millicores, 3500)
+    assert [each.limits.cpu_millicores for each in job.workload.amounts] == [1000, 500, init_cpu * 1000, 2000]
+
+
+@pytest.mark.parametrize(
+    ("fields", "message"),
+    [
+        ({"containers": [HELPER], "runtimeClassName": "gvisor"}, "gvisor does not support several containers"),
+        ({"initContainers": [SIDECAR], "runtimeClassName": "microvm"}, "microvm does not support sidecars"),
+        ({"containers": [HELPER | {"name": "main"}]}, "two containers are named main"),
+        ({"containers": [{"name": "empty"}]}, "container empty needs an image or a command"),
+        ({"containers": [limited(HELPER, -1)]}, r"containers\[0\].resources.limits.cpu"),
+        ({"containers": [HELPER | {"livenessProbe": {}}]}, r"containers\[0\].livenessProbe has no action"),
+        ({"containers": [HELPER | {"volumeMounts": [{"name": "a", "mountPath": "/a"}]}]}, "there is no volume a"),
+        ({"initContainers": [HELPER | {"lifecycle": {}}]}, "an init container has no probes or hooks"),
+    ],
+)
+def test_invalid_container_is_refused_by_name(fields: dict[str, Any], message: str) -> None:
+    with pytest.raises(JobFileError, match=message):
+        resolve_object({"name": "web", "image": "app:1", **fields})
+
+
+def test_first_container_of_a_pod_is_the_main_one_and_all_ports_are_the_jobs() -> None:
+    probe = {"readinessProbe": {"tcpSocket": {"port": "admin"}}}
+    containers = [HELPER | {"name": "app", "ports": [{"containerPort": 80}]}, HELPER | probe]
+    sidecar = SIDECAR | {"ports": [{"name": "admin", "containerPort": 81}]}
+    (job,) = convert([manifest("Deployment", pod={"containers": containers, "initContainers": [sidecar]})]).jobs
+    assert (job["containerName"], job["containers"], job["initContainers"]) == ("app", [HELPER | probe], [SIDECAR])
+    assert [port["containerPort"] for port in job["ports"]] == [80, 81]
