@@ -99,6 +99,8 @@ class Bundle:
     resources: list[Resource] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)
     refusals: list[str] = field(default_factory=list)
+    origins: dict[tuple[str, str], str] = field(default_factory=dict)
+    """The file of each job and resource, by ``Job`` or the resource's kind, and ``namespace/name``."""
     application: str | None = None
     """The application name that the documents imply, such as a Compose project's name."""
 

@@ -8,7 +8,7 @@ import time
 import click
 from msgspec.structs import replace
 
-from scheduler.model.responses.applications import ApplicationSummary, ApplyResponse, MemberChange
+from scheduler.model.responses.applications import ApplicationResponse, ApplicationSummary, ApplyResponse, MemberChange
 from skerry.cli.common import (
     Target,
     call,
@@ -22,7 +22,7 @@ from skerry.cli.common import (
 )
 from skerry.cli.output import progress, spinner
 from skerry.client.client import Client
-from skerry.errors import FAILED, NOT_PLACED, OK
+from skerry.errors import FAILED, NOT_PLACED, OK, UsageError
 
 VOLUME_POLL_S = 1.0
 """Longer than other polls, because each one is a dry run on the replica."""
@@ -35,7 +35,8 @@ def app() -> None:
     """List, inspect and remove applications.
 
     An application is what `skerry run --app` or a Compose file created: jobs, services, routes, network policies,
-    secrets, config maps and volumes. APP is a name, or namespace/name.
+    secrets, config maps and volumes. APP is namespace/name. A bare name is looked up in the namespace default, and in
+    the namespace of that name, where a Compose project is.
 
     \b
     Examples:
@@ -76,7 +77,7 @@ def show_application(target: Target, name: str) -> int:
     Examples:
       skerry app show shop
     """
-    response = call(target, lambda client: client.applications.get(*split_name(name)))
+    response = call(target, lambda client: _find(client, name))
     rows = ([each.member.kind, each.member.id, each.state or "-"] for each in response.members)
     return print_list(target, response, ("kind", "name", "state"), rows)
 
@@ -111,10 +112,9 @@ def remove_application(target: Target, name: str, volumes: bool, wait_s: float) 
       skerry app rm shop
       skerry app rm shop --volumes
     """
-    namespace, bare = split_name(name)
 
     async def remove(client: Client) -> ApplyResponse:
-        await client.applications.get(namespace, bare)  # a misspelt name is an error
+        namespace, bare = split_name((await _find(client, name)).application)
         deadline_s = time.monotonic() + wait_s
         response = await client.applications.remove(namespace, bare, volumes=volumes)
         while any(each.outcome == "waiting" for each in response.changes) and time.monotonic() < deadline_s:
@@ -127,13 +127,24 @@ def remove_application(target: Target, name: str, volumes: bool, wait_s: float) 
 
     with spinner("removing", shown=volumes):
         response = call(target, remove)
-    print_result(target, response, "\n".join(map(format_member_change, response.changes)))
+    print_result(target, response, "\n".join(map(format_member_change, response.changes)) or f"{name}: removed")
     outcomes = [each.outcome for each in response.changes]
     if "orphaned" in outcomes:
         progress(f"to delete the volumes and their data, run `skerry app rm {name} --volumes`")
     if "kept" in outcomes or "waiting" in outcomes:
         progress(f"application {name} is not completely removed; repeat the command once its members are unused")
     return FAILED if "kept" in outcomes else NOT_PLACED if "waiting" in outcomes else OK
+
+
+async def _find(client: Client, name: str) -> ApplicationResponse:
+    """Return the application that the user means. Raises UsageError rather than guess."""
+    if "/" not in name:
+        listed = [each.application for each in (await client.applications.list()).applications]
+        found = [each for each in listed if each in (f"default/{name}", f"{name}/{name}")]
+        if len(found) > 1:
+            raise UsageError(f"there are two applications {name}", hint=f"write {' or '.join(found)}")
+        name = found[0] if found else name
+    return await client.applications.get(*split_name(name))
 
 
 def format_member_change(change: MemberChange) -> str:

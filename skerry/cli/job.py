@@ -57,7 +57,7 @@ from skerry.cli.common import (
 )
 from skerry.cli.completion import job_argument
 from skerry.cli.limits import check_limits, print_limits
-from skerry.cli.manifests import application_of, documents_of, files_argument, read_bundle
+from skerry.cli.manifests import add_file, application_of, documents_of, files_argument, read_bundle
 from skerry.cli.output import (
     echo,
     escape_controls,
@@ -221,6 +221,7 @@ def run_job(
         except SkerryError as error:
             is_available = is_only_jobs and all(body.get("consistency") == "available" for body in bodies)
             if not is_available or error.code not in (NoQuorum.code, NotLeader.code, OutcomeUnknown.code):
+                add_file(error, bundle)
                 raise
             progress("warning: without a quorum, the jobs cannot be checked together; submitting them one by one")
             return await follow(client, await submit_singly(client))

@@ -17,11 +17,14 @@ from scheduler.jobspec.manifest import Bundle, Json, Resource
 from scheduler.jobspec.parse import parse_documents
 from scheduler.model.applications import APPLICATION_PATTERN
 from scheduler.model.limits import JOB_FILE_BYTES_MAX
+from skerry.base.errors import SkerryError
 from skerry.cli.output import escape_controls, print_json, progress
 from skerry.errors import OK, UsageError
 
 STDIN = Path("-")
 _OBJECT_KINDS = {"Secret": "secret", "ConfigMap": "config-map"}
+_KINDS = _OBJECT_KINDS | {"Job": "job", "Service": "service", "NetworkPolicy": "network-policy", "Route": "route"}
+"""The API's name for each kind of a bundle."""
 _ARGUMENTS = {"Service": "services", "NetworkPolicy": "network_policies", "Route": "routes"}
 
 files_argument = click.argument(
@@ -84,6 +87,13 @@ def application_of(bundle: Bundle, name: str | None) -> str | None:
         hint = "pass --app with at most 63 lowercase letters, digits and -"
         raise UsageError(f"{application[:200]!r} is not a valid application name", hint=hint)
     return application
+
+
+def add_file(error: SkerryError, bundle: Bundle) -> None:
+    """If the cluster's error is about an object of the bundle, begin its message with that object's file."""
+    for (kind, name), file in bundle.origins.items():
+        if file and error.details.get("object") == f"{_KINDS[kind]} {name}":
+            error.message = f"{file}: {error.message}"
 
 
 def documents_of(resources: Sequence[Resource]) -> dict[str, list[Json]]:

@@ -63,6 +63,7 @@ def test_application_is_updated_and_removed_as_one_thing(small: Cluster, tmp_pat
     batch = {"name": "db", "kind": "batch", "command": ["/bin/true"]}
     refused = run([config_map("red"), web("red"), batch], "--app", "shop", "--prune", code=1)["error"]
     assert (refused["code"], refused["object"]) == ("bad-job-change", "job default/db")
+    assert refused["message"].startswith(f"{tmp_path / 'shop.yaml'}: job default/db: ")
     assert refused["message"].endswith("nothing was changed")
     assert members() == {"blue": "", "web": "running", "db": "running", "worker": "running", "data": "ready"}
 

@@ -143,6 +143,7 @@ def convert(documents: Iterable[Json], files: Sequence[str] = ()) -> Bundle:
         )
     for resource, origin in zip(bundle.resources, resource_origins, strict=True):
         _validate_resource(resource, str(origin))
+        bundle.origins[resource.kind, f"{resource.namespace}/{resource.name}"] = origin.file
     for job, origin in zip(bundle.jobs, origins, strict=True):
         if origin.owner:
             _validate(job, str(origin))
@@ -151,6 +152,7 @@ def convert(documents: Iterable[Json], files: Sequence[str] = ()) -> Bundle:
         else:  # a single job file needs no introduction
             named = replace(origin, owner=f"job {str(job.get('name'))[:63]}")
             _validate(job, str(named) if len(origins) > 1 else "")
+        bundle.origins["Job", f"{job.get('namespace', 'default')}/{job['name']}"] = origin.file
     _check_unique(bundle)
     return bundle
 

@@ -1,0 +1,97 @@
+"""What ``skerry run --app`` and ``skerry app`` decide without the cluster."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from scheduler.model.applications import Member
+from scheduler.model.responses.applications import ApplicationList, ApplicationResponse, ApplyResponse, MemberChange
+from scheduler.model.responses.jobs import JobWriteResponse
+from skerry.cli import app, job
+from skerry.cli.main import run
+from skerry.errors import FAILED, NO_LEADER, NOT_PLACED, OK, USAGE, ApiError
+from tests.support.api_calls import fake_response
+from tests.unit.skerry.cli.fake_client import FakeClient
+
+TARGET = ("--address", "127.0.0.1:1", "--token", "t")
+JOB = {"name": "web", "command": ["/bin/true"]}
+
+
+class Cluster(FakeClient):
+    """Has no quorum for a run, and answers every removal with one `outcome`."""
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch, *names: str, outcome: str = "removed") -> None:
+        self.names, self.outcome, self.changed = names, outcome, list[str]()
+        for module in (app, job):
+            monkeypatch.setattr(module, "call", lambda target, action: asyncio.run(action(self)))
+
+    async def list(self) -> ApplicationList:
+        return fake_response(ApplicationList, {"applications": [{"application": name} for name in self.names]})
+
+    async def get(self, namespace: str, name: str) -> ApplicationResponse:
+        return fake_response(ApplicationResponse, {"application": f"{namespace}/{name}"})
+
+    async def remove(self, namespace: str, name: str, **_: Any) -> ApplyResponse:
+        self.changed.append(f"{namespace}/{name}")
+        change = MemberChange(member=Member("volume", namespace, "data"), outcome=self.outcome)
+        return ApplyResponse(application_index=1, changes=[change], jobs=[])
+
+    async def apply(self, **_: Any) -> ApplyResponse:
+        raise ApiError({"code": "no-quorum"}, 503)
+
+    async def submit(self, body: dict[str, Any], **_: Any) -> JobWriteResponse:
+        self.changed.append(body["name"])
+        return fake_response(JobWriteResponse, {"job": f"default/{body['name']}", "provisional": True})
+
+
+def run_documents(tmp_path: Path, documents: list[dict[str, Any]], *options: str) -> int:
+    (tmp_path / "all.yaml").write_text("\n---\n".join(map(json.dumps, documents)))
+    return run(["run", str(tmp_path / "all.yaml"), *options, *TARGET])
+
+
+@pytest.mark.parametrize(
+    ("documents", "options", "message"),
+    [
+        ([JOB], ["--prune"], "needs an application"),
+        ([JOB], ["--app", "My_Shop"], "not a valid application name"),
+        ([JOB], ["--app", "shop", "--atomic"], "--atomic takes"),
+        ([JOB, JOB | {"namespace": "bank"}], ["--app", "shop"], "several namespaces"),
+        ([{"apiVersion": "v1", "kind": "List", "items": []}], ["--app", "shop", "--prune"], "define nothing"),
+    ],
+)
+def test_unclear_run_is_a_usage_error(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], documents: list[Any], options: list[str], message: str
+) -> None:
+    assert run_documents(tmp_path, documents, *options) == USAGE
+    assert message in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(("second", "code", "submitted"), [("available", OK, ["web", "db"]), ("strong", NO_LEADER, [])])
+def test_without_a_quorum_jobs_are_submitted_only_if_all_are_available(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, second: str, code: int, submitted: list[str]
+) -> None:
+    cluster = Cluster(monkeypatch)
+    documents = [JOB | {"consistency": "available"}, JOB | {"name": "db", "consistency": second}]
+    assert (run_documents(tmp_path, documents), cluster.changed) == (code, submitted)
+
+
+@pytest.mark.parametrize(
+    ("names", "code", "removed"),
+    [(["bank/shop", "shop/shop"], OK, ["shop/shop"]), (["default/shop", "shop/shop"], USAGE, [])],
+)
+def test_bare_name_finds_a_compose_project_unless_it_is_ambiguous(
+    monkeypatch: pytest.MonkeyPatch, names: list[str], code: int, removed: list[str]
+) -> None:
+    cluster = Cluster(monkeypatch, *names)
+    assert (run(["app", "rm", "shop", *TARGET]), cluster.changed) == (code, removed)
+
+
+@pytest.mark.parametrize(("outcome", "code"), [("kept", FAILED), ("waiting", NOT_PLACED)])
+def test_incomplete_removal_is_no_success(monkeypatch: pytest.MonkeyPatch, outcome: str, code: int) -> None:
+    Cluster(monkeypatch, outcome=outcome)
+    assert run(["app", "rm", "shop", "--volumes", "--wait-timeout=0", *TARGET]) == code
