@@ -20,6 +20,7 @@ from msgspec.structs import replace
 
 from agents import fingerprint, lease
 from agents.data_dir import DataDir
+from agents.downward import DownwardApi
 from agents.errors import BadFrame, ForeignDirectory, NotAdmitted, SessionRejected, run_in_task, unwrap_group
 from agents.exec import ExecService
 from agents.faults.endpoint import ChaosEndpoint
@@ -152,7 +153,8 @@ class Agent:
         self._work = ProvisionalWork(self._reconciler, self._capacity, data_dir, self._submit, tracer.emit, addresses)
         self._provisional = ProvisionalSession(self, self._work, self._dialer, settings, tracer, host)
         self._accepted_ns = 0
-        secrets = SecretsHook(settings.node, settings.address, self.fetch_values, tracer.emit)
+        downward = DownwardApi(settings.node, settings.address, self._capacity)
+        secrets = SecretsHook(downward, self.fetch_values, tracer.emit)
         self._hooks: tuple[Hook, ...] = (secrets, PinningHook(self.fetch_values), *hooks)
         if network is not None:
             self._hooks = (network.addresses, *self._hooks, network, *fault_hooks)

@@ -15,10 +15,20 @@ from cluster.telemetry.spans import NO_SPAN, Span
 from scheduler.model.agent_protocol import Assignment, Key
 from scheduler.model.drivers import PROCESS, driver_of
 from scheduler.model.secrets import VARIABLE_REFERENCE, Kind, Values
-from scheduler.model.task import Container, Task, runs_to_completion
+from scheduler.model.task import (
+    Container,
+    DownwardFile,
+    EnvSource,
+    NamedContainer,
+    Task,
+    VolumeMount,
+    runs_to_completion,
+)
+from scheduler.model.types import ContainerAmounts, Limits
 
 POD: Final = Container(command=("pod",))
 """Stands for the process that holds a pod's network. The sandboxer does not run its command."""
+SUB_PATH_CHARS_MAX: Final = 2048
 
 
 class PrestartFailed(Exception):
@@ -64,6 +74,8 @@ class Launch:
     """The names in `env` whose values come from a secret."""
     objects: dict[tuple[Kind, str], Values] = field(default_factory=dict, repr=False)
     """The values of the task's secrets and config maps, by (kind, name). An optional one that is missing is empty."""
+    downward: Callable[[EnvSource | DownwardFile], str] | None = None
+    """Return the value of a `fieldRef` or `resourceFieldRef`."""
     registry_auth: bytes = field(default=b"", repr=False)
     """The Docker config JSON, ``{"auths": {...}}``, merged from `imagePullSecrets`, or empty. Keep it off the disk."""
     pin_image: Callable[[str, str], Awaitable[str]] | None = None
@@ -81,6 +93,24 @@ class Launch:
     def gpus(self) -> tuple[int, ...]:
         """The assigned GPUs. They belong to the main container, and init containers use them before it."""
         return self.assignment.gpus if isinstance(self.container, Task) or runs_to_completion(self.container) else ()
+
+    def amounts(self, name: str | None = None) -> ContainerAmounts:
+        """Return the limits and requests of this process, or of the attempt's container with this name."""
+        workload, requests = self.assignment.workload, self.assignment.requests
+        if self.container is POD:
+            return ContainerAmounts("", Limits(0, 0, 0), 0, 0, 0, 0)
+        if not workload.amounts:
+            return ContainerAmounts(
+                "",
+                workload.limits,
+                requests.cpu_millicores,
+                requests.memory_bytes,
+                requests.pids,
+                requests.storage_bytes,
+            )
+        if name is None:
+            name = self.container.name if isinstance(self.container, NamedContainer) else ""
+        return next((each for each in workload.amounts if each.name == name), workload.amounts[0])
 
     @classmethod
     def of(cls, assignment: Assignment, container: Container | None = None) -> Launch:
@@ -105,3 +135,24 @@ class Hook(Protocol):
 def expand(text: str, env: Mapping[str, str]) -> str:
     """Replace ``$(NAME)`` with its value, as Kubernetes does. Unknown names stay, and ``$$(NAME)`` escapes."""
     return VARIABLE_REFERENCE.sub(lambda m: m[0][1:] if m[1] else env.get(m[2], m[0]), text)
+
+
+def sub_path_of(mount: VolumeMount, launch: Launch) -> str:
+    """Return a mount's `subPath`, or its expanded `subPathExpr`. Raises PrestartFailed."""
+    if not mount.sub_path_expr:
+        return mount.sub_path
+    prefix, length = f"the subPathExpr of volume {mount.name}", len(mount.sub_path_expr)
+    for escaped, name in VARIABLE_REFERENCE.findall(mount.sub_path_expr):
+        if escaped:
+            continue
+        if name in launch.secret_variables:  # paths appear in error messages
+            raise PrestartFailed(f"{prefix} uses {name}, which comes from a secret")
+        if not launch.env.get(name):
+            raise PrestartFailed(f"{prefix} uses {name}, which is empty or not set")
+        length += len(launch.env[name])
+    if length > SUB_PATH_CHARS_MAX:
+        raise PrestartFailed(f"{prefix} expands to more than {SUB_PATH_CHARS_MAX} characters")
+    path = expand(mount.sub_path_expr, launch.env)
+    if path.startswith("/") or ".." in path.split("/"):
+        raise PrestartFailed(f"{prefix} must expand to a relative path without `..`")
+    return path

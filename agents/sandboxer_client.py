@@ -31,8 +31,8 @@ from agents.sandboxer.events import STOPPED, Health
 from scheduler.model.agent_protocol import Assignment
 from scheduler.model.drivers import PROCESS, WASM
 from scheduler.model.provisional import is_provisional
-from scheduler.model.task import NamedContainer, Task, is_pod
-from scheduler.model.types import ContainerAmounts, Exit, Limits
+from scheduler.model.task import Task, is_pod
+from scheduler.model.types import Exit
 from skerry.base.errors import SkerryError
 
 READS_PER_WAKE = 64
@@ -393,9 +393,12 @@ def spec_of(assignment: Assignment, generation: int = 0, launch: Launch | None =
     launch = launch or Launch.of(assignment)
     # The program's name appears in error messages, so it cannot refer to a secret.
     public = {name: value for name, value in launch.env.items() if name not in launch.secret_variables}
-    container, amounts = launch.container, _amounts_of(launch)
+    container, amounts = launch.container, launch.amounts()
     # The deadline of a pod covers all runs of its containers.
     has_deadline = container is POD or not is_pod(workload.task)
+    aliases = "".join(
+        "\t".join((alias.ip, *alias.hostnames)) + "\n" for alias in workload.task.host_aliases if alias.hostnames
+    )
     task = {
         "command": [expand(argument, launch.env if at else public) for at, argument in enumerate(launch.argv)],
         "env": launch.env,
@@ -422,6 +425,8 @@ def spec_of(assignment: Assignment, generation: int = 0, launch: Launch | None =
         "io": list(io) if any(io := msgspec.structs.astuple(amounts.limits.io)) else [],
         "on_disconnect": workload.on_disconnect,
         "network": workload.network,
+        **({"hostname": workload.task.hostname} if workload.task.hostname else {}),
+        **({"host_aliases": aliases} if aliases else {}),
         **({} if launch.driver == PROCESS else {"driver": launch.driver}),
         "mounts": [dataclasses.asdict(mount) for mount in launch.mounts],
         **({"confidential": True} if launch.secret_variables else {}),
@@ -429,17 +434,6 @@ def spec_of(assignment: Assignment, generation: int = 0, launch: Launch | None =
         **({"is_pod": True} if container is POD else {}),
         **launch.spec,
     }
-
-
-def _amounts_of(launch: Launch) -> ContainerAmounts:
-    """Return the limits and requests of one process."""
-    workload, requests, container = launch.assignment.workload, launch.assignment.requests, launch.container
-    if container is POD:
-        return ContainerAmounts("", Limits(0, 0, 0), 0, 0, 0, 0)
-    if not workload.amounts:
-        return ContainerAmounts("", workload.limits, requests.cpu_millicores, requests.memory_bytes, 0, 0)
-    name = container.name if isinstance(container, NamedContainer) else ""
-    return next((each for each in workload.amounts if each.name == name), workload.amounts[0])
 
 
 def _function_of(launch: Launch) -> dict[str, int] | None:

@@ -1,4 +1,4 @@
-"""The prestart hook that writes secret and config map volumes to a tmpfs.
+"""The prestart hook that writes secret, config map, downward API and projected volumes to a tmpfs.
 
 The files are in ``/dev/shm/skerry-secrets-NODE-RANDOM/ATTEMPT/CONTAINER/VOLUME``, which needs no privileges. Only the
 agent's user can enter the top directory. A workload sees just its own volumes, as read-only bind mounts.
@@ -13,24 +13,30 @@ import os
 import shutil
 import stat
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path, PurePath
-from typing import Final
+from typing import Final, NamedTuple
 
-from agents.hooks import Launch, NodeFault, PrestartFailed
+from agents.hooks import Launch, NodeFault, PrestartFailed, sub_path_of
 from agents.sandboxer.protocol import MAIN, directory_name
 from agents.sandboxer.spec import Mount
 from agents.sandboxer.start_errors import is_node_error
 from agents.secrets import ATTEMPT_BYTES_MAX
 from agents.security_context import apply_security_context
 from scheduler.model.agent_protocol import Key
-from scheduler.model.secrets import Values, object_of
-from scheduler.model.task import ConfigMapVolume, NamedContainer, SecretVolume, Volume
+from scheduler.model.secrets import CONFIG_MAP, SECRET
+from scheduler.model.task import NamedContainer, ProjectedVolume
 
 MEMORY_DIRECTORY: Final = Path("/dev/shm")  # noqa: S108  only private directories are used in it
 ENTRIES_MAX: Final = 2048
 """The files and directories of one container. A task can repeat a key under many paths, in many volumes."""
 DEPTH_MAX: Final = 32
+
+
+class _File(NamedTuple):
+    path: str
+    data: bytes
+    mode: int | None
 
 
 class SecretFiles:
@@ -47,26 +53,30 @@ class SecretFiles:
 
     async def prestart(self, launch: Launch) -> None:
         """See `Hook.prestart`."""
-        volumes = {volume.name: volume for volume in launch.assignment.workload.task.volumes}
-        _check_size(launch, [volumes[name] for name in dict.fromkeys(m.name for m in launch.container.volume_mounts)])
+        mounted = {mount.name for mount in launch.container.volume_mounts}
+        sources = {
+            volume.name: source
+            for volume in launch.assignment.workload.task.volumes
+            if volume.name in mounted and (source := volume.as_projected())
+        }
+        _check_size(launch, sources.values())
         for mount in launch.container.volume_mounts:
-            volume = volumes[mount.name]
-            source = volume.secret or volume.config_map
-            if source and (key := object_of(volume)):
+            if source := sources.get(mount.name):
+                sub_path = sub_path_of(mount, launch)
                 try:
                     async with self._turn:  # all starts together write one volume per iteration of the event loop
                         await asyncio.sleep(0)
-                        directory = self._directory(launch) / volume.name
+                        directory = self._directory(launch) / mount.name
                         if not directory.exists():
-                            _write_volume(directory, source, launch.objects[key], launch)
+                            _write_volume(directory, source, launch)
                 except OSError as error:
                     failure = NodeFault if is_node_error(error) else PrestartFailed
-                    raise failure(f"cannot write volume {volume.name} to {self._parent}: {error}") from None
-                if mount.sub_path and not (directory / mount.sub_path).exists():
-                    if source.optional:
+                    raise failure(f"cannot write volume {mount.name} to {self._parent}: {error}") from None
+                if sub_path and not (directory / sub_path).exists():
+                    if _is_optional(source):
                         continue
-                    raise PrestartFailed(f"volume {volume.name} has no file {mount.sub_path} for subPath")
-                launch.mounts.append(Mount(str(directory), mount.mount_path, read_only=True, sub_path=mount.sub_path))
+                    raise PrestartFailed(f"volume {mount.name} has no file {sub_path} for subPath")
+                launch.mounts.append(Mount(str(directory), mount.mount_path, read_only=True, sub_path=sub_path))
 
     async def collect(self, live: frozenset[Key]) -> None:
         """See `Hook.collect`."""
@@ -101,42 +111,57 @@ class SecretFiles:
         return self._roots[0] / directory_name(launch.assignment.allocation, launch.assignment.epoch) / container
 
 
-def _files(source: SecretVolume | ConfigMapVolume, values: Values) -> list[tuple[str, str, int | None]]:
-    """Return (key, path, mode) for each file of a volume."""
-    files = [(item.key, item.path, item.mode) for item in source.items] or [(key, key, None) for key in values]
-    return [file for file in files if file[0] in values]
+def _is_optional(volume: ProjectedVolume) -> bool:
+    """Return whether a file may be missing from a volume."""
+    objects = (source.secret or source.config_map for source in volume.sources)
+    return any(files.optional for files in objects if files)
 
 
-def _check_size(launch: Launch, volumes: list[Volume]) -> None:
+def _files(volume: ProjectedVolume, launch: Launch) -> Iterator[_File]:
+    """Yield the files of a volume. Of two with the same path, the later one counts."""
+    for source in volume.sources:
+        if files := source.secret or source.config_map:
+            values = launch.objects[SECRET if source.secret else CONFIG_MAP, files.name]
+            if files.items:
+                yield from (_File(item.path, values[item.key], item.mode) for item in files.items if item.key in values)
+            else:
+                yield from (_File(key, data, None) for key, data in values.items())
+        elif source.downward_api:
+            assert launch.downward is not None, "the secrets hook runs first"
+            for fact in source.downward_api.items:
+                yield _File(fact.path, launch.downward(fact).encode(), fact.mode)
+
+
+def _check_size(launch: Launch, volumes: Iterable[ProjectedVolume]) -> None:
     """Raise PrestartFailed if the files would take too much of the node's memory, or too long to write."""
     size_bytes = entries = 0
     for volume in volumes:
-        source = volume.secret or volume.config_map
-        if source and (name := object_of(volume)):
-            created: set[tuple[str, ...]] = set()
-            for key, path, _ in _files(source, launch.objects[name]):
-                parts = PurePath(path).parts
-                size_bytes += len(launch.objects[name][key])
-                created.update(parts[: depth + 1] for depth in range(len(parts)))
-                if size_bytes > ATTEMPT_BYTES_MAX or entries + len(created) > ENTRIES_MAX or len(parts) > DEPTH_MAX:
-                    raise PrestartFailed(
-                        f"its secret and config map volumes exceed {ATTEMPT_BYTES_MAX >> 20} MiB or {ENTRIES_MAX} "
-                        f"files and directories together, or a depth of {DEPTH_MAX}; mount fewer of them"
-                    )
-            entries += len(created)
+        directories: set[tuple[str, ...]] = set()
+        for file in _files(volume, launch):
+            parts = PurePath(file.path).parts
+            size_bytes += len(file.data)
+            entries += 1
+            directories.update(parts[:depth] for depth in range(1, len(parts)))
+            if size_bytes > ATTEMPT_BYTES_MAX or entries + len(directories) > ENTRIES_MAX or len(parts) > DEPTH_MAX:
+                raise PrestartFailed(
+                    f"its secret, config map and projected volumes exceed {ATTEMPT_BYTES_MAX >> 20} MiB or "
+                    f"{ENTRIES_MAX} files and directories together, or a depth of {DEPTH_MAX}; mount fewer of them"
+                )
+        entries += len(directories)
 
 
-def _write_volume(directory: Path, source: SecretVolume | ConfigMapVolume, values: Values, launch: Launch) -> None:
+def _write_volume(directory: Path, source: ProjectedVolume, launch: Launch) -> None:
     """Write a volume's files. The directory appears only when it is complete."""
     contexts = (launch.container.security_context, launch.assignment.workload.task.security_context)
     fs_group = next((each.fs_group for each in contexts if each is not None and each.fs_group is not None), None)
     partial = directory.with_name(f".{directory.name}")
     shutil.rmtree(partial, ignore_errors=True)
     partial.mkdir(parents=True)
-    for key, path, mode in _files(source, values):
+    for path, data, mode in _files(source, launch):
         file = partial / path
         file.parent.mkdir(parents=True, exist_ok=True)
-        file.write_bytes(values[key])
+        file.unlink(missing_ok=True)  # the file of an earlier source may be read-only
+        file.write_bytes(data)
         file.chmod((source.default_mode if mode is None else mode) | (0 if fs_group is None else stat.S_IRGRP))
     apply_security_context(launch)
     user = launch.spec.get("user", {})

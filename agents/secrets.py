@@ -8,8 +8,10 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Any, Final
 
+from agents.downward import DownwardApi
 from agents.errors import SessionLost
 from agents.hooks import Launch, PrestartFailed, expand
 from agents.sandboxer.spec import ENVIRONMENT_MAX, STRING_BYTES_MAX
@@ -45,15 +47,13 @@ class SecretsHook:
     The wait has no deadline of its own: it lasts until the attempt is ordered to stop.
 
     Args:
-        node: The node's ID.
-        address: The node's address.
+        downward: The node's facts.
         fetch: Asks a replica.
         emit: Records a trace event.
     """
 
-    def __init__(self, node: str, address: str, fetch: Fetch, emit: Callable[..., Any]) -> None:
-        self._node = node
-        self._address = address
+    def __init__(self, downward: DownwardApi, fetch: Fetch, emit: Callable[..., Any]) -> None:
+        self._downward = downward
         self._fetch = fetch
         self._emit = emit
         self._slots = asyncio.Semaphore(REQUESTS_MAX)
@@ -68,7 +68,8 @@ class SecretsHook:
         waited = bool(needs)
         while waited:  # after a wait, the values that were fetched before it may be out of date
             waited = any([await self._wait_for(launch, *key, each) for key, each in needs.items()])
-        resolve_variables(launch, self._facts(launch))
+        launch.downward = partial(self._downward.value, launch)
+        resolve_variables(launch, launch.downward)
         launch.registry_auth = registry_auth(launch)
 
     async def collect(self, live: frozenset[Key]) -> None:
@@ -101,21 +102,8 @@ class SecretsHook:
         launch.objects[kind, name] = reply.values or {}
         return unmet(namespace, needs, reply.values)
 
-    def _facts(self, launch: Launch) -> dict[str, str]:
-        """Return the value of each `fieldPath`."""
-        assignment, workload = launch.assignment, launch.assignment.workload
-        address = launch.spec.get("address") or self._address
-        return {
-            "metadata.name": f"{workload.job}-{assignment.allocation.rpartition('.')[2]}",
-            "metadata.namespace": workload.namespace,
-            "spec.nodeName": self._node,
-            "status.hostIP": self._address,
-            "status.podIP": address,
-            "status.podIPs": address,
-        }
 
-
-def resolve_variables(launch: Launch, facts: dict[str, str]) -> None:
+def resolve_variables(launch: Launch, downward: Callable[[EnvSource], str]) -> None:
     """Set `launch.env` and `launch.secret_variables` from `envFrom` and `env`. Raises PrestartFailed.
 
     As in Kubernetes, later `envFrom` entries override earlier ones, `env` overrides them all, and only literal values
@@ -132,8 +120,8 @@ def resolve_variables(launch: Launch, facts: dict[str, str]) -> None:
         value = container.env[name]
         if not isinstance(value, EnvSource):
             variables.set_expanded(name, value)
-        elif value.field_ref is not None:
-            variables.set(name, facts[value.field_ref.field_path], secret=False)
+        elif value.field_ref or value.resource_field_ref:
+            variables.set_bytes(name, downward(value).encode(), secret=False)
         elif one := value.secret_key_ref or value.config_map_key_ref:
             kind = SECRET if value.secret_key_ref else CONFIG_MAP
             if one.key in launch.objects[kind, one.name]:

@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from ipaddress import IPv4Address, IPv4Network
 from itertools import islice
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypeVar
 
 import dns.exception
 import dns.flags
@@ -16,8 +16,8 @@ import dns.rdataclass
 import dns.rdatatype
 import dns.rrset
 
-from agents.network.resolver_launcher import DOMAIN
-from scheduler.model.catalog import SERVICE_RANGE, Catalog, CatalogUpdate, Endpoint, Service
+from agents.network.resolv_conf import DOMAIN
+from scheduler.model.catalog import SERVICE_RANGE, Catalog, CatalogUpdate, Endpoint, JobEntry, Service
 
 TTL_S: Final = 5
 RECORDS_MAX: Final = 500
@@ -26,6 +26,8 @@ PORTS_SEARCHED_MAX: Final = 1024
 """How many pairs of an endpoint and a port one query for SRV records looks at."""
 _SOA: Final = f"ns.{DOMAIN}. hostmaster.{DOMAIN}. 1 7200 1800 86400 1"
 """The last number of the SOA record lets resolvers cache a missing name for only a second."""
+
+T = TypeVar("T")
 
 
 class Records(NamedTuple):
@@ -52,6 +54,8 @@ class Zone:
         self._of_allocation: dict[str, list[Endpoint]] = {}
         self._at_address: dict[str, list[Endpoint]] = {}
         self._service_at: dict[str, Service] = {}
+        self._jobs_named: dict[str, list[str]] = {}
+        """The jobs that have a `hostname`, by `_full_name`."""
         self._names_in = Counter[str]()
         """How many services and endpoints each namespace has."""
 
@@ -70,7 +74,13 @@ class Zone:
                 self._names_in[old.allocation.partition("/")[0]] -= 1
                 if old.is_bridged:
                     _unlist(self._at_address, old.address, old)
+        for job in dict.fromkeys((*update.gone_jobs, *(entry.id for entry in update.jobs))):
+            if catalog.job(job).hostname:
+                _unlist(self._jobs_named, _full_name(catalog.job(job)), job)
         catalog.merge(update)
+        for entry in update.jobs:
+            if entry.hostname:
+                self._jobs_named.setdefault(_full_name(entry), []).append(entry.id)
         for service in update.services:
             self._service_at[service.address] = service
             self._names_in[service.namespace] += 1
@@ -116,9 +126,8 @@ class Zone:
         if not (endpoints := self._at_address.get(address)):
             return None
         endpoint = max(endpoints, key=_rank)
-        namespace, _, job_name = endpoint.job.partition("/")
-        subdomain = self._catalog.job(endpoint.job).subdomain or job_name
-        return Records(ptr=[f"{endpoint.hostname}.{subdomain}.{namespace}.svc.{DOMAIN}."])
+        name = _full_name(self._catalog.job(endpoint.job), endpoint.hostname)
+        return Records(ptr=[f"{name}.svc.{DOMAIN}."])
 
     def _lookup_in_domain(self, labels: list[str]) -> Records | None:
         match labels:
@@ -140,7 +149,7 @@ class Zone:
         if service is None and service_id in self._catalog.endpoints:  # a job without ports is a headless service
             service = Service(namespace, name, "", (), (service_id,))
         if len(prefix) == 1:
-            return self._member(prefix[0], service_id, service)
+            return self._member(prefix[0], service_id, service) or self._named(".".join(labels))
         if service is None:
             return None
         if prefix:
@@ -162,6 +171,14 @@ class Zone:
         if not (is_selected or subdomain in (job_name, self._catalog.job(job).subdomain)):
             return None
         return Records([self._address(max(endpoints, key=_rank))])
+
+    def _named(self, full_name: str) -> Records | None:
+        """Look up the allocations of the jobs that have this `hostname` and subdomain."""
+        jobs = self._jobs_named.get(full_name, ())
+        endpoints = (each for job in jobs for each in self._catalog.endpoints.get(job, {}).values())
+        live = (self._address(each) for each in endpoints if each.address and not each.terminating)
+        addresses = sorted(set(islice(live, RECORDS_MAX)))
+        return Records(addresses) if addresses else None
 
     def _address(self, endpoint: Endpoint) -> str:
         return self._gateway if endpoint.address.startswith("127.") else endpoint.address
@@ -195,8 +212,14 @@ def _rank(endpoint: Endpoint) -> tuple[bool, bool, int]:
     return endpoint.ready, not endpoint.terminating, endpoint.epoch
 
 
-def _unlist(index: dict[str, list[Endpoint]], key: str, endpoint: Endpoint) -> None:
-    index[key].remove(endpoint)
+def _full_name(job: JobEntry, default_hostname: str = "") -> str:
+    """Return ``HOSTNAME.SUBDOMAIN.NAMESPACE``."""
+    namespace, _, name = job.id.partition("/")
+    return f"{job.hostname or default_hostname}.{job.subdomain or name}.{namespace}"
+
+
+def _unlist(index: dict[str, list[T]], key: str, item: T) -> None:
+    index[key].remove(item)
     if not index[key]:
         del index[key]
 

@@ -143,7 +143,7 @@ class DnsServer:
         self, query: dns.message.Message, wire: bytes, ask: Callable[[str, bytes], Coroutine[Any, Any, bytes]]
     ) -> bytes:
         """Relay a query unchanged. The client retries a truncated response over TCP by itself."""
-        for server in self._upstream or host_resolvers()[0]:
+        for server in self._upstream or host_resolvers().servers:
             with contextlib.suppress(OSError, EOFError):
                 async with asyncio.timeout(UPSTREAM_TIMEOUT_S):
                     response = await ask(server, wire)

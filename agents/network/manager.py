@@ -24,17 +24,20 @@ from agents.network import files, host, routing
 from agents.network.addresses import AddressPool
 from agents.network.policy import LocalWorkload, policies_of
 from agents.network.probe import probe_peers
-from agents.network.resolver_launcher import DOMAIN, ResolverOptions, ensure_resolver, host_resolvers, resolv_conf
+from agents.network.resolv_conf import DOMAIN, resolv_conf
+from agents.network.resolver_launcher import ResolverOptions, ensure_resolver, host_resolvers
 from agents.network.ruleset import STALE_FLOWS_MAX, ConntrackFilter, Node, Ruleset, flows_of
 from agents.network.table import Table
 from agents.sandboxer.linux import firewall
 from agents.sandboxer.linux.network import BRIDGE, GATEWAY_OFFSET, HOST, HOST_FALLBACK, NONE, Bridge, tunnel_name
+from agents.sandboxer.protocol import directory_name
 from agents.sandboxer.spec import Mount
 from agents.settings import AgentSettings
 from cluster.runtime.version import build_version
 from scheduler.model.agent_protocol import Assignment, Key, ProbeReply, ProbeRequest
 from scheduler.model.catalog import LISTS, Catalog, CatalogUpdate
 from scheduler.model.network import ClusterNetwork
+from scheduler.model.task import Task
 from scheduler.model.types import PortMapping
 
 log = structlog.get_logger(__name__)
@@ -47,6 +50,7 @@ LISTED_ELEMENTS_MAX: Final = 10_000
 RESOLVER_EXITS_MAX: Final = 3
 INCOMPLETE_HOLD_S: Final = 300.0
 """The least time between two changes of the warning about incomplete rules. Each change makes the agent reconnect."""
+OWN_RESOLV_CONFS: Final = "resolv.d"
 
 T = TypeVar("T")
 
@@ -227,6 +231,8 @@ class NodeNetwork:
         if self._bridge_error:
             self._check_host_fallback(assignment)
             launch.spec["network"] = HOST
+            if _has_own_resolv_conf(workload.task):
+                self._mount_resolv_conf(launch, "")
             launch.env.update(port_variables(assignment.ports, on_host=True))
             return
         key, address = (assignment.allocation, assignment.epoch), launch.spec.get("address", "")
@@ -244,11 +250,7 @@ class NodeNetwork:
         if address and policies_of(self.catalog, local, self.catalog.policies.values()):
             # The rules let established flows pass, which must not include the flows of the address's previous owner.
             await asyncio.gather(*map(self._delete_flows, flows_of(address)))
-        try:
-            resolv_conf_path = self._resolv_conf(self._rules.node.gateway, workload.namespace)
-        except OSError as error:
-            raise NodeFault(f"preparing its network: {error.strerror or error}") from None
-        launch.mounts.append(Mount(resolv_conf_path, "/etc/resolv.conf", read_only=True))
+        self._mount_resolv_conf(launch, self._rules.node.gateway)
         launch.env.update(port_variables(assignment.ports, on_host=not address))
         if address:
             launch.spec["mtu"] = self._mtu
@@ -257,6 +259,11 @@ class NodeNetwork:
     async def collect(self, live: frozenset[Key]) -> None:
         """See `Hook.collect`."""
         self.retain(live)
+        if paths := list((self._directory / OWN_RESOLV_CONFS).glob("*")):
+            kept = {directory_name(*key) for key in live}
+            for path in paths:
+                if path.name not in kept:
+                    path.unlink()
 
     def retain(self, live: Collection[Key]) -> None:
         """Release the addresses and ports of all attempts except `live`."""
@@ -295,13 +302,20 @@ class NodeNetwork:
                     raise NodeFault(f"port {port.host_port} of this node: {reason}") from None
             self._reserved[key] = sockets.pop_all()
 
-    def _resolv_conf(self, gateway: str, namespace: str) -> str:
-        """Return the path of a namespace's ``resolv.conf``."""
-        path = self._directory / f"{namespace}.resolv.conf"
-        text = resolv_conf(gateway, namespace, host_resolvers()[1]).encode()
-        if not path.exists() or path.read_bytes() != text:
-            files.replace_file(path, text, 0o644)
-        return str(path)
+    def _mount_resolv_conf(self, launch: Launch, cluster_server: str) -> None:
+        """Mount the namespace's ``resolv.conf``, or the attempt's if its job has DNS settings. Raises NodeFault."""
+        assignment, workload = launch.assignment, launch.assignment.workload
+        is_own = _has_own_resolv_conf(workload.task)
+        path = self._directory / f"{workload.namespace}.resolv.conf"
+        if is_own:
+            path = self._directory / OWN_RESOLV_CONFS / directory_name(assignment.allocation, assignment.epoch)
+        text = resolv_conf(workload, cluster_server, host_resolvers()).text().encode()
+        try:
+            if not path.exists() or path.read_bytes() != text:
+                files.replace_file(path, text, 0o644)
+        except OSError as error:
+            raise NodeFault(f"preparing its network: {error.strerror or error}") from None
+        launch.mounts.append(Mount(str(path), "/etc/resolv.conf", read_only=True, optional=not is_own))
 
     # Updating the kernel.
 
@@ -554,6 +568,10 @@ class NodeNetwork:
             self._warn("conntrack", "UDP flows can outlast a stopped allocation, and evade policies: install conntrack")
         except OSError:
             return  # it also fails if nothing matches
+
+
+def _has_own_resolv_conf(task: Task) -> bool:
+    return task.dns_config is not None or task.dns_policy != "ClusterFirstWithHostNet"
 
 
 def port_variables(ports: tuple[PortMapping, ...], *, on_host: bool) -> dict[str, str]:

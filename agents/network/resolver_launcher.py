@@ -13,20 +13,18 @@ import os
 import socket
 import subprocess
 import sys
-from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
 import msgspec
 from msgspec import Struct
 
+from agents.network.resolv_conf import ResolvConf
 from agents.sandboxer.linux import firewall
 
-DOMAIN: Final = "cluster.local"
 DNS_PORT: Final = 1023
 """Port 53 is translated to this one, so that a resolver on the host can keep listening on all addresses."""
 HOST_RESOLV_CONF: Final = Path("/etc/resolv.conf")
-SERVERS_MAX: Final = 3
 
 
 class ResolverOptions(Struct, frozen=True, kw_only=True):
@@ -102,23 +100,9 @@ def listen(address: str, port: int) -> tuple[socket.socket, socket.socket]:
     return tcp, udp
 
 
-def host_resolvers() -> tuple[list[str], list[str]]:
-    """Return the host's current name servers and search list."""
+def host_resolvers() -> ResolvConf:
+    """Return the host's current resolver settings."""
     try:
-        return parse_resolv_conf(HOST_RESOLV_CONF.read_text(errors="replace"))
+        return ResolvConf.parse(HOST_RESOLV_CONF.read_text(errors="replace"))
     except OSError:
-        return [], []
-
-
-def parse_resolv_conf(text: str) -> tuple[list[str], list[str]]:
-    """Return the name servers and the search list of a ``resolv.conf``."""
-    lines = [line.partition("#")[0].partition(";")[0].split() for line in text.splitlines()]
-    servers = [words[1] for words in lines if len(words) > 1 and words[0] == "nameserver"]
-    searches = [words[1:] for words in lines if words[:1] in (["search"], ["domain"])]
-    return servers[:SERVERS_MAX], [each for each in searches[-1] if each != "."] if searches else []
-
-
-def resolv_conf(server: str, namespace: str, host_search: Sequence[str]) -> str:
-    """Return a workload's ``resolv.conf``."""
-    search = dict.fromkeys((f"{namespace}.svc.{DOMAIN}", f"svc.{DOMAIN}", DOMAIN, *host_search[:3]))
-    return f"nameserver {server}\nsearch {' '.join(search)}\noptions ndots:5\n"
+        return ResolvConf()

@@ -187,6 +187,10 @@ class Spec:
     """The bridge address that the agent has chosen."""
     gateway: str = ""
     mtu: int = 1500
+    hostname: str = ""
+    """Replaces the hostname that follows from the allocation."""
+    host_aliases: str = ""
+    """Lines to append to ``/etc/hosts``."""
     domain: str = ""
     """The domain that follows the hostname in the workload's full name."""
     mounts: tuple[Mount, ...] = ()
@@ -268,6 +272,8 @@ def parse(fields: Any) -> Spec:
         address=_address(fields.get("address", "")),
         gateway=_address(fields.get("gateway", "")),
         mtu=parse_integer({"mtu": 1500, **fields}, "mtu", 68, 65_535),
+        hostname=_checked_string(fields.get("hostname", ""), "hostname"),
+        host_aliases=_checked_string(fields.get("host_aliases", ""), "host_aliases"),
         domain=_checked_string(fields.get("domain", ""), "domain"),
         mounts=_mounts(fields.get("mounts", [])),
         user=_user(fields.get("user", {})),

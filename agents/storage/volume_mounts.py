@@ -24,7 +24,7 @@ from typing import Final
 
 import structlog
 
-from agents.hooks import Launch, NodeFault, PrestartFailed
+from agents.hooks import Launch, NodeFault, PrestartFailed, sub_path_of
 from agents.sandboxer.linux import mounts, syscalls
 from agents.sandboxer.protocol import MAIN, OUTPUT_DIRECTORY, directory_name, join_name
 from agents.sandboxer.spec import Mount
@@ -125,15 +125,15 @@ class Volumes:
                 launch.mounts.append(Mount(path, path, read_only=True, optional=True))
         volumes = {volume.name: volume for volume in launch.assignment.workload.task.volumes}
         for wanted in launch.container.volume_mounts:
-            volume = volumes[wanted.name]
+            volume, sub_path = volumes[wanted.name], sub_path_of(wanted, launch)
             try:
                 if volume.host_path is not None:
                     root, below = await asyncio.to_thread(self._host_path, volume.host_path, _owner(launch))
-                    sub_path = "/".join(filter(None, (below, wanted.sub_path)))
+                    sub_path = "/".join(filter(None, (below, sub_path)))
                     launch.mounts.append(Mount(root, wanted.mount_path, wanted.read_only, sub_path))
                 elif volume.empty_dir is not None or volume.local is not None:
                     source = await self._own_directory(launch, volume)
-                    launch.mounts.append(Mount(str(source), wanted.mount_path, wanted.read_only, wanted.sub_path))
+                    launch.mounts.append(Mount(str(source), wanted.mount_path, wanted.read_only, sub_path))
             except OSError as error:
                 failure = NodeFault if is_node_error(error) else PrestartFailed
                 raise failure(f"volume {volume.name}: {error}") from None

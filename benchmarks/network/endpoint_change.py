@@ -24,7 +24,8 @@ from msgspec.structs import replace
 from agents.network import files, host
 from agents.network.manager import CHECK_INTERVAL_S, NodeNetwork
 from agents.network.policy import LocalWorkload
-from agents.network.resolver_launcher import DNS_PORT, DOMAIN
+from agents.network.resolv_conf import DOMAIN
+from agents.network.resolver_launcher import DNS_PORT
 from agents.sandboxer.linux import firewall
 from agents.sandboxer.linux.network import Bridge
 from agents.settings import AgentSettings

@@ -15,7 +15,6 @@ Json = dict[str, Any]
 _BOOKKEEPING: Final = ("status", "creationTimestamp", "resourceVersion", "uid", "generation", "managedFields")
 """Written by the API server, so present in the output of ``kubectl get``."""
 _DEFAULTS: Final[Json] = {
-    "dnsPolicy": "ClusterFirst",
     "schedulerName": "default-scheduler",
     "terminationMessagePath": "/dev/termination-log",
     "terminationMessagePolicy": "File",
@@ -72,7 +71,6 @@ _ADVICE: Final = {
     "suspend": "use `skerry stop`",
     "tls": "give the gateway a certificate with --tls-cert; it uses that for all hosts",
     "externalName": "use the external name directly",
-    "projected": "use one secret or configMap volume for each source",
 }
 _TYPE_NAMES: Final = {dict: "a mapping", list: "a list", str: "a string", int: "an integer", bool: "true or false"}
 

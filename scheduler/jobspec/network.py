@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from ipaddress import IPv4Network
+from ipaddress import IPv4Network, ip_address
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -12,6 +12,8 @@ from scheduler.jobspec.affinity import check_requirement
 from scheduler.jobspec.schema import JobSpec, Port
 from scheduler.model.catalog import DYNAMIC_PORTS, NetworkPolicySpec
 from scheduler.model.types import NetworkRule, NetworkRules, PortMatch
+
+HOSTS_BYTES_MAX = 32 << 10
 
 
 class ResolvedNetwork(Struct, frozen=True):
@@ -27,6 +29,7 @@ class ResolvedNetwork(Struct, frozen=True):
 def resolve_network(spec: JobSpec) -> ResolvedNetwork:
     """Check the job's ports, and choose its network mode. Raises JobFileError."""
     _check_ports(spec)
+    _check_names(spec)
     outside = [_host_port(spec, port) for port in spec.ports]
     inside = [_container_port(port) for port in spec.ports]
     maps = any(host not in (0, container) for host, container in zip(outside, inside, strict=True))
@@ -96,6 +99,26 @@ def _container_port(port: Port) -> int:
 def _host_port(spec: JobSpec, port: Port) -> int:
     """Return the static host port, or 0 for a dynamic one."""
     return port.host_port or (_container_port(port) if spec.network == "host" else 0)
+
+
+def _check_names(spec: JobSpec) -> None:
+    servers = spec.dns_config.nameservers if spec.dns_config else ()
+    if spec.dns_policy == "None" and not servers:
+        hint = "add dnsConfig: {nameservers: [192.0.2.1]}"
+        raise JobFileError("dnsPolicy None needs a name server", hint=hint, field="dnsConfig.nameservers")
+    if spec.dns_config and spec.network == "none":
+        raise JobFileError("a job with network none cannot use DNS", hint="leave dnsConfig out", field="dnsConfig")
+    addresses = {f"dnsConfig.nameservers[{position}]": server for position, server in enumerate(servers)}
+    addresses |= {f"hostAliases[{position}].ip": alias.ip for position, alias in enumerate(spec.host_aliases)}
+    for field, address in addresses.items():
+        try:
+            ip_address(address)
+        except ValueError:
+            hint = "write an address such as 192.0.2.1"
+            raise JobFileError(f"{field}: {address} is not an IP address", hint=hint, field=field) from None
+    if sum(len(alias.ip) + len(name) + 2 for alias in spec.host_aliases for name in alias.hostnames) > HOSTS_BYTES_MAX:
+        why = f"hostAliases has more than {HOSTS_BYTES_MAX} bytes"
+        raise JobFileError(why, hint="serve the names with DNS, and set dnsConfig", field="hostAliases")
 
 
 def _check_ports(spec: JobSpec) -> None:

@@ -5,10 +5,21 @@ from __future__ import annotations
 import posixpath
 from typing import Final, NoReturn
 
+from msgspec.structs import astuple
+
 from cluster.config.quantities import UnitError
 from scheduler.errors import JobFileError
 from scheduler.jobspec.schema import JobSpec
-from scheduler.model.task import Container, SecurityContext, Volume, capability_name, containers_of, writes_volume
+from scheduler.jobspec.variables import check_downward
+from scheduler.model.task import (
+    Container,
+    DownwardFiles,
+    SecurityContext,
+    Volume,
+    capability_name,
+    containers_of,
+    writes_volume,
+)
 from scheduler.model.units import parse_memory_bytes
 
 DEFAULT_CAPABILITIES: Final = (
@@ -49,9 +60,19 @@ def check_storage(spec: JobSpec) -> None:
 
 
 def _check_volume(spec: JobSpec, volume: Volume, field: str) -> None:
-    sources = (volume.empty_dir, volume.host_path, volume.local, volume.config_map, volume.secret)
-    if sum(source is not None for source in sources) != 1:
-        _fail(field, "a volume needs exactly one source", "set emptyDir: {}, hostPath, local, configMap or secret")
+    directories = (volume.empty_dir, volume.host_path, volume.local)
+    files = (volume.config_map, volume.secret, volume.downward_api, volume.projected)
+    if sum(source is not None for source in (*directories, *files)) != 1:
+        hint = "set emptyDir: {}, hostPath, local, configMap, secret, downwardAPI or projected"
+        _fail(field, "a volume needs exactly one source", hint)
+    if volume.downward_api is not None:
+        _check_downward_files(spec, volume.downward_api, f"{field}.downwardAPI")
+    for position, source in enumerate(volume.projected.sources if volume.projected else ()):
+        path = f"{field}.projected.sources[{position}]"
+        if sum(kind is not None for kind in astuple(source)) != 1:
+            _fail(path, "needs exactly one source", "set secret, configMap or downwardAPI")
+        if source.downward_api is not None:
+            _check_downward_files(spec, source.downward_api, f"{path}.downwardAPI")
     if volume.host_path is not None:
         _check_path(volume.host_path.path, f"{field}.hostPath.path")
     if volume.empty_dir is not None and volume.empty_dir.size_limit is not None:
@@ -71,6 +92,15 @@ def _check_volume(spec: JobSpec, volume: Volume, field: str) -> None:
         )
 
 
+def _check_downward_files(spec: JobSpec, files: DownwardFiles, field: str) -> None:
+    for position, item in enumerate(files.items):
+        path = f"{field}.items[{position}]"
+        if (item.field_ref is None) == (item.resource_field_ref is None):
+            _fail(path, "needs exactly one source", "set fieldRef or resourceFieldRef")
+        _check_path(item.path, f"{path}.path")
+        check_downward(spec, item, path)
+
+
 def _check_mounts(container: Container, names: list[str], prefix: str) -> None:
     targets: list[str] = []
     for position, mount in enumerate(container.volume_mounts):
@@ -80,6 +110,9 @@ def _check_mounts(container: Container, names: list[str], prefix: str) -> None:
             _fail(f"{field}.name", f"there is no volume {mount.name}", hint)
         _check_path(mount.mount_path, f"{field}.mountPath")
         _check_path(mount.sub_path, f"{field}.subPath")
+        _check_path(mount.sub_path_expr, f"{field}.subPathExpr")
+        if mount.sub_path and mount.sub_path_expr:
+            _fail(f"{field}.subPathExpr", "subPath is set too", "remove one of them")
         target = posixpath.normpath(mount.mount_path).lstrip("/")
         if target in ("", "dev") or target.partition("/")[0] in ("proc", "sys"):
             _fail(f"{field}.mountPath", f"nothing can be mounted at /{target}", "choose a path such as /data")

@@ -202,6 +202,7 @@ class JobEntry(Struct, frozen=True, array_like=True):
     id: str
     labels: tuple[tuple[str, str], ...] = ()
     subdomain: str | None = None
+    hostname: str | None = None
 
     def all_labels(self) -> dict[str, str]:
         """Return the labels that policies see. A job cannot forge the two that hold its name and namespace."""

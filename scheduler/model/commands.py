@@ -96,6 +96,10 @@ TASK_FIELD_VERSIONS = {
     "readinessProbe": 2,
     "livenessProbe": 2,
     "lifecycle": 2,
+    "hostname": 2,
+    "hostAliases": 2,
+    "dnsPolicy": 2,
+    "dnsConfig": 2,
     "realtime": 2,
     "annotations": 2,
 }

@@ -40,6 +40,7 @@ FEATURES: Final = {
     "local": "local volumes",
     "configMap": "configMap volumes",
     "secret": "secret volumes",
+    "projected": "projected and downwardAPI volumes",
     "securityContext": "securityContext",
     "capabilities": "capabilities.drop without runAsNonRoot or a runAsUser other than 0",
     "ports": "ports",
@@ -64,7 +65,7 @@ class DriverInfo(Struct, frozen=True):
     """How a workload on the bridge network has its address, for the matrix."""
 
 
-_VOLUMES: Final = ("emptyDir", "hostPath", "local", "configMap", "secret")
+_VOLUMES: Final = ("emptyDir", "hostPath", "local", "configMap", "secret", "projected")
 _POD: Final = ("containers", "sidecars")
 DRIVERS: Final = {
     PROCESS: DriverInfo("container", 0.2, ("image", "module")),

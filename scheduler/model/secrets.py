@@ -76,18 +76,12 @@ def _variable_needs(container: Container) -> Iterator[Need]:
             yield Need(SECRET if source.secret_ref else CONFIG_MAP, whole.name, "", whole.optional)
 
 
-def object_of(volume: Volume) -> tuple[Kind, str] | None:
-    """Return the (kind, name) of the object that fills a volume, or None for other volumes."""
-    if volume.secret is not None:
-        return SECRET, volume.secret.secret_name
-    return None if volume.config_map is None else (CONFIG_MAP, volume.config_map.name)
-
-
 def _volume_needs(volume: Volume) -> Iterator[Need]:
-    source = volume.secret or volume.config_map
-    if source and (reference := object_of(volume)):
-        for key in [item.key for item in source.items] or [""]:
-            yield Need(*reference, key, source.optional)
+    projected = volume.as_projected()
+    for source in projected.sources if projected else ():
+        if files := source.secret or source.config_map:
+            for key in [item.key for item in files.items] or [""]:
+                yield Need(SECRET if source.secret else CONFIG_MAP, files.name, key, files.optional)
 
 
 def unmet(namespace: str, needs: list[Need], keys: Collection[str] | None) -> str:

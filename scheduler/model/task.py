@@ -13,7 +13,7 @@ import msgspec
 from msgspec import Meta, Struct, field
 
 from scheduler.model.redaction import SENSITIVE, SENSITIVE_QUERY, redacted
-from scheduler.model.units import parse_memory_bytes
+from scheduler.model.units import parse_cpu_millicores, parse_memory_bytes
 
 COMMAND_ARGUMENTS_MAX = 256
 ENVIRONMENT_MAX = 256
@@ -24,6 +24,8 @@ INIT_CONTAINERS_MAX = 8
 CONTAINERS_MAX = 8
 KEYS_MAX = 256
 ANNOTATIONS_MAX = 64
+PROJECTION_SOURCES_MAX = 16
+NAMESERVERS_MAX = 3
 USER_ID_MAX = 65_535
 FUNCTION_INSTANCES_MAX = 64
 FUNCTION_SERVER_BYTES = 16 << 20
@@ -66,6 +68,22 @@ RelativePath = Annotated[
 ]
 UserId = Annotated[int, Meta(ge=0, le=USER_ID_MAX)]
 FileMode = Annotated[int, Meta(ge=0, le=0o777)]
+DomainName = Annotated[
+    str, Meta(pattern=r"^[-._a-zA-Z0-9]+$(?!\n)", max_length=253, description="a name such as db.example.com")
+]
+IpAddress = Annotated[
+    str, Meta(pattern=r"^[.:0-9a-fA-F]+$(?!\n)", max_length=45, description="an IP address such as 192.0.2.1")
+]
+FieldPath = Annotated[
+    str,
+    Meta(
+        pattern=r"^(metadata\.(name|namespace|uid|(labels|annotations)(\['[-./_a-zA-Z0-9]+'\])?)"
+        r"|spec\.nodeName|status\.(host|pod)IPs?)$(?!\n)",
+        max_length=350,
+        description="metadata.name, metadata.namespace, metadata.uid, metadata.labels['KEY'], "
+        "metadata.annotations['KEY'], spec.nodeName, status.hostIP or status.podIP",
+    ),
+]
 Seconds = Annotated[int, Meta(ge=0, le=GRACE_S_MAX)]
 
 
@@ -96,10 +114,32 @@ class KeyReference(_Fields, frozen=True):
 class FieldReference(_Fields, frozen=True):
     """A fact about the allocation, as in Kubernetes' downward API."""
 
-    field_path: Literal[
-        "metadata.name", "metadata.namespace", "spec.nodeName", "status.hostIP", "status.podIP", "status.podIPs"
-    ]
+    field_path: FieldPath
     """The fact. `metadata.name` is `JOB-INDEX`, and `status.podIP` is the allocation's address."""
+
+
+class ResourceFieldReference(_Fields, frozen=True):
+    """A request or limit of a container, as a whole number that is rounded up."""
+
+    resource: Literal[
+        "requests.cpu",
+        "requests.memory",
+        "requests.ephemeral-storage",
+        "limits.cpu",
+        "limits.memory",
+        "limits.ephemeral-storage",
+    ]
+    """The amount. A limit that is not set is the node's capacity."""
+    divisor: Quantity = "1"
+    """The unit, such as `1m` or `1Mi`. Default: cores or bytes."""
+    container_name: Name | None = None
+    """The container. Default: the one that gets the value."""
+
+    @property
+    def divisor_amount(self) -> int:
+        """`divisor` in millicores or bytes. Raises UnitError."""
+        parse = parse_cpu_millicores if self.resource.endswith(".cpu") else parse_memory_bytes
+        return parse(self.divisor)
 
 
 class EnvSource(_Fields, frozen=True):
@@ -111,6 +151,8 @@ class EnvSource(_Fields, frozen=True):
     """A value of a config map."""
     field_ref: FieldReference | None = None
     """A fact about the allocation."""
+    resource_field_ref: ResourceFieldReference | None = None
+    """A request or limit."""
 
 
 class EnvFrom(_Fields, frozen=True):
@@ -214,6 +256,60 @@ class SecretVolume(_Fields, frozen=True):
     """Start the workload even if the secret does not exist."""
 
 
+class DownwardFile(_Fields, frozen=True):
+    """A file with a fact about the allocation. Set exactly one of `fieldRef` and `resourceFieldRef`."""
+
+    path: RelativePath
+    """The file's path within the volume."""
+    field_ref: FieldReference | None = None
+    """A fact. `metadata.labels` and `metadata.annotations` give one line `key="value"` for each entry."""
+    resource_field_ref: ResourceFieldReference | None = None
+    """A request or limit."""
+    mode: FileMode | None = None
+    """The file's permissions. Default: `defaultMode`."""
+
+
+class DownwardFiles(_Fields, frozen=True):
+    """Files with facts about the allocation."""
+
+    items: Annotated[tuple[DownwardFile, ...], Meta(max_length=KEYS_MAX)] = ()
+    """The files."""
+
+
+class DownwardVolume(DownwardFiles, frozen=True):
+    """A read-only directory with facts about the allocation."""
+
+    default_mode: FileMode = 0o644
+    """The files' permissions."""
+
+
+class ObjectFiles(Reference, frozen=True):
+    """One file per key of a secret or config map."""
+
+    items: Annotated[tuple[KeyToPath, ...], Meta(max_length=KEYS_MAX)] = ()
+    """The keys to include. Default: all."""
+
+
+class Projection(_Fields, frozen=True):
+    """Some files of a projected volume. Set exactly one field."""
+
+    secret: ObjectFiles | None = None
+    """Files from a secret."""
+    config_map: ObjectFiles | None = None
+    """Files from a config map."""
+    downward_api: DownwardFiles | None = field(default=None, name="downwardAPI")
+    """Files with facts about the allocation."""
+
+
+class ProjectedVolume(_Fields, frozen=True):
+    """A read-only directory in memory with the files of several sources."""
+
+    sources: Annotated[tuple[Projection, ...], Meta(max_length=PROJECTION_SOURCES_MAX)] = ()
+    """Where the files come from. If two have the same path, the later one wins."""
+    default_mode: FileMode = 0o644
+    """The files' permissions."""
+
+
 class Volume(_Fields, frozen=True):
     """Storage that `volumeMounts` can refer to. Set exactly one source."""
 
@@ -229,6 +325,22 @@ class Volume(_Fields, frozen=True):
     """Files from a config map."""
     secret: SecretVolume | None = None
     """Files from a secret."""
+    downward_api: DownwardVolume | None = field(default=None, name="downwardAPI")
+    """Files with facts about the allocation."""
+    projected: ProjectedVolume | None = None
+    """Files from several secrets, config maps and facts."""
+
+    def as_projected(self) -> ProjectedVolume | None:
+        """Return a volume of files that the agent writes in its general form, or None for other volumes."""
+        if secret := self.secret:
+            files = ObjectFiles(secret.secret_name, secret.optional, secret.items)
+            return ProjectedVolume((Projection(secret=files),), secret.default_mode)
+        if config_map := self.config_map:
+            files = ObjectFiles(config_map.name, config_map.optional, config_map.items)
+            return ProjectedVolume((Projection(config_map=files),), config_map.default_mode)
+        if downward := self.downward_api:
+            return ProjectedVolume((Projection(downward_api=downward),), downward.default_mode)
+        return self.projected
 
 
 class VolumeMount(_Fields, frozen=True):
@@ -242,6 +354,37 @@ class VolumeMount(_Fields, frozen=True):
     """Mount only this file or directory of the volume."""
     read_only: bool = False
     """Refuse writes."""
+    sub_path_expr: RelativePath = ""
+    """Like `subPath`, but `$(NAME)` is replaced with that variable."""
+
+
+class HostAlias(_Fields, frozen=True):
+    """A line of `/etc/hosts`."""
+
+    ip: IpAddress
+    """The address."""
+    hostnames: Annotated[tuple[DomainName, ...], Meta(max_length=32)] = ()
+    """Its names."""
+
+
+class DnsOption(_Fields, frozen=True):
+    """An option of resolv.conf(5)."""
+
+    name: Annotated[str, Meta(pattern=r"^[-_a-zA-Z0-9]+$(?!\n)", max_length=64)]
+    """The option, such as `ndots`."""
+    value: Annotated[str, Meta(pattern=r"^[-._a-zA-Z0-9]*$(?!\n)", max_length=64)] | None = None
+    """Its value as text, such as `"2"`."""
+
+
+class DnsConfig(_Fields, frozen=True):
+    """Additions to the `/etc/resolv.conf` that `dnsPolicy` selects."""
+
+    nameservers: Annotated[tuple[IpAddress, ...], Meta(max_length=NAMESERVERS_MAX)] = ()
+    """Servers to ask after those of the policy. Only the first three of all are used."""
+    searches: Annotated[tuple[DomainName, ...], Meta(max_length=32)] = ()
+    """Domains to append to the search list."""
+    options: Annotated[tuple[DnsOption, ...], Meta(max_length=32)] = ()
+    """Options, which replace those of the same name."""
 
 
 class ExecAction(_Fields, frozen=True):
@@ -412,7 +555,7 @@ class Container(Struct, frozen=True, kw_only=True, omit_defaults=True):
     args: Arguments = ()
     """Arguments to append to the command or entrypoint. They replace the image's default arguments."""
     env: Annotated[dict[str, SensitiveText | EnvSource], Meta(max_length=ENVIRONMENT_MAX)] = field(default_factory=dict)
-    """Environment variables. Each is a string, or a `secretKeyRef`, `configMapKeyRef` or `fieldRef`."""
+    """Environment variables. Each is a string, `secretKeyRef`, `configMapKeyRef`, `fieldRef` or `resourceFieldRef`."""
     env_from: Annotated[tuple[EnvFrom, ...], Meta(max_length=VOLUMES_MAX)] = field(default=(), name="envFrom")
     """Secrets and config maps whose keys all become variables. `env` overrides them."""
     working_dir: AbsolutePath | None = field(default=None, name="workingDir")
@@ -481,6 +624,16 @@ class Task(Container, frozen=True, kw_only=True, omit_defaults=True):
     """The name of the main container, which the job's own `image`, `command` and `resources` describe."""
     volumes: Annotated[tuple[Volume, ...], Meta(max_length=VOLUMES_MAX)] = ()
     """The storage that the job's processes can mount."""
+    hostname: Name | None = None
+    """The hostname of every allocation, which also resolves under `subdomain`. Default: `JOB-INDEX`."""
+    host_aliases: Annotated[tuple[HostAlias, ...], Meta(max_length=64)] = field(default=(), name="hostAliases")
+    """Further entries for `/etc/hosts`."""
+    dns_policy: Literal["ClusterFirstWithHostNet", "ClusterFirst", "Default", "None"] = field(
+        default="ClusterFirstWithHostNet", name="dnsPolicy"
+    )
+    """Which resolver it uses: the cluster's, the cluster's except on the host network, the node's, or none."""
+    dns_config: DnsConfig | None = field(default=None, name="dnsConfig")
+    """Further name servers, search domains and resolver options."""
     function: Function | None = None
     """Run the job's WebAssembly module once per HTTP request."""
     shutdown_delay_seconds: Seconds = 2

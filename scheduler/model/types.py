@@ -96,6 +96,9 @@ NODE_LABEL = "skerry/node"
 """The label that holds each node's name."""
 POOL_LABEL = "skerry/pool"
 """The label that holds each node's pool."""
+POD_NAME_LABEL = "statefulset.kubernetes.io/pod-name"
+POD_INDEX_LABEL = "apps.kubernetes.io/pod-index"
+COMPLETION_INDEX_LABEL = "batch.kubernetes.io/job-completion-index"
 JOB_LABEL = "skerry/job"
 """The label that holds the job's name on all its workloads."""
 ALL_NAMESPACES = "*"
@@ -396,6 +399,11 @@ class Workload(Struct, frozen=True, gc=False, array_like=True):
     def host_ports(self) -> tuple[tuple[int, str], ...]:
         """Return (number, protocol) for each static host port."""
         return tuple((port.host_port, port.protocol) for port in self.port_mappings() if port.host_port)
+
+    @property
+    def has_own_names(self) -> bool:
+        """Whether its job chose a hostname or a subdomain."""
+        return bool(self.subdomain or self.task.hostname)
 
     @property
     def needs_address(self) -> bool:

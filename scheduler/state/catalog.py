@@ -359,7 +359,7 @@ class CatalogFeed:
         job = store.jobs.get(name)
         if job is None or name not in self._kinds:
             return None
-        entry = JobEntry(name, job.spec.rules.labels, job.spec.workload.subdomain)
+        entry = JobEntry(name, job.spec.rules.labels, job.spec.workload.subdomain, job.spec.workload.task.hostname)
         return None if entry == JobEntry(name) else entry
 
     def _count(self, endpoint: Endpoint, change: int) -> None:

@@ -16,7 +16,7 @@ from scheduler.state.tables.jobs import JobRecord
 
 
 class Listing:
-    """The jobs that have a subdomain, that a service selects, or whose namespace a policy takes its peers from."""
+    """The jobs that have their own names, that a service selects, or whose namespace a policy takes peers from."""
 
     def __init__(self) -> None:
         self._named: dict[str, None] = {}
@@ -41,7 +41,7 @@ class Listing:
             for job_id in (name, *selected_before, *store.jobs.selections.jobs_of.get(name, ())):
                 job = store.jobs.get(job_id)
                 is_selected = job_id in store.jobs.selections.services_of
-                is_named = job is not None and (is_selected or job.spec.workload.subdomain is not None)
+                is_named = job is not None and (is_selected or job.spec.workload.has_own_names)
                 if job is not None and is_named != (job_id in self._named):
                     slots |= dict.fromkeys(sorted(job.per_node))
                 self._named.pop(job_id, None)

@@ -119,3 +119,26 @@ def test_grpc_probe_asks_a_real_server(cluster: Cluster) -> None:
     submit(cluster, job)
     expected = "readiness probe failed: gRPC health check failed with NOT_FOUND"  # so the startup probe has passed
     wait_for(cluster, "etcd", lambda job: any(each.get("probe_failure") == expected for each in job["allocations"]))
+
+
+def test_sidecar_has_its_own_hook_and_the_allocations_names(cluster: Cluster) -> None:
+    hook = "sleep 0.3; grep -h -e legacy -e nameserver /etc/hosts /etc/resolv.conf >/shared/$(hostname)"
+    mounts = [{"name": "shared", "mountPath": "/shared"}]
+    sidecar = {"name": "side", "restartPolicy": "Always", "command": ["/bin/sleep", "600"], "volumeMounts": mounts}
+    job = {
+        "name": "names",
+        "kind": "batch",
+        "restartPolicy": "Never",
+        "command": ["/bin/cat", "/shared/primary"],  # it starts only after the sidecar's hook
+        "hostname": "primary",
+        "hostAliases": [{"ip": "192.0.2.7", "hostnames": ["legacy"]}],
+        "dnsPolicy": "None",
+        "dnsConfig": {"nameservers": ["192.0.2.53"]},
+        "volumes": [{"name": "shared", "emptyDir": {}}],
+        "volumeMounts": mounts,
+        "initContainers": [sidecar | {"lifecycle": {"postStart": {"exec": {"command": ["/bin/sh", "-c", hook]}}}}],
+    }
+    submit(cluster, job, "--wait")
+    output = cluster.run("logs", "names").stdout
+    assert "192.0.2.7\tlegacy" in output
+    assert "nameserver 192.0.2.53" in output

@@ -77,8 +77,12 @@ def test_workload_binds_its_own_address_and_name(cluster: Cluster, driver: str) 
         "env": {"POD_IP": {"fieldRef": {"fieldPath": "status.podIP"}}},
         "readinessProbe": {"tcpSocket": {"port": 81}, "periodSeconds": 1},
         "terminationGracePeriodSeconds": 0,
+        "hostAliases": [{"ip": "192.0.2.7", "hostnames": ["legacy"]}],
+        "dnsConfig": {"options": [{"name": "attempts", "value": "3"}]},
     }
     assert cluster.run("run", "-", "--wait", "--wait-timeout=90", stdin=json.dumps(job)).returncode == 0
+    files = cluster.run("exec", f"peers/{driver}.0", "--", "cat", "/etc/hosts", "/etc/resolv.conf").stdout
+    assert {"192.0.2.7\tlegacy", "options ndots:5 attempts:3"} <= set(files.splitlines())
     address = cluster.json("job", "show", f"peers/{driver}")["allocations"][0]["address"]
     script = f"hostname -f; echo $POD_IP; until wget -qO- {driver}-1.{driver}:81/cgi-bin/who; do sleep 0.1; done"
     said = cluster.run("exec", f"peers/{driver}.0", "--", "sh", "-c", script).stdout

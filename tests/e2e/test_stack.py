@@ -96,6 +96,55 @@ spec:
     - metadata: {name: data}
       spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}
 """
+SELF_AWARE_POD = """
+apiVersion: v1
+kind: Secret
+metadata: {name: facts}
+stringData: {token: s3cr3t}
+---
+apiVersion: v1
+kind: Pod
+metadata: {name: facts, labels: {zone: north}, annotations: {build: 'a "b"'}}
+spec:
+  restartPolicy: Never
+  serviceAccountName: reader
+  hostname: primary
+  subdomain: members
+  hostAliases: [{ip: 192.0.2.7, hostnames: [legacy, legacy.test]}]
+  dnsConfig: {searches: [members.default.svc.cluster.local], options: [{name: ndots, value: "2"}]}
+  containers:
+    - name: main
+      image: busybox:1
+      command: [sh, -c]
+      args:
+        - >-
+          echo $ZONE $ACCOUNT $MEMORY; hostname; grep legacy /etc/hosts; grep options /etc/resolv.conf;
+          for file in /all/annotations /all/private/token /cpu; do cat $file; echo; done;
+          touch /part/file; ls /whole/north;
+          until nslookup primary.members.default.svc.cluster.local | grep -qw $IP; do sleep 0.1; done
+      resources: {requests: {cpu: 125m}, limits: {memory: 64Mi}}
+      env:
+        - {name: ZONE, valueFrom: {fieldRef: {fieldPath: "metadata.labels['zone']"}}}
+        - {name: IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
+        - {name: ACCOUNT, valueFrom: {fieldRef: {fieldPath: spec.serviceAccountName}}}
+        - {name: MEMORY, valueFrom: {resourceFieldRef: {containerName: main, resource: limits.memory, divisor: 1Mi}}}
+      volumeMounts:
+        - {name: all, mountPath: /all}
+        - {name: cpu, mountPath: /cpu, subPath: request}
+        - {name: scratch, mountPath: /whole}
+        - {name: scratch, mountPath: /part, subPathExpr: $(ZONE)}
+  volumes:
+    - {name: scratch, emptyDir: {}}
+    - name: cpu
+      downwardAPI:
+        items: [{path: request, resourceFieldRef: {containerName: main, resource: requests.cpu, divisor: 1m}}]
+    - name: all
+      projected:
+        sources:
+          - serviceAccountToken: {path: token}
+          - secret: {name: facts, items: [{key: token, path: private/token}]}
+          - downwardAPI: {items: [{path: annotations, fieldRef: {fieldPath: metadata.annotations}}]}
+"""
 
 
 @pytest.fixture(scope="module")
@@ -194,6 +243,13 @@ def test_kubernetes_manifests(cluster: IsolatedCluster) -> None:
         with urllib.request.urlopen(request, timeout=60) as response:
             assert response.read() == b"store-1 s3cr3t\n"
     assert re.findall(r"data-store-\d", succeed(cluster, "volume", "ls")) == ["data-store-0", "data-store-1"]
+
+
+def test_pod_gets_its_names_and_facts(cluster: IsolatedCluster) -> None:
+    succeed(cluster, "run", "-", *WAIT, stdin=SELF_AWARE_POD)
+    output = succeed(cluster, "logs", "facts").replace("[default/facts.0] ", "")
+    names = ["primary", "192.0.2.7\tlegacy\tlegacy.test", "options ndots:2"]
+    assert output.splitlines() == ["north reader 64", *names, r'build="a \"b\""', "s3cr3t", "125", "file"]
 
 
 def test_probe_hook_and_storage_limit_apply_inside_an_image(cluster: IsolatedCluster) -> None:

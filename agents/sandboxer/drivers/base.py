@@ -44,6 +44,10 @@ class SpawnConfig:
     die_with_parent: bool
     hostname: str = ""
     domain: str = ""
+    host_aliases: str = ""
+    """Lines to append to ``/etc/hosts``."""
+    needs_own_names: bool = False
+    """Whether the job chose a hostname or host aliases, so that it cannot run with the node's."""
     incoming: bool = False
     """Start the main process but not the command, because the state arrives by migration. See `migration`."""
     own_network: bool = False

@@ -119,7 +119,7 @@ def _write_etc(config: SpawnConfig, root: int) -> None:
     """Replace the image's network files, which may be symlinks."""
     directory = mounts.open_or_create(root, "etc", syscalls.RESOLVE_IN_ROOT)
     for name, text in etc.network_files(
-        config.hostname, config.address, config.domain, host_network=not config.own_network
+        config.hostname, config.address, config.domain, config.host_aliases, host_network=not config.own_network
     ).items():
         with contextlib.suppress(FileNotFoundError):
             os.unlink(name, dir_fd=directory)

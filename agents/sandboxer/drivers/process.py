@@ -308,7 +308,9 @@ def _enter_namespaces(config: SpawnConfig, progress: _SetupProgress) -> None:
         config.setup.prepare()
     progress.step = "setting up its file system"
     user = config.user if config.uid_base or config.user.uid else User(os.geteuid(), os.getegid())
-    files = etc.network_files(config.hostname, config.address, config.domain, host_network=not config.own_network)
+    files = etc.network_files(
+        config.hostname, config.address, config.domain, config.host_aliases, host_network=not config.own_network
+    )
     files |= etc.account_files(user, filesystem.SCRATCH)
     filesystem.enter(config.directory, config.data_dir, files, config.mounts, config.devices)
     progress.own_root = True
@@ -317,13 +319,15 @@ def _enter_namespaces(config: SpawnConfig, progress: _SetupProgress) -> None:
 
 
 def _check_needs_no_mounts(config: SpawnConfig) -> None:
-    for mount in config.mounts:
-        if not mount.optional and mount.target != "/etc/resolv.conf":
-            raise OSError(
-                errno.ENOTSUP,
-                f"cannot mount {mount.target}, because this node has no mount namespaces;"
-                " run its agent as root, or allow unprivileged user namespaces",
-            )
+    needs = [f"mount {mount.target}" for mount in config.mounts if not mount.optional]
+    if config.needs_own_names:
+        needs.append("set hostname or hostAliases")
+    if needs:
+        raise OSError(
+            errno.ENOTSUP,
+            f"cannot {needs[0]}, because this node has no mount namespaces;"
+            " run its agent as root, or allow unprivileged user namespaces",
+        )
 
 
 def set_rlimits(shared: SharedResources, address_space_bytes: int) -> None:

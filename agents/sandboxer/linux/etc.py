@@ -14,10 +14,12 @@ _SYSTEM_ID_MAX: Final = 999
 _NOBODY: Final = 65_534
 
 
-def network_files(hostname: str, address: str, domain: str = "", *, host_network: bool) -> dict[str, str]:
+def network_files(
+    hostname: str, address: str, domain: str = "", aliases: str = "", *, host_network: bool
+) -> dict[str, str]:
     """Return the contents of ``hostname``, ``hosts`` and ``resolv.conf``. `address` is the workload's IP, or "".
 
-    ``resolv.conf`` is the node's. The agent may mount another over it.
+    `aliases` are further lines for ``hosts``. ``resolv.conf`` is the node's. The agent may mount another over it.
     """
     full_name = f"{hostname}.{domain}\t" if domain else ""  # ``hostname -f`` prints the first name
     own = f"{address or '127.0.0.1'}\t{full_name}{hostname}\n"
@@ -25,7 +27,7 @@ def network_files(hostname: str, address: str, domain: str = "", *, host_network
     hosts = (_read("/etc/hosts") if host_network else "") or local
     return {
         "hostname": f"{hostname}\n",
-        "hosts": f"{hosts.rstrip()}\n{own}",
+        "hosts": f"{hosts.rstrip()}\n{own}{aliases}",
         "resolv.conf": _read("/etc/resolv.conf"),
     }
 

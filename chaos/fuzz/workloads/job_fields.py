@@ -48,6 +48,19 @@ _NETWORK_RULES: Final = [
     {"namespace": "*", "labels": LABELS, "matchExpressions": _HAS_TIER, "ports": [80]},
     {"cidr": "10.0.0.0/8", "except": ["10.1.0.0/16"]},
 ]
+_MEMORY_REFERENCE: Final = {
+    "resourceFieldRef": {"resource": "limits.memory", "divisor": "1Mi", "containerName": "main"}
+}
+_FACTS: Final = [
+    {"path": "labels", "fieldRef": {"fieldPath": "metadata.labels"}, "mode": 0o400},
+    {"path": "memory", **_MEMORY_REFERENCE},
+]
+_NAMES: Final = {
+    "hostname": "host",
+    "hostAliases": [{"ip": "192.0.2.1", "hostnames": ["alias"]}],
+    "dnsPolicy": "None",
+    "dnsConfig": {"nameservers": ["192.0.2.1"], "searches": ["test"], "options": [{"name": "ndots", "value": "2"}]},
+}
 _PREDICTIVE: Final = {"stepSeconds": 1, "seasonSeconds": [4], "leadSeconds": 2, "maxError": 0.5}
 
 
@@ -62,6 +75,18 @@ def _volume(name: str, **source: Fields) -> Fields:
 
 def _files(key: str) -> Fields:
     return {"items": [{"key": key, "path": "value", "mode": 0o400}], "defaultMode": 0o440, "optional": True}
+
+
+def _projected_volume() -> Fields:
+    sources = [
+        {"configMap": {"name": CONFIG_MAP, "optional": True, "items": [{"key": CONFIG_KEY, "path": "value"}]}},
+        {"secret": {"name": SECRET, "optional": True}},
+        {"downwardAPI": {"items": _FACTS}},
+    ]
+    return {
+        "volumes": [{"name": "projected", "projected": {"sources": sources, "defaultMode": 0o440}}],
+        "volumeMounts": [{"name": "projected", "mountPath": "/mnt/projected", "subPathExpr": "$(VERSION)"}],
+    }
 
 
 def _node_affinity(rng: Random) -> Fields:
@@ -189,7 +214,7 @@ REVISION_FEATURES: Final[Mapping[str, Feature]] = {
     "pod": _pod,
     "config variable": _one_of({"env": _CONFIG_ENV}),
     "other variables": _one_of(
-        {"env": {"ADDRESS": {"fieldRef": {"fieldPath": "status.podIP"}}}},
+        {"env": {"ADDRESS": {"fieldRef": {"fieldPath": "status.podIP"}}, "MEMORY": _MEMORY_REFERENCE}, **_NAMES},
         {"env": {"ABSENT": {"configMapKeyRef": {"name": "absent", "key": "absent", "optional": True}}}},
         {"envFrom": [{"configMapRef": {"name": CONFIG_MAP, "optional": True}, "prefix": "ALL_"}]},
     ),
@@ -217,6 +242,8 @@ REVISION_FEATURES: Final[Mapping[str, Feature]] = {
     "files": _one_of(
         _volume("config", configMap={"name": CONFIG_MAP, **_files(CONFIG_KEY)}),
         _volume("secret", secret={"secretName": SECRET, **_files("password")}),
+        _volume("facts", downwardAPI={"items": _FACTS, "defaultMode": 0o440}),
+        _projected_volume(),
     ),
     "limits": _one_of(
         {"resources": {"limits": {"cpu": "500m", "memory": "128Mi", "pids": 128}}},

@@ -11,21 +11,18 @@ from collections.abc import Iterable, Iterator
 from typing import Final
 
 from scheduler.jobspec.manifest import Fields
-from scheduler.model.types import JOB_LABEL
+from scheduler.model.types import COMPLETION_INDEX_LABEL, JOB_LABEL, POD_INDEX_LABEL, POD_NAME_LABEL
 
 JOB_NAME_LABELS: Final = ("batch.kubernetes.io/job-name", "job-name")
-POD_NAME_LABEL: Final = "statefulset.kubernetes.io/pod-name"
-POD_INDEX_LABEL: Final = "apps.kubernetes.io/pod-index"
-MISSING_LABELS: Final = (
-    POD_NAME_LABEL,
-    POD_INDEX_LABEL,
+UNKNOWN_LABELS: Final = (
     "batch.kubernetes.io/controller-uid",
-    "batch.kubernetes.io/job-completion-index",
     "controller-revision-hash",
     "controller-uid",
     "pod-template-generation",
     "pod-template-hash",
 )
+"""The labels for which not even the downward API has a value."""
+MISSING_LABELS: Final = (POD_NAME_LABEL, POD_INDEX_LABEL, COMPLETION_INDEX_LABEL, *UNKNOWN_LABELS)
 """Kubernetes adds these to pods, and Skerry does not."""
 
 

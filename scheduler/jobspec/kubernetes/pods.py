@@ -6,7 +6,8 @@ import re
 from typing import Any, Final
 
 from scheduler.jobspec.kubernetes.labels import refuse_missing_labels, selected_keys
-from scheduler.jobspec.kubernetes.volumes import translate_volume
+from scheduler.jobspec.kubernetes.node_fields import fill_in_service_account, translate_downward, translate_names
+from scheduler.jobspec.kubernetes.volumes import protect_read_only_claims, translate_volume
 from scheduler.jobspec.manifest import Fields, Json
 from scheduler.model.secrets import VARIABLE_REFERENCE
 from scheduler.model.types import PRIORITY_MAX
@@ -16,6 +17,7 @@ _RUNTIME_CLASSES: Final = {"runc": "oci", "runsc": "gvisor"}
 """Common names of Kubernetes runtime classes. Skerry's own names are accepted too."""
 _POD_FIELDS: Final = ("nodeSelector", "tolerations", "affinity", "topologySpreadConstraints", "imagePullSecrets")
 _CONTAINER_FIELDS: Final = ("image", "imagePullPolicy", "command", "args", "workingDir", "envFrom")
+_MOUNT_FIELDS: Final = ("name", "mountPath", "subPath", "subPathExpr", "readOnly")
 _USER_FIELDS: Final = ("runAsUser", "runAsGroup", "runAsNonRoot")
 _PROBES: Final = ("startupProbe", "readinessProbe", "livenessProbe")
 _PROBE_TIMING: Final = (
@@ -59,8 +61,10 @@ def translate_pod(pod: Fields, job: Json) -> None:
         job["subdomain"] = subdomain
     if pod.get("hostNetwork", bool, False):
         job["network"] = "host"
-    if pod.value.get("dnsPolicy") == "ClusterFirstWithHostNet":
-        pod.take("dnsPolicy")
+    job |= translate_names(pod)
+    for translated in (job, *job.get("initContainers", ()), *job.get("containers", ())):
+        fill_in_service_account(pod, translated)
+        protect_read_only_claims(pod, translated)
 
 
 def _add_containers(containers: list[Fields], inits: list[Fields], context: Json, job: Json) -> None:
@@ -103,7 +107,7 @@ def _container(container: Fields, pod_context: Json) -> Json:
     if not container.value.get("image"):
         container.refuse("image", "is missing")
     own = container.child("securityContext").take(*_USER_FIELDS, "readOnlyRootFilesystem", "capabilities")
-    mounts = [mount.take("name", "mountPath", "subPath", "readOnly") for mount in container.children("volumeMounts")]
+    mounts = [mount.take(*_MOUNT_FIELDS) for mount in container.children("volumeMounts")]
     optional = {"env": _environment(container), "securityContext": pod_context | own, "volumeMounts": mounts}
     return container.take(*_CONTAINER_FIELDS) | {key: value for key, value in optional.items() if value}
 
@@ -135,10 +139,7 @@ def _variable(variable: Fields) -> str | Json:
     source = variable.child("valueFrom")
     if not source.value:
         return variable.get("value", str, "")
-    reference = source.child("fieldRef")
-    reference.take("apiVersion")
-    downward = {"fieldRef": reference.take("fieldPath")} if reference.value else {}
-    return source.take("secretKeyRef", "configMapKeyRef") | downward
+    return source.take("secretKeyRef", "configMapKeyRef") | translate_downward(source)
 
 
 def _supervision(container: Fields) -> Json:

@@ -5,9 +5,9 @@ from __future__ import annotations
 import re
 from typing import Final
 
-from scheduler.jobspec.kubernetes.labels import POD_INDEX_LABEL, POD_NAME_LABEL, refuse_missing_labels
+from scheduler.jobspec.kubernetes.labels import refuse_missing_labels
 from scheduler.jobspec.manifest import Fields, Json, Resource, select_jobs
-from scheduler.model.types import JOB_LABEL
+from scheduler.model.types import JOB_LABEL, POD_INDEX_LABEL, POD_NAME_LABEL
 
 _INDEX: Final = re.compile(r"0|[1-9][0-9]{0,8}")
 

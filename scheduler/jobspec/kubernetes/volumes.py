@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from scheduler.jobspec.manifest import Fields, Json, select_jobs
+from scheduler.jobspec.kubernetes.node_fields import translate_downward
+from scheduler.jobspec.manifest import NO_API, Fields, Json, select_jobs
 
 
 def translate_volume(volume: Fields) -> Json:
@@ -10,23 +11,47 @@ def translate_volume(volume: Fields) -> Json:
     translated = volume.take("name", "emptyDir", "hostPath", "configMap", "secret")
     if (claim := volume.child("persistentVolumeClaim")).value:
         translated["local"] = {"name": claim.get("claimName", str, "")}
-    match volume.value.get("projected"):
-        case {"sources": [{"secret": _} | {"configMap": _}]}:
-            translated |= _projection(volume.child("projected"))
+        claim.get("readOnly", bool, False)  # see `protect_read_only_claims`
+    if volume.value.get("downwardAPI") is not None:
+        downward = volume.child("downwardAPI")
+        translated["downwardAPI"] = _downward_files(downward) | downward.take("defaultMode")
+    if volume.value.get("projected") is not None:
+        projected = volume.child("projected")
+        sources = [source for source in map(_projection, projected.children("sources")) if source]
+        translated["projected"] = {"sources": sources} | projected.take("defaultMode")
     if volume.value.keys() <= {"name", "emptyDir"}:  # the default source
         translated.setdefault("emptyDir", {})
         volume.warn("emptyDir", "is emptied whenever the container restarts")
     return translated
 
 
-def _projection(projected: Fields) -> Json:
-    """Translate a projected volume whose only source is a secret or a config map."""
-    (source,) = projected.children("sources")
-    kind, name_key = ("secret", "secretName") if "secret" in source.value else ("configMap", "name")
-    files = source.child(kind)
-    return {
-        kind: {name_key: files.get("name", str, "")} | files.take("items", "optional") | projected.take("defaultMode")
-    }
+def _projection(source: Fields) -> Json:
+    """Translate a source of a projected volume. The result is empty for the credentials of the Kubernetes API."""
+    translated = source.take("secret", "configMap")
+    if source.value.get("downwardAPI") is not None:
+        translated["downwardAPI"] = _downward_files(source.child("downwardAPI"))
+    if source.value.get("serviceAccountToken") is not None:
+        source.warn("serviceAccountToken", f"no file is written; {NO_API}")
+    match translated.get("configMap"):
+        case {"name": "kube-root-ca.crt"}:  # Kubernetes creates it, so the allocation would wait forever
+            source.warn("configMap", f"kube-root-ca.crt is left out; {NO_API}")
+            del translated["configMap"]
+    return translated
+
+
+def _downward_files(files: Fields) -> Json:
+    return {"items": [item.take("path", "mode") | translate_downward(item) for item in files.children("items")]}
+
+
+def protect_read_only_claims(pod: Fields, container: Json) -> None:
+    """Make a translated container's mounts of a claim with ``readOnly`` read-only, whatever the mounts say."""
+    volumes = pod.value.get("volumes")
+    for volume in volumes if isinstance(volumes, list) else ():
+        match volume:
+            case {"name": name, "persistentVolumeClaim": {"readOnly": True}}:
+                for mount in container.get("volumeMounts", ()):
+                    if mount.get("name") == name:
+                        mount["readOnly"] = True
 
 
 def bind_volumes(volumes: list[tuple[str, Fields]], claims: list[tuple[str, str, Fields]], jobs: list[Json]) -> None:

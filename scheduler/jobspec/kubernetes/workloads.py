@@ -80,6 +80,7 @@ def _batch(spec: Fields, job: Json) -> None:
 
 def _stateful(spec: Fields, job: Json) -> None:
     job["on_disconnect"] = "keep"
+    job.pop("hostname", None)  # as in Kubernetes, each pod has its own name
     if service := spec.get("serviceName", str, ""):  # as in Kubernetes, it overrides the template's subdomain
         job["subdomain"] = service
     if spec.value.get("podManagementPolicy", "OrderedReady") == "OrderedReady":

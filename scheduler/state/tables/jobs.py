@@ -760,4 +760,4 @@ def is_ordinal(text: str) -> bool:
 def _shapes_catalog(spec: ResolvedJob) -> bool:
     """Return whether the catalog has more to say about a job than its endpoints."""
     has_rules = spec.ingress is not None or spec.egress is not None
-    return has_rules or bool(spec.workload.ports or spec.workload.subdomain or spec.rules.labels)
+    return has_rules or bool(spec.workload.ports or spec.workload.has_own_names or spec.rules.labels)

@@ -10,16 +10,20 @@ from unittest.mock import Mock
 import pytest
 
 from agents import secret_files
-from agents.hooks import Launch, PrestartFailed
+from agents.downward import DownwardApi
+from agents.hooks import Launch, PrestartFailed, sub_path_of
 from agents.sandboxer import spec
 from agents.sandboxer_client import spec_of
 from agents.secret_files import SecretFiles
 from agents.secrets import SecretsHook
+from scheduler.errors import JobFileError
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.model.agent_protocol import Assignment, ValuesReply, ValuesRequest
+from scheduler.model.types import Capacity
 from tests.support.virtual_loop import run_virtually
 
 Objects = dict[str, dict[str, bytes]]
+NODE = DownwardApi("a1", "192.0.2.1", Capacity(3_500, 8 << 30, 1000))
 PASSWORD = {"secretKeyRef": {"name": "db", "key": "password"}}
 
 
@@ -32,7 +36,7 @@ def prepare(launch: Launch, objects: Objects) -> Launch:
     async def fetch(request: ValuesRequest) -> ValuesReply:
         return ValuesReply(0, objects.get(request.name))
 
-    run_virtually(SecretsHook("a1", "192.0.2.1", fetch, Mock()).prestart(launch))
+    run_virtually(SecretsHook(NODE, fetch, Mock()).prestart(launch))
     return launch
 
 
@@ -137,3 +141,57 @@ def test_one_value_cannot_be_multiplied_into_the_nodes_memory(tmp_path: Path, si
 def test_files_are_written_only_to_a_tmpfs() -> None:
     with pytest.raises(PrestartFailed, match="not a tmpfs"):
         run_virtually(SecretFiles(Path("/data"), Path("/proc")).prestart(volume_launch()))
+
+
+def test_resources_are_rounded_up_and_a_missing_limit_is_the_nodes_capacity() -> None:
+    env = {
+        "CORES": {"resourceFieldRef": {"resource": "limits.cpu"}},
+        "MILLICORES": {"resourceFieldRef": {"resource": "limits.cpu", "divisor": "1m"}},
+        "MEGABYTES": {"resourceFieldRef": {"resource": "limits.memory", "divisor": "1M"}},
+    }
+    launch = prepare(launch_of(env=env, resources={"limits": {"memory": "64Mi"}}), {})
+    assert launch.env == {"CORES": "4", "MILLICORES": "3500", "MEGABYTES": "68"}
+
+
+def test_labels_of_kubernetes_controllers_give_the_index_and_name() -> None:
+    paths = {
+        "INDEX": "metadata.labels['apps.kubernetes.io/pod-index']",
+        "NAME": "metadata.labels['statefulset.kubernetes.io/pod-name']",
+        "SHARD": "metadata.annotations['batch.kubernetes.io/job-completion-index']",
+        "ABSENT": "metadata.labels['absent']",
+    }
+    launch = prepare(launch_of(env={name: {"fieldRef": {"fieldPath": path}} for name, path in paths.items()}), {})
+    assert launch.env == {"INDEX": "3", "NAME": "web-3", "SHARD": "3", "ABSENT": ""}
+
+
+def test_uid_belongs_to_one_attempt() -> None:
+    def uid(epoch: int) -> str:
+        workload = launch_of(env={"UID": {"fieldRef": {"fieldPath": "metadata.uid"}}}).assignment.workload
+        return prepare(Launch.of(Assignment("default/web.3", epoch, 1, workload)), {}).env["UID"]
+
+    assert uid(7) == uid(7) != uid(8)
+
+
+@pytest.mark.parametrize(
+    ("value", "message"), [("..", "relative path"), ("/etc", "relative path"), ("", "not set"), (PASSWORD, "a secret")]
+)
+def test_sub_path_expression_cannot_leave_the_volume_or_show_a_secret(value: Any, message: str) -> None:
+    mount = {"name": "v", "mountPath": "/v", "subPathExpr": "$(PART)/logs"}
+    launch = launch_of(env={"PART": value}, volumes=[{"name": "v", "emptyDir": {}}], volumeMounts=[mount])
+    prepare(launch, {"db": {"password": b"1"}})
+    with pytest.raises(PrestartFailed, match=message):
+        sub_path_of(launch.container.volume_mounts[0], launch)
+
+
+def test_resources_are_those_of_the_own_or_the_named_container() -> None:
+    def limit(**container: str) -> dict[str, Any]:
+        return {"resourceFieldRef": {"resource": "limits.memory", "divisor": "1Mi", **container}}
+
+    side = {"name": "side", "command": ["/bin/true"], "resources": {"limits": {"memory": "32Mi"}}}
+    env = {"OWN": limit(), "MAIN": limit(containerName="main"), "SIDE": limit(containerName="side")}
+    main = launch_of(env=env, resources={"limits": {"memory": "64Mi"}}, containers=[side | {"env": env}])
+    other = Launch.of(main.assignment, main.assignment.workload.task.containers[0])
+    assert prepare(main, {}).env == {"OWN": "64", "MAIN": "64", "SIDE": "32"}
+    assert prepare(other, {}).env == {"OWN": "32", "MAIN": "64", "SIDE": "32"}
+    with pytest.raises(JobFileError, match="no container typo"):
+        launch_of(env={"LIMIT": limit(containerName="typo")}, containers=[side])

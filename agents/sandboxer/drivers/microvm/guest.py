@@ -141,10 +141,13 @@ def initramfs(guest: Guest, config: SpawnConfig) -> bytes:
 
 
 def _run_script(config: SpawnConfig) -> str:
-    files = etc.network_files(config.hostname, ADDRESS if config.veth else "", config.domain, host_network=False)
+    files = etc.network_files(
+        config.hostname, ADDRESS if config.veth else "", config.domain, config.host_aliases, host_network=False
+    )
     for mount in config.mounts:
         if mount.target == "/etc/resolv.conf" and config.veth:
-            files["resolv.conf"] = _read(mount.source).decode().replace(config.veth.gateway, GATEWAY)
+            text = _read(mount.source).decode()
+            files["resolv.conf"] = text.replace(f" {config.veth.gateway}\n", f" {GATEWAY}\n")
     program, *arguments = config.task.command
     search = [f"{each or '.'}/{program}" for each in config.env.get("PATH", "").split(":")]
     return _RUN.format(

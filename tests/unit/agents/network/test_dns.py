@@ -14,7 +14,7 @@ import dns.message
 import dns.rcode
 import pytest
 
-from agents.network import dns_server, resolver_launcher
+from agents.network import dns_server
 from agents.network.dns_answers import Zone
 from agents.network.dns_server import DnsServer
 from agents.network.resolver_launcher import listen
@@ -106,13 +106,13 @@ def test_names_follow_deltas() -> None:
     assert answers() == [[], [], []]
 
 
-def test_resolv_conf_keeps_the_hosts_search_list() -> None:
-    servers, search = resolver_launcher.parse_resolv_conf(
-        "# nameserver x\nnameserver ::1 # y\nnameserver\ndomain a\nsearch b c\n"
-    )
-    assert servers == ["::1"]
-    text = resolver_launcher.resolv_conf("", "shop", search)
-    assert "search shop.svc.cluster.local svc.cluster.local cluster.local b c\n" in text
+def test_hostname_follows_its_job() -> None:
+    zone, query = Zone("10.192.0.1"), dns.message.make_query(f"primary.members.{LONG}", "A")
+    endpoint = Endpoint("shop/db.0", 1, "10.192.1.1", "a", "", (), ready=True)
+    zone.update(CatalogUpdate(0, 1, endpoints=(endpoint,), jobs=(JobEntry("shop/db", (), "members", "primary"),)))
+    assert "10.192.1.1" in str(zone.answer(query, "shop"))
+    zone.update(CatalogUpdate(0, 2, since=1, jobs=(JobEntry("shop/db", (), "members", "other"),)))
+    assert "NXDOMAIN" in str(zone.answer(query, "shop"))
 
 
 async def test_server_truncates_ignores_strangers_and_bounds_connections(monkeypatch: pytest.MonkeyPatch) -> None:

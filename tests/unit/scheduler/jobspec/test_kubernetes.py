@@ -149,7 +149,7 @@ def test_only_a_headless_service_may_have_no_ports() -> None:
         (manifest("Job", {"activeDeadlineSeconds": 5}, {"activeDeadlineSeconds": 9}), {"activeDeadlineSeconds": 5}),
         (
             manifest("Pod", {"volumes": [{"name": "a", "projected": {"defaultMode": 0o400, "sources": [SECRET]}}]}),
-            {"volumes": [{"name": "a", "secret": {"secretName": "db", "defaultMode": 0o400}}]},
+            {"volumes": [{"name": "a", "projected": {"defaultMode": 0o400, "sources": [SECRET]}}]},
         ),
         (manifest("CronJob", {"timeZone": "UTC"}), {"kind": "batch", "schedule": "*/5 * * * *", "timeZone": "UTC"}),
     ],
@@ -176,7 +176,6 @@ def test_each_workload_kind_becomes_a_job(document: dict[str, Any], expected: di
         (manifest("CronJob", {"concurrencyPolicy": "Allow"}), "concurrencyPolicy"),
         (manifest("StatefulSet", {"updateStrategy": {"rollingUpdate": {"partition": 2}}}), "partition"),
         (manifest("Pod", {"priorityClassName": "gold"}), "priorityClassName"),
-        (manifest("Pod", {"volumes": [{"name": "a", "projected": {"sources": [SECRET, SECRET]}}]}), "projected"),
         (variables("A=1", "B=$(A)", "A=2"), "env[1].value"),
         (variables("A=1", "A=$(A)2"), "env[1].value"),
         (variables("B=$(A)", "A=2", envFrom=[{"secretRef": {"name": "db"}}]), "env[0].value"),

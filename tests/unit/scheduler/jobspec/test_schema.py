@@ -56,14 +56,18 @@ MEANINGFUL = {
     "topologyKey": ("zone", "skerry/node", "kubernetes.io/hostname"),
     "key": ("zone", "a", "metadata.name"),
     "name": ("a", "a", "b"),
+    "ip": ("192.0.2.1", "::1"),
+    "nameservers": ("192.0.2.1", "::1"),
     "mountPath": ("/a", "/a/b"),
 }
 """Values that the schema cannot suggest, but that get a job past admission and onto a node."""
 ALTERNATIVES = {
-    "Volume": ("emptyDir", "hostPath", "local", "configMap", "secret"),
+    "Volume": ("emptyDir", "hostPath", "local", "configMap", "secret", "downwardAPI", "projected"),
+    "Projection": ("secret", "configMap", "downwardAPI"),
+    "DownwardFile": ("fieldRef", "resourceFieldRef"),
     "Probe": ("httpGet", "tcpSocket", "grpc", "exec"),
     "LifecycleHandler": ("httpGet", "sleep", "exec"),
-    "EnvSource": ("secretKeyRef", "configMapKeyRef", "fieldRef"),
+    "EnvSource": ("secretKeyRef", "configMapKeyRef", "fieldRef", "resourceFieldRef"),
     "NetworkRule": ("namespace", "labels", "matchExpressions", "cidr"),
     "EnvFrom": ("secretRef", "configMapRef"),
 }
@@ -85,7 +89,7 @@ PARTS = [part for name, schema in SCHEMAS.items() for part in parts(schema, name
 
 @cache
 def strings(pattern: str, length_max: int) -> list[str]:
-    found = (*STRINGS, "0.0.0.0/0", "x" * length_max, "9" * length_max, "x" * 253 + "/" + "x" * 63)
+    found = (*STRINGS, "0.0.0.0/0", "metadata.labels", "x" * length_max, "9" * length_max, "x" * 253 + "/" + "x" * 63)
     return [text for text in found if len(text) <= length_max and re.search(pattern, text)]
 
 

@@ -18,6 +18,7 @@ PUBLIC = {
     # They identify the workload, and the security guide says that they are visible.
     "command", "args", "image", "working_dir", "mount_path", "sub_path", "HostPath.path", "KeyToPath.path",
     "Task.env.key", "InitContainer.env.key", "NamedContainer.env.key", "Filter.module", "GrpcAction.service",
+    "sub_path_expr", "DownwardFile.path", "divisor",
     # These are names, quantities and keywords, which the job file's parser has checked.
     "drop", "add", "size_limit", "Function.memory", "schedule", "zone", "Workload.job", "Workload.namespace",
     "Workload.kind", "Workload.ports", "on_disconnect", "network", "protocols", "node_selector", "labels", "drivers",
