@@ -10,7 +10,7 @@ import asyncio
 import re
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Collection, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from typing import Annotated
 
 from msgspec import Meta, Struct
@@ -272,7 +272,8 @@ class ApplicationHandlers(JobHandlers):
             steps = await run_cancellable(call, work)
         commit = _Commit(intent, index)
         if not dry_run:
-            async with services.submissions.admit(call.caller.namespaces):
+            # Like a stop, a removal must be possible while the scheduler is overloaded.
+            async with services.submissions.admit(call.caller.namespaces) if intent.puts else nullcontext():
                 await self._commit(call, commit, steps, reencryptions)
             members = sorted(self._members(application), key=str)
         changes = {step.change.member: step.change for step in steps} | commit.changes
