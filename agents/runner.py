@@ -49,10 +49,11 @@ from cluster.runtime.clock import Pacer, WallClock
 from cluster.telemetry import spans
 from scheduler.model.agent_protocol import PROGRESS_CHARS_MAX, PROGRESS_MAX, Assignment, Key
 from scheduler.model.commands import AllocationStatus
+from scheduler.model.lifecycle import TRANSITIONS, exit_event, keeps_its_place, should_restart
 from scheduler.model.migration import MigrationReport
 from scheduler.model.secrets import sees_secrets
-from scheduler.model.task import Container, InitContainer, is_pod
-from scheduler.model.types import ExitReason
+from scheduler.model.task import Container, InitContainer, Task, is_pod, runs_to_completion
+from scheduler.model.types import AllocationState, ExitReason, RestartPolicy
 
 log = structlog.get_logger(__name__)
 
@@ -70,6 +71,8 @@ JOURNAL_RETRY_TIMEOUT_S = 10.0
 can place them elsewhere.
 """
 DETAIL_CHARS_MAX = 512
+RESTART_WAIT_S = 120.0
+"""How long the `emptyDir` volumes of an exited attempt wait for its restart. The backoff is at most 30 s."""
 TRACED_RETRIES_MAX = 3
 """How many retries of a rejected start get spans. Without a lease, a start is retried indefinitely."""
 _STATES = {"starting": STARTING, "running": RUNNING, "stopping": RUNNING, "exited": EXITED}
@@ -152,6 +155,8 @@ class AllocRunner:
         self._pods: dict[Key, asyncio.Task[None]] = {}
         """The supervisor of each running pod."""
         self._initializing: dict[Key, Assignment] = {}
+        self._restartable: dict[Key, float] = {}
+        """The exited attempts that the cluster may restart in place, each with the loop time of its exit."""
         self._progress: dict[Key, str] = {}
         self._retries: dict[Key, int] = {}
         self._collector = collector
@@ -179,6 +184,7 @@ class AllocRunner:
         records = [record for record in listed if not self._containers.observe(record)]
         self._adopted = listed
         for record in records:
+            self._expect_restart(record)
             if record.state in ("running", "stopping"):
                 self._emit(
                     "run",
@@ -298,10 +304,13 @@ class AllocRunner:
                 task = assignment.workload.task
                 prepare = partial(self._prepare, assignment, POD if is_pod(task) else task, span)
                 incoming = await self._migrator.admit(assignment, prepare)
-                for container in () if incoming or is_pod(task) else task.init_containers:
+                is_initialized = self._take_over(assignment)
+                for container in () if incoming or is_initialized or is_pod(task) else task.init_containers:
                     with span.child("init container", {"container": container.name}) as init_span:
                         if not await self._run_init(order, container, init_span):
                             return
+                if self._volumes is not None and not is_pod(task):
+                    self._volumes.mark_initialized(assignment)
                 launch = await prepare()
                 launch.spec |= {"incoming": True} if incoming else {}
             finally:
@@ -329,6 +338,21 @@ class AllocRunner:
             else:
                 self._metrics.starts.durations.observe(self._clock.now_ns() - began_ns)
             self.submit(self._reconciler.observe(to_status(record)))
+
+    def _take_over(self, assignment: Assignment) -> bool:
+        """See `Volumes.take_over`."""
+        return self._volumes is not None and self._volumes.take_over(assignment)
+
+    def _expect_restart(self, record: WorkloadRecord) -> None:
+        """Keep an exited attempt's volumes for a while if it may restart. A restarted agent does not know its policy."""
+        key = (record.allocation, record.epoch)
+        assignment = self._reconciler.assignment(key)
+        policy = RestartPolicy.ALWAYS if assignment is None else assignment.restart_policy
+        if self._volumes is None or record.exit is None or not keeps_its_place(record.exit, policy):
+            return
+        ended = TRANSITIONS[AllocationState.RUNNING, exit_event(record.exit)]
+        if should_restart(policy, ended, 1, -1 if assignment is None else assignment.retries):
+            self._restartable[key] = asyncio.get_running_loop().time()
 
     async def _request_start(self, order: StartWorkload, launch: Launch) -> WorkloadRecord | None:
         """Start a prepared process. Return None if the agent is shutting down. Raises SandboxerRefused."""
@@ -394,12 +418,21 @@ class AllocRunner:
 
         async def start(container: Container, fields: dict[str, Any]) -> None:
             current = self._reconciler.assignment(key) or assignment
+            if self._volumes is not None and isinstance(container, Task):
+                self._volumes.mark_initialized(current)
             launch = await self._prepare(current, container, spans.NO_SPAN)
             launch.spec |= fields
             await self._request_start(self._reconciler.start_order(current), launch)
 
+        supervised = assignment
+        with suppress(NodeFault):  # the pod's start has already taken the volumes over, so this only asks
+            if self._take_over(assignment):
+                task = assignment.workload.task
+                sidecars = tuple(each for each in task.init_containers if not runs_to_completion(each))
+                workload = replace(assignment.workload, task=replace(task, init_containers=sidecars))
+                supervised = replace(assignment, workload=workload)
         supervisor = PodSupervisor(
-            assignment,
+            supervised,
             self._client,
             self._containers,
             tasks=tasks,
@@ -528,6 +561,7 @@ class AllocRunner:
             if not self._containers.observe(event.record):
                 self._note_readiness(event.record)
                 self._follow_pod(event.record)
+                self._expect_restart(event.record)
                 self.submit(self._reconciler.observe(to_status(event.record)))
 
     def _note_readiness(self, record: WorkloadRecord) -> None:
@@ -562,8 +596,14 @@ class AllocRunner:
 
     async def _collect_for(self, hook: Hook) -> None:
         while True:
-            try:  # attempts that wait for a retry keep their volumes, which init containers may have filled
-                await hook.collect(frozenset(self._reconciler.storage_requests()))
+            # Attempts that wait for a retry keep their volumes, which init containers may have filled.
+            kept = frozenset(self._reconciler.storage_requests())
+            if hook is self._volumes:
+                oldest_s = asyncio.get_running_loop().time() - RESTART_WAIT_S
+                self._restartable = {key: at_s for key, at_s in self._restartable.items() if at_s > oldest_s}
+                kept = kept.union(self._restartable)
+            try:
+                await hook.collect(kept)
             except Exception as error:
                 log.error("hook failed to collect garbage", hook=type(hook).__name__, exc_info=error)
             await asyncio.sleep(COLLECT_INTERVAL_S)

@@ -40,6 +40,8 @@ log = structlog.get_logger(__name__)
 
 SHARED_MEMORY: Final = Path("/dev/shm")  # noqa: S108 - used only through a private directory
 TRASH: Final = "trash"
+INITIALIZED: Final = "_initialized"
+"""A file beside an attempt's ``emptyDir`` volumes. Its init containers have succeeded, and need not run again."""
 TOOL_TIMEOUT_S: Final = 300.0
 """Longest time for one walk over a directory tree."""
 DEPTH_MAX: Final = 256
@@ -180,6 +182,42 @@ class Volumes:
         root = self._memory if volume.empty_dir and volume.empty_dir.medium else self._disk
         return root / "empty" / directory_name(assignment.allocation, assignment.epoch) / volume.name
 
+    def mark_initialized(self, assignment: Assignment) -> None:
+        """Record that the attempt's init containers have succeeded. If that fails, a restart begins afresh."""
+        with suppress(OSError):
+            for path in self._attempt_directories(assignment, assignment.epoch):
+                _private(path.parents[1])
+                path.mkdir(parents=True, exist_ok=True)
+                (path / INITIALIZED).touch()
+
+    def take_over(self, assignment: Assignment) -> bool:
+        """Take the ``emptyDir`` volumes of the attempt that it restarts in place. Return whether it is initialized.
+
+        It takes all or none: after a reboot, the volumes in memory are gone, and the init containers must run again.
+        Repeating the call is harmless, also after a crash. Raises NodeFault.
+        """
+        if not assignment.restarts_epoch:
+            return False
+        earlier, own = (self._attempt_directories(assignment, e) for e in (assignment.restarts_epoch, assignment.epoch))
+        try:
+            moves = [(old, new) for old, new in zip(earlier, own, strict=True) if not (new / INITIALIZED).exists()]
+            if not all((old / INITIALIZED).exists() and not new.exists() for old, new in moves):
+                return False
+            for old, new in moves:
+                _private(old.parents[1])
+                old.rename(new)
+        except OSError as error:
+            raise NodeFault(f"cannot take over the volumes of the last attempt: {error}") from None
+        return bool(own)
+
+    def _attempt_directories(self, assignment: Assignment, epoch: int) -> list[Path]:
+        """Return the directories that hold what a restart in place keeps."""
+        task = assignment.workload.task
+        media = [volume.empty_dir.medium for volume in task.volumes if volume.empty_dir is not None]
+        roots = [self._disk] if media or task.init_containers else []
+        roots += [self._memory] if any(media) else []
+        return [root / "empty" / directory_name(assignment.allocation, epoch) for root in roots]
+
     async def collect(self, live: frozenset[Key]) -> None:
         """Delete the ``emptyDir`` volumes of ended attempts, and empty the trash. Errors are logged, not raised."""
         kept = {directory_name(*key) for key in live}
@@ -247,6 +285,11 @@ class Volumes:
                 if volume.empty_dir.size_limit is not None:
                     what = f"the storage in volume {volume.name} exceeded its sizeLimit"
                     found.append((what, parse_memory_bytes(volume.empty_dir.size_limit), [path]))
+        in_memory = [
+            self._empty_dir(assignment, each) for each in task.volumes if each.empty_dir and each.empty_dir.medium
+        ]
+        if in_memory and workload.limits.memory_bytes:  # after a restart, the kernel no longer counts the older files
+            found.append(("its volumes in memory exceeded its memory limit", workload.limits.memory_bytes, in_memory))
         # Where containers have their own amounts, one without any leaves the total unlimited.
         if limit := workload.limits.storage_bytes or (0 if workload.amounts else assignment.requests.storage_bytes):
             found.append(("it exceeded its ephemeral-storage", limit, on_disk))

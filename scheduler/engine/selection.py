@@ -148,14 +148,17 @@ class NodePicker:
     def least_penalized(
         self, allocation: str, penalties: Mapping[int, int], excluded: Sequence[int] = ()
     ) -> int | None:
-        """Like `best`, among the feasible nodes with the lowest penalty. Every `excluded` node must have a penalty."""
+        """Like `best`, among the feasible nodes with the lowest penalty.
+
+        Every `excluded` node must have a penalty. A negative one lifts the exclusion.
+        """
         slot = self.best(allocation)
-        if slot is None or slot not in penalties:
+        if slot is None or (slot not in penalties and min(penalties.values(), default=0) >= 0):
             return slot
         self._table.filter_by_capacity(self._entry)
         self._row = None
         row = self._adjusted_row().copy()
-        row[list(excluded)] = NO_FIT
+        row[[each for each in excluded if penalties.get(each, 0) >= 0]] = NO_FIT
         if not (fits := row > FIT_THRESHOLD).any():
             return None
         penalty = np.zeros(self._count, dtype=np.int64)

@@ -192,6 +192,8 @@ class Assignment(Struct, frozen=True, gc=False, array_like=True):
     """The job's policy, by which the node restarts the containers of a pod."""
     retries: int = 0
     """How many failures of those containers the job's ``backoffLimit`` still allows, or -1 for any number."""
+    restarts_epoch: int = 0
+    """The attempt that it restarts in place, and whose `emptyDir` volumes it takes over, or 0."""
 
 
 class StopOrder(Struct, frozen=True, gc=False, array_like=True):

@@ -99,6 +99,15 @@ def is_node_fault(end: Exit | None) -> bool:
     return end is not None and end.reason == ExitReason.NODE_FAULT
 
 
+def keeps_its_place(end: Exit | None, policy: RestartPolicy) -> bool:
+    """Return whether the attempt after this exit is a restart of the container, and not a replacement of its pod.
+
+    On the same node, it keeps the `emptyDir` volumes and does not run the init containers again.
+    """
+    own_exits = (ExitReason.EXITED, ExitReason.SIGNALED, ExitReason.OOM, ExitReason.UNHEALTHY)
+    return end is not None and end.reason in own_exits and policy is not RestartPolicy.NEVER
+
+
 def should_restart(policy: RestartPolicy, ended: AllocationState, failures: int, backoff_limit: int) -> bool:
     """Return whether an allocation gets another attempt.
 

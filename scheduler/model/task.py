@@ -193,7 +193,7 @@ class SecurityContext(_Fields, frozen=True):
 
 
 class EmptyDir(_Fields, frozen=True):
-    """A directory that starts empty and is deleted when the attempt ends."""
+    """A directory that starts empty. It is deleted with the attempt, unless that restarts in place."""
 
     medium: Literal["", "Memory"] = ""
     """`Memory` uses a tmpfs, which counts against the memory limit."""

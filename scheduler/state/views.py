@@ -21,7 +21,7 @@ from scheduler.jobspec.schema import default_min_ready_s, min_ready_ms
 from scheduler.model.agent_protocol import Assignment, StopOrder
 from scheduler.model.drivers import AUTO, PROCESS
 from scheduler.model.images import full_name
-from scheduler.model.lifecycle import JobState, job_state
+from scheduler.model.lifecycle import JobState, job_state, keeps_its_place
 from scheduler.model.limits import LIMITS
 from scheduler.model.migration import LiveDrain
 from scheduler.model.provisional import PROVISIONAL_BASE
@@ -51,6 +51,7 @@ from scheduler.model.types import (
     AllocationState,
     ContainerStatus,
     PlacementRules,
+    ResolvedJob,
     allocation_id,
     format_taint,
 )
@@ -762,9 +763,18 @@ def instruction_for(store: StateStore, row: int) -> Assignment | StopOrder:
         images=spec.pins.images,
         is_update=bool(spec.pins.images) and job.revision_start > 1,
         restart_policy=spec.restart_policy,
-        retries=-1 if spec.backoff_limit < 0 else max(0, spec.backoff_limit - attempts.failures[row]),
+        retries=job.retries_left(attempts.failures[row]),
+        restarts_epoch=_restarted_epoch(store, row, spec) if attempts.restarts[row] else 0,
         traceparent=traceparent_of(store, row) if job.traceparent else "",
     )
+
+
+def _restarted_epoch(store: StateStore, row: int, spec: ResolvedJob) -> int:
+    """Return `Assignment.restarts_epoch` for an attempt that follows another of the same revision and run."""
+    attempts, before = store.attempts, store.attempts.previous(row)
+    if before == NONE or attempts.node[before] != attempts.node[row]:
+        return 0
+    return attempts.epoch[before] if keeps_its_place(attempts.exits.get(before), spec.restart_policy) else 0
 
 
 def traceparent_of(store: StateStore, row: int) -> str:

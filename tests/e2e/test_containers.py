@@ -107,3 +107,12 @@ def test_failures_of_a_container_count_against_the_backoff_limit(cluster: Isolat
     assert "failed: code 7: container bad" in failure
     assert (logs(cluster, "flaky"), logs(cluster, "flaky", "-c", "bad")) == (["once"], ["again", "again"])
     assert allocations(cluster, "flaky")[0]["attempt"] == 1
+
+
+def test_single_container_restarts_in_place_with_its_address_and_files(cluster: IsolatedCluster) -> None:
+    script = "echo $SKERRY_IP >>/shared/runs; [ $(wc -l </shared/runs) = 4 ] && cat /shared/runs"
+    job = {"name": "third", "kind": "batch", **shell(script)}
+    assert run(cluster, job | {"initContainers": [shell("echo init >>/shared/runs", name="setup")]}, *WAIT) == ""
+    init, *addresses = logs(cluster, "third")
+    assert (init, len(addresses), len(set(addresses))) == ("init", 3, 1)
+    until(lambda: not list(cluster.directory.glob("*/volumes/empty/default_third*")), "the volume was deleted", 30)

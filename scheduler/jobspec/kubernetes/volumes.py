@@ -21,7 +21,6 @@ def translate_volume(volume: Fields) -> Json:
         translated["projected"] = {"sources": sources} | projected.take("defaultMode")
     if volume.value.keys() <= {"name", "emptyDir"}:  # the default source
         translated.setdefault("emptyDir", {})
-        volume.warn("emptyDir", "is emptied whenever the container restarts")
     return translated
 
 

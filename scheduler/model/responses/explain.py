@@ -38,7 +38,7 @@ class NodeScore(Struct, frozen=True, omit_defaults=True):
     values: dict[str, str] = {}
     """The measurement behind a part, as text."""
     failure_penalty: int | None = None
-    """Set if the job has failed on the node. Nodes with a lower penalty come first, whatever their score."""
+    """Set if the job has failed on the node, and -1 for a restart in place. Lower comes first, whatever the score."""
 
 
 class QuotaLack(Struct, frozen=True):

@@ -12,14 +12,16 @@ from __future__ import annotations
 import sys
 from collections import Counter
 from collections.abc import Container, Iterable, Mapping, Sequence
+from itertools import takewhile
 from typing import Final
 
 import numpy as np
 from msgspec import Struct
 from numpy.typing import NDArray
 
-from scheduler.model.lifecycle import HOLDING, LIVE, TRANSITIONS, AttemptEvent
+from scheduler.model.lifecycle import CRASH_LOOP_EXITS, HOLDING, LIVE, TRANSITIONS, AttemptEvent, keeps_its_place
 from scheduler.model.resources import EXTENDED_FROM
+from scheduler.model.task import is_pod
 from scheduler.model.types import AllocationState, Capacity, ContainerStatus, Exit, GpuShare, PortMapping
 from scheduler.state.pages import Int64s, Objects, Section, Table, fill
 from scheduler.state.tables.jobs import JobRecord, JobTable
@@ -471,6 +473,7 @@ class Failures:
         """Return penalties by node slot for the allocation's next attempt. The lowest wins; absent means zero.
 
         Each of the allocation's own failures outweighs its job's failures, which outweigh other jobs' failures.
+        The node of a restart in place has the only negative penalty.
         """
         attempts, row = self._attempts, job.newest_row(ordinal)
         found = {slot: 1 for slot, _ in self.suspects.items()} if self.suspects else {}
@@ -481,7 +484,27 @@ class Failures:
             if attempts.state(row) is AllocationState.FAILED:
                 found[attempts.node[row]] = found.get(attempts.node[row], 0) + 4
             row = attempts.previous(row)
+        if (home := self._restart_node(job, job.newest_row(ordinal))) is not None:
+            found[home] = -1
         return found
+
+    def _restart_node(self, job: JobRecord, row: int) -> int | None:
+        """Return the node on which an ended attempt should restart, unless that node is the suspected cause."""
+        attempts = self._attempts
+        if row == NONE or attempts.stop_index[row] or not job.is_current(attempts.version[row], attempts.epoch[row]):
+            return None
+        # A pod's node has already restarted its containers, and has given up.
+        if not keeps_its_place(attempts.exits.get(row), job.spec.restart_policy) or is_pod(job.spec.workload.task):
+            return None
+        slot = attempts.node[row]
+        in_a_row = takewhile(
+            lambda each: attempts.node[each] == slot and attempts.state(each) is AllocationState.FAILED,
+            attempts.chain(row),
+        )
+        crashes = min(len(list(in_a_row)), attempts.streak[row])
+        is_last_retry = job.retries_left(attempts.failures[row]) == 0
+        is_suspected = slot in self.suspects or crashes >= CRASH_LOOP_EXITS or (crashes > 1 and is_last_retry)
+        return None if is_suspected else slot
 
     def is_outdated(self, now_ms: int) -> bool:
         """Return whether `refresh` would change anything."""

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import os
+import shutil
 from pathlib import Path
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from agents.hooks import Launch, PrestartFailed
 from agents.sandboxer.linux.mounts import open_source
@@ -72,6 +74,25 @@ async def test_empty_dir_is_measured_and_deleted_with_its_attempt(hook: Volumes,
     await hook.collect(frozenset())
     assert not any("big" in files for _, _, files in os.walk(tmp_path))
     assert not list((tmp_path / "memory").iterdir())
+
+
+@pytest.mark.parametrize("rebooted", [False, True])
+async def test_restart_in_place_takes_over_all_volumes_or_none(hook: Volumes, tmp_path: Path, rebooted: bool) -> None:
+    first, second = (launch_of({"emptyDir": {"medium": "Memory"}}, epoch=epoch) for epoch in (5, 9))
+    second.assignment = replace(second.assignment, restarts_epoch=5)
+    (await mounted(hook, first) / "file").touch()
+    assert not hook.take_over(second.assignment), "its init containers had not finished"
+    hook.mark_initialized(first.assignment)
+    if rebooted:
+        shutil.rmtree(next((tmp_path / "memory").iterdir()))
+    assert [hook.take_over(second.assignment) for _ in range(2)] == [not rebooted] * 2
+    assert (await mounted(hook, second) / "file").exists() is not rebooted
+
+
+async def test_volumes_in_memory_are_bounded_by_the_memory_limit(hook: Volumes) -> None:
+    launch = launch_of({"emptyDir": {"medium": "Memory"}}, resources={"limits": {"memory": "8Mi"}})
+    (await mounted(hook, launch) / "big").write_bytes(os.urandom(9 << 20))
+    assert "exceeded its memory limit" in (await hook.over_limit([launch.assignment]))["default/web.0", 5]
 
 
 @pytest.mark.parametrize("target", ["/", "..", "inner/../..", "/proc/self/root", "planted"])

@@ -228,9 +228,8 @@ def test_harmless_field_warns_and_default_value_does_not() -> None:
 
 def test_storage_that_behaves_differently_warns() -> None:
     container = {"resources": {"requests": {"ephemeral-storage": "1Gi"}}}
-    limit, restart = convert([manifest("Pod", {"volumes": [{"name": "a"}]}, container=container)]).warnings
+    (limit,) = convert([manifest("Pod", {"volumes": [{"name": "a"}]}, container=container)]).warnings
     assert "also the limit" in limit
-    assert "volumes[0].emptyDir" in restart
     assert (
         "ignored"
         in convert([other("StorageClass", apiVersion="storage.k8s.io/v1", provisioner="example.com/disk")]).warnings[0]

@@ -11,10 +11,19 @@ from chaos.mutations import MUTATIONS, resolve_target
 from scheduler.explain.placement import why_not_placed
 from scheduler.fsm import FSM
 from scheduler.model.responses.allocations import Allocation
-from scheduler.model.types import Gpus, LabelSelector, PlacementRules, PodAffinityRules, PodAffinityTerm, RestartPolicy
+from scheduler.model.types import (
+    Exit,
+    Gpus,
+    LabelSelector,
+    PlacementRules,
+    PodAffinityRules,
+    PodAffinityTerm,
+    RestartPolicy,
+)
 from scheduler.planner.planner import Planner
 from scheduler.state.apply.reservation import reservation_due
 from scheduler.state.tables.allocations import FAILURE_TTL_MS
+from scheduler.state.views import instruction_for
 from tests.support.scheduler_world import BAD, STOPPED, job
 from tests.unit.chaos.checkers.test_against_fsm import Told
 
@@ -65,14 +74,32 @@ def on_a1(item: Allocation) -> bool:
 
 
 @pytest.mark.parametrize("changes", [{"kind": "batch"}, {"ports": (80,)}, {"gang": True}, {"rules": APART}])
-def test_retry_prefers_a_node_where_it_has_not_failed(changes: dict[str, Any]) -> None:
+def test_retry_leaves_its_node_after_a_crash_loop(changes: dict[str, Any]) -> None:
     cluster = Cluster(2, on_a1)
     cluster.submit(job("other", cpu_millicores=400, node_selector=(("skerry/node", "a2"),)))
     cluster.run(1)
     cluster.submit(job("web", **changes))
     cluster.run(10)
-    assert [(item.node, item.attempt) for item in cluster.allocations("running", "web")] == [("a2", 2)]
+    assert [(item.node, item.attempt) for item in cluster.allocations("running", "web")] == [("a2", 4)]
     assert cluster.state.suspect_nodes() == []
+
+
+@pytest.mark.parametrize(("reason", "in_place"), [("exited", True), ("oom", True), ("node-fault", False)])
+@pytest.mark.parametrize("kind", ["service", "batch"])
+def test_restart_is_in_place_although_another_node_scores_higher(kind: str, reason: str, in_place: bool) -> None:
+    cluster = Cluster(2)
+    cluster.submit(job("web", kind=kind))
+    cluster.run(1)
+    node = cluster.formatted("default/web.0").node
+    cluster.submit(job("other", cpu_millicores=400, node_selector=(("skerry/node", node),)))
+    for _ in range(2 if in_place else 1):
+        before = cluster.formatted("default/web.0")
+        cluster.ends(before.id, Exit(1, None, reason, True))
+        cluster.run(3)
+        after, store = cluster.formatted(before.id), cluster.state.store
+        assert (after.state, after.node == node) == ("running", in_place)
+        assignment = instruction_for(store, store.find(after.id, after.epoch))
+        assert assignment.restarts_epoch == (before.epoch if in_place else 0)
 
 
 def test_retry_returns_to_its_node_if_no_other_will_have_capacity() -> None:
