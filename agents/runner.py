@@ -344,7 +344,7 @@ class AllocRunner:
         return self._volumes is not None and self._volumes.take_over(assignment)
 
     def _expect_restart(self, record: WorkloadRecord) -> None:
-        """Keep an exited attempt's volumes for a while if it may restart. A restarted agent does not know its policy."""
+        """Keep an exited attempt's volumes for a while if it may restart. A new agent does not know its policy."""
         key = (record.allocation, record.epoch)
         assignment = self._reconciler.assignment(key)
         policy = RestartPolicy.ALWAYS if assignment is None else assignment.restart_policy

@@ -145,3 +145,8 @@ def current_version(
 ) -> ObjectRow | None:
     """`pin-ignored`: send the current version of a secret instead of the one that the revision has pinned."""
     return store.objects.get(request.kind, namespace, request.name)
+
+
+def no_containers(self: object, pod: object) -> list[object]:
+    """`pod-exits-before-its-containers`: overlook a pod's containers when it is stopped or exits."""
+    return []

@@ -586,6 +586,11 @@ ALL = (
         "termination-grace-period",
     ),
     Mutation(
+        "pod-exits-before-its-containers",
+        "a pod's exit frees the capacity of all its containers",
+        _SANDBOXER, "agents.sandboxer.core", "SandboxCore._containers", nodes.no_containers, "exit-after-last-process",
+    ),
+    Mutation(
         "invented-exit-status",
         "if an unobserved exit is reported as a success, the job is never retried",
         _SANDBOXER, "agents.sandboxer.core", "exit_fields", nodes.exit_as_success, "exit-status-accurate",

@@ -763,7 +763,7 @@ def instruction_for(store: StateStore, row: int) -> Assignment | StopOrder:
         images=spec.pins.images,
         is_update=bool(spec.pins.images) and job.revision_start > 1,
         restart_policy=spec.restart_policy,
-        retries=job.retries_left(attempts.failures[row]),
+        retries=-1 if spec.backoff_limit < 0 else max(0, spec.backoff_limit - attempts.failures[row]),
         restarts_epoch=_restarted_epoch(store, row, spec) if attempts.restarts[row] else 0,
         traceparent=traceparent_of(store, row) if job.traceparent else "",
     )

@@ -143,9 +143,9 @@ def _init_containers(rng: Random) -> Fields:
     return {"initContainers": containers, "volumes": [{"name": "shared", "emptyDir": {}}]}
 
 
-def _beside(rng: Random, name: str) -> Fields:
-    """Draw a container that runs beside the main one. Some exit after a while, and are restarted."""
-    run_ms, code = rng.choice((("forever", 0), ("forever", 0), ("6000", 0), ("2500", 1)))
+def _beside(rng: Random, name: str, code: int) -> Fields:
+    """Draw a container that runs beside the main one. Some exit once, with `code`, and are restarted."""
+    run_ms = rng.choice(("forever", "forever", "6000", "500"))
     amounts = {"cpu": "10m", "memory": "8Mi", "pids": 4, "ephemeral-storage": "1Mi"}
     optional = (
         {"image": "tools:1", "imagePullPolicy": "Always", "workingDir": "/srv"},
@@ -154,7 +154,11 @@ def _beside(rng: Random, name: str) -> Fields:
         {"startupProbe": _probe(rng), "readinessProbe": _probe(rng), "livenessProbe": _probe(rng)},
         _hooks(rng),
     )
-    container: Fields = {"name": name, "command": ["/bin/sim-run", run_ms, str(code)], "args": [name, "quiet"]}
+    container: Fields = {
+        "name": name,
+        "command": ["/bin/sim-run", run_ms, str(code)],
+        "args": [name, "quiet", "recovers"],
+    }
     container["resources"] = {"requests": amounts, "limits": amounts}
     for fields in optional:
         container |= fields if rng.random() < 0.4 else {}
@@ -163,8 +167,9 @@ def _beside(rng: Random, name: str) -> Fields:
 
 def _pod(rng: Random) -> Fields:
     """Draw sidecars, a further container, or both."""
-    sidecars = [_beside(rng, f"sidecar-{n}") | {"restartPolicy": "Always"} for n in range(rng.randint(0, 2))]
-    containers = [_beside(rng, "helper")] if not sidecars or rng.random() < 0.5 else []
+    sidecars = [_beside(rng, f"sidecar-{n}", 1) | {"restartPolicy": "Always"} for n in range(rng.randint(0, 2))]
+    # Under restartPolicy Never, a failed helper would keep the pod unready, and its rollout would never end.
+    containers = [_beside(rng, "helper", 0)] if not sidecars or rng.random() < 0.5 else []
     volumes = [{"name": "common", "emptyDir": {}}]
     return {"containerName": "app", "initContainers": sidecars, "containers": containers, "volumes": volumes}
 

@@ -6,6 +6,7 @@ unless an option fixes it:
 - ``obeys``, ``dies``, ``ignores``: the reaction to SIGTERM.
 - ``forks``, ``alone``: whether it leaves a child process behind.
 - ``oom``, ``lean``: whether it runs out of memory.
+- ``recovers``: as a container of a pod, it runs for ever once it has been restarted.
 - ``quiet``: it does not write to the external store.
 - ``unhealthy=FROM-TO``: its probes fail between these ages in milliseconds. Repeatable. Otherwise they succeed.
 
@@ -19,6 +20,7 @@ from random import Random
 from typing import Final
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 MS_NS: Final = 1_000_000
 RUN: Final = "/bin/sim-run"
@@ -46,13 +48,14 @@ class Program(Struct, frozen=True):
     """The ranges of its age in which probes fail."""
 
 
-def program_of(command: tuple[str, ...], rng: Random) -> Program | None:
+def program_of(command: tuple[str, ...], rng: Random, *, is_restart: bool = False) -> Program | None:
     """Return the behaviour of `command`, or None if the executable does not exist."""
     name = command[0].rpartition("/")[2]
     if command[0] == MISSING:
         return None
     if command[0] == RUN:
-        return _draw_program(command, rng)
+        program = _draw_program(command, rng)
+        return replace(program, runs_ns=FOREVER_NS) if is_restart and "recovers" in command else program
     if name in ("true", "false"):
         return Program(MS_NS, 0 if name == "true" else 1)
     if name == "sleep" and len(command) == 2 and command[1].replace(".", "", 1).isdigit():

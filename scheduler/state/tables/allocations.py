@@ -502,7 +502,7 @@ class Failures:
             attempts.chain(row),
         )
         crashes = min(len(list(in_a_row)), attempts.streak[row])
-        is_last_retry = job.retries_left(attempts.failures[row]) == 0
+        is_last_retry = attempts.failures[row] == job.spec.backoff_limit
         is_suspected = slot in self.suspects or crashes >= CRASH_LOOP_EXITS or (crashes > 1 and is_last_retry)
         return None if is_suspected else slot
 

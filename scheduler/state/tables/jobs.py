@@ -372,10 +372,6 @@ class JobRecord(Struct, eq=False, gc=False):
         """Whether the current run of a gang was stopped because a member failed permanently."""
         return self.gang_status.failed_index > self.runs.start_index
 
-    def retries_left(self, failures: int) -> int:
-        """Return how many more failures are retried for an allocation that has had `failures`, or -1 for any number."""
-        return -1 if self.spec.backoff_limit < 0 else max(0, self.spec.backoff_limit - failures)
-
     def is_current(self, version: int, epoch: int) -> bool:
         """Return whether an attempt with this version and epoch belongs to the current revision and run."""
         return version >= self.revision_start and epoch > self.runs.start_index
