@@ -12,6 +12,7 @@ import dataclasses
 import importlib.util
 import json
 import os
+import signal
 import socket
 import subprocess
 import sys
@@ -433,7 +434,14 @@ def spec_of(assignment: Assignment, generation: int = 0, launch: Launch | None =
         "checks": "" if container is POD else encode_checks(workload, container),
         **({"is_pod": True} if container is POD else {}),
         **launch.spec,
+        **_stop_signal_of(launch),
     }
+
+
+def _stop_signal_of(launch: Launch) -> dict[str, int]:
+    """Return the container's stop signal, which overrides the image's."""
+    lifecycle = launch.container.lifecycle
+    return {"stop_signal": signal.Signals[lifecycle.stop_signal].value} if lifecycle and lifecycle.stop_signal else {}
 
 
 def _function_of(launch: Launch) -> dict[str, int] | None:

@@ -20,6 +20,7 @@ from agents.sandboxer.spec import GROUPS_MAX, USER_ID_MAX
 from cluster.config.settings import ImagesSection
 from scheduler.model.agent_protocol import PROGRESS_CHARS_MAX, Key
 from scheduler.model.images import ImageReference, parse_image
+from scheduler.model.task import SecurityContext
 
 DEFAULT_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 ACCOUNTS_BYTES_MAX = 1 << 20
@@ -132,8 +133,9 @@ def apply_image(launch: Launch, config: ImageConfig, rootfs: Path) -> None:
         launch.argv = (*(re.sub(r"\$\(\w+\)", r"$\g<0>", part) for part in defaults), *container.args)  # not expanded
     if not launch.argv:
         raise PrestartFailed(f"{container.image} has no entrypoint or default command; set command")
-    run_as = container.security_context.run_as_user if container.security_context else None
-    user, home = resolve_user(rootfs, (config.user or "0") if run_as is None else str(run_as))
+    context = container.security_context or SecurityContext()
+    run_as = (context.user or config.user or "0") if context.run_as_user is None else str(context.run_as_user)
+    user, home = resolve_user(rootfs, run_as)
     assignments = (entry.partition("=") for entry in config.env or ())
     variables = {name: value for name, _, value in assignments if name}
     launch.env = {"PATH": DEFAULT_PATH, "HOME": home, **variables, **launch.env}
@@ -168,7 +170,7 @@ def _is_id(text: str) -> bool:
 def _read_table(rootfs: Path, path: str, columns: int) -> list[list[str]]:
     """Return the valid rows of the image's passwd or group file, or none if it is not a regular file."""
     try:
-        file = _resolve_in(rootfs, path)
+        file = resolve_in(rootfs, path)
         if not stat.S_ISREG(file.lstat().st_mode):
             return []
         with file.open(errors="replace") as stream:
@@ -178,7 +180,7 @@ def _read_table(rootfs: Path, path: str, columns: int) -> list[list[str]]:
     return [row for row in rows if len(row) >= columns and _is_id(row[2])]
 
 
-def _resolve_in(root: Path, path: str) -> Path:
+def resolve_in(root: Path, path: str) -> Path:
     """Follow symbolic links as if `root` were ``/``. Nothing modifies a cached image, so there is no race."""
     current, pending, links = root, path.split("/"), 0
     while pending:

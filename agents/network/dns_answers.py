@@ -144,6 +144,7 @@ class Zone:
     def _lookup(self, labels: list[str]) -> Records | None:
         """Look up ``[HOST | _PORT._PROTOCOL].SERVICE.NAMESPACE``. None means that the name does not exist."""
         *prefix, name, namespace = labels
+        name = name.replace("_", "-")  # the Compose service my_db is the job my-db
         service_id = f"{namespace}/{name}"
         service = self._catalog.services.get(service_id)
         if service is None and service_id in self._catalog.endpoints:  # a job without ports is a headless service

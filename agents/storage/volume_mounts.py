@@ -21,10 +21,12 @@ from contextlib import ExitStack, suppress
 from itertools import islice
 from pathlib import Path
 from typing import Final
+from weakref import WeakValueDictionary
 
 import structlog
 
 from agents.hooks import Launch, NodeFault, PrestartFailed, sub_path_of
+from agents.images.hook import resolve_in
 from agents.sandboxer.linux import mounts, syscalls
 from agents.sandboxer.protocol import MAIN, OUTPUT_DIRECTORY, directory_name, join_name
 from agents.sandboxer.spec import Mount
@@ -32,7 +34,7 @@ from agents.sandboxer.start_errors import is_node_error
 from agents.security_context import apply_security_context
 from agents.storage.local_volume_inventory import volume_ids
 from scheduler.model.agent_protocol import Assignment, Key
-from scheduler.model.task import HostPath, SecurityContext, Volume, is_pod, writes_volume
+from scheduler.model.task import HostPath, SecurityContext, Volume, VolumeMount, is_pod, writes_volume
 from scheduler.model.units import format_memory, parse_memory_bytes
 from scheduler.model.volumes import ABSENT, INDEX_MAX, UNLABELLED, VOLUME_ID_PATTERN
 
@@ -119,6 +121,7 @@ class Volumes:
         self._memory = SHARED_MEMORY / f"skerry-{hashlib.blake2b(bytes(self._directory), digest_size=8).hexdigest()}"
         self._host_paths = [Path(path).resolve() for path in host_paths]
         self._system_paths = system_paths
+        self._copying: WeakValueDictionary[Path, asyncio.Lock] = WeakValueDictionary()
 
     async def prestart(self, launch: Launch) -> None:
         """Create the volumes that the container mounts, and add the mounts. Raises PrestartFailed."""
@@ -134,7 +137,7 @@ class Volumes:
                     sub_path = "/".join(filter(None, (below, sub_path)))
                     launch.mounts.append(Mount(root, wanted.mount_path, wanted.read_only, sub_path))
                 elif volume.empty_dir is not None or volume.local is not None:
-                    source = await self._own_directory(launch, volume)
+                    source = await self._own_directory(launch, volume, wanted)
                     launch.mounts.append(Mount(str(source), wanted.mount_path, wanted.read_only, sub_path))
             except OSError as error:
                 failure = NodeFault if is_node_error(error) else PrestartFailed
@@ -163,7 +166,7 @@ class Volumes:
             raise OSError(f"hostPath {wanted.path} is not a {kind.lower()}")
         return str(root), below
 
-    async def _own_directory(self, launch: Launch, volume: Volume) -> Path:
+    async def _own_directory(self, launch: Launch, volume: Volume, mount: VolumeMount) -> Path:
         """Return the directory of an ``emptyDir``, creating it on first use, or of a local volume."""
         assignment = launch.assignment
         if volume.local is None:
@@ -173,6 +176,9 @@ class Volumes:
                 await asyncio.to_thread(_create_volume, path, _owner(launch))
         else:
             path = _private(self._disk) / "local" / volume_ids(launch)[volume.name] / "data"
+        if mount.copy_from_image:
+            async with self._copying.setdefault(path, asyncio.Lock()):
+                await _copy_from_image(Path(launch.spec["rootfs"]), mount.mount_path, path)
         group = _fs_group(launch)
         if group is not None and path.stat().st_gid != group and writes_volume(assignment.workload.task, volume.name):
             await _give_to_group(path, group)
@@ -397,6 +403,33 @@ def _create_beneath(root: Path, below: str, is_file: bool, owner: tuple[int, int
         flags = os.O_CREAT | os.O_EXCL if is_file else os.O_DIRECTORY | os.O_NOFOLLOW
         stack.callback(os.close, created := os.open(name, flags, 0o644, dir_fd=parent))
         os.fchown(created, *owner)
+
+
+async def _copy_from_image(rootfs: Path, mount_path: str, volume: Path) -> None:
+    """Give an empty volume the files, owner and mode of the image's directory at `mount_path`. Raises OSError.
+
+    The files are first copied beside the volume, where no workload can swap in a symlink. A complete copy is renamed
+    and then moved in, so a start that is interrupted at any point never leaves a volume that looks filled but is not.
+    """
+    original = resolve_in(rootfs, mount_path)
+    partial, complete = volume.with_name(f".{volume.name}.copying"), volume.with_name(f".{volume.name}.copied")
+    if not complete.exists():
+        if not original.is_dir() or _has_files(volume):
+            return
+        await _run("rm", "-rf", "--one-file-system", "--", str(partial))
+        failed, _ = await _run("cp", "--archive", "--no-target-directory", "--", str(original), str(partial))
+        if failed:
+            raise OSError(f"cannot copy {mount_path} from the image; check the free space of the node's disk")
+        await _run("sync", "--file-system", "--", str(partial))
+        partial.rename(complete)
+    entries = ("find", str(complete), "-mindepth", "1", "-maxdepth", "1")
+    failed, _ = await _run(*entries, "-exec", "mv", "--force", f"--target-directory={volume}", "--", "{}", "+")
+    if failed:
+        raise OSError(f"cannot move the image's files at {mount_path} into it")
+    status = complete.stat()
+    os.chown(volume, status.st_uid, status.st_gid)
+    os.chmod(volume, stat.S_IMODE(status.st_mode))
+    complete.rmdir()
 
 
 async def _give_to_group(path: Path, group: int) -> None:

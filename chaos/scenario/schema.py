@@ -486,6 +486,8 @@ def _with_system(scenario: Scenario, source: str, confined: bool) -> Scenario:
     )
     if not parse_seconds(system.timeout, f"{source}: system.timeout"):
         raise ScenarioInvalid(f"{source}: system.timeout must be longer than zero")
+    if confined and system.compose_files():  # it can read any file or variable of this machine, and run a build
+        raise ScenarioInvalid(f"{source}: a Compose file is not allowed here", hint="use `skerry chaos run`")
     jobs = [job["name"] for job in system.bundle(scenario.params).jobs]
     if isinstance(system.ready, dict) and (unknown := sorted(system.ready.keys() - jobs)):
         raise ScenarioInvalid(f"{source}: system.ready names no job: {unknown[0]}", hint=f"jobs: {', '.join(jobs)}")

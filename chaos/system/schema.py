@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import stat
 from collections.abc import Mapping
+from dataclasses import replace
 from pathlib import Path
 from typing import Annotated, Any, Literal
 
@@ -15,6 +16,9 @@ from chaos.faults.parameters import parse_seconds
 from chaos.history.jepsen import FUNCTIONS, ModelName
 from chaos.scenario.params import substitute_known
 from chaos.scenario.results import Value
+from chaos.scenario.settings import as_text
+from scheduler.jobspec.compose.convert import convert_compose
+from scheduler.jobspec.compose.normalise import Compose, is_compose
 from scheduler.jobspec.kubernetes.convert import convert
 from scheduler.jobspec.manifest import Bundle
 from scheduler.jobspec.parse import parse_documents
@@ -37,7 +41,7 @@ class System(Struct, frozen=True, forbid_unknown_fields=True):
     """The software under test."""
 
     files: Annotated[tuple[str, ...], Meta(min_length=1, max_length=16)]
-    """Job files and Kubernetes manifests, relative to the scenario."""
+    """Job files, Kubernetes manifests and Compose files, relative to the scenario."""
     scripts: Annotated[tuple[str, ...], Meta(max_length=16)] = ()
     """Files that appear in `SCRIPTS_DIRECTORY` of every allocation."""
     ready: Command | dict[str, Command] = field(default_factory=dict)
@@ -49,6 +53,10 @@ class System(Struct, frozen=True, forbid_unknown_fields=True):
         """Return the `ready` command for the allocations of a job."""
         return self.ready if isinstance(self.ready, str) else self.ready.get(job)
 
+    def compose_files(self) -> list[Path]:
+        """Return the Compose files among `files`. Raises ScenarioInvalid."""
+        return [file for file in map(Path, self.files) if is_compose(_read(file, JOB_FILE_BYTES_MAX))]
+
     def bundle(self, params: Mapping[str, Value], namespace: str = "default") -> Bundle:
         """Read the files, substitute the parameters, and move every object to `namespace`.
 
@@ -56,14 +64,20 @@ class System(Struct, frozen=True, forbid_unknown_fields=True):
             ScenarioInvalid: A file is unreadable or invalid.
         """
         documents = []
-        for file in map(Path, self.files):
+        compose_files = self.compose_files()
+        for file in (file for file in map(Path, self.files) if file not in compose_files):
             try:
                 parsed = parse_documents(_read(file, JOB_FILE_BYTES_MAX), name=file.name)
             except SkerryError as error:
                 raise ScenarioInvalid(f"{file}: {error.message}", hint=error.hint or "") from None
             documents += substitute_known(parsed, {"namespace": namespace, **params}, str(file))
         try:
-            bundle = convert(_in_namespace(document, namespace) for document in documents)
+            documents = [_in_namespace(document, namespace) for document in documents]
+            if compose_files:
+                variables = {name: as_text(value) for name, value in {"namespace": namespace, **params}.items()}
+                bundle = convert_compose(Compose(compose_files, variables), documents, namespace=namespace)
+            else:
+                bundle = convert(documents)
             if self.scripts:
                 bundle = self._with_scripts(bundle, namespace)
         except SkerryError as error:
@@ -88,7 +102,7 @@ class System(Struct, frozen=True, forbid_unknown_fields=True):
             for job in bundle.jobs
         ]
         mounted = convert([config_map, *jobs])
-        return Bundle(mounted.jobs, [*bundle.resources, *mounted.resources], bundle.warnings)
+        return replace(bundle, jobs=mounted.jobs, resources=[*bundle.resources, *mounted.resources])
 
 
 def _read(file: Path, bytes_max: int) -> bytes:

@@ -1,4 +1,4 @@
-"""Read the fields of a Kubernetes manifest, and classify the fields that are not translated."""
+"""Read the fields of a Kubernetes manifest or Compose file, and classify the fields that are not translated."""
 
 from __future__ import annotations
 
@@ -88,6 +88,15 @@ class Resource:
     """The document that it came from. The routes of an Ingress share one."""
 
 
+@dataclass(frozen=True, slots=True)
+class Build:
+    """An image that must be built before its jobs are submitted."""
+
+    image: str
+    arguments: tuple[str, ...]
+    """The arguments of ``docker build``, without the tag."""
+
+
 @dataclass(slots=True)
 class Bundle:
     """What a set of documents asks for."""
@@ -99,6 +108,7 @@ class Bundle:
     refusals: list[str] = field(default_factory=list)
     origins: dict[tuple[str, str], str] = field(default_factory=dict)
     """The file of each job and resource, by ``Job`` or the resource's kind, and ``namespace/name``."""
+    builds: list[Build] = field(default_factory=list)
     application: str | None = None
     """The application name that the documents imply, such as a Compose project's name."""
 

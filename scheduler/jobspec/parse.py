@@ -340,7 +340,11 @@ def reject_foreign(document: object) -> None:
     if "backends" in document:
         raise JobFileError("this looks like a route, not a job", hint="apply it with `skerry route apply`", field="")
     if "services" in document:
-        raise _foreign("a Compose file")
+        raise JobFileError(
+            "this looks like a Compose file, not a Skerry job",
+            hint="submit it with `skerry run`, or translate it with `skerry convert`",
+            field="",
+        )
     if "Job" in document or "TaskGroups" in document:
         raise _foreign("a Nomad job")
 
@@ -348,7 +352,7 @@ def reject_foreign(document: object) -> None:
 def _foreign(what: str) -> JobFileError:
     return JobFileError(
         f"this looks like {what}, not a Skerry job",
-        hint='to convert it, see "Coming from Nomad or Compose" in docs/guides/jobs.md',
+        hint='to convert it, see "Coming from Nomad" in docs/guides/jobs.md',
         field="",
     )
 

@@ -63,6 +63,7 @@ from scheduler.model.task import (
 from scheduler.model.types import (
     AT_ONCE,
     CPU_POLICY_LABEL,
+    DEPENDENCIES_MAX,
     EXTENDED_MAX,
     GANG_MAX,
     NO_CRON,
@@ -272,6 +273,7 @@ def resolve(spec: JobSpec) -> ResolvedJob:
     )
     backoff = DEFAULT_BACKOFF_LIMIT[spec.kind] if spec.backoff_limit is None else spec.backoff_limit
     ingress, egress = resolve_network_rules(spec)
+    dependencies, only_started = _dependencies(spec)
     job = ResolvedJob(
         workload,
         spec.count,
@@ -294,7 +296,8 @@ def resolve(spec: JobSpec) -> ResolvedJob:
         spec.pool,
         spec.scheduler_name or "",
         proportions=resolve_proportions(spec),
-        depends_on=_dependencies(spec),
+        depends_on=dependencies,
+        depends_on_start=only_started,
         ingress=ingress,
         egress=egress,
         consistency=spec.consistency,
@@ -347,10 +350,16 @@ def _check_available(job: ResolvedJob) -> None:
             )
 
 
-def _dependencies(spec: JobSpec) -> tuple[str, ...]:
-    return tuple(
-        sorted(dict.fromkeys(name if "/" in name else job_id(spec.namespace, name) for name in spec.depends_on))
+def _dependencies(spec: JobSpec) -> tuple[tuple[str, ...], tuple[str, ...]]:
+    """Return the sorted IDs of all dependencies, and of those that only need to have started."""
+    ready, started = (
+        {name if "/" in name else job_id(spec.namespace, name) for name in names}
+        for names in (spec.depends_on, spec.depends_on_start)
     )
+    if len(ready | started) > DEPENDENCIES_MAX:
+        why = f"depends_on and depends_on_start name more than {DEPENDENCIES_MAX} jobs together"
+        raise JobFileError(why, hint="leave out the jobs that others in the list depend on", field="depends_on_start")
+    return tuple(sorted(ready | started)), tuple(sorted(started - ready))
 
 
 def _check_system(spec: JobSpec) -> None:

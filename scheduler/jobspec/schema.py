@@ -211,6 +211,8 @@ class JobSpec(Task, frozen=True, forbid_unknown_fields=True, kw_only=True, omit_
     """Adjust the replicas of a service to its load."""
     depends_on: Annotated[tuple[JobReference, ...], Meta(max_length=DEPENDENCIES_MAX)] = ()
     """Jobs that must be ready (service, system) or complete (batch) before this one starts."""
+    depends_on_start: Annotated[tuple[JobReference, ...], Meta(max_length=DEPENDENCIES_MAX)] = ()
+    """Jobs whose allocations must have started before this one starts. They need not be ready, and may have exited."""
     resources: Resources = field(default_factory=Resources)
     """Resource requests and limits."""
     ports: Annotated[tuple[Port, ...], Meta(max_length=PORTS_MAX)] = ()

@@ -55,6 +55,7 @@ def check_storage(spec: JobSpec) -> None:
             _fail("volumes", f"{name} is also allocation {index}'s copy of the local volume {stem}", "rename one")
     for prefix, container in containers_of(spec).items():
         _check_mounts(container, names, prefix)
+        _check_copies(container, spec, prefix)
         if container.security_context is not None:
             _check_security(container.security_context, container.image is not None, f"{prefix}securityContext")
 
@@ -121,12 +122,23 @@ def _check_mounts(container: Container, names: list[str], prefix: str) -> None:
         targets.append(target)
 
 
+def _check_copies(container: Container, spec: JobSpec, prefix: str) -> None:
+    fillable = [volume.name for volume in spec.volumes if volume.local is not None or volume.empty_dir is not None]
+    for position, mount in enumerate(container.volume_mounts):
+        is_part = mount.sub_path or mount.sub_path_expr
+        if mount.copy_from_image and (container.image is None or is_part or mount.name not in fillable):
+            field = f"{prefix}volumeMounts[{position}].copy_from_image"
+            _fail(field, "it needs an image, and a whole local or emptyDir volume", "leave it out")
+
+
 def _check_path(path: str, field: str) -> None:
     if ".." in path.split("/") or "\0" in path:
         _fail(field, "a path must not contain `..` or a NUL", "write the path in full")
 
 
 def _check_security(context: SecurityContext, has_image: bool, field: str) -> None:
+    if context.user is not None and (context.run_as_user is not None or not has_image):
+        _fail(f"{field}.user", "it needs an image, and cannot be combined with runAsUser", "use only runAsUser")
     if context.run_as_non_root and (context.run_as_user == 0 or (context.run_as_user is None and not has_image)):
         _fail(f"{field}.runAsNonRoot", "the process would run as root", "set runAsUser to a UID other than 0")
     if context.capabilities is None:

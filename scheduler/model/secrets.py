@@ -26,6 +26,11 @@ VARIABLE_REFERENCE: Final = re.compile(r"(\$?)\$\(([-.\w]+)\)")
 """Matches ``$(NAME)``. The first group is set if it is escaped as ``$$(NAME)``."""
 
 
+def escape_references(text: str) -> str:
+    """Return the value for ``command``, ``args`` or ``env`` that a process receives as exactly `text`."""
+    return VARIABLE_REFERENCE.sub(r"$\g<0>", text)
+
+
 class Need(Struct, frozen=True):
     """One reference of a task to an object in its namespace."""
 

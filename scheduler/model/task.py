@@ -85,6 +85,7 @@ FieldPath = Annotated[
     ),
 ]
 Seconds = Annotated[int, Meta(ge=0, le=GRACE_S_MAX)]
+StopSignal = Literal["SIGTERM", "SIGINT", "SIGQUIT", "SIGHUP", "SIGABRT", "SIGKILL", "SIGUSR1", "SIGUSR2", "SIGWINCH"]
 
 
 class _Fields(Struct, frozen=True, kw_only=True, omit_defaults=True, forbid_unknown_fields=True, rename="camel"):
@@ -190,6 +191,8 @@ class SecurityContext(_Fields, frozen=True):
     """Mount the image read-only."""
     capabilities: Capabilities | None = None
     """Changes to the default capabilities."""
+    user: Annotated[str, Meta(pattern=r"^[-.\w]+(:[-.\w]+)?$(?!\n)", max_length=128)] | None = None
+    """`USER[:GROUP]` by name or number, as in a Dockerfile. It replaces the image's `USER`."""
 
 
 class EmptyDir(_Fields, frozen=True):
@@ -356,6 +359,8 @@ class VolumeMount(_Fields, frozen=True):
     """Refuse writes."""
     sub_path_expr: RelativePath = ""
     """Like `subPath`, but `$(NAME)` is replaced with that variable."""
+    copy_from_image: bool = field(default=False, name="copy_from_image")
+    """If the volume is empty, first copy the image's files at `mountPath` into it, as Docker does."""
 
 
 class HostAlias(_Fields, frozen=True):
@@ -480,6 +485,8 @@ class Lifecycle(_Fields, frozen=True):
     """Runs right after the start, and holds back probes and readiness. If it fails, the workload is restarted."""
     pre_stop: LifecycleHandler | None = None
     """Runs before SIGTERM is sent. Its time counts against the grace period."""
+    stop_signal: StopSignal | None = None
+    """The signal that asks the process to stop. Default: the image's `STOPSIGNAL`, or SIGTERM."""
 
 
 Microseconds = Annotated[int, Meta(ge=100, le=4_000_000, description="whole microseconds from 100 to 4000000")]

@@ -555,6 +555,8 @@ class ResolvedJob(Struct, frozen=True, gc=False, array_like=True):
     """Apply fills these in. Only a rollback submits a job that has them."""
     egress: NetworkRules | None = None
     """What it may connect to, with every namespace filled in. None means everything."""
+    depends_on_start: Annotated[tuple[str, ...], Meta(max_length=DEPENDENCIES_MAX)] = ()
+    """The entries of `depends_on` that only need to have started."""
 
     @property
     def full_kind(self) -> str:
@@ -587,6 +589,7 @@ class ResolvedJob(Struct, frozen=True, gc=False, array_like=True):
             egress=None,
             proportions=Proportions(),
             depends_on=(),
+            depends_on_start=(),
             consistency="strong",
             autoscaling=None,
             estimate_ms=0,

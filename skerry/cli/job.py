@@ -57,7 +57,7 @@ from skerry.cli.common import (
 )
 from skerry.cli.completion import job_argument
 from skerry.cli.limits import check_limits, print_limits
-from skerry.cli.manifests import add_file, application_of, documents_of, files_argument, read_bundle
+from skerry.cli.manifests import add_file, application_of, build_images, documents_of, files_argument, read_bundle
 from skerry.cli.output import (
     echo,
     escape_controls,
@@ -149,7 +149,7 @@ def run_job(
     wait: bool,
     wait_s: float,
 ) -> int:
-    """Submit the jobs or Kubernetes manifests in FILE (TOML, YAML or JSON); use - for standard input.
+    """Submit the jobs, Kubernetes manifests or Compose files in FILE (TOML, YAML or JSON); use - for standard input.
 
     A YAML file may hold several documents. The cluster checks all of them before anything is submitted.
 
@@ -171,9 +171,14 @@ def run_job(
       skerry run examples/service.toml --wait
       skerry run database.yaml web.yaml
       skerry run shop.yaml --app shop --prune
+      skerry run compose.yaml --wait
       skerry run --atomic api.yaml web.yaml --if-version api=3
     """
     bundle = read_bundle(files)
+    if not dry_run:
+        build_images(bundle, target.directory)
+    elif bundle.builds:
+        progress("warning: --dry-run builds no image, so the jobs with a build are listed as changed")
     request = request_id or new_request_id()
     bodies = [msgspec.to_builtins(resolve.job_from_object(job)) for job in bundle.jobs]
     by_name = {f"{body['namespace']}/{body['name']}": body for body in bodies}

@@ -1,4 +1,4 @@
-"""Read job files and Kubernetes manifests: ``skerry convert``, and the input of ``skerry run``."""
+"""Read job files, Kubernetes manifests and Compose files: ``skerry convert``, and the input of ``skerry run``."""
 
 from __future__ import annotations
 
@@ -12,6 +12,8 @@ import click
 import yaml
 
 from scheduler.errors import JobFileError
+from scheduler.jobspec.compose.convert import convert_compose
+from scheduler.jobspec.compose.normalise import Compose, is_compose
 from scheduler.jobspec.kubernetes.convert import convert
 from scheduler.jobspec.manifest import Bundle, Json, Resource
 from scheduler.jobspec.parse import parse_documents
@@ -41,18 +43,41 @@ def read_bundle(files: Sequence[Path]) -> Bundle:
     """
     documents = []
     names: list[str] = []  # the file of each document
+    compose_files = []
     for file in files:
+        content = read_file(file)
+        if is_compose(content):
+            if file == STDIN or not file.is_file():
+                raise UsageError(
+                    "a Compose file cannot come from a pipe", hint="pass its path, which locates its files"
+                )
+            compose_files.append(file)
+            continue
         try:
-            documents += parse_documents(read_file(file), name=None if file == STDIN else file.name)
+            documents += parse_documents(content, name=None if file == STDIN else file.name)
         except JobFileError as error:
             if len(files) == 1:
                 raise
             raise JobFileError(f"{file}: {error.message}", hint=error.hint, **error.details) from None
         names += ["standard input" if file == STDIN else str(file)] * (len(documents) - len(names))
-    bundle = convert(documents, names)
+    bundle = (
+        convert_compose(Compose(compose_files, {}), documents, names) if compose_files else convert(documents, names)
+    )
     for warning in bundle.warnings:
         progress(f"warning: {escape_controls(warning)}")
     return bundle
+
+
+def build_images(bundle: Bundle, home: Path | None) -> None:
+    """Build and push the bundle's images, and name their digests in its jobs, so that a changed image is rolled out."""
+    if not bundle.builds:
+        return
+    from skerry.lab.dev.build import build_and_push  # noqa: PLC0415 - it would slow the start of every job command
+
+    references = build_and_push(bundle.builds, home, progress)
+    for job in bundle.jobs:
+        if job.get("image") in references:
+            job["image"] = references[job["image"]]
 
 
 def read_file(file: Path) -> bytes:
@@ -112,7 +137,7 @@ def documents_of(resources: Sequence[Resource]) -> dict[str, list[Json]]:
 @files_argument
 @click.option("-o", "--output", type=click.Choice(["yaml", "json"]), default="yaml", help="Output format.")
 def convert_files(files: tuple[Path, ...], output: str) -> int:
-    """Print the Skerry jobs for the Kubernetes manifests in FILE. No cluster is needed.
+    """Print the Skerry jobs for the Kubernetes manifests or Compose files in FILE. No cluster is needed.
 
     Services, Ingresses, NetworkPolicies, ConfigMaps and Secrets are printed unchanged, so `skerry run` accepts the
     output. Ignored fields cause a warning on standard error. Fields that Skerry cannot honour are refused by name.
@@ -120,10 +145,15 @@ def convert_files(files: tuple[Path, ...], output: str) -> int:
     \b
     Examples:
       skerry convert deployment.yaml > web.yaml
+      skerry convert compose.yaml
     """
     bundle = read_bundle(files)
     # The routes of an Ingress share its manifest, which is printed once.
     manifests = list({id(resource.manifest): resource.manifest for resource in bundle.resources}.values())
+    for build in bundle.builds:
+        progress(
+            f"warning: {escape_controls(build.image)} is not built; push it to a registry that the nodes can reach"
+        )
     if output == "json":
         print_json({"jobs": bundle.jobs, "resources": manifests, "warnings": bundle.warnings})
     else:

@@ -220,11 +220,12 @@ if [ "$(id -u)" = 0 ]; then
     {_drop_to("postgres")}
 fi
 if [ ! -s "$PGDATA/PG_VERSION" ]; then
+    [ -z "$POSTGRES_PASSWORD_FILE" ] || POSTGRES_PASSWORD=$(cat "$POSTGRES_PASSWORD_FILE")
     : "${{POSTGRES_PASSWORD:?must be set to initialise the database}}" "${{POSTGRES_USER:=postgres}}"
     echo "$POSTGRES_PASSWORD" >/tmp/password
     initdb --username "$POSTGRES_USER" --pwfile /tmp/password --encoding UTF8 --locale C --no-sync
     rm /tmp/password
-    echo "host all all all scram-sha-256" >>"$PGDATA/pg_hba.conf"
+    echo "host all all all ${{POSTGRES_HOST_AUTH_METHOD:-scram-sha-256}}" >>"$PGDATA/pg_hba.conf"
     printf "listen_addresses = '*'\\njit = off\\n" >>"$PGDATA/postgresql.conf"
     database=${{POSTGRES_DB:-$POSTGRES_USER}}
     [ "$database" = postgres ] || echo "CREATE DATABASE \\"$database\\"" | postgres --single postgres

@@ -513,7 +513,8 @@ def _combined_calls(rng: Random, profile: Profile, end_ms: int) -> list[Call]:
         batch = rng.random() < 0.25
         job = _job(rng, f"combined{number}", batch) | {"replicas": rng.randint(1, 3), "labels": job_fields.LABELS}
         job |= {} if batch else {"minReadySeconds": rng.randint(0, 1)}
-        job |= {"depends_on": ["combined0"]} if number and rng.random() < 0.2 else {}
+        dependency = "depends_on" if number % 2 == 0 else "depends_on_start"
+        job |= {dependency: ["combined0"]} if number and rng.random() < 0.2 else {}
         job = job_fields.with_features(rng, job, job_fields.JOB_FEATURES, swarm)
         calls += _revision_calls(rng, profile, job, swarm)
     return calls

@@ -132,7 +132,9 @@ def _autoscaling(rng: Random) -> Fields:
 
 def _init_containers(rng: Random) -> Fields:
     """Draw one or two init containers. A few fail, so that their main process must never begin."""
-    in_image = {"image": "tools:1", "imagePullPolicy": "Always", "workingDir": "/srv"}
+    in_image: Fields = {"image": "tools:1", "imagePullPolicy": "Always", "workingDir": "/srv"}
+    in_image["securityContext"] = {"user": "app:app"}
+    in_image["volumeMounts"] = [{"name": "shared", "mountPath": "/srv", "copy_from_image": True}]
     confined = {"securityContext": _SECURITY_CONTEXT, "volumeMounts": [{"name": "shared", "mountPath": "/shared"}]}
     configured = {"env": _CONFIG_ENV, "envFrom": [{"secretRef": {"name": SECRET}}]}
     containers = []
@@ -185,7 +187,8 @@ def _probe(rng: Random) -> Fields:
 def _hooks(rng: Random) -> Fields:
     action = rng.choice(({"httpGet": _HTTP_GET}, {"sleep": {"seconds": 1}}, {"exec": {"command": ["/bin/true"]}}))
     # With "slow start", a command would fail after every start. A request waits until the workload is up.
-    return {"lifecycle": {"preStop": action} if "exec" in action else {"postStart": action, "preStop": action}}
+    more = {"stopSignal": "SIGTERM"} if "exec" in action else {"postStart": action}
+    return {"lifecycle": {"preStop": action, **more}}
 
 
 JOB_FEATURES: Final[Mapping[str, Feature]] = {

@@ -2,7 +2,7 @@
 
 Dependencies gate only the start of a job that is new or was stopped. `JobStatus.awaited` lists the jobs that it still
 waits for, and stays empty from then on. A completed batch job leaves the list at once, because it may be garbage
-collected before the others are ready.
+collected before the others are ready. So does a job in `depends_on_start` that has started.
 """
 
 from __future__ import annotations
@@ -54,28 +54,36 @@ def release_dependents(store: StateStore, changed: Iterable[str], time_ms: int) 
     # Many jobs can wait for the same large one, so each dependency is examined once.
     complete: dict[str, bool] = {}
     is_ready = cache(lambda name: _is_ready(store, store.jobs.get(name)))
+    has_started = cache(lambda name: _has_started(store, store.jobs.get(name)))
 
     def is_complete(name: str) -> bool:
         if name not in complete:
             complete[name] = _is_complete(store, store.jobs.get(name))
         return complete[name]
 
+    def is_over(job: JobRecord, name: str) -> bool:
+        return is_complete(name) or (name in job.spec.depends_on_start and has_started(name))
+
     queue = deque(sorted(dict.fromkeys(changed)))
     while queue:
         name = queue.popleft()
         dependents = store.jobs.awaited_by.get(name, ())
-        is_met = bool(dependents) and (is_complete(name) or is_ready(name))
+        is_met = bool(dependents) and (is_complete(name) or is_ready(name) or has_started(name))
         for waiting in (name, *sorted(dependents if is_met else ())):
             job = store.jobs.get(waiting)
-            if job is not None and job.status.awaited and _release(store, job, time_ms, is_complete, is_ready):
+            if job is not None and job.status.awaited and _release(store, job, time_ms, is_over, is_ready):
                 queue.append(job.id)
                 complete.pop(job.id, None)  # a batch job without replicas is complete at once
 
 
 def _release(
-    store: StateStore, job: JobRecord, time_ms: int, is_complete: Callable[[str], bool], is_ready: Callable[[str], bool]
+    store: StateStore,
+    job: JobRecord,
+    time_ms: int,
+    is_over: Callable[[JobRecord, str], bool],
+    is_ready: Callable[[str], bool],
 ) -> bool:
-    awaited = tuple(name for name in job.status.awaited if not is_complete(name))
+    awaited = tuple(name for name in job.status.awaited if not is_over(job, name))
     if all(map(is_ready, awaited)):
         awaited = ()
     if awaited != job.status.awaited:
@@ -93,6 +101,14 @@ def _is_complete(store: StateStore, job: JobRecord | None) -> bool:
     if job is None or job.spec.workload.kind != "batch" or job.stopped or job.status.awaited or len(job.pending):
         return False
     return not job.awaits_first_run and views.counts(store, job).complete == job.replicas
+
+
+def _has_started(store: StateStore, job: JobRecord | None) -> bool:
+    """Return whether the job has allocations, and the newest attempt of each runs or has exited."""
+    if job is None or job.stopped or job.status.awaited:
+        return False
+    counts = views.counts(store, job)
+    return 0 < job.desired <= counts.running + counts.complete + counts.failed
 
 
 def _is_ready(store: StateStore, job: JobRecord | None) -> bool:

@@ -519,7 +519,8 @@ def _carry_over(earlier: ResolvedJob, now: ResolvedJob) -> ResolvedJob:
     autoscaling = now.autoscaling if scalable else None
     if autoscaling is not None and autoscaling.uses_traffic and not earlier.workload.ports:
         autoscaling = None
-    spec = replace(earlier, priority=now.priority, depends_on=now.depends_on, autoscaling=autoscaling)
+    spec = replace(earlier, priority=now.priority, autoscaling=autoscaling)
+    spec = replace(spec, depends_on=now.depends_on, depends_on_start=now.depends_on_start)
     same_kind = spec.workload.kind == now.workload.kind
     if not same_kind and "system" in (spec.workload.kind, now.workload.kind):
         return spec

@@ -233,7 +233,7 @@ class ExperimentOptions(msgspec.Struct, frozen=True):
         if info is None:
             return Runner(self.backend, None, say, self.images)
         push_images(self.images, self.home, say)
-        return Runner(self.backend, dev_cluster(info), say)
+        return Runner(self.backend, dev_cluster(info), say, home=self.home)
 
 
 def _assignments(option: str, texts: Sequence[str]) -> dict[str, str]:

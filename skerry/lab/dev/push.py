@@ -65,7 +65,7 @@ def find_registry(directory: Path | None) -> LocalRegistry:
             f"no cluster with a registry runs in {directory}",
             hint="start one with `skerry dev --detach`; for a temporary cluster, use `skerry chaos run --image`",
         )
-    _require("skopeo", PROGRAM)
+    require("skopeo", PROGRAM)
     (directory / STORAGE).mkdir(0o700, exist_ok=True)
     return msgspec.convert(info["registry"], LocalRegistry)
 
@@ -79,7 +79,7 @@ def push(registry: LocalRegistry, source: str, name: str | None = None) -> list[
         UsageError: The source or name is invalid, or a program is missing.
         PushFailed: The image could not be read or copied.
     """
-    _require("skopeo")
+    require("skopeo")
     try:
         with tempfile.TemporaryDirectory(prefix="skerry-push-", dir="/var/tmp") as directory:  # /tmp may be in memory
             work = Path(directory)
@@ -110,7 +110,7 @@ def _fetch(source: str, name: str | None, work: Path) -> str | None:
     else:
         # skopeo can read from the daemon, but older versions speak an API that current daemons refuse.
         reference = _parse_name(source)
-        _require("docker")
+        require("docker")
         _run(["docker", "save", "--output", _SOURCE, str(reference)], work, "`docker image ls` lists the images")
         return name or source
     return name
@@ -191,7 +191,8 @@ def _run(command: list[str], work: Path, hint: str) -> None:
         raise PushFailed(f"{command[0]} failed: {done.stderr.decode(errors='replace').strip()[-500:]}", hint=hint)
 
 
-def _require(*programs: str) -> None:
+def require(*programs: str) -> None:
+    """Raise UsageError if one of these programs is not installed."""
     if missing := [program for program in programs if shutil.which(program) is None]:
         hint = f"on Debian or Ubuntu: apt-get install {' '.join(_PACKAGES[program] for program in missing)}"
         if PROGRAM in missing:

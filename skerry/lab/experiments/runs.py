@@ -30,6 +30,7 @@ from chaos.trace.reader import read_trace
 from chaos.view.junit import write_run_junit
 from chaos.view.page import write_report
 from skerry.errors import UsageError
+from skerry.lab.dev.build import build_and_push
 from skerry.lab.dev.control import DevCluster
 from skerry.lab.dev.detached import start_detached, stop_detached
 from skerry.lab.dev.push import find_registry, push
@@ -98,9 +99,13 @@ class Runner:
         connect: Reaches a running cluster. Without it, each live run starts a temporary cluster.
         say: Called with each line of progress.
         images: What to push to each temporary cluster.
+        home: The directory of the running cluster, if it is a `skerry dev` cluster. Built images are pushed there.
     """
 
-    def __init__(self, backend: str, connect: Connect | None, say: Progress, images: Sequence[str] = ()) -> None:
+    def __init__(
+        self, backend: str, connect: Connect | None, say: Progress, images: Sequence[str] = (), home: Path | None = None
+    ) -> None:
+        self._home = home
         self._backend = backend
         self._images = images
         self._connect = connect
@@ -123,6 +128,7 @@ class Runner:
         if self._backend == "sim":
             result = run_scenario(scenario, seed=seed, out=traces, say=self._say)
         elif self._connect is not None:
+            self._build(scenario, self._home)
             result = self._run_live(scenario, seed, self._connect(traces), traces)
         else:
             result = self._run_temporary(scenario, seed, directory)
@@ -145,6 +151,11 @@ class Runner:
         write_run_junit(result, directory / JUNIT_FILE)
         write_result(directory, result)
         return result
+
+    def _build(self, scenario: Scenario, home: Path | None) -> None:
+        """Build the system's images for each run, because they can depend on its parameters."""
+        if scenario.system is not None and scenario.system.compose_files():
+            build_and_push(scenario.system.bundle(scenario.params).builds, home, self._say)
 
     def _run_live(
         self, scenario: Scenario, seed: int, connecting: Coroutine[Any, Any, live.Cluster], traces: Path
@@ -170,6 +181,7 @@ class Runner:
             info = start_detached(home, arguments, self._say)
             try:
                 push_images(self._images, home, self._say)
+                self._build(scenario, home)
                 result = self._run_live(scenario, seed, dev_cluster(info)(home), directory / TRACE_DIRECTORY)
             finally:
                 stop_detached(home)

@@ -6,6 +6,7 @@ import os
 import shutil
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 from msgspec.structs import replace
@@ -55,6 +56,35 @@ async def test_host_path_is_refused(hook: Volumes, tmp_path: Path, path: str, ki
     with pytest.raises(PrestartFailed, match=message):
         await hook.prestart(launch_of({"hostPath": {"path": str(tmp_path / path), "type": kind}}))
     assert not list((tmp_path / "allowed-not").iterdir())
+
+
+def copying_launch(rootfs: Path) -> Launch:
+    mount = {"name": "v", "mountPath": "/link", "copy_from_image": True}
+    launch = launch_of(image="app", volumes=[{"name": "v", "emptyDir": {}}], volumeMounts=[mount])
+    launch.spec["rootfs"] = str(rootfs)
+    return launch
+
+
+@pytest.mark.parametrize("interrupted_at", ["", "sync", "find"])
+async def test_empty_volume_is_filled_from_the_image_once(hook: Volumes, tmp_path: Path, interrupted_at: str) -> None:
+    rootfs, run = tmp_path / "rootfs", volume_mounts._run
+    (rootfs / "etc").mkdir(0o750, parents=True)
+    (rootfs / "etc/.seed").write_text("image")
+    (rootfs / "link").symlink_to("/etc")  # the image's, not the node's
+
+    async def interrupted(*command: str) -> tuple[int, bytes]:
+        if command[0] == interrupted_at:
+            raise OSError("interrupted")
+        return await run(*command)
+
+    if interrupted_at:
+        with patch.object(volume_mounts, "_run", interrupted), pytest.raises(PrestartFailed):
+            await hook.prestart(copying_launch(rootfs))
+    volume = await mounted(hook, copying_launch(rootfs))
+    assert (os.listdir(volume), volume.stat().st_mode & 0o777, os.listdir(volume.parent)) == ([".seed"], 0o750, ["v"])
+    (volume / ".seed").write_text("changed")
+    await hook.prestart(copying_launch(rootfs))
+    assert (volume / ".seed").read_text() == "changed"
 
 
 async def test_host_path_is_created_on_request(hook: Volumes, tmp_path: Path) -> None:

@@ -107,3 +107,9 @@ def test_confined_parameter_cannot_enter_a_builtin_check():
     source = str(scenario_directory("builtin") / "own.toml")
     with pytest.raises(ScenarioInvalid, match=r"does not run expect\.check"):
         parse_scenario(CHECKED.replace('check = "true"', 'check = "echo ${size}"'), source, confined=True)
+
+
+def test_confined_scenario_cannot_use_a_compose_file(tmp_path):
+    (tmp_path / "compose.yaml").write_text("services: {db: {image: a, env_file: /etc/shadow}}")
+    with pytest.raises(ScenarioInvalid, match="a Compose file is not allowed"):
+        parse(tmp_path, SCENARIO.replace("db.yaml", "compose.yaml"), confined=True)

@@ -360,7 +360,7 @@ BAD_TEXTS = [
     ("yaml", "name: !!bool web", "YAML"),
     ("yaml", "apiVersion: v1\nkind: Pod", "skerry convert"),
     ("yaml", "apiVersion: v1\n---\napiVersion: apps/v1", "skerry convert"),
-    ("yaml", "name: shop\nservices: {web: {image: nginx}}", "Coming from"),
+    ("yaml", "name: shop\nservices: {web: {image: nginx}}", "skerry convert"),
     ("json", '{"Job": {"ID": "web"}}', "Coming from"),
     ("hcl", '# web\njob "web" {\n  type = "service"\n}', "Coming from"),
     pytest.param("toml", "resources.requests.cpu = 0x" + "f" * 5000, "Limits", id="huge-integer"),

@@ -164,6 +164,19 @@ def test_job_waits_for_dependencies_only_until_it_has_started() -> None:
     assert running(world, "web")["a1"] > first
 
 
+def test_job_that_waits_for_a_start_needs_no_readiness() -> None:
+    world = Told("a1")
+    world.submit(spec("web", depends_on_start=["db"]))
+    world.submit(spec("strict", depends_on=["db"], depends_on_start=["db"]))
+    world.submit(spec("db", readinessProbe={"tcpSocket": {"port": 1}}))
+    world.schedule()
+    assert "waiting for dependencies: default/db" in reason(world, "web")
+    world.report("default/db.0", "running", ready=False)
+    world.schedule()
+    assert [each.state for each in allocations(world, "web")] == ["placed"]
+    assert "waiting for dependencies: default/db" in reason(world, "strict")
+
+
 def test_removing_a_dependency_starts_the_job() -> None:
     world = Told("a1")
     world.submit(spec("web", depends_on=["db"]))

@@ -1,0 +1,1 @@
+"""Translate Compose files to jobs, services, secrets and config maps."""

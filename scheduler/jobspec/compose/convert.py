@@ -1,0 +1,102 @@
+"""Translate a Compose project to the documents that ``skerry run`` submits.
+
+A service becomes a job, and the project becomes a namespace. As with Kubernetes manifests, every field is translated
+with its meaning, is harmless and causes a warning, or is refused by name. See docs/guides/compose-files.md.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+from scheduler.errors import JobFileError
+from scheduler.jobspec.compose.mounts import translate_mounts
+from scheduler.jobspec.compose.networks import translate_networks
+from scheduler.jobspec.compose.normalise import Compose
+from scheduler.jobspec.compose.project import Project, Service, ignore, refuse, skerry_name
+from scheduler.jobspec.compose.services import translate_dependencies, translate_service
+from scheduler.jobspec.kubernetes.convert import REFUSALS_SHOWN, convert
+from scheduler.jobspec.manifest import Bundle, Fields, Json
+
+_SECTIONS: Final = ("name", "version", "services", "networks", "volumes", "configs", "secrets")
+_NO_LABELS: Final = "only Docker's API shows it"
+_NO_TERMINAL: Final = "the command gets no terminal and no input, so a bare shell exits; use `skerry exec`"
+_NO_PRIVILEGES: Final = "workloads never get privileges on the node"
+_HARMLESS: Final = {
+    "annotations": _NO_LABELS,
+    "logging": "use `skerry logs`",
+    "develop": "use `skerry run` again after a change",
+    "tty": _NO_TERMINAL,
+    "stdin_open": _NO_TERMINAL,
+    "cpu_shares": "CPU time is shared in proportion to deploy.resources.reservations.cpus",
+}
+_HARMLESS_IN_DEPLOY: Final = {
+    "labels": _NO_LABELS,
+    "update_config": "only Docker Swarm reads it",
+    "rollback_config": "only Docker Swarm reads it",
+    "endpoint_mode": "only Docker Swarm reads it",
+}
+_ADVICE: Final = {
+    **dict.fromkeys(("privileged", "devices", "pid", "sysctls", "userns_mode", "cgroup_parent"), _NO_PRIVILEGES),
+    "ulimits": "a process can lower its own limits with `ulimit`",
+    "volumes_from": "list the volumes",
+    "external_links": "put the other service into this project",
+    "gpus": "convert the file and set resources.requests.gpu",
+}
+
+
+def convert_compose(
+    compose: Compose, documents: Sequence[Json] = (), files: Sequence[str] = (), namespace: str | None = None
+) -> Bundle:
+    """Translate a Compose project, and validate it together with other documents.
+
+    Args:
+        compose: The project's files.
+        documents: Job files and Kubernetes manifests that are submitted with it.
+        files: The name of each document's file.
+        namespace: Where the project goes. Default: the project's name.
+
+    Raises:
+        JobFileError: Compose is missing, or a field is invalid or unsupported. See `convert`.
+    """
+    project = translate(compose, compose.model(), namespace)
+    own = [*project.manifests.values(), *(service.job for service in project.services.values())]
+    bundle = convert([*own, *documents], [*[compose.label] * len(own), *(files or [""] * len(documents))])
+    bundle.warnings[:0] = dict.fromkeys([*compose.warnings, *project.bundle.warnings])
+    bundle.builds = project.bundle.builds
+    bundle.application = skerry_name(project.model["name"]).strip("-")
+    return bundle
+
+
+def translate(compose: Compose, model: Json, namespace: str | None = None) -> Project:
+    """Translate the output of `Compose.model`. Raises JobFileError with all refused fields."""
+    project = Project(compose, model, namespace or skerry_name(model["name"]).strip("-"))
+    root = Fields(model, compose.label, "", project.bundle)
+    root.take(*_SECTIONS, *(key for key in model if key.startswith("x-")))
+    if not model.get("services"):
+        root.refuse("services", "no service is active; set COMPOSE_PROFILES to choose profiles")
+    for key in model.get("services") or ():
+        fields = project.definition("service", key)
+        job = {"name": project.claim("name", key, key, fields, "name"), "namespace": project.namespace}
+        project.services[key] = Service(key, fields, fields.child("deploy"), job)
+    for service in project.services.values():
+        service.fields.take("profiles", "attach")
+        ignore(service.fields, _HARMLESS)
+        ignore(service.deploy, _HARMLESS_IN_DEPLOY)
+        refuse(service.fields, _ADVICE)
+        translate_service(project, service)
+    translate_dependencies(project)
+    translate_networks(project)
+    translate_mounts(project)
+    for fields in (root, *project.objects.values()):
+        ignore(fields, {"labels": _NO_LABELS})
+        fields.finish()
+    if refusals := list(dict.fromkeys(project.bundle.refusals)):
+        more = [f"and {len(refusals) - REFUSALS_SHOWN} more"] if len(refusals) > REFUSALS_SHOWN else []
+        raise JobFileError(
+            "\n  ".join(["Skerry cannot run this Compose file as written:", *refusals[:REFUSALS_SHOWN], *more]),
+            hint="correct these fields, or remove the fields that you do not need; see docs/guides/compose-files.md",
+            field="",
+            refused=refusals[:REFUSALS_SHOWN],
+        )
+    return project

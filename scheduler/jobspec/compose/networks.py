@@ -1,0 +1,140 @@
+"""Translate the networks, names and published ports of Compose services.
+
+In Docker, a name resolves to the containers' own addresses, healthy or not, and all their ports are reachable. Each
+name therefore becomes a headless service. A job's own service would have a virtual IP that forwards only declared
+ports. A network becomes a label, and ``ingress`` rules admit the jobs that have it.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+from scheduler.jobspec.compose.project import Project, Service, refuse
+from scheduler.jobspec.manifest import Fields, Json
+from scheduler.model.catalog import DYNAMIC_PORTS
+from scheduler.model.task import NAME_PATTERN
+
+NETWORK_LABEL: Final = "network.compose"
+_ALL_ADDRESSES: Final = ("", "0.0.0.0", "::")  # noqa: S104
+_LOOPBACK: Final = ("127.0.0.1", "::1")
+_ADDRESSES: Final = "Skerry assigns addresses, so use the service's name"
+
+
+def translate_networks(project: Project) -> None:
+    """Add the ports, labels and network rules of every job, and a Service for each of its names."""
+    for service in project.services.values():
+        fields = service.fields
+        fields.take("expose")  # it is documentation
+        service.job |= _name_resolution(fields)
+        mode = fields.get("network_mode", str, "")
+        if mode in ("host", "none"):
+            service.job["network"] = mode
+            fields.take("container_name")
+            if fields.get("ports", list, []):
+                fields.warn("ports", f"ignored, as Docker does with network_mode {mode}")
+        elif mode in ("", "bridge"):
+            _connect(project, service, mode)
+        else:
+            fields.refuse("network_mode", "not supported; use host, none or networks")
+    for service in project.services.values():
+        for link in service.fields.get("links", list, []):
+            key, _, alias = link.partition(":")
+            if alias and key in project.services:
+                _add_name(project, project.services[key], alias, service.fields, "links")
+
+
+def _name_resolution(fields: Fields) -> Json:
+    """Return the job's hostname, and its additions to ``/etc/hosts`` and ``/etc/resolv.conf``."""
+    refuse(fields, {"dns": "the node's resolvers answer for names outside the cluster; see agent.dns_servers"})
+    hostname = fields.get("hostname", str, "")
+    if hostname and not re.match(NAME_PATTERN, hostname):
+        fields.refuse("hostname", "must be a DNS label: up to 63 lower-case letters, digits and hyphens")
+        hostname = ""
+    aliases = []
+    for entry in fields.get("extra_hosts", list, []):
+        name, _, address = entry.partition("=")
+        if address == "host-gateway":
+            fields.refuse("extra_hosts", "host-gateway is not supported; the node's address is in SKERRY_GATEWAY_IP")
+        aliases.append({"ip": address.strip("[]"), "hostnames": [name]})
+    options = [
+        dict(zip(("name", "value"), text.split(":", 1), strict=False)) for text in fields.get("dns_opt", list, [])
+    ]
+    searches = fields.get("dns_search", list, [])
+    config = {"searches": searches, "options": options} if searches or options else None
+    values = {"hostname": hostname, "hostAliases": aliases, "dnsConfig": config}
+    return {key: value for key, value in values.items() if value}
+
+
+def _connect(project: Project, service: Service, mode: str) -> None:
+    fields, job = service.fields, service.job
+    networks = fields.child("networks")
+    names = [(service.key, fields, "name"), (fields.get("container_name", str, ""), fields, "container_name")]
+    names.append((job.get("hostname", ""), fields, "hostname"))
+    labels, is_internal = {}, True
+    for key in networks.value or [mode or "default"]:
+        attachment = networks.child(key)
+        refuse(attachment, {"ipv4_address": _ADDRESSES, "ipv6_address": _ADDRESSES})
+        names += [(alias, attachment, "aliases") for alias in attachment.get("aliases", list, [])]
+        labels[f"{NETWORK_LABEL}/{key}"] = "true"
+        is_internal &= _is_internal(project.definition("network", key))
+    peers = [{"labels": {label: value}} for label, value in labels.items()]
+    job |= {"labels": labels, "ingress": peers}
+    if is_internal:
+        job["egress"] = peers
+        if fields.get("ports", list, []):
+            fields.warn("ports", "ignored, as Docker does on an internal network")
+    else:
+        _publish(service)
+    for name, owner, key in names:
+        if name:
+            _add_name(project, service, name, owner, key)
+
+
+def _is_internal(network: Fields) -> bool:
+    """Check the definition of a network, and return whether it is cut off from the outside."""
+    network.take("name", "attachable")
+    refuse(network, {"external": "a project's networks are its own", "ipam": _ADDRESSES})
+    if network.get("driver", str, "bridge") not in ("bridge", "overlay"):
+        network.refuse("driver", "not supported; use bridge or overlay")
+    return network.get("internal", bool, False)
+
+
+def _publish(service: Service) -> None:
+    ports: list[Json] = []
+    public: list[str] = []
+    for port in service.fields.children("ports"):
+        port.take("mode", "name", "app_protocol")
+        target, protocol = port.get("target", int, 0), port.get("protocol", str, "tcp").upper()
+        published, address = str(port.get("published", object, "") or 0), port.get("host_ip", str, "")
+        if not published.isdecimal() or int(published) >= DYNAMIC_PORTS.start:
+            port.refuse("published", f"use one port below {DYNAMIC_PORTS.start}, or leave it out for a dynamic port")
+            continue
+        if protocol not in ("TCP", "UDP"):
+            port.refuse("protocol", "not supported; use tcp or udp")
+        if address in _ALL_ADDRESSES:
+            public.append(f"{target}/{protocol}")
+        elif address in _LOOPBACK:
+            port.warn("host_ip", "the port is published at the node's address, and only the cluster may connect to it")
+        else:
+            port.refuse("host_ip", "not supported; a port is published at the address of its node")
+        entry = {"containerPort": target, "protocol": protocol} | (
+            {"hostPort": int(published)} if int(published) else {}
+        )
+        if entry not in ports:  # it can be listed for both IPv4 and IPv6
+            ports.append(entry)
+    if ports:
+        service.job["ports"] = ports
+    if public:
+        service.job["ingress"].append({"cidr": "0.0.0.0/0", "ports": list(dict.fromkeys(public))})
+
+
+def _add_name(project: Project, service: Service, written: str, fields: Fields, key: str) -> None:
+    ports = dict.fromkeys((port["containerPort"], port["protocol"]) for port in service.job.get("ports", ()))
+    spec = {
+        "clusterIP": "None",
+        "publishNotReadyAddresses": True,
+        "selector": {"skerry/job": service.job["name"]},
+        "ports": [{"name": f"{kind.lower()}-{number}", "port": number, "protocol": kind} for number, kind in ports],
+    }
+    project.add("Service", project.claim("name", written, service.key, fields, key), {"spec": spec})

@@ -1,0 +1,208 @@
+"""Recognise Compose files, and let Compose itself validate and normalise them.
+
+``docker compose config`` checks the schema, and applies interpolation, ``.env``, ``env_file``, anchors, ``extends``,
+``include``, profiles and the merging of several files. Doing that here would be a second implementation that drifts.
+docker-compose 1.29, which Debian 12 ships, leaves some short syntax in its output. `_upgrade` rewrites that, so that
+the translation sees one format.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shlex
+import subprocess
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import cache
+from pathlib import Path
+from typing import Any, Final
+
+import yaml
+
+from scheduler.errors import JobFileError
+from scheduler.jobspec.manifest import Json
+
+TIMEOUT_S: Final = 30
+OUTPUT_BYTES_MAX: Final = 4 << 20
+MESSAGE_CHARS_MAX: Final = 1000
+_PROGRAMS: Final = (("docker", "compose"), ("docker-compose",))
+_LOG_LINE: Final = re.compile(r'time="[^"]*" level=\w+ msg="(.*)"')
+_PROJECT_NAME: Final = re.compile(r"""^name:[ \t]*["']?([-\w]+)["']?[ \t]*(#.*)?$""", re.MULTILINE)
+
+
+def is_compose(content: bytes) -> bool:
+    """Return whether a file is a Compose file. Aliases are not expanded."""
+    if b"services" not in content and b"include" not in content:
+        return False
+    try:
+        root = yaml.compose(content, yaml.SafeLoader)
+    except (yaml.YAMLError, RecursionError):  # Compose explains its own files better
+        return bool(re.search(rb"(?m)^services:", content)) and not re.search(rb"(?m)^apiVersion:", content)
+    keys = [key.value for key, _ in root.value] if isinstance(root, yaml.MappingNode) else []
+    return ("services" in keys or "include" in keys) and "apiVersion" not in keys and "command" not in keys
+
+
+@dataclass(slots=True)
+class Compose:
+    """The Compose program, applied to the files of one project.
+
+    Attributes:
+        files: Later files override earlier ones. Relative paths start at the directory of the first.
+        variables: Values for interpolation. They take precedence over the environment.
+        warnings: What Compose has printed.
+    """
+
+    files: Sequence[Path]
+    variables: Mapping[str, str]
+    warnings: list[str] = field(default_factory=list)
+
+    @property
+    def directory(self) -> Path:
+        """The project directory."""
+        return Path(os.path.abspath(self.files[0])).parent
+
+    @property
+    def label(self) -> str:
+        """The names of the files, for messages."""
+        return ", ".join(map(str, self.files))
+
+    def model(self) -> Json:
+        """Return the project in Compose's long syntax, with its ``name`` and only the active services.
+
+        Raises:
+            JobFileError: Compose is not installed, or rejects the files.
+        """
+        files = [os.path.abspath(file) for file in self.files]
+        if not _find_program()[1]:
+            return self._config(files)
+        # Version 1 knows no `name`, and prints the services of all profiles.
+        text = self.files[0].read_text(errors="replace")
+        named = _PROJECT_NAME.search(text)
+        if named:  # it takes "-" only as the only file
+            model = self._config(["/dev/stdin", *files[1:]], text.replace(named[0], "", 1))
+        else:
+            model = self._config(files)
+        settings = self.look_up("COMPOSE_PROJECT_NAME", "COMPOSE_PROFILES")
+        name = settings["COMPOSE_PROJECT_NAME"] or (named[1] if named else self.directory.name)
+        active = (settings["COMPOSE_PROFILES"] or "").split(",")
+        services = {
+            key: _upgrade(service)
+            for key, service in model.get("services", {}).items()
+            if not service.get("profiles") or any(profile in active for profile in ("*", *service["profiles"]))
+        }
+        return model | {"name": re.sub(r"[^-_a-z0-9]", "", name.lower()), "services": services}
+
+    def look_up(self, *names: str) -> dict[str, str | None]:
+        """Return variables as Compose sees them, which includes ``.env``. Raises JobFileError."""
+        if not (self.directory / ".env").exists():
+            return {name: self.variables.get(name, os.environ.get(name)) for name in names}
+        probe = {"services": {"probe": {"image": "probe", "environment": dict.fromkeys(names)}}}
+        values = self._config(["-"], json.dumps(probe))["services"]["probe"].get("environment", {})
+        return {name: values.get(name) for name in names}
+
+    def _config(self, files: Sequence[str], stdin: str = "") -> Json:
+        program, is_version_1 = _find_program()
+        command = [*program, f"--project-directory={self.directory}", *(f"--file={file}" for file in files), "config"]
+        command += [] if is_version_1 else ["--format=json"]
+        environment = {**os.environ, **self.variables}
+        try:
+            done = subprocess.run(  # noqa: S603
+                command,
+                input=stdin.encode(),
+                cwd=self.directory,
+                env=environment,
+                capture_output=True,
+                timeout=TIMEOUT_S,
+            )
+        except subprocess.TimeoutExpired:
+            raise self._error(f"Compose did not finish within {TIMEOUT_S} s") from None
+        lines = done.stderr.decode(errors="replace").splitlines()
+        messages = [logged[1].replace('\\"', '"') if (logged := _LOG_LINE.match(line)) else line for line in lines]
+        messages = [text for text in messages if text.strip() and "`version` is obsolete" not in text]
+        if done.returncode != 0:
+            raise self._error(" ".join(messages)[-MESSAGE_CHARS_MAX:], is_version_1=is_version_1)
+        if len(done.stdout) > OUTPUT_BYTES_MAX:
+            raise self._error(f"the project has more than {OUTPUT_BYTES_MAX} bytes once it is expanded")
+        self.warnings += [f"{self.label}: {text}" for text in messages]
+        model: Json = _unescape(yaml.safe_load(done.stdout) if is_version_1 else json.loads(done.stdout))
+        return model
+
+    def _error(self, message: str, *, is_version_1: bool = False) -> JobFileError:
+        hint = "correct the file; `docker compose config` checks it"
+        if is_version_1:
+            hint = "correct the file, or install Compose 2 or later: docker-compose 1.29 does not know newer fields"
+        return JobFileError(f"{self.label}: {message}", hint=hint, field="")
+
+
+@cache
+def _find_program() -> tuple[tuple[str, ...], bool]:
+    """Return the command that runs Compose, and whether it is version 1. Raises JobFileError."""
+    for program in _PROGRAMS:
+        with suppress(OSError, subprocess.SubprocessError):
+            command = [*program, "version", "--short"]
+            done = subprocess.run(command, capture_output=True, timeout=TIMEOUT_S, check=True)  # noqa: S603
+            return program, done.stdout.startswith(b"1.")
+    raise JobFileError(
+        "reading a Compose file needs `docker compose` or `docker-compose`",
+        hint="on Debian or Ubuntu: apt-get install docker-compose; only `build` needs a running Docker daemon",
+        field="",
+    )
+
+
+def _unescape(value: Any) -> Any:
+    """Compose prints a file that it can read again, so it doubles every dollar sign."""
+    if isinstance(value, dict):
+        return {key: _unescape(inner) for key, inner in value.items()}
+    if isinstance(value, list):
+        return [_unescape(inner) for inner in value]
+    return value.replace("$$", "$") if isinstance(value, str) else value
+
+
+def _upgrade(service: Json) -> Json:
+    """Rewrite a service from docker-compose 1.29 as later versions print it."""
+    service = dict(service)
+    for key in ("command", "entrypoint"):
+        if isinstance(service.get(key), str):
+            with suppress(ValueError):  # an open quote: the translation refuses the string
+                service[key] = shlex.split(service[key])
+    hosts = service.get("extra_hosts", [])
+    pairs = hosts.items() if isinstance(hosts, dict) else (re.split("[=:]", text, maxsplit=1) for text in hosts)
+    service["extra_hosts"] = ["=".join(pair) for pair in pairs]
+    check = service.get("healthcheck", {})
+    if isinstance(check.get("test"), str):
+        check["test"] = ["CMD-SHELL", check["test"]]
+    for link in service.get("links", ()):
+        service.setdefault("depends_on", {}).setdefault(link.partition(":")[0], {"condition": "service_started"})
+    if "network_mode" not in service:
+        service["networks"] = service.get("networks") or {"default": None}
+    service["ports"] = [_long_port(port) if isinstance(port, str) else port for port in service.get("ports", ())]
+    service["volumes"] = [_long_mount(item) if isinstance(item, str) else item for item in service.get("volumes", ())]
+    return service
+
+
+def _long_port(text: str) -> Json:
+    """Parse ``[[ADDRESS:]PUBLISHED:]TARGET[/PROTOCOL]``. Compose has already expanded ranges of targets."""
+    numbers, _, protocol = text.partition("/")
+    address, published, target = ["", "", *numbers.rsplit(":", 2)][-3:]
+    return {
+        "host_ip": address.strip("[]"),
+        "published": published,
+        "target": int(target),
+        "protocol": protocol or "tcp",
+    }
+
+
+def _long_mount(text: str) -> Json:
+    """Parse ``[SOURCE:]TARGET[:OPTIONS]``. Compose has already made the paths absolute."""
+    parts = text.split(":", 2)
+    if len(parts) == 1 or not parts[1].startswith("/"):
+        parts.insert(0, "")
+    source, target, options = parts[0], parts[1], "".join(parts[2:]).split(",")
+    mount: Json = {"source": source, "target": target, "read_only": "ro" in options}
+    if not source.startswith("/"):
+        return mount | {"type": "volume", "volume": {"nocopy": "nocopy" in options}}
+    propagation = next((option for option in options if option.endswith(("shared", "slave"))), "")
+    return mount | {"type": "bind", "bind": {"propagation": propagation}}

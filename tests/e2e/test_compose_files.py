@@ -1,0 +1,185 @@
+"""Compose files on real nodes, with images that the local Docker builds. The soak tests run `examples/compose`."""
+
+from __future__ import annotations
+
+import json
+import shutil
+import subprocess
+import urllib.request
+import uuid
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.support import images
+from tests.support.dev_cluster import EXAMPLES
+from tests.support.isolated_cluster import IsolatedCluster, isolated_cluster
+from tests.support.polling import until
+
+pytestmark = [pytest.mark.root, pytest.mark.netns, pytest.mark.docker]
+
+WAIT = ("--wait", "--wait-timeout=120")
+JOBS = ("web", "redis", "db")
+DOCKERFILE = """
+ARG BASE
+FROM $BASE
+COPY --chown=999:999 seed /srv/data
+ENTRYPOINT ["sh", "-c"]
+"""
+PROJECT = """
+x-common: &common {image: "${BUILT}", stop_grace_period: 1s}
+services:
+  prepare:
+    <<: *common
+    build: {context: ., args: {BASE: "${BASE}"}}
+    user: postgres
+    command: ["echo prepared by $$(id -un) >>/srv/data/index.html"]
+    volumes: ["site_data:/srv/data"]
+    network_mode: none
+  my_store:
+    <<: *common
+    hostname: vault
+    stop_signal: SIGUSR1
+    command: ["trap 'echo got USR1; exit' USR1; httpd -f -p 81 -h /srv/data & wait"]
+    healthcheck: {test: "false", interval: 1s}
+    volumes: ["site_data:/srv/data:ro"]
+    networks: {back: {aliases: [archive]}}
+    depends_on: {prepare: {condition: service_completed_successfully}}
+  client:
+    <<: *common
+    entrypoint: [sleep, "600"]
+    environment: {A: "1", LITERAL: "$$(A) $$$$(A) $$$$ ${FROM_DOT_ENV}"}
+    healthcheck: {test: 'test "$$(echo $$A)" = 1', interval: 1s, timeout: 10s}
+    volumes: ["./conf:/srv", /srv/data]
+    secrets: [token]
+    networks: [front, back]
+    depends_on: [my_store]
+  outsider:
+    <<: *common
+    command: [sleep 600]
+    networks: [front]
+networks: {front: , back: }
+volumes: {site_data: }
+secrets: {token: {file: token.txt}}
+"""
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[IsolatedCluster]:
+    with isolated_cluster(tmp_path_factory.mktemp("compose")) as running:
+        yield running
+
+
+@pytest.fixture
+def repository() -> Iterator[str]:
+    """A unique name for Docker images, which are removed afterwards."""
+    name = f"skerry-test-{uuid.uuid4().hex[:8]}"
+    yield name
+    listed = ["docker", "images", "--format={{.Repository}}:{{.Tag}}", f"{name}*"]
+    if found := subprocess.run(listed, capture_output=True, text=True, check=True).stdout.split():
+        subprocess.run(["docker", "rmi", *found], capture_output=True, check=True)
+
+
+def load_into_docker(layout: Path, name: str) -> str:
+    subprocess.run(["docker", "load", "-i", images.docker_archive(layout, name)], capture_output=True, check=True)
+    return name
+
+
+def succeed(cluster: IsolatedCluster, *arguments: str) -> str:
+    ran = cluster.run(*arguments)
+    assert ran.returncode == 0, ran.stdout + ran.stderr
+    return ran.stdout
+
+
+def test_project_runs_with_the_meaning_that_compose_gives_it(
+    cluster: IsolatedCluster, repository: str, tmp_path: Path
+) -> None:
+    base = load_into_docker(images.busybox(tmp_path / "base"), f"{repository}:base")
+    files = {
+        "compose.yaml": PROJECT,
+        ".env": f"BASE={base}\nBUILT={repository}:built\nFROM_DOT_ENV=dot\n",
+        "Dockerfile": DOCKERFILE,
+        "seed/index.html": "from the image\n",
+        "conf/deep/app.conf": "setting\n",
+        "token.txt": "s3cret\n",
+    }
+    for name, text in files.items():
+        (tmp_path / "shop" / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / "shop" / name).write_text(text)
+    # my_store never becomes healthy, so waiting for everything would time out. The client must start regardless.
+    succeed(cluster, "run", str(tmp_path / "shop" / "compose.yaml"))
+    ready = {"client": 1, "outsider": 1}
+    until(lambda: ready.items() <= ready_counts(cluster).items(), "the client is healthy", timeout_s=120)
+
+    script = """
+        echo "$LITERAL"; cat /run/secrets/token /srv/deep/app.conf /srv/data/index.html; stat -c %U /srv/data/index.html
+        for name in my_store archive vault; do wget -qO- $name:81 | xargs; done
+    """
+    assert succeed(cluster, "exec", "shop/client", "--", "sh", "-c", script).splitlines() == [
+        "$(A) $$(A) $$ dot",
+        "s3cret",
+        "setting",
+        "from the image",
+        "postgres",
+        *["from the image prepared by postgres"] * 3,
+    ]
+    denied = cluster.run("exec", "shop/outsider", "--", "nc", "-w", "1", "my_store", "81")
+    assert "timed out" in denied.stderr, denied.stdout + denied.stderr
+    assert succeed(cluster, "exec", "shop/my-store.0", "--", "hostname") == "vault\n"
+    succeed(cluster, "stop", "shop/my-store")
+    until(lambda: "got USR1" in cluster.run("logs", "shop/my-store").stdout, "the stop signal arrives")
+    succeed(cluster, "app", "rm", "shop")
+    assert set(ready_counts(cluster).values()) == {0}
+
+
+def ready_counts(cluster: IsolatedCluster) -> dict[str, int]:
+    jobs = cluster.json("job", "ls", "-n", "shop")["jobs"]
+    assert all(job["state"] != "failed" for job in jobs), [cluster.run("job", "show", j["job"]).stdout for j in jobs]
+    return {job["job"].partition("/")[2]: job["counts"]["ready"] for job in jobs}
+
+
+@pytest.mark.soak
+@pytest.mark.timeout(900)
+def test_example_runs_on_three_nodes_and_an_experiment_cuts_it_from_its_database(
+    cluster: IsolatedCluster, repository: str, tmp_path: Path
+) -> None:
+    for name in ("redis", "postgres"):
+        succeed(cluster, "image", "push", str(images.stock(name)), f"--name={name}:{images.STOCK_TAGS[name]}")
+    python = shutil.copytree(images.stock("python"), tmp_path / "python")
+    project = shutil.copytree(EXAMPLES / "compose", tmp_path / "project")
+    base = load_into_docker(python, f"{repository}:python")
+    (project / ".env").write_text(f"PYTHON_IMAGE={base}\nCOMPOSE_PROJECT_NAME={repository}\n")
+
+    def run() -> dict[str, list[dict[str, object]]]:
+        succeed(cluster, "run", str(project / "compose.yaml"), *WAIT)
+        return {name: cluster.json("job", "show", f"{repository}/{name}")["allocations"] for name in JOBS}
+
+    def request(path: str, data: bytes | None = None) -> str:
+        address = cluster.address_of(str(allocations["web"][0]["node"]))
+        with urllib.request.urlopen(f"http://{address}:8080{path}", data, timeout=10) as response:
+            return str(response.read().decode().strip())
+
+    allocations = run()
+    assert {each["node"] for placed in allocations.values() for each in placed} == {"a1", "a2", "a3"}
+    assert request("/") == "Hello from web-0, visit 1"
+    assert request("/notes", b"buy milk") == "buy milk"
+
+    epochs = {name: [each["epoch"] for each in placed] for name, placed in allocations.items()}
+    assert {name: [each["epoch"] for each in placed] for name, placed in run().items()} == epochs
+    subprocess.run(["docker", "tag", f"{repository}-web", f"{repository}:first"], check=True)  # to remove it later
+    source = project / "web" / "app.py"
+    source.write_text(source.read_text().replace(", visit", "; visit"))
+    allocations = run()
+    assert (request("/"), request("/notes")) == ("Hello from web-0; visit 2", "buy milk")
+    assert [each["epoch"] for each in allocations["db"]] == epochs["db"]
+    succeed(cluster, "app", "rm", repository)  # the experiment needs its host port
+
+    out, scenario = tmp_path / "run", project / "cut-database.toml"
+    scenario.write_text(f"cluster.replicas = 1\n{scenario.read_text()}")
+    print(succeed(cluster, "chaos", "run", str(scenario), f"--out={out}"))
+    result = json.loads((out / "result.json").read_text())
+    assert result["verdict"] == "pass"
+    assert 0 < result["metrics"]["client_availability_pct"] < 100
+    assert result["metrics"]["client_unavailable_ms"] > 2000
+    assert "503" in (out / "history.jsonl").read_text()

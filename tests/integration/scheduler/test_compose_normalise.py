@@ -1,0 +1,84 @@
+"""Each installed version of Compose yields the same jobs. These tests need no Docker daemon."""
+
+from __future__ import annotations
+
+import shutil
+from functools import cache
+from pathlib import Path
+
+import pytest
+
+from chaos.scenario.schema import load_scenario
+from scheduler.errors import JobFileError
+from scheduler.jobspec.compose import normalise
+from scheduler.jobspec.compose.convert import convert_compose
+from scheduler.jobspec.compose.normalise import Compose
+from scheduler.model.secrets import escape_references
+from tests.support.dev_cluster import EXAMPLES
+
+FILES = {
+    ".env": "TAG=7\nCOMPOSE_PROFILES=debug\n",
+    "web.env": "FROM_FILE=yes\nMODE=file\n",
+    "compose.yaml": """
+name: shop
+x-base: &base {image: "app:${TAG}", restart: always}
+services:
+  web:
+    <<: *base
+    command: sh -c 'echo $$HOME $$(date) ${UNSET_VARIABLE}'
+    env_file: web.env
+    environment: [MODE=base]
+    ports: ["127.0.0.1:53:5353/udp", "80-81:8080-8081"]
+    volumes: ["data:/data:nocopy", "./web.env:/etc/web.env:ro", /cache]
+    mem_limit: 1g
+    extra_hosts: ["old:2001:db8::1"]
+    dns_search: example.com
+    links: ["debugger:gdb"]
+  debugger: {<<: *base, profiles: [debug]}
+  tracer: {<<: *base, profiles: [trace], privileged: true}
+volumes: {data: }
+""",
+    "override.yaml": "services: {web: {environment: {MODE: override}}}",
+}
+
+
+@pytest.fixture(autouse=True, params=["docker-compose", "docker-compose-latest"])
+def program(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    """``tools/system-packages`` installs Debian's version 1 and a current one."""
+    if shutil.which(request.param) is None:
+        pytest.skip(f"needs {request.param}")
+    monkeypatch.setattr(normalise, "_PROGRAMS", [(request.param,)])
+    monkeypatch.setattr(normalise, "_find_program", cache(normalise._find_program.__wrapped__))
+
+
+def test_compose_applies_variables_anchors_overrides_and_profiles(tmp_path: Path) -> None:
+    for name, text in FILES.items():
+        (tmp_path / name).write_text(text)
+    bundle = convert_compose(Compose([tmp_path / "compose.yaml", tmp_path / "override.yaml"], {}))
+    _, web = bundle.jobs
+    assert (web["namespace"], web["image"], web["depends_on_start"]) == ("shop", "app:7", ["debugger"])
+    assert web["args"] == ["sh", "-c", escape_references("echo $HOME $(date) ")]
+    assert web["env"] == {"FROM_FILE": "yes", "MODE": "override"}
+    assert web["resources"]["limits"]["memory"] == 1 << 30
+    assert web["hostAliases"] == [{"ip": "2001:db8::1", "hostnames": ["old"]}]
+    assert web["dnsConfig"]["searches"] == ["example.com"]
+    ports = {(port["hostPort"], port["containerPort"], port["protocol"]) for port in web["ports"]}
+    assert ports == {(53, 5353, "UDP"), (80, 8080, "TCP"), (81, 8081, "TCP")}
+    assert web["ingress"][-1]["ports"] == ["8080/TCP", "8081/TCP"]
+    copied = {mount["mountPath"]: mount.get("copy_from_image") for mount in web["volumeMounts"]}
+    assert copied == {"/data": False, "/etc/web.env": None, "/cache": True}
+    assert [each.name for each in bundle.resources if each.kind == "Service"] == ["debugger", "web", "gdb"]
+    assert "UNSET_VARIABLE" in bundle.warnings[0]
+
+
+def test_schema_error_names_the_file_the_service_and_the_field(tmp_path: Path) -> None:
+    (tmp_path / "compose.yaml").write_text("services: {web: {image: a, prots: [80]}}")
+    with pytest.raises(JobFileError, match=r"compose.yaml: .*web.*prots"):
+        convert_compose(Compose([tmp_path / "compose.yaml"], {}))
+
+
+def test_scenario_deploys_a_project_in_its_own_namespace_with_its_parameters() -> None:
+    system = load_scenario(str(EXAMPLES / "compose" / "cut-database.toml")).system
+    bundle = system.bundle({"GREETING": "Hi"}, "run1")
+    assert {each["namespace"] for each in bundle.jobs} == {each.namespace for each in bundle.resources} == {"run1"}
+    assert (bundle.jobs[-1]["env"], bundle.builds[0].image) == ({"GREETING": "Hi"}, "notes-web")

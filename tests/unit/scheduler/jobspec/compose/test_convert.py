@@ -1,0 +1,237 @@
+"""The translation of projects that Compose has normalised. These tests need no Compose."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from typing import Any
+from unittest.mock import patch
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from agents.hooks import expand
+from scheduler.errors import JobFileError
+from scheduler.jobspec.compose.convert import convert_compose
+from scheduler.jobspec.compose.normalise import Compose, is_compose
+from scheduler.jobspec.manifest import Build, Bundle
+from scheduler.jobspec.resolve import resolve_object
+from scheduler.model.secrets import escape_references
+
+Json = dict[str, Any]
+DATA = {"type": "volume", "source": "data", "target": "/data"}
+CHECK = {"test": ["CMD", "true"]}
+
+
+def project(services: dict[str, Json], directory: Path = Path("/nowhere"), **sections: Json) -> Bundle:
+    model = {"name": "my_shop", "services": {key: {"image": "app"} | each for key, each in services.items()}} | sections
+    with patch.object(Compose, "model", return_value=model):
+        return convert_compose(Compose([directory / "compose.yaml"], {}))
+
+
+def job_of(directory: Path = Path("/nowhere"), **service: Any) -> Json:
+    return project({"web": service}, directory).jobs[0]
+
+
+def bind(source: Path | str, target: str = "/app", **more: Any) -> Json:
+    return {"type": "bind", "source": str(source), "target": target, "bind": {}, **more}
+
+
+def after(other: str, condition: str) -> Json:
+    return {"depends_on": {other: {"condition": f"service_{condition}"}}}
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        ("x-a: &a {image: a}\nservices: {web: *a}", True),
+        ('{"services": {}}', True),
+        ("include: [other.yaml]", True),
+        ("services:\n  web: [", True),
+        ("name: services\nimage: a", False),
+        ("apiVersion: v1\nkind: ConfigMap\ndata: {a: 'services:'}\n---\napiVersion: v1", False),
+        ('name = "services"\n[resources]', False),
+    ],
+)
+def test_compose_files_are_recognised_by_their_content(text: str, expected: bool) -> None:
+    assert is_compose(text.encode()) is expected
+
+
+def test_defaults_are_those_of_docker() -> None:
+    bundle = project({"My_Web": {}})
+    job = resolve_object(bundle.jobs[0])
+    assert (bundle.application, job.workload.namespace, job.workload.job) == ("my-shop", "my-shop", "my-web")
+    assert (bundle.jobs[0]["restartPolicy"], job.workload.task.termination_grace_period_seconds) == ("Never", 10)
+    limits = job.workload.limits
+    assert (limits.memory_bytes, limits.cpu_millicores, limits.pids) == (0, 0, 4_194_304)
+    assert not bundle.warnings
+
+
+@pytest.mark.parametrize(
+    ("service", "expected"),
+    [
+        ({"command": ["a"]}, {"command": None, "args": ["a"]}),
+        ({"entrypoint": ["e"], "command": None}, {"command": ["e"], "args": None}),
+        ({"entrypoint": [], "command": ["a", "b"]}, {"command": ["a", "b"], "args": None}),
+        ({"environment": {"A": "", "B": None, "C": 1}}, {"env": {"A": "", "C": "1"}}),
+        ({"restart": "on-failure:3"}, {"restartPolicy": "OnFailure", "backoffLimit": 3}),
+        ({"restart": "no", "deploy": {"restart_policy": {"condition": "any"}}}, {"restartPolicy": "Always"}),
+        ({"deploy": {"replicas": 0}}, {"replicas": 0}),
+        ({"stop_grace_period": "1m0.5s"}, {"terminationGracePeriodSeconds": 61}),
+        ({"platform": "linux/arm64/v8"}, {"nodeSelector": {"kubernetes.io/arch": "arm64"}}),
+        ({"healthcheck": CHECK | {"disable": True}}, {"readinessProbe": None}),
+        ({"network_mode": "host"}, {"network": "host", "ingress": None}),
+    ],
+)
+def test_field_is_translated(service: Json, expected: Json) -> None:
+    job = job_of(**service)
+    assert {key: job.get(key) for key in expected} == expected
+
+
+@given(st.text("$()A-"))
+def test_process_receives_escaped_text_unchanged(text: str) -> None:
+    assert expand(escape_references(text), {"A": "expanded"}) == text
+
+
+def test_limits_reserve_nothing() -> None:
+    job = resolve_object(job_of(cpus=8, mem_limit="1.5g", pids_limit=-1))
+    assert (job.workload.limits.cpu_millicores, job.workload.limits.memory_bytes) == (8000, 1536 << 20)
+    assert (job.cpu_millicores, job.memory_bytes) == (100, 64 << 20)
+
+
+@pytest.mark.parametrize(("more", "first_s"), [({}, 30), ({"start_period": "1m"}, 5), ({"interval": "500ms"}, 1)])
+def test_health_check_begins_when_dockers_would_and_never_restarts(more: Json, first_s: int) -> None:
+    job = job_of(healthcheck=CHECK | more)
+    assert (job["readinessProbe"]["initialDelaySeconds"], job["readinessProbe"]["timeoutSeconds"]) == (first_s, 30)
+    assert not {"livenessProbe", "startupProbe"} & job.keys()
+
+
+def test_each_condition_waits_for_its_own_state() -> None:
+    conditions = {"db": "healthy", "cache": "started", "migrate": "completed_successfully"}
+    web = {"depends_on": {key: {"condition": f"service_{name}"} for key, name in conditions.items()}}
+    web["depends_on"]["inactive"] = {"condition": "service_started", "required": False}
+    jobs = project({"web": web, "db": {"healthcheck": CHECK}, "cache": {"healthcheck": CHECK}, "migrate": {}}).jobs
+    assert (jobs[0]["depends_on"], jobs[0]["depends_on_start"]) == (["db", "migrate"], ["cache"])
+    assert [job.get("kind") for job in jobs] == [None, None, None, "batch"]
+
+
+def test_only_public_ports_are_open_beyond_the_network() -> None:
+    ports = [{"target": 80, "published": "8080"}, {"target": 81, "published": "81", "host_ip": "127.0.0.1"}]
+    services = {"web": {"ports": ports}, "db": {"ports": ports, "networks": {"back": None}}}
+    web, db = project(services, networks={"back": {"internal": True}}).jobs
+    assert web["ingress"] == [{"labels": web["labels"]}, {"cidr": "0.0.0.0/0", "ports": ["80/TCP"]}]
+    assert db["ingress"] == db["egress"] == [{"labels": {"network.compose/back": "true"}}]
+    assert "ports" not in db
+
+
+def test_build_gets_the_projects_name_and_its_options() -> None:
+    build = {"context": "/src", "target": "dev", "args": {"A": "1", "B": None}}
+    arguments = ("--file=/src/Dockerfile", "--build-arg=A=1", "--target=dev", "--", "/src")
+    assert project({"web": {"image": None, "build": build}}).builds == [Build("my_shop-web", arguments)]
+
+
+def test_directory_is_copied_without_what_other_mounts_cover(tmp_path: Path) -> None:
+    (tmp_path / "modules").mkdir()
+    (tmp_path / "modules/large").write_bytes(bytes(1 << 20))
+    (tmp_path / "run.sh").write_text("one")
+    (tmp_path / "run.sh").chmod(0o755)
+    service = {"volumes": [bind(tmp_path), {"type": "volume", "target": "/app/modules"}]}
+    bundle = project({"web": service}, tmp_path)
+    copied, anonymous = bundle.jobs[0]["volumes"]
+    assert {item["path"]: item["mode"] for item in copied["configMap"]["items"]} == {
+        "run.sh": 0o755,
+        "modules/.keep": 0o644,
+    }
+    assert anonymous["local"]["per_allocation"]
+    assert "read-only" in bundle.warnings[0]
+    (tmp_path / "run.sh").write_text("two")
+    assert job_of(tmp_path, **service)["annotations"] != bundle.jobs[0]["annotations"]
+
+
+def test_private_file_becomes_a_secret_and_leaves_no_hash(tmp_path: Path) -> None:
+    (tmp_path / "key").touch(0o600)
+    bundle = project({"web": {"volumes": [bind(tmp_path / "key")]}}, tmp_path)
+    assert [resource.kind for resource in bundle.resources] == ["Service", "Secret"]
+    assert "annotations" not in bundle.jobs[0]
+
+
+def test_missing_directory_becomes_a_volume_that_services_share(tmp_path: Path) -> None:
+    data = tmp_path / "data"
+    bundle = project({"db": {"volumes": [bind(data)]}, "backup": {"volumes": [bind(data, read_only=True)]}}, tmp_path)
+    assert bundle.jobs[0]["volumes"] == bundle.jobs[1]["volumes"]
+    assert "becomes the volume bind-data-" in bundle.warnings[0]
+
+
+@pytest.mark.parametrize(
+    ("create", "message"),
+    [
+        (lambda path: path.write_bytes(bytes(512 << 10)), "too large"),
+        (lambda path: [path.with_name(str(number)).touch() for number in range(257)], "too large"),
+        (lambda path: path.symlink_to("/etc/passwd"), "symbolic link"),
+        (os.mkfifo, "not a regular file"),
+    ],
+)
+def test_directory_that_cannot_be_copied_is_refused(tmp_path: Path, create: Any, message: str) -> None:
+    create(tmp_path / "entry")
+    with pytest.raises(JobFileError, match=rf"service web: volumes\[0\].source: .*{message}"):
+        job_of(tmp_path, volumes=[bind(tmp_path)])
+
+
+def test_volume_may_have_a_second_writer_only_after_the_first_has_completed() -> None:
+    def chain(condition: str) -> Bundle:
+        web = {"volumes": [DATA], **after("middle", "started")}
+        return project({"seed": {"volumes": [DATA]}, "middle": after("seed", condition), "web": web})
+
+    assert chain("completed_successfully").jobs[2]["volumeMounts"][0]["copy_from_image"]
+    with pytest.raises(JobFileError, match=r"service web: volumes\[0\].source: seed also writes"):
+        chain("started")
+
+
+@pytest.mark.parametrize(
+    ("service", "field"),
+    [
+        ({"privileged": True}, "privileged"),
+        ({"cap_add": ["NET_ADMIN"]}, "cap_add"),
+        ({"security_opt": ["seccomp:unconfined"]}, "security_opt"),
+        ({"hostname": "a.b"}, "hostname"),
+        ({"extra_hosts": ["host=host-gateway"]}, "extra_hosts"),
+        ({"ipc": "host"}, "ipc"),
+        ({"entrypoint": []}, "entrypoint"),
+        ({"command": []}, "command"),
+        ({"healthcheck": {"interval": "1s"}}, "healthcheck.test"),
+        ({"network_mode": "service:db"}, "network_mode"),
+        ({"container_name": "DB"}, "container_name"),
+        ({"networks": {"default": {"aliases": ["a.b"]}}}, "networks.default.aliases"),
+        ({"networks": {"default": {"ipv4_address": "10.0.0.2"}}}, "networks.default.ipv4_address"),
+        ({"ports": [{"target": 1, "published": "1-2"}]}, "ports[0].published"),
+        ({"ports": [{"target": 1, "host_ip": "10.0.0.1"}]}, "ports[0].host_ip"),
+        ({"volumes": [bind("/var/run/docker.sock")]}, "volumes[0].source"),
+        ({"volumes": [{"type": "bind", "source": "/nowhere/a", "target": "/a"}]}, "volumes[0].source"),
+        ({"volumes": [DATA], "scale": 2}, "volumes[0].source"),
+        ({"build": {"context": "/src", "ssh": ["default"]}}, "build.ssh"),
+        ({"deploy": {"mode": "global"}}, "deploy.mode"),
+        (after("db", "healthy"), "depends_on.db.condition"),
+        (after("db", "completed_successfully"), "depends_on.db.condition"),
+        (after("inactive", "started"), "depends_on.inactive"),
+    ],
+)
+def test_field_is_refused_with_its_file_and_service(service: Json, field: str) -> None:
+    with pytest.raises(JobFileError) as raised:
+        project({"web": service, "db": {"restart": "always"}})
+    (refusal,) = raised.value.details["refused"]
+    assert refusal.startswith(f"/nowhere/compose.yaml: service web: {field}: ")
+
+
+@pytest.mark.parametrize(
+    ("service", "sections", "message"),
+    [
+        ({"volumes": [DATA]}, {"volumes": {"data": {"external": True}}}, "volume data: external"),
+        ({}, {"networks": {"default": {"driver": "macvlan"}}}, "network default: driver"),
+        ({"secrets": [{"source": "key"}]}, {"secrets": {"key": {"file": "/nowhere/key"}}}, "secret key: file"),
+        ({"secrets": [{"source": "key"}]}, {"secrets": {"key": {"environment": "NOT_SET"}}}, "secret key: environment"),
+    ],
+)
+def test_definition_is_refused_by_name(service: Json, sections: Json, message: str) -> None:
+    with pytest.raises(JobFileError, match=message):
+        project({"web": service}, **sections)
