@@ -7,7 +7,7 @@ from collections.abc import Iterable, Sequence
 from scheduler.errors import JobFileError
 from scheduler.jobspec.schema import JobSpec
 from scheduler.model.task import containers_of, is_pod, runs_to_completion
-from scheduler.model.types import CPU_POLICY_LABEL, ContainerAmounts, Limits
+from scheduler.model.types import AMOUNT_MAX, CPU_POLICY_LABEL, ContainerAmounts, Limits
 
 
 def check_containers(spec: JobSpec) -> None:
@@ -58,7 +58,7 @@ def total_amounts(spec: JobSpec, amounts: Sequence[ContainerAmounts]) -> Contain
         max(_total_storage_limit(stage) for stage in stages) if _total_storage_limit(final) else 0,
         main.limits.io,
     )
-    return ContainerAmounts(
+    total = ContainerAmounts(
         "",
         limits,
         max(sum(each.cpu_millicores for each in stage) for stage in stages),
@@ -66,6 +66,10 @@ def total_amounts(spec: JobSpec, amounts: Sequence[ContainerAmounts]) -> Contain
         max(sum(each.pids for each in stage) for stage in stages),
         max(sum(each.storage_bytes for each in stage) for stage in stages),
     )
+    if max(limits.memory_bytes, limits.storage_bytes, total.memory_bytes, total.storage_bytes) > AMOUNT_MAX:
+        why = "the containers have more than 1Ei of memory or ephemeral-storage together"
+        raise JobFileError(why, hint="lower their requests and limits", field="resources")
+    return total
 
 
 def _total_storage_limit(stage: Sequence[ContainerAmounts]) -> int:

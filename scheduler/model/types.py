@@ -113,7 +113,8 @@ DISK_PRESSURE = "skerry/disk-pressure"
 """A taint of a node whose disk is full."""
 
 
-Amount = Annotated[int, Meta(ge=0, le=1 << 60)]
+AMOUNT_MAX = 1 << 60
+Amount = Annotated[int, Meta(ge=0, le=AMOUNT_MAX)]
 """A resource amount. The sum of two fits in int64."""
 Extended = Annotated[dict[ResourceName, Annotated[int, Meta(ge=1, le=UNITS_MAX)]], Meta(max_length=EXTENDED_MAX)]
 """Extended resources: whole-number amounts by name."""

@@ -151,7 +151,10 @@ class Generator:
             fields = schema["properties"] | dict(
                 zip([FPGA], schema.get("patternProperties", {}).values(), strict=False)
             )
-            chosen = [field for field in fields if field in schema["required"] or rng.random() < 0.55]
+            is_container = "command" in fields and "env" in fields
+            share = 0.2 if is_container else 0.55  # with half of its many fields, a container is almost never valid
+            required = (*schema["required"], *(["command"] if is_container else []))
+            chosen = [field for field in fields if field in required or rng.random() < share]
             if (group := ALTERNATIVES.get(schema["title"])) and rng.random() < 0.9:
                 chosen = [*(field for field in chosen if field not in group), rng.choice(group)]
             return {field: self.value(fields[field], field, small=small) for field in chosen}
