@@ -58,8 +58,9 @@ class Reporter:
         return len(self._in_flight.reports) if self._in_flight and self._in_flight.may_defer else 0
 
     def add(self, status: AllocationStatus) -> None:
-        """Append a report to the queue."""
-        self._queue.append(status)
+        """Append a report to the queue, unless it is already waiting there. Copies would delay newer reports."""
+        if status not in self._queue:
+            self._queue.append(status)
 
     def add_migration(self, report: migration.MigrationReport) -> None:
         """Append a report on a migration to the queue."""

@@ -37,6 +37,13 @@ def test_a_status_keeps_number_and_contents_until_it_is_committed():
     assert second.reports == (status(2),)
 
 
+def test_report_that_is_already_queued_is_not_queued_again():
+    reporter = Reporter()
+    for sequence in (1, 2, 1):
+        reporter.add(status(sequence))
+    assert ask(reporter).reports == (status(1), status(2))
+
+
 def test_a_new_session_gets_the_status_in_flight_at_once():
     reporter = Reporter()
     reporter.add(status(1))
