@@ -16,6 +16,7 @@ from agents.errors import SessionLost
 from agents.hooks import Launch, PrestartFailed, expand
 from agents.sandboxer.spec import ENVIRONMENT_MAX, STRING_BYTES_MAX
 from scheduler.model.agent_protocol import Key, PinnedRequest, ValuesReply, ValuesRequest
+from scheduler.model.batch import INDEX_VARIABLE
 from scheduler.model.secrets import (
     CONFIG_MAP,
     REGISTRY_AUTH_KEY,
@@ -126,6 +127,8 @@ def resolve_variables(launch: Launch, downward: Callable[[EnvSource], str]) -> N
             kind = SECRET if value.secret_key_ref else CONFIG_MAP
             if one.key in launch.objects[kind, one.name]:
                 variables.set_bytes(name, launch.objects[kind, one.name][one.key], secret=kind == SECRET)
+    if launch.assignment.workload.indexed and INDEX_VARIABLE not in container.env:
+        variables.set(INDEX_VARIABLE, launch.assignment.allocation.rpartition(".")[2], secret=False)
     if sum(variables.expanded_length(argument) for argument in launch.argv) > ENVIRONMENT_BYTES_MAX:
         raise PrestartFailed(f"the command expands to more than {ENVIRONMENT_BYTES_MAX} characters")
     launch.env = dict(sorted(variables.values.items()))

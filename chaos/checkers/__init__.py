@@ -104,6 +104,7 @@ from chaos.checkers.scheduler.policies import (
     rollout_limits,
     surge_limits,
 )
+from chaos.checkers.scheduler.progress import batch_limits, start_order
 from chaos.checkers.scheduler.shards import MinimalShardMovement, NoStaleOwner, OneOwnerPerShard, shard_move_rate
 from chaos.checkers.scheduler.volumes import local_volumes
 from chaos.checkers.secrets import revision_keeps_its_values, secrets_only_where_needed
@@ -190,6 +191,8 @@ CHECKERS: dict[str, Checker] = {
     "disruption-budget": disruption_budget,
     "preemption-by-priority": preemption_by_priority,
     "completion-accurate": completion_accurate,
+    "batch-limits": batch_limits,
+    "start-order": start_order,
     "rollout-limits": rollout_limits,
     "surge-limits": surge_limits,
     "gang-atomicity": gang_atomicity,

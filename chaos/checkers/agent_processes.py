@@ -240,7 +240,7 @@ def _stop_causes(trace: Trace) -> dict[str, list[Event]]:
         if event.get("do") in STOPPING_JOB and event.get("outcome") != "unchanged":
             found.setdefault(f"job {event.text('job')}", []).append(event)
     for event in trace.kind("roll"):
-        if event.get("phase") == "run":  # a cron run replaces the previous run
+        if event.get("phase") in ("run", "run-failed", "run-complete"):  # a cron run replaces the previous run
             found.setdefault(f"job {event.text('job')}", []).append(event)
         for ordinal in event.sequence("replaced"):  # a rollback can come long after any submission
             found.setdefault(f"allocation {event.text('job')}.{ordinal}", []).append(event)

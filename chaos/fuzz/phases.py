@@ -17,6 +17,7 @@ from chaos.faults.links import both_ways
 from chaos.fuzz.oracles import convergence
 from chaos.fuzz.oracles.affinity import affinity_model
 from chaos.fuzz.oracles.catalogs import check_catalogs
+from chaos.fuzz.oracles.progress import check_progress
 from chaos.fuzz.oracles.restarts import check_restarts
 from chaos.fuzz.oracles.revisions import Settled
 from chaos.fuzz.plan import Plan
@@ -272,6 +273,7 @@ class Phases:
                 lambda: convergence.check_limit_usage(state),
                 lambda: convergence.check_locks(state),
                 lambda: check_restarts(state, check_backoff=no_clock_steps),
+                lambda: check_progress(state, cluster.wall_ms() if no_clock_steps else 0),
                 lambda: convergence.check_job_specs(state, cluster.processes(), self._clients.job_files()),
                 lambda: convergence.check_periodic_runs(state, self._clients.job_files(), cluster.wall_ms()),
                 lambda: convergence.check_anti_affinity(cluster.processes(), self._clients.job_files()),

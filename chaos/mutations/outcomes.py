@@ -5,9 +5,12 @@ from __future__ import annotations
 import numpy as np
 from msgspec.structs import replace
 
+from scheduler.model.batch import Outcome
 from scheduler.model.lifecycle import AttemptEvent, exit_event
 from scheduler.model.types import Exit
+from scheduler.state.apply import progress
 from scheduler.state.store import StateStore
+from scheduler.state.tables.jobs import JobRecord, Progress
 
 LOWEST_PRIORITY = -1_000
 
@@ -17,6 +20,16 @@ _note_address = StateStore.note_address
 def any_code_succeeds(end: Exit) -> AttemptEvent:
     """`failure-recorded-as-complete`: classify an exit without looking at its code."""
     return exit_event(replace(end, code=0))
+
+
+def never_exceeded(job: JobRecord, now_ms: int) -> Outcome | None:
+    """`backoff-limit-ignored`: let a batch job go on however many of its attempts have failed."""
+    return None
+
+
+def start_all(store: StateStore, job: JobRecord, now_ms: int) -> None:
+    """`start-order-ignored`: admit all allocations of an ordered service at once."""
+    progress._update(store, job, Progress(job.replicas), now_ms)
 
 
 def forget_priority(self: StateStore, row: int, address: str) -> None:

@@ -564,6 +564,16 @@ ALL = (
         _REPLICA, "scheduler.state.store", "exit_event", outcomes.any_code_succeeds, "completion-accurate",
     ),
     Mutation(
+        "backoff-limit-ignored",
+        "a batch job that goes on beyond its backoffLimit repeats work that cannot succeed",
+        _REPLICA, "scheduler.state.apply.progress", "_exceeded_limit", outcomes.never_exceeded, "batch-limits",
+    ),
+    Mutation(
+        "start-order-ignored",
+        "a member that starts before the earlier ones are ready may find no cluster to join",
+        _REPLICA, "scheduler.state.apply.progress", "_start_in_order", outcomes.start_all, "start-order",
+    ),
+    Mutation(
         "priority-forgotten",
         "an attempt that loses its job's priority can be preempted by less important work",
         _REPLICA, "scheduler.state.store", "StateStore.note_address", outcomes.forget_priority,

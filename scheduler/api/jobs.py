@@ -66,6 +66,7 @@ from scheduler.model.task import Task
 from scheduler.model.types import NAME_PATTERN, NO_CRON, REPLICAS_MAX, RequestId, ResolvedJob, job_id
 from scheduler.replication.proposals import Applied
 from scheduler.state.apply import pinning
+from scheduler.state.apply.progress import describe as describe_progress
 from scheduler.state.tables.jobs import JobRecord
 from scheduler.state.views import AllocationListing, counts, describe_drain, job_summary
 from skerry.base.errors import OutcomeUnknown, SkerryError
@@ -445,7 +446,7 @@ class JobHandlers:
         state = self._services.state
         if not state_counts.waiting and not is_held_back(record):
             current = state.store.jobs.get(record.id)  # it may have been collected while its page was encoded
-            return "" if current is None else describe_drain(state.store, current)
+            return "" if current is None else describe_drain(state.store, current) or describe_progress(current)
         disconnected = await self._services.disconnected_nodes()
         try:
             async with self._services.explanations.take(call):

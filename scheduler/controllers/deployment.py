@@ -1,4 +1,4 @@
-"""The controller that advances rolling updates and node drains."""
+"""The controller that advances rolling updates and node drains, and that makes the timers of jobs expire."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from math import inf
 
 from scheduler.controllers.leader import Controller
 from scheduler.state.apply.deployment import candidates, rollout_due
+from scheduler.state.apply.progress import timers_due
 from scheduler.state.store import StateStore
 
 IDLE_S = 30.0
@@ -40,8 +41,9 @@ class DeploymentController(Controller):
     """Propose the next rollout step of each job when it is due."""
 
     def applied(self, index: int) -> None:
-        """Wake the loop if a rollout or drain is in progress."""
-        if self._state.store.jobs.rolling or self._state.store.nodes.draining:
+        """Wake the loop if a rollout or drain is in progress, or a job has a timer."""
+        store = self._state.store
+        if store.jobs.rolling or store.nodes.draining or store.jobs.timers:
             self._woken.set()
 
     async def run(self) -> None:
@@ -53,5 +55,11 @@ class DeploymentController(Controller):
                 if command is not None:
                     await self._propose(command, "a rollout step was not committed")
                 soonest_ms = min(soonest_ms, inf if due_ms is None else due_ms)
+                await asyncio.sleep(PAUSE_S)
+            command, due_ms = timers_due(self._state.store, self._wall_ms())
+            if command is not None:
+                await self._propose(command, "the expiry of a job's timer was not committed")
+            if due_ms is not None:
+                soonest_ms = min(soonest_ms, due_ms)
                 await asyncio.sleep(PAUSE_S)
             await self._woken.wait(min(IDLE_S, max(0.0, (soonest_ms - self._wall_ms()) / 1000)))

@@ -18,6 +18,7 @@ from scheduler.model.types import DISK_PRESSURE, LEAVING, NO_CRON, Exit, ExitRea
 from scheduler.model.units import format_duration, format_time
 from scheduler.planner.preemption import passing_without
 from scheduler.state import views
+from scheduler.state.apply import progress
 from scheduler.state.apply.deployment import step_of
 from scheduler.state.apply.labels_taints import describe_evictions
 from scheduler.state.cluster_state import ClusterState
@@ -64,13 +65,15 @@ def reason(
     counts = views.counts(store, job)
     surplus = _surplus(state, job)
     whys = describe_drain(store, job), describe_evictions(store, job, now_ms), _describe_rollout(store, job, now_ms)
-    eviction_note = "".join(f"; {why}" for why in whys if why) + surplus
+    eviction_note = "".join(f"; {why}" for why in (*whys, progress.describe(job)) if why) + surplus
     notes = f"; {lost}{eviction_note}" if (lost := describe_unknown(state, job)) else eviction_note
     if job.stopped:
         left = count_unfinished(store, job)
         return (
             f"the job was stopped; {left} attempts have not exited yet" if left else "the job was stopped"
         ) + surplus
+    if job.progress.outcome:
+        return f"{_schedule_note(state, job)}{progress.describe(job)}{_last_exit(state, row)}"
     if job.gang_failed:
         return "a member of the gang failed and will not be retried, so the other members were stopped"
     if job.is_system and not job.desired:

@@ -16,7 +16,7 @@ from scheduler.model.responses.jobs import FieldChange
 from scheduler.model.types import ResolvedJob, Workload
 from scheduler.model.units import format_cpu, format_duration, format_gpu, format_memory, format_time
 
-_INLINE: Final = ("workload", "task", "rules", "update", "cron")
+_INLINE: Final = ("workload", "task", "rules", "update", "cron", "batch")
 """Structs whose own name does not appear in job file paths."""
 
 DIGEST_CHARS_SHOWN: Final = len("sha256:") + 12
@@ -59,6 +59,8 @@ _FORMATTED: Final[dict[str, tuple[str, Callable[[Any], Any]]]] = {
     "limits.io.write_iops": ("resources.limits.io.writeIops", int),
     "restart_policy": ("restartPolicy", str),
     "backoff_limit": ("backoffLimit", _backoff_limit),
+    "indexed": ("completionMode", lambda indexed: "Indexed" if indexed else "NonIndexed"),
+    "ordered": ("podManagementPolicy", lambda ordered: "OrderedReady" if ordered else "Parallel"),
     "preemption": ("preemptionPolicy", str),
     "profile": ("schedulerName", str),
     "available_min": ("disruptionBudget.minAvailable", int),

@@ -3,8 +3,8 @@
 Defaults:
   requests           the limit, if set; else cpu 100m, memory 64Mi, pids 64
   limits             cpu, memory: none; pids: 512, or the request if that is higher
-  restartPolicy      service: Always; batch: OnFailure
-  backoffLimit       service: none; batch: 6 failed attempts per allocation
+  restartPolicy      service: Always; batch: OnFailure, or Never with podFailurePolicy or backoffLimitPerIndex
+  backoffLimit       service: none; batch: 6 failed attempts in total, but see `_default_backoff_limit`
   namespace, pool    default
   strategy           service: RollingUpdate, 25% at a time, ready after 5 s, stalled after 10 min; batch: none
   schedule           none (run once); timeZone UTC; concurrencyPolicy Forbid
@@ -27,6 +27,7 @@ from cluster.config.quantities import UnitError
 from scheduler.errors import JobFileError
 from scheduler.jobspec.affinity import resolve_rules
 from scheduler.jobspec.autoscaling import resolve_autoscaling
+from scheduler.jobspec.batch import resolve_batch, resolve_order
 from scheduler.jobspec.containers import check_containers, total_amounts
 from scheduler.jobspec.cron import resolve_schedule
 from scheduler.jobspec.health import check_health
@@ -48,6 +49,7 @@ from scheduler.jobspec.schema import (
 from scheduler.jobspec.storage import check_storage
 from scheduler.jobspec.timing import check_realtime_cpu, realtime_millicores, resolve_timing, times_as_text
 from scheduler.jobspec.variables import check_variables
+from scheduler.model.batch import BatchRules
 from scheduler.model.drivers import AUTO, AVAILABLE, PROCESS, driver_label, drivers_of
 from scheduler.model.limits import JOB_FILE_BYTES_MAX, JOB_ITEMS_MAX
 from scheduler.model.proportions import scaled
@@ -256,8 +258,9 @@ def resolve(spec: JobSpec) -> ResolvedJob:
     total = ContainerAmounts("", limits, *requests, _storage(requested.storage, "requests") or limits.storage_bytes)
     amounts = _container_amounts(spec, total)
     total = total_amounts(spec, amounts) if amounts else total
-    policy = spec.restart_policy or _default_policy(spec.kind)
-    _check_policy(spec, policy)
+    batch = resolve_batch(spec)
+    policy = spec.restart_policy or _default_policy(spec.kind, batch)
+    _check_policy(spec, policy, batch)
     _check_gang(spec)
     _check_tolerations(spec.tolerations)
     is_pinned = spec.kind == "system" or has_local_volumes(spec)
@@ -269,9 +272,10 @@ def resolve(spec: JobSpec) -> ResolvedJob:
         limits=total.limits,
         amounts=amounts,
         on_disconnect="keep" if spec.on_disconnect == "replace" and is_pinned else spec.on_disconnect,
+        indexed=spec.completion_mode == "Indexed",
         **asdict(network),
     )
-    backoff = DEFAULT_BACKOFF_LIMIT[spec.kind] if spec.backoff_limit is None else spec.backoff_limit
+    backoff = _default_backoff_limit(spec, policy) if spec.backoff_limit is None else spec.backoff_limit
     ingress, egress = resolve_network_rules(spec)
     dependencies, only_started = _dependencies(spec)
     job = ResolvedJob(
@@ -303,6 +307,8 @@ def resolve(spec: JobSpec) -> ResolvedJob:
         consistency=spec.consistency,
         kubernetes_kind=spec.kubernetes_kind,
         autoscaling=resolve_autoscaling(spec),
+        batch=batch,
+        ordered=resolve_order(spec),
         **asdict(resolve_timing(spec)),
     )
     job = scaled(job, spec.count)
@@ -620,7 +626,15 @@ def _parse_quantity(text: str | None, field: str, parse: Any) -> int:
         raise JobFileError(f"{field}: {error}", hint=error.hint, field=field) from None
 
 
-def _default_policy(kind: str) -> RestartPolicy:
+def _default_backoff_limit(spec: JobSpec, policy: RestartPolicy) -> int:
+    """There is no default if each index has a limit, or if the job only says Never and so, like a Pod, has no retry."""
+    is_pod = policy is RestartPolicy.NEVER and spec.pod_failure_policy is None
+    return -1 if is_pod or spec.backoff_limit_per_index is not None else DEFAULT_BACKOFF_LIMIT[spec.kind]
+
+
+def _default_policy(kind: str, batch: BatchRules) -> RestartPolicy:
+    if batch.has_failure_rules:
+        return RestartPolicy.NEVER
     return RestartPolicy.ON_FAILURE if kind == "batch" else RestartPolicy.ALWAYS
 
 
@@ -633,14 +647,20 @@ def _check_gang(spec: JobSpec) -> None:
         )
 
 
-def _check_policy(spec: JobSpec, policy: RestartPolicy) -> None:
+def _check_policy(spec: JobSpec, policy: RestartPolicy, batch: BatchRules) -> None:
     if spec.kind == "batch" and policy is RestartPolicy.ALWAYS:
         raise JobFileError(
             "a batch job that always restarts never finishes",
             hint="use restartPolicy OnFailure or Never, or kind service",
             field="restartPolicy",
         )
-    if policy is RestartPolicy.NEVER and spec.backoff_limit:
+    if batch.has_failure_rules and policy is not RestartPolicy.NEVER:
+        raise JobFileError(
+            "podFailurePolicy and backoffLimitPerIndex need restartPolicy Never, so that each failure ends its attempt",
+            hint="use restartPolicy Never; failed attempts are then replaced",
+            field="restartPolicy",
+        )
+    if policy is RestartPolicy.NEVER and spec.backoff_limit and spec.kind != "batch":
         raise JobFileError(
             "backoffLimit says how often to restart, restartPolicy Never says not to",
             hint="leave backoffLimit out, or use restartPolicy OnFailure",

@@ -11,12 +11,12 @@ import msgspec
 from msgspec import UNSET, Meta, Struct, UnsetType, field
 
 from cluster.config.quantities import QUANTITY_PATTERN
+from scheduler.model.batch import Count, FailurePolicy, PositiveCount, SuccessPolicy, TimeoutSeconds
 from scheduler.model.catalog import DYNAMIC_PORTS
 from scheduler.model.features.autoscaling import Autoscaling
 from scheduler.model.features.sites import SitePreferences
 from scheduler.model.task import InitContainer, NamedContainer, Quantity, ResourceSet, Task
 from scheduler.model.types import (
-    BACKOFF_LIMIT_MAX,
     DEFAULT_POOL,
     DEPENDENCIES_MAX,
     EXTENDED_MAX,
@@ -227,8 +227,26 @@ class JobSpec(Task, frozen=True, forbid_unknown_fields=True, kw_only=True, omit_
     """The workload's network. Default: `bridge` on nodes that support it, otherwise `host`."""
     restart_policy: RestartPolicy | None = field(default=None, name="restartPolicy")
     """When to restart a workload that exited. Default: `Always` for a service, `OnFailure` for a batch job."""
-    backoff_limit: Annotated[int, Meta(ge=0, le=BACKOFF_LIMIT_MAX)] | None = field(default=None, name="backoffLimit")
-    """How many times a failed allocation is retried. Default: 6 for a batch job, no limit for a service."""
+    backoff_limit: Count | None = field(default=None, name="backoffLimit")
+    """The retries of a whole batch job (default: 6), or of each allocation of a service (default: no limit)."""
+    parallelism: PositiveCount | None = None
+    """How many allocations of a batch job are active at a time. Default: all `replicas`."""
+    completion_mode: Literal["NonIndexed", "Indexed"] = field(default="NonIndexed", name="completionMode")
+    """With `Indexed`, each allocation of a batch job finds its index, from 0, in `JOB_COMPLETION_INDEX`."""
+    work_queue: bool = False
+    """After one allocation has succeeded, start no more. The batch job is complete when the others have ended."""
+    job_timeout_seconds: TimeoutSeconds | None = None
+    """How long a whole batch job may take, including waits and retries, before it fails. Default: no limit."""
+    backoff_limit_per_index: Count | None = field(default=None, name="backoffLimitPerIndex")
+    """The retries of each index. The other indexes go on after one has failed. `backoffLimit` then has no default."""
+    max_failed_indexes: Count | None = field(default=None, name="maxFailedIndexes")
+    """The job fails at once if more indexes than this have used up `backoffLimitPerIndex`. Default: no limit."""
+    pod_failure_policy: FailurePolicy | None = field(default=None, name="podFailurePolicy")
+    """Exit codes that fail a batch job or an index at once, or that do not count as failures."""
+    success_policy: SuccessPolicy | None = field(default=None, name="successPolicy")
+    """The indexes whose success completes an indexed job. Default: all."""
+    pod_management_policy: Literal["Parallel", "OrderedReady"] = field(default="Parallel", name="podManagementPolicy")
+    """With `OrderedReady`, a service starts its allocations in order, each once the earlier ones are ready."""
     on_disconnect: Literal["replace", "keep", "stop"] = "replace"
     """When the node is lost: `replace` the allocation at once, `keep` waiting, or `stop` it before replacing it."""
     consistency: Literal["strong", "available"] = "strong"

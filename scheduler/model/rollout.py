@@ -36,6 +36,11 @@ class Fleet(Struct, frozen=True, eq=False):
     tied: NDArray[np.bool_] | None = None
     """The allocation is or was on one draining node, the same for all, and can run nowhere else."""
 
+    def reversed(self) -> Fleet:
+        """Return a fleet without surge allocations in descending order of ordinals."""
+        tied = None if self.tied is None else self.tied[::-1]
+        return Fleet(self.old[::-1], self.leaving[::-1], self.since_ms[::-1], tied=tied)
+
 
 class Step(Struct, frozen=True):
     """The next action of a rollout, and its progress."""

@@ -16,6 +16,8 @@ from msgspec import UNSET, Meta, Struct, UnsetType, field
 from msgspec.structs import replace
 
 from cluster.config.quantities import UnitError
+from scheduler.model.batch import BACKOFF_LIMIT_MAX as BACKOFF_LIMIT_MAX
+from scheduler.model.batch import NO_BATCH_RULES, BatchRules
 from scheduler.model.features.autoscaling import Autoscaling
 from scheduler.model.features.sites import SitePreferences
 from scheduler.model.pins import NO_PINS, Pins
@@ -82,7 +84,6 @@ VALUES_MAX = 256
 PRIORITY_MAX = 1_000_000_000
 MIN_READY_S_MAX = 3_600
 PROGRESS_DEADLINE_S_MAX = 86_400
-BACKOFF_LIMIT_MAX = 1_000
 SPREAD_MAX = 1_000_000
 """Limit of maxSkew and minDomains. `TERMS_MAX` such skews in 32-bit fixed point fit in int64."""
 PORTS_MAX = 64
@@ -386,6 +387,8 @@ class Workload(Struct, frozen=True, gc=False, array_like=True):
     """The service under which its allocations have their full names. None means the job's own name."""
     amounts: tuple[ContainerAmounts, ...] = ()
     """Each container's own resources, the main one's first. Empty if `limits` and the job's requests apply to all."""
+    indexed: bool = False
+    """Whether its containers get their allocation's ordinal in ``JOB_COMPLETION_INDEX``."""
 
     def __post_init__(self) -> None:
         """Raise ValueError if the port fields are inconsistent. This also runs on decoding."""
@@ -512,7 +515,7 @@ class ResolvedJob(Struct, frozen=True, gc=False, array_like=True):
     pids: Amount
     restart_policy: RestartPolicy
     backoff_limit: Annotated[int, Meta(ge=-1, le=BACKOFF_LIMIT_MAX)]
-    """How many failed attempts of one allocation are retried, or -1 for no limit."""
+    """How many failed attempts are retried, or -1 for no limit: in total for a batch job, else for each allocation."""
     priority: Annotated[int, Meta(ge=-PRIORITY_MAX, le=PRIORITY_MAX)] = 0
     """Higher is placed first."""
     node_selector: tuple[tuple[str, str], ...] = ()
@@ -558,6 +561,23 @@ class ResolvedJob(Struct, frozen=True, gc=False, array_like=True):
     """What it may connect to, with every namespace filled in. None means everything."""
     depends_on_start: Annotated[tuple[str, ...], Meta(max_length=DEPENDENCIES_MAX)] = ()
     """The entries of `depends_on` that only need to have started."""
+    batch: BatchRules = NO_BATCH_RULES
+    ordered: bool = False
+    """Whether each allocation of a service starts only after the earlier ones are ready."""
+
+    @property
+    def attempt_policy(self) -> RestartPolicy:
+        """When an allocation gets a new attempt. As in a Kubernetes Job, Never with retries replaces a failed one."""
+        retries = self.backoff_limit > 0 or self.batch.has_failure_rules
+        replaces = self.restart_policy is RestartPolicy.NEVER and self.workload.kind == "batch" and retries
+        return RestartPolicy.ON_FAILURE if replaces else self.restart_policy
+
+    @property
+    def retries_per_allocation(self) -> int:
+        """How many failed attempts of one allocation are retried, or -1 if only a limit for the whole job applies."""
+        if self.workload.kind != "batch":
+            return self.backoff_limit
+        return -1 if self.batch.backoff_limit_per_index is None else self.batch.backoff_limit_per_index
 
     @property
     def full_kind(self) -> str:
@@ -596,6 +616,7 @@ class ResolvedJob(Struct, frozen=True, gc=False, array_like=True):
             estimate_ms=0,
             deadline_after_ms=0,
             deadline_at_ms=0,
+            batch=replace(self.batch, parallelism=None, job_timeout_seconds=None),
         )
 
     @property

@@ -17,7 +17,7 @@ from scheduler.model.types import NO_CRON, ResolvedJob, job_id
 from scheduler.planner.blocked import LONG_QUEUE_JOBS
 from scheduler.state.apply.isolation import narrowed
 from scheduler.state.store import StateStore
-from scheduler.state.tables.jobs import JobRecord
+from scheduler.state.tables.jobs import JobRecord, initial_progress
 
 ALLOCATIONS_MAX: Final = 64
 """A new job is planned without yielding to the event loop, and applied in one step."""
@@ -35,8 +35,10 @@ def stand_in(store: StateStore, spec: ResolvedJob) -> JobRecord | None:
     if profile_name(store.profiles.selected, spec.profile, namespace) not in BUILT_IN:  # a plugin may be slow
         return None
     # Allocations that need preemption are left to the job's owner.
-    job = JobRecord(STAND_IN, replace(narrowed(store, spec), preemption="Never"), version=1)
-    job.pending.add_ready(range(spec.replicas))
+    job = JobRecord(
+        STAND_IN, replace(narrowed(store, spec), preemption="Never"), version=1, progress=initial_progress(spec)
+    )
+    job.pending.add_ready(range(job.admitted))
     return None if job.is_pinned else job
 
 

@@ -171,8 +171,8 @@ class Fork:
                 events.append(self.event("place", **{key: fields[key] for key in _PLACEMENT_FIELDS}))
             elif kind == "place" and fields["do"] == "release" and self.is_available(fields["job"]):
                 events.append(self.event("release", **{key: fields[key] for key in _PLACEMENT_FIELDS}))
-            elif kind == "roll" and fields.get("replaced"):
-                events.append(self.event("roll", job=fields["job"], replaced=fields["replaced"]))
+            elif kind == "roll" and (fields.get("replaced") or fields["phase"] == "run-failed"):
+                events.append(self.event("roll", job=fields["job"], replaced=fields.get("replaced", [])))
         if isinstance(result, LossResult):
             events += [self.event("lost", node=node) for node in result.lost]
         return result, events

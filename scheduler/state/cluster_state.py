@@ -31,6 +31,7 @@ from scheduler.state.apply import (
     deployment,
     migrations,
     node_lifecycle,
+    progress,
     reservation,
     system_jobs,
 )
@@ -124,11 +125,22 @@ class ClusterState(ABC):
                 timed = getattr(envelope.command, "command", envelope.command)
                 changes = migrations.follow(self.store, index, getattr(timed, "time_ms", 0))
                 result = replace(result, changes=(*result.changes, *changes))
+            result = self._follow_progress(index, envelope.command, result)
             self._propagate(index, envelope.command, result)
+            result = self._follow_progress(index, envelope.command, result)  # of jobs whose dependencies were just met
             if self.store.jobs.released:
                 secrets.drop_released(self.store.objects, self.store.jobs)
         self.advance(index, term)
         return result
+
+    def _follow_progress(self, index: int, command: Command, result: Result) -> Result:
+        """Apply the rules for whole jobs to those that a command touched, and add the trace events to its result."""
+        if not self.store.jobs.touched:
+            return result
+        timed = command.command if isinstance(command, commands.Once) else command
+        now_ms = getattr(timed, "time_ms", 0) or self.store.jobs.history.now_us // 1000
+        changes = progress.follow(self.store, index, now_ms)
+        return replace(result, changes=(*result.changes, *changes)) if changes else result
 
     def _propagate(self, index: int, command: Command, result: Result) -> None:
         """Let system jobs follow the nodes that a command changed, and start jobs whose dependencies it satisfied."""
@@ -148,6 +160,7 @@ class ClusterState(ABC):
             elif isinstance(result, StatusResult | StatusesResult):
                 parts = result.parts if isinstance(result, StatusesResult) else (result,)
                 changed += [report[0].rpartition(".")[0] for part in parts for report in part.taken]
+            changed += [fields["job"] for kind, fields in result.changes if kind == "roll"]
             timed = command.command if isinstance(command, commands.Once) else command
             dependencies.release_dependents(self.store, changed, getattr(timed, "time_ms", 0))
 

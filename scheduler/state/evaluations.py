@@ -21,7 +21,7 @@ def due_ms(job: JobRecord, attempts: AttemptTable, ordinal: int) -> int | None:
     The first matching rule applies:
 
     1. Never, if the job is stopped, quarantined, a failed gang or not yet due, if it waits for dependencies, or if
-       the allocation is surplus.
+       the allocation is surplus or not admitted (`JobRecord.admitted`).
     2. Now, if there is no attempt yet.
     3. Never, while an attempt is placed, running or stopping. Its exit comes first.
     4. For an unknown attempt: now, if its node is lost and its policy is `replace` or `stop`, except in a system job.
@@ -44,7 +44,7 @@ def split_due(job: JobRecord, attempts: AttemptTable, ordinals: Int64s) -> tuple
     """
     if _places_nothing(job):
         return ordinals[:0], ordinals[:0]
-    ordinals = ordinals[ordinals < job.wanted]
+    ordinals = ordinals[ordinals < job.admitted]
     if job.is_system:
         ordinals = ordinals[np.array(job.system_slots, dtype=np.int64)[ordinals] != NONE]
     now, never = job.newest[ordinals] == NONE, np.zeros(len(ordinals), dtype=bool)
@@ -68,7 +68,7 @@ def _places_nothing(job: JobRecord) -> bool:
 
 
 def _undelayed_ms(job: JobRecord, attempts: AttemptTable, ordinal: int) -> int | None:
-    if _places_nothing(job) or not job.wants(ordinal):
+    if _places_nothing(job) or ordinal >= job.admitted or not job.wants(ordinal):
         return None
     row = job.newest_row(ordinal)
     if row < 0:
@@ -82,7 +82,7 @@ def _undelayed_ms(job: JobRecord, attempts: AttemptTable, ordinal: int) -> int |
         return 0 if replaceable and (superseded or job.policy is not RestartPolicy.NEVER) else None
     if superseded:
         return 0
-    restarts = should_restart(job.policy, state, attempts.failures[row], job.spec.backoff_limit)
+    restarts = should_restart(job.policy, state, attempts.failures[row], job.spec.retries_per_allocation)
     if not restarts and not is_node_fault(attempts.exits.get(row)):
         return None
     return attempts.ended_ms[row] + backoff_ms(attempts.streak[row])

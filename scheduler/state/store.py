@@ -30,7 +30,7 @@ from scheduler.model.lifecycle import (
 )
 from scheduler.model.network import address_number, address_text, allocation_addresses
 from scheduler.model.provisional import ProvisionalAttempt
-from scheduler.model.types import NO_CRON, AllocationState, Exit, ExitReason, PortMapping, ResolvedJob
+from scheduler.model.types import NO_CRON, AllocationState, ContainerStatus, Exit, ExitReason, PortMapping, ResolvedJob
 from scheduler.state.claims import FreeCapacity
 from scheduler.state.estimates import Estimates
 from scheduler.state.evaluations import due_ms, next_attempt, split_due
@@ -261,6 +261,8 @@ class StateStore:
                 attempts.drivers[row] = driver
             if job.spec.workload.on_disconnect == "replace":
                 attempts.replaceable[row] = 1
+            if not is_first and job.spec.batch.backoff_limit_per_index is not None and self._is_current(job, before):
+                attempts.failures[row] = attempts.failures[before]  # also after a preemption or a migration
             if behind:
                 attempts.link(before, row)
             else:
@@ -317,6 +319,8 @@ class StateStore:
     def adopt(self, job: JobRecord, slot: int, attempt: ProvisionalAttempt, *, index: int, time_ms: int) -> int:
         """Add a provisional attempt in its last known state, and return its row. The caller has checked every rule."""
         attempts, ordinal = self.attempts, attempt.ordinal
+        before = job.newest_row(ordinal)
+        counted = attempts.failures[before] if before != NONE and self._is_current(job, before) else 0
         if attempt.exit is None:
             row = self.place(job, ordinal, slot, index=index, time_ms=min(attempt.placed_ms, time_ms), adopted=attempt)
             if self.nodes.entries[slot].lost_index:
@@ -328,7 +332,6 @@ class StateStore:
             self.note_address(row, attempt.address)
             self.nodes.touch_endpoint(slot, row)
         else:  # it holds nothing, so it needs no free capacity
-            before = job.newest_row(ordinal)
             row = job.newest[ordinal] = attempts.add(
                 job=job.number,
                 ordinal=ordinal,
@@ -349,6 +352,8 @@ class StateStore:
             attempts.started_ms[row], attempts.ended_ms[row] = attempt.started_ms, min(attempt.ended_ms, time_ms)
             attempts.streak[row] = 1
         attempts.failures[row] = max(attempts.failures[row], attempt.failures)
+        if attempt.failures > counted:
+            self._count_for_job(row, attempt.failures - counted)
         self.update_pending(job, ordinal)
         self.note_finished(job, time_ms)
         return row
@@ -362,11 +367,13 @@ class StateStore:
         dynamic = self.dynamic_ports.take(slot, job.dynamic_ports, seed=time_ms) if job.dynamic_ports else ()
         return job.spec.workload.port_mappings(dynamic)
 
+    def _is_current(self, job: JobRecord, row: int) -> bool:
+        return job.is_current(self.attempts.version[row], self.attempts.epoch[row])
+
     def _inherit_from(self, job: JobRecord, before: int, row: int, index: int) -> None:
         """Carry failure counts over from the previous attempt, and supersede that attempt if it is still live."""
         attempts = self.attempts
-        same_run = job.is_current(attempts.version[before], attempts.epoch[before])
-        if same_run and not attempts.stop_index[before]:
+        if self._is_current(job, before) and not attempts.stop_index[before]:
             attempts.streak[row], attempts.failures[row] = attempts.streak[before], attempts.failures[before]
             attempts.restarts[row] = attempts.restart_count(before) + 1
         if self.is_live(before):
@@ -427,11 +434,13 @@ class StateStore:
         attempts.set_state(row, after)
         if attempts.started_ms[row] == 0:
             attempts.started_ms[row] = time_ms
+        if (job := self.job_of(row)).spec.ordered:
+            self.jobs.touch(job)
         if self.jobs.budgeted and attempts.job[row] in self.jobs.budgeted:
             self.jobs.unblock_events += 1
         if was_unknown:
             attempts.lost_index[row] = 0
-            self.update_pending(self.job_of(row), attempts.ordinal[row])
+            self.update_pending(job, attempts.ordinal[row])
 
     def note_address(self, row: int, address: str) -> None:
         """Record the address that a node reports for a live attempt, which is "" outside the bridge network.
@@ -532,15 +541,50 @@ class StateStore:
         if end is not None and end.reason == ExitReason.KILLED:  # the fault's heal decides when it runs again
             attempts.streak[row] = 0
             return
-        has_failed = ended is AllocationState.FAILED and not is_node_fault(end)
         # The failure that ended a pod is among those of its containers.
-        if failures := max(int(has_failed), sum(each.failures for each in attempts.containers.get(row, ()))):
-            attempts.failures[row] = attempts.failures[row] + failures
+        if in_place := sum(each.failures for each in attempts.containers.get(row, ())):
+            self._count_for_job(row, in_place - self._retried_in_place(row))
+            attempts.failures[row] = attempts.failures[row] + in_place
+        elif ended is AllocationState.FAILED and not is_node_fault(end):
+            self._count_failure(row, end)
         started_ms = attempts.started_ms[row]
         stable = started_ms > 0 and time_ms - started_ms >= STABLE_AFTER_MS
         attempts.streak[row] = 1 if stable else attempts.streak[row] + 1
 
+    def _count_failure(self, row: int, end: Exit | None) -> None:
+        """Count a failed attempt for its allocation and its job, as `podFailurePolicy` says."""
+        attempts, spec = self.attempts, self.job_of(row).spec
+        policy = spec.batch.pod_failure_policy
+        action = policy.action_for(end.code, end.signal) if policy and end else "Count"
+        if action != "Ignore":
+            used_up = spec.retries_per_allocation if action == "FailIndex" else 0
+            attempts.failures[row] = max(attempts.failures[row], used_up) + 1
+            self._count_for_job(row, 1, fatal=action == "FailJob")
+
+    def note_containers(self, row: int, containers: tuple[ContainerStatus, ...]) -> None:
+        """Record the reported containers of a pod. Their failures count for a batch job while the pod still runs."""
+        before = self._retried_in_place(row)
+        self.attempts.containers[row] = containers
+        if (now := self._retried_in_place(row)) > before and not self.attempts.stop_index[row]:
+            self._count_for_job(row, now - before)
+
+    def _retried_in_place(self, row: int) -> int:
+        """Count the failures of a pod's containers, up to the one for which its node ends the pod with their exit."""
+        failures = sum(each.failures for each in self.attempts.containers.get(row, ()))
+        limit = self.job_of(row).spec.backoff_limit
+        return failures if limit < 0 else min(failures, max(0, limit - self.attempts.failures[row]))
+
+    def _count_for_job(self, row: int, failures: int, *, fatal: bool = False) -> None:
+        """Count failures towards the `backoffLimit` of a batch job. A migration's destination is not the newest."""
+        job = self.job_of(row)
+        is_newest = job.newest_row(self.attempts.ordinal[row]) == row
+        if job.spec.workload.kind == "batch" and is_newest and self._is_current(job, row):
+            progress = job.progress
+            job.progress = replace(progress, failures=progress.failures + failures, fatal=progress.fatal or fatal)
+            self.jobs.save(job)
+
     def _after_end(self, job: JobRecord, ordinal: int, time_ms: int) -> None:
+        self.jobs.touch(job)
         if ordinal >= job.wanted:
             self.forget(job, ordinal)
         self.update_pending(job, ordinal)

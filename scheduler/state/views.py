@@ -19,6 +19,7 @@ from scheduler.engine.rules.resources import Amounts, format_port
 from scheduler.engine.usage import UNIT, dominant_share, total_capacity
 from scheduler.jobspec.schema import default_min_ready_s, min_ready_ms
 from scheduler.model.agent_protocol import Assignment, StopOrder
+from scheduler.model.batch import NO_BATCH_RULES
 from scheduler.model.drivers import AUTO, PROCESS
 from scheduler.model.images import full_name
 from scheduler.model.lifecycle import JobState, job_state, keeps_its_place
@@ -368,12 +369,19 @@ def state_of(store: StateStore, job: JobRecord, state_counts: AllocationCounts) 
         return JobState.QUARANTINED
     if job.status.awaited:
         return JobState.PENDING
+    if not job.stopped and (job.spec.cron == NO_CRON or state_counts.stopping):
+        if (outcome := job.progress.outcome) and not outcome.is_success:
+            return JobState.FAILED
+        if outcome:
+            return JobState.STOPPING if state_counts.stopping else JobState.COMPLETE
+    if job.progress.closed and job.live and not job.stopped:
+        return JobState.RUNNING
     complete, broken = _count_finished(store, job)
     if job.gang_failed and not state_counts.stopping:
         broken = job.replicas - complete
     return job_state(
         stopped=job.stopped,
-        replicas=job.desired,
+        replicas=job.admitted or job.desired if job.spec.batch.parallelism else job.desired,
         live=count_unfinished(store, job),
         running=state_counts.running,
         waiting=state_counts.waiting,
@@ -434,14 +442,15 @@ def _count_finished(store: StateStore, job: JobRecord) -> tuple[int, int]:
     if job.is_system:
         return 0, 0
     states = store.attempts.table.columns["state"]
-    if job.replicas <= _FEW:
-        newest = enumerate(job.newest[: job.replicas].tolist())
+    admitted = min(job.admitted, job.replicas)  # any others have only attempts of an earlier revision or run
+    if admitted <= _FEW:
+        newest = enumerate(job.newest[:admitted].tolist())
         ended = [states[row] for ordinal, row in newest if row != NONE and ordinal not in job.pending]
         ended = [code for code in ended if code not in LIVE_CODES]
         complete = ended.count(STATE_CODE[AllocationState.COMPLETE])
         return complete, len(ended) - complete
     settled = job.newest[: job.wanted] != NONE
-    settled[job.replicas :] = False
+    settled[admitted:] = False
     settled[list(job.pending.ready())] = False
     settled[list(job.pending.in_backoff())] = False
     rows = job.newest[: job.wanted][settled]
@@ -465,7 +474,7 @@ def job_summary(store: StateStore, job: JobRecord) -> JobSummary:
         priority=job.spec.priority,
         pool=job.spec.pool,
         counts=state_counts,
-        failures=_total(store, job, "failures"),
+        failures=job.progress.failures if job.spec.workload.kind == "batch" else _total(store, job, "failures"),
         restarts=_total(store, job, "restarts") + sum(each.restarts for each in _containers(store, job)),
         created_ms=job.status.created_ms,
         index=job.submitted_index,
@@ -519,8 +528,10 @@ def job_head(store: StateStore, job: JobRecord, *, reveal: bool = False) -> JobD
         rolling=spec.update.is_rolling,
         ready_ms=spec.update.ready_ms,
         auto_rollback=spec.update.auto_rollback,
-        restart_policy=job.policy,
+        restart_policy=spec.restart_policy,
         backoff_limit=spec.backoff_limit,
+        batch=None if spec.batch == NO_BATCH_RULES else spec.batch,
+        outcome=job.progress.outcome,
         scheduler_name=spec.profile,
         schedule=spec.cron.schedule,
         time_zone=spec.cron.zone if is_periodic else "",

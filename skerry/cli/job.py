@@ -357,7 +357,8 @@ async def _wait_for(
         exits = sorted(set(map(last_exit, broken)) - {"-"})
         what = "failed" if response.state == "failed" else "is crash-looping"
         command = "job show" if all(text.startswith(("start-failed", "node-fault")) for text in exits) else "logs"
-        raise JobFailed(f"job {response.job} {what}: {', '.join(exits)}", hint=f"see `skerry {command} {response.job}`")
+        why = "; ".join(filter(None, (", ".join(exits), current.outcome)))
+        raise JobFailed(f"job {response.job} {what}: {why}", hint=f"see `skerry {command} {response.job}`")
     if rules.kind == "system" and not current.replicas and current.reason:
         progress(f"warning: {current.reason}")
     if response.state == "stopped":

@@ -13,6 +13,7 @@ import sys
 import termios
 import time
 from collections.abc import Iterator
+from itertools import pairwise
 from typing import Any
 
 import pytest
@@ -57,6 +58,26 @@ def test_scale_and_restart(cluster: Cluster) -> None:
     cluster.json("job", "restart", "daemon", "--wait")
     assert attempts(cluster, "daemon") == [("running", 2)] * 2
     assert "restarted" in cluster.run("job", "history", "daemon").stdout
+
+
+def test_batch_jobs_keep_to_their_parallelism_and_end_as_a_whole(cluster: Cluster) -> None:
+    def batch(name: str, script: str, **fields: Any) -> str:
+        return json.dumps({"name": name, "kind": "batch", "command": ["/bin/sh", "-c", script], **fields})
+
+    indexed = {"replicas": 3, "completionMode": "Indexed"}
+    jobs = (
+        batch("parts", "echo part $(JOB_COMPLETION_INDEX)", parallelism=1, **indexed),
+        batch("limit", "[ $JOB_COMPLETION_INDEX = 0 ] && exit 1; exec sleep 600", backoffLimit=0, **indexed),
+        batch("slow", "exec sleep 600", job_timeout_seconds=1),
+    )
+    assert run(cluster, "run", "-", stdin="\n---\n".join(f"# a job\n{job}" for job in jobs).encode()).returncode == 0
+    for job, outcome in zip(jobs, (b"", b"BackoffLimitExceeded", b"DeadlineExceeded"), strict=True):
+        ran = run(cluster, "run", "-", "--wait", stdin=job.encode())
+        assert (ran.returncode, outcome in ran.stderr) == (int(bool(outcome)), True), ran.stderr
+    parts = cluster.json("job", "show", "parts")["allocations"]
+    assert all(first["epoch"] < second["epoch"] for first, second in pairwise(parts))
+    assert "part 2" in cluster.run("logs", "parts.2").stdout
+    assert {state for state, _ in attempts(cluster, "limit")[1:]} <= {"stopping", "stopped"}
 
 
 def test_exec_passes_binary_streams_and_the_exit_code(cluster: Cluster) -> None:

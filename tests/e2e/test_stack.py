@@ -243,6 +243,8 @@ def test_kubernetes_manifests(cluster: IsolatedCluster) -> None:
         with urllib.request.urlopen(request, timeout=60) as response:
             assert response.read() == b"store-1 s3cr3t\n"
     assert re.findall(r"data-store-\d", succeed(cluster, "volume", "ls")) == ["data-store-0", "data-store-1"]
+    first, second = allocations(cluster, "store")
+    assert first["epoch"] < second["epoch"], "a StatefulSet starts in order"
 
 
 def test_pod_gets_its_names_and_facts(cluster: IsolatedCluster) -> None:

@@ -64,7 +64,7 @@ def job(name: str = "web", **changes: Any) -> ResolvedJob:
         "memory_bytes": 64 * MIB,
         "pids": 10,
         "restart_policy": RestartPolicy.ALWAYS if kind == "service" else RestartPolicy.ON_FAILURE,
-        "backoff_limit": -1 if kind == "service" else 6,
+        "backoff_limit": -1 if kind == "service" or changes.get("restart_policy") == RestartPolicy.NEVER else 6,
     }
     return ResolvedJob(workload=workload, **(values | changes))
 

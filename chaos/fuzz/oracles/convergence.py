@@ -389,7 +389,9 @@ def check_rollouts_end(state: FSM) -> str:
         if not record.rollout.is_active or dict(record.spec.rules.labels) != LABELS:
             continue
         rows = [row for row in record.newest[: record.wanted].tolist() if row != NONE]
-        is_down = any(store.attempts.effective_state(row) is not AllocationState.RUNNING for row in rows)
+        is_down = record.admitted < record.replicas or any(
+            store.attempts.effective_state(row) is not AllocationState.RUNNING for row in rows
+        )
         waits = record.spec.update.canary or len(record.pending) or record.status.awaited or is_down
         if not waits and not _has_failed_attempt(state, record):
             return f"the rollout of {record.id} has not ended"
@@ -448,7 +450,7 @@ def _is_wanted(state: FSM, row: int) -> bool:
     """Return whether an attempt is the newest of an allocation that should run, and that may run on another node."""
     record, ordinal = state.store.job_of(row), state.store.attempts.ordinal[row]
     is_movable = not (record.stopped or record.is_system or record.gang_failed)
-    return is_movable and ordinal < record.replicas and record.newest_row(ordinal) == row
+    return is_movable and ordinal < min(record.replicas, record.admitted) and record.newest_row(ordinal) == row
 
 
 def check_locks(state: FSM) -> str:

@@ -13,7 +13,7 @@ from msgspec import Struct
 from scheduler.fsm import FSM
 from scheduler.model.lifecycle import LIVE
 from scheduler.model.provisional import is_provisional
-from scheduler.model.types import AllocationState, ExitReason, RestartPolicy
+from scheduler.model.types import AllocationState, Exit, ExitReason, RestartPolicy
 from scheduler.state.tables.jobs import JobRecord
 
 BACKOFF_FIRST_MS: Final = 1_000
@@ -38,6 +38,8 @@ class AttemptRecord(Struct, frozen=True):
     """Whether its node kept it from running. It is then repeated, and is not counted as a failure."""
     container_failures: int = 0
     """For a pod, the failures of its containers, including the one that ended it."""
+    weight: int = 1
+    """How many failures it counts as if it failed. `podFailurePolicy` may ignore it, or let it use up all retries."""
 
 
 class RestartCounters(Struct, frozen=True):
@@ -62,7 +64,7 @@ def check_restarts(state: FSM, *, check_backoff: bool = True) -> str:
     for record in state.store.jobs:
         if record.stopped or record.awaits_first_run or record.gang_failed:
             continue
-        for ordinal in range(record.replicas):
+        for ordinal in range(min(record.replicas, record.admitted)):  # `oracles.progress` checks the others
             if record.is_system and not record.wants(ordinal):  # its node is gone; another check covers the rest
                 continue
             history, complete = _history(state, record, ordinal)
@@ -101,6 +103,7 @@ def _history(state: FSM, record: JobRecord, ordinal: int) -> tuple[list[AttemptR
             attempts.failures[row] - (row in failed) if row == adopted else 0,
             row in faults,
             0 if row == adopted else sum(each.failures for each in attempts.containers.get(row, ())),
+            _weight(record, exits[row]),
         )
         for row in reversed(rows)
     ]
@@ -108,15 +111,24 @@ def _history(state: FSM, record: JobRecord, ordinal: int) -> tuple[list[AttemptR
     return history, adopted is not None or len(rows) < len(chain) or is_first
 
 
+def _weight(record: JobRecord, end: Exit | None) -> int:
+    policy = record.spec.batch.pod_failure_policy
+    action = policy.action_for(end.code, end.signal) if policy and end else "Count"
+    return {"Ignore": 0, "FailIndex": 1 + (record.spec.batch.backoff_limit_per_index or 0)}.get(action, 1)
+
+
 def _check_history(
     record: JobRecord, ordinal: int, history: list[AttemptRecord], *, complete: bool, check_backoff: bool
 ) -> str:
     count, policy, limit = RestartCounters(history[0].inherited_failures), record.policy, record.spec.backoff_limit
+    if record.spec.workload.kind == "batch":  # the checker `batch-limits` covers the limit for the whole job
+        per_index = record.spec.batch.backoff_limit_per_index
+        limit = -1 if per_index is None else per_index
     for before, after in pairwise(history):
         if before.stopped_index == after.epoch:  # replaced because its node was lost
             continue
         if before.stopped_index:
-            count = RestartCounters()
+            count = RestartCounters(count.failures if record.spec.workload.kind == "batch" else 0)
             continue
         count = _update_counters(count, before)
         if not before.node_fault and not _should_restart(policy, before.state, count.failures, limit):
@@ -139,9 +151,8 @@ def _check_history(
 def _update_counters(count: RestartCounters, ended: AttemptRecord) -> RestartCounters:
     failed = ended.state is AllocationState.FAILED and not ended.node_fault
     long_run = ended.started_ms > 0 and ended.ended_ms - ended.started_ms >= LONG_RUN_MS
-    return RestartCounters(
-        count.failures + max(failed, ended.container_failures), 1 if long_run else count.short_runs + 1
-    )
+    failures = max(failed * ended.weight, ended.container_failures)
+    return RestartCounters(count.failures + failures, 1 if long_run else count.short_runs + 1)
 
 
 def _should_restart(policy: RestartPolicy, ended: AllocationState, failures: int, limit: int) -> bool:

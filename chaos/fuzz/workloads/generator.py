@@ -74,6 +74,7 @@ SECRET_PERCENT: Final = 30
 """Percentage of seeds with a job that uses a secret."""
 PASSWORD: Final = "simulated-password"  # noqa: S105
 """The value that the job must receive."""
+PACED_PERCENT: Final = 40
 VOLUME_PERCENT: Final = 25
 """Percentage of seeds with jobs that compete for a local volume."""
 SYSTEM_PERCENT: Final = 30
@@ -242,6 +243,7 @@ def draw_load(profile: Profile) -> tuple[Call, ...]:
     calls += _booking_calls(stream(seed, "booked"), profile)
     calls += _secret_calls(stream(seed, "secret"), profile, end)
     calls += _share_calls(stream(seed, "share"), profile, end)
+    calls += _paced_calls(stream(seed, "paced"), profile, end)
     calls += _combined_calls(stream(seed, "combined"), profile, end)
     calls = [_draw_slow_exit(seed, _draw_replace(seed, call)) for call in calls + preemption]
     return tuple(sorted(_assign_namespaces(profile, calls), key=lambda call: (call.at_ms, call.request)))
@@ -535,6 +537,25 @@ def _revision_calls(rng: Random, profile: Profile, job: dict[str, Any], swarm: l
                 kind
             ]
         calls.append(_call(rng, profile, at_ms, kind, job["name"], number, **more))
+    return calls
+
+
+def _paced_calls(rng: Random, profile: Profile, end_ms: int) -> list[Call]:
+    """Maybe submit a batch job with rules for the whole job and a service that starts in order, and resize both."""
+    if rng.randrange(100) >= PACED_PERCENT:
+        return []
+    command = ["/bin/sim-run", str(rng.choice((200, 1_000))), rng.choice(("0", "0", "1"))]
+    batch = _job(rng, "paced", batch=True) | {"command": command} | job_fields.batch_rules(rng)
+    ordered = _job(rng, "ordered", batch=False) | {"podManagementPolicy": "OrderedReady"}
+    ordered["minReadySeconds"] = rng.randint(0, 1)
+    calls = []
+    for job in (batch, ordered):
+        at_ms = rng.randint(START_MS, 4_000)
+        first = job | {"replicas": 4, "nodeSelector": {}}
+        second = first | {"replicas": rng.randint(1, 5)} | rng.choice(({}, {}, {"env": {"VERSION": "2"}}))
+        second |= {"parallelism": rng.randint(1, 3)} if "parallelism" in job else {}
+        calls.append(_call(rng, profile, at_ms, "submit", job["name"], 1, job=first))
+        calls.append(_call(rng, profile, rng.randint(at_ms, end_ms), "submit", job["name"], 2, job=second))
     return calls
 
 

@@ -191,6 +191,27 @@ def _hooks(rng: Random) -> Fields:
     return {"lifecycle": {"preStop": action, **more}}
 
 
+def batch_rules(rng: Random) -> Fields:
+    """Draw the rules of a batch job as a whole. They are valid for any number of replicas from 1 on."""
+    indexed = {"completionMode": "Indexed"}
+    on_code = {"onExitCodes": rng.choice(({"operator": "In", "values": [1]}, {"operator": "NotIn", "values": [1]}))}
+    disruptions = {"action": "Ignore", "onPodConditions": [{"type": "DisruptionTarget"}]}
+    per_index = indexed | {"backoffLimitPerIndex": rng.randint(0, 1), "maxFailedIndexes": rng.randint(0, 3)}
+    ending: Fields = rng.choice(
+        (
+            {},
+            {"job_timeout_seconds": rng.choice((2, 6))},
+            {"podFailurePolicy": {"rules": [disruptions, on_code | {"action": rng.choice(("FailJob", "Count"))}]}},
+            per_index,
+            per_index | {"podFailurePolicy": {"rules": [on_code | {"action": "FailIndex"}]}},
+            indexed | {"successPolicy": {"rules": [{"succeededIndexes": "0", "succeededCount": 1}]}},
+        )
+    )
+    if "completionMode" not in ending and rng.random() < 0.4:
+        return ending | {"work_queue": True}
+    return ending | {"parallelism": rng.randint(1, 2)}
+
+
 JOB_FEATURES: Final[Mapping[str, Feature]] = {
     "node affinity": _node_affinity,
     "preferred pod affinity": _preferred_pod_affinity,
@@ -206,6 +227,8 @@ JOB_FEATURES: Final[Mapping[str, Feature]] = {
     "autoscaling": _autoscaling,
     "budget": _one_of({"disruptionBudget": {"maxUnavailable": 1}}, {"disruptionBudget": {"minAvailable": "50%"}}),
     "restart policy": _one_of({"restartPolicy": "OnFailure"}, {"restartPolicy": "Never"}),
+    "start order": _one_of({"podManagementPolicy": "OrderedReady"}),
+    "batch rules": batch_rules,
     "manifest": _one_of({"kubernetes_kind": "StatefulSet", "subdomain": "members"}),
     "strategy": _one_of(
         {"strategy": {"type": "Recreate"}},

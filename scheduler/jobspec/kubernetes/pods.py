@@ -42,8 +42,8 @@ def translate_pod(pod: Fields, job: Json) -> None:
     if volumes := [translate_volume(volume) for volume in pod.children("volumes")]:
         job["volumes"] = volumes
     job["terminationGracePeriodSeconds"] = pod.get("terminationGracePeriodSeconds", int, DEFAULT_GRACE_S)
-    if deadline_s := pod.get("activeDeadlineSeconds", int, 0):  # a Job may have a deadline too
-        job["activeDeadlineSeconds"] = min(deadline_s, job.get("activeDeadlineSeconds", deadline_s))
+    if deadline_s := pod.get("activeDeadlineSeconds", int, 0):
+        job["activeDeadlineSeconds"] = deadline_s
     if str(pod.value.get("priorityClassName")) in _PRIORITY_CLASSES:
         pod.take("priority")  # the class's value, in the output of `kubectl get`
         job["priority"] = _PRIORITY_CLASSES[pod.get("priorityClassName", str, "")]

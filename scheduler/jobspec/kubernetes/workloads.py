@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from scheduler.jobspec.kubernetes.batch import translate_job
 from scheduler.jobspec.kubernetes.labels import JOB_NAME_LABELS
 from scheduler.jobspec.kubernetes.pods import translate_pod
 from scheduler.jobspec.kubernetes.volumes import check_claim
@@ -27,7 +28,8 @@ def translate_workload(kind: str, spec: Fields, job: Json, metadata: Fields) -> 
         if job.get("concurrencyPolicy") == "Allow":
             spec.refuse("concurrencyPolicy", "Allow is not supported; use Forbid or Replace")
         elif "concurrencyPolicy" not in job:
-            spec.warn("concurrencyPolicy", "defaults to Forbid; a run is skipped while the previous one is active")
+            why = "Kubernetes' default, Allow, is not supported; a run is skipped while the previous one is active"
+            spec.warn("concurrencyPolicy", f"becomes Forbid, because {why}")
         template = spec.child("jobTemplate")
         template.take("metadata")
         spec = template.child("spec")
@@ -36,8 +38,7 @@ def translate_workload(kind: str, spec: Fields, job: Json, metadata: Fields) -> 
     pod, pod_metadata = template.child("spec"), template.child("metadata")
     pod_metadata.take("name", "namespace")
     if kind in ("Job", "CronJob"):
-        _batch(spec, job)
-        pod.take("restartPolicy")  # with Never, a Job still retries, in a new pod
+        translate_job(spec, pod, job)
     elif pod.get("restartPolicy", str, "Always") != "Always":
         pod.refuse("restartPolicy", "must be Always")
     elif kind == "DaemonSet":
@@ -67,26 +68,13 @@ def _pod_metadata(metadata: Fields) -> Json:
     }
 
 
-def _batch(spec: Fields, job: Json) -> None:
-    parallelism = spec.get("parallelism", int, 1)
-    completions = spec.get("completions", int, parallelism)
-    if completions > parallelism:
-        spec.refuse("completions", "more completions than parallelism are not supported; all copies run at once")
-    job |= {"kind": "batch", "replicas": completions} | spec.take("backoffLimit")
-    if deadline_s := spec.get("activeDeadlineSeconds", int, 0):
-        job["activeDeadlineSeconds"] = deadline_s
-        spec.warn("activeDeadlineSeconds", "applies to each attempt, not to the whole job")
-
-
 def _stateful(spec: Fields, job: Json) -> None:
     job["on_disconnect"] = "keep"
     job.pop("hostname", None)  # as in Kubernetes, each pod has its own name
     if service := spec.get("serviceName", str, ""):  # as in Kubernetes, it overrides the template's subdomain
         job["subdomain"] = service
-    if spec.value.get("podManagementPolicy", "OrderedReady") == "OrderedReady":
-        spec.take("podManagementPolicy")
-        if job.get("replicas", 1) != 1:
-            spec.warn("podManagementPolicy", "allocations start in parallel, and are updated one at a time")
+    if (policy := spec.get("podManagementPolicy", str, "OrderedReady")) != "Parallel":
+        job["podManagementPolicy"] = policy
     for claim in spec.children("volumeClaimTemplates"):
         claim.take("apiVersion", "kind")
         metadata = claim.child("metadata")

@@ -6,6 +6,7 @@ from typing import Any, Literal
 
 from msgspec import UNSET, Struct, UnsetType, field
 
+from scheduler.model.batch import BatchRules, Outcome
 from scheduler.model.features.autoscaling import Autoscaling
 from scheduler.model.features.autoscaling import Decision as ScalingDecision
 from scheduler.model.features.sites import SitePreferences
@@ -236,6 +237,10 @@ class JobDetail(Task, frozen=True, kw_only=True, tag_field="v", tag=1):
     restart_policy: RestartPolicy = field(name="restartPolicy")
     backoff_limit: int = field(name="backoffLimit")
     """The limit on retries, or -1 for no limit."""
+    batch: BatchRules | None = None
+    """The rules of a batch job that has any, such as `parallelism`."""
+    outcome: Outcome | None = None
+    """The rule that ended a batch job's latest run, if one did."""
     scheduler_name: str = field(default="", name="schedulerName")
     schedule: str = ""
     """Only a periodic job has this and the next four fields."""
@@ -250,7 +255,7 @@ class JobDetail(Task, frozen=True, kw_only=True, tag_field="v", tag=1):
     rollout: RolloutStatus | None
     """The progress of the job's latest rollout. It is None after an internal error, which `reason` describes."""
     reason: str
-    """Why allocations are pending or remain on a draining node, if any do."""
+    """Why allocations wait or remain on a draining node, if any do, or which rule ended a batch job."""
     lost_edit: MergeRecord | None = None
     """The newest provisional edit that a merge did not apply, unless the job has been edited since."""
     progress: dict[str, str] | None = None

@@ -84,7 +84,11 @@ def _skip_gap(store: StateStore, by_ms: int, now_ms: int) -> None:
 
 
 def _move_expiring(store: StateStore, move: Callable[[int], int]) -> None:
-    """Move the starts of retention periods and of tolerations."""
+    """Move the starts of retention periods, of the jobs' timers and of tolerations."""
+    for number in sorted(store.jobs.timers):
+        job = store.jobs.by_number[number]
+        job.progress = replace(job.progress, since_ms=move(job.progress.since_ms))
+        store.jobs.save(job)
     store.jobs.finished = {number: move(since_ms) for number, since_ms in store.jobs.finished.items()}
     for slot in store.nodes.slot_of.values():
         entry = store.nodes.entries[slot]

@@ -100,7 +100,11 @@ def _is_complete(store: StateStore, job: JobRecord | None) -> bool:
     """Return whether the job is a batch job whose latest run has succeeded."""
     if job is None or job.spec.workload.kind != "batch" or job.stopped or job.status.awaited or len(job.pending):
         return False
-    return not job.awaits_first_run and views.counts(store, job).complete == job.replicas
+    if job.awaits_first_run:
+        return False
+    if outcome := job.progress.outcome:
+        return outcome.is_success and not views.counts(store, job).stopping
+    return views.counts(store, job).complete == job.replicas
 
 
 def _has_started(store: StateStore, job: JobRecord | None) -> bool:

@@ -40,8 +40,10 @@ from scheduler.state.tables.jobs import (
     NO_RUNS,
     JobRecord,
     JobStatus,
+    Progress,
     Revision,
     RolloutProgress,
+    initial_progress,
     job_charge,
 )
 from scheduler.state.tables.usage import NO_CHARGE, difference, encoded_bytes
@@ -58,6 +60,7 @@ def roll_out(store: StateStore, index: int, command: RollOut) -> Result:
         job = store.jobs.get(named.job)
         if job is not None and job.version == named.version and not job.stopped:
             changes += advance(store, job, index, command.time_ms)
+            store.jobs.touch(job)
     return Result(index=index, changes=tuple(changes))
 
 
@@ -218,14 +221,21 @@ def step_of(store: StateStore, job: JobRecord, now_ms: int) -> Step:
     began_ms = max(1, job.status.time_ms, job.rollout.resumed_ms) if job.rollout.is_active else 0
     with store.jobs.guard(job, "reconciling its deployment"):
         update = scaled(job.spec, job.desired).update if job.is_system else job.spec.update
+        fleet = _fleet(store, job)
+        descends = (job.spec.ordered or job.spec.kubernetes_kind == "StatefulSet") and not (
+            fleet.surge or job.is_system
+        )
         step = next_step(
             update,
-            _fleet(store, job),
+            fleet.reversed() if descends else fleet,
             began_ms=began_ms,
             promoted=job.rollout.promoted,
             now_ms=now_ms,
             needed=job.spec.available_min,
         )
+    if descends:  # as in a StatefulSet, the highest ordinal is replaced first
+        stop, moved = (tuple(job.replicas - 1 - place for place in reversed(each)) for each in (step.stop, step.moved))
+        return replace(step, stop=stop, moved=moved)
     if job.is_system and step.stop:  # its fleet leaves out the vacant ordinals
         ordinals = list(job.ordinal_on.values())
         return replace(step, stop=tuple(ordinals[position] for position in step.stop))
@@ -333,7 +343,8 @@ def reconcile(
         follow_nodes(store, job, range(len(store.nodes)), index)
     if job.rollout.surge > (surge_max := min(job.spec.update.surge_max, job.replicas)):
         _set_surge(store, job, surge_max, index)
-    store.order_stops(job, job.wanted, index)
+    if not job.spec.ordered:  # otherwise `progress` stops them one at a time
+        store.order_stops(job, job.wanted, index)
     if before is not None and before.priority != job.spec.priority:
         store.update_priority(job)
     if not in_place:
@@ -344,8 +355,8 @@ def reconcile(
     store.forget_surplus(job)
     if old_replicas == 0 and job.live == 0 and not (job.awaits_first_run or job.is_system or job.status.awaited):
         job.pending.clear()
-        job.pending.add_ready(range(job.wanted))
-    elif in_place and not is_periodic:
+        job.pending.add_ready(range(job.admitted))
+    elif in_place and not is_periodic and before is not None and before.batch == job.spec.batch:
         store.update_pending_many(job, np.arange(old_replicas, job.wanted))
     else:
         store.update_pending_many(job)
@@ -381,6 +392,12 @@ def revise(
     is_new = _is_new_revision(job, spec) or restarts or rolled_back_from > 0
     if is_new:
         archive_revision(store, job, index)
+    if spec.ordered and rolling_out:  # the allocations that have started stay admitted
+        job.progress = Progress(max(1, job.admitted))
+    elif spec.cron != NO_CRON and job.progress.since_ms and not job.stopped:  # the active run goes on, with its timeout
+        job.progress = replace(initial_progress(spec), since_ms=job.progress.since_ms)
+    else:
+        job.progress = initial_progress(spec)
     job.version += 1
     store.holds.release(job, NOMINATED)
     job.put(spec)
@@ -525,7 +542,7 @@ def _carry_over(earlier: ResolvedJob, now: ResolvedJob) -> ResolvedJob:
     if not same_kind and "system" in (spec.workload.kind, now.workload.kind):
         return spec
     surges = now.update.surge_max or now.proportions.surge_max not in (0, "0%")
-    keeps_strategy = same_kind and not (surges and (spec.gang or has_local_volumes(spec.workload.task)))
+    keeps_strategy = same_kind and not (surges and (spec.gang or spec.ordered or has_local_volumes(spec.workload.task)))
     paced = now if keeps_strategy else spec
     proportions = replace(
         paced.proportions,

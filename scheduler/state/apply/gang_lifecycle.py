@@ -105,7 +105,7 @@ def next_gang_action(
     """
     since_ms = job.gang_status.incomplete_ms
     idle: GangAction | None = "clear-timer" if since_ms else None
-    if job.stopped or job.quarantine or job.gang_failed or not (job.live or len(job.pending)):
+    if job.stopped or job.quarantine or job.gang_failed or job.progress.outcome or not (job.live or len(job.pending)):
         return idle
     rows = [row for row in job.newest[: job.replicas].tolist() if row != NONE]
     if job.rollout.is_active or store.budgets.violation(rows):  # both promise to keep members available

@@ -36,7 +36,7 @@ from scheduler.state.evaluations import due_ms
 from scheduler.state.hooks import FollowUp
 from scheduler.state.results import Change, JobResult, Result
 from scheduler.state.store import StateStore
-from scheduler.state.tables.jobs import AcceptedRequest, JobRecord
+from scheduler.state.tables.jobs import AcceptedRequest, JobRecord, initial_progress
 from scheduler.state.tables.namespaces import format_amount
 
 CLOCK_SKEW_MS: Final = 60_000
@@ -118,6 +118,8 @@ def _check_not_stopped(job: JobRecord, index: int) -> JobResult | None:
 def _check_scale(job: JobRecord, index: int) -> JobResult | None:
     if job.is_system:
         return _unsupported(job, index, "is a system job, with one copy per node", "change its nodeSelector instead")
+    if job.progress.outcome and job.spec.cron == NO_CRON and not job.stopped:
+        return _unsupported(job, index, f"has ended ({job.progress.outcome})", "run it again with `skerry job restart`")
     return _check_not_stopped(job, index)
 
 
@@ -272,7 +274,9 @@ def _put_version(
     spec, before = command.job, None if created else job.spec
     in_place = not created and not job.stopped and job.spec.runtime_spec() == spec.runtime_spec()
     in_place = in_place and not restarts and not job.gang_failed  # any change restarts a failed gang as a whole
-    run_is_pending = before is not None and before.cron != NO_CRON and len(job.pending) == job.replicas > 0
+    run_is_pending = before is not None and before.cron != NO_CRON and len(job.pending) == job.admitted > 0
+    if run_is_pending and job.admitted < job.replicas:  # the first allocations may be waiting for their retries
+        run_is_pending = not job.progress.failures
     was_waiting = bool(job.status.awaited)  # then all allocations need queueing, as for a new revision
     job.submitted_index, job.submitted_ms, job.traceparent = index, command.time_ms, command.traceparent
     if in_place:
@@ -291,6 +295,7 @@ def _put_version(
     starts_run = run_is_pending and spec.cron != NO_CRON
     if starts_run:
         job.runs = replace(job.runs, start_index=index)
+        job.progress = initial_progress(spec)
     for feature in store.features:
         feature.job_changed(job, command.time_ms, continues=before if in_place else None, starts_run=starts_run)
     return deployment.reconcile(
@@ -334,6 +339,7 @@ def _accept(
             **({"available": True} if job.spec.is_available else {}),
             **({"priority": job.spec.priority} if job.spec.priority else {}),
             **({"estimate_ms": job.spec.estimate_ms} if job.spec.estimate_ms else {}),
+            **({"rules": rules} if (rules := _traced_rules(job)) and not job.stopped else {}),
             **({"system": True} if job.is_system else {}),
             **({"surge": deployment.rollout_limits(job)} if job.spec.update.surge_max else {}),
         },
@@ -346,6 +352,20 @@ def _accept(
         changes=(change, *rollout_events),
         timestamp_us=now_us,
     )
+
+
+def _traced_rules(job: JobRecord) -> dict[str, int]:
+    """Return the rules for the job as a whole, for the trace."""
+    spec, rules = job.spec, job.spec.batch
+    if spec.workload.kind != "batch":
+        return {"ordered": 1} if spec.ordered else {}
+    return {
+        "revision": job.revision_start,
+        "backoff_limit": spec.backoff_limit,
+        "parallelism": rules.parallelism or 0,
+        "work_queue": int(rules.work_queue),
+        "failure_policy": int(rules.pod_failure_policy is not None),
+    }
 
 
 def repeated_result(job: JobRecord | None, name: str, request_id: str, digest: bytes, index: int) -> JobResult | None:
@@ -469,6 +489,7 @@ def _start_run(store: StateStore, job: JobRecord, run: Run, index: int, now_ms: 
         start_index=job.runs.start_index if skips else index,
     )
     if not skips:
+        job.progress = initial_progress(job.spec)
         for feature in store.features:
             feature.job_changed(job, now_ms, continues=job.spec, starts_run=True)
     store.jobs.save(job)

@@ -306,6 +306,7 @@ class _JobMerger:
         entry = store.nodes.entry(attempt.node)
         objections = (
             (job.stopped, "the job is stopped"),
+            (job.progress.outcome, "the job has already failed"),
             (not job.spec.is_available, "the job has consistency: strong"),
             (not job.wants(attempt.ordinal), "it is surplus to the job's replicas"),
             (not (is_current and attempt.wanted), "it does not run the job's current revision"),

@@ -154,6 +154,7 @@ def _mark_node_lost(store: StateStore, entry: Registration, index: int, by: str,
         attempts.sequence[row] = NONE  # not needed, but the value is part of the state digest
         attempts.lost_index[row] = index
         store.update_pending(store.job_of(row), attempts.ordinal[row])
+        store.jobs.touch(store.job_of(row))
     return "node", {
         "do": "lost",
         "index": index,

@@ -117,7 +117,8 @@ def excluded_nodes(store: StateStore, job: JobRecord) -> list[int]:
     A job with limited retries does not spend them where it keeps failing, as long as another node will have capacity
     once its batch work finishes.
     """
-    if job.spec.gang or (job.spec.backoff_limit < 0 and job.policy is not RestartPolicy.NEVER):
+    has_limit = max(job.spec.backoff_limit, job.spec.retries_per_allocation) >= 0
+    if job.spec.gang or not (has_limit or job.policy is RestartPolicy.NEVER):
         return []
     slots = [] if job.is_pinned else store.failures.repeated(job)
     return slots if slots and _choose_nodes(store, job, [0], slots) is not None else []

@@ -163,7 +163,7 @@ def _apply(
     if status.probe_failure:
         attempts.probe_failures[row] = _cut(status.probe_failure)
     if status.containers:
-        attempts.containers[row] = _bounded_containers(status)
+        store.note_containers(row, _bounded_containers(status))
     if status.state == EXITED:
         changes.append(store.end(row, _bounded_exit(status.exit), index=index, time_ms=time_ms))
         return

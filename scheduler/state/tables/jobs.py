@@ -16,6 +16,7 @@ from scheduler.engine.rules.pod_affinity import IncomingWorkload
 from scheduler.engine.rules.resources import Amounts, format_port, port_key
 from scheduler.engine.usage import allocation_usage
 from scheduler.errors import JobError
+from scheduler.model.batch import Outcome
 from scheduler.model.drivers import AUTO
 from scheduler.model.pins import Pins
 from scheduler.model.resources import capacity_fields, requests_of
@@ -162,6 +163,30 @@ class GangStatus(Struct, frozen=True, gc=False, array_like=True):
     """The log index at which the gang was stopped because a member failed permanently, or 0."""
 
 
+class Progress(Struct, frozen=True, gc=False, array_like=True):
+    """How far the current run of a batch job, or the start of an ordered service, has come. See `apply.progress`."""
+
+    admitted: int = 0
+    """With `parallelism` or in an ordered service, only the ordinals below this get attempts."""
+    failures: int = 0
+    """The failed attempts that count towards a batch job's `backoffLimit`."""
+    fatal: bool = False
+    """A failure has matched a `FailJob` rule."""
+    since_ms: int = 0
+    """Since when a run with a timeout is active, or all admitted allocations of a service are ready. Otherwise 0."""
+    closed: bool = False
+    """An allocation of a work queue has succeeded."""
+    outcome: Outcome | None = None
+    """The rule that ended the run. It stays None if every allocation just finishes."""
+
+
+def initial_progress(spec: ResolvedJob) -> Progress:
+    """Return the progress with which a run or a service begins."""
+    admitted = 1 if spec.ordered else spec.batch.parallelism
+    return Progress(admitted) if admitted else NO_PROGRESS
+
+
+NO_PROGRESS: Final = Progress()
 NO_ROLLOUT: Final = RolloutProgress()
 NO_RUNS: Final = PeriodicRuns()
 NO_GANG_STATUS: Final = GangStatus()
@@ -194,6 +219,7 @@ class JobRow(Struct, frozen=True, gc=False, array_like=True):
     runs: PeriodicRuns = NO_RUNS
     gang_status: GangStatus = NO_GANG_STATUS
     system_slots: tuple[int, ...] = ()
+    progress: Progress = NO_PROGRESS
 
     def as_version(self, job: str) -> JobVersion:
         """Return the part of the row that reads at a timestamp see."""
@@ -209,6 +235,7 @@ def _share_values(row: JobRow) -> JobRow:
         rollout=NO_ROLLOUT if row.rollout == NO_ROLLOUT else row.rollout,
         runs=NO_RUNS if row.runs == NO_RUNS else row.runs,
         gang_status=NO_GANG_STATUS if row.gang_status == NO_GANG_STATUS else row.gang_status,
+        progress=NO_PROGRESS if row.progress == NO_PROGRESS else row.progress,
     )
 
 
@@ -235,6 +262,7 @@ class JobRecord(Struct, eq=False, gc=False):
     rollout: RolloutProgress = NO_ROLLOUT
     runs: PeriodicRuns = NO_RUNS
     gang_status: GangStatus = NO_GANG_STATUS
+    progress: Progress = NO_PROGRESS
     system_slots: tuple[int, ...] = ()
     """For a system job, the node slot of each ordinal, or -1 if the ordinal is vacant."""
     stopped: bool = False
@@ -275,6 +303,7 @@ class JobRecord(Struct, eq=False, gc=False):
     """The value of `AttemptTable.fence` for new attempts."""
     resource_fields: dict[str, Any] = {}
     policy: RestartPolicy = RestartPolicy.ALWAYS
+    """`ResolvedJob.attempt_policy`, which is not always the job's `restartPolicy`."""
     incoming: IncomingWorkload = IncomingWorkload("", {})
     group: WorkloadGroup = WorkloadGroup("", {}, {})
     """The live attempts as affinity and spread rules see them. Its counts are `per_node` itself."""
@@ -297,7 +326,7 @@ class JobRecord(Struct, eq=False, gc=False):
         grace_s = spec.workload.task.termination_grace_period_seconds
         self.fence = 1 + grace_s if spec.workload.on_disconnect == "stop" else 0
         self.resource_fields = resource_fields_of(self.need, self.ports)
-        self.policy = spec.restart_policy
+        self.policy = spec.attempt_policy
         labels = {**dict(spec.rules.labels), JOB_LABEL: self.name}
         self.incoming = IncomingWorkload(self.namespace, labels, spec.rules.pod_affinity)
         self.group = WorkloadGroup(self.namespace, labels, self.per_node, spec.rules.pod_affinity)
@@ -325,6 +354,32 @@ class JobRecord(Struct, eq=False, gc=False):
     def wanted(self) -> int:
         """The number of desired allocations: the replicas, followed by the surge allocations."""
         return self.replicas + self.rollout.surge
+
+    @property
+    def admitted(self) -> int:
+        """How many of the `wanted` allocations, from ordinal 0 on, may get attempts now."""
+        if self.progress.closed or self.progress.outcome:
+            return 0
+        is_limited = self.spec.ordered or self.spec.batch.parallelism
+        return min(self.progress.admitted, self.wanted) if is_limited else self.wanted
+
+    @property
+    def counts_allocations(self) -> bool:
+        """Whether a batch job has a rule that depends on which of its allocations have finished."""
+        rules = self.spec.batch
+        return bool(
+            rules.parallelism or rules.work_queue or rules.success_policy or rules.max_failed_indexes is not None
+        )
+
+    @property
+    def timer_ms(self) -> int:
+        """The Unix time at which the job times out, or at which an ordered service may go on. 0 if there is none."""
+        if not self.progress.since_ms or self.stopped or self.quarantine:
+            return 0
+        if self.spec.ordered:
+            return self.progress.since_ms + self.spec.update.ready_ms
+        timeout_s = self.spec.batch.job_timeout_seconds
+        return self.progress.since_ms + 1000 * timeout_s if timeout_s else 0
 
     @property
     def desired(self) -> int:
@@ -445,6 +500,10 @@ class JobTable:
         """The IDs of the jobs that wait for a dependency, by its ID."""
         self.rolling: dict[int, None] = {}
         """Numbers of the jobs with a rollout in progress or with surge allocations."""
+        self.timers: dict[int, int] = {}
+        """`JobRecord.timer_ms` by job number, for the jobs that have one."""
+        self.touched: dict[int, None] = {}
+        """Numbers of the jobs whose `Progress` the current command may have made outdated."""
         self.periodic: dict[int, int] = {}
         """Periodic jobs, most recently changed last: number -> `periodic_stamp` at that change."""
         self.periodic_stamp = 0
@@ -537,8 +596,16 @@ class JobTable:
             record.runs,
             record.gang_status,
             record.system_slots,
+            record.progress,
         )
         self._update_indexes(record)
+        if record.spec.workload.kind == "batch" or record.spec.ordered:
+            self.touched[record.number] = None
+
+    def touch(self, record: JobRecord) -> None:
+        """Note that an attempt or a timer of the job has changed, in case its `Progress` depends on that."""
+        if record.spec.ordered or record.progress.since_ms or record.counts_allocations:
+            self.touched[record.number] = None
 
     def remember(self, record: JobRecord, request_id: str, request: AcceptedRequest) -> None:
         """Record an accepted request, and forget the oldest. The caller saves the job."""
@@ -577,6 +644,10 @@ class JobTable:
         for name in record.status.awaited:
             self.awaited_by.setdefault(name, {})[record.id] = None
         set_member(self.rolling, record.number, record.rollout.is_active or record.rollout.surge > 0)
+        if record.timer_ms:
+            self.timers[record.number] = record.timer_ms
+        else:
+            self.timers.pop(record.number, None)
         self.periodic.pop(record.number, None)
         if record.spec.cron != NO_CRON and not record.stopped and not record.quarantine:
             self.periodic_stamp += 1
@@ -666,6 +737,7 @@ class JobTable:
         self.released += self.pinned.put(record.number, ())
         self.needed.put(record.number, ())
         self.rolling.pop(record.number, None)
+        self.timers.pop(record.number, None)
         self.periodic.pop(record.number, None)
         self.budgeted.pop(record.number, None)
         self.with_timed_tolerations.pop(record.number, None)
@@ -689,7 +761,7 @@ class JobTable:
         record.submitted_index, record.stopped = row.submitted_index, row.stopped
         record.quarantine = self.quarantined.get(number, "")
         record.requests, record.status = dict(row.requests), row.status
-        record.rollout, record.runs = row.rollout, row.runs
+        record.rollout, record.runs, record.progress = row.rollout, row.runs, row.progress
         record.gang_status, record.system_slots = row.gang_status, row.system_slots
         if record.is_system:
             record.put(row.spec)

@@ -75,13 +75,15 @@ class Job(Applied, frozen=True, tag="job"):
     """The job may be changed without a quorum."""
     priority: int = 0
     estimate_ms: int = 0
+    rules: dict[str, int] = {}
+    """The rules for a batch job as a whole, such as `parallelism`, or `ordered` for a service that starts in order."""
     system: bool = False
     rows: int = 0
     """The attempt rows that remain after a collection."""
 
 
 class Rollout(Applied, frozen=True, tag="roll"):
-    """A rollout advanced, or a run of a cron job became due."""
+    """A rollout advanced, a run of a cron job became due, or a rule ended a run of a batch job."""
 
     job: str
     version: int
@@ -94,6 +96,8 @@ class Rollout(Applied, frozen=True, tag="roll"):
     back_to: int = 0
     """The version that an automatic rollback returns to."""
     due_ms: int = 0
+    why: str = ""
+    """The rule that ended the run, such as `BackoffLimitExceeded`."""
 
 
 class Quarantine(Applied, frozen=True, tag="quarantine"):

@@ -54,6 +54,8 @@ QUICK = (
     "virtual-ip-not-from-state",
     "failure-recorded-as-complete",
     "priority-forgotten",
+    "backoff-limit-ignored",
+    "start-order-ignored",
 )
 SEEDS_MAX = 25
 

@@ -44,6 +44,7 @@ def full_run() -> TraceBuilder:
     evicted(made)
     killed(made)
     periodic_run(made)
+    paced(made)
     autoscaled(made)
     booked(made)
     migrated(made)
@@ -289,6 +290,19 @@ def periodic_run(made: TraceBuilder) -> None:
         made.append_and_commit(ALL, [("roll", run | {"due_ms": due_ms})])
         planned(made, "bind", "default/clock.0", attempt=due_ms // 1_000)
         planned(made, "release", "default/clock.0", attempt=due_ms // 1_000)
+
+
+def paced(made: TraceBuilder) -> None:
+    """A batch job runs two allocations one after the other, and a service starts two in order."""
+    fields = {"do": "submit", "version": 1, "outcome": "created", "replicas": 2}
+    batch = {"revision": 1, "backoff_limit": 0, "parallelism": 1}
+    for name, rules in (("queue", batch), ("members", {"ordered": 1})):
+        made.append_and_commit(ALL, [("job", {**fields, "job": f"default/{name}", "request_id": name, "rules": rules})])
+        for ordinal in range(2):
+            allocation, epoch = f"default/{name}.{ordinal}", len(made.hashes)
+            planned(made, "bind", allocation)
+            made.append_and_commit(ALL, [("status", {"node": "a1", "reports": [[allocation, epoch, 1, "running"]]})])
+            planned(made, "release", allocation, epoch=epoch)
 
 
 def booked(made: TraceBuilder) -> None:

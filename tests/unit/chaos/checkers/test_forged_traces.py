@@ -99,6 +99,31 @@ def completed_with_an_error(made: TraceBuilder) -> None:
     first(made, "run", "a6", do="ended")["code"] = 1
 
 
+def _first_of_queue_released(made: TraceBuilder, **changes: Any) -> None:
+    for line in made.lines("place"):
+        if (line["do"], line["allocation"]) == ("release", "default/queue.0"):
+            line.update(changes)
+
+
+def placed_beyond_the_backoff_limit(made: TraceBuilder) -> None:
+    _first_of_queue_released(made, why="failed: exited")
+
+
+def placed_beyond_the_parallelism(made: TraceBuilder) -> None:
+    _first_of_queue_released(made, epoch=1)
+
+
+def placed_after_a_work_queue_succeeded(made: TraceBuilder) -> None:
+    _first_of_queue_released(made, why="complete: exited")
+    for line in made.lines("job"):
+        if line["job"] == "default/queue":
+            line["rules"] = line["rules"] | {"work_queue": 1}
+
+
+def started_out_of_order(made: TraceBuilder) -> None:
+    made.remove(lambda line: line["k"] == "status" and line["reports"][0][0] == "default/members.0")
+
+
 def preempted_by_an_equal(made: TraceBuilder) -> None:
     for line in made.lines("job"):
         line.pop("priority", None)
@@ -883,6 +908,10 @@ FORGERIES: list[tuple[Forge, str]] = [
     (destination_survives_a_failure, "migration-outcome"),
     (failed_migration_stops_its_source, "no-unrequested-stop"),
     (completed_with_an_error, "completion-accurate"),
+    (placed_beyond_the_backoff_limit, "batch-limits"),
+    (placed_beyond_the_parallelism, "batch-limits"),
+    (placed_after_a_work_queue_succeeded, "batch-limits"),
+    (started_out_of_order, "start-order"),
     (preempted_by_an_equal, "preemption-by-priority"),
     (published_before_it_is_ready, "published-endpoints"),
     (ready_endpoint_withheld, "published-endpoints"),
@@ -1181,6 +1210,8 @@ EVIDENCE: dict[str, Callable[[Line], bool]] = {
     "resumed-by-decision": lambda line: line["k"] == "migrate",
     "migration-outcome": lambda line: line["k"] == "run" and line["n"] == "a5",
     "completion-accurate": lambda line: line["k"] == "run",
+    "batch-limits": lambda line: line["k"] == "job",
+    "start-order": lambda line: line["k"] == "job",
     "preemption-by-priority": lambda line: line["k"] == "job",
     "published-endpoints": lambda line: line["k"] == "apply" and line["first"] == 1,
     "published-services": lambda line: line["k"] == "catalog",

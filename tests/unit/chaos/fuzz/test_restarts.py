@@ -7,6 +7,7 @@ from random import Random
 import pytest
 
 from chaos.fuzz.oracles.restarts import check_restarts
+from scheduler.model.batch import BatchRules
 from scheduler.model.types import RestartPolicy
 from scheduler.state import evaluations, store
 from tests.support.scheduler_world import BAD, LOST, NODE_FAULT, OK, World, job
@@ -24,8 +25,11 @@ def lived(seed: int) -> str:
         if chance < 0.06:
             policy = rng.choice(tuple(RestartPolicy))
             limit = -1 if policy is RestartPolicy.NEVER else rng.choice((0, 2, 6))
-            spec = job(name, kind="batch", restart_policy=policy, backoff_limit=limit, replicas=rng.choice((1, 2)),
-                       on_disconnect="stop")  # fmt: skip
+            per_index = {"backoff_limit": -1, "batch": BatchRules(backoff_limit_per_index=limit)}
+            retries = per_index if name == "one" and limit >= 0 else {"backoff_limit": limit}
+            spec = job(
+                name, kind="batch", restart_policy=policy, replicas=rng.choice((1, 2)), on_disconnect="stop", **retries
+            )
             world.submit(spec)
         elif chance < 0.08:
             world.stop(name)

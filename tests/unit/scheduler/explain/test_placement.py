@@ -161,7 +161,7 @@ def test_start_failure_is_explained() -> None:
     assert "start-failed (no such file), 1 failures" in of(world).reason
 
 
-@pytest.mark.parametrize(("end", "word"), [(OK, "1 complete"), (BAD, "1 failed")])
+@pytest.mark.parametrize(("end", "word"), [(OK, "1 complete"), (BAD, "failed (BackoffLimitExceeded)")])
 def test_a_finished_batch_says_how_it_ended(end: Any, word: str) -> None:
     world = World("a1")
     world.submit(job(kind="batch", backoff_limit=0))

@@ -124,7 +124,7 @@ def test_amounts_may_be_plain_numbers() -> None:
         ({}, "Always", -1),
         ({"kind": "service"}, "Always", -1),
         ({"kind": "batch"}, "OnFailure", 6),
-        ({"kind": "batch", "restartPolicy": "Never"}, "Never", 6),
+        ({"kind": "batch", "restartPolicy": "Never"}, "Never", -1),
         ({"kind": "batch", "backoffLimit": 0}, "OnFailure", 0),
         ({"restartPolicy": "Never", "backoffLimit": 0}, "Never", 0),
         ({"backoffLimit": 3}, "Always", 3),

@@ -42,6 +42,7 @@ POD_NAME, POD_INDEX = "statefulset.kubernetes.io/pod-name", "apps.kubernetes.io/
 FIRST = {"topologyKey": "zone", "labelSelector": {"matchLabels": {POD_NAME: "db-0"}}}
 AVOID_FIRST = {"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [FIRST]}}
 BY_REVISION = FIRST | {"labelSelector": {"matchExpressions": [{"key": "pod-template-hash", "operator": "Exists"}]}}
+IGNORE_DISRUPTIONS = {"action": "Ignore", "onPodConditions": [{"type": "DisruptionTarget"}]}
 SECRET = {"secret": {"name": "db"}}
 BUDGET = other("PodDisruptionBudget", spec={"minAvailable": 2, "selector": {"matchLabels": {"app": "web"}}})
 HOST_VOLUME = other("PersistentVolume", spec={"storageClassName": "disk", "hostPath": {"path": "/srv/web"}})
@@ -77,6 +78,7 @@ def test_stateful_set_keeps_its_meaning() -> None:
         {
             "name": "web",
             "kubernetes_kind": "StatefulSet",
+            "podManagementPolicy": "OrderedReady",
             "replicas": 3,
             "labels": {"app": "web"},
             "image": "app:1",
@@ -139,14 +141,26 @@ def test_only_a_headless_service_may_have_no_ports() -> None:
         (manifest("DaemonSet", pod={"hostNetwork": True}), {"kind": "system", "network": "host"}),
         (
             manifest("Job", {"parallelism": 3, "backoffLimit": 2}, {"restartPolicy": "Never"}),
-            {"kind": "batch", "replicas": 3, "backoffLimit": 2},
+            {"kind": "batch", "replicas": 3, "backoffLimit": 2, "work_queue": True, "restartPolicy": "Never"},
         ),
+        (
+            manifest("Job", {"completions": 5, "completionMode": "Indexed"}, {"restartPolicy": "Never"}),
+            {"replicas": 5, "parallelism": 1, "completionMode": "Indexed", "backoffLimit": 6},
+        ),
+        (
+            manifest("Job", {"podFailurePolicy": {"rules": [IGNORE_DISRUPTIONS]}}, {"restartPolicy": "Never"}),
+            {"podFailurePolicy": {"rules": [IGNORE_DISRUPTIONS]}},
+        ),
+        (manifest("StatefulSet"), {"podManagementPolicy": "OrderedReady"}),
         (manifest("Pod", {"priorityClassName": "system-node-critical"}), {"priority": 1_000_000_000}),
         (
             manifest("Pod", {"nodeSelector": {"beta.kubernetes.io/os": "linux"}}),
             {"nodeSelector": {"kubernetes.io/os": "linux"}},
         ),
-        (manifest("Job", {"activeDeadlineSeconds": 5}, {"activeDeadlineSeconds": 9}), {"activeDeadlineSeconds": 5}),
+        (
+            manifest("Job", {"activeDeadlineSeconds": 5}, {"activeDeadlineSeconds": 9}),
+            {"job_timeout_seconds": 5, "activeDeadlineSeconds": 9},
+        ),
         (
             manifest("Pod", {"volumes": [{"name": "a", "projected": {"defaultMode": 0o400, "sources": [SECRET]}}]}),
             {"volumes": [{"name": "a", "projected": {"defaultMode": 0o400, "sources": [SECRET]}}]},
@@ -172,7 +186,9 @@ def test_each_workload_kind_becomes_a_job(document: dict[str, Any], expected: di
         ),
         (manifest("Pod", container={"imagee": "a"}), "imagee: not supported; did you mean image?"),
         (manifest("Pod", container={"imagePullPolicy": "Sometimes"}), "imagePullPolicy"),
-        (manifest("Job", {"completions": 5}), "spec.completions"),
+        (manifest("Job", {"parallelism": 0}), "spec.parallelism"),
+        (manifest("Job", {"parallelism": 2, "completionMode": "Indexed"}), "spec.completions"),
+        (manifest("Job", {"podFailurePolicy": {"rules": [{"onExitCodes": {"containerName": "b"}}]}}), "containerName"),
         (manifest("CronJob", {"concurrencyPolicy": "Allow"}), "concurrencyPolicy"),
         (manifest("StatefulSet", {"updateStrategy": {"rollingUpdate": {"partition": 2}}}), "partition"),
         (manifest("Pod", {"priorityClassName": "gold"}), "priorityClassName"),

@@ -10,6 +10,7 @@ import pytest
 from chaos.mutations import MUTATIONS, resolve_target
 from scheduler.explain.placement import why_not_placed
 from scheduler.fsm import FSM
+from scheduler.model.batch import BatchRules
 from scheduler.model.responses.allocations import Allocation
 from scheduler.model.types import (
     Exit,
@@ -115,7 +116,9 @@ def test_retry_returns_to_its_node_if_no_other_will_have_capacity() -> None:
 def test_broken_node_does_not_use_up_retries_and_recovers_in_time(jobs: int, replicas: int) -> None:
     cluster = Cluster(3, on_a1)
     for number in range(jobs):
-        cluster.submit(job(f"short{number}", kind="batch", replicas=replicas, cpu_millicores=500, backoff_limit=2))
+        per_index = {"restart_policy": RestartPolicy.NEVER, "batch": BatchRules(backoff_limit_per_index=2)}
+        retries = per_index if replicas > 1 else {"backoff_limit": 2}
+        cluster.submit(job(f"short{number}", kind="batch", replicas=replicas, cpu_millicores=500, **retries))
     cluster.run(8)
     assert any("failing on a1" in why_not_placed(cluster.state, each.id, 0) for each in cluster.state.store.jobs)
     cluster.run(30)

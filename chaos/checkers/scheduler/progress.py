@@ -1,0 +1,127 @@
+"""Checkers for the rules that concern a job as a whole: the limits of a batch job, and the start order of a service."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+
+from chaos.checkers.base import Finding, Verdict
+from chaos.checkers.scheduler.placement import applied_from_start
+from chaos.trace.events import Event, Trace
+from chaos.trace.migrations import is_destination
+from scheduler.model.provisional import is_provisional
+
+
+@dataclass(slots=True)
+class _Run:
+    """One run of a batch job, replayed from its placements and releases."""
+
+    submitted: Event
+    epochs: dict[str, int] = field(default_factory=dict)
+    """The newest epoch of each allocation that was placed in this run."""
+    active: dict[str, int] = field(default_factory=dict)
+    """The live ones among them that were placed since the last submission, which may have changed `parallelism`."""
+    failures: int = 0
+    """A lower bound: the failures of migrated and provisional attempts are left out."""
+    closed_by: Event | None = None
+    """The change after which nothing more may be placed."""
+
+    def rule(self, name: str, default: int = 0) -> int:
+        value = self.submitted.mapping("rules").get(name)
+        return value if isinstance(value, int) else default
+
+    def released(self, event: Event) -> None:
+        allocation, epoch, why = event.text("allocation"), event.number("epoch"), event.text("why")
+        if self.epochs.get(allocation) != epoch:
+            return
+        self.active.pop(allocation, None)
+        if why.startswith("failed:") and why != "failed: node-fault" and not self.rule("failure_policy"):
+            self.failures += 1
+        exceeded = 0 <= self.rule("backoff_limit", -1) < self.failures
+        if exceeded or (self.rule("work_queue") and why.startswith("complete:")):
+            self.closed_by = self.closed_by or event
+
+
+def batch_limits(trace: Trace) -> Finding:
+    """Check that a batch job keeps to its `parallelism`, and gets no attempt once its run is over.
+
+    A run is over when more attempts have failed than `backoffLimit` allows, when a worker of a work queue has
+    succeeded, or when another rule has ended it.
+    """
+    verdict = Verdict("batch-limits")
+    for incarnation, events in applied_from_start(trace, "job", "place", "roll"):
+        runs: dict[str, _Run] = {}
+        for event in events:
+            job = event.text("job")
+            if event.k == "job":
+                _submitted(runs, event)
+            elif (run := runs.get(job)) is None:
+                continue
+            elif event.k == "roll":
+                if event.get("phase") == "run":
+                    runs[job] = _Run(run.submitted)
+                elif event.get("phase") in ("run-failed", "run-complete"):
+                    run.closed_by = run.closed_by or event
+            elif event.get("do") == "release":
+                run.released(event)
+            elif event.get("do") == "bind" and (is_destination(event) or is_provisional(event.number("epoch"))):
+                run.epochs.pop(event.text("allocation"), None)
+                run.active.pop(event.text("allocation"), None)
+            elif event.get("do") == "bind":
+                verdict.checked += 1
+                allocation, seen = event.text("allocation"), f"(as applied by {incarnation[0]})"
+                run.epochs[allocation] = run.active[allocation] = event.number("epoch")
+                if run.closed_by is not None:
+                    verdict.violated(f"{allocation} was placed after its run was over {seen}", run.closed_by, event)
+                elif 0 < run.rule("parallelism") < len(run.active):
+                    text = f"{job} has {len(run.active)} active allocations, above its parallelism {seen}"
+                    verdict.violated(text, run.submitted, event)
+    return verdict.finding("no batch job was placed")
+
+
+def _submitted(runs: dict[str, _Run], event: Event) -> None:
+    """Start a new run, unless the submission continues the revision. That of a periodic job may restart its run."""
+    job = event.text("job")
+    before = runs.pop(job, None)
+    if "revision" not in event.mapping("rules"):
+        return
+    runs[job] = run = _Run(event)
+    if (
+        before
+        and before.rule("revision") == run.rule("revision")
+        and not event.has("overlap")
+        and event.get("replicas")
+    ):
+        run.epochs, run.failures, run.closed_by = before.epochs, before.failures, before.closed_by
+
+
+def start_order(trace: Trace) -> Finding:
+    """Check that an `OrderedReady` service places an allocation only after the one before it has been ready."""
+    verdict = Verdict("start-order")
+    for incarnation, events in applied_from_start(trace, "job", "place", "status"):
+        ordered: dict[str, Event] = {}
+        seen_ready: dict[str, set[str]] = {}
+        unordered: set[str] = set()  # their allocations may have been admitted before they became ordered
+        for event in events:
+            if event.k == "status":
+                for allocation, _, _, state in event.rows("reports", str, int, int, str):
+                    if state == "running":
+                        seen_ready.setdefault(allocation.rpartition(".")[0], set()).add(allocation)
+                continue
+            job = event.text("job")
+            if event.k == "job" and event.get("do") != "submit":
+                for table in (ordered, seen_ready):
+                    table.pop(job, None)
+                unordered.discard(job)
+            elif event.k == "job" and event.mapping("rules").get("ordered"):
+                ordered[job] = event
+            elif event.k == "job":
+                unordered.add(job)
+            elif event.get("do") == "bind" and job in ordered and job not in unordered:
+                verdict.checked += 1
+                allocation = event.text("allocation")
+                ordinal = allocation.rpartition(".")[2]
+                earlier = f"{job}.{int(ordinal) - 1}" if ordinal.isdecimal() and int(ordinal) else ""
+                if earlier and earlier not in seen_ready.get(job, ()):
+                    text = f"{allocation} was placed before {earlier} was ready (as applied by {incarnation[0]})"
+                    verdict.violated(text, ordered[job], event)
+    return verdict.finding("no service starts in order")

@@ -1,0 +1,65 @@
+"""Check that the rules for whole jobs neither hold back work that may start, nor leave work running that must stop."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from scheduler.fsm import FSM
+from scheduler.model.types import AllocationState
+from scheduler.state.tables.jobs import JobRecord
+
+LATE_MS: Final = 2_000
+"""Allowed lateness of a timer: the leader's clock may be 500 ms behind, and commits take time."""
+
+
+def check_progress(state: FSM, now_ms: int) -> str:
+    """Return the first job that is stuck or has outlived its run at the true Unix time `now_ms`, or ""."""
+    for record in state.store.jobs:
+        if record.stopped or record.quarantine or record.status.awaited or record.awaits_first_run:
+            continue
+        check = _check_order if record.spec.ordered else _check_batch
+        if problem := check(state, record, now_ms):
+            return f"{record.id} {problem}"
+    return ""
+
+
+def _current_rows(state: FSM, record: JobRecord) -> list[int]:
+    attempts = state.store.attempts
+    rows = [row for row in record.newest[: record.replicas].tolist() if row >= 0]
+    return [row for row in rows if record.is_current(attempts.version[row], attempts.epoch[row])]
+
+
+def _check_batch(state: FSM, record: JobRecord, now_ms: int) -> str:
+    if record.spec.workload.kind != "batch":
+        return ""
+    attempts, rules, rows = state.store.attempts, record.spec.batch, _current_rows(state, record)
+    wanted = [row for row in rows if attempts.is_live(row) and not attempts.stop_index[row]]
+    if record.progress.outcome is not None:
+        return f"still has work after {record.progress.outcome}" if wanted or len(record.pending) else ""
+    if rules.job_timeout_seconds and wanted:
+        first_ms = min(attempts.placed_ms[row] for row in rows)
+        if now_ms > first_ms + 1_000 * rules.job_timeout_seconds + LATE_MS:
+            return f"has been active for {now_ms - first_ms} ms, beyond its timeout"
+    if rules.work_queue and any(attempts.state(row) is AllocationState.COMPLETE for row in rows):
+        return "" if record.live else "has not ended"
+    active = {attempts.ordinal[row] for row in rows if attempts.is_live(row)}
+    active |= {*record.pending.ready(), *record.pending.in_backoff()}
+    untried = set(range(record.replicas)) - {attempts.ordinal[row] for row in rows} - active
+    if untried and len(active) < (rules.parallelism or 0):
+        return f"has {len(active)} active allocations, although its parallelism allows more"
+    return ""
+
+
+def _check_order(state: FSM, record: JobRecord, now_ms: int) -> str:
+    attempts = state.store.attempts
+    for ordinal in range(record.replicas):
+        row = record.newest_row(ordinal)
+        if row < 0 and ordinal not in record.pending:
+            return f"does not start allocation {ordinal}, although the earlier ones are ready"
+        if (
+            row < 0
+            or not attempts.is_ready(row)
+            or attempts.ready_ms[row] + record.spec.update.ready_ms + LATE_MS > now_ms
+        ):
+            break
+    return ""

@@ -1,0 +1,199 @@
+"""Apply the rules that concern a job as a whole: which allocations may start, and when a batch job has ended.
+
+`evaluations` looks at one allocation at a time. These rules reach it through `JobRecord.admitted`: only the ordinals
+below that number get attempts. `parallelism` and `OrderedReady` raise it step by step, and the end of a run lowers it
+to 0. A plan therefore needs no check of its own, because apply places only pending allocations.
+
+`follow` runs after each command, once for each job that the command touched. It counts the allocations again with array
+operations. Counters would be cheaper, but scaling, preemption and new runs would each have to keep them right. Only the
+failures are a counter, because old attempts are not kept.
+"""
+
+from __future__ import annotations
+
+from itertools import islice
+from typing import Final
+
+import numpy as np
+from msgspec.structs import replace
+from numpy.typing import NDArray
+
+from scheduler.model.batch import Outcome, SuccessRule
+from scheduler.model.commands import RollOut, RolloutTarget
+from scheduler.model.types import AllocationState, RestartPolicy
+from scheduler.state.results import Change
+from scheduler.state.store import StateStore
+from scheduler.state.tables.allocations import IS_HOLDING, IS_LIVE, NONE, STATE_CODE
+from scheduler.state.tables.jobs import GangStatus, JobRecord, Progress, initial_progress
+
+TIMERS_PER_COMMAND: Final = 16
+Flags = NDArray[np.bool_]
+
+
+def follow(store: StateStore, index: int, now_ms: int) -> list[Change]:
+    """Bring the progress of the touched jobs up to date at a Unix time, and return the trace events."""
+    changes: list[Change] = []
+    for number in sorted(store.jobs.touched):
+        job = store.jobs.by_number.get(number)
+        if job is None or job.stopped or job.quarantine or job.status.awaited:
+            continue
+        if job.spec.ordered:
+            _start_in_order(store, job, now_ms)
+            _stop_in_order(store, job, index)
+        elif not job.replicas:
+            _update(store, job, initial_progress(job.spec), now_ms)
+        elif job.progress.outcome is None:
+            changes += _follow_batch(store, job, index, now_ms)
+    store.jobs.touched.clear()
+    return changes
+
+
+def timers_due(store: StateStore, now_ms: int) -> tuple[RollOut | None, int | None]:
+    """Return the command that lets `follow` see expired timers, if any, and when the first timer expires."""
+    timers = store.jobs.timers
+    expired = (store.jobs.by_number[number] for number, due_ms in timers.items() if due_ms <= now_ms)
+    targets = tuple(RolloutTarget(job.id, job.version) for job in islice(expired, TIMERS_PER_COMMAND))
+    return RollOut(targets, now_ms) if targets else None, min(timers.values(), default=None)
+
+
+def _update(store: StateStore, job: JobRecord, progress: Progress, now_ms: int) -> None:
+    """Store a job's progress, and queue or dequeue the allocations that it affects."""
+    if progress == job.progress:
+        return
+    before, job.progress = job.admitted, progress
+    store.jobs.save(job)
+    first, last = sorted((before, job.admitted))
+    store.update_pending_many(job, np.arange(first, last))
+    store.note_finished(job, now_ms)
+
+
+def _start_in_order(store: StateStore, job: JobRecord, now_ms: int) -> None:
+    """Admit the next allocation once all earlier ones have been ready for `minReadySeconds`."""
+    admitted, since_ms = max(1, job.admitted), 0
+    rows = job.newest[:admitted]
+    if admitted < job.replicas and (rows != NONE).all():
+        ready_ms = store.attempts.ready_since_ms(rows)
+        since_ms = int(ready_ms.max()) if ready_ms.all() else 0
+    wait_ms = job.spec.update.ready_ms
+    if since_ms and (not wait_ms or since_ms + wait_ms <= now_ms):
+        _update(store, job, Progress(admitted + 1), now_ms)
+        if store.is_holding(job.newest_row(admitted)):  # it outlived a scale-down, and may be ready already
+            _update(store, job, Progress(admitted + 1, since_ms=since_ms), now_ms)
+    else:
+        _update(store, job, Progress(admitted, since_ms=since_ms), now_ms)
+
+
+def _stop_in_order(store: StateStore, job: JobRecord, index: int) -> None:
+    """Stop the highest surplus allocation. Those on lost nodes are not waited for."""
+    surplus = job.newest[job.replicas :]
+    (tried,) = (surplus != NONE).nonzero()
+    if len(tried):
+        holding = tried[IS_HOLDING[store.attempts.states(surplus[tried])]]
+        store.order_stops(job, job.replicas + int(holding.max(initial=0)), index)
+
+
+def _follow_batch(store: StateStore, job: JobRecord, index: int, now_ms: int) -> list[Change]:
+    rules = job.spec.batch
+    outcome = _exceeded_limit(job, now_ms)
+    if outcome is None and job.counts_allocations and not job.awaits_first_run:
+        succeeded, failed = _finished(store, job)
+        outcome = _outcome_by_count(store, job, succeeded, failed)
+        if outcome is None and rules.work_queue and succeeded.any():
+            _update(store, job, replace(job.progress, closed=True), now_ms)
+        elif outcome is None and rules.parallelism:
+            (unfinished,) = (~succeeded & ~failed).nonzero()
+            admitted = int(unfinished[rules.parallelism]) if len(unfinished) > rules.parallelism else job.replicas
+            _update(store, job, replace(job.progress, admitted=admitted), now_ms)
+            store.order_stops(job, admitted, index)  # `parallelism` may have been lowered
+    if outcome is not None:
+        return [_end_run(store, job, outcome, index, now_ms)]
+    is_timed = rules.job_timeout_seconds and (job.live or len(job.pending))
+    _update(store, job, replace(job.progress, since_ms=job.progress.since_ms or now_ms if is_timed else 0), now_ms)
+    return []
+
+
+def _exceeded_limit(job: JobRecord, now_ms: int) -> Outcome | None:
+    """Return the limit that fails the job. As in Kubernetes, these take precedence over any success."""
+    if job.progress.fatal:
+        return Outcome.FAILURE_POLICY
+    if 0 <= job.spec.backoff_limit < job.progress.failures:
+        return Outcome.BACKOFF_LIMIT
+    return Outcome.TIMEOUT if 0 < job.timer_ms <= now_ms else None
+
+
+def _finished(store: StateStore, job: JobRecord) -> tuple[Flags, Flags]:
+    """Return which allocations of the current run have succeeded, and which have failed and get no retry."""
+    attempts = store.attempts
+    succeeded, failed = np.zeros(job.replicas, dtype=bool), np.zeros(job.replicas, dtype=bool)
+    (tried,) = (job.replica_rows != NONE).nonzero()
+    if not len(tried):
+        return succeeded, failed
+    rows = job.newest[tried]
+    states, failures = attempts.states(rows), attempts.failures.gather(rows)
+    ended = ~IS_LIVE[states] & (attempts.stop_index.gather(rows) == 0)
+    ended &= (attempts.version.gather(rows) >= job.revision_start) & (
+        attempts.epoch.gather(rows) > job.runs.start_index
+    )
+    is_complete, is_failed = (states == STATE_CODE[each] for each in (AllocationState.COMPLETE, AllocationState.FAILED))
+    succeeded[tried] = ended & is_complete
+    if job.policy is RestartPolicy.NEVER:  # a node fault is failed too, but is not counted, and is repeated
+        failed[tried] = ended & ~is_complete & (~is_failed | (failures > 0))
+    elif job.spec.retries_per_allocation >= 0:
+        failed[tried] = ended & is_failed & (failures > job.spec.retries_per_allocation)
+    return succeeded, failed
+
+
+def _outcome_by_count(store: StateStore, job: JobRecord, succeeded: Flags, failed: Flags) -> Outcome | None:
+    rules = job.spec.batch
+    if rules.max_failed_indexes is not None and failed.sum() > rules.max_failed_indexes:
+        return Outcome.FAILED_INDEXES
+    if rules.success_policy is not None:
+        below = np.concatenate([[0], succeeded.cumsum()])
+        if any(_is_met(rule, below) for rule in rules.success_policy.rules):
+            return Outcome.SUCCESS_POLICY
+    if rules.work_queue and succeeded.any() and job.live == len(store.attempts.abandoned(job.newest)):
+        return Outcome.QUEUE_DONE
+    return None
+
+
+def _is_met(rule: SuccessRule, below: NDArray[np.int64]) -> bool:
+    """`below[n]` is the number of successes among the indexes below n. The job may have been scaled down."""
+    replicas = len(below) - 1
+    ranges = rule.ranges(replicas)
+    count = sum(int(below[min(each.stop, replicas)] - below[min(each.start, replicas)]) for each in ranges)
+    return count >= (rule.succeeded_count or sum(map(len, ranges)))
+
+
+def _end_run(store: StateStore, job: JobRecord, outcome: Outcome, index: int, now_ms: int) -> Change:
+    """End the current run: stop its attempts, and start no more."""
+    if job.spec.gang and not outcome.is_success:
+        job.gang_status = GangStatus(failed_index=index)
+    _update(store, job, replace(job.progress, outcome=outcome, since_ms=0), now_ms)
+    store.order_stops(job, 0, index)
+    store.holds.release(job)
+    phase = "run-complete" if outcome.is_success else "run-failed"
+    return "roll", {"index": index, "job": job.id, "version": job.version, "phase": phase, "why": outcome.value}
+
+
+def describe(job: JobRecord) -> str:
+    """Say which rule has ended the job's run or holds back its allocations, or return ""."""
+    progress, rules = job.progress, job.spec.batch
+    if job.stopped:
+        return ""
+    if progress.outcome is not None:
+        why = {
+            Outcome.FAILURE_POLICY: "an exit code matched a FailJob rule of podFailurePolicy",
+            Outcome.BACKOFF_LIMIT: f"more attempts failed than its backoffLimit of {job.spec.backoff_limit}",
+            Outcome.TIMEOUT: "it was active for longer than its job_timeout_seconds",
+            Outcome.FAILED_INDEXES: f"more indexes failed than its maxFailedIndexes of {rules.max_failed_indexes}",
+            Outcome.SUCCESS_POLICY: "a rule of its successPolicy was met",
+            Outcome.QUEUE_DONE: "a worker succeeded, and the others have ended",
+        }[progress.outcome]
+        return f"the job {'is complete' if progress.outcome.is_success else 'failed'} ({progress.outcome}): {why}"
+    if progress.closed:
+        return "a worker has succeeded, so no more are started"
+    held = job.wanted - job.admitted
+    if not held or job.awaits_first_run:
+        return ""
+    why = "the earlier ones to be ready (OrderedReady)" if job.spec.ordered else f"parallelism: {rules.parallelism}"
+    return f"{held} of {job.wanted} allocations wait for {why}"
