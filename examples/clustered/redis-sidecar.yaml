@@ -46,7 +46,7 @@ spec:
               EOF
               fi
               exec redis-server /data/sentinel.conf --sentinel
-          env: &env
+          env:
             - {name: POD_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
             - {name: REDISCLI_AUTH, valueFrom: {secretKeyRef: {name: redis, key: password}}}
           ports: [{name: sentinel, containerPort: 26379}]
@@ -80,7 +80,9 @@ spec:
               EOF
               [ "$primary" = "$POD_IP" ] || echo "replicaof $primary 6379" >>/tmp/redis.conf
               exec redis-server /tmp/redis.conf
-          env: *env
+          env:
+            - {name: POD_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
+            - {name: REDISCLI_AUTH, valueFrom: {secretKeyRef: {name: redis, key: password}}}
           ports: [{name: redis, containerPort: 6379}]
           readinessProbe:
             exec: {command: [sh, -c, "redis-cli role | grep -qxE 'master|connected'"]}

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -155,11 +156,12 @@ def supervision_bytes(sandboxer: int) -> int:
     """
     total, pids = 0, [sandboxer]
     for pid in pids:
-        pids += children(pid)
-        if command_name(pid) != "sleep":
-            lines = Path(f"/proc/{pid}/smaps_rollup").read_text().splitlines()
-            field = "Pss_Anon:" if "python" in os.readlink(f"/proc/{pid}/exe") else "Pss:"
-            total += sum(int(line.split()[1]) << 10 for line in lines if line.startswith(field))
+        with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # runc or its launcher has just exited
+            pids += children(pid)
+            if command_name(pid) != "sleep":
+                lines = Path(f"/proc/{pid}/smaps_rollup").read_text().splitlines()
+                field = "Pss_Anon:" if "python" in os.readlink(f"/proc/{pid}/exe") else "Pss:"
+                total += sum(int(line.split()[1]) << 10 for line in lines if line.startswith(field))
     return total
 
 
