@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from enum import StrEnum
 from typing import Annotated, Final, Literal
 
@@ -60,11 +61,11 @@ class FailurePolicy(_Fields, frozen=True):
     rules: Annotated[tuple[FailureRule, ...], Meta(max_length=RULES_MAX)]
     """The first rule that matches applies. Without a match, the failure is counted."""
 
-    def action_for(self, code: int | None, signal: int | None) -> FailureAction:
-        """Return the action for an attempt that failed with this exit code or signal. Both are None if it never ran."""
-        code = 128 + signal if signal else code
-        for rule in self.rules if code else ():
-            if (codes := rule.on_exit_codes) and (code in codes.values) == (codes.operator == "In"):
+    def action_for(self, exit_codes: Sequence[int]) -> FailureAction:
+        """Return the action for a failed attempt, given the nonzero exit codes of its containers."""
+        for rule in self.rules:
+            codes = rule.on_exit_codes
+            if codes and any((code in codes.values) == (codes.operator == "In") for code in exit_codes):
                 return rule.action
         return "Count"
 

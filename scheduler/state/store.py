@@ -546,16 +546,16 @@ class StateStore:
             self._count_for_job(row, in_place - self._retried_in_place(row))
             attempts.failures[row] = attempts.failures[row] + in_place
         elif ended is AllocationState.FAILED and not is_node_fault(end):
-            self._count_failure(row, end)
+            self._count_failure(row)
         started_ms = attempts.started_ms[row]
         stable = started_ms > 0 and time_ms - started_ms >= STABLE_AFTER_MS
         attempts.streak[row] = 1 if stable else attempts.streak[row] + 1
 
-    def _count_failure(self, row: int, end: Exit | None) -> None:
+    def _count_failure(self, row: int) -> None:
         """Count a failed attempt for its allocation and its job, as `podFailurePolicy` says."""
         attempts, spec = self.attempts, self.job_of(row).spec
         policy = spec.batch.pod_failure_policy
-        action = policy.action_for(end.code, end.signal) if policy and end else "Count"
+        action = policy.action_for(attempts.exit_codes(row)) if policy else "Count"
         if action != "Ignore":
             used_up = spec.retries_per_allocation if action == "FailIndex" else 0
             attempts.failures[row] = max(attempts.failures[row], used_up) + 1

@@ -13,7 +13,7 @@ from msgspec import Struct
 from scheduler.fsm import FSM
 from scheduler.model.lifecycle import LIVE
 from scheduler.model.provisional import is_provisional
-from scheduler.model.types import AllocationState, Exit, ExitReason, RestartPolicy
+from scheduler.model.types import AllocationState, ExitReason, RestartPolicy
 from scheduler.state.tables.jobs import JobRecord
 
 BACKOFF_FIRST_MS: Final = 1_000
@@ -103,7 +103,7 @@ def _history(state: FSM, record: JobRecord, ordinal: int) -> tuple[list[AttemptR
             attempts.failures[row] - (row in failed) if row == adopted else 0,
             row in faults,
             0 if row == adopted else sum(each.failures for each in attempts.containers.get(row, ())),
-            _weight(record, exits[row]),
+            _weight(record, attempts.exit_codes(row)),
         )
         for row in reversed(rows)
     ]
@@ -111,9 +111,9 @@ def _history(state: FSM, record: JobRecord, ordinal: int) -> tuple[list[AttemptR
     return history, adopted is not None or len(rows) < len(chain) or is_first
 
 
-def _weight(record: JobRecord, end: Exit | None) -> int:
+def _weight(record: JobRecord, exit_codes: list[int]) -> int:
     policy = record.spec.batch.pod_failure_policy
-    action = policy.action_for(end.code, end.signal) if policy and end else "Count"
+    action = policy.action_for(exit_codes) if policy else "Count"
     return {"Ignore": 0, "FailIndex": 1 + (record.spec.batch.backoff_limit_per_index or 0)}.get(action, 1)
 
 

@@ -22,7 +22,7 @@ from numpy.typing import NDArray
 from scheduler.model.lifecycle import CRASH_LOOP_EXITS, HOLDING, LIVE, TRANSITIONS, AttemptEvent, keeps_its_place
 from scheduler.model.resources import EXTENDED_FROM
 from scheduler.model.task import is_pod
-from scheduler.model.types import AllocationState, Capacity, ContainerStatus, Exit, GpuShare, PortMapping
+from scheduler.model.types import AllocationState, Capacity, ContainerStatus, Exit, ExitReason, GpuShare, PortMapping
 from scheduler.state.pages import Int64s, Objects, Section, Table, fill
 from scheduler.state.tables.jobs import JobRecord, JobTable
 
@@ -371,6 +371,13 @@ class AttemptTable:
         """Return the restarts of the allocation up to this attempt, including those of single containers."""
         return self.restarts[row] + sum(each.restarts for each in self.containers.get(row, ()))
 
+    def exit_codes(self, row: int) -> list[int]:
+        """Return the nonzero exit codes of an ended attempt and of the containers that failed. A signal adds 128."""
+        own = (each.last_exit for each in self.containers.get(row, ()))
+        ends = (self.exits.get(row), *(end for end in own if end and end.reason != ExitReason.STOPPED))
+        codes = (128 + end.signal if end.signal else end.code for end in ends if end)
+        return [code for code in codes if code]
+
     def used_rows(self) -> Int64s:
         """Return the rows in use, ascending."""
         return np.flatnonzero(self.epoch.dense(self.table.rows))
@@ -502,7 +509,8 @@ class Failures:
             attempts.chain(row),
         )
         crashes = min(len(list(in_a_row)), attempts.streak[row])
-        is_last_retry = attempts.failures[row] == job.spec.backoff_limit
+        failures = job.progress.failures if job.spec.workload.kind == "batch" else attempts.failures[row]
+        is_last_retry = failures == job.spec.backoff_limit
         is_suspected = slot in self.suspects or crashes >= CRASH_LOOP_EXITS or (crashes > 1 and is_last_retry)
         return None if is_suspected else slot
 

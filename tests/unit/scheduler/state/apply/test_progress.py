@@ -111,6 +111,19 @@ def test_containers_that_restart_in_place_share_the_backoff_limit() -> None:
     assert cluster.result == ("failed", "BackoffLimitExceeded")
 
 
+@pytest.mark.parametrize(("reason", "outcome"), [("exited", "PodFailurePolicy"), ("stopped", None)])
+def test_failure_policy_sees_every_failed_container(reason: str, outcome: str | None) -> None:
+    policy = {"rules": [on_codes("FailJob", 78)]}
+    cluster = Cluster(podFailurePolicy=policy, containers=[{"name": "other", "command": ["/bin/true"]}])
+    cluster.start()
+    shown = cluster.formatted(f"{JOB}.0")
+    other = ContainerStatus("other", "exited", False, 0, 0, 0, 0, Exit(78, None, reason, True))
+    status = commands.AllocationStatus(shown.id, shown.epoch, 100, "exited", 1, "/a", exited(1), containers=(other,))
+    incarnation = cluster.state.registration(shown.node).incarnation
+    cluster.apply(commands.ReportStatus(shown.node, incarnation, (status,), cluster.now_ms))
+    assert cluster.result[1] == outcome
+
+
 @pytest.mark.parametrize(("fields", "running"), [({}, []), ({"backoffLimit": 1}, [0])])
 def test_never_replaces_a_failed_attempt_only_with_a_backoff_limit(fields: dict[str, int], running: list[int]) -> None:
     cluster = Cluster(restartPolicy="Never", **fields)
