@@ -111,8 +111,10 @@ class Deployment:
             job = await self._status.get(f"/v1/jobs/{id}")
             if job is None:
                 return f"no replica returned the job {spec['name']}"
+            if job["state"] == "complete":  # Compose does not tell a one-off task from a server, so both are services
+                continue
             if spec["kind"] == "batch":
-                if job["state"] not in ("complete", "scheduled"):
+                if job["state"] != "scheduled":
                     return f"the batch job {spec['name']} is {job['state']}, not complete"
                 continue
             for allocation in job["allocations"]:

@@ -176,7 +176,9 @@ def test_example_runs_on_three_nodes_and_an_experiment_cuts_it_from_its_database
     succeed(cluster, "app", "rm", repository)  # the experiment needs its host port
 
     out, scenario = tmp_path / "run", project / "cut-database.toml"
-    scenario.write_text(f"cluster.replicas = 1\n{scenario.read_text()}")
+    (project / "once.yaml").write_text("services: {once: {image: 'redis:7', command: [echo], networks: [back]}}")
+    with_task = scenario.read_text().replace('"compose.yaml"', '"compose.yaml", "once.yaml"')
+    scenario.write_text(f"cluster.replicas = 1\n{with_task}")
     print(succeed(cluster, "chaos", "run", str(scenario), f"--out={out}"))
     result = json.loads((out / "result.json").read_text())
     assert result["verdict"] == "pass"

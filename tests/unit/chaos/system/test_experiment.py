@@ -49,6 +49,7 @@ class Cluster:
         line = {"stream": "stdout", "text": "hello", "t": 1.0}
         document = {"available": True, "leader": "n1", "term": 1, "nodes": [{"id": "a1"}], "jobs": []}
         document |= {"allocations": [allocation | {"id": id} for id in IDS], "volumes": [{"name": "data"}]}
+        document["state"] = "running"
         return ApiResponse(
             200, document | {"replicas": 2 if "/jobs/" in path else [], "lines": [line], "current": True}
         )
