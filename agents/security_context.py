@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from agents.hooks import Launch, PrestartFailed
-from agents.sandboxer.spec import CAPABILITIES
+from agents.sandboxer.spec import CAPABILITIES, GROUPS_MAX
 from scheduler.model.task import SecurityContext, capability_name
 
 
@@ -21,11 +21,12 @@ def apply_security_context(launch: Launch) -> None:
         user = {"uid": context.run_as_user, "gid": context.run_as_user, "groups": []}
     if context.run_as_group is not None:
         user["gid"] = context.run_as_group
-    if fs_group is not None:
-        user["groups"] = sorted({*user["groups"], fs_group})
+    requested = [*context.supplemental_groups, *([] if fs_group is None else [fs_group])]
+    from_image = user["groups"] if context.supplemental_groups_policy == "Merge" else []
+    user["groups"] = sorted(list(dict.fromkeys([*requested, *from_image]))[:GROUPS_MAX])
     if context.run_as_non_root and user["uid"] == 0:
         raise PrestartFailed("runAsNonRoot is set, but the process would run as root; set securityContext.runAsUser")
-    if (context.run_as_user, context.run_as_group, fs_group) != (None, None, None):
+    if "user" in launch.spec or requested or (context.run_as_user, context.run_as_group) != (None, None):
         launch.spec["user"] = user
     if context.capabilities is not None:
         dropped = [capability_name(name) for name in context.capabilities.drop]

@@ -42,6 +42,8 @@ from scheduler.controllers.worker import PlanStats
 from scheduler.features import registry
 from scheduler.features.registry import FEATURE_STATUSES
 from scheduler.fsm import FSM
+from scheduler.jobspec.kubernetes import convert
+from scheduler.jobspec.kubernetes.audit import Row, audit_table
 from scheduler.jobspec.routes import RouteDocument
 from scheduler.jobspec.schema import JobSpec
 from scheduler.model.catalog import Catalog
@@ -349,6 +351,45 @@ def job_page() -> Iterator[str]:
     yield from job_sections(types.type_info(JobSpec), "", {})
 
 
+def treatment(row: Row) -> str:
+    """Say what the converter does with a Kubernetes field."""
+    accepted = " or ".join(f"`{json.dumps(value)}`" for value in row.unset)
+    unless = f" unless it is {accepted}" if accepted else ""
+    if row.unused:
+        return "Ignored. It has no effect on a workload."
+    if row.ignored:
+        return f"**Warning**{unless}: {row.ignored}. {row.note}".strip()
+    if row.refused is not None:
+        return f"**Refused**{unless}{': ' if row.refused else ''}{row.refused}. {row.note}".strip()
+    return row.note or ("" if row.type else "The same.")
+
+
+def kubernetes_page() -> Iterator[str]:
+    """Yield the blocks of the comparison with the Kubernetes API."""
+    yield "# Kubernetes fields"
+    yield (
+        "What `skerry run` does with each field of a [manifest](../guides/kubernetes.md), compared with the API\n"
+        "reference of Kubernetes 1.37. The converter reads this table, and **refuses every field without a row**.\n"
+        'A field that is `null`, `""` or `[]` counts as absent. A default is the same in Skerry unless its row says\n'
+        "otherwise. The [job file reference](job.md) has the limits on values."
+    )
+    yield "## Kinds"
+    yield "Every kind also has the fields of [Object](#object)."
+    kinds = [(f"[{kind}](#{kind.lower()})", codes(versions), "Translated.") for kind, versions in convert.KINDS.items()]
+    ignored = convert.IGNORED_KINDS.items()
+    kinds += [(kind, codes([version]), f"**Warning**: {why}.") for kind, (version, why) in ignored]
+    yield table(("Kind", "`apiVersion`", "In Skerry"), kinds)
+    yield "## Types"
+    for type_name, fields in audit_table().items():
+        rows = []
+        for key, row in fields.items():
+            inner = row.type.removesuffix("[]")
+            link = f"See [{inner}](#{inner.lower()})." if inner else ""
+            rows.append((f"`{key}`", row.default, f"{treatment(row)} {link}".strip()))
+        yield f"### {type_name}"
+        yield table(("Field", "Default in Kubernetes", "In Skerry"), rows)
+
+
 def limits_page() -> Iterator[str]:
     """Document the limits on what a cluster stores."""
 
@@ -610,6 +651,7 @@ PAGES = {
     "api.md": api_page,
     "configuration.md": configuration_page,
     "job.md": job_page,
+    "kubernetes.md": kubernetes_page,
     "limits.md": limits_page,
     "drivers.md": drivers_page,
     "metrics.md": metrics_page,

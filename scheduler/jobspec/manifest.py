@@ -12,63 +12,7 @@ from scheduler.model.types import JOB_LABEL
 T = TypeVar("T")
 Json = dict[str, Any]
 
-_BOOKKEEPING: Final = ("status", "creationTimestamp", "resourceVersion", "uid", "generation", "managedFields")
-"""Written by the API server, so present in the output of ``kubectl get``."""
-_DEFAULTS: Final[Json] = {
-    "schedulerName": "default-scheduler",
-    "terminationMessagePath": "/dev/termination-log",
-    "terminationMessagePolicy": "File",
-    "sessionAffinity": "None",
-    "internalTrafficPolicy": "Cluster",
-    "externalTrafficPolicy": "Cluster",
-    "ipFamilyPolicy": "SingleStack",
-    "ipFamilies": ["IPv4"],
-    "volumeMode": "Filesystem",
-    "mountPropagation": "None",
-    "procMount": "Default",
-    "seccompProfile": {"type": "RuntimeDefault"},
-    "persistentVolumeClaimRetentionPolicy": {"whenDeleted": "Retain", "whenScaled": "Retain"},
-    "persistentVolumeReclaimPolicy": "Retain",
-    "partition": 0,
-    "hostUsers": False,
-    "os": {"name": "linux"},
-}
-"""Values that describe what Skerry does anyway. So do null, false and empty values."""
 NO_API: Final = "there is no Kubernetes API to authenticate to"
-_HARMLESS: Final = {
-    "annotations": "only the annotations of pods are kept",
-    "finalizers": "Skerry has no finalizers",
-    "serviceAccount": NO_API,
-    "serviceAccountName": NO_API,
-    "automountServiceAccountToken": NO_API,
-    "enableServiceLinks": "services are found through DNS",
-    "revisionHistoryLimit": "Skerry keeps a fixed number of revisions",
-    "successfulJobsHistoryLimit": "runs do not create separate jobs",
-    "failedJobsHistoryLimit": "runs do not create separate jobs",
-    "ttlSecondsAfterFinished": "finished jobs are garbage-collected on the cluster's schedule",
-    "startingDeadlineSeconds": "a missed run is started once, as soon as possible",
-    "terminationMessagePath": "use `skerry logs`",
-    "terminationMessagePolicy": "use `skerry logs`",
-    "stdin": "use `skerry exec`",
-    "stdinOnce": "use `skerry exec`",
-    "tty": "use `skerry exec`",
-    "storageClassName": "every claim becomes a local volume",
-    "fsGroupChangePolicy": "it only affects the speed of mounting",
-    "appProtocol": "traffic is balanced per connection",
-    "clusterIPs": "Skerry assigns virtual IPs",
-    "ingressClassName": "every gateway serves every route",
-    "immutable": "running workloads keep their values anyway",
-    "resizePolicy": "changing resources starts a rollout",
-}
-_ADVICE: Final = {
-    "priorityClassName": "Skerry has no priority classes; convert the file and set `priority`",
-    "privileged": "workloads never get privileges on the node",
-    "allowPrivilegeEscalation": "workloads run with no_new_privs",
-    "paused": "use `strategy.canary` to hold a rollout",
-    "suspend": "use `skerry stop`",
-    "tls": "give the gateway a certificate with --tls-cert; it uses that for all hosts",
-    "externalName": "use the external name directly",
-}
 _TYPE_NAMES: Final = {dict: "a mapping", list: "a list", str: "a string", int: "an integer", bool: "true or false"}
 
 
@@ -145,8 +89,11 @@ class Fields:
                 self.refuse(f"{key}[{position}]", "expected a mapping")
 
     def _adopt(self, value: Json, key: str) -> Fields:
-        self._children.append(Fields(value, self.owner, f"{self._path}{key}.", self._bundle))
+        self._children.append(self._create_child(value, key))
         return self._children[-1]
+
+    def _create_child(self, value: Json, key: str) -> Fields:
+        return Fields(value, self.owner, f"{self._path}{key}.", self._bundle)
 
     def warn(self, key: str, text: str) -> None:
         """Record a warning about `key`."""
@@ -161,17 +108,18 @@ class Fields:
     def finish(self) -> None:
         """Warn about or refuse every unread key, here and in all children."""
         for key, value in list(self._unread.items()):
-            if key in _BOOKKEEPING or value is None or value is False or value in ("", [], {}, _DEFAULTS.get(key)):
-                continue
-            if key in _HARMLESS:
-                self.warn(key, f"ignored; {_HARMLESS[key]}")
-            elif key in _ADVICE:
-                self.refuse(key, f"not supported; {_ADVICE[key]}")
-            else:
-                close = difflib.get_close_matches(key[:80], self._known, n=1, cutoff=0.85)
-                self.refuse(key, f"not supported; did you mean {close[0]}?" if close else "not supported")
+            self._report(key, value)
         for child in self._children:
             child.finish()
+
+    def _report(self, key: str, value: object) -> None:
+        """Refuse a key that was not read, unless it asks for nothing."""
+        if value is not False and value not in (None, "", [], {}):
+            self._refuse_unknown(key)
+
+    def _refuse_unknown(self, key: str) -> None:
+        close = difflib.get_close_matches(key[:80], self._known, n=1, cutoff=0.85)
+        self.refuse(key, f"not supported; did you mean {close[0]}?" if close else "not supported")
 
 
 def select_jobs(jobs: list[Json], namespace: str, selector: Json) -> list[Json]:

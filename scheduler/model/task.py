@@ -27,6 +27,7 @@ ANNOTATIONS_MAX = 64
 PROJECTION_SOURCES_MAX = 16
 NAMESERVERS_MAX = 3
 USER_ID_MAX = 65_535
+SUPPLEMENTAL_GROUPS_MAX = 32
 FUNCTION_INSTANCES_MAX = 64
 FUNCTION_SERVER_BYTES = 16 << 20
 """The part of a function's memory request that is set aside for its HTTP server and compiled code."""
@@ -193,6 +194,10 @@ class SecurityContext(_Fields, frozen=True):
     """Changes to the default capabilities."""
     user: Annotated[str, Meta(pattern=r"^[-.\w]+(:[-.\w]+)?$(?!\n)", max_length=128)] | None = None
     """`USER[:GROUP]` by name or number, as in a Dockerfile. It replaces the image's `USER`."""
+    supplemental_groups: Annotated[tuple[UserId, ...], Meta(max_length=SUPPLEMENTAL_GROUPS_MAX)] = ()
+    """Further GIDs of the process."""
+    supplemental_groups_policy: Literal["Merge", "Strict"] = "Merge"
+    """With `Strict`, the process does not get the groups that the image's `/etc/group` lists for its user."""
 
 
 class EmptyDir(_Fields, frozen=True):

@@ -43,9 +43,10 @@ def test_database_outlives_its_job_until_the_volume_is_removed(nodes: Cluster, t
     volume = {
         "volumes": [{"name": "data", "local": {"name": "postgres"}}],
         "volumeMounts": [{"name": "data", "mountPath": "/data"}],
-        "securityContext": {"runAsUser": 1000, "fsGroup": 2000},
+        "securityContext": {"runAsUser": 1000, "fsGroup": 2000, "supplementalGroups": [3000]},
     }
-    batch(nodes, tmp_path, "next", "echo >> /data/PG_VERSION; [ $(stat -c %u:%g /data/base) = 999:2000 ]", 0, **volume)
+    script = "echo >> /data/PG_VERSION; [ $(stat -c %u:%g /data/base) = 999:2000 ] && id -G | grep -w 3000"
+    batch(nodes, tmp_path, "next", script, 0, **volume)
     [listed] = nodes.json("volume", "ls")["volumes"]
     files = nodes.directory / listed["node"] / "volumes"
     assert (files / "local/default/postgres/data/PG_VERSION").exists()

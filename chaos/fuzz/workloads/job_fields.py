@@ -41,6 +41,8 @@ _SECURITY_CONTEXT: Final = {
     "runAsGroup": 1_000,
     "runAsNonRoot": True,
     "fsGroup": 2_000,
+    "supplementalGroups": [3_000],
+    "supplementalGroupsPolicy": "Strict",
     "readOnlyRootFilesystem": True,
     "capabilities": {"drop": ["ALL"], "add": ["NET_BIND_SERVICE"]},
 }

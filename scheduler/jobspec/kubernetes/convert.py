@@ -2,6 +2,7 @@
 
 Every field of a manifest is accounted for. It is translated, has its default value, is harmless and causes a warning,
 or is refused by name. An unknown field is refused, so a manifest never runs with part of its meaning missing.
+The table in `audit` says which applies.
 """
 
 from __future__ import annotations
@@ -14,9 +15,11 @@ from typing import Final
 import msgspec
 
 from scheduler.errors import JobFileError
+from scheduler.jobspec.kubernetes.annotations import is_installed, refuse_annotations
+from scheduler.jobspec.kubernetes.audit import AuditedFields
 from scheduler.jobspec.kubernetes.ingress import translate_ingress
 from scheduler.jobspec.kubernetes.network_policy import translate_network_policy
-from scheduler.jobspec.kubernetes.scaling import apply_autoscaler, apply_budget
+from scheduler.jobspec.kubernetes.scaling import apply_autoscaler, apply_budget, check_autoscaler_version
 from scheduler.jobspec.kubernetes.services import check_pod_selection, declare_target_ports, translate_service
 from scheduler.jobspec.kubernetes.volumes import bind_volumes
 from scheduler.jobspec.kubernetes.workloads import translate_workload
@@ -37,12 +40,15 @@ WORKLOAD_KINDS: Final = {
     "CronJob": ("batch/v1",),
 }
 _RBAC: Final = "rbac.authorization.k8s.io/v1"
+_NOTHING_TO_EXTEND: Final = "there is no Kubernetes API to extend"
 IGNORED_KINDS: Final = {
     "ServiceAccount": ("v1", NO_API),
     "Role": (_RBAC, NO_API),
     "RoleBinding": (_RBAC, NO_API),
     "ClusterRole": (_RBAC, NO_API),
     "ClusterRoleBinding": (_RBAC, NO_API),
+    "ValidatingWebhookConfiguration": ("admissionregistration.k8s.io/v1", _NOTHING_TO_EXTEND),
+    "CustomResourceDefinition": ("apiextensions.k8s.io/v1", _NOTHING_TO_EXTEND),
     "StorageClass": ("storage.k8s.io/v1", "claims become local volumes"),
     "IngressClass": ("networking.k8s.io/v1", "every gateway serves every route"),
 }
@@ -62,6 +68,10 @@ KINDS: Final = {
 }
 """The values of ``apiVersion`` for each kind. Removed versions had other defaults, and other groups reuse the names."""
 REFUSALS_SHOWN: Final = 20
+_IGNORED_SECRET_TYPES: Final = {
+    "kubernetes.io/service-account-token": f"no token is added, because {NO_API}",
+    "kubernetes.io/dockercfg": "images are pulled only with the key .dockerconfigjson",
+}
 
 
 class _DataNames(msgspec.Struct, frozen=True):
@@ -119,7 +129,9 @@ def convert(documents: Iterable[Json], files: Sequence[str] = ()) -> Bundle:
             origins.append(origin)
         else:
             origin = replace(origin, owner=_owner(document))
-            _convert_manifest(Fields(document, str(origin), "", bundle), bundle, links)
+            _convert_manifest(
+                AuditedFields(document, str(origin), "", bundle, str(document.get("kind"))), bundle, links
+            )
             origins += [origin] * (len(bundle.jobs) - len(origins))
             resource_origins += [origin] * (len(bundle.resources) - len(resource_origins))
     owned = [(origin.owner, job) for job, origin in zip(bundle.jobs, origins, strict=True) if origin.owner]
@@ -228,11 +240,13 @@ def _convert_manifest(root: Fields, bundle: Bundle, links: _Links) -> None:
     document = root.value
     kind = str(document.get("kind"))[:63]
     root.take("apiVersion", "kind")
-    if not _is_translated(root, kind):
-        return
     meta = root.child("metadata")
+    if not is_installed(meta) or not _is_translated(root, kind):
+        return
+    refuse_annotations(meta)
     name, namespace = meta.get("name", str, ""), meta.get("namespace", str, "") or "default"
-    meta.take("labels")
+    if meta.take("labels") and kind == "Namespace":
+        meta.warn("labels", "ignored; a namespace has only the label kubernetes.io/metadata.name")
     if not name:
         meta.refuse("name", "is missing")
     if kind in WORKLOAD_KINDS:
@@ -255,6 +269,7 @@ def _convert_manifest(root: Fields, bundle: Bundle, links: _Links) -> None:
     elif kind == "PodDisruptionBudget":
         links.budgets.append((namespace, root.child("spec")))
     elif kind == "HorizontalPodAutoscaler":
+        check_autoscaler_version(root.child("spec"), document["apiVersion"])
         links.autoscalers.append((namespace, root.child("spec")))
     elif kind != "Namespace":  # namespaces need no creation
         bundle.resources.append(Resource(kind, namespace, name, _data(root, secret=kind == "Secret"), document))
@@ -263,7 +278,8 @@ def _convert_manifest(root: Fields, bundle: Bundle, links: _Links) -> None:
 
 def _data(root: Fields, *, secret: bool) -> Json:
     """Return the values of a Secret or ConfigMap as bytes. Errors never quote a value."""
-    root.take("type")
+    if secret and (why := _IGNORED_SECRET_TYPES.get(root.get("type", str, ""))):
+        root.warn("type", f"ignored; {why}")
     data = {}
     encoded, plain = ("data", "stringData") if secret else ("binaryData", "data")
     for section in (encoded, plain):

@@ -57,7 +57,8 @@ def _port(port: Fields) -> str:
     protocol = port.get("protocol", str, "") or "TCP"
     if protocol not in ("TCP", "UDP"):
         port.refuse("protocol", f"{protocol[:40]} is not supported; use TCP or UDP")
-    first, last = port.get("port", object, None), port.get("endPort", int, 0)
+    port.take("port")  # which drops "", but that must not open every port
+    first, last = port.value.get("port"), port.get("endPort", int, 0)
     if type(first) is int and 1 <= first <= _PORT_MAX:
         if port.value.get("endPort") is not None and not first <= last <= _PORT_MAX:
             port.refuse("endPort", f"expected a number from {first} to {_PORT_MAX}")
@@ -118,9 +119,10 @@ def _pod_selector(parent: Fields) -> LabelSelector:
 
 def _selector(parent: Fields, key: str) -> LabelSelector:
     fields = parent.child(key)
+    labels = fields.get("matchLabels", dict, {})
     expressions = [each.take("key", "operator", "values") for each in fields.children("matchExpressions")]
     try:
-        selector = msgspec.convert(fields.take("matchLabels") | {"matchExpressions": expressions}, LabelSelector)
+        selector = msgspec.convert({"matchLabels": labels, "matchExpressions": expressions}, LabelSelector)
         for position, requirement in enumerate(selector.match_expressions):
             check_requirement(f"matchExpressions[{position}]", requirement, of_nodes=False)
     except msgspec.ValidationError as error:

@@ -5,18 +5,19 @@ from __future__ import annotations
 import re
 from typing import Any, Final
 
+from scheduler.jobspec.kubernetes.expansion import expand_probe_argument, job_file_text
 from scheduler.jobspec.kubernetes.labels import refuse_missing_labels, selected_keys
 from scheduler.jobspec.kubernetes.node_fields import fill_in_service_account, translate_downward, translate_names
 from scheduler.jobspec.kubernetes.volumes import protect_read_only_claims, translate_volume
 from scheduler.jobspec.manifest import Fields, Json
 from scheduler.model.secrets import VARIABLE_REFERENCE
-from scheduler.model.types import PRIORITY_MAX
+from scheduler.model.types import DISK_PRESSURE, OUT_OF_SERVICE, PRIORITY_MAX
 
 DEFAULT_GRACE_S: Final = 30
 _RUNTIME_CLASSES: Final = {"runc": "oci", "runsc": "gvisor"}
 """Common names of Kubernetes runtime classes. Skerry's own names are accepted too."""
-_POD_FIELDS: Final = ("nodeSelector", "tolerations", "affinity", "topologySpreadConstraints", "imagePullSecrets")
-_CONTAINER_FIELDS: Final = ("image", "imagePullPolicy", "command", "args", "workingDir", "envFrom")
+_POD_FIELDS: Final = ("nodeSelector", "tolerations", "affinity", "topologySpreadConstraints")
+_CONTAINER_FIELDS: Final = ("image", "imagePullPolicy", "workingDir", "envFrom")
 _MOUNT_FIELDS: Final = ("name", "mountPath", "subPath", "subPathExpr", "readOnly")
 _USER_FIELDS: Final = ("runAsUser", "runAsGroup", "runAsNonRoot")
 _PROBES: Final = ("startupProbe", "readinessProbe", "livenessProbe")
@@ -27,14 +28,22 @@ _NODE_LABELS: Final = {
     "kubernetes.io/hostname": "skerry/node",
     "beta.kubernetes.io/os": "kubernetes.io/os",
     "beta.kubernetes.io/arch": "kubernetes.io/arch",
+    "node.kubernetes.io/disk-pressure": DISK_PRESSURE,
+    "node.kubernetes.io/out-of-service": OUT_OF_SERVICE,
 }
+"""The keys of node labels and taints that have another name in Skerry."""
+_UNREACHABLE: Final = "node.kubernetes.io/unreachable"
 _PRIORITY_CLASSES: Final = {"system-node-critical": PRIORITY_MAX, "system-cluster-critical": PRIORITY_MAX - 1}
 """The classes that every Kubernetes cluster has."""
 
 
 def translate_pod(pod: Fields, job: Json) -> None:
     """Add the fields of a pod spec to `job`."""
-    context = pod.child("securityContext").take(*_USER_FIELDS, "fsGroup")
+    context = pod.child("securityContext").take(
+        *_USER_FIELDS, "fsGroup", "supplementalGroups", "supplementalGroupsPolicy"
+    )
+    if pod.get("hostNetwork", bool, False):
+        job["network"] = "host"
     containers = list(pod.children("containers"))
     if not containers:
         pod.refuse("containers", "a pod needs a container")
@@ -49,7 +58,12 @@ def translate_pod(pod: Fields, job: Json) -> None:
         job["priority"] = _PRIORITY_CLASSES[pod.get("priorityClassName", str, "")]
     else:
         job |= pod.take("priority")
-    job |= pod.take("preemptionPolicy")
+    job |= pod.take("preemptionPolicy", "schedulerName")
+    # The kubelet skips a missing secret, and many charts name one that only some installations have.
+    if secrets := [secret.take("name") | {"optional": True} for secret in pod.children("imagePullSecrets")]:
+        job["imagePullSecrets"] = secrets
+    if _stays_on_lost_node(pod):
+        job["on_disconnect"] = "keep"
     if runtime_class := pod.get("runtimeClassName", str, ""):
         job["runtimeClassName"] = _RUNTIME_CLASSES.get(runtime_class, runtime_class)
     job |= _rename_node_labels({key: value for key, value in pod.take(*_POD_FIELDS).items() if value})
@@ -59,19 +73,31 @@ def translate_pod(pod: Fields, job: Json) -> None:
         job["nodeSelector"] = _rename_node_labels(pod.get("nodeSelector", dict, {})) | {"skerry/node": node}
     if subdomain := pod.get("subdomain", str, ""):
         job["subdomain"] = subdomain
-    if pod.get("hostNetwork", bool, False):
-        job["network"] = "host"
     job |= translate_names(pod)
     for translated in (job, *job.get("initContainers", ()), *job.get("containers", ())):
         fill_in_service_account(pod, translated)
         protect_read_only_claims(pod, translated)
 
 
+def _stays_on_lost_node(pod: Fields) -> bool:
+    """Return whether the pod tolerates an unreachable node for ever. Skerry has leases instead of that taint."""
+    stays = False
+    for toleration in pod.children("tolerations"):
+        key, effect = toleration.get("key", str, _UNREACHABLE), toleration.get("effect", str, "NoExecute")
+        if (key, effect) != (_UNREACHABLE, "NoExecute") or toleration.get("value", str, ""):
+            continue
+        if toleration.take("tolerationSeconds"):
+            toleration.warn("tolerationSeconds", "the allocations of a lost node are replaced when its lease ends")
+            return False
+        stays = True
+    return stays
+
+
 def _add_containers(containers: list[Fields], inits: list[Fields], context: Json, job: Json) -> None:
     """Make the first container the job's main one. The ports of all containers become the job's."""
     ports: list[Json] = []
     for container in (*containers, *inits):
-        fields = _container(container, context) | _supervision(container)
+        fields = _container(container, context) | _supervision(container, on_host=job.get("network") == "host")
         own = [port.take("name", "containerPort", "hostPort", "protocol") for port in container.children("ports")]
         is_init = container in inits
         if is_init:
@@ -108,7 +134,11 @@ def _container(container: Fields, pod_context: Json) -> Json:
         container.refuse("image", "is missing")
     own = container.child("securityContext").take(*_USER_FIELDS, "readOnlyRootFilesystem", "capabilities")
     mounts = [mount.take(*_MOUNT_FIELDS) for mount in container.children("volumeMounts")]
-    optional = {"env": _environment(container), "securityContext": pod_context | own, "volumeMounts": mounts}
+    optional: Json = {"env": _environment(container), "securityContext": pod_context | own, "volumeMounts": mounts}
+    for key in ("command", "args"):
+        optional[key] = [job_file_text(container, key, word) for word in container.get(key, list, [])]
+    if container.value.get("stdin") is True and len(optional["command"]) + len(optional["args"]) <= 1:
+        container.refuse("stdin", "standard input is empty, so a shell would exit; run `sleep infinity` instead")
     return container.take(*_CONTAINER_FIELDS) | {key: value for key, value in optional.items() if value}
 
 
@@ -130,7 +160,7 @@ def _environment(container: Fields) -> Json:
                 return f"${match[0]}"
             return match[0]
 
-        value = _variable(variable)
+        value = job_file_text(variable, "value", _variable(variable))
         env[name] = VARIABLE_REFERENCE.sub(keep_meaning, value) if isinstance(value, str) else value
     return env
 
@@ -142,18 +172,23 @@ def _variable(variable: Fields) -> str | Json:
     return source.take("secretKeyRef", "configMapKeyRef") | translate_downward(source)
 
 
-def _supervision(container: Fields) -> Json:
+def _supervision(container: Fields, *, on_host: bool) -> Json:
     """Translate a container's resources, probes and hooks."""
     fields: Json = {
         "resources": _resources(container.child("resources")),
-        "lifecycle": container.child("lifecycle").take("postStart", "preStop"),
+        "lifecycle": container.child("lifecycle").take("postStart", "preStop", "stopSignal"),
     }
+    values = {each.get("name", str, ""): each.get("value", str, "") for each in container.children("env")}
     for name in _PROBES:
         probe = container.child(name)
         fields[name] = probe.take("exec", "grpc", *_PROBE_TIMING)
+        if words := probe.child("exec").get("command", list, []):
+            fields[name]["exec"] = {"command": [expand_probe_argument(probe, "exec", word, values) for word in words]}
         for action, keys in (("httpGet", ("port", "path", "scheme", "httpHeaders")), ("tcpSocket", ("port",))):
             if check := probe.child(action).take(*keys):
                 fields[name][action] = check
+            if on_host and probe.child(action).value.get("host") in ("127.0.0.1", "localhost"):
+                probe.child(action).take("host")  # that is where probes go on the host network
     return {key: value for key, value in fields.items() if value}
 
 

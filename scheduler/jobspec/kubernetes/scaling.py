@@ -19,6 +19,13 @@ def apply_budget(spec: Fields, namespace: str, jobs: list[Json]) -> None:
         selected[0]["disruptionBudget"] = budget
 
 
+def check_autoscaler_version(spec: Fields, version: str) -> None:
+    """Refuse the fields of a HorizontalPodAutoscaler that only the other `version` has."""
+    for key in ("metrics", "behavior") if version == "autoscaling/v1" else ("targetCPUUtilizationPercentage",):
+        if spec.value.get(key) is not None:
+            spec.refuse(key, f"is not a field of {version}")
+
+
 def apply_autoscaler(spec: Fields, namespace: str, owned: list[tuple[str, Json]]) -> None:
     """Translate a HorizontalPodAutoscaler of autoscaling/v1 or v2. `owned` has each job with its ``Kind/name``."""
     policy = spec.take("minReplicas", "maxReplicas", "behavior")
@@ -49,7 +56,6 @@ def apply_autoscaler(spec: Fields, namespace: str, owned: list[tuple[str, Json]]
 
 def _autoscaler_metric(metric: Fields) -> Json:
     if (kind := metric.get("type", str, "")) != "Resource":
-        metric.take("pods", "object", "external", "containerResource")
         metric.refuse("type", f"{kind[:40]} is not supported; in a job file, use the metric requests or concurrency")
         return {}
     resource = metric.child("resource")

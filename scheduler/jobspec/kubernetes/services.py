@@ -21,6 +21,8 @@ def translate_service(spec: Fields) -> Json:
     for port in spec.children("ports"):
         number = port.get("port", int, 0)
         ports.append({"port": number, "targetPort": number} | port.take("name", "targetPort", "protocol", "nodePort"))
+        if kind == "ClusterIP" and "nodePort" in ports[-1]:
+            port.refuse("nodePort", "needs the type NodePort or LoadBalancer")
     if kind in ("NodePort", "LoadBalancer") and not all("nodePort" in port for port in ports):
         spec.warn("type", "no port is opened on all nodes without nodePort; `skerry service show` lists the endpoints")
     elif kind == "LoadBalancer":

@@ -29,8 +29,6 @@ def _projection(source: Fields) -> Json:
     translated = source.take("secret", "configMap")
     if source.value.get("downwardAPI") is not None:
         translated["downwardAPI"] = _downward_files(source.child("downwardAPI"))
-    if source.value.get("serviceAccountToken") is not None:
-        source.warn("serviceAccountToken", f"no file is written; {NO_API}")
     match translated.get("configMap"):
         case {"name": "kube-root-ca.crt"}:  # Kubernetes creates it, so the allocation would wait forever
             source.warn("configMap", f"kube-root-ca.crt is left out; {NO_API}")
@@ -94,8 +92,6 @@ def _same_class(one: Fields, other: Fields) -> bool:
 
 
 def check_claim(spec: Fields) -> None:
-    """Refuse or warn about what a local volume cannot provide to a claim."""
+    """Refuse what a local volume cannot provide to a claim."""
     if any(mode not in ("ReadWriteOnce", "ReadWriteOncePod") for mode in spec.get("accessModes", list, [])):
         spec.refuse("accessModes", "a local volume is on one node; use ReadWriteOnce")
-    if spec.take("resources"):
-        spec.warn("resources", "ignored; local volumes share their node's disk and have no size limit")

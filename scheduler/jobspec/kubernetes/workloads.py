@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from scheduler.jobspec.kubernetes.annotations import refuse_annotations
 from scheduler.jobspec.kubernetes.batch import translate_job
 from scheduler.jobspec.kubernetes.labels import JOB_NAME_LABELS
 from scheduler.jobspec.kubernetes.pods import translate_pod
@@ -21,6 +22,8 @@ def translate_workload(kind: str, spec: Fields, job: Json, metadata: Fields) -> 
         if policy == "OnFailure":
             job["backoffLimit"] = BACKOFF_LIMIT_MAX
         translate_pod(spec, job)
+        if policy != "Never":
+            _refuse_deadline(spec, job)
         job |= _pod_metadata(metadata)
         return
     if kind == "CronJob":
@@ -31,7 +34,7 @@ def translate_workload(kind: str, spec: Fields, job: Json, metadata: Fields) -> 
             why = "Kubernetes' default, Allow, is not supported; a run is skipped while the previous one is active"
             spec.warn("concurrencyPolicy", f"becomes Forbid, because {why}")
         template = spec.child("jobTemplate")
-        template.take("metadata")
+        template.child("metadata").take("name", "namespace", "labels")  # runs do not create separate jobs
         spec = template.child("spec")
     spec.take("selector")  # it only ties pods to their controller
     template = spec.child("template")
@@ -46,16 +49,29 @@ def translate_workload(kind: str, spec: Fields, job: Json, metadata: Fields) -> 
     else:
         job |= spec.take("replicas")
     translate_pod(pod, job)
+    refuse_annotations(pod_metadata)
+    if kind not in ("Job", "CronJob"):
+        _refuse_deadline(pod, job)
     job |= _pod_metadata(pod_metadata)
     if kind == "StatefulSet":
         _stateful(spec, job)
     if kind in ("Job", "CronJob"):
         job["labels"] = dict.fromkeys(JOB_NAME_LABELS, job["name"]) | job.get("labels", {})
     elif kind in ("ReplicaSet", "ReplicationController"):
-        job |= spec.take("minReadySeconds") | {"strategy": {"rollingUpdate": {"maxUnavailable": 1}}}
+        job |= _min_ready(spec, job) | {"strategy": {"rollingUpdate": {"maxUnavailable": 1}}}
         spec.warn("template", "a change replaces the running allocations one at a time; Kubernetes would keep them")
     else:
         _strategy(kind, spec, job)
+
+
+def _refuse_deadline(pod: Fields, job: Json) -> None:
+    if "activeDeadlineSeconds" in job:
+        pod.refuse("activeDeadlineSeconds", "needs restartPolicy Never or a Job; Skerry would restart the pod after it")
+
+
+def _min_ready(spec: Fields, job: Json) -> Json:
+    """Kubernetes' default is 0. A job file has that default only with a readiness probe."""
+    return ({} if "readinessProbe" in job else {"minReadySeconds": 0}) | spec.take("minReadySeconds")
 
 
 def _pod_metadata(metadata: Fields) -> Json:
@@ -76,7 +92,6 @@ def _stateful(spec: Fields, job: Json) -> None:
     if (policy := spec.get("podManagementPolicy", str, "OrderedReady")) != "Parallel":
         job["podManagementPolicy"] = policy
     for claim in spec.children("volumeClaimTemplates"):
-        claim.take("apiVersion", "kind")
         metadata = claim.child("metadata")
         metadata.take("labels")
         name = metadata.get("name", str, "")
@@ -86,11 +101,13 @@ def _stateful(spec: Fields, job: Json) -> None:
 
 
 def _strategy(kind: str, spec: Fields, job: Json) -> None:
-    job |= spec.take("minReadySeconds", "progressDeadlineSeconds")
+    job |= _min_ready(spec, job) | spec.take("progressDeadlineSeconds")
     strategy = spec.child("strategy" if kind == "Deployment" else "updateStrategy")
     chosen = strategy.get("type", str, "RollingUpdate")
-    if chosen == "Recreate":
+    if chosen == "Recreate" and kind == "Deployment":
         job["strategy"] = {"type": chosen}
+        if job.get("replicas", 1) != 1:
+            strategy.warn("type", "a new allocation waits only until the one that it replaces has exited, not for all")
         return
     if chosen != "RollingUpdate":
         strategy.refuse("type", f"{chosen[:40]} is not supported")

@@ -145,6 +145,14 @@ def test_security_context_overrides_the_images_user() -> None:
     assert launch.spec == {"user": image | {"groups": [4, 9]}, "capabilities": ["CHOWN"]}
 
 
+@pytest.mark.parametrize(("policy", "groups"), [("Merge", [4, 7]), ("Strict", [7])])
+def test_supplemental_groups_join_or_replace_the_images(policy: str, groups: list[int]) -> None:
+    launch = launch_of(image="web", securityContext={"supplementalGroups": [7], "supplementalGroupsPolicy": policy})
+    launch.spec["user"] = {"uid": 101, "gid": 101, "groups": [4]}
+    apply_security_context(launch)
+    assert launch.spec["user"]["groups"] == groups
+
+
 def test_fs_group_stays_in_the_volume_while_a_workload_swaps_in_symlinks(tmp_path: Path) -> None:
     inner, outside = tmp_path / "volume/inner", tmp_path / "outside"
     for directory in (inner, outside):
