@@ -175,10 +175,6 @@ def run_job(
       skerry run --atomic api.yaml web.yaml --if-version api=3
     """
     bundle = read_bundle(files)
-    if not dry_run:
-        build_images(bundle, target.directory)
-    elif bundle.builds:
-        progress("warning: --dry-run builds no image, so the jobs with a build are listed as changed")
     request = request_id or new_request_id()
     bodies = [msgspec.to_builtins(resolve.job_from_object(job)) for job in bundle.jobs]
     by_name = {f"{body['namespace']}/{body['name']}": body for body in bodies}
@@ -194,17 +190,28 @@ def run_job(
     is_only_jobs = not (bundle.resources or application or dry_run)
     changes: list[MemberChange] = []
 
-    async def apply(client: Client) -> ApplyResponse:
-        return await client.applications.apply(
-            jobs=bodies,
-            **documents_of(bundle.resources),
-            application=application,
-            prune=prune,
-            adopt=adopt,
-            dry_run=dry_run,
-            request_id=request,
-            expected_versions=versions,
-        )
+    async def apply(client: Client, *, before_build: bool = False) -> ApplyResponse:
+        # The jobs have no digests before the build, so the cluster cannot recognise a retry and excuse its versions.
+        try:
+            return await client.applications.apply(
+                jobs=bodies,
+                **documents_of(bundle.resources),
+                application=application,
+                prune=prune,
+                adopt=adopt,
+                dry_run=dry_run or before_build,
+                request_id=new_request_id() if before_build else request,
+                expected_versions={} if before_build and request_id else versions,
+            )
+        except SkerryError as error:
+            add_file(error, bundle)
+            raise
+
+    if bundle.builds and dry_run:
+        progress("warning: --dry-run builds no image, so the jobs with a build are listed as changed")
+    elif bundle.builds:
+        call(target, partial(apply, before_build=True))  # a push moves a tag that other jobs may use
+        build_images(bundle.builds, bodies, target.directory)
 
     async def submit_singly(client: Client) -> list[JobWriteResponse]:
         submit = partial(client.jobs.submit, request_id=request)
@@ -226,7 +233,6 @@ def run_job(
         except SkerryError as error:
             is_available = is_only_jobs and all(body.get("consistency") == "available" for body in bodies)
             if not is_available or error.code not in (NoQuorum.code, NotLeader.code, OutcomeUnknown.code):
-                add_file(error, bundle)
                 raise
             progress("warning: without a quorum, the jobs cannot be checked together; submitting them one by one")
             return await follow(client, await submit_singly(client))

@@ -15,7 +15,7 @@ from scheduler.errors import JobFileError
 from scheduler.jobspec.compose.convert import convert_compose
 from scheduler.jobspec.compose.normalise import Compose, is_compose
 from scheduler.jobspec.kubernetes.convert import convert
-from scheduler.jobspec.manifest import Bundle, Json, Resource
+from scheduler.jobspec.manifest import Build, Bundle, Json, Resource
 from scheduler.jobspec.parse import parse_documents
 from scheduler.model.applications import APPLICATION_PATTERN
 from scheduler.model.limits import JOB_FILE_BYTES_MAX
@@ -68,14 +68,12 @@ def read_bundle(files: Sequence[Path]) -> Bundle:
     return bundle
 
 
-def build_images(bundle: Bundle, home: Path | None) -> None:
-    """Build and push the bundle's images, and name their digests in its jobs, so that a changed image is rolled out."""
-    if not bundle.builds:
-        return
+def build_images(builds: Sequence[Build], jobs: Sequence[Json], home: Path | None) -> None:
+    """Build and push images, and name their digests in `jobs`, so that a changed image is rolled out."""
     from skerry.lab.dev.build import build_and_push  # noqa: PLC0415 - it would slow the start of every job command
 
-    references = build_and_push(bundle.builds, home, progress)
-    for job in bundle.jobs:
+    references = build_and_push(builds, home, progress)
+    for job in jobs:
         if job.get("image") in references:
             job["image"] = references[job["image"]]
 

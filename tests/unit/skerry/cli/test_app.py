@@ -9,12 +9,14 @@ from typing import Any
 
 import pytest
 
+from scheduler.jobspec.manifest import Build, Bundle
 from scheduler.model.applications import Member
 from scheduler.model.responses.applications import ApplicationList, ApplicationResponse, ApplyResponse, MemberChange
 from scheduler.model.responses.jobs import JobWriteResponse
 from skerry.cli import app, job
 from skerry.cli.main import run
 from skerry.errors import FAILED, NO_LEADER, NOT_PLACED, OK, USAGE, ApiError
+from skerry.lab.dev import build
 from tests.support.api_calls import fake_response
 from tests.unit.skerry.cli.fake_client import FakeClient
 
@@ -95,3 +97,26 @@ def test_bare_name_finds_a_compose_project_unless_it_is_ambiguous(
 def test_incomplete_removal_is_no_success(monkeypatch: pytest.MonkeyPatch, outcome: str, code: int) -> None:
     Cluster(monkeypatch, outcome=outcome)
     assert run(["app", "rm", "shop", "--volumes", "--wait-timeout=0", *TARGET]) == code
+
+
+@pytest.mark.parametrize(("options", "code"), [([], NO_LEADER), (["--atomic"], USAGE), (["--dry-run"], NO_LEADER)])
+def test_refused_run_builds_no_image(monkeypatch: pytest.MonkeyPatch, options: list[str], code: int) -> None:
+    Cluster(monkeypatch)
+    bundle = Bundle([{"name": "web", "image": "app"}], builds=[Build("app", ())], application="shop")
+    monkeypatch.setattr(job, "read_bundle", lambda files: bundle)
+    monkeypatch.setattr(build, "build_and_push", lambda *_: pytest.fail("the image was built"))
+    assert run(["run", "compose.yaml", *options, *TARGET]) == code
+
+
+def test_built_image_is_submitted_by_its_digest_after_a_dry_run(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster, requests, pushed = Cluster(monkeypatch), [], f"app@sha256:{'0' * 64}"
+
+    async def apply(*, jobs: list[dict[str, Any]], dry_run: bool, **_: Any) -> ApplyResponse:
+        requests.append((jobs[0]["image"], dry_run))
+        return ApplyResponse(application_index=1, changes=[], jobs=[])
+
+    bundle = Bundle([{"name": "web", "image": "app"}], builds=[Build("app", ())], application="shop")
+    monkeypatch.setattr(cluster, "apply", apply)
+    monkeypatch.setattr(job, "read_bundle", lambda files: bundle)
+    monkeypatch.setattr(build, "build_and_push", lambda *_: {"app": pushed})
+    assert (run(["run", "compose.yaml", *TARGET]), requests) == (OK, [("app", True), (pushed, False)])
