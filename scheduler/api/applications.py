@@ -98,6 +98,15 @@ class RemoveApplicationRequest(Struct, forbid_unknown_fields=True):
     """Fail if the application has changed since a response had this `application_index`."""
 
 
+class _Plan(Struct, frozen=True):
+    """A rehearsed intent, with the application's `members` and the `index` of its last change at that time."""
+
+    intent: Intent
+    steps: list[Step]
+    members: list[Member]
+    index: int
+
+
 class ApplicationHandlers(JobHandlers):
     """Handlers for `/v1/apply` and `/v1/applications`."""
 
@@ -154,21 +163,22 @@ class ApplicationHandlers(JobHandlers):
         await self._services.proposer.barrier(timeout_s=READ_S)
         puts: dict[Member, MemberCommand] = {}
         reencryptions: list[ReencryptSecret] = []
-        async for command in self._admit_puts(call, reencryptions):
-            if puts.setdefault(member_of(command), command) is not command:
-                raise BadRequest(f"{member_of(command)} is named twice", hint="name each object once")
-            await asyncio.sleep(0)  # one object can take milliseconds
-        call.admission.target = ",".join(filter(None, (application, *map(str, puts))))
-        intent = Intent(
-            application=application, puts=list(puts.values()), adopt=body.adopt, time_ms=self._services.wall_ms()
-        )
-        return await self._carry_out(
-            call,
-            intent,
-            lambda member: body.prune and member.kind != "volume" and member not in puts,
-            reencryptions=reencryptions,
-            dry_run=body.dry_run,
-        )
+
+        def removes(member: Member) -> bool:
+            return body.prune and member.kind != "volume" and member not in puts
+
+        # The checks are part of the turn: each can scan all jobs, and they would be stale after waiting for it.
+        async with self._services.dry_runs.take(call):
+            async for command in self._admit_puts(call, reencryptions):
+                if puts.setdefault(member_of(command), command) is not command:
+                    raise BadRequest(f"{member_of(command)} is named twice", hint="name each object once")
+                await asyncio.sleep(0)  # one object can take milliseconds
+            call.admission.target = ",".join(filter(None, (application, *map(str, puts))))
+            intent = Intent(
+                application=application, puts=list(puts.values()), adopt=body.adopt, time_ms=self._services.wall_ms()
+            )
+            plan = await self._rehearse(call, intent, removes)
+        return await self._carry_out(call, plan, removes, reencryptions=reencryptions, dry_run=body.dry_run)
 
     async def remove(self, call: Call) -> ApplyResponse:
         """Remove an application's members. It ends with the last one. Nothing changes if it does not exist."""
@@ -177,13 +187,14 @@ class ApplicationHandlers(JobHandlers):
             call.caller.require(Access(Scope.OPERATE, Reach.HANDLER))  # as for removing a single volume
         only = None if body.only is None else dict.fromkeys(body.only)
         intent = Intent(application=_path(call), time_ms=self._services.wall_ms())
+
+        def removes(member: Member) -> bool:
+            return (body.volumes or member.kind != "volume") and (only is None or member in only)
+
         await self._services.proposer.barrier(timeout_s=READ_S)
-        return await self._carry_out(
-            call,
-            intent,
-            lambda member: (body.volumes or member.kind != "volume") and (only is None or member in only),
-            expected_index=body.expected_index,
-        )
+        async with self._services.dry_runs.take(call):
+            plan = await self._rehearse(call, intent, removes, body.expected_index)
+        return await self._carry_out(call, plan, removes)
 
     async def _admit_puts(self, call: Call, reencryptions: list[ReencryptSecret]) -> AsyncIterator[MemberCommand]:
         """Check each object like its own endpoint, and yield the commands in the order in which to commit them.
@@ -236,46 +247,50 @@ class ApplicationHandlers(JobHandlers):
     def _members(self, application: str) -> Collection[Member]:
         return self._services.state.store.applications.members(application)
 
+    async def _rehearse(
+        self, call: Call, intent: Intent, removes: Callable[[Member], bool], expected_index: int | None = None
+    ) -> _Plan:
+        """Rehearse `intent`, and the removal of the members that `removes` selects. The caller holds a dry-run turn."""
+        services, application = self._services, intent.application
+        # These three must be of the same moment: the index guards the members that are removed.
+        frozen, members = services.state.freeze(), sorted(self._members(application), key=str)
+        index = services.state.store.applications.index_of(application)
+        if index and expected_index not in (None, index):
+            conflict = changed_meanwhile(index, application)
+            raise CommandRejected(conflict.code, conflict.message, conflict.hint)
+        intent = replace(intent, removals=list(filter(removes, members)))
+        for member in intent.removals:
+            if not call.caller.sees(member.namespace):
+                message = f"application {application} has members in a namespace that the token does not include"
+                raise Forbidden(message, hint="use a token for all of its namespaces")
+            with _about(member):
+                await self._check_access(call, member)
+            await asyncio.sleep(0)
+
+        def work(checkpoint: Callable[[], None]) -> list[Step]:
+            copy = services.state.empty()
+            copy.thaw(frozen, checkpoint)
+            return rehearse(copy, intent, checkpoint)
+
+        return _Plan(intent, await run_cancellable(call, work), members, index)
+
     async def _carry_out(
         self,
         call: Call,
-        intent: Intent,
+        plan: _Plan,
         removes: Callable[[Member], bool],
         *,
         reencryptions: Sequence[ReencryptSecret] = (),
-        expected_index: int | None = None,
         dry_run: bool = False,
     ) -> ApplyResponse:
-        """Rehearse and commit `intent`, together with the removal of the members that `removes` selects."""
-        services, application = self._services, intent.application
-        async with services.dry_runs.take(call):
-            # These three must be of the same moment: the index guards the members that are removed.
-            frozen, members = services.state.freeze(), sorted(self._members(application), key=str)
-            index = services.state.store.applications.index_of(application)
-            if index and expected_index not in (None, index):
-                conflict = changed_meanwhile(index, application)
-                raise CommandRejected(conflict.code, conflict.message, conflict.hint)
-            intent = replace(intent, removals=list(filter(removes, members)))
-            for member in intent.removals:
-                if not call.caller.sees(member.namespace):
-                    message = f"application {application} has members in a namespace that the token does not include"
-                    raise Forbidden(message, hint="use a token for all of its namespaces")
-                with _about(member):
-                    await self._check_access(call, member)
-                await asyncio.sleep(0)
-
-            def work(checkpoint: Callable[[], None]) -> list[Step]:
-                copy = services.state.empty()
-                copy.thaw(frozen, checkpoint)
-                return rehearse(copy, intent, checkpoint)
-
-            steps = await run_cancellable(call, work)
-        commit = _Commit(intent, index)
+        """Commit a plan, and report what became of each member."""
+        services, intent, steps, members = self._services, plan.intent, plan.steps, plan.members
+        commit = _Commit(intent, plan.index)
         if not dry_run:
             # Like a stop, a removal must be possible while the scheduler is overloaded.
             async with services.submissions.admit(call.caller.namespaces) if intent.puts else nullcontext():
                 await self._commit(call, commit, steps, reencryptions)
-            members = sorted(self._members(application), key=str)
+            members = sorted(self._members(intent.application), key=str)
         changes = {step.change.member: step.change for step in steps} | commit.changes
         for member in members:
             if member not in changes and call.caller.sees(member.namespace):

@@ -13,7 +13,7 @@ import pytest
 
 from cluster.auth import Caller, Permission, Scope
 from cluster.runtime.rng import SystemRng
-from raft.errors import NoQuorum
+from raft.errors import NoQuorum, Overloaded
 from scheduler.api.applications import ApplicationHandlers, ApplyRequest, RemoveApplicationRequest
 from scheduler.api.common import NamespaceListQuery, PageQuery
 from scheduler.api.heavy_reads import dry_run_turns
@@ -328,3 +328,9 @@ def test_membership_survives_a_snapshot(replica: Replica) -> None:
     before, after = state.store.applications, restored.store.applications
     assert set(after.members("default/shop")) == set(before.members("default/shop")) != set()
     assert after.index_of("default/shop") == state.index
+
+
+def test_objects_are_checked_only_during_the_callers_turn(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("scheduler.api.heavy_reads.DRY_RUNS_PER_TENANT_MAX", 0)
+    with pytest.raises(Overloaded):
+        Replica().run(job("web", no_such_field=1), caller=TENANT)
