@@ -74,7 +74,11 @@ class _Mounts:
         kind, source = mount.get("type", str, ""), mount.get("source", str, "")
         target = posixpath.normpath(posixpath.join("/", mount.get("target", str, "")))
         options: Json = {"readOnly": True} if mount.get("read_only", bool, False) else {}
-        if kind == "bind":
+        if not mount.value.get("target"):
+            mount.refuse("target", "is missing")
+        elif kind == "bind" and not source:
+            mount.refuse("source", "is missing")
+        elif kind == "bind":
             self._add_bind(mount, Path(os.path.normpath(self._project.compose.directory / source)), target, options)
         elif kind == "volume":
             settings = mount.child("volume")
@@ -139,7 +143,8 @@ class _Mounts:
         service = self._service.fields.value
         is_file = {text.partition(":")[0]: False for text in service.get("tmpfs", ())}
         for mount in service.get("volumes", ()):
-            is_file[mount["target"]] = mount.get("type") == "bind" and os.path.isfile(mount["source"])
+            if mount.get("target"):
+                is_file[mount["target"]] = mount.get("type") == "bind" and os.path.isfile(mount.get("source", ""))
         for kind in ("config", "secret"):
             is_file |= {_object_path(kind, reference): True for reference in service.get(f"{kind}s", ())}
         relative = {posixpath.relpath(path, target): value for path, value in is_file.items()}
@@ -182,8 +187,7 @@ class _Mounts:
         key, is_secret = reference.get("source", str, ""), kind == "secret"
         reference.take("target")
         definition = self._project.definition(kind, key)
-        written_mode = reference.take("mode").get("mode", 0o444)
-        mode = int(written_mode, 8) if isinstance(written_mode, str) else written_mode
+        mode = _file_mode(reference)
         for owner in reference.take("uid", "gid"):
             reference.warn(owner, "ignored; the file belongs to the user that the container starts with")
         external_name = definition.get("name", str, key)
@@ -227,6 +231,17 @@ class _Mounts:
             volumes.append({"name": f"volume-{len(volumes)}", **source})
         name = (same or volumes)[-1]["name"]
         self._job.setdefault("volumeMounts", []).append({"name": name, "mountPath": target, **options})
+
+
+def _file_mode(reference: Fields) -> int:
+    """Return the mode of a config or secret. Compose prints a number, or octal digits in a string."""
+    written = reference.take("mode").get("mode", 0o444)
+    if isinstance(written, str) and re.fullmatch(r"(0o)?[0-7]{1,5}", written):
+        return int(written, 8)
+    if isinstance(written, int) and written >= 0:
+        return written
+    reference.refuse("mode", "expected an octal number, such as 0440")
+    return 0
 
 
 def _object_path(kind: str, reference: Json) -> str:

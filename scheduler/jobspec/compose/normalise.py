@@ -13,6 +13,7 @@ import os
 import re
 import shlex
 import subprocess
+import tomllib
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -30,6 +31,8 @@ OUTPUT_BYTES_MAX: Final = 4 << 20
 MESSAGE_CHARS_MAX: Final = 1000
 _PROGRAMS: Final = (("docker", "compose"), ("docker-compose",))
 _LOG_LINE: Final = re.compile(r'time="[^"]*" level=\w+ msg="(.*)"')
+_IRRELEVANT: Final = re.compile(r"`version` is obsolete|'configs' key, which will be ignored|deploy sub-keys are not")
+"""Version 1 warns about fields that it would ignore itself. The translation honours them, or says that it does not."""
 _PROJECT_NAME: Final = re.compile(r"""^name:[ \t]*["']?([-\w]+)["']?[ \t]*(#.*)?$""", re.MULTILINE)
 
 
@@ -40,6 +43,9 @@ def is_compose(content: bytes) -> bool:
     try:
         root = yaml.compose(content, yaml.SafeLoader)
     except (yaml.YAMLError, RecursionError):  # Compose explains its own files better
+        with suppress(ValueError, RecursionError):  # a job file can have any line inside a string
+            tomllib.loads(content.decode())
+            return False
         return bool(re.search(rb"(?m)^services:", content)) and not re.search(rb"(?m)^apiVersion:", content)
     keys = [key.value for key, _ in root.value] if isinstance(root, yaml.MappingNode) else []
     return ("services" in keys or "include" in keys) and "apiVersion" not in keys and "command" not in keys
@@ -82,7 +88,7 @@ class Compose:
         text = self.files[0].read_text(errors="replace")
         named = _PROJECT_NAME.search(text)
         if named:  # it takes "-" only as the only file
-            model = self._config(["/dev/stdin", *files[1:]], text.replace(named[0], "", 1))
+            model = self._config(["/dev/stdin", *files[1:]], text[: named.start()] + text[named.end() :])
         else:
             model = self._config(files)
         settings = self.look_up("COMPOSE_PROJECT_NAME", "COMPOSE_PROFILES")
@@ -121,7 +127,7 @@ class Compose:
             raise self._error(f"Compose did not finish within {TIMEOUT_S} s") from None
         lines = done.stderr.decode(errors="replace").splitlines()
         messages = [logged[1].replace('\\"', '"') if (logged := _LOG_LINE.match(line)) else line for line in lines]
-        messages = [text for text in messages if text.strip() and "`version` is obsolete" not in text]
+        messages = [text for text in messages if text.strip() and not _IRRELEVANT.search(text)]
         if done.returncode != 0:
             raise self._error(" ".join(messages)[-MESSAGE_CHARS_MAX:], is_version_1=is_version_1)
         if len(done.stdout) > OUTPUT_BYTES_MAX:

@@ -47,7 +47,7 @@ def translate_service(project: Project, service: Service) -> None:
 
 def _image(project: Project, service: Service) -> Json:
     fields = service.fields
-    image = fields.get("image", str, "") or f"{project.model['name']}-{service.key}".lower()
+    image = fields.get("image", str, "") or _default_image(project, service)
     policy, runtime = fields.get("pull_policy", str, "missing"), fields.get("runtime", str, "")
     platform = fields.get("platform", str, "")
     if policy not in _PULL_POLICIES:
@@ -59,7 +59,12 @@ def _image(project: Project, service: Service) -> Json:
         fields.refuse("platform", "not supported; use linux/amd64 or linux/arm64")
     if fields.value.get("build"):
         options = [f"--platform={platform}"] if platform else []
-        project.bundle.builds.append(Build(image, (*options, *_build_arguments(fields.child("build")))))
+        build = Build(image, (*options, *_build_arguments(fields.child("build"))))
+        if any(other.image == image and other != build for other in project.bundle.builds):
+            fields.refuse("image", "another service builds a different image of this name; give each its own name")
+        project.bundle.builds.append(build)
+    if policy == "never" and _is_built(project, image):  # it means "use my build", which the nodes have to pull
+        policy = "build"
     wanted = architecture[1] if architecture else None
     return {
         "image": image,
@@ -67,6 +72,16 @@ def _image(project: Project, service: Service) -> Json:
         "runtimeClassName": _RUNTIMES.get(runtime),
         "nodeSelector": {"kubernetes.io/arch": wanted.replace("x86_64", "amd64")} if wanted else None,
     }
+
+
+def _default_image(project: Project, service: Service) -> str:
+    return f"{project.model['name']}-{service.key}".lower()
+
+
+def _is_built(project: Project, image: str) -> bool:
+    """Return whether any service of the project builds an image."""
+    builders = (service for service in project.services.values() if service.fields.value.get("build"))
+    return any(image == (each.fields.value.get("image") or _default_image(project, each)) for each in builders)
 
 
 def _build_arguments(build: Fields) -> list[str]:

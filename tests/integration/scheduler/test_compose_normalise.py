@@ -71,6 +71,14 @@ def test_compose_applies_variables_anchors_overrides_and_profiles(tmp_path: Path
     assert "UNSET_VARIABLE" in bundle.warnings[0]
 
 
+def test_name_may_follow_the_services_and_configs_cause_no_warning(tmp_path: Path) -> None:
+    (tmp_path / "a.conf").touch()
+    service = "services:\n  web:\n    image: a\n    configs: [a]\n    hostname: shop\n"
+    (tmp_path / "compose.yaml").write_text(service + "configs: {a: {file: a.conf}}\nname: shop\n")
+    bundle = convert_compose(Compose([tmp_path / "compose.yaml"], {}))
+    assert (bundle.application, bundle.jobs[0]["hostname"], bundle.warnings) == ("shop", "shop", [])
+
+
 def test_schema_error_names_the_file_the_service_and_the_field(tmp_path: Path) -> None:
     (tmp_path / "compose.yaml").write_text("services: {web: {image: a, prots: [80]}}")
     with pytest.raises(JobFileError, match=r"compose.yaml: .*web.*prots"):

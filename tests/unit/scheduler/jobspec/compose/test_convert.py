@@ -52,6 +52,7 @@ def after(other: str, condition: str) -> Json:
         ("name: services\nimage: a", False),
         ("apiVersion: v1\nkind: ConfigMap\ndata: {a: 'services:'}\n---\napiVersion: v1", False),
         ('name = "services"\n[resources]', False),
+        ("name = 'a'\n[env]\nCONFIG = '''\nservices:\n  a: 1\n'''", False),
     ],
 )
 def test_compose_files_are_recognised_by_their_content(text: str, expected: bool) -> None:
@@ -131,6 +132,18 @@ def test_build_gets_the_projects_name_and_its_options() -> None:
     assert project({"web": {"image": None, "build": build}}).builds == [Build("my_shop-web", arguments)]
 
 
+def test_built_image_is_pulled_by_the_nodes_despite_pull_policy_never() -> None:
+    never = {"pull_policy": "never"}
+    services = {"worker": never, "web": never | {"build": {"context": "/src"}}, "db": never | {"image": "db"}}
+    assert [job.get("imagePullPolicy") for job in project(services).jobs] == [None, None, "Never"]
+
+
+def test_services_may_share_an_image_name_only_for_the_same_build() -> None:
+    assert len(set(project({key: {"build": {"context": "/a"}} for key in "ab"}).builds)) == 1
+    with pytest.raises(JobFileError, match="service b: image: another service builds"):
+        project({key: {"build": {"context": f"/{key}"}} for key in "ab"})
+
+
 def test_directory_is_copied_without_what_other_mounts_cover(tmp_path: Path) -> None:
     (tmp_path / "modules").mkdir()
     (tmp_path / "modules/large").write_bytes(bytes(1 << 20))
@@ -208,6 +221,9 @@ def test_volume_may_have_a_second_writer_only_after_the_first_has_completed() ->
         ({"ports": [{"target": 1, "host_ip": "10.0.0.1"}]}, "ports[0].host_ip"),
         ({"volumes": [bind("/var/run/docker.sock")]}, "volumes[0].source"),
         ({"volumes": [{"type": "bind", "source": "/nowhere/a", "target": "/a"}]}, "volumes[0].source"),
+        ({"volumes": [{"type": "bind", "target": "/a"}]}, "volumes[0].source"),
+        ({"volumes": [bind("/nowhere/a"), {"type": "tmpfs"}]}, "volumes[1].target"),
+        ({"configs": [{"source": "a", "mode": "rw"}]}, "configs[0].mode"),
         ({"volumes": [DATA], "scale": 2}, "volumes[0].source"),
         ({"build": {"context": "/src", "ssh": ["default"]}}, "build.ssh"),
         ({"deploy": {"mode": "global"}}, "deploy.mode"),
