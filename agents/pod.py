@@ -12,6 +12,7 @@ container without ending the attempt, and so without stopping the others.
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any, Final
@@ -28,6 +29,7 @@ from agents.hooks import NodeFault, PrestartFailed
 from agents.pod_rules import Member, Start
 from agents.sandboxer import events
 from agents.sandboxer.protocol import join_name
+from agents.sandboxer.records import ExitFields
 from agents.sandboxer_client import SandboxClient, SandboxerRefused
 from cluster.runtime.clock import WallClock
 from scheduler.model.agent_protocol import Assignment, Key
@@ -92,11 +94,11 @@ class PodSupervisor:
             for _, task in self._starts.values():
                 task.cancel()
 
-    async def report(self) -> list[Member]:
-        """Store the pod's health in the sandboxer, and return the containers that it describes."""
+    async def report(self, outcome: ExitFields | None = None) -> list[Member]:
+        """Store the pod's health and its final exit, if any, in the sandboxer. Return the containers."""
         now_unix_ms = self._clock.wall_ns() // 1_000_000
         members = pod_rules.members_of(self._assignment, self._records.of(self._key), now_unix_ms)
-        await self._client.set_health(*self._key, pod_rules.pod_health(members))
+        await self._client.set_health(*self._key, dataclasses.replace(pod_rules.pod_health(members), outcome=outcome))
         return members
 
     def _exit_of(self, member: Member) -> Exit:

@@ -13,6 +13,7 @@ from functools import partial
 from operator import add
 from typing import Any, TypeVar, cast
 
+import msgspec
 import structlog
 from msgspec.structs import replace
 
@@ -440,11 +441,16 @@ class AllocRunner:
             start=start,
             progress=partial(self._progress.__setitem__, key),
         )
-        outcome = await supervisor.run()
-        self._metrics.starts.failures += outcome.reason in (ExitReason.START_FAILED, ExitReason.NODE_FAULT)
+        outcome = health_of(record).outcome  # an earlier agent may have decided it
+        if outcome is None:
+            end = await supervisor.run()
+            self._metrics.starts.failures += end.reason in (ExitReason.START_FAILED, ExitReason.NODE_FAULT)
+            outcome = msgspec.to_builtins(replace(end, detail=end.detail[:DETAIL_CHARS_MAX]))
+            # Sidecars may take a whole grace period to stop. A deadline or a crash meanwhile must not undo the work.
+            await supervisor.report(outcome)
         await stop_containers(key, self._containers, self._health, tasks)
-        await supervisor.report()
-        await self._client.stop(*key, outcome=replace(outcome, detail=outcome.detail[:DETAIL_CHARS_MAX]))
+        await supervisor.report(outcome)
+        await self._client.stop(*key, reason=events.FINISHED)
 
     async def _prepare(self, assignment: Assignment, container: Container, span: spans.Span) -> Launch:
         """Run the hooks. Raises PrestartFailed, also for a bug in a hook, which must not end the agent."""

@@ -550,31 +550,17 @@ class SandboxClient:
         await self._request("limit", pids=pids)
 
     async def stop(
-        self,
-        allocation: str,
-        epoch: int,
-        grace_s: float | None = None,
-        eviction: str = "",
-        *,
-        reason: str = STOPPED,
-        outcome: Exit | None = None,
+        self, allocation: str, epoch: int, grace_s: float | None = None, eviction: str = "", *, reason: str = STOPPED
     ) -> WorkloadRecord | None:
         """Fence `allocation` up to `epoch` and stop its attempts: SIGTERM, then SIGKILL after the grace period.
 
         `grace_s` defaults to the workload's own. Returns immediately with the newest record, or None if there is none.
         The exit arrives later as an event. With `eviction`, the limit that was exceeded, it is a failure. So it
-        is with the `reason` unhealthy, but not with killed. A pod reports `outcome` as its exit, unless it was
-        stopping already.
+        is with the `reason` unhealthy, but not with killed.
         """
         grace_ms = None if grace_s is None else int(grace_s * 1000)
         response = await self._request(
-            "stop",
-            allocation=allocation,
-            epoch=epoch,
-            grace_ms=grace_ms,
-            eviction=eviction,
-            reason=reason,
-            outcome=msgspec.to_builtins(outcome),
+            "stop", allocation=allocation, epoch=epoch, grace_ms=grace_ms, eviction=eviction, reason=reason
         )
         record = response["record"]
         return None if record is None else msgspec.convert(record, WorkloadRecord)

@@ -287,7 +287,8 @@ def _from_journal(attempt: _JournalEntry, boot_id: str) -> RecoveredAttempt:
         # The cgroup exists from before the fork until the exit is durable, so it probably never ran. That is not
         # certain enough for a node fault: restarting the node's container also removes the cgroup.
         detail = NOT_STARTED
-    return RecoveredAttempt(attempt.meta, attempt.started_pid, 0, ExitStatus(None, None, detail), 0, "")
+    health = attempt.health if attempt.meta.is_pod else None  # it may hold the pod's outcome
+    return RecoveredAttempt(attempt.meta, attempt.started_pid, 0, ExitStatus(None, None, detail), 0, "", health=health)
 
 
 def _from_exit_record(meta: AttemptMeta, record: Record) -> RecoveredAttempt:

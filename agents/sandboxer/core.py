@@ -72,8 +72,6 @@ class Attempt:
     stop_reason: str = ""
     """The first reason for stopping it (STOPPED, LEASE, TIMEOUT, EVICTED, UNHEALTHY or KILLED), or ""."""
     eviction: str = ""
-    outcome: ExitFields | None = None
-    """See `events.StopRequested.outcome`."""
     node_fault: bool = False
     """Whether the node caused its `failure` to start."""
     killed: bool = False
@@ -134,7 +132,7 @@ def exit_reason(attempt: Attempt) -> str:
     if attempt.oom_kills and (exited_unprompted or (status is not None and status.signal == SIGKILL)):
         return "oom"  # even if the main process exited before the whole cgroup could be killed
     if attempt.stop_reason == events.FINISHED:
-        return events.STOPPED  # reported only if the outcome was lost with an earlier sandboxer
+        return events.STOPPED  # reported only if the pod has no outcome
     if attempt.stop_reason:
         return attempt.stop_reason
     if status is None or not status.known:
@@ -147,8 +145,8 @@ def exit_reason(attempt: Attempt) -> str:
 
 def exit_fields(attempt: Attempt) -> ExitFields:
     """Describe an attempt's exit, using the fields of the scheduler's `Exit`."""
-    if attempt.outcome is not None:
-        return attempt.outcome
+    if attempt.health is not None and attempt.health.outcome is not None:
+        return attempt.health.outcome
     status = attempt.status or events.ExitStatus(None, None)
     failed = attempt.reason in (events.START_FAILED, events.NODE_FAULT)
     detail = attempt.failure or status.detail
@@ -480,8 +478,6 @@ class SandboxCore:
                 grace_ms = attempt.meta.grace_ms if event.grace_ms is None else event.grace_ms
                 attempt.eviction = attempt.eviction or event.eviction
                 reason = events.EVICTED if event.eviction else event.reason
-                if event.outcome and attempt.meta.is_pod and attempt.state is AttemptState.RUNNING:
-                    attempt.outcome, reason = event.outcome, events.FINISHED
                 effects += self._order_stop(attempt, grace_ms, now_ns, reason)
                 newest = attempt if newest is None or attempt.meta.epoch > newest.meta.epoch else newest
         effects.append(events.Reply(event.caller, {"record": None if newest is None else client_record(newest)}))

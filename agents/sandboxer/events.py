@@ -27,7 +27,7 @@ UNHEALTHY: Final = "unhealthy"
 KILLED: Final = "killed"
 """A client requested the stop to inject a fault."""
 FINISHED: Final = "finished"
-"""A client requested the stop of a pod because its containers have ended it. The exit is the one that it gave."""
+"""A client requested the stop of a pod because its containers have ended it. Its exit is `Health.outcome`."""
 
 # Exit reasons of an attempt whose program never ran.
 START_FAILED: Final = "start-failed"
@@ -89,6 +89,8 @@ class Health:
     """Whether the `postStart` hook has yet to succeed."""
     containers: str = ""
     """For a pod, the agent's description of its containers."""
+    outcome: ExitFields | None = None
+    """For a pod whose containers have ended it: the exit to report, whatever then ends its own process."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -133,8 +135,6 @@ class StopRequested:
     eviction: str = ""
     """The storage limit that it exceeded, if that is the reason. The attempt then counts as failed."""
     reason: str = STOPPED
-    outcome: ExitFields | None = None
-    """For a pod whose containers have ended it: the exit to report instead of that of its own process."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,7 +11,7 @@ a message appear in its field ``fds``.
 | hello | protocol | protocol, incarnation, pid, boot_id, node, cluster, isolation, isolation_why, drivers, sequence |
 | start | spec (see `spec.parse`), registration | record, after exec succeeded or failed |
 | renew | deadline_ns (CLOCK_BOOTTIME), registration | empty |
-| stop | allocation, epoch, grace_ms (null: the workload's), outcome | record or null, at once; the exit is an event |
+| stop | allocation, epoch, grace_ms (null: the workload's) | record or null, at once; an event reports the exit |
 | exec | allocation, epoch, argv, env, tty; three descriptors as stdio | status, when the command has exited |
 | migrate | allocation, epoch, action; a descriptor as the stream | paused_ms, when the step is complete |
 | pause | allocation, epoch, duration_ms | empty; freezes the attempt for that long, and 0 thaws it |

@@ -28,6 +28,7 @@ class HealthFields(TypedDict):
     migration: str
     post_start_pending: bool
     containers: str
+    outcome: ExitFields | None
 
 
 class ClientRecord(TypedDict):

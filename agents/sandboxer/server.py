@@ -167,18 +167,23 @@ class RequestHandler:
         use_default = message.get("grace_ms") is None
         grace_ms = None if use_default else parse_integer(message, "grace_ms", 0, GRACE_MS_MAX)
         eviction = str(message.get("eviction", ""))[:512]
-        reason = message["reason"] if message.get("reason") in (events.UNHEALTHY, events.KILLED) else events.STOPPED
-        outcome = message.get("outcome")
-        if outcome is not None and not (isinstance(outcome, dict) and outcome.keys() == ExitFields.__required_keys__):
-            raise BadSpec("outcome is not an exit")
-        outcome = cast(ExitFields | None, outcome)
-        self._runtime.dispatch(events.StopRequested(caller, allocation, epoch, grace_ms, eviction, reason, outcome))
+        is_known = message.get("reason") in (events.UNHEALTHY, events.KILLED, events.FINISHED)
+        reason = message["reason"] if is_known else events.STOPPED
+        self._runtime.dispatch(events.StopRequested(caller, allocation, epoch, grace_ms, eviction, reason))
 
     def _health(self, caller: events.Caller, message: protocol.Json) -> None:
         failure = str(message.get("failure", ""))[:FAILURE_CHARS_MAX]
         started, ready, pending = (message.get(flag) is True for flag in ("started", "ready", "post_start_pending"))
+        outcome = message.get("outcome")
+        if outcome is not None and not (isinstance(outcome, dict) and outcome.keys() == ExitFields.__required_keys__):
+            raise BadSpec("outcome is not an exit")
         health = events.Health(
-            started, ready, failure, post_start_pending=pending, containers=parse_stored(message, "containers")
+            started,
+            ready,
+            failure,
+            post_start_pending=pending,
+            containers=parse_stored(message, "containers"),
+            outcome=cast(ExitFields | None, outcome),
         )
         self._runtime.dispatch(events.HealthReported(caller, _key(message), health))
 

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from tests.e2e.test_stack import WAIT, allocations, succeed
+from tests.e2e.test_stack import WAIT, allocations, control, succeed
 from tests.support import images
 from tests.support.dev_cluster import EXAMPLES
 from tests.support.isolated_cluster import IsolatedCluster, cluster_with_images
@@ -99,6 +99,37 @@ def test_each_container_is_probed_restarted_and_stopped_on_its_own(cluster: Isol
     wait_for(cluster, "trio", lambda each: each["state"] == "stopped")
     started, *stopped = logs(cluster, "trio", "-c", "sidecar")
     assert (started, sorted(stopped[:2]), stopped[2:]) == ("sidecar started", ["helper", "main"], ["sidecar"])
+
+
+def test_restarted_agent_takes_over_a_pod_and_keeps_its_outcome(cluster: IsolatedCluster) -> None:
+    def until_exists(name: str) -> str:
+        return f"until [ -e /shared/{name} ]; do sleep 0.1; done"
+
+    def restart_agent(node: str, file: str) -> None:
+        control(cluster, "kill", node)
+        (volume,) = cluster.directory.glob("*/volumes/empty/default_adopted*/shared")
+        (volume / file).touch()
+        control(cluster, "start", node)
+
+    first_run_fails = f"echo run; [ -e /shared/fail ] || {{ {until_exists('fail')}; exit 1; }}"
+    slow_stop = f"trap 'echo stopping' TERM; echo started; {until_exists('end')}"
+    job = {
+        "name": "adopted",
+        "kind": "batch",
+        **shell(first_run_fails),
+        "initContainers": [shell("echo init", name="setup"), shell(slow_stop, name="slow", restartPolicy="Always")],
+    }
+    assert run(cluster, job) == ""
+    node = wait_for(cluster, "adopted", lambda each: each["state"] == "running")["node"]
+    until(lambda: logs(cluster, "adopted"))
+    restart_agent(node, "fail")
+    until(lambda: "stopping" in logs(cluster, "adopted", "-c", "slow"), timeout_s=60, pause_s=0.5)
+    restart_agent(node, "end")
+    ended = wait_for(cluster, "adopted", lambda each: each["exit"])
+    assert (ended["state"], ended["attempt"], ended["restarts"]) == ("complete", 1, 1)
+    assert logs(cluster, "adopted") == ["run", "run"]
+    assert logs(cluster, "adopted", "-c", "setup") == ["init"]
+    assert logs(cluster, "adopted", "-c", "slow") == ["started", "stopping"]
 
 
 def test_failures_of_a_container_count_against_the_backoff_limit(cluster: IsolatedCluster) -> None:

@@ -8,10 +8,12 @@ import os
 from collections.abc import AsyncIterator
 from pathlib import Path
 
+import msgspec
 import pytest
 import pytest_asyncio
 
 from agents.hooks import POD, Launch
+from agents.sandboxer.events import FINISHED, Health
 from agents.sandboxer_client import SandboxerRefused, WorkloadRecord
 from scheduler.model.agent_protocol import Assignment
 from scheduler.model.types import Exit
@@ -87,7 +89,8 @@ async def test_containers_share_the_network_and_have_their_own_limits_output_and
     assert all(alive(each.pid) for each in (pod, large, other))
 
     outcome = Exit(3, None, "exited", True, "container failing")
-    await node.client.stop(pod.allocation, 1, outcome=outcome)
+    await node.client.set_health(pod.allocation, 1, Health(True, False, outcome=msgspec.to_builtins(outcome)))
+    await node.client.stop(pod.allocation, 1, reason=FINISHED)
     assert await exit_of(node, pod) == outcome
     assert not any(alive(each.pid) for each in (pod, large, other))
 

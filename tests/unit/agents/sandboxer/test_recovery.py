@@ -130,3 +130,17 @@ def test_fences_survive_any_number_of_restarts(deeds: list[tuple[bool, str, int]
             node.step(events.StartRequested(CALLER, spec(*deed[1:])))
         else:
             node.step(events.StopRequested(CALLER, *deed[1:], 0))
+
+
+@pytest.mark.parametrize("boot_id", ["", "boot-2"])
+def test_outcome_of_a_pod_survives_crashes_before_its_exit(boot_id: str) -> None:
+    nothing_runs: Any = SimpleNamespace(names=list)
+    outcome: Any = {"code": 0, "signal": None, "reason": "exited", "status_known": True, "detail": "container main"}
+    node = Driver()
+    pod = node.running(is_pod=True)
+    node.step(events.HealthReported(CALLER, pod.key, events.Health(True, False, outcome=outcome)))
+    written = [effect.record for effect in of(node.effects, events.AppendJournal)]
+    compacted = rebuild(nothing_runs, written, boot_id).records
+    node = Driver(rebuild(nothing_runs, compacted, boot_id).state)
+    node.step(events.CgroupEmpty(pod.key))
+    assert [record["exit"] for record in node.core.records()] == [outcome]
