@@ -19,7 +19,7 @@ from typing import Final, TypeVar
 import msgspec
 import structlog
 
-from agents.hooks import Launch, NodeFault, PrestartDelayed
+from agents.hooks import POD, Launch, NodeFault, PrestartDelayed
 from agents.network import files, host, routing
 from agents.network.addresses import AddressPool
 from agents.network.policy import LocalWorkload, policies_of
@@ -37,7 +37,7 @@ from cluster.runtime.version import build_version
 from scheduler.model.agent_protocol import Assignment, Key, ProbeReply, ProbeRequest
 from scheduler.model.catalog import LISTS, Catalog, CatalogUpdate
 from scheduler.model.network import ClusterNetwork
-from scheduler.model.task import Task
+from scheduler.model.task import Task, is_pod
 from scheduler.model.types import PortMapping
 
 log = structlog.get_logger(__name__)
@@ -247,7 +247,8 @@ class NodeNetwork:
             raise PrestartDelayed("waiting for the node's subnet", first_s=0.05, longest_s=2.0)
         if address and IPv4Address(address) not in self._rules.node.subnet:
             raise NodeFault(f"the node's subnet has changed since it chose the address {address}")
-        if address and policies_of(self.catalog, local, self.catalog.policies.values()):
+        joins_pod = is_pod(workload.task) and launch.container is not POD  # the flows are those of its other containers
+        if address and not joins_pod and policies_of(self.catalog, local, self.catalog.policies.values()):
             # The rules let established flows pass, which must not include the flows of the address's previous owner.
             await asyncio.gather(*map(self._delete_flows, flows_of(address)))
         self._mount_resolv_conf(launch, self._rules.node.gateway)

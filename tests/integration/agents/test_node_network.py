@@ -37,6 +37,7 @@ from chaos.backends.netns.namespaces import Namespace
 from scheduler.model.agent_protocol import ProbeRequest
 from scheduler.model.catalog import CatalogUpdate, Endpoint, JobEntry, Policy, Service, ServicePort
 from scheduler.model.network import ClusterNetwork, NodeSubnet
+from scheduler.model.task import NamedContainer
 from scheduler.model.types import NetworkRule, PortMapping
 from tests.integration.sandbox_rig import CLUSTER, Rig, assignment
 from tests.support.catalogs import NODE, history
@@ -310,6 +311,22 @@ async def test_next_owner_of_an_address_does_not_inherit_its_flows(world: World)
     sender.sendto(b"attacker", (first.address, 7))
     world.machine.socket(socket.SOCK_DGRAM).sendto(b"node", (first.address, 7))
     assert listener.recv(9) == b"node"
+
+
+async def test_start_of_a_container_keeps_the_flows_of_its_pod(world: World) -> None:
+    await world.publish(policies=(Policy("n/db", ()),))
+    node = world.nodes[0]
+    peer, pod = await node.run("m/peer.0"), await node.run("n/db.0")
+    client, server = pod.socket(socket.SOCK_DGRAM), peer.socket(socket.SOCK_DGRAM, 7)
+    client.sendto(b"request", (peer.address, 7))
+    _, sender = server.recvfrom(9)
+    assigned, helper = assignment("n/db.0", "sleep", "100"), NamedContainer(name="helper", command=("true",))
+    workload = replace(assigned.workload, task=replace(assigned.workload.task, containers=(helper,)))
+    launch = Launch.of(replace(assigned, workload=workload), helper)
+    await node.network.addresses.prestart(launch)
+    await node.network.prestart(launch)
+    server.sendto(b"response", sender)
+    assert client.recv(9) == b"response"
 
 
 async def test_flows_of_an_allowed_peer_end_with_the_peer(world: World) -> None:
