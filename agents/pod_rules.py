@@ -7,8 +7,8 @@ Everything follows from the sandboxer's records, so a restarted agent continues 
 2. A sidecar is always restarted. The other containers follow the job's restart policy, with the cluster's backoff.
 3. The pod ends when its regular containers have exited for good. It has failed if any of them has.
 4. The pod fails early if a container cannot be started, or if the failures exceed the job's `backoffLimit`.
-5. A crash loop ends the pod if no regular container is running. The node may be the cause, and only the cluster can try
-   another one.
+5. A crash loop ends the pod if no regular container is running or has exited for good. The node may be the cause, and
+   only the cluster can try another one, where all containers run again.
 """
 
 from __future__ import annotations
@@ -75,6 +75,11 @@ class Member(Struct, frozen=True):
         return self.record is not None and self.record.state in (events.RUNNING, events.STOPPING)
 
     @property
+    def is_done(self) -> bool:
+        """Whether it has exited for good."""
+        return self.ended is not None and not self.wants_restart
+
+    @property
     def has_begun(self) -> bool:
         """Whether it has been started at least once."""
         return self.record is not None and (self.record.state != events.STARTING or self.record.restarts > 0)
@@ -132,10 +137,10 @@ def deciding_member(members: list[Member], retries: int) -> Member | None:
         if member.is_regular and member.ended is AllocationState.FAILED and is_over_limit:
             return member
         # A sidecar that was needed only for a while must not end the pod between two runs of the main container.
-        others = (each.is_running if member.is_regular else each.has_begun for each in regular)
+        others = (each.is_running or each.is_done if member.is_regular else each.has_begun for each in regular)
         if member.wants_restart and member.history.streak >= CRASH_LOOP_EXITS and not any(others):
             return member
-    if all(each.ended and not each.wants_restart for each in regular):
+    if all(each.is_done for each in regular):
         by_severity = (AllocationState.FAILED, AllocationState.LOST, AllocationState.STOPPED, AllocationState.COMPLETE)
         return next(each for state in by_severity for each in regular if each.ended is state)
     return None
@@ -198,10 +203,9 @@ def _probe_failure(member: Member) -> str:
 
 def _status(member: Member) -> ContainerStatus:
     record, history = member.record, member.history
-    is_done = member.ended is not None and not member.wants_restart
     return ContainerStatus(
         name=member.name,
-        state="running" if member.is_running else "exited" if is_done else "waiting",
+        state="running" if member.is_running else "exited" if member.is_done else "waiting",
         ready=member.is_ready,
         pid=record.pid if record and member.is_running else 0,
         restarts=record.restarts if record else 0,

@@ -59,6 +59,7 @@ def test_containers_start_in_order_and_restart_with_a_backoff(records: Any, expe
         ("OnFailure", 1, record(0), record(0), "main"),
         ("OnFailure", 1, record(), record(1), None),
         ("OnFailure", 1, record(streak=1), record(1), "helper"),
+        ("OnFailure", 6, record(0), record(1, streak=2), None),
         ("Always", -1, record(0), record(0), None),
         ("Always", -1, record(1, streak=2), record(), None),
         ("Always", -1, record(1, streak=2), record(1), "main"),
