@@ -37,6 +37,13 @@ def test_request_is_that_of_the_largest_stage(init_cpu: float, request_millicore
         ({"containers": [limited(HELPER, -1)]}, r"containers\[0\].resources.limits.cpu"),
         ({"containers": [HELPER | {"livenessProbe": {}}]}, r"containers\[0\].livenessProbe has no action"),
         ({"containers": [HELPER | {"volumeMounts": [{"name": "a", "mountPath": "/a"}]}]}, "there is no volume a"),
+        (
+            {
+                "volumes": [{"name": "a", "emptyDir": {"medium": "Memory"}}],
+                "containers": [HELPER | {"volumeMounts": [{"name": "a", "mountPath": "/a", "copy_from_image": True}]}],
+            },
+            "emptyDir volume on disk",
+        ),
         ({"initContainers": [HELPER | {"lifecycle": {}}]}, "an init container has no probes or hooks"),
     ],
 )
