@@ -114,8 +114,7 @@ def _add_containers(containers: list[Fields], inits: list[Fields], context: Json
             job |= fields
     if ports:
         job["ports"] = ports
-    has_sidecars = any("restartPolicy" in each for each in job.get("initContainers", ()))
-    if containers and (len(containers) > 1 or has_sidecars) and (name := containers[0].get("name", str, "")):
+    if containers and (name := containers[0].get("name", str, "")):
         job["containerName"] = name
 
 

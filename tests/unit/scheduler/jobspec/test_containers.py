@@ -52,6 +52,11 @@ def test_invalid_container_is_refused_by_name(fields: dict[str, Any], message: s
         resolve_object({"name": "web", "image": "app:1", **fields})
 
 
+def test_only_container_of_a_pod_keeps_its_name_for_logs_and_exec() -> None:
+    (job,) = convert([manifest("Deployment", pod={"containers": [HELPER | {"name": "app"}]})]).jobs
+    assert job["containerName"] == "app"
+
+
 def test_first_container_of_a_pod_is_the_main_one_and_all_ports_are_the_jobs() -> None:
     probe = {"readinessProbe": {"tcpSocket": {"port": "admin"}}}
     containers = [HELPER | {"name": "app", "ports": [{"containerPort": 80}]}, HELPER | probe]

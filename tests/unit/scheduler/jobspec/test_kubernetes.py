@@ -79,6 +79,7 @@ def test_stateful_set_keeps_its_meaning() -> None:
             "name": "web",
             "kubernetes_kind": "StatefulSet",
             "podManagementPolicy": "OrderedReady",
+            "containerName": "main",
             "replicas": 3,
             "labels": {"app": "web"},
             "image": "app:1",
