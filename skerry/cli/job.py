@@ -219,7 +219,17 @@ def run_job(
 
     async def follow(client: Client, writes: Sequence[JobWriteResponse]) -> list[JobWriteResponse]:
         # Jobs may need each other to become ready, so this begins only once all are submitted.
-        return [await _follow(client, write, by_name[write.job], request, wait, wait_s) for write in writes]
+        responses = {each.job: await _follow(client, each, by_name[each.job], request, wait, wait_s) for each in writes}
+        # Kubernetes' minReadySeconds of 0 sets the pace of the rollout, but does not show that the program works.
+        unprobed = [each for each in writes if each.job in bundle.unprobed and each.outcome != "unchanged"]
+        if wait and unprobed:
+            progress(f"checking the jobs without a readiness probe again in {DEFAULT_MIN_READY_S} s")
+            await asyncio.sleep(DEFAULT_MIN_READY_S)
+            for each in unprobed:
+                responses[each.job] = await _wait_for(
+                    client, each, _WaitRules.of_file(by_name[each.job]), request, wait_s
+                )
+        return list(responses.values())
 
     async def submit_all(client: Client) -> list[JobWriteResponse]:
         if atomic:
@@ -359,7 +369,8 @@ async def _wait_for(
     if response.state in ("failed", "crash-looping"):
         if current.next_token:
             current = await client.jobs.get(response.job)
-        broken = (a for a in current.allocations if a.state == "failed" or a.waiting or (a.containers and not a.ready))
+        unfinished = (a for a in current.allocations if a.state != "complete" or a.waiting)
+        broken = (a for a in unfinished if a.state == "failed" or a.waiting or (a.containers and not a.ready))
         exits = sorted(set(map(last_exit, broken)) - {"-"})
         what = "failed" if response.state == "failed" else "is crash-looping"
         command = "job show" if all(text.startswith(("start-failed", "node-fault")) for text in exits) else "logs"

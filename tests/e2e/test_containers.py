@@ -140,6 +140,22 @@ def test_failures_of_a_container_count_against_the_backoff_limit(cluster: Isolat
     assert allocations(cluster, "flaky")[0]["attempt"] == 1
 
 
+def test_wait_reports_a_deployment_that_exits_soon_after_its_start(cluster: IsolatedCluster) -> None:
+    container = {"name": "app", "image": "busybox", "command": ["sh", "-c", "echo no password; sleep 1; exit 3"]}
+    labels = {"app": "early"}
+    template = {"metadata": {"labels": labels}, "spec": {"containers": [container]}}
+    spec = {"selector": {"matchLabels": labels}, "template": template}
+    file = cluster.directory.parent / "early.json"
+    file.write_text(
+        json.dumps({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": "early"}, "spec": spec})
+    )
+    ran = cluster.run("run", str(file), *WAIT)
+    assert ran.returncode == 1
+    assert "is crash-looping: code 3" in ran.stderr
+    assert logs(cluster, "early", "-c", "app", "--previous") == ["no password"]
+    succeed(cluster, "stop", "early")
+
+
 def test_single_container_restarts_in_place_with_its_address_and_files(cluster: IsolatedCluster) -> None:
     script = "echo $SKERRY_IP >>/shared/runs; [ $(wc -l </shared/runs) = 4 ] && cat /shared/runs"
     job = {"name": "third", "kind": "batch", **shell(script)}

@@ -164,7 +164,10 @@ def convert(documents: Iterable[Json], files: Sequence[str] = ()) -> Bundle:
         else:  # a single job file needs no introduction
             named = replace(origin, owner=f"job {str(job.get('name'))[:63]}")
             _validate(job, str(named) if len(origins) > 1 else "")
-        bundle.origins["Job", f"{job.get('namespace', 'default')}/{job['name']}"] = origin.file
+        job_id = f"{job.get('namespace', 'default')}/{job['name']}"
+        bundle.origins["Job", job_id] = origin.file
+        if origin.owner and job.get("minReadySeconds") == 0 and "readinessProbe" not in job:
+            bundle.unprobed.append(job_id)
     _check_unique(bundle)
     return bundle
 
