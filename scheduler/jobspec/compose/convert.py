@@ -63,9 +63,19 @@ def convert_compose(
     own = [*project.manifests.values(), *(service.job for service in project.services.values())]
     bundle = convert([*own, *documents], [*[compose.label] * len(own), *(files or [""] * len(documents))])
     bundle.warnings[:0] = dict.fromkeys([*compose.warnings, *project.bundle.warnings])
+    bundle.warnings += _unlisted_overrides(compose)
     bundle.builds = project.bundle.builds
     bundle.application = skerry_name(project.model["name"]).strip("-")
     return bundle
+
+
+def _unlisted_overrides(compose: Compose) -> list[str]:
+    """Warn about the override file that a plain ``docker compose up`` would merge into the only listed file."""
+    first, *others = compose.files
+    if others or first.stem not in ("compose", "docker-compose"):
+        return []
+    overrides = (first.with_suffix(f".override.{extension}") for extension in ("yaml", "yml"))
+    return [f"{file} is not applied; to apply it, list it after {first}" for file in overrides if file.exists()]
 
 
 def translate(compose: Compose, model: Json, namespace: str | None = None) -> Project:

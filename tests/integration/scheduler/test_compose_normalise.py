@@ -51,6 +51,15 @@ def program(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> 
     monkeypatch.setattr(normalise, "_find_program", cache(normalise._find_program.__wrapped__))
 
 
+def test_override_file_that_is_not_listed_causes_a_warning(tmp_path: Path) -> None:
+    files = [tmp_path / "compose.yaml", tmp_path / "compose.override.yml"]
+    for file in files:
+        file.write_text("services: {web: {image: app}}")
+    (warning,) = convert_compose(Compose(files[:1], {})).warnings
+    assert "compose.override.yml is not applied" in warning
+    assert not convert_compose(Compose(files, {})).warnings
+
+
 def test_compose_applies_variables_anchors_overrides_and_profiles(tmp_path: Path) -> None:
     for name, text in FILES.items():
         (tmp_path / name).write_text(text)
