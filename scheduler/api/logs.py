@@ -21,7 +21,7 @@ from scheduler.errors import AllocationNotFound
 from scheduler.model.lifecycle import LIVE
 from scheduler.model.responses.allocations import Allocation, Attempt
 from scheduler.model.responses.logs import LogPage
-from scheduler.model.task import Name, Task
+from scheduler.model.task import Name, Task, is_pod
 from scheduler.model.types import NO_CRON, AllocationState, job_id
 from scheduler.sessions.logs import ALLOCATIONS_MAX, LINES_MAX, WAIT_MS_MAX
 from scheduler.state.tables.allocations import IS_LIVE, NONE
@@ -81,7 +81,10 @@ class LogsHandler:
         if query.previous:
             earlier = {entry.id + suffix: attempt for entry in placed if (attempt := _previous(entry))}
             if not earlier:
-                raise AllocationNotFound(f"{call.path['name']} has no previous attempt", hint="it was never restarted")
+                hint = "it was never restarted"
+                if is_pod(job.spec.workload.task):
+                    hint = "a container that restarts within an attempt appends to its log, so leave out --previous"
+                raise AllocationNotFound(f"{call.path['name']} has no previous attempt", hint=hint)
             nodes = {name: attempt.node for name, attempt in earlier.items() if attempt.node}
             epochs = {name: attempt.epoch for name, attempt in earlier.items()}
         if query.raw and not is_single:
