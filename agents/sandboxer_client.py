@@ -12,6 +12,7 @@ import dataclasses
 import importlib.util
 import json
 import os
+import signal
 import socket
 import subprocess
 import sys
@@ -25,12 +26,13 @@ from msgspec import Struct
 
 from agents.hardware import gpus
 from agents.health.probes import encode_checks
-from agents.hooks import Launch, expand
+from agents.hooks import POD, Launch, expand
 from agents.sandboxer import protocol
 from agents.sandboxer.events import STOPPED, Health
 from scheduler.model.agent_protocol import Assignment
 from scheduler.model.drivers import PROCESS, WASM
 from scheduler.model.provisional import is_provisional
+from scheduler.model.task import Task, is_pod
 from scheduler.model.types import Exit
 from skerry.base.errors import SkerryError
 
@@ -340,6 +342,12 @@ class WorkloadRecord(Struct, frozen=True):
     """None until the agent has reported one."""
     migration_method: str = ""
     """How its driver migrates a running workload, or "" if it cannot."""
+    is_pod: bool = False
+    """Whether it only holds the network of its containers, which have records of their own."""
+    restarts: int = 0
+    """For a container of a pod, how many runs came before."""
+    history: str = ""
+    """The encoded `pod_rules.History` of those runs."""
     paused: bool = False
     """Whether `SandboxClient.pause` has frozen it."""
 
@@ -386,13 +394,19 @@ def spec_of(assignment: Assignment, generation: int = 0, launch: Launch | None =
     launch = launch or Launch.of(assignment)
     # The program's name appears in error messages, so it cannot refer to a secret.
     public = {name: value for name, value in launch.env.items() if name not in launch.secret_variables}
+    container, amounts = launch.container, launch.amounts()
+    # The deadline of a pod covers all runs of its containers.
+    has_deadline = container is POD or not is_pod(workload.task)
+    aliases = "".join(
+        "\t".join((alias.ip, *alias.hostnames)) + "\n" for alias in workload.task.host_aliases if alias.hostnames
+    )
     task = {
         "command": [expand(argument, launch.env if at else public) for at, argument in enumerate(launch.argv)],
         "env": launch.env,
         "terminationGracePeriodSeconds": workload.task.termination_grace_period_seconds,
-        "activeDeadlineSeconds": workload.task.active_deadline_seconds,
+        "activeDeadlineSeconds": workload.task.active_deadline_seconds if has_deadline else None,
         "workingDir": launch.working_dir,
-        "realtime": msgspec.to_builtins(workload.task.realtime) if launch.container is workload.task else None,
+        "realtime": msgspec.to_builtins(workload.task.realtime) if isinstance(container, Task) else None,
         "function": _function_of(launch),
     }
     return {
@@ -401,23 +415,33 @@ def spec_of(assignment: Assignment, generation: int = 0, launch: Launch | None =
         "attempt": assignment.attempt,
         "job": f"{workload.namespace}/{workload.job}",
         "task": {name: value for name, value in task.items() if value is not None},
-        "agent_env": {**gpus.environment(launch.gpu_names or assignment.gpus), **token},
-        "cpu_millicores": workload.limits.cpu_millicores,
-        "memory_bytes": workload.limits.memory_bytes,
-        "pids": workload.limits.pids,
-        "cpu_request_millicores": assignment.requests.cpu_millicores,
-        "memory_request_bytes": assignment.requests.memory_bytes,
+        "agent_env": {**gpus.environment(launch.gpu_names or launch.gpus), **token},
+        "cpu_millicores": amounts.limits.cpu_millicores,
+        "memory_bytes": amounts.limits.memory_bytes,
+        "pids": amounts.limits.pids,
+        "cpu_request_millicores": amounts.cpu_millicores,
+        "memory_request_bytes": amounts.memory_bytes,
         "priority": assignment.priority,
         "cpus": list(assignment.cpus),
-        "io": list(io) if any(io := msgspec.structs.astuple(workload.limits.io)) else [],
+        "io": list(io) if any(io := msgspec.structs.astuple(amounts.limits.io)) else [],
         "on_disconnect": workload.on_disconnect,
         "network": workload.network,
+        **({"hostname": workload.task.hostname} if workload.task.hostname else {}),
+        **({"host_aliases": aliases} if aliases else {}),
         **({} if launch.driver == PROCESS else {"driver": launch.driver}),
         "mounts": [dataclasses.asdict(mount) for mount in launch.mounts],
         **({"confidential": True} if launch.secret_variables else {}),
-        "checks": encode_checks(workload) if launch.container is workload.task else "",
+        "checks": "" if container is POD else encode_checks(workload, container),
+        **({"is_pod": True} if container is POD else {}),
         **launch.spec,
+        **_stop_signal_of(launch),
     }
+
+
+def _stop_signal_of(launch: Launch) -> dict[str, int]:
+    """Return the container's stop signal, which overrides the image's."""
+    lifecycle = launch.container.lifecycle
+    return {"stop_signal": signal.Signals[lifecycle.stop_signal].value} if lifecycle and lifecycle.stop_signal else {}
 
 
 def _function_of(launch: Launch) -> dict[str, int] | None:

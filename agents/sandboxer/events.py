@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from agents.sandboxer.fence import NO_LEASE, Lease
-from agents.sandboxer.records import ClientRecord
+from agents.sandboxer.records import ClientRecord, ExitFields
 from agents.sandboxer.spec import SIGTERM, AttemptMeta, Key, Spec
 
 # Attempt states, as clients see them.
@@ -26,6 +26,8 @@ UNHEALTHY: Final = "unhealthy"
 """A client requested the stop because a probe failed."""
 KILLED: Final = "killed"
 """A client requested the stop to inject a fault."""
+FINISHED: Final = "finished"
+"""A client requested the stop of a pod because its containers have ended it. Its exit is `Health.outcome`."""
 
 # Exit reasons of an attempt whose program never ran.
 START_FAILED: Final = "start-failed"
@@ -83,6 +85,12 @@ class Health:
     """The last failure of any probe."""
     migration: str = ""
     """The attempt's state in a live migration, or "". The sandboxer sets it, and ignores probes meanwhile."""
+    post_start_pending: bool = False
+    """Whether the `postStart` hook has yet to succeed."""
+    containers: str = ""
+    """For a pod, the agent's description of its containers."""
+    outcome: ExitFields | None = None
+    """For a pod whose containers have ended it: the exit to report, whatever then ends its own process."""
 
 
 @dataclass(frozen=True, slots=True)

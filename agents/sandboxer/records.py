@@ -26,6 +26,9 @@ class HealthFields(TypedDict):
     ready: bool
     failure: str
     migration: str
+    post_start_pending: bool
+    containers: str
+    outcome: ExitFields | None
 
 
 class ClientRecord(TypedDict):
@@ -43,6 +46,9 @@ class ClientRecord(TypedDict):
     oom_kills: int
     started_unix_ms: int
     checks: str
+    is_pod: bool
+    restarts: int
+    history: str
     stop_reason: str
     health: HealthFields | None
     exit: ExitFields | None
@@ -74,6 +80,10 @@ class MetaRecord(TypedDict):
     ol: int
     op: int
     c: NotRequired[str]
+    is_pod: NotRequired[bool]
+    pod: NotRequired[str]
+    restarts: NotRequired[int]
+    history: NotRequired[str]
 
 
 class HealthRecord(TypedDict):

@@ -16,7 +16,7 @@ import struct
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, cast
 
 from agents.sandboxer import events, protocol
 from agents.sandboxer.core import SandboxCore
@@ -25,6 +25,7 @@ from agents.sandboxer.fence import LEASE_NS_MAX
 from agents.sandboxer.linux import syscalls
 from agents.sandboxer.loop import Loop
 from agents.sandboxer.pauses import PAUSE_MS_MAX
+from agents.sandboxer.records import ExitFields
 from agents.sandboxer.runtime import Runtime
 from agents.sandboxer.spec import (
     ALLOCATION_PATTERN,
@@ -35,6 +36,7 @@ from agents.sandboxer.spec import (
     parse_command,
     parse_environment,
     parse_integer,
+    parse_stored,
 )
 from agents.sandboxer.trace import Tracer
 
@@ -165,12 +167,24 @@ class RequestHandler:
         use_default = message.get("grace_ms") is None
         grace_ms = None if use_default else parse_integer(message, "grace_ms", 0, GRACE_MS_MAX)
         eviction = str(message.get("eviction", ""))[:512]
-        reason = message["reason"] if message.get("reason") in (events.UNHEALTHY, events.KILLED) else events.STOPPED
+        is_known = message.get("reason") in (events.UNHEALTHY, events.KILLED, events.FINISHED)
+        reason = message["reason"] if is_known else events.STOPPED
         self._runtime.dispatch(events.StopRequested(caller, allocation, epoch, grace_ms, eviction, reason))
 
     def _health(self, caller: events.Caller, message: protocol.Json) -> None:
         failure = str(message.get("failure", ""))[:FAILURE_CHARS_MAX]
-        health = events.Health(message.get("started") is True, message.get("ready") is True, failure)
+        started, ready, pending = (message.get(flag) is True for flag in ("started", "ready", "post_start_pending"))
+        outcome = message.get("outcome")
+        if outcome is not None and not (isinstance(outcome, dict) and outcome.keys() == ExitFields.__required_keys__):
+            raise BadSpec("outcome is not an exit")
+        health = events.Health(
+            started,
+            ready,
+            failure,
+            post_start_pending=pending,
+            containers=parse_stored(message, "containers"),
+            outcome=cast(ExitFields | None, outcome),
+        )
         self._runtime.dispatch(events.HealthReported(caller, _key(message), health))
 
     def _exec(self, caller: events.Caller, message: protocol.Json) -> None:

@@ -21,18 +21,20 @@ from contextlib import ExitStack, suppress
 from itertools import islice
 from pathlib import Path
 from typing import Final
+from weakref import WeakValueDictionary
 
 import structlog
 
-from agents.hooks import Launch, NodeFault, PrestartFailed
+from agents.hooks import Launch, NodeFault, PrestartFailed, sub_path_of
+from agents.images.hook import resolve_in
 from agents.sandboxer.linux import mounts, syscalls
-from agents.sandboxer.protocol import OUTPUT_DIRECTORY, directory_name, init_name
+from agents.sandboxer.protocol import MAIN, OUTPUT_DIRECTORY, directory_name, join_name
 from agents.sandboxer.spec import Mount
 from agents.sandboxer.start_errors import is_node_error
 from agents.security_context import apply_security_context
 from agents.storage.local_volume_inventory import volume_ids
 from scheduler.model.agent_protocol import Assignment, Key
-from scheduler.model.task import HostPath, SecurityContext, Volume, writes_volume
+from scheduler.model.task import HostPath, SecurityContext, Volume, VolumeMount, is_pod, writes_volume
 from scheduler.model.units import format_memory, parse_memory_bytes
 from scheduler.model.volumes import ABSENT, INDEX_MAX, UNLABELLED, VOLUME_ID_PATTERN
 
@@ -40,6 +42,8 @@ log = structlog.get_logger(__name__)
 
 SHARED_MEMORY: Final = Path("/dev/shm")  # noqa: S108 - used only through a private directory
 TRASH: Final = "trash"
+INITIALIZED: Final = "_initialized"
+"""A file beside an attempt's ``emptyDir`` volumes. Its init containers have succeeded, and need not run again."""
 TOOL_TIMEOUT_S: Final = 300.0
 """Longest time for one walk over a directory tree."""
 DEPTH_MAX: Final = 256
@@ -117,6 +121,7 @@ class Volumes:
         self._memory = SHARED_MEMORY / f"skerry-{hashlib.blake2b(bytes(self._directory), digest_size=8).hexdigest()}"
         self._host_paths = [Path(path).resolve() for path in host_paths]
         self._system_paths = system_paths
+        self._copying: WeakValueDictionary[Path, asyncio.Lock] = WeakValueDictionary()
 
     async def prestart(self, launch: Launch) -> None:
         """Create the volumes that the container mounts, and add the mounts. Raises PrestartFailed."""
@@ -125,15 +130,15 @@ class Volumes:
                 launch.mounts.append(Mount(path, path, read_only=True, optional=True))
         volumes = {volume.name: volume for volume in launch.assignment.workload.task.volumes}
         for wanted in launch.container.volume_mounts:
-            volume = volumes[wanted.name]
+            volume, sub_path = volumes[wanted.name], sub_path_of(wanted, launch)
             try:
                 if volume.host_path is not None:
                     root, below = await asyncio.to_thread(self._host_path, volume.host_path, _owner(launch))
-                    sub_path = "/".join(filter(None, (below, wanted.sub_path)))
+                    sub_path = "/".join(filter(None, (below, sub_path)))
                     launch.mounts.append(Mount(root, wanted.mount_path, wanted.read_only, sub_path))
                 elif volume.empty_dir is not None or volume.local is not None:
-                    source = await self._own_directory(launch, volume)
-                    launch.mounts.append(Mount(str(source), wanted.mount_path, wanted.read_only, wanted.sub_path))
+                    source = await self._own_directory(launch, volume, wanted)
+                    launch.mounts.append(Mount(str(source), wanted.mount_path, wanted.read_only, sub_path))
             except OSError as error:
                 failure = NodeFault if is_node_error(error) else PrestartFailed
                 raise failure(f"volume {volume.name}: {error}") from None
@@ -161,7 +166,7 @@ class Volumes:
             raise OSError(f"hostPath {wanted.path} is not a {kind.lower()}")
         return str(root), below
 
-    async def _own_directory(self, launch: Launch, volume: Volume) -> Path:
+    async def _own_directory(self, launch: Launch, volume: Volume, mount: VolumeMount) -> Path:
         """Return the directory of an ``emptyDir``, creating it on first use, or of a local volume."""
         assignment = launch.assignment
         if volume.local is None:
@@ -171,6 +176,9 @@ class Volumes:
                 await asyncio.to_thread(_create_volume, path, _owner(launch))
         else:
             path = _private(self._disk) / "local" / volume_ids(launch)[volume.name] / "data"
+        if mount.copy_from_image:
+            async with self._copying.setdefault(path, asyncio.Lock()):
+                await _copy_from_image(Path(launch.spec["rootfs"]), mount.mount_path, path)
         group = _fs_group(launch)
         if group is not None and path.stat().st_gid != group and writes_volume(assignment.workload.task, volume.name):
             await _give_to_group(path, group)
@@ -179,6 +187,42 @@ class Volumes:
     def _empty_dir(self, assignment: Assignment, volume: Volume) -> Path:
         root = self._memory if volume.empty_dir and volume.empty_dir.medium else self._disk
         return root / "empty" / directory_name(assignment.allocation, assignment.epoch) / volume.name
+
+    def mark_initialized(self, assignment: Assignment) -> None:
+        """Record that the attempt's init containers have succeeded. If that fails, a restart begins afresh."""
+        with suppress(OSError):
+            for path in self._attempt_directories(assignment, assignment.epoch):
+                _private(path.parents[1])
+                path.mkdir(parents=True, exist_ok=True)
+                (path / INITIALIZED).touch()
+
+    def take_over(self, assignment: Assignment) -> bool:
+        """Take the ``emptyDir`` volumes of the attempt that it restarts in place. Return whether it is initialized.
+
+        It takes all or none: after a reboot, the volumes in memory are gone, and the init containers must run again.
+        Repeating the call is harmless, also after a crash. Raises NodeFault.
+        """
+        if not assignment.restarts_epoch:
+            return False
+        earlier, own = (self._attempt_directories(assignment, e) for e in (assignment.restarts_epoch, assignment.epoch))
+        try:
+            moves = [(old, new) for old, new in zip(earlier, own, strict=True) if not (new / INITIALIZED).exists()]
+            if not all((old / INITIALIZED).exists() and not new.exists() for old, new in moves):
+                return False
+            for old, new in moves:
+                _private(old.parents[1])
+                old.rename(new)
+        except OSError as error:
+            raise NodeFault(f"cannot take over the volumes of the last attempt: {error}") from None
+        return bool(own)
+
+    def _attempt_directories(self, assignment: Assignment, epoch: int) -> list[Path]:
+        """Return the directories that hold what a restart in place keeps."""
+        task = assignment.workload.task
+        media = [volume.empty_dir.medium for volume in task.volumes if volume.empty_dir is not None]
+        roots = [self._disk] if media or task.init_containers else []
+        roots += [self._memory] if any(media) else []
+        return [root / "empty" / directory_name(assignment.allocation, epoch) for root in roots]
 
     async def collect(self, live: frozenset[Key]) -> None:
         """Delete the ``emptyDir`` volumes of ended attempts, and empty the trash. Errors are logged, not raised."""
@@ -228,9 +272,18 @@ class Volumes:
     def _limits(self, assignment: Assignment) -> list[tuple[str, int, list[Path]]]:
         """Return (description, bytes, directories that count) for each limit of an attempt."""
         found = []
-        inits = (init_name(assignment.allocation, each.name) for each in assignment.workload.task.init_containers)
-        names = (directory_name(name, assignment.epoch) for name in (assignment.allocation, *inits))
-        on_disk = [self._directory / OUTPUT_DIRECTORY / name for name in names]
+        workload, task = assignment.workload, assignment.workload.task
+
+        def output(container: str) -> Path:
+            name = join_name(assignment.allocation, container) if container else assignment.allocation
+            return self._directory / OUTPUT_DIRECTORY / directory_name(name, assignment.epoch)
+
+        main = MAIN if is_pod(task) else ""
+        on_disk = [output(main), *(output(each.name) for each in (*task.init_containers, *task.containers))]
+        for each in workload.amounts:
+            if limit := each.limits.storage_bytes or each.storage_bytes:
+                what = f"container {each.name or task.container_name} exceeded its ephemeral-storage"
+                found.append((what, limit, [output(each.name or main)]))
         for volume in assignment.workload.task.volumes:
             if volume.empty_dir is not None:
                 path = self._empty_dir(assignment, volume)
@@ -238,7 +291,13 @@ class Volumes:
                 if volume.empty_dir.size_limit is not None:
                     what = f"the storage in volume {volume.name} exceeded its sizeLimit"
                     found.append((what, parse_memory_bytes(volume.empty_dir.size_limit), [path]))
-        if limit := assignment.workload.limits.storage_bytes or assignment.requests.storage_bytes:
+        in_memory = [
+            self._empty_dir(assignment, each) for each in task.volumes if each.empty_dir and each.empty_dir.medium
+        ]
+        if in_memory and workload.limits.memory_bytes:  # after a restart, the kernel no longer counts the older files
+            found.append(("its volumes in memory exceeded its memory limit", workload.limits.memory_bytes, in_memory))
+        # Where containers have their own amounts, one without any leaves the total unlimited.
+        if limit := workload.limits.storage_bytes or (0 if workload.amounts else assignment.requests.storage_bytes):
             found.append(("it exceeded its ephemeral-storage", limit, on_disk))
         return found
 
@@ -344,6 +403,33 @@ def _create_beneath(root: Path, below: str, is_file: bool, owner: tuple[int, int
         flags = os.O_CREAT | os.O_EXCL if is_file else os.O_DIRECTORY | os.O_NOFOLLOW
         stack.callback(os.close, created := os.open(name, flags, 0o644, dir_fd=parent))
         os.fchown(created, *owner)
+
+
+async def _copy_from_image(rootfs: Path, mount_path: str, volume: Path) -> None:
+    """Give an empty volume the files, owner and mode of the image's directory at `mount_path`. Raises OSError.
+
+    The files are first copied beside the volume, where no workload can swap in a symlink. A complete copy is renamed
+    and then moved in, so a start that is interrupted at any point never leaves a volume that looks filled but is not.
+    """
+    original = resolve_in(rootfs, mount_path)
+    partial, complete = volume.with_name(f".{volume.name}.copying"), volume.with_name(f".{volume.name}.copied")
+    if not complete.exists():
+        if not original.is_dir() or _has_files(volume):
+            return
+        await _run("rm", "-rf", "--one-file-system", "--", str(partial))
+        failed, _ = await _run("cp", "--archive", "--no-target-directory", "--", str(original), str(partial))
+        if failed:
+            raise OSError(f"cannot copy {mount_path} from the image; check the free space of the node's disk")
+        await _run("sync", "--file-system", "--", str(partial))
+        partial.rename(complete)
+    entries = ("find", str(complete), "-mindepth", "1", "-maxdepth", "1")
+    failed, _ = await _run(*entries, "-exec", "mv", "--force", f"--target-directory={volume}", "--", "{}", "+")
+    if failed:
+        raise OSError(f"cannot move the image's files at {mount_path} into it")
+    status = complete.stat()
+    os.chown(volume, status.st_uid, status.st_gid)
+    os.chmod(volume, stat.S_IMODE(status.st_mode))
+    complete.rmdir()
 
 
 async def _give_to_group(path: Path, group: int) -> None:

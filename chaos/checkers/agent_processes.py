@@ -168,6 +168,7 @@ def no_unrequested_stop(trace: Trace) -> Finding:
 
     A fork may also stop the attempts of available jobs. A provisional attempt may be evicted for committed work, or
     stopped because the merge did not adopt it. Adoption itself is no reason, so an adopted attempt is not restarted.
+    A pod is also stopped when its containers have finished.
     A migration that fails is no reason to stop its source, unless the source could not be resumed.
     """
     verdict = Verdict("no-unrequested-stop")
@@ -195,7 +196,7 @@ def no_unrequested_stop(trace: Trace) -> Finding:
             or _was_requested_by_fork(trace, event)
             or _was_not_adopted(trace, event)
             or _is_shutting_down(event, shutdowns)
-            or (event.get("reason") == "unhealthy" and attempt in unready)
+            or (event.get("reason") in ("unhealthy", "finished") and attempt in unready)
             or event.get("reason") == "killed"  # by a fault
             or event.get("reason") == "evicted"
         )
@@ -239,7 +240,7 @@ def _stop_causes(trace: Trace) -> dict[str, list[Event]]:
         if event.get("do") in STOPPING_JOB and event.get("outcome") != "unchanged":
             found.setdefault(f"job {event.text('job')}", []).append(event)
     for event in trace.kind("roll"):
-        if event.get("phase") == "run":  # a cron run replaces the previous run
+        if event.get("phase") in ("run", "run-failed", "run-complete"):  # a cron run replaces the previous run
             found.setdefault(f"job {event.text('job')}", []).append(event)
         for ordinal in event.sequence("replaced"):  # a rollback can come long after any submission
             found.setdefault(f"allocation {event.text('job')}.{ordinal}", []).append(event)

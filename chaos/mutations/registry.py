@@ -564,6 +564,16 @@ ALL = (
         _REPLICA, "scheduler.state.store", "exit_event", outcomes.any_code_succeeds, "completion-accurate",
     ),
     Mutation(
+        "backoff-limit-ignored",
+        "a batch job that goes on beyond its backoffLimit repeats work that cannot succeed",
+        _REPLICA, "scheduler.state.apply.progress", "_exceeded_limit", outcomes.never_exceeded, "batch-limits",
+    ),
+    Mutation(
+        "start-order-ignored",
+        "a member that starts before the earlier ones are ready may find no cluster to join",
+        _REPLICA, "scheduler.state.apply.progress", "_start_in_order", outcomes.start_all, "start-order",
+    ),
+    Mutation(
         "priority-forgotten",
         "an attempt that loses its job's priority can be preempted by less important work",
         _REPLICA, "scheduler.state.store", "StateStore.note_address", outcomes.forget_priority,
@@ -584,6 +594,11 @@ ALL = (
         "a workload needs its grace period to shut down cleanly",
         _SANDBOXER, "agents.sandboxer.core", "SandboxCore._order_stop", nodes.stop_without_grace,
         "termination-grace-period",
+    ),
+    Mutation(
+        "pod-exits-before-its-containers",
+        "a pod's exit frees the capacity of all its containers",
+        _SANDBOXER, "agents.sandboxer.core", "SandboxCore._containers", nodes.no_containers, "exit-after-last-process",
     ),
     Mutation(
         "invented-exit-status",

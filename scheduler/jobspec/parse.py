@@ -72,10 +72,19 @@ HINTS: Final = {
     "protocol": "use TCP (the default) or UDP",
     "network": "use host, none or bridge",
     "restartPolicy": "use Always, OnFailure or Never",
-    "backoffLimit": "use a whole number from 0 to 1000",
+    "backoffLimit": "use a whole number from 0 to 2147483647",
+    "backoffLimitPerIndex": "use a whole number from 0 to 2147483647",
+    "maxFailedIndexes": "use a whole number from 0 to 2147483647",
+    "parallelism": "use a whole number from 1, or omit it to run all replicas at once",
+    "completionMode": "use NonIndexed (the default) or Indexed",
+    "work_queue": "use true or false",
+    "job_timeout_seconds": "use whole seconds from 1 to 31536000, or omit it for no limit",
+    "podFailurePolicy": "write rules such as: rules: [{action: FailJob, onExitCodes: {operator: In, values: [42]}}]",
+    "successPolicy": 'write rules such as: rules: [{succeededIndexes: "0,2-4", succeededCount: 1}]',
+    "podManagementPolicy": "use Parallel (the default) or OrderedReady",
     "terminationGracePeriodSeconds": "use whole seconds from 0 to 3600",
     "activeDeadlineSeconds": "use whole seconds from 1 to 31536000, or omit it for no limit",
-    "kubernetes_kind": "use Pod or StatefulSet, or leave it out",
+    "kubernetes_kind": "use Pod, StatefulSet, ReplicaSet or ReplicationController, or leave it out",
     "consistency": "use strong or available",
     "on_disconnect": "use replace, keep or stop",
     "priority": "use a whole number from -1000000000 to 1000000000; higher is placed first",
@@ -86,6 +95,7 @@ HINTS: Final = {
     "effect": "use NoSchedule, PreferNoSchedule or NoExecute, or leave it out for all three",
     "tolerationSeconds": "use whole seconds from 1 to 1000000000; for none, leave the toleration out",
     "labels": 'write labels of the workloads, such as: labels: {app: "web"}',
+    "annotations": 'write keys with text values, such as: annotations: {checksum/config: "9f86d0"}',
     "affinity": "write nodeAffinity, podAffinity or podAntiAffinity, as in Kubernetes",
     "nodeAffinity": "write required… or preferredDuringSchedulingIgnoredDuringExecution, as in Kubernetes",
     "nodeSelectorTerms": "write terms such as: [{matchExpressions: [{key: disk, operator: In, values: [ssd]}]}]",
@@ -110,7 +120,7 @@ HINTS: Final = {
     "startupProbe": "write one check, such as: startupProbe: {tcpSocket: {port: 5432}, failureThreshold: 30}",
     "readinessProbe": "write one check, such as: readinessProbe: {httpGet: {path: /healthz, port: 8080}}",
     "livenessProbe": "write one check, such as: livenessProbe: {exec: {command: [redis-cli, ping]}}",
-    "lifecycle": "write a preStop hook, such as: lifecycle: {preStop: {sleep: {seconds: 3}}}",
+    "lifecycle": "write a postStart or preStop hook, such as: lifecycle: {preStop: {sleep: {seconds: 3}}}",
     "shutdown_delay_seconds": "use whole seconds from 0 to 3600",
     "minAvailable": "use a whole number, or a percentage such as 75%",
     "disruptionBudget": "write how many must stay available, such as: disruptionBudget: {minAvailable: 2}",
@@ -142,8 +152,6 @@ ALIASES: Final = {
     "timeout": "it is called activeDeadlineSeconds",
     "valueFrom": "leave that level out, such as: env: {P: {secretKeyRef: {name: a, key: b}}}",
     "environment": "it is called env",
-    "postStart": "only preStop is supported: use initContainers, or a wrapper script",
-    "grpc": "gRPC probes are not supported: use tcpSocket or exec",
     "shutdown_delay": "it is called shutdown_delay_seconds",
     "update": "it is called strategy",
     "updateStrategy": "it is called strategy",
@@ -156,11 +164,9 @@ ALIASES: Final = {
     "gpu": "GPUs can only be requested, not limited: write gpu under resources.requests",
     "storage": "it is called ephemeral-storage, under resources.requests",
     "overhead": "Skerry adds the memory of a microVM itself; add any other overhead to requests",
-    "containers": "an allocation runs one program: write command, env, resources and ports in the job itself",
     "template": "there is no template: put its fields in the job itself",
     "spec": "put its fields in the job itself",
     "completions": "each replica of a batch runs to completion once: it is called replicas",
-    "parallelism": "all replicas run at once, as far as capacity allows",
     "matchLabelKeys": _LABEL_KEYS_HINT,
     "mismatchLabelKeys": _LABEL_KEYS_HINT,
 }
@@ -245,13 +251,14 @@ def _hint(path: str) -> str:
 
 def _name_variable(path: str, job: Any) -> str:
     """Replace msgspec's ``[...]`` in a path with the key of the first invalid variable or label."""
-    found = re.match(r"(?:initContainers\[(\d+)\]\.)?(\w+)\[\.\.\.\]", path)
+    found = re.match(r"(?:(initContainers|containers)\[(\d+)\]\.)?(\w+)\[\.\.\.\]", path)
     if found is None:
         return path
-    owner = job["initContainers"][int(found[1])] if found[1] else job
-    for key, inner in owner[found[2]].items():
+    value_type = {"env": Text | EnvSource, "annotations": Text}.get(found[3], LabelValue)
+    owner = job[found[1]][int(found[2])] if found[1] else job
+    for key, inner in owner[found[3]].items():
         try:
-            msgspec.convert(inner, Text | EnvSource if found[2] == "env" else LabelValue)
+            msgspec.convert(inner, value_type)
         except msgspec.ValidationError:
             return path.replace("[...]", f".{key[:80]}", 1)
     return path
@@ -341,7 +348,11 @@ def reject_foreign(document: object) -> None:
     if "backends" in document:
         raise JobFileError("this looks like a route, not a job", hint="apply it with `skerry route apply`", field="")
     if "services" in document:
-        raise _foreign("a Compose file")
+        raise JobFileError(
+            "this looks like a Compose file, not a Skerry job",
+            hint="submit it with `skerry run`, or translate it with `skerry convert`",
+            field="",
+        )
     if "Job" in document or "TaskGroups" in document:
         raise _foreign("a Nomad job")
 
@@ -349,7 +360,7 @@ def reject_foreign(document: object) -> None:
 def _foreign(what: str) -> JobFileError:
     return JobFileError(
         f"this looks like {what}, not a Skerry job",
-        hint='to convert it, see "Coming from Nomad or Compose" in docs/guides/jobs.md',
+        hint='to convert it, see "Coming from Nomad" in docs/guides/jobs.md',
         field="",
     )
 

@@ -3,8 +3,8 @@
 Defaults:
   requests           the limit, if set; else cpu 100m, memory 64Mi, pids 64
   limits             cpu, memory: none; pids: 512, or the request if that is higher
-  restartPolicy      service: Always; batch: OnFailure
-  backoffLimit       service: none; batch: 6 failed attempts per allocation
+  restartPolicy      service: Always; batch: OnFailure, or Never with podFailurePolicy or backoffLimitPerIndex
+  backoffLimit       service: none; batch: 6 failed attempts in total, but see `_default_backoff_limit`
   namespace, pool    default
   strategy           service: RollingUpdate, 25% at a time, ready after 5 s, stalled after 10 min; batch: none
   schedule           none (run once); timeZone UTC; concurrencyPolicy Forbid
@@ -21,11 +21,14 @@ from typing import Any, Final
 
 import msgspec
 from msgspec import UNSET
+from msgspec.structs import asdict
 
 from cluster.config.quantities import UnitError
 from scheduler.errors import JobFileError
 from scheduler.jobspec.affinity import resolve_rules
 from scheduler.jobspec.autoscaling import resolve_autoscaling
+from scheduler.jobspec.batch import resolve_batch, resolve_order
+from scheduler.jobspec.containers import check_containers, total_amounts
 from scheduler.jobspec.cron import resolve_schedule
 from scheduler.jobspec.health import check_health
 from scheduler.jobspec.images import check_images
@@ -36,6 +39,8 @@ from scheduler.jobspec.schema import (
     QUANTITY_RANGES,
     IoSpec,
     JobSpec,
+    LimitSet,
+    Requests,
     Resources,
     RollingUpdate,
     Strategy,
@@ -44,19 +49,29 @@ from scheduler.jobspec.schema import (
 from scheduler.jobspec.storage import check_storage
 from scheduler.jobspec.timing import check_realtime_cpu, realtime_millicores, resolve_timing, times_as_text
 from scheduler.jobspec.variables import check_variables
+from scheduler.model.batch import BatchRules
 from scheduler.model.drivers import AUTO, AVAILABLE, PROCESS, driver_label, drivers_of
 from scheduler.model.limits import JOB_FILE_BYTES_MAX, JOB_ITEMS_MAX
 from scheduler.model.proportions import scaled
 from scheduler.model.provisional import AVAILABLE_REPLICAS_MAX
-from scheduler.model.task import Task, has_local_volumes
+from scheduler.model.task import (
+    ContainerResources,
+    NamedContainer,
+    Task,
+    containers_of,
+    has_local_volumes,
+    runs_to_completion,
+)
 from scheduler.model.types import (
     AT_ONCE,
     CPU_POLICY_LABEL,
+    DEPENDENCIES_MAX,
     EXTENDED_MAX,
     GANG_MAX,
     NO_CRON,
     RESOURCE_PATTERN,
     UNITS_MAX,
+    ContainerAmounts,
     IoLimits,
     Limits,
     Proportions,
@@ -231,6 +246,7 @@ def resolve(spec: JobSpec) -> ResolvedJob:
     _check_command(spec)
     _check_system(spec)
     check_images(spec)
+    check_containers(spec)
     check_runtime(spec)
     check_variables(spec)
     network = resolve_network(spec)
@@ -239,8 +255,12 @@ def resolve(spec: JobSpec) -> ResolvedJob:
     limits, requests = _amounts(spec.resources, realtime_millicores(spec))
     check_function(spec, requests[1])
     requested = spec.resources.requests
-    policy = spec.restart_policy or _default_policy(spec.kind)
-    _check_policy(spec, policy)
+    total = ContainerAmounts("", limits, *requests, _storage(requested.storage, "requests") or limits.storage_bytes)
+    amounts = _container_amounts(spec, total)
+    total = total_amounts(spec, amounts) if amounts else total
+    batch = resolve_batch(spec)
+    policy = spec.restart_policy or _default_policy(spec.kind, batch)
+    _check_policy(spec, policy, batch)
     _check_gang(spec)
     _check_tolerations(spec.tolerations)
     is_pinned = spec.kind == "system" or has_local_volumes(spec)
@@ -249,16 +269,21 @@ def resolve(spec: JobSpec) -> ResolvedJob:
         namespace=spec.namespace,
         kind=spec.kind,
         task=_task(spec),
-        limits=limits,
+        limits=total.limits,
+        amounts=amounts,
         on_disconnect="keep" if spec.on_disconnect == "replace" and is_pinned else spec.on_disconnect,
-        **msgspec.structs.asdict(network),
+        indexed=spec.completion_mode == "Indexed",
+        **asdict(network),
     )
-    backoff = DEFAULT_BACKOFF_LIMIT[spec.kind] if spec.backoff_limit is None else spec.backoff_limit
+    backoff = _default_backoff_limit(spec, policy) if spec.backoff_limit is None else spec.backoff_limit
     ingress, egress = resolve_network_rules(spec)
+    dependencies, only_started = _dependencies(spec)
     job = ResolvedJob(
         workload,
         spec.count,
-        *requests,
+        total.cpu_millicores,
+        total.memory_bytes,
+        total.pids,
         policy,
         backoff,
         spec.priority,
@@ -270,18 +295,21 @@ def resolve(spec: JobSpec) -> ResolvedJob:
         spec.preemption_policy or ("Never" if spec.consistency == "available" else "PreemptLowerPriority"),
         spec.gang,
         resolve_schedule(spec),
-        _storage(requested.storage, "requests") or limits.storage_bytes,
+        total.storage_bytes,
         dict(sorted(requested.extended.items())),
         spec.pool,
         spec.scheduler_name or "",
         proportions=resolve_proportions(spec),
-        depends_on=_dependencies(spec),
+        depends_on=dependencies,
+        depends_on_start=only_started,
         ingress=ingress,
         egress=egress,
         consistency=spec.consistency,
         kubernetes_kind=spec.kubernetes_kind,
         autoscaling=resolve_autoscaling(spec),
-        **msgspec.structs.asdict(resolve_timing(spec)),
+        batch=batch,
+        ordered=resolve_order(spec),
+        **asdict(resolve_timing(spec)),
     )
     job = scaled(job, spec.count)
     _check_available(job)
@@ -328,10 +356,16 @@ def _check_available(job: ResolvedJob) -> None:
             )
 
 
-def _dependencies(spec: JobSpec) -> tuple[str, ...]:
-    return tuple(
-        sorted(dict.fromkeys(name if "/" in name else job_id(spec.namespace, name) for name in spec.depends_on))
+def _dependencies(spec: JobSpec) -> tuple[tuple[str, ...], tuple[str, ...]]:
+    """Return the sorted IDs of all dependencies, and of those that only need to have started."""
+    ready, started = (
+        {name if "/" in name else job_id(spec.namespace, name) for name in names}
+        for names in (spec.depends_on, spec.depends_on_start)
     )
+    if len(ready | started) > DEPENDENCIES_MAX:
+        why = f"depends_on and depends_on_start name more than {DEPENDENCIES_MAX} jobs together"
+        raise JobFileError(why, hint="leave out the jobs that others in the list depend on", field="depends_on_start")
+    return tuple(sorted(ready | started)), tuple(sorted(started - ready))
 
 
 def _check_system(spec: JobSpec) -> None:
@@ -367,10 +401,12 @@ def _node_selector(given: dict[str, str], task: Task) -> tuple[tuple[str, str], 
 
 
 def _task(spec: JobSpec) -> Task:
-    """Extract the task. Environments are sorted, because a snapshot does not keep the order of a map."""
+    """Extract the task. Maps are sorted, because a snapshot does not keep the order of a map."""
     fields = {name: getattr(spec, name) for name in Task.__struct_fields__}
-    inits = tuple(msgspec.structs.replace(each, env=dict(sorted(each.env.items()))) for each in spec.init_containers)
-    return Task(**fields | {"env": dict(sorted(spec.env.items())), "init_containers": inits})
+    fields["annotations"] = dict(sorted(spec.annotations.items()))
+    for name in ("init_containers", "containers"):
+        fields[name] = tuple(msgspec.structs.replace(each, env=dict(sorted(each.env.items()))) for each in fields[name])
+    return Task(**fields | {"env": dict(sorted(spec.env.items()))})
 
 
 def _spec(value: Mapping[str, Any]) -> JobSpec:
@@ -400,6 +436,9 @@ def _check_items(job: Mapping[str, Any]) -> None:
 
 def _quantities_as_text(value: Mapping[str, Any]) -> Mapping[str, Any]:
     """Allow ``cpu: 2``, ``cpu: 0.5`` and ``memory: 1048576`` without quotes, as Kubernetes does."""
+    for name in ("initContainers", "containers"):
+        if isinstance(listed := value.get(name), list | tuple):
+            value = {**value, name: [_container_quantities_as_text(each) for each in listed]}
     resources = value.get("resources")
     if not isinstance(resources, Mapping):
         return value
@@ -407,6 +446,12 @@ def _quantities_as_text(value: Mapping[str, Any]) -> Mapping[str, Any]:
     if isinstance(requests := normalised.get("requests"), Mapping):
         normalised["requests"] = _group_extended(requests)
     return {**value, "resources": normalised}
+
+
+def _container_quantities_as_text(container: object) -> object:
+    if not isinstance(container, Mapping) or not isinstance(container.get("resources"), Mapping):
+        return container
+    return {**container, "resources": {part: _stringify(amounts) for part, amounts in container["resources"].items()}}
 
 
 def _group_extended(requests: Mapping[str, Any]) -> dict[str, Any]:
@@ -489,6 +534,24 @@ def _amounts(resources: Resources, reserved_millicores: int) -> tuple[Limits, tu
     return Limits(limit_cpu, limit_memory, limit_pids, limit_storage, _io(limited.io)), (cpu, memory, pids)
 
 
+def _container_amounts(spec: JobSpec, main: ContainerAmounts) -> tuple[ContainerAmounts, ...]:
+    """Return `Workload.amounts`. An init container without `resources` has no entry, and uses the main one's."""
+    found = []
+    for prefix, container in containers_of(spec).items():
+        if not isinstance(container, NamedContainer) or (runs_to_completion(container) and not container.resources):
+            continue
+        given = container.resources or ContainerResources()
+        resources = Resources(Requests(**asdict(given.requests)), LimitSet(**asdict(given.limits)))
+        try:
+            limits, requests = _amounts(resources, 0)
+            storage_bytes = _storage(given.requests.storage, "requests") or limits.storage_bytes
+        except JobFileError as error:
+            field = f"{prefix}{error.details['field']}"
+            raise JobFileError(f"{prefix}{error.message}", hint=error.hint, field=field) from None
+        found.append(ContainerAmounts(container.name, limits, *requests, storage_bytes))
+    return (main, *found) if found else ()
+
+
 def _io(io: IoSpec | None) -> IoLimits:
     io = io or IoSpec()
     rates = []
@@ -563,7 +626,15 @@ def _parse_quantity(text: str | None, field: str, parse: Any) -> int:
         raise JobFileError(f"{field}: {error}", hint=error.hint, field=field) from None
 
 
-def _default_policy(kind: str) -> RestartPolicy:
+def _default_backoff_limit(spec: JobSpec, policy: RestartPolicy) -> int:
+    """There is no default if each index has a limit, or if the job only says Never and so, like a Pod, has no retry."""
+    is_pod = policy is RestartPolicy.NEVER and spec.pod_failure_policy is None
+    return -1 if is_pod or spec.backoff_limit_per_index is not None else DEFAULT_BACKOFF_LIMIT[spec.kind]
+
+
+def _default_policy(kind: str, batch: BatchRules) -> RestartPolicy:
+    if batch.has_failure_rules:
+        return RestartPolicy.NEVER
     return RestartPolicy.ON_FAILURE if kind == "batch" else RestartPolicy.ALWAYS
 
 
@@ -576,14 +647,20 @@ def _check_gang(spec: JobSpec) -> None:
         )
 
 
-def _check_policy(spec: JobSpec, policy: RestartPolicy) -> None:
+def _check_policy(spec: JobSpec, policy: RestartPolicy, batch: BatchRules) -> None:
     if spec.kind == "batch" and policy is RestartPolicy.ALWAYS:
         raise JobFileError(
             "a batch job that always restarts never finishes",
             hint="use restartPolicy OnFailure or Never, or kind service",
             field="restartPolicy",
         )
-    if policy is RestartPolicy.NEVER and spec.backoff_limit:
+    if batch.has_failure_rules and policy is not RestartPolicy.NEVER:
+        raise JobFileError(
+            "podFailurePolicy and backoffLimitPerIndex need restartPolicy Never, so that each failure ends its attempt",
+            hint="use restartPolicy Never; failed attempts are then replaced",
+            field="restartPolicy",
+        )
+    if policy is RestartPolicy.NEVER and spec.backoff_limit and spec.kind != "batch":
         raise JobFileError(
             "backoffLimit says how often to restart, restartPolicy Never says not to",
             hint="leave backoffLimit out, or use restartPolicy OnFailure",

@@ -8,18 +8,19 @@ from cluster.config.quantities import UnitError
 from scheduler.errors import JobFileError
 from scheduler.jobspec.schema import JobSpec
 from scheduler.model.drivers import AUTO, AVAILABLE, DRIVERS, FEATURES, PROCESS, WASM, driver_label, runs_module
-from scheduler.model.task import FUNCTION_SERVER_BYTES, SecurityContext
+from scheduler.model.task import FUNCTION_SERVER_BYTES, SecurityContext, containers_of
 from scheduler.model.types import REQUIREMENTS_MAX, NodeTerm, PlacementRules, Requirement
 from scheduler.model.units import format_memory
 
 
 def features_of(spec: JobSpec) -> tuple[str, ...]:
     """Return the keys of `FEATURES` that a job uses."""
-    containers = (spec, *spec.init_containers)
+    containers = containers_of(spec).values()
     actions = (
         spec.startup_probe,
         spec.readiness_probe,
         spec.liveness_probe,
+        spec.lifecycle and spec.lifecycle.post_start,
         spec.lifecycle and spec.lifecycle.pre_stop,
     )
     used = {
@@ -27,11 +28,14 @@ def features_of(spec: JobSpec) -> tuple[str, ...]:
         "program": not runs_module(spec) and any(not each.image for each in containers),
         "image": not runs_module(spec) and any(each.image for each in containers),
         "initContainers": spec.init_containers,
+        "containers": spec.containers,
+        "sidecars": any(each.restart_policy for each in spec.init_containers),
         "emptyDir": any(each.empty_dir is not None for each in spec.volumes),
         "hostPath": any(each.host_path for each in spec.volumes),
         "local": any(each.local for each in spec.volumes),
         "configMap": any(each.config_map for each in spec.volumes),
         "secret": any(each.secret for each in spec.volumes),
+        "projected": any(each.projected or each.downward_api for each in spec.volumes),
         "securityContext": any(each.security_context for each in containers),
         "capabilities": any(_drops_capabilities_of_root(each.security_context) for each in containers),
         "ports": spec.ports,

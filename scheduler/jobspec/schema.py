@@ -11,12 +11,12 @@ import msgspec
 from msgspec import UNSET, Meta, Struct, UnsetType, field
 
 from cluster.config.quantities import QUANTITY_PATTERN
+from scheduler.model.batch import Count, FailurePolicy, PositiveCount, SuccessPolicy, TimeoutSeconds
 from scheduler.model.catalog import DYNAMIC_PORTS
 from scheduler.model.features.autoscaling import Autoscaling
 from scheduler.model.features.sites import SitePreferences
-from scheduler.model.task import InitContainer, Quantity, Task
+from scheduler.model.task import InitContainer, NamedContainer, Quantity, ResourceSet, Task
 from scheduler.model.types import (
-    BACKOFF_LIMIT_MAX,
     DEFAULT_POOL,
     DEPENDENCIES_MAX,
     EXTENDED_MAX,
@@ -113,19 +113,6 @@ class Port(Struct, frozen=True, forbid_unknown_fields=True, rename="camel"):
     """The transport protocol."""
 
 
-class ResourceSet(Struct, frozen=True, forbid_unknown_fields=True):
-    """Amounts as written by the user."""
-
-    cpu: Quantity | None = None
-    """CPU in cores or millicores, such as `0.5` or `500m`."""
-    memory: Quantity | None = None
-    """Memory in bytes, with an optional suffix, such as `64Mi` or `1G`."""
-    pids: Annotated[int, Meta(ge=1, le=4_194_304)] | None = None
-    """The number of processes and threads."""
-    storage: Quantity | None = field(default=None, name="ephemeral-storage")
-    """Space for temporary files, logs and `emptyDir` volumes, such as `10Gi`. The limit defaults to the request."""
-
-
 class Requests(ResourceSet, frozen=True, forbid_unknown_fields=True):
     """The resources to allocate. `gpu` is a whole number of GPUs or a fraction of one."""
 
@@ -216,7 +203,7 @@ class JobSpec(Task, frozen=True, forbid_unknown_fields=True, kw_only=True, omit_
     """The node pool to run in, or `all` for every pool."""
     kind: Literal["service", "batch", "system"] = "service"
     """A `service` runs until it is stopped, a `batch` job to completion, and a `system` job on every eligible node."""
-    kubernetes_kind: Literal["Pod", "StatefulSet"] | None = None
+    kubernetes_kind: Literal["Pod", "StatefulSet", "ReplicaSet", "ReplicationController"] | None = None
     """Set for a job from such a manifest, so that it cannot replace a running Deployment or Job of the same name."""
     replicas: Annotated[int, Meta(ge=0, le=REPLICAS_MAX)] | UnsetType = UNSET
     """The number of allocations. Default: 1. A system job cannot set it. With `autoscaling`, only the first count."""
@@ -224,6 +211,8 @@ class JobSpec(Task, frozen=True, forbid_unknown_fields=True, kw_only=True, omit_
     """Adjust the replicas of a service to its load."""
     depends_on: Annotated[tuple[JobReference, ...], Meta(max_length=DEPENDENCIES_MAX)] = ()
     """Jobs that must be ready (service, system) or complete (batch) before this one starts."""
+    depends_on_start: Annotated[tuple[JobReference, ...], Meta(max_length=DEPENDENCIES_MAX)] = ()
+    """Jobs whose allocations must have started before this one starts. They need not be ready, and may have exited."""
     resources: Resources = field(default_factory=Resources)
     """Resource requests and limits."""
     ports: Annotated[tuple[Port, ...], Meta(max_length=PORTS_MAX)] = ()
@@ -238,8 +227,26 @@ class JobSpec(Task, frozen=True, forbid_unknown_fields=True, kw_only=True, omit_
     """The workload's network. Default: `bridge` on nodes that support it, otherwise `host`."""
     restart_policy: RestartPolicy | None = field(default=None, name="restartPolicy")
     """When to restart a workload that exited. Default: `Always` for a service, `OnFailure` for a batch job."""
-    backoff_limit: Annotated[int, Meta(ge=0, le=BACKOFF_LIMIT_MAX)] | None = field(default=None, name="backoffLimit")
-    """How many times a failed allocation is retried. Default: 6 for a batch job, no limit for a service."""
+    backoff_limit: Count | None = field(default=None, name="backoffLimit")
+    """The retries of a whole batch job (default: 6), or of each allocation of a service (default: no limit)."""
+    parallelism: PositiveCount | None = None
+    """How many allocations of a batch job are active at a time. Default: all `replicas`."""
+    completion_mode: Literal["NonIndexed", "Indexed"] = field(default="NonIndexed", name="completionMode")
+    """With `Indexed`, each allocation of a batch job finds its index, from 0, in `JOB_COMPLETION_INDEX`."""
+    work_queue: bool = False
+    """After one allocation has succeeded, start no more. The batch job is complete when the others have ended."""
+    job_timeout_seconds: TimeoutSeconds | None = None
+    """How long a whole batch job may take, including waits and retries, before it fails. Default: no limit."""
+    backoff_limit_per_index: Count | None = field(default=None, name="backoffLimitPerIndex")
+    """The retries of each index. The other indexes go on after one has failed. `backoffLimit` then has no default."""
+    max_failed_indexes: Count | None = field(default=None, name="maxFailedIndexes")
+    """The job fails at once if more indexes than this have used up `backoffLimitPerIndex`. Default: no limit."""
+    pod_failure_policy: FailurePolicy | None = field(default=None, name="podFailurePolicy")
+    """Exit codes that fail a batch job or an index at once, or that do not count as failures."""
+    success_policy: SuccessPolicy | None = field(default=None, name="successPolicy")
+    """The indexes whose success completes an indexed job. Default: all."""
+    pod_management_policy: Literal["Parallel", "OrderedReady"] = field(default="Parallel", name="podManagementPolicy")
+    """With `OrderedReady`, a service starts its allocations in order, each once the earlier ones are ready."""
     on_disconnect: Literal["replace", "keep", "stop"] = "replace"
     """When the node is lost: `replace` the allocation at once, `keep` waiting, or `stop` it before replacing it."""
     consistency: Literal["strong", "available"] = "strong"
@@ -317,7 +324,7 @@ def job_schemas() -> dict[str, Any]:
     """
     _, schemas = msgspec.json.schema_components([JobSpec], ref_template="#/components/schemas/{name}")
     requests = schemas[Requests.__name__]
-    for fields in (requests["properties"], schemas[LimitSet.__name__]["properties"]):
+    for fields in (schemas[each.__name__]["properties"] for each in (Requests, LimitSet, ResourceSet)):
         for name, (minimum, maximum) in QUANTITY_RANGES.items():
             if name in fields:
                 forms = fields[name]["anyOf"]
@@ -328,7 +335,7 @@ def job_schemas() -> dict[str, Any]:
     digits = {"type": "string", "pattern": "^[0-9]+$", "maxLength": 10}
     requests["patternProperties"] = {RESOURCE_PATTERN: {"anyOf": [extended["additionalProperties"], digits]}}
     requests["maxProperties"] = len(requests["properties"]) + EXTENDED_MAX
-    for container in (JobSpec, InitContainer):
+    for container in (JobSpec, NamedContainer, InitContainer):
         env = schemas[container.__name__]["properties"]["env"]
         env["propertyNames"] = {"pattern": ENV_NAME_PATTERN, "maxLength": ENV_NAME_MAX}
     return schemas

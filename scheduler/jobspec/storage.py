@@ -5,10 +5,21 @@ from __future__ import annotations
 import posixpath
 from typing import Final, NoReturn
 
+from msgspec.structs import astuple
+
 from cluster.config.quantities import UnitError
 from scheduler.errors import JobFileError
 from scheduler.jobspec.schema import JobSpec
-from scheduler.model.task import Container, SecurityContext, Volume, capability_name, writes_volume
+from scheduler.jobspec.variables import check_downward
+from scheduler.model.task import (
+    Container,
+    DownwardFiles,
+    SecurityContext,
+    Volume,
+    capability_name,
+    containers_of,
+    writes_volume,
+)
 from scheduler.model.units import parse_memory_bytes
 
 DEFAULT_CAPABILITIES: Final = (
@@ -42,17 +53,27 @@ def check_storage(spec: JobSpec) -> None:
         stem, _, index = name.rpartition("-")
         if name not in each_own and stem in each_own and index.isdigit():
             _fail("volumes", f"{name} is also allocation {index}'s copy of the local volume {stem}", "rename one")
-    containers: dict[str, Container] = {f"initContainers[{n}].": each for n, each in enumerate(spec.init_containers)}
-    for prefix, container in {"": spec, **containers}.items():
+    for prefix, container in containers_of(spec).items():
         _check_mounts(container, names, prefix)
+        _check_copies(container, spec, prefix)
         if container.security_context is not None:
             _check_security(container.security_context, container.image is not None, f"{prefix}securityContext")
 
 
 def _check_volume(spec: JobSpec, volume: Volume, field: str) -> None:
-    sources = (volume.empty_dir, volume.host_path, volume.local, volume.config_map, volume.secret)
-    if sum(source is not None for source in sources) != 1:
-        _fail(field, "a volume needs exactly one source", "set emptyDir: {}, hostPath, local, configMap or secret")
+    directories = (volume.empty_dir, volume.host_path, volume.local)
+    files = (volume.config_map, volume.secret, volume.downward_api, volume.projected)
+    if sum(source is not None for source in (*directories, *files)) != 1:
+        hint = "set emptyDir: {}, hostPath, local, configMap, secret, downwardAPI or projected"
+        _fail(field, "a volume needs exactly one source", hint)
+    if volume.downward_api is not None:
+        _check_downward_files(spec, volume.downward_api, f"{field}.downwardAPI")
+    for position, source in enumerate(volume.projected.sources if volume.projected else ()):
+        path = f"{field}.projected.sources[{position}]"
+        if sum(kind is not None for kind in astuple(source)) != 1:
+            _fail(path, "needs exactly one source", "set secret, configMap or downwardAPI")
+        if source.downward_api is not None:
+            _check_downward_files(spec, source.downward_api, f"{path}.downwardAPI")
     if volume.host_path is not None:
         _check_path(volume.host_path.path, f"{field}.hostPath.path")
     if volume.empty_dir is not None and volume.empty_dir.size_limit is not None:
@@ -72,6 +93,15 @@ def _check_volume(spec: JobSpec, volume: Volume, field: str) -> None:
         )
 
 
+def _check_downward_files(spec: JobSpec, files: DownwardFiles, field: str) -> None:
+    for position, item in enumerate(files.items):
+        path = f"{field}.items[{position}]"
+        if (item.field_ref is None) == (item.resource_field_ref is None):
+            _fail(path, "needs exactly one source", "set fieldRef or resourceFieldRef")
+        _check_path(item.path, f"{path}.path")
+        check_downward(spec, item, path)
+
+
 def _check_mounts(container: Container, names: list[str], prefix: str) -> None:
     targets: list[str] = []
     for position, mount in enumerate(container.volume_mounts):
@@ -81,6 +111,9 @@ def _check_mounts(container: Container, names: list[str], prefix: str) -> None:
             _fail(f"{field}.name", f"there is no volume {mount.name}", hint)
         _check_path(mount.mount_path, f"{field}.mountPath")
         _check_path(mount.sub_path, f"{field}.subPath")
+        _check_path(mount.sub_path_expr, f"{field}.subPathExpr")
+        if mount.sub_path and mount.sub_path_expr:
+            _fail(f"{field}.subPathExpr", "subPath is set too", "remove one of them")
         target = posixpath.normpath(mount.mount_path).lstrip("/")
         if target in ("", "dev") or target.partition("/")[0] in ("proc", "sys"):
             _fail(f"{field}.mountPath", f"nothing can be mounted at /{target}", "choose a path such as /data")
@@ -89,12 +122,24 @@ def _check_mounts(container: Container, names: list[str], prefix: str) -> None:
         targets.append(target)
 
 
+def _check_copies(container: Container, spec: JobSpec, prefix: str) -> None:
+    # The agent makes the copy, so in a volume in memory it would escape the container's memory limit.
+    fillable = [each.name for each in spec.volumes if each.local or (each.empty_dir and not each.empty_dir.medium)]
+    for position, mount in enumerate(container.volume_mounts):
+        is_part = mount.sub_path or mount.sub_path_expr
+        if mount.copy_from_image and (container.image is None or is_part or mount.name not in fillable):
+            field = f"{prefix}volumeMounts[{position}].copy_from_image"
+            _fail(field, "it needs an image, and a whole local or emptyDir volume on disk", "leave it out")
+
+
 def _check_path(path: str, field: str) -> None:
     if ".." in path.split("/") or "\0" in path:
         _fail(field, "a path must not contain `..` or a NUL", "write the path in full")
 
 
 def _check_security(context: SecurityContext, has_image: bool, field: str) -> None:
+    if context.user is not None and (context.run_as_user is not None or not has_image):
+        _fail(f"{field}.user", "it needs an image, and cannot be combined with runAsUser", "use only runAsUser")
     if context.run_as_non_root and (context.run_as_user == 0 or (context.run_as_user is None and not has_image)):
         _fail(f"{field}.runAsNonRoot", "the process would run as root", "set runAsUser to a UID other than 0")
     if context.capabilities is None:

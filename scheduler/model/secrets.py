@@ -26,6 +26,11 @@ VARIABLE_REFERENCE: Final = re.compile(r"(\$?)\$\(([-.\w]+)\)")
 """Matches ``$(NAME)``. The first group is set if it is escaped as ``$$(NAME)``."""
 
 
+def escape_references(text: str) -> str:
+    """Return the value for ``command``, ``args`` or ``env`` that a process receives as exactly `text`."""
+    return VARIABLE_REFERENCE.sub(r"$\g<0>", text)
+
+
 class Need(Struct, frozen=True):
     """One reference of a task to an object in its namespace."""
 
@@ -42,11 +47,11 @@ def describe(kind: Kind, namespace: str, name: str) -> str:
 
 
 def needs_of(task: Task) -> dict[tuple[Kind, str], list[Need]]:
-    """Return the references of a task and its init containers, grouped by (kind, name).
+    """Return the references of all containers of a task, grouped by (kind, name).
 
     A volume counts only if a container mounts it.
     """
-    containers = (*task.init_containers, task)
+    containers = (*task.init_containers, task, *task.containers)
     mounted = [mount.name for container in containers for mount in container.volume_mounts]
     needs = [need for container in containers for need in _variable_needs(container)]
     needs += [need for volume in task.volumes if volume.name in mounted for need in _volume_needs(volume)]
@@ -76,18 +81,12 @@ def _variable_needs(container: Container) -> Iterator[Need]:
             yield Need(SECRET if source.secret_ref else CONFIG_MAP, whole.name, "", whole.optional)
 
 
-def object_of(volume: Volume) -> tuple[Kind, str] | None:
-    """Return the (kind, name) of the object that fills a volume, or None for other volumes."""
-    if volume.secret is not None:
-        return SECRET, volume.secret.secret_name
-    return None if volume.config_map is None else (CONFIG_MAP, volume.config_map.name)
-
-
 def _volume_needs(volume: Volume) -> Iterator[Need]:
-    source = volume.secret or volume.config_map
-    if source and (reference := object_of(volume)):
-        for key in [item.key for item in source.items] or [""]:
-            yield Need(*reference, key, source.optional)
+    projected = volume.as_projected()
+    for source in projected.sources if projected else ():
+        if files := source.secret or source.config_map:
+            for key in [item.key for item in files.items] or [""]:
+                yield Need(SECRET if source.secret else CONFIG_MAP, files.name, key, files.optional)
 
 
 def unmet(namespace: str, needs: list[Need], keys: Collection[str] | None) -> str:

@@ -13,7 +13,7 @@ import msgspec
 from msgspec import Meta, Struct, field
 
 from scheduler.model.redaction import SENSITIVE, SENSITIVE_QUERY, redacted
-from scheduler.model.units import parse_memory_bytes
+from scheduler.model.units import parse_cpu_millicores, parse_memory_bytes
 
 COMMAND_ARGUMENTS_MAX = 256
 ENVIRONMENT_MAX = 256
@@ -21,13 +21,18 @@ GRACE_S_MAX = 3_600
 ACTIVE_DEADLINE_S_MAX = 31_536_000
 VOLUMES_MAX = 32
 INIT_CONTAINERS_MAX = 8
+CONTAINERS_MAX = 8
 KEYS_MAX = 256
+ANNOTATIONS_MAX = 64
+PROJECTION_SOURCES_MAX = 16
+NAMESERVERS_MAX = 3
 USER_ID_MAX = 65_535
+SUPPLEMENTAL_GROUPS_MAX = 32
 FUNCTION_INSTANCES_MAX = 64
 FUNCTION_SERVER_BYTES = 16 << 20
 """The part of a function's memory request that is set aside for its HTTP server and compiled code."""
 CHECKS_BYTES_MAX = 8_192
-"""Limit on the JSON of a task's probes and hooks together."""
+"""Limit on the JSON of a container's probes and hooks together."""
 
 NAME_PATTERN = r"^[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?$(?!\n)"
 """``$`` alone would let a trailing newline pass."""
@@ -41,6 +46,14 @@ VolumeName = Annotated[str, Meta(pattern=r"^[a-z0-9][a-z0-9.-]*$(?!\n)", max_len
 """An `ObjectName`, possibly followed by an allocation's index."""
 DataKey = Annotated[
     str, Meta(pattern=r"^(?!\.\.|\.$)[-._a-zA-Z0-9]+$(?!\n)", max_length=253, description="a key such as nginx.conf")
+]
+AnnotationKey = Annotated[
+    str,
+    Meta(
+        pattern=r"^([A-Za-z0-9][-.A-Za-z0-9]*/)?[A-Za-z0-9][-._A-Za-z0-9]*$(?!\n)",
+        max_length=317,
+        description="a key such as checksum/config",
+    ),
 ]
 Quantity = Annotated[str, Meta(max_length=32, description="Kubernetes quantity, such as 250m or 64Mi")]
 PortNumber = Annotated[int, Meta(ge=1, le=65535)]
@@ -56,7 +69,24 @@ RelativePath = Annotated[
 ]
 UserId = Annotated[int, Meta(ge=0, le=USER_ID_MAX)]
 FileMode = Annotated[int, Meta(ge=0, le=0o777)]
+DomainName = Annotated[
+    str, Meta(pattern=r"^[-._a-zA-Z0-9]+$(?!\n)", max_length=253, description="a name such as db.example.com")
+]
+IpAddress = Annotated[
+    str, Meta(pattern=r"^[.:0-9a-fA-F]+$(?!\n)", max_length=45, description="an IP address such as 192.0.2.1")
+]
+FieldPath = Annotated[
+    str,
+    Meta(
+        pattern=r"^(metadata\.(name|namespace|uid|(labels|annotations)(\['[-./_a-zA-Z0-9]+'\])?)"
+        r"|spec\.nodeName|status\.(host|pod)IPs?)$(?!\n)",
+        max_length=350,
+        description="metadata.name, metadata.namespace, metadata.uid, metadata.labels['KEY'], "
+        "metadata.annotations['KEY'], spec.nodeName, status.hostIP or status.podIP",
+    ),
+]
 Seconds = Annotated[int, Meta(ge=0, le=GRACE_S_MAX)]
+StopSignal = Literal["SIGTERM", "SIGINT", "SIGQUIT", "SIGHUP", "SIGABRT", "SIGKILL", "SIGUSR1", "SIGUSR2", "SIGWINCH"]
 
 
 class _Fields(Struct, frozen=True, kw_only=True, omit_defaults=True, forbid_unknown_fields=True, rename="camel"):
@@ -86,10 +116,32 @@ class KeyReference(_Fields, frozen=True):
 class FieldReference(_Fields, frozen=True):
     """A fact about the allocation, as in Kubernetes' downward API."""
 
-    field_path: Literal[
-        "metadata.name", "metadata.namespace", "spec.nodeName", "status.hostIP", "status.podIP", "status.podIPs"
-    ]
+    field_path: FieldPath
     """The fact. `metadata.name` is `JOB-INDEX`, and `status.podIP` is the allocation's address."""
+
+
+class ResourceFieldReference(_Fields, frozen=True):
+    """A request or limit of a container, as a whole number that is rounded up."""
+
+    resource: Literal[
+        "requests.cpu",
+        "requests.memory",
+        "requests.ephemeral-storage",
+        "limits.cpu",
+        "limits.memory",
+        "limits.ephemeral-storage",
+    ]
+    """The amount. A limit that is not set is the node's capacity."""
+    divisor: Quantity = "1"
+    """The unit, such as `1m` or `1Mi`. Default: cores or bytes."""
+    container_name: Name | None = None
+    """The container. Default: the one that gets the value."""
+
+    @property
+    def divisor_amount(self) -> int:
+        """`divisor` in millicores or bytes. Raises UnitError."""
+        parse = parse_cpu_millicores if self.resource.endswith(".cpu") else parse_memory_bytes
+        return parse(self.divisor)
 
 
 class EnvSource(_Fields, frozen=True):
@@ -101,6 +153,8 @@ class EnvSource(_Fields, frozen=True):
     """A value of a config map."""
     field_ref: FieldReference | None = None
     """A fact about the allocation."""
+    resource_field_ref: ResourceFieldReference | None = None
+    """A request or limit."""
 
 
 class EnvFrom(_Fields, frozen=True):
@@ -138,10 +192,16 @@ class SecurityContext(_Fields, frozen=True):
     """Mount the image read-only."""
     capabilities: Capabilities | None = None
     """Changes to the default capabilities."""
+    user: Annotated[str, Meta(pattern=r"^[-.\w]+(:[-.\w]+)?$(?!\n)", max_length=128)] | None = None
+    """`USER[:GROUP]` by name or number, as in a Dockerfile. It replaces the image's `USER`."""
+    supplemental_groups: Annotated[tuple[UserId, ...], Meta(max_length=SUPPLEMENTAL_GROUPS_MAX)] = ()
+    """Further GIDs of the process."""
+    supplemental_groups_policy: Literal["Merge", "Strict"] = "Merge"
+    """With `Strict`, the process does not get the groups that the image's `/etc/group` lists for its user."""
 
 
 class EmptyDir(_Fields, frozen=True):
-    """A directory that starts empty and is deleted when the attempt ends."""
+    """A directory that starts empty. It is deleted with the attempt, unless that restarts in place."""
 
     medium: Literal["", "Memory"] = ""
     """`Memory` uses a tmpfs, which counts against the memory limit."""
@@ -204,6 +264,60 @@ class SecretVolume(_Fields, frozen=True):
     """Start the workload even if the secret does not exist."""
 
 
+class DownwardFile(_Fields, frozen=True):
+    """A file with a fact about the allocation. Set exactly one of `fieldRef` and `resourceFieldRef`."""
+
+    path: RelativePath
+    """The file's path within the volume."""
+    field_ref: FieldReference | None = None
+    """A fact. `metadata.labels` and `metadata.annotations` give one line `key="value"` for each entry."""
+    resource_field_ref: ResourceFieldReference | None = None
+    """A request or limit."""
+    mode: FileMode | None = None
+    """The file's permissions. Default: `defaultMode`."""
+
+
+class DownwardFiles(_Fields, frozen=True):
+    """Files with facts about the allocation."""
+
+    items: Annotated[tuple[DownwardFile, ...], Meta(max_length=KEYS_MAX)] = ()
+    """The files."""
+
+
+class DownwardVolume(DownwardFiles, frozen=True):
+    """A read-only directory with facts about the allocation."""
+
+    default_mode: FileMode = 0o644
+    """The files' permissions."""
+
+
+class ObjectFiles(Reference, frozen=True):
+    """One file per key of a secret or config map."""
+
+    items: Annotated[tuple[KeyToPath, ...], Meta(max_length=KEYS_MAX)] = ()
+    """The keys to include. Default: all."""
+
+
+class Projection(_Fields, frozen=True):
+    """Some files of a projected volume. Set exactly one field."""
+
+    secret: ObjectFiles | None = None
+    """Files from a secret."""
+    config_map: ObjectFiles | None = None
+    """Files from a config map."""
+    downward_api: DownwardFiles | None = field(default=None, name="downwardAPI")
+    """Files with facts about the allocation."""
+
+
+class ProjectedVolume(_Fields, frozen=True):
+    """A read-only directory in memory with the files of several sources."""
+
+    sources: Annotated[tuple[Projection, ...], Meta(max_length=PROJECTION_SOURCES_MAX)] = ()
+    """Where the files come from. If two have the same path, the later one wins."""
+    default_mode: FileMode = 0o644
+    """The files' permissions."""
+
+
 class Volume(_Fields, frozen=True):
     """Storage that `volumeMounts` can refer to. Set exactly one source."""
 
@@ -219,6 +333,22 @@ class Volume(_Fields, frozen=True):
     """Files from a config map."""
     secret: SecretVolume | None = None
     """Files from a secret."""
+    downward_api: DownwardVolume | None = field(default=None, name="downwardAPI")
+    """Files with facts about the allocation."""
+    projected: ProjectedVolume | None = None
+    """Files from several secrets, config maps and facts."""
+
+    def as_projected(self) -> ProjectedVolume | None:
+        """Return a volume of files that the agent writes in its general form, or None for other volumes."""
+        if secret := self.secret:
+            files = ObjectFiles(secret.secret_name, secret.optional, secret.items)
+            return ProjectedVolume((Projection(secret=files),), secret.default_mode)
+        if config_map := self.config_map:
+            files = ObjectFiles(config_map.name, config_map.optional, config_map.items)
+            return ProjectedVolume((Projection(config_map=files),), config_map.default_mode)
+        if downward := self.downward_api:
+            return ProjectedVolume((Projection(downward_api=downward),), downward.default_mode)
+        return self.projected
 
 
 class VolumeMount(_Fields, frozen=True):
@@ -232,6 +362,39 @@ class VolumeMount(_Fields, frozen=True):
     """Mount only this file or directory of the volume."""
     read_only: bool = False
     """Refuse writes."""
+    sub_path_expr: RelativePath = ""
+    """Like `subPath`, but `$(NAME)` is replaced with that variable."""
+    copy_from_image: bool = field(default=False, name="copy_from_image")
+    """If the volume is empty, first copy the image's files at `mountPath` into it, as Docker does."""
+
+
+class HostAlias(_Fields, frozen=True):
+    """A line of `/etc/hosts`."""
+
+    ip: IpAddress
+    """The address."""
+    hostnames: Annotated[tuple[DomainName, ...], Meta(max_length=32)] = ()
+    """Its names."""
+
+
+class DnsOption(_Fields, frozen=True):
+    """An option of resolv.conf(5)."""
+
+    name: Annotated[str, Meta(pattern=r"^[-_a-zA-Z0-9]+$(?!\n)", max_length=64)]
+    """The option, such as `ndots`."""
+    value: Annotated[str, Meta(pattern=r"^[-._a-zA-Z0-9]*$(?!\n)", max_length=64)] | None = None
+    """Its value as text, such as `"2"`."""
+
+
+class DnsConfig(_Fields, frozen=True):
+    """Additions to the `/etc/resolv.conf` that `dnsPolicy` selects."""
+
+    nameservers: Annotated[tuple[IpAddress, ...], Meta(max_length=NAMESERVERS_MAX)] = ()
+    """Servers to ask after those of the policy. Only the first three of all are used."""
+    searches: Annotated[tuple[DomainName, ...], Meta(max_length=32)] = ()
+    """Domains to append to the search list."""
+    options: Annotated[tuple[DnsOption, ...], Meta(max_length=32)] = ()
+    """Options, which replace those of the same name."""
 
 
 class ExecAction(_Fields, frozen=True):
@@ -270,6 +433,15 @@ class TcpSocketAction(_Fields, frozen=True):
     """A container port, or the name of an entry in `ports`."""
 
 
+class GrpcAction(_Fields, frozen=True):
+    """Call the workload's `grpc.health.v1.Health/Check`, without TLS. The status `SERVING` is success."""
+
+    port: PortNumber | Name
+    """A container port, or the name of an entry in `ports`."""
+    service: Annotated[str, Meta(pattern=r"^[ -~]*$(?!\n)", max_length=256)] = ""
+    """The service to ask about. Default: the server as a whole."""
+
+
 class SleepAction(_Fields, frozen=True):
     """Wait."""
 
@@ -278,12 +450,14 @@ class SleepAction(_Fields, frozen=True):
 
 
 class Probe(_Fields, frozen=True):
-    """A periodic health check. Set exactly one of `httpGet`, `tcpSocket` and `exec`."""
+    """A periodic health check. Set exactly one of `httpGet`, `tcpSocket`, `grpc` and `exec`."""
 
     http_get: HttpGetAction | None = None
     """Check with an HTTP request."""
     tcp_socket: TcpSocketAction | None = None
     """Check with a TCP connection."""
+    grpc: GrpcAction | None = None
+    """Check with a gRPC call."""
     exec: ExecAction | None = None
     """Check with a command."""
     initial_delay_seconds: Seconds = 0
@@ -312,8 +486,12 @@ class LifecycleHandler(_Fields, frozen=True):
 class Lifecycle(_Fields, frozen=True):
     """Hooks in the life of a workload."""
 
+    post_start: LifecycleHandler | None = None
+    """Runs right after the start, and holds back probes and readiness. If it fails, the workload is restarted."""
     pre_stop: LifecycleHandler | None = None
     """Runs before SIGTERM is sent. Its time counts against the grace period."""
+    stop_signal: StopSignal | None = None
+    """The signal that asks the process to stop. Default: the image's `STOPSIGNAL`, or SIGTERM."""
 
 
 Microseconds = Annotated[int, Meta(ge=100, le=4_000_000, description="whole microseconds from 100 to 4000000")]
@@ -355,8 +533,30 @@ class Function(_Fields, frozen=True):
         return min((request_bytes - FUNCTION_SERVER_BYTES) // self.instance_bytes, FUNCTION_INSTANCES_MAX)
 
 
+class ResourceSet(Struct, frozen=True, forbid_unknown_fields=True):
+    """Amounts as written by the user."""
+
+    cpu: Quantity | None = None
+    """CPU in cores or millicores, such as `0.5` or `500m`."""
+    memory: Quantity | None = None
+    """Memory in bytes, with an optional suffix, such as `64Mi` or `1G`."""
+    pids: Annotated[int, Meta(ge=1, le=4_194_304)] | None = None
+    """The number of processes and threads."""
+    storage: Quantity | None = field(default=None, name="ephemeral-storage")
+    """Space for temporary files, logs and `emptyDir` volumes, such as `10Gi`. The limit defaults to the request."""
+
+
+class ContainerResources(_Fields, frozen=True):
+    """The resources of one container. The defaults are those of the job's own `resources`."""
+
+    requests: ResourceSet = ResourceSet()
+    """What the scheduler allocates for it, in addition to the requests of the containers that run beside it."""
+    limits: ResourceSet = ResourceSet()
+    """What the kernel enforces through the container's cgroup."""
+
+
 class Container(Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The fields that the main process and init containers have in common."""
+    """The fields that the main container and all others have in common."""
 
     image: Annotated[str, Meta(min_length=1, max_length=512)] | None = None
     """The container image, such as `redis:7` or `oci:/srv/layout:TAG`. Without one, a program of the node runs."""
@@ -367,7 +567,7 @@ class Container(Struct, frozen=True, kw_only=True, omit_defaults=True):
     args: Arguments = ()
     """Arguments to append to the command or entrypoint. They replace the image's default arguments."""
     env: Annotated[dict[str, SensitiveText | EnvSource], Meta(max_length=ENVIRONMENT_MAX)] = field(default_factory=dict)
-    """Environment variables. Each is a string, or a `secretKeyRef`, `configMapKeyRef` or `fieldRef`."""
+    """Environment variables. Each is a string, `secretKeyRef`, `configMapKeyRef`, `fieldRef` or `resourceFieldRef`."""
     env_from: Annotated[tuple[EnvFrom, ...], Meta(max_length=VOLUMES_MAX)] = field(default=(), name="envFrom")
     """Secrets and config maps whose keys all become variables. `env` overrides them."""
     working_dir: AbsolutePath | None = field(default=None, name="workingDir")
@@ -378,13 +578,30 @@ class Container(Struct, frozen=True, kw_only=True, omit_defaults=True):
         default=(), name="volumeMounts"
     )
     """Where to mount entries of `volumes`."""
+    startup_probe: Probe | None = field(default=None, name="startupProbe")
+    """Holds back the other probes until it passes. If it fails, the container is restarted."""
+    readiness_probe: Probe | None = field(default=None, name="readinessProbe")
+    """While it fails, the allocation receives no traffic and does not count as available."""
+    liveness_probe: Probe | None = field(default=None, name="livenessProbe")
+    """If it fails, the container is restarted."""
+    lifecycle: Lifecycle | None = None
+    """The `postStart` and `preStop` hooks."""
 
 
-class InitContainer(Container, frozen=True, kw_only=True, omit_defaults=True, forbid_unknown_fields=True):
-    """A process that must exit with status 0 before the next one starts. It has the job's resource limits."""
+class NamedContainer(Container, frozen=True, kw_only=True, omit_defaults=True, forbid_unknown_fields=True):
+    """A container that runs beside the main one. They share the allocation's network, ports and volumes."""
 
     name: Name
     """A name that is unique within the job."""
+    resources: ContainerResources | None = None
+    """Its own requests and limits. An init container without them has the main container's, unless it is a sidecar."""
+
+
+class InitContainer(NamedContainer, frozen=True, kw_only=True, omit_defaults=True, forbid_unknown_fields=True):
+    """A container that must exit with status 0 before the next one starts, or a sidecar."""
+
+    restart_policy: Literal["Always"] | None = field(default=None, name="restartPolicy")
+    """Make it a sidecar: it need only start, is always restarted, and is stopped after the other containers."""
 
 
 class Task(Container, frozen=True, kw_only=True, omit_defaults=True):
@@ -412,23 +629,51 @@ class Task(Container, frozen=True, kw_only=True, omit_defaults=True):
     init_containers: Annotated[tuple[InitContainer, ...], Meta(max_length=INIT_CONTAINERS_MAX)] = field(
         default=(), name="initContainers"
     )
-    """Processes that run one after another before each attempt."""
+    """Containers that run one after another before the main container, and sidecars."""
+    containers: Annotated[tuple[NamedContainer, ...], Meta(max_length=CONTAINERS_MAX)] = ()
+    """Further containers that run beside the main one. The job's `restartPolicy` applies to each."""
+    container_name: Name = field(default="main", name="containerName")
+    """The name of the main container, which the job's own `image`, `command` and `resources` describe."""
     volumes: Annotated[tuple[Volume, ...], Meta(max_length=VOLUMES_MAX)] = ()
     """The storage that the job's processes can mount."""
-    startup_probe: Probe | None = field(default=None, name="startupProbe")
-    """Holds back the other probes until it passes. If it fails, the workload is restarted."""
-    readiness_probe: Probe | None = field(default=None, name="readinessProbe")
-    """While it fails, the allocation receives no traffic and does not count as available."""
-    liveness_probe: Probe | None = field(default=None, name="livenessProbe")
-    """If it fails, the workload is restarted."""
-    lifecycle: Lifecycle | None = None
-    """The `preStop` hook."""
+    hostname: Name | None = None
+    """The hostname of every allocation, which also resolves under `subdomain`. Default: `JOB-INDEX`."""
+    host_aliases: Annotated[tuple[HostAlias, ...], Meta(max_length=64)] = field(default=(), name="hostAliases")
+    """Further entries for `/etc/hosts`."""
+    dns_policy: Literal["ClusterFirstWithHostNet", "ClusterFirst", "Default", "None"] = field(
+        default="ClusterFirstWithHostNet", name="dnsPolicy"
+    )
+    """Which resolver it uses: the cluster's, the cluster's except on the host network, the node's, or none."""
+    dns_config: DnsConfig | None = field(default=None, name="dnsConfig")
+    """Further name servers, search domains and resolver options."""
     function: Function | None = None
     """Run the job's WebAssembly module once per HTTP request."""
     shutdown_delay_seconds: Seconds = 2
     """How long a ready allocation with ports keeps serving before it is stopped, while nodes remove its endpoint."""
     realtime: Realtime | None = None
     """Reserve CPU time in every period. It counts as a CPU request, and needs the `realtime` permission."""
+    annotations: Annotated[dict[AnnotationKey, SensitiveText], Meta(max_length=ANNOTATIONS_MAX)] = field(
+        default_factory=dict
+    )
+    """Free text by key. Skerry does not interpret it, but a change starts a rollout, as in a pod template."""
+
+
+def containers_of(task: Task) -> dict[str, Container]:
+    """Return all containers, the main one first, by the prefix of their fields, such as ``containers[0].``."""
+    found: dict[str, Container] = {"": task}
+    found |= {f"initContainers[{number}].": each for number, each in enumerate(task.init_containers)}
+    found |= {f"containers[{number}].": each for number, each in enumerate(task.containers)}
+    return found
+
+
+def runs_to_completion(container: Container) -> bool:
+    """Return whether it is an init container, and not a sidecar."""
+    return isinstance(container, InitContainer) and container.restart_policy is None
+
+
+def is_pod(task: Task) -> bool:
+    """Return whether several of the task's containers run at the same time."""
+    return bool(task.containers) or any(each.restart_policy for each in task.init_containers)
 
 
 def task_fields(task: Task) -> list[str]:
@@ -453,7 +698,7 @@ def local_volume_name(volume: LocalVolume, ordinal: int) -> str:
 
 def writes_volume(task: Task, name: str) -> bool:
     """Return whether any container mounts this entry of `volumes` without ``readOnly``."""
-    containers = (task, *task.init_containers)
+    containers = containers_of(task).values()
     return any(mount.name == name and not mount.read_only for each in containers for mount in each.volume_mounts)
 
 

@@ -16,13 +16,15 @@ from msgspec import UNSET, Meta, Struct, UnsetType, field
 from msgspec.structs import replace
 
 from cluster.config.quantities import UnitError
+from scheduler.model.batch import BACKOFF_LIMIT_MAX as BACKOFF_LIMIT_MAX
+from scheduler.model.batch import NO_BATCH_RULES, BatchRules
 from scheduler.model.features.autoscaling import Autoscaling
 from scheduler.model.features.sites import SitePreferences
 from scheduler.model.pins import NO_PINS, Pins
 from scheduler.model.task import NAME_PATTERN as NAME_PATTERN
 from scheduler.model.task import Name as Name
 from scheduler.model.task import PortNumber as PortNumber
-from scheduler.model.task import Task
+from scheduler.model.task import Task, is_pod
 from scheduler.model.units import CPUS_MAX, GPUS_MAX, NUMA_NODES_MAX, whole_number
 
 PoolName = Annotated[str, Meta(pattern=rf"^(?!all$){NAME_PATTERN[1:]}", description="DNS label other than all")]
@@ -82,7 +84,6 @@ VALUES_MAX = 256
 PRIORITY_MAX = 1_000_000_000
 MIN_READY_S_MAX = 3_600
 PROGRESS_DEADLINE_S_MAX = 86_400
-BACKOFF_LIMIT_MAX = 1_000
 SPREAD_MAX = 1_000_000
 """Limit of maxSkew and minDomains. `TERMS_MAX` such skews in 32-bit fixed point fit in int64."""
 PORTS_MAX = 64
@@ -96,6 +97,9 @@ NODE_LABEL = "skerry/node"
 """The label that holds each node's name."""
 POOL_LABEL = "skerry/pool"
 """The label that holds each node's pool."""
+POD_NAME_LABEL = "statefulset.kubernetes.io/pod-name"
+POD_INDEX_LABEL = "apps.kubernetes.io/pod-index"
+COMPLETION_INDEX_LABEL = "batch.kubernetes.io/job-completion-index"
 JOB_LABEL = "skerry/job"
 """The label that holds the job's name on all its workloads."""
 ALL_NAMESPACES = "*"
@@ -110,7 +114,8 @@ DISK_PRESSURE = "skerry/disk-pressure"
 """A taint of a node whose disk is full."""
 
 
-Amount = Annotated[int, Meta(ge=0, le=1 << 60)]
+AMOUNT_MAX = 1 << 60
+Amount = Annotated[int, Meta(ge=0, le=AMOUNT_MAX)]
 """A resource amount. The sum of two fits in int64."""
 Extended = Annotated[dict[ResourceName, Annotated[int, Meta(ge=1, le=UNITS_MAX)]], Meta(max_length=EXTENDED_MAX)]
 """Extended resources: whole-number amounts by name."""
@@ -284,6 +289,18 @@ class Limits(Struct, frozen=True, gc=False, array_like=True):
     io: IoLimits = IoLimits()
 
 
+class ContainerAmounts(Struct, frozen=True, gc=False, array_like=True):
+    """The limits and requests of one container."""
+
+    name: str
+    """Empty for the main container."""
+    limits: Limits
+    cpu_millicores: Amount
+    memory_bytes: Amount
+    pids: Amount
+    storage_bytes: Amount
+
+
 class PortMapping(Struct, frozen=True, gc=False, rename="camel"):
     """A port of a workload, and where its node publishes it."""
 
@@ -368,6 +385,10 @@ class Workload(Struct, frozen=True, gc=False, array_like=True):
     """TCP | UDP, one for each of `ports`; empty: all TCP."""
     subdomain: Name | None = None
     """The service under which its allocations have their full names. None means the job's own name."""
+    amounts: tuple[ContainerAmounts, ...] = ()
+    """Each container's own resources, the main one's first. Empty if `limits` and the job's requests apply to all."""
+    indexed: bool = False
+    """Whether its containers get their allocation's ordinal in ``JOB_COMPLETION_INDEX``."""
 
     def __post_init__(self) -> None:
         """Raise ValueError if the port fields are inconsistent. This also runs on decoding."""
@@ -382,6 +403,11 @@ class Workload(Struct, frozen=True, gc=False, array_like=True):
     def host_ports(self) -> tuple[tuple[int, str], ...]:
         """Return (number, protocol) for each static host port."""
         return tuple((port.host_port, port.protocol) for port in self.port_mappings() if port.host_port)
+
+    @property
+    def has_own_names(self) -> bool:
+        """Whether its job chose a hostname or a subdomain."""
+        return bool(self.subdomain or self.task.hostname)
 
     @property
     def needs_address(self) -> bool:
@@ -489,7 +515,7 @@ class ResolvedJob(Struct, frozen=True, gc=False, array_like=True):
     pids: Amount
     restart_policy: RestartPolicy
     backoff_limit: Annotated[int, Meta(ge=-1, le=BACKOFF_LIMIT_MAX)]
-    """How many failed attempts of one allocation are retried, or -1 for no limit."""
+    """How many failed attempts are retried, or -1 for no limit: in total for a batch job, else for each allocation."""
     priority: Annotated[int, Meta(ge=-PRIORITY_MAX, le=PRIORITY_MAX)] = 0
     """Higher is placed first."""
     node_selector: tuple[tuple[str, str], ...] = ()
@@ -527,12 +553,31 @@ class ResolvedJob(Struct, frozen=True, gc=False, array_like=True):
     """The deadline as a duration after the submission or the scheduled time, or 0."""
     deadline_at_ms: Annotated[int, Meta(ge=0, le=UNIX_MS_MAX)] = 0
     """The deadline as a Unix time, or 0."""
-    kubernetes_kind: Literal["Pod", "StatefulSet"] | None = None
+    kubernetes_kind: Literal["Pod", "StatefulSet", "ReplicaSet", "ReplicationController"] | None = None
     """The kind of its manifest, where `Workload.kind` and `cron` do not tell it from other kinds."""
     pins: Pins = NO_PINS
     """Apply fills these in. Only a rollback submits a job that has them."""
     egress: NetworkRules | None = None
     """What it may connect to, with every namespace filled in. None means everything."""
+    depends_on_start: Annotated[tuple[str, ...], Meta(max_length=DEPENDENCIES_MAX)] = ()
+    """The entries of `depends_on` that only need to have started."""
+    batch: BatchRules = NO_BATCH_RULES
+    ordered: bool = False
+    """Whether each allocation of a service starts only after the earlier ones are ready."""
+
+    @property
+    def attempt_policy(self) -> RestartPolicy:
+        """When an allocation gets a new attempt. As in a Kubernetes Job, Never with retries replaces a failed one."""
+        retries = self.backoff_limit > 0 or self.batch.has_failure_rules
+        replaces = self.restart_policy is RestartPolicy.NEVER and self.workload.kind == "batch" and retries
+        return RestartPolicy.ON_FAILURE if replaces else self.restart_policy
+
+    @property
+    def retries_per_allocation(self) -> int:
+        """How many failed attempts of one allocation are retried, or -1 if only a limit for the whole job applies."""
+        if self.workload.kind != "batch":
+            return self.backoff_limit
+        return -1 if self.batch.backoff_limit_per_index is None else self.batch.backoff_limit_per_index
 
     @property
     def full_kind(self) -> str:
@@ -565,11 +610,13 @@ class ResolvedJob(Struct, frozen=True, gc=False, array_like=True):
             egress=None,
             proportions=Proportions(),
             depends_on=(),
+            depends_on_start=(),
             consistency="strong",
             autoscaling=None,
             estimate_ms=0,
             deadline_after_ms=0,
             deadline_at_ms=0,
+            batch=replace(self.batch, parallelism=None, job_timeout_seconds=None),
         )
 
     @property
@@ -577,9 +624,11 @@ class ResolvedJob(Struct, frozen=True, gc=False, array_like=True):
         """How many CPUs a node with the static CPU policy gives to each allocation alone.
 
         The job must be Guaranteed (its CPU and memory requests equal its limits) and request whole CPUs. An available
-        job gets none, because only a quorum can assign them.
+        job gets none, because only a quorum can assign them. Nor does a pod, because a CPU belongs to one cgroup.
         """
         limits = self.workload.limits
+        if is_pod(self.workload.task):
+            return 0
         if limits.cpu_millicores != self.cpu_millicores or limits.memory_bytes != self.memory_bytes:
             return 0
         return 0 if self.cpu_millicores % 1000 or self.is_available else self.cpu_millicores // 1000
@@ -702,6 +751,24 @@ class Exit(Struct, frozen=True, gc=False):
     reason: str
     status_known: bool
     detail: str = ""
+
+
+class ContainerStatus(Struct, frozen=True, gc=False):
+    """One container of an attempt that has several."""
+
+    name: Name
+    state: Literal["waiting", "running", "exited"]
+    """`waiting` is before its first start or a restart."""
+    ready: bool
+    pid: Annotated[int, Meta(ge=0, le=1 << 31)]
+    """0 unless it is running."""
+    restarts: Annotated[int, Meta(ge=0, le=1 << 31)]
+    """How often the node has restarted it within this attempt."""
+    failures: Annotated[int, Meta(ge=0, le=1 << 31)]
+    """How many of its exits count against `backoffLimit`."""
+    streak: Annotated[int, Meta(ge=0, le=1 << 31)]
+    """While it waits for a restart: how many of its runs in a row were short."""
+    last_exit: Exit | None
 
 
 class NodeState(StrEnum):

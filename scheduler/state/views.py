@@ -19,9 +19,10 @@ from scheduler.engine.rules.resources import Amounts, format_port
 from scheduler.engine.usage import UNIT, dominant_share, total_capacity
 from scheduler.jobspec.schema import default_min_ready_s, min_ready_ms
 from scheduler.model.agent_protocol import Assignment, StopOrder
+from scheduler.model.batch import NO_BATCH_RULES
 from scheduler.model.drivers import AUTO, PROCESS
 from scheduler.model.images import full_name
-from scheduler.model.lifecycle import JobState, job_state
+from scheduler.model.lifecycle import JobState, job_state, keeps_its_place
 from scheduler.model.limits import LIMITS
 from scheduler.model.migration import LiveDrain
 from scheduler.model.provisional import PROVISIONAL_BASE
@@ -42,14 +43,16 @@ from scheduler.model.responses.nodes import (
     TiedAllocation,
 )
 from scheduler.model.responses.pools import PoolOvercommit, PoolSummary
-from scheduler.model.task import shown_task
+from scheduler.model.task import is_pod, shown_task
 from scheduler.model.types import (
     DEFAULT_POOL,
     NO_CRON,
     NO_RULES,
     POOL_LABEL,
     AllocationState,
+    ContainerStatus,
     PlacementRules,
+    ResolvedJob,
     allocation_id,
     format_taint,
 )
@@ -260,7 +263,7 @@ def describe_attempts(
                 cgroup=attempts.cgroups.get(row),
                 exit=attempts.exits.get(row),
                 ready=attempts.is_ready(row),
-                restarts=attempts.restarts[row],
+                restarts=attempts.restart_count(row),
                 placed_ms=attempts.placed_ms[row],
                 address=str(IPv4Address(address)) if address > 0 else "",
                 ports=attempts.mappings.get(row, ()),
@@ -268,6 +271,7 @@ def describe_attempts(
                 driver=attempts.drivers.get(row, ""),
                 gpus=() if gpu_share is None else gpu_share.devices,
                 cpus=attempts.cpus.get(row, ()),
+                containers=attempts.containers.get(row, ()),
             )
         )
     return described
@@ -365,19 +369,26 @@ def state_of(store: StateStore, job: JobRecord, state_counts: AllocationCounts) 
         return JobState.QUARANTINED
     if job.status.awaited:
         return JobState.PENDING
+    if not job.stopped and (job.spec.cron == NO_CRON or state_counts.stopping):
+        if (outcome := job.progress.outcome) and not outcome.is_success:
+            return JobState.FAILED
+        if outcome:
+            return JobState.STOPPING if state_counts.stopping else JobState.COMPLETE
+    if job.progress.closed and job.live and not job.stopped:
+        return JobState.RUNNING
     complete, broken = _count_finished(store, job)
     if job.gang_failed and not state_counts.stopping:
         broken = job.replicas - complete
     return job_state(
         stopped=job.stopped,
-        replicas=job.desired,
+        replicas=job.admitted or job.desired if job.spec.batch.parallelism else job.desired,
         live=count_unfinished(store, job),
         running=state_counts.running,
         waiting=state_counts.waiting,
         complete=complete,
         broken=broken,
         unknown=state_counts.unknown,
-        exit_streak=_exit_streak(store, job, state_counts),
+        exit_streak=max(_exit_streak(store, job, state_counts), _container_streak(store, job)),
         batch=job.spec.workload.kind == "batch",
         periodic=job.spec.cron != NO_CRON,
     )
@@ -395,6 +406,19 @@ def _exit_streak(store: StateStore, job: JobRecord, state_counts: AllocationCoun
     exited = np.isin(attempts.states(rows), [STATE_CODE[AllocationState.FAILED], STATE_CODE[AllocationState.COMPLETE]])
     current = (row for row in rows[exited].tolist() if job.is_current(attempts.version[row], attempts.epoch[row]))
     return max((attempts.streak[row] for row in current), default=0)
+
+
+def _container_streak(store: StateStore, job: JobRecord) -> int:
+    """Return the most consecutive exits of any container that its node is about to restart."""
+    return max((each.streak for each in _containers(store, job)), default=0)
+
+
+def _containers(store: StateStore, job: JobRecord) -> list[ContainerStatus]:
+    """Return the containers of each allocation's newest attempt, unless that is being replaced."""
+    attempts = store.attempts
+    rows = job.replica_rows.tolist() if is_pod(job.spec.workload.task) else ()
+    current = (row for row in rows if row != NONE and job.is_current(attempts.version[row], attempts.epoch[row]))
+    return [each for row in current for each in attempts.containers.get(row, ())]
 
 
 def _total(store: StateStore, job: JobRecord, column: str) -> int:
@@ -418,14 +442,15 @@ def _count_finished(store: StateStore, job: JobRecord) -> tuple[int, int]:
     if job.is_system:
         return 0, 0
     states = store.attempts.table.columns["state"]
-    if job.replicas <= _FEW:
-        newest = enumerate(job.newest[: job.replicas].tolist())
+    admitted = min(job.admitted, job.replicas)  # any others have only attempts of an earlier revision or run
+    if admitted <= _FEW:
+        newest = enumerate(job.newest[:admitted].tolist())
         ended = [states[row] for ordinal, row in newest if row != NONE and ordinal not in job.pending]
         ended = [code for code in ended if code not in LIVE_CODES]
         complete = ended.count(STATE_CODE[AllocationState.COMPLETE])
         return complete, len(ended) - complete
     settled = job.newest[: job.wanted] != NONE
-    settled[job.replicas :] = False
+    settled[admitted:] = False
     settled[list(job.pending.ready())] = False
     settled[list(job.pending.in_backoff())] = False
     rows = job.newest[: job.wanted][settled]
@@ -449,8 +474,8 @@ def job_summary(store: StateStore, job: JobRecord) -> JobSummary:
         priority=job.spec.priority,
         pool=job.spec.pool,
         counts=state_counts,
-        failures=_total(store, job, "failures"),
-        restarts=_total(store, job, "restarts"),
+        failures=job.progress.failures if job.spec.workload.kind == "batch" else _total(store, job, "failures"),
+        restarts=_total(store, job, "restarts") + sum(each.restarts for each in _containers(store, job)),
         created_ms=job.status.created_ms,
         index=job.submitted_index,
         consistency="available" if job.spec.is_available else None,
@@ -503,8 +528,10 @@ def job_head(store: StateStore, job: JobRecord, *, reveal: bool = False) -> JobD
         rolling=spec.update.is_rolling,
         ready_ms=spec.update.ready_ms,
         auto_rollback=spec.update.auto_rollback,
-        restart_policy=job.policy,
+        restart_policy=spec.restart_policy,
         backoff_limit=spec.backoff_limit,
+        batch=None if spec.batch == NO_BATCH_RULES else spec.batch,
+        outcome=job.progress.outcome,
         scheduler_name=spec.profile,
         schedule=spec.cron.schedule,
         time_zone=spec.cron.zone if is_periodic else "",
@@ -746,8 +773,19 @@ def instruction_for(store: StateStore, row: int) -> Assignment | StopOrder:
         volumes=store.volumes.assigned(claims_of(workload, attempts.ordinal[row])) if workload.task.volumes else (),
         images=spec.pins.images,
         is_update=bool(spec.pins.images) and job.revision_start > 1,
+        restart_policy=spec.restart_policy,
+        retries=-1 if spec.backoff_limit < 0 else max(0, spec.backoff_limit - attempts.failures[row]),
+        restarts_epoch=_restarted_epoch(store, row, spec) if attempts.restarts[row] else 0,
         traceparent=traceparent_of(store, row) if job.traceparent else "",
     )
+
+
+def _restarted_epoch(store: StateStore, row: int, spec: ResolvedJob) -> int:
+    """Return `Assignment.restarts_epoch` for an attempt that follows another of the same revision and run."""
+    attempts, before = store.attempts, store.attempts.previous(row)
+    if before == NONE or attempts.node[before] != attempts.node[row]:
+        return 0
+    return attempts.epoch[before] if keeps_its_place(attempts.exits.get(before), spec.restart_policy) else 0
 
 
 def traceparent_of(store: StateStore, row: int) -> str:

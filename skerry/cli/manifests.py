@@ -1,7 +1,8 @@
-"""Read job files and Kubernetes manifests: ``skerry convert``, and the input of ``skerry run``."""
+"""Read job files, Kubernetes manifests and Compose files: ``skerry convert``, and the input of ``skerry run``."""
 
 from __future__ import annotations
 
+import re
 import sys
 from collections.abc import Sequence
 from pathlib import Path
@@ -11,15 +12,22 @@ import click
 import yaml
 
 from scheduler.errors import JobFileError
-from scheduler.jobspec.kubernetes import convert
-from scheduler.jobspec.manifest import Bundle, Resource
+from scheduler.jobspec.compose.convert import convert_compose
+from scheduler.jobspec.compose.normalise import Compose, is_compose
+from scheduler.jobspec.kubernetes.convert import convert
+from scheduler.jobspec.manifest import Build, Bundle, Json, Resource
 from scheduler.jobspec.parse import parse_documents
+from scheduler.model.applications import APPLICATION_PATTERN
 from scheduler.model.limits import JOB_FILE_BYTES_MAX
+from skerry.base.errors import SkerryError
 from skerry.cli.output import escape_controls, print_json, progress
-from skerry.client.client import Client
 from skerry.errors import OK, UsageError
 
 STDIN = Path("-")
+_OBJECT_KINDS = {"Secret": "secret", "ConfigMap": "config-map"}
+_KINDS = _OBJECT_KINDS | {"Job": "job", "Service": "service", "NetworkPolicy": "network-policy", "Route": "route"}
+"""The API's name for each kind of a bundle."""
+_ARGUMENTS = {"Service": "services", "NetworkPolicy": "network_policies", "Route": "routes"}
 
 files_argument = click.argument(
     "files", metavar="FILE...", nargs=-1, required=True, type=click.Path(path_type=Path, dir_okay=False)
@@ -34,17 +42,40 @@ def read_bundle(files: Sequence[Path]) -> Bundle:
         JobFileError: The content is invalid or unsupported.
     """
     documents = []
+    names: list[str] = []  # the file of each document
+    compose_files = []
     for file in files:
+        content = read_file(file)
+        if is_compose(content):
+            if file == STDIN or not file.is_file():
+                raise UsageError(
+                    "a Compose file cannot come from a pipe", hint="pass its path, which locates its files"
+                )
+            compose_files.append(file)
+            continue
         try:
-            documents += parse_documents(read_file(file), name=None if file == STDIN else file.name)
+            documents += parse_documents(content, name=None if file == STDIN else file.name)
         except JobFileError as error:
             if len(files) == 1:
                 raise
             raise JobFileError(f"{file}: {error.message}", hint=error.hint, **error.details) from None
-    bundle = convert(documents)
+        names += ["standard input" if file == STDIN else str(file)] * (len(documents) - len(names))
+    bundle = (
+        convert_compose(Compose(compose_files, {}), documents, names) if compose_files else convert(documents, names)
+    )
     for warning in bundle.warnings:
         progress(f"warning: {escape_controls(warning)}")
     return bundle
+
+
+def build_images(builds: Sequence[Build], jobs: Sequence[Json], home: Path | None) -> None:
+    """Build and push images, and name their digests in `jobs`, so that a changed image is rolled out."""
+    from skerry.lab.dev.build import build_and_push  # noqa: PLC0415 - it would slow the start of every job command
+
+    references = build_and_push(builds, home, progress)
+    for job in jobs:
+        if job.get("image") in references:
+            job["image"] = references[job["image"]]
 
 
 def read_file(file: Path) -> bytes:
@@ -60,33 +91,67 @@ def read_file(file: Path) -> bytes:
         ) from None
 
 
-async def put_resource(client: Client, resource: Resource) -> str:
-    """Create or update a service, network policy, secret or config map. Return its description."""
-    put = {
-        "Service": client.services.put,
-        "NetworkPolicy": client.network_policies.put,
-        "Secret": client.secrets.put,
-        "ConfigMap": client.config_maps.put,
-    }
-    await put[resource.kind](resource.namespace, resource.name, resource.body)
-    return f"{resource.kind} {resource.namespace}/{resource.name}"
+def application_of(bundle: Bundle, name: str | None) -> str | None:
+    """Return ``namespace/name`` of the application that `name`, or else the bundle, names.
+
+    A bare name is in the namespace of the objects. Raises UsageError if they have several, or the name is invalid.
+    """
+    application = bundle.application if name is None else name
+    if application is None:
+        return None
+    if "/" not in application:
+        jobs = (job.get("namespace", "default") for job in bundle.jobs)
+        namespaces = sorted({*jobs, *(resource.namespace for resource in bundle.resources)}) or ["default"]
+        if len(namespaces) > 1:
+            hint = f"choose the application's own, as in --app {namespaces[0]}/{application}"
+            raise UsageError(f"the files use several namespaces: {', '.join(namespaces)}", hint=hint)
+        application = f"{namespaces[0]}/{application}"
+    if not re.fullmatch(APPLICATION_PATTERN, application):
+        hint = "pass --app with at most 63 lowercase letters, digits and -"
+        raise UsageError(f"{application[:200]!r} is not a valid application name", hint=hint)
+    return application
+
+
+def add_file(error: SkerryError, bundle: Bundle) -> None:
+    """If the cluster's error is about an object of the bundle, begin its message with that object's file."""
+    for (kind, name), file in bundle.origins.items():
+        if file and error.details.get("object") == f"{_KINDS[kind]} {name}":
+            error.message = f"{file}: {error.message}"
+
+
+def documents_of(resources: Sequence[Resource]) -> dict[str, list[Json]]:
+    """Return resources as the keyword arguments of `Applications.apply`."""
+    documents: dict[str, list[Json]] = {}
+    for resource in resources:
+        names = {"namespace": resource.namespace, "name": resource.name}
+        if kind := _OBJECT_KINDS.get(resource.kind):
+            documents.setdefault("objects", []).append(names | {"kind": kind, "data": resource.body})
+        else:
+            documents.setdefault(_ARGUMENTS[resource.kind], []).append(resource.body | names)
+    return documents
 
 
 @click.command("convert")
 @files_argument
 @click.option("-o", "--output", type=click.Choice(["yaml", "json"]), default="yaml", help="Output format.")
 def convert_files(files: tuple[Path, ...], output: str) -> int:
-    """Print the Skerry jobs for the Kubernetes manifests in FILE. No cluster is needed.
+    """Print the Skerry jobs for the Kubernetes manifests or Compose files in FILE. No cluster is needed.
 
-    Services, NetworkPolicies, ConfigMaps and Secrets are printed unchanged, so `skerry run` accepts the output. Ignored
-    fields cause a warning on standard error. Fields that Skerry cannot honour are refused by name.
+    Services, Ingresses, NetworkPolicies, ConfigMaps and Secrets are printed unchanged, so `skerry run` accepts the
+    output. Ignored fields cause a warning on standard error. Fields that Skerry cannot honour are refused by name.
 
     \b
     Examples:
       skerry convert deployment.yaml > web.yaml
+      skerry convert compose.yaml
     """
     bundle = read_bundle(files)
-    manifests: list[dict[str, Any]] = [resource.manifest for resource in bundle.resources]
+    # The routes of an Ingress share its manifest, which is printed once.
+    manifests = list({id(resource.manifest): resource.manifest for resource in bundle.resources}.values())
+    for build in bundle.builds:
+        progress(
+            f"warning: {escape_controls(build.image)} is not built; push it to a registry that the nodes can reach"
+        )
     if output == "json":
         print_json({"jobs": bundle.jobs, "resources": manifests, "warnings": bundle.warnings})
     else:

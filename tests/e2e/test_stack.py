@@ -61,6 +61,19 @@ kind: Service
 metadata: {name: peers}
 spec: {clusterIP: None, selector: {app: store}, ports: [{port: 80}]}
 ---
+apiVersion: v1
+kind: Service
+metadata: {name: second}
+spec: {selector: {statefulset.kubernetes.io/pod-name: store-1}, ports: [{port: 80}]}
+---
+apiVersion: networking.k8s.io/v1
+kind: Ingress
+metadata: {name: store}
+spec:
+  rules:
+    - host: store.example.com
+      http: {paths: [{path: /, pathType: Prefix, backend: {service: {name: second, port: {number: 80}}}}]}
+---
 apiVersion: apps/v1
 kind: StatefulSet
 metadata: {name: store}
@@ -82,6 +95,55 @@ spec:
   volumeClaimTemplates:
     - metadata: {name: data}
       spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}
+"""
+SELF_AWARE_POD = """
+apiVersion: v1
+kind: Secret
+metadata: {name: facts}
+stringData: {token: s3cr3t}
+---
+apiVersion: v1
+kind: Pod
+metadata: {name: facts, labels: {zone: north}, annotations: {build: 'a "b"'}}
+spec:
+  restartPolicy: Never
+  serviceAccountName: reader
+  hostname: primary
+  subdomain: members
+  hostAliases: [{ip: 192.0.2.7, hostnames: [legacy, legacy.test]}]
+  dnsConfig: {searches: [members.default.svc.cluster.local], options: [{name: ndots, value: "2"}]}
+  containers:
+    - name: main
+      image: busybox:1
+      command: [sh, -c]
+      args:
+        - >-
+          echo $ZONE $ACCOUNT $MEMORY; hostname; grep legacy /etc/hosts; grep options /etc/resolv.conf;
+          for file in /all/annotations /all/private/token /cpu; do cat $file; echo; done;
+          touch /part/file; ls /whole/north;
+          until nslookup primary.members.default.svc.cluster.local | grep -qw $IP; do sleep 0.1; done
+      resources: {requests: {cpu: 125m}, limits: {memory: 64Mi}}
+      env:
+        - {name: ZONE, valueFrom: {fieldRef: {fieldPath: "metadata.labels['zone']"}}}
+        - {name: IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
+        - {name: ACCOUNT, valueFrom: {fieldRef: {fieldPath: spec.serviceAccountName}}}
+        - {name: MEMORY, valueFrom: {resourceFieldRef: {containerName: main, resource: limits.memory, divisor: 1Mi}}}
+      volumeMounts:
+        - {name: all, mountPath: /all}
+        - {name: cpu, mountPath: /cpu, subPath: request}
+        - {name: scratch, mountPath: /whole}
+        - {name: scratch, mountPath: /part, subPathExpr: $(ZONE)}
+  volumes:
+    - {name: scratch, emptyDir: {}}
+    - name: cpu
+      downwardAPI:
+        items: [{path: request, resourceFieldRef: {containerName: main, resource: requests.cpu, divisor: 1m}}]
+    - name: all
+      projected:
+        sources:
+          - serviceAccountToken: {path: token}
+          - secret: {name: facts, items: [{key: token, path: private/token}]}
+          - downwardAPI: {items: [{path: annotations, fieldRef: {fieldPath: metadata.annotations}}]}
 """
 
 
@@ -166,15 +228,30 @@ def test_update_and_drain_under_load_drop_no_request(cluster: IsolatedCluster) -
 
 def test_kubernetes_manifests(cluster: IsolatedCluster) -> None:
     succeed(cluster, "run", str(EXAMPLES / "kubernetes.yaml"), "-", *WAIT, stdin=STATEFUL_SET % images.ARCHITECTURE)
-    hosts = "www:8080 store-0.peers store-1.peers.default.svc.cluster.local"
+    hosts = "www:8080 store-0.peers store-1.peers.default.svc.cluster.local" + 6 * " second"
     script = f"for host in {hosts}; do until wget -qO- $host; do sleep 0.1; done; done"
     client = {"name": "client", "kind": "batch", "image": "busybox:1", "command": ["sh", "-c", script]}
     succeed(cluster, "run", "-", *WAIT, stdin=json.dumps(client))
     output = succeed(cluster, "logs", "client")
     assert re.findall(r"Hello from Skerry|store-\d \w+", output) == [
-        "Hello from Skerry", "store-0 s3cr3t", "store-1 s3cr3t",
+        "Hello from Skerry", "store-0 s3cr3t", *7 * ["store-1 s3cr3t"],
     ]  # fmt: skip
+    second = cluster.json("service", "show", "second")
+    assert (second["total"], [each["allocation"] for each in second["endpoints"]]) == (1, ["default/store.1"])
+    request = urllib.request.Request(cluster.info["gateway_url"], headers={"Host": "store.example.com"})
+    for _ in range(4):
+        with urllib.request.urlopen(request, timeout=60) as response:
+            assert response.read() == b"store-1 s3cr3t\n"
     assert re.findall(r"data-store-\d", succeed(cluster, "volume", "ls")) == ["data-store-0", "data-store-1"]
+    first, second = allocations(cluster, "store")
+    assert first["epoch"] < second["epoch"], "a StatefulSet starts in order"
+
+
+def test_pod_gets_its_names_and_facts(cluster: IsolatedCluster) -> None:
+    succeed(cluster, "run", "-", *WAIT, stdin=SELF_AWARE_POD)
+    output = succeed(cluster, "logs", "facts").replace("[default/facts.0] ", "")
+    names = ["primary", "192.0.2.7\tlegacy\tlegacy.test", "options ndots:2"]
+    assert output.splitlines() == ["north reader 64", *names, r'build="a \"b\""', "s3cr3t", "125", "file"]
 
 
 def test_probe_hook_and_storage_limit_apply_inside_an_image(cluster: IsolatedCluster) -> None:

@@ -44,11 +44,19 @@ class SpawnConfig:
     die_with_parent: bool
     hostname: str = ""
     domain: str = ""
+    host_aliases: str = ""
+    """Lines to append to ``/etc/hosts``."""
+    needs_own_names: bool = False
+    """Whether the job chose a hostname or host aliases, so that it cannot run with the node's."""
     incoming: bool = False
     """Start the main process but not the command, because the state arrives by migration. See `migration`."""
     own_network: bool = False
     veth: network.VethConfig | None = None
     """The workload's connection to the bridge, or None for loopback only."""
+    is_pod: bool = False
+    """Sleep instead of running the command."""
+    pod_pidfd: int = -1
+    """The process of the container's pod, or -1. With `own_network`, join its network instead of creating one."""
     memory_request_bytes: int = 0
     """The workload's memory request, or 0 if it has none."""
     address_space_bytes: int = 0

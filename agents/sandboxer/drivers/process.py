@@ -239,6 +239,9 @@ def run_main(
         if config.task.working_dir:  # after dropping privileges, so that the workload's own permissions apply
             progress.step = f"entering workingDir {config.task.working_dir[:200]!r}"
             os.chdir(config.task.working_dir)
+        if config.is_pod:
+            syscalls.set_name("skerry-pod")
+            exec_init(shared.init_fd)
         if program is not None:
             progress.step = "starting its runtime"
             program(report)
@@ -291,18 +294,23 @@ class _SetupProgress:
 def _enter_namespaces(config: SpawnConfig, progress: _SetupProgress) -> None:
     """Unshare the host's namespaces, and set up the network and the file system."""
     progress.step = "opening netlink on the host"
-    host_netlink = Netlink() if config.veth else None
+    creates_network = config.own_network and config.pod_pidfd < 0
+    host_netlink = Netlink() if config.veth and creates_network else None
     progress.step = "creating its namespaces"
-    namespaces.enter(config.hostname, network=config.own_network)
+    namespaces.enter(config.hostname, network=creates_network)
     progress.step = "setting up its network"
-    if config.own_network:
+    if creates_network:
         network.configure_namespace(config.veth, host_netlink)
+    elif config.own_network:
+        syscalls.setns(config.pod_pidfd, syscalls.CLONE_NEWNET)
     if config.setup is not None:
         progress.step = "preparing its runtime"
         config.setup.prepare()
     progress.step = "setting up its file system"
     user = config.user if config.uid_base or config.user.uid else User(os.geteuid(), os.getegid())
-    files = etc.network_files(config.hostname, config.address, config.domain, host_network=not config.own_network)
+    files = etc.network_files(
+        config.hostname, config.address, config.domain, config.host_aliases, host_network=not config.own_network
+    )
     files |= etc.account_files(user, filesystem.SCRATCH)
     filesystem.enter(config.directory, config.data_dir, files, config.mounts, config.devices)
     progress.own_root = True
@@ -311,13 +319,15 @@ def _enter_namespaces(config: SpawnConfig, progress: _SetupProgress) -> None:
 
 
 def _check_needs_no_mounts(config: SpawnConfig) -> None:
-    for mount in config.mounts:
-        if not mount.optional and mount.target != "/etc/resolv.conf":
-            raise OSError(
-                errno.ENOTSUP,
-                f"cannot mount {mount.target}, because this node has no mount namespaces;"
-                " run its agent as root, or allow unprivileged user namespaces",
-            )
+    needs = [f"mount {mount.target}" for mount in config.mounts if not mount.optional]
+    if config.needs_own_names:
+        needs.append("set hostname or hostAliases")
+    if needs:
+        raise OSError(
+            errno.ENOTSUP,
+            f"cannot {needs[0]}, because this node has no mount namespaces;"
+            " run its agent as root, or allow unprivileged user namespaces",
+        )
 
 
 def set_rlimits(shared: SharedResources, address_space_bytes: int) -> None:

@@ -41,6 +41,8 @@ _SECURITY_CONTEXT: Final = {
     "runAsGroup": 1_000,
     "runAsNonRoot": True,
     "fsGroup": 2_000,
+    "supplementalGroups": [3_000],
+    "supplementalGroupsPolicy": "Strict",
     "readOnlyRootFilesystem": True,
     "capabilities": {"drop": ["ALL"], "add": ["NET_BIND_SERVICE"]},
 }
@@ -48,6 +50,19 @@ _NETWORK_RULES: Final = [
     {"namespace": "*", "labels": LABELS, "matchExpressions": _HAS_TIER, "ports": [80]},
     {"cidr": "10.0.0.0/8", "except": ["10.1.0.0/16"]},
 ]
+_MEMORY_REFERENCE: Final = {
+    "resourceFieldRef": {"resource": "limits.memory", "divisor": "1Mi", "containerName": "main"}
+}
+_FACTS: Final = [
+    {"path": "labels", "fieldRef": {"fieldPath": "metadata.labels"}, "mode": 0o400},
+    {"path": "memory", **_MEMORY_REFERENCE},
+]
+_NAMES: Final = {
+    "hostname": "host",
+    "hostAliases": [{"ip": "192.0.2.1", "hostnames": ["alias"]}],
+    "dnsPolicy": "None",
+    "dnsConfig": {"nameservers": ["192.0.2.1"], "searches": ["test"], "options": [{"name": "ndots", "value": "2"}]},
+}
 _PREDICTIVE: Final = {"stepSeconds": 1, "seasonSeconds": [4], "leadSeconds": 2, "maxError": 0.5}
 
 
@@ -62,6 +77,18 @@ def _volume(name: str, **source: Fields) -> Fields:
 
 def _files(key: str) -> Fields:
     return {"items": [{"key": key, "path": "value", "mode": 0o400}], "defaultMode": 0o440, "optional": True}
+
+
+def _projected_volume() -> Fields:
+    sources = [
+        {"configMap": {"name": CONFIG_MAP, "optional": True, "items": [{"key": CONFIG_KEY, "path": "value"}]}},
+        {"secret": {"name": SECRET, "optional": True}},
+        {"downwardAPI": {"items": _FACTS}},
+    ]
+    return {
+        "volumes": [{"name": "projected", "projected": {"sources": sources, "defaultMode": 0o440}}],
+        "volumeMounts": [{"name": "projected", "mountPath": "/mnt/projected", "subPathExpr": "$(VERSION)"}],
+    }
 
 
 def _node_affinity(rng: Random) -> Fields:
@@ -107,7 +134,9 @@ def _autoscaling(rng: Random) -> Fields:
 
 def _init_containers(rng: Random) -> Fields:
     """Draw one or two init containers. A few fail, so that their main process must never begin."""
-    in_image = {"image": "tools:1", "imagePullPolicy": "Always", "workingDir": "/srv"}
+    in_image: Fields = {"image": "tools:1", "imagePullPolicy": "Always", "workingDir": "/srv"}
+    in_image["securityContext"] = {"user": "app:app"}
+    in_image["volumeMounts"] = [{"name": "shared", "mountPath": "/srv", "copy_from_image": True}]
     confined = {"securityContext": _SECURITY_CONTEXT, "volumeMounts": [{"name": "shared", "mountPath": "/shared"}]}
     configured = {"env": _CONFIG_ENV, "envFrom": [{"secretRef": {"name": SECRET}}]}
     containers = []
@@ -118,14 +147,71 @@ def _init_containers(rng: Random) -> Fields:
     return {"initContainers": containers, "volumes": [{"name": "shared", "emptyDir": {}}]}
 
 
+def _beside(rng: Random, name: str, code: int) -> Fields:
+    """Draw a container that runs beside the main one. Some exit once, with `code`, and are restarted."""
+    run_ms = rng.choice(("forever", "forever", "6000", "500"))
+    amounts = {"cpu": "10m", "memory": "8Mi", "pids": 4, "ephemeral-storage": "1Mi"}
+    optional = (
+        {"image": "tools:1", "imagePullPolicy": "Always", "workingDir": "/srv"},
+        {"securityContext": _SECURITY_CONTEXT, "volumeMounts": [{"name": "common", "mountPath": "/common"}]},
+        {"env": _CONFIG_ENV, "envFrom": [{"secretRef": {"name": SECRET}}]},
+        {"startupProbe": _probe(rng), "readinessProbe": _probe(rng), "livenessProbe": _probe(rng)},
+        _hooks(rng),
+    )
+    container: Fields = {
+        "name": name,
+        "command": ["/bin/sim-run", run_ms, str(code)],
+        "args": [name, "quiet", "recovers"],
+    }
+    container["resources"] = {"requests": amounts, "limits": amounts}
+    for fields in optional:
+        container |= fields if rng.random() < 0.4 else {}
+    return container
+
+
+def _pod(rng: Random) -> Fields:
+    """Draw sidecars, a further container, or both."""
+    sidecars = [_beside(rng, f"sidecar-{n}", 1) | {"restartPolicy": "Always"} for n in range(rng.randint(0, 2))]
+    # Under restartPolicy Never, a failed helper would keep the pod unready, and its rollout would never end.
+    containers = [_beside(rng, "helper", 0)] if not sidecars or rng.random() < 0.5 else []
+    volumes = [{"name": "common", "emptyDir": {}}]
+    return {"containerName": "app", "initContainers": sidecars, "containers": containers, "volumes": volumes}
+
+
 def _probe(rng: Random) -> Fields:
     action = rng.choice(({"httpGet": _HTTP_GET}, {"tcpSocket": {"port": 80}}, {"exec": {"command": ["/bin/true"]}}))
-    return {**action, "initialDelaySeconds": rng.randint(0, 1), "periodSeconds": 1, "timeoutSeconds": 2}
+    delay_s = rng.randint(0, 1)
+    if delay_s and "tcpSocket" in action:
+        action = {"grpc": {"port": 80, "service": "up"}}
+    return {**action, "initialDelaySeconds": delay_s, "periodSeconds": 1, "timeoutSeconds": 2}
 
 
-def _pre_stop(rng: Random) -> Fields:
+def _hooks(rng: Random) -> Fields:
     action = rng.choice(({"httpGet": _HTTP_GET}, {"sleep": {"seconds": 1}}, {"exec": {"command": ["/bin/true"]}}))
-    return {"lifecycle": {"preStop": action}}
+    # With "slow start", a command would fail after every start. A request waits until the workload is up.
+    more = {"stopSignal": "SIGTERM"} if "exec" in action else {"postStart": action}
+    return {"lifecycle": {"preStop": action, **more}}
+
+
+def batch_rules(rng: Random) -> Fields:
+    """Draw the rules of a batch job as a whole. They are valid for any number of replicas from 1 on."""
+    indexed = {"completionMode": "Indexed"}
+    on_code = {"onExitCodes": rng.choice(({"operator": "In", "values": [1]}, {"operator": "NotIn", "values": [1]}))}
+    disruptions = {"action": "Ignore", "onPodConditions": [{"type": "DisruptionTarget"}]}
+    per_index = indexed | {"backoffLimitPerIndex": rng.randint(0, 1), "maxFailedIndexes": rng.randint(0, 3)}
+    ending: Fields = rng.choice(
+        (
+            {},
+            {"job_timeout_seconds": rng.choice((2, 6))},
+            {"podFailurePolicy": {"rules": [disruptions, on_code | {"action": rng.choice(("FailJob", "Count"))}]}},
+            per_index,
+            per_index | {"podFailurePolicy": {"rules": [on_code | {"action": "FailIndex"}]}},
+            indexed | {"successPolicy": {"rules": [{"succeededIndexes": "0", "succeededCount": 1}]}},
+        )
+    )
+    if "completionMode" not in ending and rng.random() < 0.4:
+        return ending | {"work_queue": True}
+    return ending | {"parallelism": rng.randint(1, 2)}
 
 
 JOB_FEATURES: Final[Mapping[str, Feature]] = {
@@ -143,6 +229,8 @@ JOB_FEATURES: Final[Mapping[str, Feature]] = {
     "autoscaling": _autoscaling,
     "budget": _one_of({"disruptionBudget": {"maxUnavailable": 1}}, {"disruptionBudget": {"minAvailable": "50%"}}),
     "restart policy": _one_of({"restartPolicy": "OnFailure"}, {"restartPolicy": "Never"}),
+    "start order": _one_of({"podManagementPolicy": "OrderedReady"}),
+    "batch rules": batch_rules,
     "manifest": _one_of({"kubernetes_kind": "StatefulSet", "subdomain": "members"}),
     "strategy": _one_of(
         {"strategy": {"type": "Recreate"}},
@@ -156,9 +244,10 @@ JOB_FEATURES: Final[Mapping[str, Feature]] = {
 
 REVISION_FEATURES: Final[Mapping[str, Feature]] = {
     "init containers": _init_containers,
+    "pod": _pod,
     "config variable": _one_of({"env": _CONFIG_ENV}),
     "other variables": _one_of(
-        {"env": {"ADDRESS": {"fieldRef": {"fieldPath": "status.podIP"}}}},
+        {"env": {"ADDRESS": {"fieldRef": {"fieldPath": "status.podIP"}}, "MEMORY": _MEMORY_REFERENCE}, **_NAMES},
         {"env": {"ABSENT": {"configMapKeyRef": {"name": "absent", "key": "absent", "optional": True}}}},
         {"envFrom": [{"configMapRef": {"name": CONFIG_MAP, "optional": True}, "prefix": "ALL_"}]},
     ),
@@ -170,8 +259,9 @@ REVISION_FEATURES: Final[Mapping[str, Feature]] = {
         {"runtimeClassName": "auto", "security_weight": 0.9},
         {"runtimeClassName": "gvisor"},
         {"runtimeClassName": "microvm"},
-        {"function": {"timeoutSeconds": 2, "memory": "4Mi", "bodyBytesMax": 1_024}},
+        {"function": {"timeoutSeconds": 2, "memory": "4Mi", "bodyBytesMax": 1_024}, "ports": [{"containerPort": 81}]},
     ),
+    "annotations": _one_of({"annotations": {"checksum": "a"}}, {"annotations": {"checksum": "b", "by": "fuzzer"}}),
     "process": _one_of({"workingDir": "/srv", "securityContext": _SECURITY_CONTEXT}),
     "ports": _one_of(
         {"ports": [{"name": "http", "containerPort": 8_000}], "shutdown_delay_seconds": 1},
@@ -185,6 +275,8 @@ REVISION_FEATURES: Final[Mapping[str, Feature]] = {
     "files": _one_of(
         _volume("config", configMap={"name": CONFIG_MAP, **_files(CONFIG_KEY)}),
         _volume("secret", secret={"secretName": SECRET, **_files("password")}),
+        _volume("facts", downwardAPI={"items": _FACTS, "defaultMode": 0o440}),
+        _projected_volume(),
     ),
     "limits": _one_of(
         {"resources": {"limits": {"cpu": "500m", "memory": "128Mi", "pids": 128}}},
@@ -194,7 +286,7 @@ REVISION_FEATURES: Final[Mapping[str, Feature]] = {
     "startup probe": lambda rng: {"startupProbe": _probe(rng)},
     "readiness probe": lambda rng: {"readinessProbe": _probe(rng) | {"successThreshold": rng.randint(1, 2)}},
     "liveness probe": lambda rng: {"livenessProbe": _probe(rng)},
-    "pre-stop hook": _pre_stop,
+    "hooks": _hooks,
     "slow start": _one_of({"args": ["unhealthy=0-800"]}),
 }
 """The features that each update of a job draws again."""

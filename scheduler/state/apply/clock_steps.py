@@ -45,7 +45,7 @@ def step_ms(log_us: int, stamp_us: int) -> int:
 
 def with_leader_time(command: Command, stamp_us: int) -> Command:
     """Return the command with the leader's time if its proposer's clock was far from that."""
-    if isinstance(command, commands.Once):
+    if isinstance(command, commands.Once | commands.ChangeMember):
         inner = with_leader_time(command.command, stamp_us)  # type: ignore[arg-type]
         return command if inner is command.command else replace(command, command=inner)
     time_ms = getattr(command, "time_ms", 0)
@@ -84,7 +84,11 @@ def _skip_gap(store: StateStore, by_ms: int, now_ms: int) -> None:
 
 
 def _move_expiring(store: StateStore, move: Callable[[int], int]) -> None:
-    """Move the starts of retention periods and of tolerations."""
+    """Move the starts of retention periods, of the jobs' timers and of tolerations."""
+    for number in sorted(store.jobs.timers):
+        job = store.jobs.by_number[number]
+        job.progress = replace(job.progress, since_ms=move(job.progress.since_ms))
+        store.jobs.save(job)
     store.jobs.finished = {number: move(since_ms) for number, since_ms in store.jobs.finished.items()}
     for slot in store.nodes.slot_of.values():
         entry = store.nodes.entries[slot]

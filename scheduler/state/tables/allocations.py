@@ -12,15 +12,17 @@ from __future__ import annotations
 import sys
 from collections import Counter
 from collections.abc import Container, Iterable, Mapping, Sequence
+from itertools import takewhile
 from typing import Final
 
 import numpy as np
 from msgspec import Struct
 from numpy.typing import NDArray
 
-from scheduler.model.lifecycle import HOLDING, LIVE, TRANSITIONS, AttemptEvent
+from scheduler.model.lifecycle import CRASH_LOOP_EXITS, HOLDING, LIVE, TRANSITIONS, AttemptEvent, keeps_its_place
 from scheduler.model.resources import EXTENDED_FROM
-from scheduler.model.types import AllocationState, Capacity, Exit, GpuShare, PortMapping
+from scheduler.model.task import is_pod
+from scheduler.model.types import AllocationState, Capacity, ContainerStatus, Exit, ExitReason, GpuShare, PortMapping
 from scheduler.state.pages import Int64s, Objects, Section, Table, fill
 from scheduler.state.tables.jobs import JobRecord, JobTable
 
@@ -126,6 +128,8 @@ class AttemptTable:
         """The driver of each attempt, unless it is ``process``."""
         self.exits: Objects[Exit] = Objects(Exit)
         self.probe_failures: Objects[str] = Objects(str)
+        self.containers: Objects[tuple[ContainerStatus, ...]] = Objects(tuple[ContainerStatus, ...])
+        """The containers of pods, as their nodes last reported them."""
         self.causes: dict[int, str] = {}
         """Why the cluster stopped an attempt. Not in snapshots, so no decision may depend on it."""
         self.dropped = 0
@@ -360,7 +364,19 @@ class AttemptTable:
         self.drivers.discard(row)
         self.exits.discard(row)
         self.probe_failures.discard(row)
+        self.containers.discard(row)
         self.causes.pop(row, None)
+
+    def restart_count(self, row: int) -> int:
+        """Return the restarts of the allocation up to this attempt, including those of single containers."""
+        return self.restarts[row] + sum(each.restarts for each in self.containers.get(row, ()))
+
+    def exit_codes(self, row: int) -> list[int]:
+        """Return the nonzero exit codes of an ended attempt and of the containers that failed. A signal adds 128."""
+        own = (each.last_exit for each in self.containers.get(row, ()))
+        ends = (self.exits.get(row), *(end for end in own if end and end.reason != ExitReason.STOPPED))
+        codes = (128 + end.signal if end.signal else end.code for end in ends if end)
+        return [code for code in codes if code]
 
     def used_rows(self) -> Int64s:
         """Return the rows in use, ascending."""
@@ -376,6 +392,7 @@ class AttemptTable:
         )
         frozen.cgroups, frozen.exits = self.cgroups.snapshot(), self.exits.snapshot()
         frozen.probe_failures = self.probe_failures.snapshot()
+        frozen.containers = self.containers.snapshot()
         frozen.drivers = self.drivers.snapshot()
         frozen.mappings = self.mappings.snapshot()
         frozen.cpus = self.cpus.snapshot()
@@ -393,6 +410,7 @@ class AttemptTable:
             "attempts/drivers": self.drivers,
             "attempts/exits": self.exits,
             "attempts/probe_failures": self.probe_failures,
+            "attempts/containers": self.containers,
         }
         return {**self.table.sections("attempts"), **objects}
 
@@ -462,6 +480,7 @@ class Failures:
         """Return penalties by node slot for the allocation's next attempt. The lowest wins; absent means zero.
 
         Each of the allocation's own failures outweighs its job's failures, which outweigh other jobs' failures.
+        The node of a restart in place has the only negative penalty.
         """
         attempts, row = self._attempts, job.newest_row(ordinal)
         found = {slot: 1 for slot, _ in self.suspects.items()} if self.suspects else {}
@@ -472,7 +491,28 @@ class Failures:
             if attempts.state(row) is AllocationState.FAILED:
                 found[attempts.node[row]] = found.get(attempts.node[row], 0) + 4
             row = attempts.previous(row)
+        if (home := self._restart_node(job, job.newest_row(ordinal))) is not None:
+            found[home] = -1
         return found
+
+    def _restart_node(self, job: JobRecord, row: int) -> int | None:
+        """Return the node on which an ended attempt should restart, unless that node is the suspected cause."""
+        attempts = self._attempts
+        if row == NONE or attempts.stop_index[row] or not job.is_current(attempts.version[row], attempts.epoch[row]):
+            return None
+        # A pod's node has already restarted its containers, and has given up.
+        if not keeps_its_place(attempts.exits.get(row), job.spec.restart_policy) or is_pod(job.spec.workload.task):
+            return None
+        slot = attempts.node[row]
+        in_a_row = takewhile(
+            lambda each: attempts.node[each] == slot and attempts.state(each) is AllocationState.FAILED,
+            attempts.chain(row),
+        )
+        crashes = min(len(list(in_a_row)), attempts.streak[row])
+        failures = job.progress.failures if job.spec.workload.kind == "batch" else attempts.failures[row]
+        is_last_retry = failures == job.spec.backoff_limit
+        is_suspected = slot in self.suspects or crashes >= CRASH_LOOP_EXITS or (crashes > 1 and is_last_retry)
+        return None if is_suspected else slot
 
     def is_outdated(self, now_ms: int) -> bool:
         """Return whether `refresh` would change anything."""

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import os
+import shutil
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
+from msgspec.structs import replace
 
 from agents.hooks import Launch, PrestartFailed
 from agents.sandboxer.linux.mounts import open_source
@@ -55,6 +58,35 @@ async def test_host_path_is_refused(hook: Volumes, tmp_path: Path, path: str, ki
     assert not list((tmp_path / "allowed-not").iterdir())
 
 
+def copying_launch(rootfs: Path) -> Launch:
+    mount = {"name": "v", "mountPath": "/link", "copy_from_image": True}
+    launch = launch_of(image="app", volumes=[{"name": "v", "emptyDir": {}}], volumeMounts=[mount])
+    launch.spec["rootfs"] = str(rootfs)
+    return launch
+
+
+@pytest.mark.parametrize("interrupted_at", ["", "sync", "find"])
+async def test_empty_volume_is_filled_from_the_image_once(hook: Volumes, tmp_path: Path, interrupted_at: str) -> None:
+    rootfs, run = tmp_path / "rootfs", volume_mounts._run
+    (rootfs / "etc").mkdir(0o750, parents=True)
+    (rootfs / "etc/.seed").write_text("image")
+    (rootfs / "link").symlink_to("/etc")  # the image's, not the node's
+
+    async def interrupted(*command: str) -> tuple[int, bytes]:
+        if command[0] == interrupted_at:
+            raise OSError("interrupted")
+        return await run(*command)
+
+    if interrupted_at:
+        with patch.object(volume_mounts, "_run", interrupted), pytest.raises(PrestartFailed):
+            await hook.prestart(copying_launch(rootfs))
+    volume = await mounted(hook, copying_launch(rootfs))
+    assert (os.listdir(volume), volume.stat().st_mode & 0o777, os.listdir(volume.parent)) == ([".seed"], 0o750, ["v"])
+    (volume / ".seed").write_text("changed")
+    await hook.prestart(copying_launch(rootfs))
+    assert (volume / ".seed").read_text() == "changed"
+
+
 async def test_host_path_is_created_on_request(hook: Volumes, tmp_path: Path) -> None:
     wanted = {"hostPath": {"path": str(tmp_path / "allowed/a/b"), "type": "FileOrCreate"}}
     assert (await mounted(hook, launch_of(wanted))).is_file()
@@ -72,6 +104,25 @@ async def test_empty_dir_is_measured_and_deleted_with_its_attempt(hook: Volumes,
     await hook.collect(frozenset())
     assert not any("big" in files for _, _, files in os.walk(tmp_path))
     assert not list((tmp_path / "memory").iterdir())
+
+
+@pytest.mark.parametrize("rebooted", [False, True])
+async def test_restart_in_place_takes_over_all_volumes_or_none(hook: Volumes, tmp_path: Path, rebooted: bool) -> None:
+    first, second = (launch_of({"emptyDir": {"medium": "Memory"}}, epoch=epoch) for epoch in (5, 9))
+    second.assignment = replace(second.assignment, restarts_epoch=5)
+    (await mounted(hook, first) / "file").touch()
+    assert not hook.take_over(second.assignment), "its init containers had not finished"
+    hook.mark_initialized(first.assignment)
+    if rebooted:
+        shutil.rmtree(next((tmp_path / "memory").iterdir()))
+    assert [hook.take_over(second.assignment) for _ in range(2)] == [not rebooted] * 2
+    assert (await mounted(hook, second) / "file").exists() is not rebooted
+
+
+async def test_volumes_in_memory_are_bounded_by_the_memory_limit(hook: Volumes) -> None:
+    launch = launch_of({"emptyDir": {"medium": "Memory"}}, resources={"limits": {"memory": "8Mi"}})
+    (await mounted(hook, launch) / "big").write_bytes(os.urandom(9 << 20))
+    assert "exceeded its memory limit" in (await hook.over_limit([launch.assignment]))["default/web.0", 5]
 
 
 @pytest.mark.parametrize("target", ["/", "..", "inner/../..", "/proc/self/root", "planted"])
@@ -92,6 +143,14 @@ def test_security_context_overrides_the_images_user() -> None:
     launch.spec["user"] = image
     apply_security_context(launch)
     assert launch.spec == {"user": image | {"groups": [4, 9]}, "capabilities": ["CHOWN"]}
+
+
+@pytest.mark.parametrize(("policy", "groups"), [("Merge", [4, 7]), ("Strict", [7])])
+def test_supplemental_groups_join_or_replace_the_images(policy: str, groups: list[int]) -> None:
+    launch = launch_of(image="web", securityContext={"supplementalGroups": [7], "supplementalGroupsPolicy": policy})
+    launch.spec["user"] = {"uid": 101, "gid": 101, "groups": [4]}
+    apply_security_context(launch)
+    assert launch.spec["user"]["groups"] == groups
 
 
 def test_fs_group_stays_in_the_volume_while_a_workload_swaps_in_symlinks(tmp_path: Path) -> None:

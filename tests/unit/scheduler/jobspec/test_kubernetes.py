@@ -12,8 +12,9 @@ import pytest
 import yaml
 
 from scheduler.errors import JobFileError
-from scheduler.jobspec.kubernetes import convert
+from scheduler.jobspec.kubernetes.convert import KINDS, convert
 from scheduler.jobspec.parse import parse_documents
+from scheduler.jobspec.resolve import resolve_object
 from skerry.cli.main import run
 
 EXAMPLE = Path(__file__).parents[4] / "examples" / "kubernetes.yaml"
@@ -25,11 +26,11 @@ def manifest(kind: str, spec: Any = None, pod: Any = None, container: Any = None
     body = pod if kind == "Pod" else {"template": {"metadata": {"labels": {"app": "web"}}, "spec": pod}}
     if kind == "CronJob":
         body = {"schedule": "*/5 * * * *", "jobTemplate": {"spec": body}}
-    return {"apiVersion": "v1", "kind": kind, "metadata": {"name": "web"}, "spec": body | (spec or {})}
+    return {"apiVersion": KINDS[kind][0], "kind": kind, "metadata": {"name": "web"}, "spec": body | (spec or {})}
 
 
 def other(kind: str, **fields: Any) -> dict[str, Any]:
-    return {"apiVersion": "v1", "kind": kind, "metadata": {"name": "web"}, **fields}
+    return {"apiVersion": KINDS.get(kind, ["v1"])[0], "kind": kind, "metadata": {"name": "web"}, **fields}
 
 
 def variables(*entries: str, **container: Any) -> dict[str, Any]:
@@ -37,6 +38,11 @@ def variables(*entries: str, **container: Any) -> dict[str, Any]:
     return manifest("Pod", container={"env": env, **container})
 
 
+POD_NAME, POD_INDEX = "statefulset.kubernetes.io/pod-name", "apps.kubernetes.io/pod-index"
+FIRST = {"topologyKey": "zone", "labelSelector": {"matchLabels": {POD_NAME: "db-0"}}}
+AVOID_FIRST = {"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [FIRST]}}
+BY_REVISION = FIRST | {"labelSelector": {"matchExpressions": [{"key": "pod-template-hash", "operator": "Exists"}]}}
+IGNORE_DISRUPTIONS = {"action": "Ignore", "onPodConditions": [{"type": "DisruptionTarget"}]}
 SECRET = {"secret": {"name": "db"}}
 BUDGET = other("PodDisruptionBudget", spec={"minAvailable": 2, "selector": {"matchLabels": {"app": "web"}}})
 HOST_VOLUME = other("PersistentVolume", spec={"storageClassName": "disk", "hostPath": {"path": "/srv/web"}})
@@ -72,6 +78,8 @@ def test_stateful_set_keeps_its_meaning() -> None:
         {
             "name": "web",
             "kubernetes_kind": "StatefulSet",
+            "podManagementPolicy": "OrderedReady",
+            "containerName": "main",
             "replicas": 3,
             "labels": {"app": "web"},
             "image": "app:1",
@@ -128,20 +136,35 @@ def test_only_a_headless_service_may_have_no_ports() -> None:
             manifest("Deployment", pod={"volumes": [{"name": "d", "persistentVolumeClaim": {"claimName": "d"}}]}),
             {"strategy": {"type": "Recreate"}},
         ),
+        (manifest("ReplicaSet", {"replicas": 2}), {"replicas": 2, "kubernetes_kind": "ReplicaSet"}),
+        (manifest("ReplicationController", {"selector": {"app": "web"}}), {"labels": {"app": "web"}}),
+        (manifest("Job"), {"labels": {"app": "web", "job-name": "web", "batch.kubernetes.io/job-name": "web"}}),
         (manifest("DaemonSet", pod={"hostNetwork": True}), {"kind": "system", "network": "host"}),
         (
             manifest("Job", {"parallelism": 3, "backoffLimit": 2}, {"restartPolicy": "Never"}),
-            {"kind": "batch", "replicas": 3, "backoffLimit": 2},
+            {"kind": "batch", "replicas": 3, "backoffLimit": 2, "work_queue": True, "restartPolicy": "Never"},
         ),
+        (
+            manifest("Job", {"completions": 5, "completionMode": "Indexed"}, {"restartPolicy": "Never"}),
+            {"replicas": 5, "parallelism": 1, "completionMode": "Indexed", "backoffLimit": 6},
+        ),
+        (
+            manifest("Job", {"podFailurePolicy": {"rules": [IGNORE_DISRUPTIONS]}}, {"restartPolicy": "Never"}),
+            {"podFailurePolicy": {"rules": [IGNORE_DISRUPTIONS]}},
+        ),
+        (manifest("StatefulSet"), {"podManagementPolicy": "OrderedReady"}),
         (manifest("Pod", {"priorityClassName": "system-node-critical"}), {"priority": 1_000_000_000}),
         (
             manifest("Pod", {"nodeSelector": {"beta.kubernetes.io/os": "linux"}}),
             {"nodeSelector": {"kubernetes.io/os": "linux"}},
         ),
-        (manifest("Job", {"activeDeadlineSeconds": 5}, {"activeDeadlineSeconds": 9}), {"activeDeadlineSeconds": 5}),
+        (
+            manifest("Job", {"activeDeadlineSeconds": 5}, {"activeDeadlineSeconds": 9}),
+            {"job_timeout_seconds": 5, "activeDeadlineSeconds": 9},
+        ),
         (
             manifest("Pod", {"volumes": [{"name": "a", "projected": {"defaultMode": 0o400, "sources": [SECRET]}}]}),
-            {"volumes": [{"name": "a", "secret": {"secretName": "db", "defaultMode": 0o400}}]},
+            {"volumes": [{"name": "a", "projected": {"defaultMode": 0o400, "sources": [SECRET]}}]},
         ),
         (manifest("CronJob", {"timeZone": "UTC"}), {"kind": "batch", "schedule": "*/5 * * * *", "timeZone": "UTC"}),
     ],
@@ -156,31 +179,38 @@ def test_each_workload_kind_becomes_a_job(document: dict[str, Any], expected: di
     [
         (manifest("Pod", {"hostPID": True}), "spec.hostPID"),
         (manifest("Pod", container={"securityContext": {"privileged": True}}), "securityContext.privileged"),
-        (manifest("Pod", container={"lifecycle": {"postStart": {"exec": {}}}}), "lifecycle.postStart"),
-        (manifest("Pod", container={"livenessProbe": {"grpc": {"port": 1}}}), "livenessProbe.grpc"),
         (manifest("Pod", {"volumes": [{"name": "a", "nfs": {"path": "/"}}]}), "volumes[0].nfs"),
-        (manifest("Pod", {"containers": [{"image": "a"}, {"image": "b"}]}), "spec.containers"),
+        (manifest("Pod", {"containers": []}), "spec.containers"),
         (
-            manifest("Pod", {"initContainers": [{"name": "a", "image": "a", "restartPolicy": "Always"}]}),
+            manifest("Pod", {"initContainers": [{"name": "a", "image": "a", "restartPolicy": "OnFailure"}]}),
             "restartPolicy",
         ),
         (manifest("Pod", container={"imagee": "a"}), "imagee: not supported; did you mean image?"),
         (manifest("Pod", container={"imagePullPolicy": "Sometimes"}), "imagePullPolicy"),
-        (manifest("Job", {"completions": 5}), "spec.completions"),
+        (manifest("Job", {"parallelism": 0}), "spec.parallelism"),
+        (manifest("Job", {"parallelism": 2, "completionMode": "Indexed"}), "spec.completions"),
+        (manifest("Job", {"podFailurePolicy": {"rules": [{"onExitCodes": {"containerName": "b"}}]}}), "containerName"),
         (manifest("CronJob", {"concurrencyPolicy": "Allow"}), "concurrencyPolicy"),
         (manifest("StatefulSet", {"updateStrategy": {"rollingUpdate": {"partition": 2}}}), "partition"),
         (manifest("Pod", {"priorityClassName": "gold"}), "priorityClassName"),
-        (manifest("Pod", {"volumes": [{"name": "a", "projected": {"sources": [SECRET, SECRET]}}]}), "projected"),
         (variables("A=1", "B=$(A)", "A=2"), "env[1].value"),
         (variables("A=1", "A=$(A)2"), "env[1].value"),
         (variables("B=$(A)", "A=2", envFrom=[{"secretRef": {"name": "db"}}]), "env[0].value"),
         (other("PersistentVolume", spec={"nfs": {"path": "/"}}), "spec.nfs"),
         (BUDGET, "spec.selector"),
-        (other("Ingress"), "kind"),
+        (other("HTTPRoute"), "kind"),
+        (manifest("Deployment") | {"apiVersion": "extensions/v1beta1"}, "apiVersion: not supported"),
+        (manifest("Job") | {"apiVersion": "batch.volcano.sh/v1alpha1"}, "the Job of batch/v1"),
+        (other("Role", apiVersion="iam.services.k8s.aws/v1alpha1"), "apiVersion"),
+        (manifest("Pod", {"affinity": AVOID_FIRST}), "spec.affinity: Skerry does not add the label"),
+        (manifest("Pod", {"topologySpreadConstraints": [BY_REVISION]}), "the label pod-template-hash"),
         (other("ConfigMap", data={"../a": "b"}), "keys[0]"),
         (other("Service", spec={"selector": {"a": "b"}, "ports": [{"port": 0}]}), "ports[0].port"),
         (other("Service", spec={"type": "ExternalName"}), "spec.type"),
-        (other("Service", spec={"selector": {"statefulset.kubernetes.io/pod-name": "db-0"}}), "POD.SERVICE"),
+        (other("Service", spec={"selector": {POD_NAME: "db"}}), "no pod has these labels"),
+        (other("Service", spec={"selector": {POD_NAME: "db-0", POD_INDEX: "1"}}), "no pod has these labels"),
+        (other("Service", spec={"selector": {POD_INDEX: "1"}}), "another label"),
+        (other("Service", spec={"selector": {"controller-revision-hash": "a"}}), "controller-revision-hash"),
         (other("Service", spec={"selector": {"a": "b"}, "sessionAffinity": "ClientIP"}), "sessionAffinity"),
         (other("PersistentVolumeClaim", spec={"accessModes": ["ReadWriteMany"]}), "accessModes"),
     ],
@@ -192,6 +222,21 @@ def test_field_that_changes_behaviour_is_refused_by_name(document: dict[str, Any
     assert named in caught.value.message
 
 
+@pytest.mark.parametrize("selector", [{POD_NAME: "web-1"}, {"app": "web", POD_INDEX: "1"}])
+def test_service_selects_one_pod_of_a_stateful_set(selector: dict[str, str]) -> None:
+    service = other("Service", spec={"selector": selector, "ports": [{"port": 80}]})
+    bundle = convert([service, manifest("StatefulSet")])
+    assert bundle.resources[0].body["allocation_index"] == 1
+    assert bundle.jobs[0]["ports"] == [{"containerPort": 80, "protocol": "TCP"}]
+    with pytest.raises(JobFileError, match="not a StatefulSet"):
+        convert([service, manifest("Deployment")])
+
+
+def test_rbac_object_only_warns() -> None:
+    bundle = convert([other("ClusterRole", apiVersion="rbac.authorization.k8s.io/v1", rules=[{"verbs": ["get"]}])])
+    assert bundle.warnings == ["ClusterRole/web: kind: ignored; there is no Kubernetes API to authenticate to"]
+
+
 def test_harmless_field_warns_and_default_value_does_not() -> None:
     pod = {"dnsPolicy": "ClusterFirst", "hostPID": False, "serviceAccountName": "web"}
     (warning,) = convert([manifest("Deployment", pod=pod) | {"status": {"replicas": 1}}]).warnings
@@ -200,10 +245,30 @@ def test_harmless_field_warns_and_default_value_does_not() -> None:
 
 def test_storage_that_behaves_differently_warns() -> None:
     container = {"resources": {"requests": {"ephemeral-storage": "1Gi"}}}
-    limit, restart = convert([manifest("Pod", {"volumes": [{"name": "a"}]}, container=container)]).warnings
+    (limit,) = convert([manifest("Pod", {"volumes": [{"name": "a"}]}, container=container)]).warnings
     assert "also the limit" in limit
-    assert "volumes[0].emptyDir" in restart
-    assert "ignored" in convert([other("StorageClass", provisioner="example.com/disk")]).warnings[0]
+    assert (
+        "ignored"
+        in convert([other("StorageClass", apiVersion="storage.k8s.io/v1", provisioner="example.com/disk")]).warnings[0]
+    )
+
+
+def test_changed_template_annotation_starts_a_rollout() -> None:
+    def running(**annotations: str) -> object:
+        deployment = manifest("Deployment")
+        deployment["spec"]["template"]["metadata"]["annotations"] = annotations
+        return resolve_object(convert([deployment]).jobs[0]).runtime_spec()
+
+    assert running(checksum="old") == running(checksum="old") != running(checksum="new")
+
+
+def test_messages_name_the_file_the_object_and_the_field(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    (first := tmp_path / "first.yaml").write_text(yaml.safe_dump(manifest("Pod", {"serviceAccountName": "a"})))
+    (second := tmp_path / "second.yaml").write_text(yaml.safe_dump(manifest("Job", pod={"hostPID": True})))
+    assert run(["convert", str(first)]) == 0
+    assert f"{first}: Pod/web: spec.serviceAccountName: ignored" in capsys.readouterr().err
+    assert run(["convert", str(first), str(second)]) != 0
+    assert f"{second}: Job/web: spec.template.spec.hostPID: not supported" in capsys.readouterr().err
 
 
 def test_variable_sees_only_earlier_variables() -> None:

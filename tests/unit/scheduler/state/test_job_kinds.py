@@ -11,7 +11,7 @@ from chaos.mutations.state import no_live_copy
 from scheduler.errors import JobFileError
 from scheduler.explain.placement import explain, why_not_placed
 from scheduler.fsm import FSM
-from scheduler.jobspec.kubernetes import convert
+from scheduler.jobspec.kubernetes.convert import KINDS, convert
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.model import commands
 from scheduler.model.responses.allocations import Allocation
@@ -164,6 +164,19 @@ def test_job_waits_for_dependencies_only_until_it_has_started() -> None:
     assert running(world, "web")["a1"] > first
 
 
+def test_job_that_waits_for_a_start_needs_no_readiness() -> None:
+    world = Told("a1")
+    world.submit(spec("web", depends_on_start=["db"]))
+    world.submit(spec("strict", depends_on=["db"], depends_on_start=["db"]))
+    world.submit(spec("db", readinessProbe={"tcpSocket": {"port": 1}}))
+    world.schedule()
+    assert "waiting for dependencies: default/db" in reason(world, "web")
+    world.report("default/db.0", "running", ready=False)
+    world.schedule()
+    assert [each.state for each in allocations(world, "web")] == ["placed"]
+    assert "waiting for dependencies: default/db" in reason(world, "strict")
+
+
 def test_removing_a_dependency_starts_the_job() -> None:
     world = Told("a1")
     world.submit(spec("web", depends_on=["db"]))
@@ -260,7 +273,7 @@ def from_manifest(kind: str) -> ResolvedJob:
     body: dict[str, Any] = {"containers": [{"name": "main", "image": "app:1"}]}
     body = body if kind == "Pod" else {"template": {"spec": body}}
     body = {"schedule": "0 3 * * *", "jobTemplate": {"spec": body}} if kind == "CronJob" else body
-    [job] = convert([{"apiVersion": "v1", "kind": kind, "metadata": {"name": "shop"}, "spec": body}]).jobs
+    [job] = convert([{"apiVersion": KINDS[kind][0], "kind": kind, "metadata": {"name": "shop"}, "spec": body}]).jobs
     return resolve_object(job)
 
 

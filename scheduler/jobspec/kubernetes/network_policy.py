@@ -15,10 +15,10 @@ import msgspec
 
 from scheduler.errors import JobFileError
 from scheduler.jobspec.affinity import check_requirement
+from scheduler.jobspec.kubernetes.labels import refuse_missing_labels
 from scheduler.jobspec.manifest import Fields, Json
 from scheduler.model.types import (
     ALL_NAMESPACES,
-    JOB_LABEL,
     NAME_PATTERN,
     NAMESPACE_NAME,
     NETWORK_RULES_MAX,
@@ -29,18 +29,6 @@ _EVERYONE: Final = {"cidr": "0.0.0.0/0"}
 _PORT_MAX: Final = 65535
 _PORT_NAME: Final = re.compile(r"(?=.*[a-z])[a-z0-9]+(-[a-z0-9]+)*")
 """It has a letter, so that it cannot be mistaken for a number or a range."""
-CONTROLLER_LABELS: Final = (
-    "apps.kubernetes.io/pod-index",
-    "batch.kubernetes.io/controller-uid",
-    "batch.kubernetes.io/job-completion-index",
-    "batch.kubernetes.io/job-name",
-    "controller-revision-hash",
-    "controller-uid",
-    "job-name",
-    "pod-template-hash",
-    "statefulset.kubernetes.io/pod-name",
-)
-"""Kubernetes adds these to pods, and Skerry does not. A policy or service would select nothing by them."""
 
 
 def translate_network_policy(spec: Fields) -> Json:
@@ -69,7 +57,8 @@ def _port(port: Fields) -> str:
     protocol = port.get("protocol", str, "") or "TCP"
     if protocol not in ("TCP", "UDP"):
         port.refuse("protocol", f"{protocol[:40]} is not supported; use TCP or UDP")
-    first, last = port.get("port", object, None), port.get("endPort", int, 0)
+    port.take("port")  # which drops "", but that must not open every port
+    first, last = port.value.get("port"), port.get("endPort", int, 0)
     if type(first) is int and 1 <= first <= _PORT_MAX:
         if port.value.get("endPort") is not None and not first <= last <= _PORT_MAX:
             port.refuse("endPort", f"expected a number from {first} to {_PORT_MAX}")
@@ -121,19 +110,19 @@ def _ip_block(block: Fields) -> Json | None:
 
 def _pod_selector(parent: Fields) -> LabelSelector:
     selector = _selector(parent, "podSelector")
-    for key in dict.fromkeys(each.key for each in selector.requirements()):
-        if key in CONTROLLER_LABELS:
-            parent.refuse("podSelector", f"Skerry does not add the label {key}; select by {JOB_LABEL} or by your own")
-        elif key == NAMESPACE_NAME:  # Skerry's rules would compare it with the namespace, and not with a pod's label
-            parent.refuse("podSelector", f"{key} is a label of namespaces; use a namespaceSelector")
+    keys = [each.key for each in selector.requirements()]
+    refuse_missing_labels(parent, "podSelector", keys)
+    if NAMESPACE_NAME in keys:  # Skerry's rules would compare it with the namespace, and not with a pod's label
+        parent.refuse("podSelector", f"{NAMESPACE_NAME} is a label of namespaces; use a namespaceSelector")
     return selector
 
 
 def _selector(parent: Fields, key: str) -> LabelSelector:
     fields = parent.child(key)
+    labels = fields.get("matchLabels", dict, {})
     expressions = [each.take("key", "operator", "values") for each in fields.children("matchExpressions")]
     try:
-        selector = msgspec.convert(fields.take("matchLabels") | {"matchExpressions": expressions}, LabelSelector)
+        selector = msgspec.convert({"matchLabels": labels, "matchExpressions": expressions}, LabelSelector)
         for position, requirement in enumerate(selector.match_expressions):
             check_requirement(f"matchExpressions[{position}]", requirement, of_nodes=False)
     except msgspec.ValidationError as error:

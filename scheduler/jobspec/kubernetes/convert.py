@@ -1,0 +1,298 @@
+"""Translate Kubernetes manifests to Skerry jobs, services, routes, network policies, secrets and config maps.
+
+Every field of a manifest is accounted for. It is translated, has its default value, is harmless and causes a warning,
+or is refused by name. An unknown field is refused, so a manifest never runs with part of its meaning missing.
+The table in `audit` says which applies.
+"""
+
+from __future__ import annotations
+
+import base64
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Final
+
+import msgspec
+
+from scheduler.errors import JobFileError
+from scheduler.jobspec.kubernetes.annotations import is_installed, refuse_annotations
+from scheduler.jobspec.kubernetes.audit import AuditedFields
+from scheduler.jobspec.kubernetes.ingress import translate_ingress
+from scheduler.jobspec.kubernetes.network_policy import translate_network_policy
+from scheduler.jobspec.kubernetes.scaling import apply_autoscaler, apply_budget, check_autoscaler_version
+from scheduler.jobspec.kubernetes.services import check_pod_selection, declare_target_ports, translate_service
+from scheduler.jobspec.kubernetes.volumes import bind_volumes
+from scheduler.jobspec.kubernetes.workloads import translate_workload
+from scheduler.jobspec.manifest import NO_API, Bundle, Fields, Json, Resource
+from scheduler.jobspec.resolve import resolve_object
+from scheduler.model.catalog import NetworkPolicySpec, ServiceSpec
+from scheduler.model.routes import RouteSpec
+from scheduler.model.task import DataKey, Name, ObjectName
+
+WORKLOAD_KINDS: Final = {
+    "Pod": ("v1",),
+    "Deployment": ("apps/v1",),
+    "ReplicaSet": ("apps/v1",),
+    "ReplicationController": ("v1",),
+    "StatefulSet": ("apps/v1",),
+    "DaemonSet": ("apps/v1",),
+    "Job": ("batch/v1",),
+    "CronJob": ("batch/v1",),
+}
+_RBAC: Final = "rbac.authorization.k8s.io/v1"
+_NOTHING_TO_EXTEND: Final = "there is no Kubernetes API to extend"
+IGNORED_KINDS: Final = {
+    "ServiceAccount": ("v1", NO_API),
+    "Role": (_RBAC, NO_API),
+    "RoleBinding": (_RBAC, NO_API),
+    "ClusterRole": (_RBAC, NO_API),
+    "ClusterRoleBinding": (_RBAC, NO_API),
+    "ValidatingWebhookConfiguration": ("admissionregistration.k8s.io/v1", _NOTHING_TO_EXTEND),
+    "CustomResourceDefinition": ("apiextensions.k8s.io/v1", _NOTHING_TO_EXTEND),
+    "StorageClass": ("storage.k8s.io/v1", "claims become local volumes"),
+    "IngressClass": ("networking.k8s.io/v1", "every gateway serves every route"),
+}
+"""The ``apiVersion`` of each, and why it only causes a warning."""
+KINDS: Final = {
+    **WORKLOAD_KINDS,
+    "Service": ("v1",),
+    "Ingress": ("networking.k8s.io/v1",),
+    "NetworkPolicy": ("networking.k8s.io/v1",),
+    "ConfigMap": ("v1",),
+    "Secret": ("v1",),
+    "PersistentVolumeClaim": ("v1",),
+    "PersistentVolume": ("v1",),
+    "PodDisruptionBudget": ("policy/v1",),
+    "HorizontalPodAutoscaler": ("autoscaling/v2", "autoscaling/v1"),
+    "Namespace": ("v1",),
+}
+"""The values of ``apiVersion`` for each kind. Removed versions had other defaults, and other groups reuse the names."""
+REFUSALS_SHOWN: Final = 20
+_IGNORED_SECRET_TYPES: Final = {
+    "kubernetes.io/service-account-token": f"no token is added, because {NO_API}",
+    "kubernetes.io/dockercfg": "images are pulled only with the key .dockerconfigjson",
+}
+
+
+class _DataNames(msgspec.Struct, frozen=True):
+    namespace: Name
+    name: ObjectName
+    keys: list[DataKey]
+
+
+@dataclass(frozen=True, slots=True)
+class _Origin:
+    """Where a job or resource came from. Its text starts each message about it."""
+
+    file: str
+    owner: str = ""
+    """The manifest's ``Kind/name``, or "" for a job file."""
+
+    def __str__(self) -> str:
+        return f"{self.file}: {self.owner}" if self.file else self.owner
+
+
+@dataclass(slots=True)
+class _Links:
+    """The specs of manifests that affect other manifests. They are translated once all documents are read."""
+
+    roots: list[Fields] = field(default_factory=list)
+    services: list[tuple[Fields, Resource]] = field(default_factory=list)
+    budgets: list[tuple[str, Fields]] = field(default_factory=list)
+    """(namespace, spec)."""
+    autoscalers: list[tuple[str, Fields]] = field(default_factory=list)
+    """(namespace, spec)."""
+    claims: list[tuple[str, str, Fields]] = field(default_factory=list)
+    """(namespace, name, spec)."""
+    volumes: list[tuple[str, Fields]] = field(default_factory=list)
+    """(name, spec)."""
+
+
+def convert(documents: Iterable[Json], files: Sequence[str] = ()) -> Bundle:
+    """Translate Kubernetes manifests. Documents without ``apiVersion`` are Skerry jobs, and are only validated.
+
+    Args:
+        documents: The parsed documents.
+        files: The name of each document's file, for errors and warnings. It may be empty.
+
+    Raises:
+        JobFileError: A field is unsupported or invalid. The message lists all unsupported fields, and so does
+            ``details["refused"]``.
+    """
+    bundle = Bundle()
+    links = _Links()
+    origins: list[_Origin] = []  # of each job
+    resource_origins: list[_Origin] = []
+    for origin, document in _flatten(documents, files):
+        if "apiVersion" not in document or "command" in document:
+            bundle.jobs.append(document)
+            origins.append(origin)
+        else:
+            origin = replace(origin, owner=_owner(document))
+            _convert_manifest(
+                AuditedFields(document, str(origin), "", bundle, str(document.get("kind"))), bundle, links
+            )
+            origins += [origin] * (len(bundle.jobs) - len(origins))
+            resource_origins += [origin] * (len(bundle.resources) - len(resource_origins))
+    owned = [(origin.owner, job) for job, origin in zip(bundle.jobs, origins, strict=True) if origin.owner]
+    converted = [job for _, job in owned]
+    bind_volumes(links.volumes, links.claims, converted)
+    for spec, service in links.services:
+        check_pod_selection(spec, service, converted)
+    for namespace, budget in links.budgets:
+        apply_budget(budget, namespace, converted)
+    for namespace, autoscaler in links.autoscalers:
+        apply_autoscaler(autoscaler, namespace, owned)
+    for root in links.roots:
+        root.finish()
+    if refusals := bundle.refusals:
+        more = [f"and {len(refusals) - REFUSALS_SHOWN} more"] if len(refusals) > REFUSALS_SHOWN else []
+        raise JobFileError(
+            "\n  ".join(["Skerry cannot run this manifest as written:", *refusals[:REFUSALS_SHOWN], *more]),
+            hint="correct these fields, or remove the fields that you do not need; see docs/guides/kubernetes.md",
+            field="",
+            refused=refusals[:REFUSALS_SHOWN],
+        )
+    for resource, origin in zip(bundle.resources, resource_origins, strict=True):
+        _validate_resource(resource, str(origin))
+        bundle.origins[resource.kind, f"{resource.namespace}/{resource.name}"] = origin.file
+    for job, origin in zip(bundle.jobs, origins, strict=True):
+        if origin.owner:
+            _validate(job, str(origin))
+            if declare_target_ports(job, bundle.resources):
+                _validate(job, str(origin))
+        else:  # a single job file needs no introduction
+            named = replace(origin, owner=f"job {str(job.get('name'))[:63]}")
+            _validate(job, str(named) if len(origins) > 1 else "")
+        job_id = f"{job.get('namespace', 'default')}/{job['name']}"
+        bundle.origins["Job", job_id] = origin.file
+        if origin.owner and job.get("minReadySeconds") == 0 and "readinessProbe" not in job:
+            bundle.unprobed.append(job_id)
+    _check_unique(bundle)
+    return bundle
+
+
+def _flatten(documents: Iterable[Json], files: Sequence[str]) -> Iterator[tuple[_Origin, Json]]:
+    for position, document in enumerate(documents):
+        origin = _Origin(files[position] if files else "")
+        items = document.get("items")
+        is_list = (document.get("apiVersion"), document.get("kind")) == ("v1", "List")
+        if is_list and isinstance(items, list) and all(isinstance(item, dict) for item in items):
+            yield from ((origin, item) for item in items)
+        else:
+            yield origin, document
+
+
+def _owner(document: Json) -> str:
+    kind, metadata = str(document.get("kind"))[:63], document.get("metadata")
+    return f"{kind}/{str(metadata.get('name'))[:63]}" if isinstance(metadata, dict) else kind
+
+
+def _validate(job: Json, owner: str) -> None:
+    try:
+        resolve_object(job)
+    except JobFileError as error:
+        if not owner:
+            raise
+        raise JobFileError(f"{owner}: {error.message}", hint=error.hint, **error.details) from None
+
+
+def _validate_resource(resource: Resource, owner: str) -> None:
+    names: Json = {"namespace": resource.namespace, "name": resource.name}
+    try:
+        if resource.kind == "Service":
+            msgspec.convert(resource.body | names, ServiceSpec)
+        elif resource.kind == "NetworkPolicy":
+            msgspec.convert(resource.body | names, NetworkPolicySpec)
+        elif resource.kind == "Route":
+            msgspec.convert(resource.body | names, RouteSpec)
+        else:
+            msgspec.convert(names | {"keys": list(resource.body)}, _DataNames)
+    except msgspec.ValidationError as error:
+        raise JobFileError(f"{owner}: {error}", hint="correct the manifest", field="") from None
+
+
+def _check_unique(bundle: Bundle) -> None:
+    names = [("job", job.get("namespace", "default"), job["name"]) for job in bundle.jobs]
+    names += [(each.kind, each.namespace, each.name) for each in bundle.resources]
+    seen = set()
+    for key in names:
+        if key in seen:
+            raise JobFileError(f"{key[0]} {key[1]}/{key[2]} is defined twice", hint="rename one of them", field="name")
+        seen.add(key)
+
+
+def _is_translated(root: Fields, kind: str) -> bool:
+    """Check ``kind`` and ``apiVersion``. Refuse the manifest, or warn, if it is not to be translated."""
+    versions = IGNORED_KINDS[kind][:1] if kind in IGNORED_KINDS else KINDS.get(kind)
+    if kind == "HTTPRoute":
+        root.refuse("kind", "not supported; write a route instead, see docs/guides/gateway.md")
+    elif versions is None:
+        root.refuse("kind", f"not supported; Skerry reads {', '.join(KINDS)}")
+    elif root.value["apiVersion"] not in versions:
+        root.refuse("apiVersion", f"not supported; Skerry reads the {kind} of {' or '.join(versions)}")
+    elif kind in IGNORED_KINDS:
+        root.warn("kind", f"ignored; {IGNORED_KINDS[kind][1]}")
+    else:
+        return True
+    return False
+
+
+def _convert_manifest(root: Fields, bundle: Bundle, links: _Links) -> None:
+    """Add one manifest to `bundle`."""
+    document = root.value
+    kind = str(document.get("kind"))[:63]
+    root.take("apiVersion", "kind")
+    meta = root.child("metadata")
+    if not is_installed(meta) or not _is_translated(root, kind):
+        return
+    refuse_annotations(meta)
+    name, namespace = meta.get("name", str, ""), meta.get("namespace", str, "") or "default"
+    if meta.take("labels") and kind == "Namespace":
+        meta.warn("labels", "ignored; a namespace has only the label kubernetes.io/metadata.name")
+    if not name:
+        meta.refuse("name", "is missing")
+    if kind in WORKLOAD_KINDS:
+        job: Json = {"name": name} | ({} if namespace == "default" else {"namespace": namespace})
+        bundle.jobs.append(job)
+        translate_workload(kind, root.child("spec"), job, meta)
+    elif kind == "Service":
+        spec = root.child("spec")
+        bundle.resources.append(Resource(kind, namespace, name, translate_service(spec), document))
+        links.services.append((spec, bundle.resources[-1]))
+    elif kind == "Ingress":
+        routes = translate_ingress(name, meta, root.child("spec"))
+        bundle.resources += [Resource("Route", namespace, key, route, document) for key, route in routes.items()]
+    elif kind == "NetworkPolicy":
+        bundle.resources.append(Resource(kind, namespace, name, translate_network_policy(root.child("spec")), document))
+    elif kind == "PersistentVolumeClaim":
+        links.claims.append((namespace, name, root.child("spec")))
+    elif kind == "PersistentVolume":
+        links.volumes.append((name, root.child("spec")))
+    elif kind == "PodDisruptionBudget":
+        links.budgets.append((namespace, root.child("spec")))
+    elif kind == "HorizontalPodAutoscaler":
+        check_autoscaler_version(root.child("spec"), document["apiVersion"])
+        links.autoscalers.append((namespace, root.child("spec")))
+    elif kind != "Namespace":  # namespaces need no creation
+        bundle.resources.append(Resource(kind, namespace, name, _data(root, secret=kind == "Secret"), document))
+    links.roots.append(root)
+
+
+def _data(root: Fields, *, secret: bool) -> Json:
+    """Return the values of a Secret or ConfigMap as bytes. Errors never quote a value."""
+    if secret and (why := _IGNORED_SECRET_TYPES.get(root.get("type", str, ""))):
+        root.warn("type", f"ignored; {why}")
+    data = {}
+    encoded, plain = ("data", "stringData") if secret else ("binaryData", "data")
+    for section in (encoded, plain):
+        values = root.child(section)
+        for key in values.value:
+            text = values.get(key, str, "")
+            try:
+                data[key] = (
+                    text.encode() if section == plain else base64.b64decode("".join(text.split()), validate=True)
+                )
+            except ValueError:
+                values.refuse(key, "is not valid base64")
+    return data
