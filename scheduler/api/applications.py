@@ -1,6 +1,6 @@
 """Endpoints that apply several objects together, and that list, show and remove applications.
 
-A write checks the caller's permissions, rehearses all its commands (`scheduler.explain.rehearsal`), and only then
+A write checks the caller's permissions, tries all its commands (`scheduler.explain.preflight`), and only then
 commits them. It says what should exist, so repeating it after an interruption completes it.
 """
 
@@ -28,7 +28,7 @@ from scheduler.api.security.access import admitted_job
 from scheduler.api.security.secrets import ObjectHandlers, PutObjectRequest, object_warnings
 from scheduler.api.transactions import AtomicJob
 from scheduler.errors import ApplicationNotFound, CommandRejected
-from scheduler.explain.rehearsal import Intent, Step, naming, rehearse
+from scheduler.explain.preflight import Intent, Step, naming, run_preflight
 from scheduler.jobspec.cron import check_fires
 from scheduler.jobspec.network import resolve_network_policy
 from scheduler.jobspec.resolve import resolve_object
@@ -99,7 +99,7 @@ class RemoveApplicationRequest(Struct, forbid_unknown_fields=True):
 
 
 class _Plan(Struct, frozen=True):
-    """A rehearsed intent, with the application's `members` and the `index` of its last change at that time."""
+    """A checked intent, with the application's `members` and the `index` of its last change at that time."""
 
     intent: Intent
     steps: list[Step]
@@ -177,7 +177,7 @@ class ApplicationHandlers(JobHandlers):
             intent = Intent(
                 application=application, puts=list(puts.values()), adopt=body.adopt, time_ms=self._services.wall_ms()
             )
-            plan = await self._rehearse(call, intent, removes)
+            plan = await self._preflight(call, intent, removes)
         return await self._carry_out(call, plan, removes, reencryptions=reencryptions, dry_run=body.dry_run)
 
     async def remove(self, call: Call) -> ApplyResponse:
@@ -193,7 +193,7 @@ class ApplicationHandlers(JobHandlers):
 
         await self._services.proposer.barrier(timeout_s=READ_S)
         async with self._services.dry_runs.take(call):
-            plan = await self._rehearse(call, intent, removes, body.expected_index)
+            plan = await self._preflight(call, intent, removes, body.expected_index)
         return await self._carry_out(call, plan, removes)
 
     async def _admit_puts(self, call: Call, reencryptions: list[ReencryptSecret]) -> AsyncIterator[MemberCommand]:
@@ -247,10 +247,10 @@ class ApplicationHandlers(JobHandlers):
     def _members(self, application: str) -> Collection[Member]:
         return self._services.state.store.applications.members(application)
 
-    async def _rehearse(
+    async def _preflight(
         self, call: Call, intent: Intent, removes: Callable[[Member], bool], expected_index: int | None = None
     ) -> _Plan:
-        """Rehearse `intent`, and the removal of the members that `removes` selects. The caller holds a dry-run turn."""
+        """Try `intent`, and the removal of the members that `removes` selects. The caller holds a dry-run turn."""
         services, application = self._services, intent.application
         # These three must be of the same moment: the index guards the members that are removed.
         frozen, members = services.state.freeze(), sorted(self._members(application), key=str)
@@ -270,7 +270,7 @@ class ApplicationHandlers(JobHandlers):
         def work(checkpoint: Callable[[], None]) -> list[Step]:
             copy = services.state.empty()
             copy.thaw(frozen, checkpoint)
-            return rehearse(copy, intent, checkpoint)
+            return run_preflight(copy, intent, checkpoint)
 
         return _Plan(intent, await run_cancellable(call, work), members, index)
 
@@ -295,7 +295,7 @@ class ApplicationHandlers(JobHandlers):
         for member in members:
             if member not in changes and call.caller.sees(member.namespace):
                 changes[member] = MemberChange(member=member, outcome="orphaned")
-                if member.kind == "volume" and removes(member):  # a job created it between the rehearsal and its stop
+                if member.kind == "volume" and removes(member):  # a job created it between the preflight and its stop
                     changes[member] = MemberChange(member=member, outcome="waiting", reason="it was just created")
         return ApplyResponse(application_index=commit.index, changes=list(changes.values()), jobs=commit.jobs)
 

@@ -359,13 +359,13 @@ def _check_available(job: ResolvedJob) -> None:
 def _dependencies(spec: JobSpec) -> tuple[tuple[str, ...], tuple[str, ...]]:
     """Return the sorted IDs of all dependencies, and of those that only need to have started."""
     ready, started = (
-        {name if "/" in name else job_id(spec.namespace, name) for name in names}
+        dict.fromkeys(name if "/" in name else job_id(spec.namespace, name) for name in names)
         for names in (spec.depends_on, spec.depends_on_start)
     )
     if len(ready | started) > DEPENDENCIES_MAX:
         why = f"depends_on and depends_on_start name more than {DEPENDENCIES_MAX} jobs together"
         raise JobFileError(why, hint="leave out the jobs that others in the list depend on", field="depends_on_start")
-    return tuple(sorted(ready | started)), tuple(sorted(started - ready))
+    return tuple(sorted(ready | started)), tuple(sorted(name for name in started if name not in ready))
 
 
 def _check_system(spec: JobSpec) -> None:

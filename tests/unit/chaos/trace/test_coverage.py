@@ -151,6 +151,7 @@ REACHED: dict[str, list[Told]] = {
     "power-lost-at-node-sync": [window("node-sync"), window("sync")],
     "client-request-reset": [window("client-request")],
     "forwarded-request-reset": [window("forwarded-request")],
+    "isolated-after-forwarding": [window("forwarded-write")],
     "agent-request-reset": [window("agent-request")],
 }
 

@@ -208,7 +208,7 @@ def test_object_that_was_removed_and_created_separately_is_not_pruned(replica: R
     assert outcomes(replica.remove("shop")) == {"config-map stays": "removed"}
 
 
-def test_object_that_is_replaced_between_the_rehearsal_and_its_removal_survives(replica: Replica) -> None:
+def test_object_that_is_replaced_between_the_preflight_and_its_removal_survives(replica: Replica) -> None:
     replica.run(config("a"), config("b"), app="shop")
 
     def replace_it() -> None:

@@ -1,7 +1,7 @@
 """Decide how to apply several objects and prune an application, by trying every command on a copy of the state.
 
 One log entry for everything would be atomic. But apply has no undo, so each rule would need a second form that only
-checks, and takes the commands before it into account. A rehearsal uses the real rules. Its commands are then committed
+checks, and takes the commands before it into account. A preflight uses the real rules. Its commands are then committed
 one by one, and only a concurrent change can make one of them fail.
 """
 
@@ -63,7 +63,7 @@ class Step(Struct, frozen=True):
     """The command removes the last member."""
 
 
-def rehearse(state: ClusterState, intent: Intent, checkpoint: Callable[[], None] = lambda: None) -> list[Step]:
+def run_preflight(state: ClusterState, intent: Intent, checkpoint: Callable[[], None] = lambda: None) -> list[Step]:
     """Return the steps that carry out `intent`, and apply them to `state`, which must be a private copy.
 
     Args:
@@ -74,14 +74,14 @@ def rehearse(state: ClusterState, intent: Intent, checkpoint: Callable[[], None]
     Raises:
         SkerryError: One of the commands would be rejected. The message names its object.
     """
-    rehearsal, steps = _Rehearsal(state, intent), []
+    preflight, steps = _Preflight(state, intent), []
     removals = sorted(intent.removals, key=lambda member: (_ORDER.index(member.kind), member.id))
     early = [member for member in removals if member.kind in _REMOVED_FIRST]
     for each in (*early, *intent.puts, *removals[len(early) :]):
         checkpoint()
         member = each if isinstance(each, Member) else member_of(each)
         try:
-            steps.append(rehearsal.remove(each) if isinstance(each, Member) else rehearsal.put(each))
+            steps.append(preflight.remove(each) if isinstance(each, Member) else preflight.put(each))
         except SkerryError as error:
             raise naming(member, error) from None
     return steps
@@ -94,7 +94,7 @@ def naming(member: Member, error: SkerryError) -> SkerryError:
     return error
 
 
-class _Rehearsal:
+class _Preflight:
     def __init__(self, state: ClusterState, intent: Intent) -> None:
         self._state = state
         self._store = state.store
