@@ -98,7 +98,9 @@ def test_every_field_that_the_table_calls_translated_is_read(monkeypatch: pytest
 def test_field_without_a_row_is_refused(monkeypatch: pytest.MonkeyPatch, type_name: str, key: str) -> None:
     pod = manifest("Pod", {"nodeName": "a1", "tolerations": [{"operator": "Exists"}]})
     convert([pod])
-    monkeypatch.delitem(audit_table()[type_name], key)
+    # A copy, because undoing a deletion would reorder the cached rows, and with them the reference page.
+    others = {name: row for name, row in audit_table()[type_name].items() if name != key}
+    monkeypatch.setitem(audit_table(), type_name, others)
     with pytest.raises(JobFileError, match=f"{key}: not supported"):
         convert([pod])
 
