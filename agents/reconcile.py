@@ -230,6 +230,7 @@ class Reconciler:
         earlier = self._assignments if self._partial and version == self._seen else {}
         live = self.live()
         known = {key: item for key in live if (item := self.assignment(key))}
+        unlisted_exits = [key for key in self._retained if is_provisional(key[1]) and not self._is_listed(key)]
         self._seen, self._partial = version, desired.more
         self._assignments = {**earlier, **{(item.allocation, item.epoch): item for item in desired.assignments}}
         self._unlisted = {key: item for key, item in known.items() if key not in self._assignments}
@@ -237,11 +238,16 @@ class Reconciler:
         self._registration = desired.registration
         if not self._partial:
             self._prune(desired.index)
-        decided = [key for key in self._undecided if key in self._assignments or key in self._stops]
+        decided = [key for key in self._undecided if self._is_listed(key)]
         for key in decided:
             del self._undecided[key]
         reports = [Report(self._records[key]) for key in (*decided, *desired.unsure) if self._is_reportable(key)]
+        # An agent that lost its journal reports a provisional exit at once. Before the merge, that has no effect.
+        reports += [Report(self._retained[key]) for key in unlisted_exits if self._is_listed(key)]
         return (*resent, *reports, *self._resume_initializing(), *self.plan())
+
+    def _is_listed(self, key: Key) -> bool:
+        return key in self._assignments or key in self._stops
 
     def _resume_initializing(self) -> list[Action]:
         """Let assigned attempts resume their init containers. Forget attempts that ended before the main process."""

@@ -19,6 +19,7 @@ from agents.reconcile import (
 )
 from scheduler.model.agent_protocol import Assignment, Desired, StopOrder
 from scheduler.model.commands import AllocationStatus
+from scheduler.model.provisional import is_provisional
 from scheduler.model.task import Task
 from scheduler.model.types import Exit, ExitReason, Limits, Workload
 from tests.support.budget import examples
@@ -422,3 +423,14 @@ def test_adopted_init_containers_are_resumed_reported_or_forgotten() -> None:
     assert actions == (ForgetWorkload(*ended), StartWorkload(assignment()))
     assert reconciler.unknown() == (orphan,)
     assert StartWorkload(assignment(orphan[0], 15)) in reconciler.never_started(*orphan)
+
+
+def test_provisional_exit_that_was_committed_before_the_merge_is_reported_again() -> None:
+    epoch = 1 << 52
+    assert is_provisional(epoch)
+    for merged in (desired(30, assignment(epoch=epoch)), desired(30, stops=(stop(epoch=epoch),))):
+        reconciler, report = Reconciler(), exited(epoch=epoch)
+        reconciler.adopt([report], 2)
+        reconciler.committed([report], 20)
+        assert reconciler.apply_desired(merged) == (Report(report),)
+        assert reconciler.apply_desired(merged) == ()
