@@ -47,6 +47,10 @@ AMOUNTS = [
         [None],
         existing=[on("n1", containers=asks(cpu=1100))],
     ),
+    # Containers add up, but an init container only has to fit by itself.
+    filtered("noderesources.fit", {"containers": asks(cpu=600) * 2}, HOLDING[:1], [NO]),
+    filtered("noderesources.fit", {"containers": asks(cpu=600), "initContainers": asks(cpu=600)}, HOLDING[:1], [None]),
+    filtered("noderesources.fit", {"containers": asks(cpu=1), "initContainers": asks(cpu=1100)}, HOLDING[:1], [NO]),
 ]
 SPREADING = [
     # Pods in another namespace do not count.

@@ -147,6 +147,7 @@ class Pod(Struct, rename="camel"):
     node_name: str = ""
     node_selector: dict[str, str] = {}
     containers: list[Container] = []
+    init_containers: list[Container] = []
     tolerations: list[TolerationRow] = []
     affinity: Affinity = field(default_factory=Affinity)
     topology_spread: list[Spread] = []

@@ -78,7 +78,7 @@ def test_own_cases_pass(cases: list[dict[str, Any]]) -> None:
 def test_kube_scheduler_cases_pass_or_are_unsupported() -> None:
     found = report(json.loads(SHARED.read_text())["cases"])
     assert broken_ones(found) == []
-    assert len(found["unsupported"]) == 76
+    assert len(found["unsupported"]) == 72
 
 
 @pytest.mark.parametrize("function", BREAKS)
@@ -170,7 +170,7 @@ def test_integer_may_be_written_as_a_float() -> None:
     [
         ({"plugin": "imagelocality", "stage": "score"}, "imagelocality"),
         ({"plugin": "noderesources.LeastAllocated", "stage": "score"}, "scoring strategies"),
-        ({"pod": {"initContainers": [{}]}}, "pod.initContainers"),
+        ({"pod": {"overhead": {"cpu": 1}}}, "pod.overhead"),
         ({"pod": {"containers": [{"ports": [{"hostPort": 80, "hostIP": "10.0.0.1"}]}]}}, "hostIP"),
         ({"pod": {"tolerations": [{"operator": "Exists"}]}}, "cordon"),
         ({"pod": {"nodeSelector": {"disk": "{bad}"}}}, "rejected at admission"),

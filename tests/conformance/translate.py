@@ -13,13 +13,14 @@ from msgspec import to_builtins
 from msgspec.structs import replace
 
 from scheduler.fsm import FSM
-from scheduler.jobspec.resolve import resolve_object
+from scheduler.jobspec.containers import total_amounts
+from scheduler.jobspec.resolve import job_from_object, resolve
 from scheduler.jobspec.schema import PREFERRED, REQUIRED
 from scheduler.model import commands
 from scheduler.model.resources import STORAGE
-from scheduler.model.types import Capacity, NodeState, ResolvedJob, Taint, TaintEffect
+from scheduler.model.types import Capacity, ContainerAmounts, Limits, NodeState, ResolvedJob, Taint, TaintEffect
 from scheduler.state.tables.jobs import JobRecord
-from tests.conformance.schema import Affinity, Case, Pod, PodTerm
+from tests.conformance.schema import Affinity, Case, Container, Pod, PodTerm
 
 NOW_MS: Final = 1_000_000
 _STANDARD: Final = ("cpu", "memory", "pods", STORAGE)
@@ -33,8 +34,8 @@ def missing_features(case: Case) -> Iterator[str]:
     """Yield the features that a case relies on and that no job or setting can express."""
     pod, args = case.pod, case.args
     for each in (pod, *case.existing):
-        if sum(bool(container.requests) for container in each.containers) > 1:
-            yield "several containers in one pod"
+        if any(_extended(container) for container in (*each.containers[1:], *each.init_containers)):
+            yield "extended resources of a container other than the first"
         if any(port.host_ip not in ("", "0.0.0.0") for box in each.containers for port in box.ports):
             yield "hostIP"
     if case.services and not pod.topology_spread:
@@ -111,9 +112,11 @@ def job(name: str, pod: Pod) -> ResolvedJob:
     Raises:
         JobFileError: admission rejects the job.
     """
-    requests = {key: amount for container in pod.containers for key, amount in container.requests.items() if amount}
+    main, *others = pod.containers or [Container()]
+    further = {f"container-{number}": container for number, container in enumerate(others)}
+    inits = {f"init-{number}": container for number, container in enumerate(pod.init_containers)}
     ports = [port for container in pod.containers for port in container.ports if port.host_port]
-    admitted = resolve_object(
+    spec = job_from_object(
         {
             "name": name,
             "namespace": _namespace(pod.namespace),
@@ -122,7 +125,9 @@ def job(name: str, pod: Pod) -> ResolvedJob:
             "labels": pod.labels,
             "priority": pod.priority,
             "preemptionPolicy": pod.preemption_policy or "PreemptLowerPriority",
-            "resources": {"requests": {key: requests[key] for key in requests if key not in _STANDARD} | {"pids": 1}},
+            "resources": {"requests": _extended(main)},
+            "containers": [{"name": key, "command": ["/bin/true"]} for key in further],
+            "initContainers": [{"name": key, "command": ["/bin/true"]} for key in inits],
             "ports": [
                 {"name": f"p{number}", "hostPort": port.host_port, "protocol": port.protocol or "TCP"}
                 for number, port in enumerate(ports)
@@ -134,8 +139,22 @@ def job(name: str, pod: Pod) -> ResolvedJob:
         }
     )
     # Cases use toy amounts, such as no CPU or two bytes, which a job file's defaults and minimums would change.
-    cpu, memory, _, storage = (requests.get(resource, 0) for resource in _STANDARD)
-    return replace(admitted, cpu_millicores=cpu, memory_bytes=memory, storage_bytes=storage)
+    total = total_amounts(spec, [_amounts(*each) for each in ({"": main} | further | inits).items()])
+    return replace(
+        resolve(spec),
+        cpu_millicores=total.cpu_millicores,
+        memory_bytes=total.memory_bytes,
+        pids=1,
+        storage_bytes=total.storage_bytes,
+    )
+
+
+def _amounts(name: str, container: Container) -> ContainerAmounts:
+    return ContainerAmounts(name, Limits(0, 0, 0), *(container.requests.get(resource, 0) for resource in _STANDARD))
+
+
+def _extended(container: Container) -> dict[str, int]:
+    return {key: amount for key, amount in container.requests.items() if amount and key not in _STANDARD}
 
 
 def _affinity(affinity: Affinity) -> dict[str, Any]:
