@@ -432,10 +432,20 @@ def spec_of(assignment: Assignment, generation: int = 0, launch: Launch | None =
         "mounts": [dataclasses.asdict(mount) for mount in launch.mounts],
         **({"confidential": True} if launch.secret_variables else {}),
         "checks": "" if container is POD else encode_checks(workload, container),
-        **({"is_pod": True} if container is POD else {}),
+        **({"is_pod": True, **_shared_of(assignment)} if container is POD else {}),
         **launch.spec,
         **_stop_signal_of(launch),
     }
+
+
+def _shared_of(assignment: Assignment) -> dict[str, list[int]]:
+    """Return what a pod's containers share. The mere sum of their limits may be too low for an init container."""
+    shared, limits = assignment.workload.task.pod_resources, assignment.workload.limits
+    if shared is None:
+        return {}
+    cpu_millicores = limits.cpu_millicores if shared.limits.cpu else 0
+    memory_bytes = limits.memory_bytes if shared.limits.memory else 0
+    return {"shared": [cpu_millicores, memory_bytes, assignment.requests.cpu_millicores]}
 
 
 def _stop_signal_of(launch: Launch) -> dict[str, int]:

@@ -130,7 +130,11 @@ class Launcher:
             spec.cpus,
             spec.io,
             spec.denied_devices,
+            pod=protocol.directory_name(*spec.meta.pod_key) if spec.meta.pod else "",
         )
+        if spec.shared:
+            cpu_millicores, memory_bytes, cpu_request_millicores = spec.shared
+            limits = replace(limits, shared=Limits(cpu_millicores, memory_bytes, 0, cpu_request_millicores))
         outer = getattr(driver, "cgroup_limits", lambda same: same)(limits)
         self._backend.create(name, outer, adoption.encode_identity(spec.meta, self._boot_id, {}))
         opened: list[int] = []

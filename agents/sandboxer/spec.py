@@ -208,6 +208,8 @@ class Spec:
     """The node's device nodes that it sees besides the standard ones."""
     denied_devices: tuple[str, ...] = ()
     """The device nodes that its cgroup may not open."""
+    shared: tuple[int, ...] = ()
+    """Empty, or what a pod's containers share: the CPU limit, the memory limit and the CPU request."""
 
 
 def parse(fields: Any) -> Spec:
@@ -266,6 +268,7 @@ def parse(fields: Any) -> Spec:
         memory_request_bytes=memory_request_bytes,
         cpus=_numbers(fields, "cpus", range(CPUS_MAX), CPUS_MAX - 1),
         io=_numbers(fields, "io", (0, 4), AMOUNT_MAX),
+        shared=_numbers(fields, "shared", (0, 3), AMOUNT_MAX),
         devices=_devices(fields, "devices"),
         denied_devices=_devices(fields, "denied_devices"),
         network=_network(fields.get("network", "")),

@@ -3,11 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from typing import Final
+
+from msgspec.structs import replace
 
 from scheduler.errors import JobFileError
 from scheduler.jobspec.schema import JobSpec
-from scheduler.model.task import containers_of, is_pod, runs_to_completion
+from scheduler.model.task import NamedContainer, containers_of, is_pod, runs_to_completion
 from scheduler.model.types import AMOUNT_MAX, CPU_POLICY_LABEL, ContainerAmounts, Limits
+from scheduler.model.units import format_cpu, format_memory
+
+_SHARED: Final = {"cpu": ("cpu_millicores", format_cpu), "memory": ("memory_bytes", format_memory)}
+"""The resources that a pod can share, with their field in `ContainerAmounts` and in `Limits`."""
 
 
 def check_containers(spec: JobSpec) -> None:
@@ -28,7 +35,7 @@ def check_containers(spec: JobSpec) -> None:
                 )
     if is_pod(spec) and spec.node_selector.get(CPU_POLICY_LABEL) == "static":
         raise JobFileError(
-            "a job with several containers or sidecars cannot have exclusive CPUs",
+            "a job with several containers, sidecars or pod_resources cannot have exclusive CPUs",
             hint=f"remove {CPU_POLICY_LABEL} from nodeSelector, or make a job of each container",
             field="nodeSelector",
         )
@@ -70,6 +77,62 @@ def total_amounts(spec: JobSpec, amounts: Sequence[ContainerAmounts]) -> Contain
         why = "the containers have more than 1Ei of memory or ephemeral-storage together"
         raise JobFileError(why, hint="lower their requests and limits", field="resources")
     return total
+
+
+def share_resources(
+    spec: JobSpec, amounts: tuple[ContainerAmounts, ...], total: ContainerAmounts, pod: ContainerAmounts
+) -> tuple[tuple[ContainerAmounts, ...], ContainerAmounts]:
+    """Apply `pod`, the job's ``pod_resources``, to the containers' amounts and their total. See Kubernetes' KEP-2837.
+
+    A container without a limit gets the pod's. The containers without a request divide the rest of the pod's request,
+    which decides their share of the CPU and their place in the OOM kill order.
+
+    Raises:
+        JobFileError: The containers request more than the pod has, or one has a higher limit.
+    """
+    for resource, (field, show) in _SHARED.items():
+        request, limit = getattr(pod, field), getattr(pod.limits, field)
+        if not request and not limit:
+            continue
+        unset = _without_request(spec, resource)
+        written = [replace(each, **{field: 0}) if each.name in unset else each for each in amounts]
+        needed = getattr(total_amounts(spec, written), field)
+        if needed > (request or limit):
+            path = f"pod_resources.{'requests' if request else 'limits'}.{resource}"
+            why = f"{path} ({show(request or limit)}) is less than the {show(needed)} that the containers request"
+            raise JobFileError(why, hint="raise it; a container's request defaults to its limit", field=path)
+        request = request or needed or limit
+        lasting = [name for name, is_lasting in unset.items() if is_lasting]
+        share = max(1, (request - needed) // max(1, len(lasting)))
+        shared = []
+        for each in written:
+            own_limit = getattr(each.limits, field)
+            if 0 < limit < own_limit:
+                path, name = f"pod_resources.limits.{resource}", each.name or spec.container_name
+                why = f"{path} ({show(limit)}) is less than the limit of container {name} ({show(own_limit)})"
+                raise JobFileError(why, hint="raise it, or lower the container's limit", field=path)
+            shared.append(_with_amount(each, field, getattr(each, field) or share, own_limit or limit))
+        amounts = tuple(shared)
+        total = _with_amount(total, field, request, limit or getattr(total.limits, field))
+    return amounts, total
+
+
+def _without_request(spec: JobSpec, resource: str) -> dict[str, bool]:
+    """Return the containers that have only the default request, and for each whether it runs beside the others."""
+    found = {}
+    for container in containers_of(spec).values():
+        name, own = (
+            (container.name, container.resources) if isinstance(container, NamedContainer) else ("", spec.resources)
+        )
+        is_written = own and (getattr(own.requests, resource) or getattr(own.limits, resource))
+        is_reserved = container is spec and resource == "cpu" and spec.realtime
+        if not is_written and not is_reserved:
+            found[name] = not runs_to_completion(container)
+    return found
+
+
+def _with_amount(amounts: ContainerAmounts, field: str, request: int, limit: int) -> ContainerAmounts:
+    return replace(amounts, limits=replace(amounts.limits, **{field: limit}), **{field: request})
 
 
 def _total_storage_limit(stage: Sequence[ContainerAmounts]) -> int:

@@ -28,7 +28,7 @@ from scheduler.errors import JobFileError
 from scheduler.jobspec.affinity import resolve_rules
 from scheduler.jobspec.autoscaling import resolve_autoscaling
 from scheduler.jobspec.batch import resolve_batch, resolve_order
-from scheduler.jobspec.containers import check_containers, total_amounts
+from scheduler.jobspec.containers import check_containers, share_resources, total_amounts
 from scheduler.jobspec.cron import resolve_schedule
 from scheduler.jobspec.health import check_health
 from scheduler.jobspec.images import check_images
@@ -57,6 +57,7 @@ from scheduler.model.provisional import AVAILABLE_REPLICAS_MAX
 from scheduler.model.task import (
     ContainerResources,
     NamedContainer,
+    PodResources,
     Task,
     containers_of,
     has_local_volumes,
@@ -258,6 +259,8 @@ def resolve(spec: JobSpec) -> ResolvedJob:
     total = ContainerAmounts("", limits, *requests, _storage(requested.storage, "requests") or limits.storage_bytes)
     amounts = _container_amounts(spec, total)
     total = total_amounts(spec, amounts) if amounts else total
+    if spec.pod_resources:
+        amounts, total = share_resources(spec, amounts, total, _pod_amounts(spec.pod_resources))
     batch = resolve_batch(spec)
     policy = spec.restart_policy or _default_policy(spec.kind, batch)
     _check_policy(spec, policy, batch)
@@ -439,6 +442,8 @@ def _quantities_as_text(value: Mapping[str, Any]) -> Mapping[str, Any]:
     for name in ("initContainers", "containers"):
         if isinstance(listed := value.get(name), list | tuple):
             value = {**value, name: [_container_quantities_as_text(each) for each in listed]}
+    if isinstance(shared := value.get("pod_resources"), Mapping):
+        value = {**value, "pod_resources": {part: _stringify(amounts) for part, amounts in shared.items()}}
     resources = value.get("resources")
     if not isinstance(resources, Mapping):
         return value
@@ -535,10 +540,12 @@ def _amounts(resources: Resources, reserved_millicores: int) -> tuple[Limits, tu
 
 
 def _container_amounts(spec: JobSpec, main: ContainerAmounts) -> tuple[ContainerAmounts, ...]:
-    """Return `Workload.amounts`. An init container without `resources` has no entry, and uses the main one's."""
+    """Return `Workload.amounts`. An init container without an entry uses the main container's."""
     found = []
     for prefix, container in containers_of(spec).items():
-        if not isinstance(container, NamedContainer) or (runs_to_completion(container) and not container.resources):
+        if not isinstance(container, NamedContainer):
+            continue
+        if runs_to_completion(container) and not container.resources and not spec.pod_resources:
             continue
         given = container.resources or ContainerResources()
         resources = Resources(Requests(**asdict(given.requests)), LimitSet(**asdict(given.limits)))
@@ -549,7 +556,20 @@ def _container_amounts(spec: JobSpec, main: ContainerAmounts) -> tuple[Container
             field = f"{prefix}{error.details['field']}"
             raise JobFileError(f"{prefix}{error.message}", hint=error.hint, field=field) from None
         found.append(ContainerAmounts(container.name, limits, *requests, storage_bytes))
-    return (main, *found) if found else ()
+    return (main, *found) if found or spec.pod_resources else ()
+
+
+def _pod_amounts(shared: PodResources) -> ContainerAmounts:
+    """Return the amounts as they are written, with 0 for a missing one."""
+    try:
+        limits = Limits(_cpu(shared.limits.cpu, "limits"), _memory(shared.limits.memory, "limits"), 0)
+        cpu, memory = _cpu(shared.requests.cpu, "requests"), _memory(shared.requests.memory, "requests")
+        _check_within_limit("cpu", cpu, limits.cpu_millicores, format_cpu)
+        _check_within_limit("memory", memory, limits.memory_bytes, format_memory)
+    except JobFileError as error:
+        message = error.message.replace("resources.", "pod_resources.")
+        raise JobFileError(message, hint=error.hint, field=f"pod_{error.details['field']}") from None
+    return ContainerAmounts("", limits, cpu, memory, 0, 0)
 
 
 def _io(io: IoSpec | None) -> IoLimits:

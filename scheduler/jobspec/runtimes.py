@@ -30,6 +30,7 @@ def features_of(spec: JobSpec) -> tuple[str, ...]:
         "initContainers": spec.init_containers,
         "containers": spec.containers,
         "sidecars": any(each.restart_policy for each in spec.init_containers),
+        "pod_resources": spec.pod_resources,
         "emptyDir": any(each.empty_dir is not None for each in spec.volumes),
         "hostPath": any(each.host_path for each in spec.volumes),
         "local": any(each.local for each in spec.volumes),

@@ -102,6 +102,7 @@ TASK_FIELD_VERSIONS = {
     "dnsConfig": 2,
     "realtime": 2,
     "annotations": 2,
+    "pod_resources": 2,
 }
 """The command version that introduced each field of `Task`."""
 COMMAND_BYTES_MAX = 1 << 20

@@ -35,6 +35,7 @@ FEATURES: Final = {
     "initContainers": "initContainers",
     "containers": "several containers",
     "sidecars": "sidecars (initContainers with restartPolicy: Always)",
+    "pod_resources": "pod-level resources",
     "emptyDir": "emptyDir volumes",
     "hostPath": "hostPath volumes",
     "local": "local volumes",
@@ -66,7 +67,7 @@ class DriverInfo(Struct, frozen=True):
 
 
 _VOLUMES: Final = ("emptyDir", "hostPath", "local", "configMap", "secret", "projected")
-_POD: Final = ("containers", "sidecars")
+_POD: Final = ("containers", "sidecars", "pod_resources")
 DRIVERS: Final = {
     PROCESS: DriverInfo("container", 0.2, ("image", "module")),
     OCI: DriverInfo("container", 0.3, ("program", "module"), "`criu`, if both nodes have it"),

@@ -555,6 +555,24 @@ class ContainerResources(_Fields, frozen=True):
     """What the kernel enforces through the container's cgroup."""
 
 
+class SharedAmounts(_Fields, frozen=True):
+    """Amounts for all containers of an allocation together."""
+
+    cpu: Quantity | None = None
+    """CPU in cores or millicores, such as `0.5` or `500m`."""
+    memory: Quantity | None = None
+    """Memory in bytes, with an optional suffix, such as `64Mi` or `1G`."""
+
+
+class PodResources(_Fields, frozen=True):
+    """Resources that the containers share, like the `resources` of a Kubernetes pod."""
+
+    requests: SharedAmounts = SharedAmounts()
+    """What the scheduler allocates. Default: what the containers request themselves, or else the limit."""
+    limits: SharedAmounts = SharedAmounts()
+    """What the kernel enforces through a cgroup around all containers."""
+
+
 class Container(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The fields that the main container and all others have in common."""
 
@@ -656,6 +674,8 @@ class Task(Container, frozen=True, kw_only=True, omit_defaults=True):
         default_factory=dict
     )
     """Free text by key. Skerry does not interpret it, but a change starts a rollout, as in a pod template."""
+    pod_resources: PodResources | None = None
+    """CPU and memory for all containers together. A container then needs no `resources` of its own."""
 
 
 def containers_of(task: Task) -> dict[str, Container]:
@@ -672,8 +692,8 @@ def runs_to_completion(container: Container) -> bool:
 
 
 def is_pod(task: Task) -> bool:
-    """Return whether several of the task's containers run at the same time."""
-    return bool(task.containers) or any(each.restart_policy for each in task.init_containers)
+    """Return whether several of the task's containers run at the same time, or may share resources."""
+    return bool(task.containers or task.pod_resources) or any(each.restart_policy for each in task.init_containers)
 
 
 def task_fields(task: Task) -> list[str]:

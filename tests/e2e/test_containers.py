@@ -140,6 +140,22 @@ def test_failures_of_a_container_count_against_the_backoff_limit(cluster: Isolat
     assert allocations(cluster, "flaky")[0]["attempt"] == 1
 
 
+def test_pod_resources_limit_a_container_that_has_none(cluster: IsolatedCluster) -> None:
+    container = {
+        "name": "app",
+        "image": "busybox",
+        "command": ["dd", "if=/dev/zero", "of=/dev/null", "bs=80M", "count=1"],
+    }
+    resources = {"limits": {"cpu": 0.5, "memory": "40Mi"}}
+    spec = {"restartPolicy": "Never", "resources": resources, "containers": [container]}
+    file = cluster.directory.parent / "shared.json"
+    file.write_text(json.dumps({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "shared"}, "spec": spec}))
+    assert cluster.run("run", str(file), *WAIT).returncode == 1
+    (allocation,) = allocations(cluster, "shared")
+    assert allocation["exit"]["reason"] == "oom"
+    assert allocation["cgroup"].split("/")[-2].endswith(".pod")
+
+
 def test_wait_reports_a_deployment_that_exits_soon_after_its_start(cluster: IsolatedCluster) -> None:
     container = {"name": "app", "image": "busybox", "command": ["sh", "-c", "echo no password; sleep 1; exit 3"]}
     labels = {"app": "early"}

@@ -56,6 +56,10 @@ class Limits:
     """Empty, or the limits per disk and second: bytes read, bytes written, reads, writes."""
     denied_devices: tuple[str, ...] = ()
     """Device nodes that it may not open. Ignored without the ``devices`` controller."""
+    shared: Limits | None = None
+    """For a pod: the limits of all its containers together."""
+    pod: str = ""
+    """For a container: the name of its pod's cgroup, whose `shared` limits also apply."""
 
     @property
     def quota_us(self) -> int:

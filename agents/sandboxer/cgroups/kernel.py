@@ -1,8 +1,11 @@
-"""What the v1 and v2 backends share: exclusive CPUs, I/O limits, pressure and the OOM kill order.
+"""What the v1 and v2 backends share: exclusive CPUs, I/O limits, shared limits, pressure and the OOM kill order.
 
 A cgroup's exclusive CPUs are stored on it as an extended attribute, and every other cgroup gets the remaining CPUs.
 There is no state file that could disagree with the kernel after a crash. The ``cpuset``, ``io`` and ``devices``
 controllers are not used until a workload needs them.
+
+A pod with shared limits gets a *parent* cgroup, which holds the limits, the pod's cgroup and those of its containers.
+The pod's own cgroup cannot be the parent, because on v2 a cgroup with processes cannot limit its children.
 """
 
 from __future__ import annotations
@@ -16,11 +19,13 @@ from collections.abc import Iterable
 from typing import Final
 
 from agents.sandboxer.cgroups import base
-from agents.sandboxer.cgroups.base import CgroupBackend
+from agents.sandboxer.cgroups.base import CgroupBackend, Limits
 from agents.sandboxer.linux import syscalls
 from agents.sandboxer.spec import CPUS_MAX
 
 CPUS_ATTRIBUTES: Final = ("trusted.skerry-cpus", "user.skerry-cpus")
+PARENT_SUFFIX: Final = ".pod"
+"""No attempt's name has it, because those end with an epoch."""
 PAGE_BYTES: Final = os.sysconf("SC_PAGE_SIZE")
 OOM_RANK_STEP: Final = 256
 """The kill order is updated when a cgroup's usage has changed by 1/N of its limit."""
@@ -96,6 +101,48 @@ class KernelBackend(CgroupBackend):
         self._has_cpusets = False
         self._ranked: dict[str, tuple[int, int]] = {}
         """The (step of usage, processes) for which each cgroup's kill order was last set."""
+        self._parents: dict[str, str] = {}
+        """The parent of each cgroup that has one."""
+
+    def _find_parents(self) -> None:
+        """Read `_parents` from the tree that a previous sandboxer has left."""
+        for parent in base.subdirectories(self.tree_path()):
+            if parent.endswith(PARENT_SUFFIX):
+                self._parents |= dict.fromkeys(base.subdirectories(f"{self.tree_path()}/{parent}"), parent)
+
+    def _relative(self, name: str) -> str:
+        """Return a cgroup's path within the tree."""
+        return f"{self._parents[name]}/{name}" if name in self._parents else name
+
+    def path(self, name: str) -> str:
+        """See `CgroupBackend.path`."""
+        return f"{self.tree_path()}/{self._relative(name)}"
+
+    def names(self) -> list[str]:
+        """See `CgroupBackend.names`. A parent is listed only if a crash left it empty, so that recovery removes it."""
+        in_use = self._parents.values()
+        return sorted([*self._parents, *(name for name in super().names() if name not in in_use)])
+
+    def create(self, name: str, limits: Limits, identity: bytes) -> None:
+        """Create a cgroup with its limits and identity. On OSError, nothing is left behind."""
+        if limits.pod in self._parents:
+            self._parents[name] = self._parents[limits.pod]
+        try:
+            if limits.shared:
+                self._parents[name] = name + PARENT_SUFFIX
+                self._create_parent(self._parents[name], limits.shared)
+            self._create(name, limits, identity)
+        except OSError:
+            self.remove(name)
+            raise
+
+    @abstractmethod
+    def _create(self, name: str, limits: Limits, identity: bytes) -> None:
+        """Create a cgroup's directories, and write its limits and identity. Raises OSError."""
+
+    @abstractmethod
+    def _create_parent(self, name: str, limits: Limits) -> None:
+        """Create a cgroup that limits its children. Raises OSError."""
 
     @abstractmethod
     def _enable_cpusets(self) -> None:
@@ -166,6 +213,10 @@ class KernelBackend(CgroupBackend):
         had_cpus = self._has_cpusets and base.get_attribute(self.path(name), CPUS_ATTRIBUTES)
         if not self._remove(name):
             return False
+        parent = self._parents.get(name)
+        if parent and not base.subdirectories(f"{self.tree_path()}/{parent}") and not self._remove(parent):
+            return False
+        self._parents.pop(name, None)
         self._ranked.pop(name, None)
         if had_cpus:
             with contextlib.suppress(OSError):

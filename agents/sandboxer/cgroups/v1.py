@@ -49,22 +49,23 @@ class V1(kernel.KernelBackend):
             for tree in (self._trees["pids"], *self._other_trees):
                 base.make_tree(tree)
             base.lock_tree(self._trees["pids"])
+            self._find_parents()
             base.limit_tree_memory(f"{self._trees['memory']}/memory.limit_in_bytes")
             self._sweep()
             if os.path.isdir(self._optional.get("cpuset", "")):
                 self._restore_cpusets()
 
-    def create(self, name: str, limits: Limits, identity: bytes) -> None:
-        """Create a cgroup with its limits and identity. On OSError, nothing is left behind."""
-        try:
-            for tree in (self._trees["pids"], *self._other_trees):
-                os.mkdir(f"{tree}/{name}")
-            base.set_identity(self._dir("pids", name), identity)
-            self._set_limits(name, limits)
-            self._set_optional_limits(name, limits)
-        except OSError:
-            self.remove(name)
-            raise
+    def _create_parent(self, name: str, limits: Limits) -> None:
+        for directory in self._directories(name):
+            os.mkdir(directory)
+        self._set_limits(name, limits)
+
+    def _create(self, name: str, limits: Limits, identity: bytes) -> None:
+        for directory in self._directories(name):
+            os.mkdir(directory)
+        base.set_identity(self._dir("pids", name), identity)
+        self._set_limits(name, limits)
+        self._set_optional_limits(name, limits)
 
     def _set_limits(self, name: str, limits: Limits) -> None:
         cpu, memory = self._dir("cpu", name), self._dir("memory", name)
@@ -133,15 +134,15 @@ class V1(kernel.KernelBackend):
 
     def join_fds(self, name: str) -> list[int]:
         """Open the ``cgroup.procs`` files that a process writes "0" to in order to join. The caller closes them."""
-        files = [f"{tree}/{name}/cgroup.procs" for tree in (self._trees["pids"], *self._other_trees)]
+        files = [f"{directory}/cgroup.procs" for directory in self._directories(name)]
         optional = [f"{tree}/{name}/cgroup.procs" for tree in self._optional.values()]
         return _open_all([*files, *filter(os.path.exists, optional)])
 
     def members(self, name: str) -> list[int]:
         """Return the members across all hierarchies, because a process may have joined only some."""
         found: set[int] = set()
-        for tree in (self._trees["pids"], *self._other_trees):
-            found.update(base.processes(f"{tree}/{name}"))
+        for directory in self._directories(name):
+            found.update(base.processes(directory))
         return sorted(found)
 
     def kill(self, name: str) -> None:
@@ -200,8 +201,10 @@ class V1(kernel.KernelBackend):
         return event
 
     def _remove(self, name: str) -> bool:
-        removed = [base.remove_directories(f"{tree}/{name}") for tree in (*self._other_trees, *self._optional.values())]
-        return all(removed) and base.remove_directories(self._dir("pids", name))
+        main, *others = self._directories(name)
+        optional = [f"{tree}/{name}" for tree in self._optional.values()]
+        removed = [base.remove_directories(directory) for directory in (*others, *optional)]
+        return all(removed) and base.remove_directories(main)
 
     def remove_tree(self) -> bool:
         """Remove the node's tree. Return False if it still has cgroups."""
@@ -216,11 +219,15 @@ class V1(kernel.KernelBackend):
         return self._trees["pids"]
 
     def _dir(self, controller: str, name: str) -> str:
-        return f"{self._trees[controller]}/{name}"
+        return f"{self._trees[controller]}/{self._relative(name)}"
+
+    def _directories(self, name: str) -> list[str]:
+        """Return a cgroup's directories, the main one first. Those in the optional hierarchies never have a parent."""
+        return [f"{tree}/{self._relative(name)}" for tree in (self._trees["pids"], *self._other_trees)]
 
     def _sweep(self) -> None:
         """Remove cgroups that a crash left in other hierarchies without a counterpart in ``pids``."""
-        named = self.names()
+        named = [*self.names(), *self._parents.values()]
         for tree in (*self._other_trees, *self._optional.values()):
             for name in base.subdirectories(tree):
                 if name not in named:
@@ -273,16 +280,16 @@ class Hybrid(V1):
     def kill(self, name: str) -> None:
         """SIGKILL every process in the cgroup and its descendants, even if they are forking."""
         try:
-            write_kernel_file(f"{self._unified}/{name}/cgroup.kill", "1")
+            write_kernel_file(f"{self._unified}/{self._relative(name)}/cgroup.kill", "1")
         except FileNotFoundError:
             return
-        if set(self.members(name)) - set(base.processes(f"{self._unified}/{name}")):
+        if set(self.members(name)) - set(base.processes(f"{self._unified}/{self._relative(name)}")):
             super().kill(name)  # a process has joined v1 but not yet v2
 
     def set_frozen(self, name: str, frozen: bool) -> None:
         """Use the v2 freezer, whose processes can still be killed."""
-        write_kernel_file(f"{self._unified}/{name}/cgroup.freeze", str(int(frozen)))
+        write_kernel_file(f"{self._unified}/{self._relative(name)}/cgroup.freeze", str(int(frozen)))
 
     def stalled_us(self, name: str = "") -> tuple[int, int, int]:
         """See `CgroupBackend.stalled_us`."""
-        return kernel.read_stalled_us(f"{self._unified}/{name}")
+        return kernel.read_stalled_us(f"{self._unified}/{self._relative(name)}")

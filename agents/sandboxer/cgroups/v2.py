@@ -38,6 +38,7 @@ class V2(kernel.KernelBackend):
             self._delegate(CONTROLLERS)
             base.make_tree(self._tree)
             base.lock_tree(self._tree)
+            self._find_parents()
             base.limit_tree_memory(f"{self._tree}/memory.max")
             _enable(self._tree, CONTROLLERS)
             if "cpuset" in _words(f"{self._tree}/cgroup.subtree_control"):
@@ -54,7 +55,8 @@ class V2(kernel.KernelBackend):
             self._delegate((controller,))
         except CgroupError as error:
             raise OSError(str(error)) from error
-        _enable(self._tree, (controller,))
+        for directory in ("", *dict.fromkeys(self._parents.values())):
+            _enable(f"{self._tree}/{directory}", (controller,))
 
     def _enable_cpusets(self) -> None:
         self._enable_optional("cpuset")
@@ -81,34 +83,26 @@ class V2(kernel.KernelBackend):
                     " (a non-root cgroup that contains processes cannot delegate controllers)"
                 ) from error
 
-    def create(self, name: str, limits: Limits, identity: bytes) -> None:
-        """Create a cgroup with its limits and identity. On OSError, nothing is left behind."""
+    def _create_parent(self, name: str, limits: Limits) -> None:
         group = self.path(name)
         os.mkdir(group)
-        try:
-            base.set_identity(group, identity)
-            if limits.cpu_millicores and not limits.cpus:
-                write_kernel_file(f"{group}/cpu.max", f"{limits.quota_us} {base.PERIOD_US}")
-            if limits.cpu_request_millicores:
-                write_kernel_file(f"{group}/cpu.weight", str(limits.weight))
-            if limits.memory_bytes:
-                write_kernel_file(f"{group}/memory.max", str(limits.memory_bytes))
-            with contextlib.suppress(FileNotFoundError):  # a kernel without swap
-                write_kernel_file(f"{group}/memory.swap.max", "0")
-            write_kernel_file(f"{group}/memory.oom.group", "1")
-            if limits.pids:
-                write_kernel_file(f"{group}/pids.max", str(limits.pids))
-            self._assign_cpus(name, limits.cpus)
-            if limits.io:
-                self._require("io", "I/O limits")
-                self._enable_optional("io")
-                rates = [f"{key}={limit or 'max'}" for key, limit in zip(IO_KEYS, limits.io, strict=True)]
-                kernel.limit_disks(f"{group}/io.max", " ".join(rates))
-            if limits.denied_devices and "devices" in self.controllers():
-                devices.deny(group, devices.numbers(limits.denied_devices))
-        except OSError:
-            self.remove(name)
-            raise
+        _set_limits(group, limits)  # without memory.oom.group, so that an OOM kill ends only one container
+        _enable(group, (*CONTROLLERS, *(("cpuset",) if self._has_cpusets else ())))
+
+    def _create(self, name: str, limits: Limits, identity: bytes) -> None:
+        group = self.path(name)
+        os.mkdir(group)
+        base.set_identity(group, identity)
+        _set_limits(group, limits)
+        write_kernel_file(f"{group}/memory.oom.group", "1")
+        self._assign_cpus(name, limits.cpus)
+        if limits.io:
+            self._require("io", "I/O limits")
+            self._enable_optional("io")
+            rates = [f"{key}={limit or 'max'}" for key, limit in zip(IO_KEYS, limits.io, strict=True)]
+            kernel.limit_disks(f"{group}/io.max", " ".join(rates))
+        if limits.denied_devices and "devices" in self.controllers():
+            devices.deny(group, devices.numbers(limits.denied_devices))
 
     def join_fds(self, name: str) -> list[int]:
         """Open the ``cgroup.procs`` files that a process writes "0" to in order to join. The caller closes them."""
@@ -171,6 +165,19 @@ class V2(kernel.KernelBackend):
     def tree_path(self) -> str:
         """Return the tree's directory, which stores the node's lease."""
         return self._tree
+
+
+def _set_limits(group: str, limits: Limits) -> None:
+    if limits.cpu_millicores and not limits.cpus:
+        write_kernel_file(f"{group}/cpu.max", f"{limits.quota_us} {base.PERIOD_US}")
+    if limits.cpu_request_millicores:
+        write_kernel_file(f"{group}/cpu.weight", str(limits.weight))
+    if limits.memory_bytes:
+        write_kernel_file(f"{group}/memory.max", str(limits.memory_bytes))
+    with contextlib.suppress(FileNotFoundError):  # a kernel without swap
+        write_kernel_file(f"{group}/memory.swap.max", "0")
+    if limits.pids:
+        write_kernel_file(f"{group}/pids.max", str(limits.pids))
 
 
 def _words(path: str) -> list[str]:

@@ -175,7 +175,10 @@ def _pod(rng: Random) -> Fields:
     # Under restartPolicy Never, a failed helper would keep the pod unready, and its rollout would never end.
     containers = [_beside(rng, "helper", 0)] if not sidecars or rng.random() < 0.5 else []
     volumes = [{"name": "common", "emptyDir": {}}]
-    return {"containerName": "app", "initContainers": sidecars, "containers": containers, "volumes": volumes}
+    pod: Fields = {"containerName": "app", "initContainers": sidecars, "containers": containers, "volumes": volumes}
+    if containers and len(sidecars) == 2:
+        pod["pod_resources"] = {"requests": {"memory": "160Mi"}, "limits": {"cpu": "64"}}
+    return pod
 
 
 def _probe(rng: Random) -> Fields:

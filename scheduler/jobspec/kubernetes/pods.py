@@ -48,6 +48,10 @@ def translate_pod(pod: Fields, job: Json) -> None:
     if not containers:
         pod.refuse("containers", "a pod needs a container")
     _add_containers(containers, list(pod.children("initContainers")), context, job)
+    if shared := {
+        part: amounts for part, amounts in pod.child("resources").take("requests", "limits").items() if amounts
+    }:
+        job["pod_resources"] = shared
     if volumes := [translate_volume(volume) for volume in pod.children("volumes")]:
         job["volumes"] = volumes
     job["terminationGracePeriodSeconds"] = pod.get("terminationGracePeriodSeconds", int, DEFAULT_GRACE_S)

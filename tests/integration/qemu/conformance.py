@@ -167,10 +167,10 @@ class Conformance(unittest.TestCase):
         points = sorted({*mounts.v1.values(), *([mounts.v2] if mounts.v2 else [])})
         return [f"{point}/{tree}" for point in points if os.path.isdir(f"{point}/{tree}")]
 
-    def limit(self, allocation: str, v1_controller: str, v1_file: str, v2_file: str) -> str:
+    def limit(self, allocation: str, v1_controller: str, v1_file: str, v2_file: str, suffix: str = "") -> str:
         mounts = detect.read_mounts()
         point, file = (mounts.v2, v2_file) if KIND == "v2" else (mounts.v1[v1_controller], v1_file)
-        name = protocol.directory_name(allocation, 1)
+        name = protocol.directory_name(allocation, 1) + suffix
         return Path(point, detect.tree_name(None, CLUSTER, self.node), name, file).read_text().strip()
 
     def output(self, allocation: str, stream: str = "stdout") -> str:
@@ -192,6 +192,17 @@ class Conformance(unittest.TestCase):
         assert said[10:15] == ["NoNewPrivs:", "1", "Seccomp:", "2", "me-0"]
         assert said[15:17] == ["/proc/1", "/proc/2"]
         assert len(said) <= 18
+
+    def test_shared_limits_are_on_the_parent_of_a_pods_containers(self) -> None:
+        pod = self.client.start("c14/p.0", "-", is_pod=True, shared=[250, 48 << 20, 200], network="none")
+        member: dict[str, Any] = {"pod": "c14/p.0", "memory_bytes": 0, "network": "none"}
+        idle = self.client.start("c14/p.0/idle", "sleep", "100", **member)
+        self.client.start("c14/p.0/hog", *PYTHON, HOG, **member)
+        assert self.client.exit_of("c14/p.0/hog")["reason"] == "oom"
+        assert alive(idle["pid"])
+        assert alive(pod["pid"])
+        assert self.limit("c14/p.0", "cpu", "cpu.cfs_quota_us", "cpu.max", ".pod").split()[0] == "25000"
+        assert self.limit("c14/p.0", "memory", "memory.limit_in_bytes", "memory.max", ".pod") == str(48 << 20)
 
     def test_limit_files_equal_the_spec(self) -> None:
         limits = {"cpu_millicores": 250, "memory_bytes": 48 << 20, "pids": 7}

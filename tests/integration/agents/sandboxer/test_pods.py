@@ -42,10 +42,10 @@ def assign(pod: str, memory: int = 0) -> Assignment:
     return assignment(pod, "-", memory=memory, grace_s=1, on_disconnect=pod.partition("/")[0], network="none")
 
 
-async def start_pod(node: Rig, pod: str) -> WorkloadRecord:
+async def start_pod(node: Rig, pod: str, **fields: object) -> WorkloadRecord:
     assigned = assign(pod)
     launch = Launch.of(assigned, POD)
-    launch.spec |= {"driver": "process", "rootfs": ""}
+    launch.spec |= {"driver": "process", "rootfs": "", **fields}
     return await node.client.start(assigned, launch=launch)
 
 
@@ -93,6 +93,25 @@ async def test_containers_share_the_network_and_have_their_own_limits_output_and
     await node.client.stop(pod.allocation, 1, reason=FINISHED)
     assert await exit_of(node, pod) == outcome
     assert not any(alive(each.pid) for each in (pod, large, other))
+
+
+async def test_containers_share_the_limits_of_their_pod_also_after_adoption(node: Rig) -> None:
+    limit = 64 << 20
+    hold = "mkfifo fifo; dd if=/dev/zero of=fifo bs=40M count=1 & exec <fifo; head -c 1 >/dev/null; " + PROGRAMS["wait"]
+    pod = await start_pod(node, "keep/shared.0", shared=[500, limit, 200])
+    idle = await start_in(node, pod, "idle", PROGRAMS["wait"], memory=limit)
+    first = await start_in(node, pod, "first", hold, memory=limit)
+    await node.kill_sandboxer()
+    await node.connect()
+    second = await start_in(node, pod, "second", hold.replace("echo ready", ":"), memory=limit)
+    await eventually(lambda: not (alive(first.pid) and alive(second.pid)), "one container was killed")
+    assert (await exit_of(node, second if alive(first.pid) else first)).reason == "oom"
+    assert alive(pod.pid)
+    assert alive(idle.pid)
+    parent = Path(pod.cgroup).parent
+    assert Path(second.cgroup).parent == parent
+    await node.client.stop(pod.allocation, 1)
+    await eventually(lambda: not parent.exists(), "the pod's cgroups were removed")
 
 
 async def test_container_is_adopted_and_restarted_with_fresh_files_until_its_pod_stops(node: Rig) -> None:

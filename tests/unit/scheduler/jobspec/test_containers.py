@@ -9,6 +9,7 @@ import pytest
 from scheduler.errors import JobFileError
 from scheduler.jobspec.kubernetes.convert import convert
 from scheduler.jobspec.resolve import resolve_object
+from scheduler.model.types import ResolvedJob
 from tests.unit.scheduler.jobspec.test_kubernetes import manifest
 
 HELPER = {"name": "helper", "image": "app:1"}
@@ -32,6 +33,7 @@ def test_request_is_that_of_the_largest_stage(init_cpu: float, request_millicore
     [
         ({"containers": [HELPER], "runtimeClassName": "gvisor"}, "gvisor does not support several containers"),
         ({"initContainers": [SIDECAR], "runtimeClassName": "microvm"}, "microvm does not support sidecars"),
+        ({"pod_resources": {"limits": {"cpu": 1}}, "runtimeClassName": "gvisor"}, "not support pod-level resources"),
         ({"containers": [HELPER | {"name": "main"}]}, "two containers are named main"),
         ({"containers": [{"name": "empty"}]}, "container empty needs an image or a command"),
         ({"containers": [limited(HELPER, -1)]}, r"containers\[0\].resources.limits.cpu"),
@@ -50,6 +52,57 @@ def test_request_is_that_of_the_largest_stage(init_cpu: float, request_millicore
 def test_invalid_container_is_refused_by_name(fields: dict[str, Any], message: str) -> None:
     with pytest.raises(JobFileError, match=message):
         resolve_object({"name": "web", "image": "app:1", **fields})
+
+
+def pod_with(shared: dict[str, Any], *own: dict[str, Any], **pod: Any) -> ResolvedJob:
+    containers = [HELPER | {"name": f"c{number}", "resources": each} for number, each in enumerate(own)]
+    (job,) = convert([manifest("Deployment", pod={"resources": shared, "containers": containers, **pod})]).jobs
+    return resolve_object(job)
+
+
+def cpu(request: float = 0, limit: float = 0) -> dict[str, Any]:
+    return {part: {"cpu": amount} for part, amount in (("requests", request), ("limits", limit)) if amount}
+
+
+@pytest.mark.parametrize(
+    ("shared", "own", "total", "each"),
+    [
+        (cpu(limit=2), [{}], (2000, 2000), [(2000, 2000)]),
+        (cpu(limit=0.05), [{}, {}], (50, 50), [(25, 50), (25, 50)]),
+        (cpu(limit=2), [cpu(0.5), {}], (500, 2000), [(500, 2000), (1, 2000)]),
+        (cpu(1, 2), [cpu(limit=0.4), {}, {}], (1000, 2000), [(400, 400), (300, 2000), (300, 2000)]),
+        (cpu(1, 2), [cpu(0.1, 2), cpu(0.1, 2)], (1000, 2000), [(100, 2000), (100, 2000)]),
+        (cpu(1), [{}, cpu(limit=0.5)], (1000, 0), [(500, 0), (500, 500)]),
+        ({"limits": {"memory": "1Gi"}}, [{}, {}], (200, 0), [(100, 0), (100, 0)]),
+    ],
+)
+def test_pod_resources_have_the_defaults_of_kubernetes(
+    shared: dict[str, Any], own: list[dict[str, Any]], total: tuple[int, int], each: list[tuple[int, int]]
+) -> None:
+    job = pod_with(shared, *own)
+    assert (job.cpu_millicores, job.workload.limits.cpu_millicores) == total
+    assert [(amounts.cpu_millicores, amounts.limits.cpu_millicores) for amounts in job.workload.amounts] == each
+
+
+def test_init_container_gets_the_limit_of_its_pod_and_not_of_the_main_container() -> None:
+    job = pod_with(cpu(limit=2), cpu(limit=1), initContainers=[HELPER])
+    assert (job.cpu_millicores, job.workload.amounts[1].limits.cpu_millicores) == (1000, 2000)
+
+
+@pytest.mark.parametrize(
+    ("shared", "own", "message"),
+    [
+        (cpu(2, 1), [{}], r"pod_resources.requests.cpu \(2\) is more than pod_resources.limits.cpu"),
+        (cpu(1), [cpu(0.6), cpu(0.6)], "requests.cpu .* that the containers request"),
+        (cpu(limit=1), [cpu(limit=0.6), cpu(limit=0.6)], "limits.cpu .* that the containers request"),
+        (cpu(limit=1), [{}, cpu(0.1, 2)], "less than the limit of container c1"),
+        ({"limits": {"memory": "lots"}}, [{}], "pod_resources.limits.memory"),
+        ({"limits": {"hugepages-2Mi": "2Mi"}}, [{}], "spec.resources.limits.hugepages-2Mi"),
+    ],
+)
+def test_invalid_pod_resources_are_refused(shared: dict[str, Any], own: list[dict[str, Any]], message: str) -> None:
+    with pytest.raises(JobFileError, match=message):
+        pod_with(shared, *own)
 
 
 def test_only_container_of_a_pod_keeps_its_name_for_logs_and_exec() -> None:
