@@ -31,17 +31,18 @@ class DownwardApi:
         assignment, workload = launch.assignment, launch.assignment.workload
         name, _, key = path.removesuffix("']").partition("['")
         index = assignment.allocation.rpartition(".")[2]
+        pod_name = workload.job if workload.naming == "Pod" else f"{workload.job}-{index}"
         if name in ("metadata.labels", "metadata.annotations"):
-            entries = dict(assignment.labels) if name == "metadata.labels" else workload.task.annotations
-            if key in (POD_INDEX_LABEL, COMPLETION_INDEX_LABEL):
-                return entries.get(key, index)
-            if key == POD_NAME_LABEL:
-                return entries.get(key, f"{workload.job}-{index}")
+            entries = dict(assignment.labels if name == "metadata.labels" else workload.task.annotations)
+            if workload.indexed:
+                entries[COMPLETION_INDEX_LABEL] = index
+            if workload.naming == "StatefulSet" and name == "metadata.labels":
+                entries |= {POD_INDEX_LABEL: index, POD_NAME_LABEL: pod_name}
             return entries.get(key, "") if key else _listing(entries)
         address = launch.spec.get("address") or self.address
         identity = f"{self.node}/{assignment.allocation}/{assignment.epoch}"
         return {
-            "metadata.name": f"{workload.job}-{index}",
+            "metadata.name": pod_name,
             "metadata.namespace": workload.namespace,
             "metadata.uid": str(uuid.uuid5(uuid.NAMESPACE_URL, identity)),
             "spec.nodeName": self.node,

@@ -400,7 +400,7 @@ class JobHandlers:
             with state.store.jobs.guard(job, "explaining"):
                 detail = replace(detail, rollout=state.rollout(key, now_ms))
                 if detail.schedule:
-                    due_ms = None if job.stopped or job.quarantine else next_run_ms(job, now_ms)
+                    due_ms = next_run_ms(job, now_ms) if job.is_scheduled else None
                     detail = replace(detail, next_run_ms=due_ms)
         except JobError as error:
             failure = error

@@ -97,7 +97,7 @@ class _DryRun:
         if result.code:
             return replace(plan, reason=result.message, hint=result.hint)
         if command.job.cron != NO_CRON:  # simulate one run
-            plan = replace(plan, next_run_ms=next_ms(command.job.cron, now_ms))
+            plan = replace(plan, next_run_ms=None if command.job.cron.suspend else next_ms(command.job.cron, now_ms))
             # Only a time after the schedule's cursor is due, and a new schedule has its cursor at `now_ms`.
             due_ms = max(now_ms, self.state.store.jobs.by_id[job].runs.cursor_ms + 1)
             self._apply(StartRuns((Run(job, result.version, due_ms),), now_ms))

@@ -207,7 +207,7 @@ def _job(name: str) -> Member:
 
 
 def _labels(job: JobRecord) -> dict[str, str]:
-    return {**dict(job.spec.rules.labels), JOB_LABEL: job.name}
+    return {**dict(job.spec.rules.labels), JOB_LABEL: job.spec.owner}
 
 
 def _checked(result: Result) -> Result:

@@ -168,8 +168,12 @@ def _describe_rollout(store: StateStore, job: JobRecord, now_ms: int) -> str:
 
 
 def _schedule_note(state: ClusterState, job: JobRecord) -> str:
-    """Describe the schedule that an idle periodic job is waiting for."""
+    """Describe a periodic job's overlapping runs, or the schedule that it is waiting for."""
     cron = job.spec.cron
+    if runs := state.store.jobs.overlapping_runs(job):
+        return f"other runs are active as {', '.join(run.id for run in runs)}; "
+    if cron.suspend:
+        return "its schedule is suspended; "
     idle = cron != NO_CRON and not count_unfinished(state.store, job)
     return f"waiting for its next run, {cron.schedule} ({cron.zone}); " if idle else ""
 

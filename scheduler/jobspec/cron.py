@@ -7,6 +7,7 @@ local time matches. cronsim only sees naive times, because its own zone handling
 
 from __future__ import annotations
 
+import re
 from bisect import bisect_left
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta, tzinfo
@@ -17,7 +18,8 @@ from cronsim import CronSim, CronSimError
 
 from scheduler.errors import JobFileError
 from scheduler.jobspec.schema import JobSpec
-from scheduler.model.types import NO_CRON, CronSchedule
+from scheduler.model.task import NAME_PATTERN
+from scheduler.model.types import NO_CRON, CronSchedule, run_names
 
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _SECOND: Final = timedelta(seconds=1)
@@ -44,7 +46,8 @@ def resolve_schedule(spec: JobSpec) -> CronSchedule:
         JobFileError: The schedule is invalid, never fires or belongs to a service.
     """
     if spec.schedule is None:
-        for name, value in (("timeZone", spec.time_zone), ("concurrencyPolicy", spec.concurrency_policy)):
+        options = {"timeZone": spec.time_zone, "concurrencyPolicy": spec.concurrency_policy, "suspend": spec.suspend}
+        for name, value in options.items():
             if value is not None:
                 raise JobFileError(f"{name} requires a schedule", hint="add a schedule", field=name)
         return NO_CRON
@@ -55,7 +58,11 @@ def resolve_schedule(spec: JobSpec) -> CronSchedule:
             field="schedule",
         )
     schedule = " ".join(spec.schedule.split())
-    cron = CronSchedule(_MACROS.get(schedule, schedule), spec.time_zone or "UTC", spec.concurrency_policy or "Forbid")
+    overlap = spec.concurrency_policy or "Forbid"
+    if overlap == "Allow" and not re.fullmatch(NAME_PATTERN, longest := run_names(spec.name)[-1]):
+        why = f"name is too long for concurrencyPolicy Allow, which may need a job named {longest}"
+        raise JobFileError(why, hint="shorten it, so that such a name has at most 63 characters", field="name")
+    cron = CronSchedule(_MACROS.get(schedule, schedule), spec.time_zone or "UTC", overlap, bool(spec.suspend))
     _check(cron)
     return cron
 

@@ -77,6 +77,8 @@ _FORMATTED: Final[dict[str, tuple[str, Callable[[Any], Any]]]] = {
     "overlap": ("concurrencyPolicy", str),
 }
 """Fields with another name or unit in the job file: (name, formatter)."""
+_DERIVED: Final = ("proportions.", "drivers.", "amounts.", "naming.")
+"""Fields that follow from others that are compared."""
 
 
 def diff_jobs(before: ResolvedJob, after: ResolvedJob, *, reveal: bool = False) -> list[FieldChange]:
@@ -90,7 +92,7 @@ def diff_jobs(before: ResolvedJob, after: ResolvedJob, *, reveal: bool = False) 
 
 def _diff(path: str, before: Any, after: Any, shown_before: Any, shown_after: Any) -> Iterator[FieldChange]:
     """Compare `before` with `after`, and describe the differences with the values to be shown in their place."""
-    if before == after or path in ("proportions.", "drivers.", "amounts."):  # they follow from fields that are compared
+    if before == after or path in _DERIVED:
         return
     if isinstance(before, Pins):
         yield from _diff_pins(before, after)

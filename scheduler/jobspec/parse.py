@@ -133,7 +133,8 @@ HINTS: Final = {
     "schedule": SCHEDULE_HINT,
     "timeZone": "name a zone of the tz database, such as Europe/Zurich; UTC is the default",
     "schedulerName": "name a profile, such as binpack; `skerry scheduler show` lists them",
-    "concurrencyPolicy": "use Forbid (the default: skip a run while the previous one is active) or Replace",
+    "concurrencyPolicy": "use Forbid (the default: skip a run while the previous one is active), Replace or Allow",
+    "suspend": "use true or false",
 }
 
 _LABEL_KEYS_HINT: Final = (

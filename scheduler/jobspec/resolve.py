@@ -276,6 +276,7 @@ def resolve(spec: JobSpec) -> ResolvedJob:
         amounts=amounts,
         on_disconnect="keep" if spec.on_disconnect == "replace" and is_pinned else spec.on_disconnect,
         indexed=spec.completion_mode == "Indexed",
+        naming=spec.kubernetes_kind if spec.kubernetes_kind in ("Pod", "StatefulSet") else None,
         **asdict(network),
     )
     backoff = _default_backoff_limit(spec, policy) if spec.backoff_limit is None else spec.backoff_limit

@@ -204,7 +204,7 @@ class JobSpec(Task, frozen=True, forbid_unknown_fields=True, kw_only=True, omit_
     kind: Literal["service", "batch", "system"] = "service"
     """A `service` runs until it is stopped, a `batch` job to completion, and a `system` job on every eligible node."""
     kubernetes_kind: Literal["Pod", "StatefulSet", "ReplicaSet", "ReplicationController"] | None = None
-    """Set for a job from such a manifest, so that it cannot replace a running Deployment or Job of the same name."""
+    """The kind of the job's manifest. It affects the downward API, and no other kind can replace the running job."""
     replicas: Annotated[int, Meta(ge=0, le=REPLICAS_MAX)] | UnsetType = UNSET
     """The number of allocations. Default: 1. A system job cannot set it. With `autoscaling`, only the first count."""
     autoscaling: Autoscaling | None = None
@@ -287,8 +287,10 @@ class JobSpec(Task, frozen=True, forbid_unknown_fields=True, kw_only=True, omit_
     """The cron schedule of a batch job, such as ``*/5 * * * *``."""
     time_zone: Annotated[str, Meta(max_length=64)] | None = field(default=None, name="timeZone")
     """The time zone of `schedule`, such as `Europe/Zurich`. Default: UTC."""
-    concurrency_policy: Literal["Forbid", "Replace"] | None = field(default=None, name="concurrencyPolicy")
-    """If the previous scheduled run is still active: `Forbid` (default) skips the new run, `Replace` stops the old."""
+    concurrency_policy: Literal["Allow", "Forbid", "Replace"] | None = field(default=None, name="concurrencyPolicy")
+    """If a run is still active: `Forbid` (default) skips the new one, `Replace` stops the old, `Allow` runs both."""
+    suspend: bool | None = None
+    """Start no new runs of `schedule`. Active runs continue."""
     deadline: Annotated[str, Meta(max_length=64)] | None = None
     """When a batch job must have finished: a time with a zone, or a duration after submission, such as `2h`."""
     estimated_run_time: Annotated[str, Meta(max_length=64)] | None = None

@@ -33,6 +33,7 @@ from scheduler.model.types import (
     PortMapping,
     PortNumber,
     Requirement,
+    run_names,
 )
 
 DYNAMIC_PORTS: Final = range(61_000, 65_536)
@@ -207,7 +208,10 @@ class JobEntry(Struct, frozen=True, array_like=True):
     def all_labels(self) -> dict[str, str]:
         """Return the labels that policies see. A job cannot forge the two that hold its name and namespace."""
         namespace, _, name = self.id.partition("/")
-        return {**dict(self.labels), JOB_LABEL: name, NAMESPACE_NAME: namespace}
+        labels = dict(self.labels)
+        if JOB_LABEL in labels and name in run_names(labels[JOB_LABEL]):  # an overlapping run counts as its job
+            name = labels[JOB_LABEL]
+        return {**labels, JOB_LABEL: name, NAMESPACE_NAME: namespace}
 
 
 class Policy(Struct, frozen=True):

@@ -60,13 +60,15 @@ from scheduler.model.types import (
 from scheduler.model.volumes import Entries
 from skerry.base.decoding import DECODE_ERRORS
 
-VERSION = 4
+VERSION = 5
 """The newest command version that this build supports."""
 RULES = 1
 """The newest version that changed the behaviour of an existing command.
 
 The leader stamps it on every entry once all replicas support it. Entries with a lower version keep the old behaviour.
 """
+OVERLAP_VERSION = 5
+"""The command version that introduced overlapping runs, `CronSchedule.suspend` and `Workload.naming`."""
 SUBMIT_PLAN_VERSION = 3
 """The command version that introduced `SubmitJob.plan`."""
 APPLICATIONS_VERSION = 4
@@ -1054,6 +1056,8 @@ def version_of(command: Command) -> int:
     if isinstance(inner, SubmitJobs):
         return max((version_of(SubmitJob(job, "", -1, 0)) for job, _ in inner.jobs), default=1)
     if isinstance(inner, SubmitJob):
+        if inner.job.cron.overlap == "Allow" or inner.job.cron.suspend or inner.job.workload.naming:
+            return OVERLAP_VERSION
         if inner.plan is not None:
             return max(SUBMIT_PLAN_VERSION, version_of(SubmitJob(inner.job, "", -1, 0)))
         return max((TASK_FIELD_VERSIONS[name] for name in task_fields(inner.job.workload.task)), default=1)

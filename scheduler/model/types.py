@@ -389,6 +389,8 @@ class Workload(Struct, frozen=True, gc=False, array_like=True):
     """Each container's own resources, the main one's first. Empty if `limits` and the job's requests apply to all."""
     indexed: bool = False
     """Whether its containers get their allocation's ordinal in ``JOB_COMPLETION_INDEX``."""
+    naming: Literal["Pod", "StatefulSet"] | None = None
+    """`ResolvedJob.kubernetes_kind`, if the downward API gives that kind another name or further labels."""
 
     def __post_init__(self) -> None:
         """Raise ValueError if the port fields are inconsistent. This also runs on decoding."""
@@ -487,11 +489,19 @@ class CronSchedule(Struct, frozen=True, gc=False, array_like=True):
     """Minute, hour, day, month and weekday, as in crontab(5)."""
     zone: Annotated[str, Meta(max_length=64)] = "UTC"
     """The time zone, by its tz database name."""
-    overlap: Literal["Forbid", "Replace"] = "Forbid"
-    """If the previous run is still active: skip the new run (Forbid) or stop the previous one (Replace)."""
+    overlap: Literal["Allow", "Forbid", "Replace"] = "Forbid"
+    """If a run is still active: start another (Allow), skip the new run (Forbid) or stop the active one (Replace)."""
+    suspend: bool = False
+    """Whether no new runs start."""
 
 
 NO_CRON = CronSchedule()
+CONCURRENT_RUNS_MAX = 10
+
+
+def run_names(job: str) -> list[str]:
+    """Return the names that the overlapping runs of a periodic job can have. The first run is the job itself."""
+    return [f"{job}-run-{number}" for number in range(2, CONCURRENT_RUNS_MAX + 1)]
 
 
 class Proportions(Struct, frozen=True, gc=False, array_like=True):
@@ -580,8 +590,15 @@ class ResolvedJob(Struct, frozen=True, gc=False, array_like=True):
         return -1 if self.batch.backoff_limit_per_index is None else self.batch.backoff_limit_per_index
 
     @property
+    def owner(self) -> str:
+        """The value of its `JOB_LABEL`: its own name, or for an overlapping run the name of the periodic job."""
+        return dict(self.rules.labels).get(JOB_LABEL, self.workload.job)
+
+    @property
     def full_kind(self) -> str:
         """The job's kind, such as ``periodic batch job``. A job that is in use cannot change its kind."""
+        if self.owner != self.workload.job:
+            return f"run of {self.owner}"
         kind = f"{'periodic ' * (self.cron != NO_CRON)}{self.workload.kind} job"
         return f"{self.kubernetes_kind} ({kind})" if self.kubernetes_kind else kind
 

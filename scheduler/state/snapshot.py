@@ -175,7 +175,7 @@ def _count_holding(store: StateStore) -> dict[int, int]:
     return dict(zip(numbers.tolist(), counts.tolist(), strict=True))
 
 
-FORMAT: Final = 13
+FORMAT: Final = 14
 """The version of the stream and the digest. Raise it whenever the bytes of a page change."""
 CHUNK_BYTES: Final = 256 << 10
 _OBJECT_BYTES_MAX: Final = PAGE_BYTES_MAX

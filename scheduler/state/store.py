@@ -200,7 +200,7 @@ class StateStore:
             self.nodes.count_dynamic(slot, job.namespace, ports, 1)
         if job.spec.workload.task.volumes:
             claims = claims_of(job.spec.workload, ordinal)
-            if application := self.applications.owner(Member("job", job.namespace, job.name)):
+            if application := self.applications.owner(Member("job", job.namespace, job.spec.owner)):
                 # Only the volumes that this placement creates: an existing one may hold someone else's data.
                 for volume in claims:
                     if volume not in self.volumes.named:

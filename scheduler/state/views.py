@@ -376,6 +376,8 @@ def state_of(store: StateStore, job: JobRecord, state_counts: AllocationCounts) 
             return JobState.STOPPING if state_counts.stopping else JobState.COMPLETE
     if job.progress.closed and job.live and not job.stopped:
         return JobState.RUNNING
+    if not job.live and not state_counts.waiting and (runs := store.jobs.overlapping_runs(job)):
+        return JobState.RUNNING if any(run.live for run in runs) else JobState.PENDING
     complete, broken = _count_finished(store, job)
     if job.gang_failed and not state_counts.stopping:
         broken = job.replicas - complete
@@ -537,6 +539,10 @@ def job_head(store: StateStore, job: JobRecord, *, reveal: bool = False) -> JobD
         time_zone=spec.cron.zone if is_periodic else "",
         concurrency_policy=spec.cron.overlap if is_periodic else "",
         last_run_ms=job.runs.due_ms if is_periodic else None,
+        suspend=spec.cron.suspend,
+        overlapping_runs=tuple(run.id for run in store.jobs.overlapping_runs(job)),
+        skipped_run_ms=job.runs.skipped_ms or None,
+        skipped_reason=job.runs.skipped_reason,
         disruption_budget=_budget(store, job),
         rollout=None,
         reason="",

@@ -650,7 +650,14 @@ def _format_schedule(response: JobDetail) -> str:
     for when, time_ms in (("last due", response.last_run_ms), ("next", response.next_run_ms)):
         if time_ms:
             runs.append(f"{when} {_format_time(time_ms)}")
-    return ", ".join(runs)
+    if response.suspend:
+        runs.append("suspended")
+    lines = [", ".join(runs)]
+    if response.overlapping_runs:
+        lines.append(f"other active runs: {', '.join(response.overlapping_runs)}")
+    if response.skipped_run_ms:
+        lines.append(f"skipped the run of {_format_time(response.skipped_run_ms)}: {response.skipped_reason}")
+    return "\n".join(lines)
 
 
 def _format_time(time_ms: int) -> str:

@@ -348,6 +348,7 @@ def concurrency_policy(trace: Trace) -> Finding:
 
     With `Forbid`, a run must not start while an attempt of an earlier run is live.
     Attempts on lost nodes do not count, except `on_disconnect: keep` ones whose node is not marked out of service.
+    Only `Allow` starts overlapping runs.
     """
     verdict = Verdict("concurrency-policy")
     kept = {(each.allocation, each.epoch) for found in attempts(trace).values() for each in found if each.keeps}
@@ -355,7 +356,7 @@ def concurrency_policy(trace: Trace) -> Finding:
         lost = _LostNodes(kept)
         last_run: dict[str, Event] = {}
         rewound: set[str] = set()
-        forbids_overlap: dict[str, bool] = {}
+        policies: dict[str, object] = {}
         live: dict[str, dict[tuple[str, int], Event]] = {}
         for event in events:
             if event.k == "node":
@@ -372,15 +373,18 @@ def concurrency_policy(trace: Trace) -> Finding:
                 if event.get("do") == "collect":
                     last_run.pop(job, None)
                 elif event.get("do") == "submit":
-                    forbids_overlap[job] = event.get("overlap") == "Forbid"
+                    policies[job] = event.get("overlap")
             elif event.get("phase") == "schedule-rewound":
                 rewound.add(job)
-            elif event.get("phase") == "run":
+            elif event.get("phase") in ("run", "run-overlaps"):
                 verdict.checked += 1
                 before, seen = last_run.get(job), f"at index {event.number('index')} (as applied by {incarnation[0]})"
                 if before is not None and job not in rewound and before.number("due_ms") >= event.number("due_ms"):
                     verdict.violated(f"{job} ran twice for one scheduled time {seen}", before, event)
-                if forbids_overlap.get(job) and (others := list(filter(lost.blocks, live.get(job, {}).values()))):
+                if event.get("phase") == "run-overlaps" and policies.get(job) != "Allow":
+                    verdict.violated(f"{job} started an overlapping run {seen} without the policy Allow", event)
+                others = list(filter(lost.blocks, live.get(job, {}).values()))
+                if policies.get(job) == "Forbid" and others:
                     verdict.violated(f"{job} started a run {seen} while one was active", event, *others)
                 last_run[job] = event
                 rewound.discard(job)

@@ -554,16 +554,20 @@ def check_job_specs(state: FSM, processes: Mapping[str, Mapping[AttemptKey, Work
 
 
 def check_periodic_runs(state: FSM, files: JobFiles, now_ms: int) -> str:
-    """Check that no periodic job missed its most recent scheduled time.
+    """Check that no periodic job missed its most recent scheduled time, and that a stopped one has no active run.
 
     Args:
         state: The state of a fully caught-up replica.
         files: The acknowledged job files. Schedules must have the form "every N seconds".
         now_ms: True wall time.
     """
+    for run in state.store.jobs:
+        owner = state.store.jobs.get(f"{run.namespace}/{run.spec.owner}")
+        if (owner is None or owner.stopped) and not run.stopped and (run.live or len(run.pending)):
+            return f"{run.id} is active, although its periodic job was stopped"
     for name, file in sorted(files.items()):
         record = state.store.jobs.get(qualified_name(name))
-        if record is None or "schedule" not in file:
+        if record is None or "schedule" not in file or file.get("suspend"):
             continue
         every_ms = 1_000 * int(file["schedule"].removeprefix("*/").partition(" ")[0])
         silent_ms = now_ms - max(record.runs.due_ms, record.status.time_ms)

@@ -621,6 +621,10 @@ def _periodic_calls(rng: Random, profile: Profile, end_ms: int) -> list[Call]:
     calls = [_call(rng, profile, at_ms, "submit", "clock", 1, job=job)]
     if rng.random() < 0.5:
         calls.append(_call(rng, profile, rng.randint(at_ms, end_ms), "stop", "clock", 2))
+    if rng.random() < 0.4:  # long enough to overlap, and small enough for the cluster to keep up
+        command = ["/bin/sim-run", "6000", job["command"][-1]]
+        job |= {"concurrencyPolicy": "Allow", "command": command, "replicas": rng.randint(1, 2)}
+        calls[1:] = [_call(rng, profile, end_ms, "stop", "clock", 2) for _ in calls[1:]]  # once runs overlap
     return calls
 
 

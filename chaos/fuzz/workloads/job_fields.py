@@ -225,7 +225,7 @@ JOB_FEATURES: Final[Mapping[str, Feature]] = {
     "cleaner hour": _one_of(
         {"estimated_run_time": "4s", "deadline": "3h", "placement": {"wait_for_cleaner_hour": True}}
     ),
-    "schedule": _one_of({"schedule": "*/5 * * * * *", "timeZone": "UTC"}),  # needs no zone database
+    "schedule": _one_of({"schedule": "*/5 * * * * *", "timeZone": "UTC", "suspend": False}),  # needs no zone database
     "gang": _one_of({"gang": True}, {}),
     "local volume": _one_of(_volume("data", local={"name": "state", "per_allocation": True})),
     "real time": _one_of({"realtime": {"runtime_us": 200, "period_us": 10_000, "deadline_us": 5_000}}, {}),

@@ -24,17 +24,14 @@ def translate_workload(kind: str, spec: Fields, job: Json, metadata: Fields) -> 
         translate_pod(spec, job)
         if policy != "Never":
             _refuse_deadline(spec, job)
+        job.setdefault("hostname", job["name"])
         job |= _pod_metadata(metadata)
         return
     if kind == "CronJob":
-        job |= {"schedule": spec.get("schedule", str, "")} | spec.take("timeZone", "concurrencyPolicy")
-        if job.get("concurrencyPolicy") == "Allow":
-            spec.refuse("concurrencyPolicy", "Allow is not supported; use Forbid or Replace")
-        elif "concurrencyPolicy" not in job:
-            why = "Kubernetes' default, Allow, is not supported; a run is skipped while the previous one is active"
-            spec.warn("concurrencyPolicy", f"becomes Forbid, because {why}")
+        job |= {"schedule": spec.get("schedule", str, ""), "concurrencyPolicy": "Allow"}
+        job |= spec.take("timeZone", "concurrencyPolicy", "suspend")
         template = spec.child("jobTemplate")
-        template.child("metadata").take("name", "namespace", "labels")  # runs do not create separate jobs
+        template.child("metadata").take("name", "namespace", "labels")  # only the labels of pods are kept
         spec = template.child("spec")
     spec.take("selector")  # it only ties pods to their controller
     template = spec.child("template")

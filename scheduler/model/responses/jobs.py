@@ -243,13 +243,19 @@ class JobDetail(Task, frozen=True, kw_only=True, tag_field="v", tag=1):
     """The rule that ended a batch job's latest run, if one did."""
     scheduler_name: str = field(default="", name="schedulerName")
     schedule: str = ""
-    """Only a periodic job has this and the next four fields."""
+    """Only a periodic job has this and the fields up to `skipped_reason`."""
     time_zone: str = field(default="", name="timeZone")
     concurrency_policy: str = field(default="", name="concurrencyPolicy")
     last_run_ms: int | None = None
     """The last due time, even if the run was skipped, or 0."""
     next_run_ms: int | UnsetType | None = UNSET
     """The next due time, or None if there will be no further run."""
+    suspend: bool = False
+    overlapping_runs: tuple[str, ...] = ()
+    """The jobs that execute its other active runs."""
+    skipped_run_ms: int | None = None
+    """The due time of the last run that was skipped because of active runs."""
+    skipped_reason: str = ""
     disruption_budget: DisruptionStatus | None = field(default=None, name="disruptionBudget")
 
     rollout: RolloutStatus | None

@@ -3,6 +3,10 @@
 Changes to `replicas`, `priority`, the disruption budget or the update strategy take effect in place. A new schedule
 creates a revision but stops nothing. Most other changes create a revision whose rollout replaces the live attempts
 (`scheduler.state.apply.deployment`).
+
+A periodic job executes one run at a time. With ``concurrencyPolicy: Allow``, a run that overlaps it is submitted as a
+batch job of its own. Further ordinals in the same job would need no new name, but a job has only one count of failures,
+one timeout and one range of indexes. The names are reused, which bounds both the active runs and the finished ones.
 """
 
 from __future__ import annotations
@@ -29,7 +33,7 @@ from scheduler.model.commands import (
 from scheduler.model.lifecycle import BACKOFF_MAX_MS
 from scheduler.model.proportions import scaled
 from scheduler.model.resources import requests_of
-from scheduler.model.types import NO_CRON, ResolvedJob, job_id
+from scheduler.model.types import CONCURRENT_RUNS_MAX, JOB_LABEL, NO_CRON, ResolvedJob, job_id, run_names
 from scheduler.state.apply import admission, deployment, gc, isolation, pinning, services
 from scheduler.state.apply.dependencies import check_cycle
 from scheduler.state.evaluations import due_ms
@@ -223,7 +227,7 @@ def put_checked(
 
 
 def stop(store: StateStore, index: int, command: StopJob) -> JobResult:
-    """Stop a job and order all its live attempts to stop."""
+    """Stop a job and its overlapping runs, and order all their live attempts to stop."""
     name = job_id(command.namespace, command.name)
     digest = request_digest("stop", [name])
     job = store.jobs.get(name)
@@ -232,6 +236,19 @@ def stop(store: StateStore, index: int, command: StopJob) -> JobResult:
         return repeated
     if job is None:
         return _no_such_job(name, index)
+    run_events = _stop_overlapping_runs(store, job, index, command.request_id, command.time_ms)
+    result = _stop(store, job, index, command, digest)
+    return replace(result, changes=(*result.changes, *run_events))
+
+
+def _stop_overlapping_runs(store: StateStore, job: JobRecord, index: int, request_id: str, now_ms: int) -> list[Change]:
+    changes: list[Change] = []
+    for run in store.jobs.overlapping_runs(job):
+        changes += _stop(store, run, index, StopJob(run.namespace, run.name, request_id, now_ms), b"").changes
+    return changes
+
+
+def _stop(store: StateStore, job: JobRecord, index: int, command: StopJob, digest: bytes) -> JobResult:
     outcome = "unchanged" if job.stopped else "stopped"
     stable_events = deployment.mark_stable(store, job, index, command.time_ms)
     if not job.stopped:
@@ -282,8 +299,9 @@ def _put_version(
     if in_place:
         if job.spec.cron != spec.cron:
             deployment.archive_revision(store, job, index)
-            cursor_ms = max(job.runs.cursor_ms, command.time_ms)  # earlier times of a new schedule were not missed
-            job.runs = replace(job.runs, cursor_ms=cursor_ms)
+            if (job.spec.cron.schedule, job.spec.cron.zone) != (spec.cron.schedule, spec.cron.zone):
+                cursor_ms = max(job.runs.cursor_ms, command.time_ms)  # earlier times of a new schedule were not missed
+                job.runs = replace(job.runs, cursor_ms=cursor_ms)
             job.status = replace(job.status, time_ms=command.time_ms)
         if job.status.awaited:
             job.status = replace(job.status, awaited=deployment.still_awaited(job, spec))
@@ -459,17 +477,16 @@ def start_runs(store: StateStore, index: int, command: StartRuns) -> Result:
             store.jobs.save(job)
             changes.append(_run_event(job, run, index, "schedule-rewound" if run.rewind else "run-left-out"))
         else:
-            changes.append(_start_run(store, job, run, index, command.time_ms))
+            changes += _start_run(store, job, run, index, command.time_ms)
             if job.runs.start_index == index:
                 changes += _job_accepted(store, index, job, command.time_ms)
     return Result(index=index, changes=tuple(changes))
 
 
 def _is_due(job: JobRecord, run: Run) -> bool:
-    is_scheduled = job.spec.cron != NO_CRON and not job.stopped and not job.quarantine
     cursor_ms = job.runs.cursor_ms
     moves = must_rewind(cursor_ms, run.due_ms) if run.rewind else run.due_ms > cursor_ms
-    return is_scheduled and job.version == run.version and moves
+    return job.is_scheduled and job.version == run.version and moves
 
 
 def _has_pending(store: StateStore, job: JobRecord, now_ms: int) -> bool:
@@ -479,24 +496,53 @@ def _has_pending(store: StateStore, job: JobRecord, now_ms: int) -> bool:
     return any((due_ms(job, store.attempts, ordinal) or 0) <= limit_ms for ordinal in ordinals)
 
 
-def _start_run(store: StateStore, job: JobRecord, run: Run, index: int, now_ms: int) -> Change:
-    is_running = job.live > len(store.attempts.abandoned(job.newest)) or _has_pending(store, job, now_ms)
-    skips = is_running and job.spec.cron.overlap == "Forbid"
-    job.runs = replace(
-        job.runs,
-        due_ms=run.due_ms,
-        recent_ms=(*job.runs.recent_ms, run.due_ms)[-RECENT_RUNS_KEPT:],
-        start_index=job.runs.start_index if skips else index,
-    )
-    if not skips:
-        job.progress = initial_progress(job.spec)
-        for feature in store.features:
-            feature.job_changed(job, now_ms, continues=job.spec, starts_run=True)
+def _is_running(store: StateStore, job: JobRecord, now_ms: int) -> bool:
+    return job.live > len(store.attempts.abandoned(job.newest)) or _has_pending(store, job, now_ms)
+
+
+def _start_run(store: StateStore, job: JobRecord, run: Run, index: int, now_ms: int) -> list[Change]:
+    job.runs = replace(job.runs, due_ms=run.due_ms, recent_ms=(*job.runs.recent_ms, run.due_ms)[-RECENT_RUNS_KEPT:])
+    policy, is_running = job.spec.cron.overlap, _is_running(store, job, now_ms)
+    if policy == "Allow" and is_running:
+        return _start_overlapping_run(store, job, run, index, now_ms)
+    others = store.jobs.overlapping_runs(job)  # they may have started before the policy was changed
+    if policy == "Forbid" and (is_running or any(_is_running(store, other, now_ms) for other in others)):
+        return [_skip_run(store, job, run, index, "the previous run was still active")]
+    changes = _stop_overlapping_runs(store, job, index, f"run@{index}", now_ms) if policy == "Replace" else []
+    job.runs = replace(job.runs, start_index=index)
+    job.progress = initial_progress(job.spec)
+    for feature in store.features:
+        feature.job_changed(job, now_ms, continues=job.spec, starts_run=True)
     store.jobs.save(job)
-    if not skips:
-        store.order_stops(job, 0, index)
-        store.update_pending_many(job)
-    return _run_event(job, run, index, "run-left-out" if skips else "run")
+    store.order_stops(job, 0, index)
+    store.update_pending_many(job)
+    return [*changes, _run_event(job, run, index, "run")]
+
+
+def _start_overlapping_run(store: StateStore, job: JobRecord, run: Run, index: int, now_ms: int) -> list[Change]:
+    """Submit a run under the first name that is unused, or whose last run has ended."""
+    for name in run_names(job.name):
+        last = store.jobs.get(job_id(job.namespace, name))
+        if last is None or (last.spec.owner == job.name and not _is_running(store, last, now_ms)):
+            break
+    else:
+        return [_skip_run(store, job, run, index, f"the limit of {CONCURRENT_RUNS_MAX} concurrent runs was reached")]
+    # With this label, the network policies and services that select the job also select the run.
+    labels = tuple(sorted((*job.spec.rules.labels, (JOB_LABEL, job.name))))
+    workload, rules = replace(job.spec.workload, job=name), replace(job.spec.rules, labels=labels)
+    spec = replace(job.spec, workload=workload, rules=rules, cron=NO_CRON, depends_on=(), depends_on_start=())
+    result = put(store, last, index, SubmitJob(spec, f"run@{index}", -1, now_ms), b"", outcome="restarted")
+    if result.code:
+        return [_skip_run(store, job, run, index, result.message)]
+    store.jobs.save(job)
+    return [_run_event(job, run, index, "run-overlaps"), *result.changes]
+
+
+def _skip_run(store: StateStore, job: JobRecord, run: Run, index: int, why: str) -> Change:
+    job.runs = replace(job.runs, skipped_ms=run.due_ms, skipped_reason=why)
+    store.jobs.save(job)
+    kind, fields = _run_event(job, run, index, "run-left-out")
+    return kind, fields | {"why": why}
 
 
 def _run_event(job: JobRecord, run: Run, index: int, phase: str) -> Change:

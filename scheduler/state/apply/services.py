@@ -66,9 +66,7 @@ def check_job_ports(store: StateStore, spec: ResolvedJob, index: int) -> JobResu
     """Reject a job that too many services select, or whose host port is a node port."""
     workload = spec.workload
     name = job_id(workload.namespace, workload.job)
-    selecting = store.jobs.selections.selecting(
-        workload.namespace, {**dict(spec.rules.labels), JOB_LABEL: workload.job}
-    )
+    selecting = store.jobs.selections.selecting(workload.namespace, {**dict(spec.rules.labels), JOB_LABEL: spec.owner})
     if len(selecting) > SERVICES_PER_JOB_MAX:
         message = f"{len(selecting)} services would select {name}, more than {SERVICES_PER_JOB_MAX}"
         return JobResult(index=index, job=name, code="selected-too-often", message=message, hint=_SELECTED_HINT)

@@ -21,7 +21,16 @@ from scheduler.model.drivers import AUTO
 from scheduler.model.pins import Pins
 from scheduler.model.resources import capacity_fields, requests_of
 from scheduler.model.task import has_local_volumes
-from scheduler.model.types import JOB_LABEL, NO_CRON, Capacity, ResolvedJob, RestartPolicy, allocation_id, job_id
+from scheduler.model.types import (
+    JOB_LABEL,
+    NO_CRON,
+    Capacity,
+    ResolvedJob,
+    RestartPolicy,
+    allocation_id,
+    job_id,
+    run_names,
+)
 from scheduler.state.pages import Int64s, Objects, Section, Value
 from scheduler.state.tables.history import JobHistory, JobVersion
 from scheduler.state.tables.pin_counts import PinCounts
@@ -152,6 +161,9 @@ class PeriodicRuns(Struct, frozen=True, gc=False, array_like=True):
     """The schedule has been handled up to this time."""
     recent_ms: tuple[int, ...] = ()
     """The last few values of `due_ms`. These times do not run again if the clock is set back."""
+    skipped_ms: int = 0
+    """When the last run that was skipped because of active runs was due, or 0."""
+    skipped_reason: str = ""
 
 
 class GangStatus(Struct, frozen=True, gc=False, array_like=True):
@@ -327,7 +339,7 @@ class JobRecord(Struct, eq=False, gc=False):
         self.fence = 1 + grace_s if spec.workload.on_disconnect == "stop" else 0
         self.resource_fields = resource_fields_of(self.need, self.ports)
         self.policy = spec.attempt_policy
-        labels = {**dict(spec.rules.labels), JOB_LABEL: self.name}
+        labels = {**dict(spec.rules.labels), JOB_LABEL: spec.owner}
         self.incoming = IncomingWorkload(self.namespace, labels, spec.rules.pod_affinity)
         self.group = WorkloadGroup(self.namespace, labels, self.per_node, spec.rules.pod_affinity)
 
@@ -416,6 +428,11 @@ class JobRecord(Struct, eq=False, gc=False):
     def is_pinned(self) -> bool:
         """Whether each allocation may be bound to its own node, as a system job or by a local volume."""
         return self.is_system or has_local_volumes(self.spec.workload.task)
+
+    @property
+    def is_scheduled(self) -> bool:
+        """Whether the job has a schedule that starts runs."""
+        return self.spec.cron != NO_CRON and not (self.spec.cron.suspend or self.stopped or self.quarantine)
 
     @property
     def awaits_first_run(self) -> bool:
@@ -541,6 +558,12 @@ class JobTable:
         """Return the job with this id, if any."""
         return self.by_id.get(job)
 
+    def overlapping_runs(self, record: JobRecord) -> list[JobRecord]:
+        """Return the jobs that execute overlapping runs of a periodic job, and are neither stopped nor finished."""
+        found = (self.get(name) for name in run_names(record.id)) if record.spec.cron != NO_CRON else ()
+        runs = (run for run in found if run is not None and run.spec.owner == record.name)
+        return [run for run in runs if not run.stopped and run.number not in self.finished]
+
     def version_at(self, job: str, at_us: int) -> JobVersion | None:
         """Return what a job was at a commit timestamp. None if it did not exist, or the version is no longer kept."""
         record = self.by_id.get(job)
@@ -649,7 +672,7 @@ class JobTable:
         else:
             self.timers.pop(record.number, None)
         self.periodic.pop(record.number, None)
-        if record.spec.cron != NO_CRON and not record.stopped and not record.quarantine:
+        if record.is_scheduled:
             self.periodic_stamp += 1
             self.periodic[record.number] = self.periodic_stamp
         if record.number in self.budgeted or record.spec.available_min:

@@ -97,7 +97,7 @@ class Rollout(Applied, frozen=True, tag="roll"):
     """The version that an automatic rollback returns to."""
     due_ms: int = 0
     why: str = ""
-    """The rule that ended the run, such as `BackoffLimitExceeded`."""
+    """The rule that ended the run, such as `BackoffLimitExceeded`, or why a run was skipped."""
 
 
 class Quarantine(Applied, frozen=True, tag="quarantine"):

@@ -153,15 +153,25 @@ def test_resources_are_rounded_up_and_a_missing_limit_is_the_nodes_capacity() ->
     assert launch.env == {"CORES": "4", "MILLICORES": "3500", "MEGABYTES": "68"}
 
 
-def test_labels_of_kubernetes_controllers_give_the_index_and_name() -> None:
+@pytest.mark.parametrize(
+    ("fields", "expected"),
+    [
+        ({}, {"POD": "web-3"}),
+        ({"kubernetes_kind": "Pod"}, {"POD": "web"}),
+        ({"kubernetes_kind": "StatefulSet"}, {"POD": "web-3", "INDEX": "3", "NAME": "web-3"}),
+        ({"kind": "batch", "completionMode": "Indexed"}, {"POD": "web-3", "SHARD": "3", "JOB_COMPLETION_INDEX": "3"}),
+    ],
+)
+def test_name_and_index_labels_depend_on_the_kind(fields: dict[str, str], expected: dict[str, str]) -> None:
     paths = {
+        "POD": "metadata.name",
         "INDEX": "metadata.labels['apps.kubernetes.io/pod-index']",
         "NAME": "metadata.labels['statefulset.kubernetes.io/pod-name']",
         "SHARD": "metadata.annotations['batch.kubernetes.io/job-completion-index']",
         "ABSENT": "metadata.labels['absent']",
     }
-    launch = prepare(launch_of(env={name: {"fieldRef": {"fieldPath": path}} for name, path in paths.items()}), {})
-    assert launch.env == {"INDEX": "3", "NAME": "web-3", "SHARD": "3", "ABSENT": ""}
+    env = {name: {"fieldRef": {"fieldPath": path}} for name, path in paths.items()}
+    assert prepare(launch_of(env=env, **fields), {}).env == dict.fromkeys(paths, "") | expected
 
 
 def test_uid_belongs_to_one_attempt() -> None:

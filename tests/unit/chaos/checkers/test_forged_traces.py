@@ -730,6 +730,12 @@ def runs_overlap(made: TraceBuilder) -> None:
     made.remove(lambda line: line["k"] == "place" and line["do"] == "release" and line["job"] == "default/clock")
 
 
+def overlap_was_not_allowed(made: TraceBuilder) -> None:
+    for line in made.lines("roll"):
+        if line["phase"] == "run":
+            line["phase"] = "run-overlaps"
+
+
 def ran_again(made: TraceBuilder) -> None:
     for line in made.lines("roll"):
         if line["phase"] == "run":
@@ -1027,6 +1033,7 @@ FORGERIES: list[tuple[Forge, str]] = [
     (killed_early, "termination-grace-period"),
     (all_given_up, "node-loss-rate-limit"),
     (runs_overlap, "concurrency-policy"),
+    (overlap_was_not_allowed, "concurrency-policy"),
     (ran_again, "concurrency-policy"),
 ]
 

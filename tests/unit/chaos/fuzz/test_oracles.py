@@ -240,6 +240,16 @@ def test_missed_periodic_run_is_reported():
     assert convergence.check_periodic_runs(world.state, files, world.now_ms + 6_000) == ""
 
 
+def test_overlapping_run_of_a_stopped_job_is_reported():
+    world = World("a1")
+    world.submit(job("clock", kind="batch", cron=CronSchedule("* * * * * *", "UTC", "Allow")))
+    for due_ms in (world.now_ms + 1_000, world.now_ms + 2_000):
+        world.apply(commands.StartRuns((commands.Run("default/clock", 1, due_ms),), due_ms))
+    assert convergence.check_periodic_runs(world.state, {}, world.now_ms) == ""
+    world.state.store.jobs.by_id["default/clock"].stopped = True
+    assert "clock-run-2 is active" in convergence.check_periodic_runs(world.state, {}, world.now_ms)
+
+
 def test_placement_that_never_starts_is_reported():
     world = World("a1")
     running(world)

@@ -22,8 +22,9 @@ from scheduler.fsm import FSM
 from scheduler.jobspec import cron
 from scheduler.jobspec.cron import last_ms, next_ms
 from scheduler.jobspec.resolve import resolve_object
-from scheduler.model.commands import Run, StartRuns, SubmitJob, decode
-from scheduler.model.types import CronSchedule
+from scheduler.model.catalog import JobEntry
+from scheduler.model.commands import Run, SetNamespace, StartRuns, SubmitJob, decode
+from scheduler.model.types import CONCURRENT_RUNS_MAX, JOB_LABEL, CronSchedule
 from scheduler.planner.planner import make_plan
 from tests.support.api_calls import as_json
 from tests.support.budget import SOAK
@@ -33,6 +34,7 @@ from tests.support.virtual_loop import VirtualLoop
 
 NIGHTLY = {"name": "nightly", "kind": "batch", "command": ["/bin/true"], "schedule": "30 2 * * *"}
 MINUTELY = CronSchedule("* * * * *")
+OVERLAPPING = CronSchedule("* * * * *", "UTC", "Allow")
 MINUTE_MS = 60_000
 DAY_MS = 86_400_000
 
@@ -69,7 +71,9 @@ def test_next_run_time(schedule: str, zone: str, after: str, comes: str) -> None
         ({"timeZone": "Europe/Atlantis"}, "timeZone", "not a known"),
         ({"timeZone": "../../etc/passwd"}, "timeZone", "not a known"),
         ({"schedule": None, "timeZone": "UTC"}, "timeZone", "requires a schedule"),
-        ({"concurrencyPolicy": "Allow"}, "concurrencyPolicy", "invalid enum value"),
+        ({"concurrencyPolicy": "Queue"}, "concurrencyPolicy", "invalid enum value"),
+        ({"concurrencyPolicy": "Allow", "name": "n" * 57}, "name", "too long"),
+        ({"schedule": None, "suspend": True}, "suspend", "requires a schedule"),
     ],
 )
 def test_invalid_schedule_is_rejected(changes: dict[str, Any], field: str, why: str) -> None:
@@ -94,7 +98,7 @@ class Clocked(World):
         self.now_ms += MINUTE_MS
         version = self.state.job_version("default/web")
         result = self.apply(StartRuns((Run("default/web", version, self.now_ms),), self.now_ms))
-        return [fields["phase"] for _, fields in result.changes]
+        return [fields["phase"] for kind, fields in result.changes if kind == "roll"]
 
     def leader_looks(self) -> list[int]:
         """A new leader looks for what is due and has it begun: when each run should have been."""
@@ -186,6 +190,84 @@ def test_replace_stops_the_previous_run_first() -> None:
     assert not world.schedule().placed
     world.ends("default/web.0", BAD)
     assert len(world.schedule().placed) == 1
+
+
+def overlapping(runs: int, **changes: Any) -> Clocked:
+    world = clocked(cron=OVERLAPPING, **changes)
+    for _ in range(runs):
+        world.minute()
+        for allocation, _, _ in world.schedule().placed:
+            world.runs(allocation)
+    return world
+
+
+def test_allow_starts_a_run_beside_the_active_one() -> None:
+    world = overlapping(2, backoff_limit=0)
+    assert world.state_of("default/web.0") == world.state_of("default/web-run-2.0") == "running"
+    assert world.state.job("default/web").overlapping_runs == ("default/web-run-2",)
+    world.ends("default/web.0", OK)
+    assert world.word() == "running"
+    assert world.minute() == ["run"], "the job itself is free again"
+    world.ends("default/web-run-2.0", BAD)
+    assert world.state.job_state("default/web-run-2") == "failed"
+    assert world.minute() == ["run-overlaps"]
+    assert sorted(each for each, _, _ in world.schedule().placed) == ["default/web-run-2.0", "default/web.0"]
+    frozen, copy = world.state.freeze(), FSM()
+    copy.restore(frozen.index, frozen.term, frozen.chunks())
+    assert whole(copy) == whole(world.state)
+
+
+def test_run_beyond_the_limit_is_skipped_visibly() -> None:
+    world = overlapping(CONCURRENT_RUNS_MAX)
+    assert world.state.job("default/web").skipped_run_ms is None
+    assert world.minute() == ["run-left-out"]
+    shown = world.state.job("default/web")
+    assert (shown.skipped_run_ms, len(world.state.store.jobs)) == (world.now_ms, CONCURRENT_RUNS_MAX)
+    assert "limit of 10 concurrent runs" in shown.skipped_reason
+
+
+def test_overlapping_runs_respect_quotas_and_shares() -> None:
+    world = overlapping(1, cpu_millicores=100)
+    assert not world.apply(SetNamespace("default", {"cpu": 100, "jobs": 2}, (), 0, world.now_ms)).code
+    assert world.minute() == ["run-overlaps"]
+    assert not world.schedule().placed
+    assert world.minute() == ["run-left-out"]
+    assert "jobs" in world.state.job("default/web").skipped_reason
+    world.ends("default/web.0", OK)
+    assert [each for each, _, _ in world.schedule().placed] == ["default/web-run-2.0"]
+
+
+def test_stop_ends_all_runs_but_no_other_job_with_such_a_name() -> None:
+    world = overlapping(1)
+    world.submit(job("web-run-2"))
+    assert world.minute() == ["run-overlaps"]
+    assert world.submit(job("web-run-3", kind="batch")).code == "bad-job-change"
+    world.stop()
+    stopped = {record.name: record.stopped for record in world.state.store.jobs}
+    assert stopped == {"web": True, "web-run-2": False, "web-run-3": True}
+
+
+@pytest.mark.parametrize(("policy", "phase", "stops"), [("Forbid", "run-left-out", False), ("Replace", "run", True)])
+def test_changed_policy_applies_to_overlapping_runs(policy: Any, phase: str, stops: bool) -> None:
+    world = overlapping(2)
+    world.ends("default/web.0", OK)
+    world.submit(job(kind="batch", cron=CronSchedule("* * * * *", "UTC", policy)))
+    assert world.minute() == [phase]
+    assert world.state.store.jobs.by_id["default/web-run-2"].stopped == stops
+
+
+def test_selectors_for_the_job_select_its_overlapping_runs() -> None:
+    run = overlapping(2).state.store.jobs.by_id["default/web-run-2"]
+    assert run.group.labels[JOB_LABEL] == JobEntry(run.id, run.spec.rules.labels).all_labels()[JOB_LABEL] == "web"
+
+
+def test_suspended_job_keeps_its_runs_and_makes_up_for_one_when_resumed() -> None:
+    world = overlapping(2)
+    world.submit(job(kind="batch", cron=CronSchedule("* * * * *", "UTC", "Allow", suspend=True)))
+    assert world.minute() == world.minute() == world.leader_looks() == []
+    assert world.state_of("default/web.0") == world.state_of("default/web-run-2.0") == "running"
+    world.submit(job(kind="batch", cron=OVERLAPPING))
+    assert len(world.leader_looks()) == 1
 
 
 def test_each_run_has_its_own_failures() -> None:

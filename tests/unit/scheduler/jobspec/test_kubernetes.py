@@ -167,6 +167,8 @@ def test_only_a_headless_service_may_have_no_ports() -> None:
             {"volumes": [{"name": "a", "projected": {"defaultMode": 0o400, "sources": [SECRET]}}]},
         ),
         (manifest("CronJob", {"timeZone": "UTC"}), {"kind": "batch", "schedule": "*/5 * * * *", "timeZone": "UTC"}),
+        (manifest("CronJob", {"suspend": True}), {"concurrencyPolicy": "Allow", "suspend": True}),
+        (manifest("Pod"), {"hostname": "web"}),
     ],
 )
 def test_each_workload_kind_becomes_a_job(document: dict[str, Any], expected: dict[str, Any]) -> None:
@@ -190,7 +192,6 @@ def test_each_workload_kind_becomes_a_job(document: dict[str, Any], expected: di
         (manifest("Job", {"parallelism": 0}), "spec.parallelism"),
         (manifest("Job", {"parallelism": 2, "completionMode": "Indexed"}), "spec.completions"),
         (manifest("Job", {"podFailurePolicy": {"rules": [{"onExitCodes": {"containerName": "b"}}]}}), "containerName"),
-        (manifest("CronJob", {"concurrencyPolicy": "Allow"}), "concurrencyPolicy"),
         (manifest("StatefulSet", {"updateStrategy": {"rollingUpdate": {"partition": 2}}}), "partition"),
         (manifest("Pod", {"priorityClassName": "gold"}), "priorityClassName"),
         (variables("A=1", "B=$(A)", "A=2"), "env[1].value"),
