@@ -66,9 +66,10 @@ from scheduler.model.task import Task
 from scheduler.model.types import NAME_PATTERN, NO_CRON, REPLICAS_MAX, RequestId, ResolvedJob, job_id
 from scheduler.replication.proposals import Applied
 from scheduler.state.apply import pinning
+from scheduler.state.apply.dependencies import failed_dependency
 from scheduler.state.apply.progress import describe as describe_progress
 from scheduler.state.tables.jobs import JobRecord
-from scheduler.state.views import AllocationListing, counts, describe_drain, job_summary
+from scheduler.state.views import AllocationListing, counts, describe_drain, job_summary, ready_for_ms
 from skerry.base.errors import OutcomeUnknown, SkerryError
 
 ANY_VERSION = -1
@@ -398,7 +399,12 @@ class JobHandlers:
         detail = replace(detail, lost_edit=lost_edit(state.store, key))
         try:
             with state.store.jobs.guard(job, "explaining"):
-                detail = replace(detail, rollout=state.rollout(key, now_ms))
+                detail = replace(
+                    detail,
+                    rollout=state.rollout(key, now_ms),
+                    ready_for_ms=ready_for_ms(state.store, job, now_ms),
+                    failed_dependency=failed_dependency(state.store, job),
+                )
                 if detail.schedule:
                     due_ms = next_run_ms(job, now_ms) if job.is_scheduled else None
                     detail = replace(detail, next_run_ms=due_ms)

@@ -49,8 +49,6 @@ class Bundle:
     refusals: list[str] = field(default_factory=list)
     origins: dict[tuple[str, str], str] = field(default_factory=dict)
     """The file of each job and resource, by ``Job`` or the resource's kind, and ``namespace/name``."""
-    unprobed: list[str] = field(default_factory=list)
-    """The IDs of the Kubernetes workloads that are ready as soon as they start, even if they are about to exit."""
     builds: list[Build] = field(default_factory=list)
     application: str | None = None
     """The application name that the documents imply, such as a Compose project's name."""

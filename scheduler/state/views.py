@@ -146,6 +146,13 @@ def _has_been_ready(store: StateStore, job: JobRecord, rows: Sequence[int], now_
     return False
 
 
+def ready_for_ms(store: StateStore, job: JobRecord, now_ms: int) -> int | None:
+    """Return how long ago the last of the job's ready allocations became ready, or None if none is ready."""
+    rows = job.newest[: job.wanted]
+    since_ms = int(store.attempts.ready_since_ms(rows[rows != NONE]).max(initial=0))
+    return max(0, now_ms - since_ms) if since_ms else None
+
+
 def describe_drain(store: StateStore, job: JobRecord) -> str:
     """Describe where and why the job still runs on draining nodes, or return ""."""
     attempts, found = store.attempts, list[str]()

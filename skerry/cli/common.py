@@ -330,11 +330,15 @@ def format_container_exit(container: ContainerStatus) -> str:
     return end.reason if end and end.reason in _WITH_DETAIL else format_exit(end)
 
 
+def failing_container(attempt: Attempt) -> ContainerStatus | None:
+    """Return the container of a pod that has exited most often in a row, if any has exited."""
+    exited = [each for each in attempt.containers if each.last_exit]
+    return max(exited, key=lambda each: (each.streak, each.restarts), default=None)
+
+
 def last_exit(newest: Attempt) -> str:
     """Describe an allocation's most recent exit, even if it has been restarted since."""
-    exited = [each for each in newest.containers if each.last_exit]
-    if exited and newest.exit is None:
-        container = max(exited, key=lambda each: (each.streak, each.restarts))
+    if newest.exit is None and (container := failing_container(newest)):
         return f"{container.name}: {format_container_exit(container)}"
     attempts = (newest, *newest.previous) if isinstance(newest, Allocation) else (newest,)
     return format_exit(next((attempt.exit for attempt in attempts if attempt.exit), None))

@@ -35,6 +35,7 @@ from scheduler.model.responses.jobs import (
     RolloutStatus,
 )
 from scheduler.model.responses.plan import JobPlan
+from scheduler.model.task import containers_of, runs_to_completion
 from scheduler.model.types import REPLICAS_MAX, AllocationState
 from scheduler.model.units import format_cpu, format_memory
 from skerry.base.errors import OutcomeUnknown, SkerryError
@@ -43,6 +44,7 @@ from skerry.cli.common import (
     POLL_S,
     Target,
     call,
+    failing_container,
     format_state,
     last_exit,
     namespace_filter,
@@ -156,12 +158,12 @@ def run_job(
     With --app, they form an application, which `skerry app` lists and removes. A Compose file names its own.
 
     A service is ready when all its allocations pass their probes and have done so for minReadySeconds (default 5, or 0
-    with a readiness probe).
+    with a readiness probe). If a container has no readiness probe, --wait always waits until it has run for 5 s.
 
     \b
     Exit codes:
       0  success
-      1  rejected; with --wait also failed, crash-looping or stopped
+      1  rejected; with --wait also failed, crash-looping or stopped, or a dependency failed
       3  accepted, but not ready or complete in time
       4  no leader is reachable
       6  unknown outcome, or partly applied: retry with the same --request-id
@@ -219,17 +221,7 @@ def run_job(
 
     async def follow(client: Client, writes: Sequence[JobWriteResponse]) -> list[JobWriteResponse]:
         # Jobs may need each other to become ready, so this begins only once all are submitted.
-        responses = {each.job: await _follow(client, each, by_name[each.job], request, wait, wait_s) for each in writes}
-        # Kubernetes' minReadySeconds of 0 sets the pace of the rollout, but does not show that the program works.
-        unprobed = [each for each in writes if each.job in bundle.unprobed and each.outcome != "unchanged"]
-        if wait and unprobed:
-            progress(f"checking the jobs without a readiness probe again in {DEFAULT_MIN_READY_S} s")
-            await asyncio.sleep(DEFAULT_MIN_READY_S)
-            for each in unprobed:
-                responses[each.job] = await _wait_for(
-                    client, each, _WaitRules.of_file(by_name[each.job]), request, wait_s
-                )
-        return list(responses.values())
+        return [await _follow(client, each, by_name[each.job], request, wait, wait_s) for each in writes]
 
     async def submit_all(client: Client) -> list[JobWriteResponse]:
         if atomic:
@@ -341,6 +333,9 @@ async def _wait_for(
                 _check_not_lost(current, request_id)
                 if current.state == "quarantined" or current.rollout is None:
                     raise JobFailed(current.reason, hint="this is a bug in Skerry; a replica's log has the traceback")
+                if blocker := current.failed_dependency:
+                    message = f"job {response.job} cannot start: its dependency {blocker} has failed or exited"
+                    raise JobFailed(message, hint=f"see `skerry job show {blocker}` and `skerry logs {blocker}`")
                 if (line := _format_progress(current, current.rollout)) != last:
                     progress(f"  {line}")
                     last, since, reason_printed = line, time.monotonic(), False
@@ -367,15 +362,7 @@ async def _wait_for(
             index=response.index,
         ) from None
     if response.state in ("failed", "crash-looping"):
-        if current.next_token:
-            current = await client.jobs.get(response.job)
-        unfinished = (a for a in current.allocations if a.state != "complete" or a.waiting)
-        broken = (a for a in unfinished if a.state == "failed" or a.waiting or (a.containers and not a.ready))
-        exits = sorted(set(map(last_exit, broken)) - {"-"})
-        what = "failed" if response.state == "failed" else "is crash-looping"
-        command = "job show" if all(text.startswith(("start-failed", "node-fault")) for text in exits) else "logs"
-        why = "; ".join(filter(None, (", ".join(exits), current.outcome)))
-        raise JobFailed(f"job {response.job} {what}: {why}", hint=f"see `skerry {command} {response.job}`")
+        raise _failure(await client.jobs.get(response.job) if current.next_token else current, response)
     if rules.kind == "system" and not current.replicas and current.reason:
         progress(f"warning: {current.reason}")
     if response.state == "stopped":
@@ -388,6 +375,21 @@ async def _wait_for(
                 hint=f"see `skerry job history {response.job}`",
             )
     return response
+
+
+def _failure(current: JobDetail, response: JobWriteResponse) -> JobFailed:
+    """Describe a job that failed or is crash-looping. `current` lists all its allocations."""
+    unfinished = (a for a in current.allocations if a.state != "complete" or a.waiting)
+    broken = [a for a in unfinished if a.state == "failed" or a.waiting or (a.containers and not a.ready)]
+    exits = sorted(set(map(last_exit, broken)) - {"-"})
+    what = "failed" if response.state == "failed" else "is crash-looping"
+    command = f"logs {response.job}"
+    if all(text.startswith(("start-failed", "node-fault")) for text in exits):
+        command = f"job show {response.job}"
+    elif container := next(filter(None, map(failing_container, broken)), None):
+        command += f" -c {container.name}"
+    why = "; ".join(filter(None, (", ".join(exits), current.outcome)))
+    return JobFailed(f"job {response.job} {what}: {why}", hint=f"see `skerry {command}`")
 
 
 def _check_not_lost(current: JobDetail, request_id: str) -> None:
@@ -411,7 +413,18 @@ def _wait_is_over(current: JobDetail, rollout: RolloutStatus, rules: _WaitRules,
         return False  # with a short minReadySeconds, a crash loop looks ready between its exits
     if rules.recreates and unchanged_s < (DEFAULT_MIN_READY_S if rules.ready_s is None else rules.ready_s):
         return False
-    return rollout.phase in ("done", "canary") and rollout.ready >= current.replicas
+    return rollout.phase in ("done", "canary") and rollout.ready >= current.replicas and not _is_unproven(current)
+
+
+def _is_unproven(current: JobDetail) -> bool:
+    """Return whether a container without a readiness probe has only just started.
+
+    It counts as ready even if it is about to exit. A short ``minReadySeconds``, such as Kubernetes' default of 0, sets
+    the pace of a rollout, but does not show that the program works.
+    """
+    if current.ready_for_ms is None or current.ready_for_ms >= 1000 * DEFAULT_MIN_READY_S:
+        return False
+    return not all(each.readiness_probe or runs_to_completion(each) for each in containers_of(current).values())
 
 
 def _follows_an_exit(allocation: Allocation) -> bool:
@@ -429,6 +442,8 @@ def _format_progress(current: JobDetail, rollout: RolloutStatus) -> str:
     parts = [f"{count} {state}" for state, count in sorted(counts.items()) if count]
     if rollout.phase == "done" and rollout.ready < counts["running"]:
         parts.append(f"{rollout.ready} ready")
+    elif rollout.phase == "done" and current.kind != "batch" and _is_unproven(current):
+        parts.append(f"for less than {DEFAULT_MIN_READY_S} s")
     failures = [allocation.probe_failure for allocation in current.allocations if not allocation.ready]
     parts += [failure for failure in failures if failure][:1]
     suffix = "" if rollout.phase == "done" else f"; {_format_rollout(current, rollout)}"

@@ -16,7 +16,8 @@ pytestmark = pytest.mark.root
 
 def job(name: str, script: str = "true", **fields: Any) -> dict[str, Any]:
     command = ["/bin/sh", "-c", f"{script}; exec sleep 600"]
-    return {"name": name, "command": command, "minReadySeconds": 0, "terminationGracePeriodSeconds": 0, **fields}
+    probe = {"exec": {"command": ["/bin/true"]}}  # without one, --wait takes 5 s
+    return {"name": name, "command": command, "readinessProbe": probe, "terminationGracePeriodSeconds": 0, **fields}
 
 
 def config_map(name: str) -> dict[str, Any]:

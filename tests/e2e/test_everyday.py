@@ -21,7 +21,7 @@ import pytest
 from tests.support.dev_cluster import COMMAND_S, Cluster
 
 SKERRY = [sys.executable, "-m", "skerry"]
-IDLE = {"command": ["/bin/sleep", "600"], "minReadySeconds": 0}
+IDLE = {"command": ["/bin/sleep", "600"], "readinessProbe": {"exec": {"command": ["/bin/true"]}}}
 
 
 @pytest.fixture(scope="module")

@@ -166,8 +166,6 @@ def convert(documents: Iterable[Json], files: Sequence[str] = ()) -> Bundle:
             _validate(job, str(named) if len(origins) > 1 else "")
         job_id = f"{job.get('namespace', 'default')}/{job['name']}"
         bundle.origins["Job", job_id] = origin.file
-        if origin.owner and job.get("minReadySeconds") == 0 and "readinessProbe" not in job:
-            bundle.unprobed.append(job_id)
     _check_unique(bundle)
     return bundle
 

@@ -262,6 +262,10 @@ class JobDetail(Task, frozen=True, kw_only=True, tag_field="v", tag=1):
     """The progress of the job's latest rollout. It is None after an internal error, which `reason` describes."""
     reason: str
     """Why allocations wait or remain on a draining node, if any do, or which rule ended a batch job."""
+    ready_for_ms: int | None = None
+    """How long ago the last of its ready allocations became ready, if any is ready."""
+    failed_dependency: str | None = None
+    """A job that it waits for, directly or not, and that has failed, is crash-looping, or is a service that exited."""
     lost_edit: MergeRecord | None = None
     """The newest provisional edit that a merge did not apply, unless the job has been edited since."""
     progress: dict[str, str] | None = None

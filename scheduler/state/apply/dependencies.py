@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
 from functools import cache
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -18,6 +19,9 @@ from scheduler.state import views
 from scheduler.state.results import JobResult
 from scheduler.state.store import StateStore
 from scheduler.state.tables.jobs import JobRecord
+
+SEARCHED_MAX: Final = 64
+"""How many jobs `failed_dependency` examines for one read."""
 
 
 def check_cycle(
@@ -120,6 +124,26 @@ def _is_ready(store: StateStore, job: JobRecord | None) -> bool:
     if job is None or job.spec.workload.kind == "batch" or not 0 < job.desired <= job.live:
         return False
     return store.budgets.status(job).available >= job.desired
+
+
+def failed_dependency(store: StateStore, job: JobRecord) -> str | None:
+    """Return a job that keeps `job` waiting, directly or not, and is not expected to become ready or complete.
+
+    The search stays in the job's namespace after the first step, because the caller may have no access to others.
+    """
+    awaited = list(job.status.awaited)
+    for name in awaited:
+        if (other := store.jobs.get(name)) is None:
+            continue
+        state = views.state_of(store, other, views.counts(store, other))
+        may_recover = state == "crash-looping" and other.spec.update.auto_rollback
+        is_down = other.spec.workload.kind != "batch" and state in ("complete", "crash-looping") and not may_recover
+        if state == "failed" or is_down:
+            return name
+        if other.namespace == job.namespace:
+            further = [each for each in other.status.awaited if each.startswith(f"{job.namespace}/")]
+            awaited += [each for each in further if each not in awaited][: max(0, SEARCHED_MAX - len(awaited))]
+    return None
 
 
 def describe_awaited(store: StateStore, job: JobRecord) -> str:

@@ -22,7 +22,7 @@ from scheduler.model.responses.jobs import FieldChange, JobDetail, JobHistory, J
 from scheduler.model.responses.logs import Line, LogPage
 from scheduler.model.responses.profiles import SchedulerResponse
 from scheduler.model.responses.status import StatusResponse
-from scheduler.model.types import Exit
+from scheduler.model.types import ContainerStatus, Exit
 from skerry import startup
 from skerry.__main__ import main
 from skerry.base.errors import OutcomeUnknown
@@ -639,3 +639,62 @@ def test_restore_takes_the_cluster_name_from_the_certificate_or_warns(monkeypatc
     assert "default name" not in capsys.readouterr().err
     assert root.run(asked) == 0
     assert "default name" in capsys.readouterr().err
+
+
+class Showing(Waiting):
+    """A client of a cluster where a job's one allocation is ready, except as `fields` say."""
+
+    def __init__(self, **fields: Any) -> None:
+        ready = {
+            "state": "running",
+            "version": 1,
+            "replicas": 1,
+            "rolling": True,
+            "rollout": {"phase": "done", "ready": 1},
+        }
+        self.detail = fake_response(JobDetail, ready | {"allocations": [{"state": "running"}]} | fields)
+
+    async def submit(self, *_: Any, **__: Any) -> JobWriteResponse:
+        return fake_response(JobWriteResponse, {"job": "default/web", "index": 7, "version": 1})
+
+    restart = scale = submit
+
+    async def get(self, name: str, limit: int | None = None) -> JobDetail:
+        return self.detail
+
+    def wait(self, monkeypatch: pytest.MonkeyPatch, *command: str) -> int:
+        monkeypatch.setattr("skerry.cli.job.call", lambda target, action: asyncio.run(action(self)))
+        return root.run([*command, "--wait", "--wait-timeout=0.05", "--address=127.0.0.1:1", "--token=t"])
+
+
+PROBED = {"readinessProbe": {"exec": {"command": ["/bin/true"]}}}
+
+
+@pytest.mark.parametrize("command", ["run web.yaml", "job update web.yaml", "job restart web", "job scale web 1"])
+@pytest.mark.parametrize(
+    ("fields", "code"),
+    [
+        ({"ready_for_ms": 4999}, 3),
+        ({"ready_for_ms": 5000}, 0),
+        ({"ready_for_ms": 0, **PROBED, "initContainers": [{"name": "setup"}]}, 0),
+        ({"ready_for_ms": 0, **PROBED, "containers": [{"name": "second"}]}, 3),
+    ],
+)
+def test_wait_does_not_trust_a_new_container_without_a_probe(command, fields, code, monkeypatch, tmp_path):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "web.yaml").write_text("{name: web, command: [/bin/false], minReadySeconds: 0}")
+    assert Showing(**fields).wait(monkeypatch, *command.split()) == code
+
+
+def test_wait_fails_at_once_for_a_failed_dependency(monkeypatch, capsys):
+    client = Showing(state="pending", allocations=[], failed_dependency="default/db")
+    assert client.wait(monkeypatch, "job", "restart", "web") == 1
+    assert "skerry logs default/db" in capsys.readouterr().err
+
+
+def test_crash_hint_names_the_container(monkeypatch, capsys):
+    client = Showing(state="crash-looping")
+    containers = (ContainerStatus(name="main"), ContainerStatus(name="proxy", streak=3, last_exit=Exit("exited", 1)))
+    client.detail.allocations[0] = replace(client.detail.allocations[0], containers=containers)
+    assert client.wait(monkeypatch, "job", "restart", "web") == 1
+    assert "`skerry logs default/web -c proxy`" in capsys.readouterr().err
