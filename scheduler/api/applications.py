@@ -20,6 +20,7 @@ from cluster.auth import Access, Permission, Reach, Scope
 from cluster.errors import BadRequest, Forbidden
 from cluster.http.server import Call
 from cluster.telemetry import spans
+from scheduler.api.catalog import backend_warnings
 from scheduler.api.common import READ_S, WRITE_S, read_page, visible
 from scheduler.api.heavy_reads import run_cancellable
 from scheduler.api.jobs import SUMMARY_ALLOCATIONS, JobHandlers
@@ -51,11 +52,14 @@ from scheduler.model.secrets import SECRET, Kind
 from scheduler.model.task import Name, ObjectName
 from scheduler.model.types import NO_CRON, RequestId
 from scheduler.replication.proposals import Applied
+from scheduler.state import ClusterState
 from scheduler.state.apply.applications import changed_meanwhile, member_of
+from scheduler.state.catalog import CatalogFeed
 from skerry.base.errors import OutcomeUnknown, SkerryError
 
 MEMBERS_PER_COST = 100
 """This many members double the work of summarizing an application."""
+CATALOG_ENTRIES_PER_STEP = 1000
 
 
 class NamedObject(PutObjectRequest):
@@ -79,6 +83,8 @@ class ApplyRequest(Struct, forbid_unknown_fields=True):
     """The application that the objects belong to. It is created if necessary."""
     prune: bool = False
     """Remove the application's other members, except volumes and members that are in use."""
+    keep: Annotated[list[Member], Meta(max_length=APPLY_OBJECTS_MAX)] = []
+    """Members that pruning must not remove, such as the jobs of inactive Compose profiles. What they use stays too."""
     adopt: bool = False
     """Take over existing objects that belong to no application."""
     dry_run: bool = False
@@ -105,6 +111,7 @@ class _Plan(Struct, frozen=True):
     steps: list[Step]
     members: list[Member]
     index: int
+    warnings: list[str]
 
 
 class ApplicationHandlers(JobHandlers):
@@ -160,12 +167,13 @@ class ApplicationHandlers(JobHandlers):
             call.caller.require_namespace(application.partition("/")[0])
         elif body.prune or body.adopt:
             raise BadRequest("prune and adopt need an application", hint="name one")
+        call.admission.target = "dry run" if body.dry_run else ""
         await self._services.proposer.barrier(timeout_s=READ_S)
         puts: dict[Member, MemberCommand] = {}
         reencryptions: list[ReencryptSecret] = []
 
         def removes(member: Member) -> bool:
-            return body.prune and member.kind != "volume" and member not in puts
+            return (body.prune or member in body.keep) and member.kind != "volume" and member not in puts
 
         # The checks are part of the turn: each can scan all jobs, and they would be stale after waiting for it.
         async with self._services.dry_runs.take(call):
@@ -173,10 +181,14 @@ class ApplicationHandlers(JobHandlers):
                 if puts.setdefault(member_of(command), command) is not command:
                     raise BadRequest(f"{member_of(command)} is named twice", hint="name each object once")
                 await asyncio.sleep(0)  # one object can take milliseconds
-            call.admission.target = ",".join(filter(None, (application, *map(str, puts))))
             intent = Intent(
-                application=application, puts=list(puts.values()), adopt=body.adopt, time_ms=self._services.wall_ms()
+                application=application,
+                puts=list(puts.values()),
+                keep=body.keep,
+                adopt=body.adopt,
+                time_ms=self._services.wall_ms(),
             )
+            call.admission.target = _audit_target(intent, (), dry_run=body.dry_run)
             plan = await self._preflight(call, intent, removes)
         return await self._carry_out(call, plan, removes, reencryptions=reencryptions, dry_run=body.dry_run)
 
@@ -267,12 +279,13 @@ class ApplicationHandlers(JobHandlers):
                 await self._check_access(call, member)
             await asyncio.sleep(0)
 
-        def work(checkpoint: Callable[[], None]) -> list[Step]:
+        def work(checkpoint: Callable[[], None]) -> _Plan:
             copy = services.state.empty()
             copy.thaw(frozen, checkpoint)
-            return run_preflight(copy, intent, checkpoint)
+            steps = run_preflight(copy, intent, checkpoint)
+            return _Plan(intent, steps, members, index, _route_warnings(copy, intent, checkpoint))
 
-        return _Plan(intent, await run_cancellable(call, work), members, index)
+        return await run_cancellable(call, work)
 
     async def _carry_out(
         self,
@@ -286,6 +299,7 @@ class ApplicationHandlers(JobHandlers):
         """Commit a plan, and report what became of each member."""
         services, intent, steps, members = self._services, plan.intent, plan.steps, plan.members
         commit = _Commit(intent, plan.index)
+        call.admission.target = _audit_target(intent, steps, dry_run=dry_run)
         if not dry_run:
             # Like a stop, a removal must be possible while the scheduler is overloaded.
             async with services.submissions.admit(call.caller.namespaces) if intent.puts else nullcontext():
@@ -297,7 +311,9 @@ class ApplicationHandlers(JobHandlers):
                 changes[member] = MemberChange(member=member, outcome="orphaned")
                 if member.kind == "volume" and removes(member):  # a job created it between the preflight and its stop
                     changes[member] = MemberChange(member=member, outcome="waiting", reason="it was just created")
-        return ApplyResponse(application_index=commit.index, changes=list(changes.values()), jobs=commit.jobs)
+        return ApplyResponse(
+            application_index=commit.index, changes=list(changes.values()), jobs=commit.jobs, warnings=plan.warnings
+        )
 
     async def _commit(
         self, call: Call, commit: _Commit, steps: Sequence[Step], reencryptions: Sequence[ReencryptSecret]
@@ -327,7 +343,7 @@ class ApplicationHandlers(JobHandlers):
             entry = commit.intent.wrap(inner, commit.index)
             assert entry is not None, "only unchanged objects need no entry"
             applied = await services.proposer.propose(entry, timeout_s=WRITE_S)
-            if commit.intent.application and not applied.result.code:
+            if isinstance(entry, commands.ChangeMember) and not applied.result.code:
                 commit.index = 0 if step.ends_application else applied.index
             return applied
 
@@ -339,7 +355,8 @@ class ApplicationHandlers(JobHandlers):
                 written = await self._traced_write("submit", member.id, command.request_id, proposal, expected)
             warnings = await object_warnings(services, command.job)
             commit.jobs.append(replace(written, warnings=warnings, trace_id=span.trace_id))
-            outcome = written.outcome
+            if (outcome, written.outcome) != ("created", "replaced"):  # see `_Preflight.put`
+                outcome = written.outcome
         elif isinstance(command, commands.StopJob):
             await self._traced_write("stop", member.id, command.request_id, propose(command), "stopped")
         elif commit.intent.wrap(command, commit.index) is not None:
@@ -354,6 +371,27 @@ class _Commit(Struct):
     index: int
     changes: dict[Member, MemberChange] = {}
     jobs: list[JobWriteResponse] = []
+
+
+def _route_warnings(copy: ClusterState, intent: Intent, checkpoint: Callable[[], None]) -> list[str]:
+    """Return the warnings about the routes of an intent. It has been applied to `copy`, so a dry run gets them too."""
+    routes = [command.spec for command in intent.puts if isinstance(command, commands.PutRoute)]
+    if not routes:
+        return []
+    feed, warnings = CatalogFeed(copy), []
+    while not feed.advance(CATALOG_ENTRIES_PER_STEP):
+        checkpoint()
+    for route in routes:
+        checkpoint()
+        warnings += [f"route {route.id}: {text}" for text in backend_warnings(feed, route)]
+    return warnings
+
+
+def _audit_target(intent: Intent, steps: Sequence[Step], *, dry_run: bool) -> str:
+    """Describe a request for the audit log. The removals come early, because the log shortens a long text."""
+    removals = [f"remove {step.change.member}" for step in steps if step.change.outcome == "removed"]
+    puts = [str(member_of(command)) for command in intent.puts]
+    return ",".join(filter(None, ("dry run" if dry_run else "", intent.application, *removals, *puts)))
 
 
 @contextmanager

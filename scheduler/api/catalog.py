@@ -226,7 +226,7 @@ class RouteHandlers:
         _check_path(call, spec)
         result = await self._services.write(PutRoute(spec, call.caller.namespaces))
         await self._services.catalog.refresh()
-        return RouteWriteResponse(route=spec.id, **result, warnings=_warnings(self._services.catalog.feed, spec))
+        return RouteWriteResponse(route=spec.id, **result, warnings=backend_warnings(self._services.catalog.feed, spec))
 
     async def remove(self, call: Call) -> RouteWriteResponse:
         """Remove a route."""
@@ -298,10 +298,11 @@ def _describe(call: Call, feed: CatalogFeed, route: RouteSpec) -> RouteSummary:
         for backend in route.backends
     ]
     spec = shown_route(call.caller, route)
-    return RouteSummary(route=route.id, spec=spec, backends=backends, warnings=_warnings(feed, route))
+    return RouteSummary(route=route.id, spec=spec, backends=backends, warnings=backend_warnings(feed, route))
 
 
-def _warnings(feed: CatalogFeed, route: RouteSpec) -> list[str]:
+def backend_warnings(feed: CatalogFeed, route: RouteSpec) -> list[str]:
+    """Return the reasons why requests may not reach the backends of a route."""
     catalog, warnings = feed.catalog, []
     for backend in route.backends:
         service = job_id(route.namespace, backend.service)

@@ -20,7 +20,7 @@ from scheduler.model.commands import ChangeMember, Command, MemberCommand
 from scheduler.model.responses.applications import MemberChange
 from scheduler.model.types import JOB_LABEL, matches
 from scheduler.state import ClusterState
-from scheduler.state.apply.applications import member_of
+from scheduler.state.apply.applications import exists, member_of
 from scheduler.state.results import Result
 from scheduler.state.tables import secrets
 from scheduler.state.tables.jobs import JobRecord
@@ -39,16 +39,20 @@ class Intent(Struct, frozen=True, kw_only=True):
         application: The ID of the application, or "" if the objects are to join none.
         puts: In the order in which to commit them.
         removals: Members of the application, in any order.
+        keep: Members among `removals` that must stay, together with those that they use.
     """
 
     application: str
     puts: Sequence[MemberCommand] = ()
     removals: Sequence[Member] = ()
+    keep: Sequence[Member] = ()
     adopt: bool = False
     time_ms: int
 
     def wrap(self, command: MemberCommand, previous_index: int) -> Command | None:
         """Return the log entry for a command, or None if it needs none. See `ChangeMember` for `previous_index`."""
+        if isinstance(command, commands.RemoveRoute) and member_of(command) not in self.removals:
+            return command  # an Ingress has dropped it, and it need not be a member
         if self.application:
             return ChangeMember(self.application, previous_index, self.adopt, command)
         return None if isinstance(command, commands.KeepObject) else command
@@ -77,7 +81,8 @@ def run_preflight(state: ClusterState, intent: Intent, checkpoint: Callable[[], 
     preflight, steps = _Preflight(state, intent), []
     removals = sorted(intent.removals, key=lambda member: (_ORDER.index(member.kind), member.id))
     early = [member for member in removals if member.kind in _REMOVED_FIRST]
-    for each in (*early, *intent.puts, *removals[len(early) :]):
+    dropped = [each for each in _dropped_routes(state, intent) if member_of(each) not in early]
+    for each in (*early, *intent.puts, *dropped, *removals[len(early) :]):
         checkpoint()
         member = each if isinstance(each, Member) else member_of(each)
         try:
@@ -85,6 +90,17 @@ def run_preflight(state: ClusterState, intent: Intent, checkpoint: Callable[[], 
         except SkerryError as error:
             raise naming(member, error) from None
     return steps
+
+
+def _dropped_routes(state: ClusterState, intent: Intent) -> list[commands.RemoveRoute]:
+    """Return the removals of the routes that the Ingresses in `intent` no longer have."""
+    routes = {each.spec.id: each.spec for each in intent.puts if isinstance(each, commands.PutRoute)}
+    ingresses = dict.fromkeys((route.namespace, route.ingress) for route in routes.values() if route.ingress)
+    return [
+        commands.RemoveRoute(route.namespace, route.name)
+        for route in state.store.routes.named
+        if (route.namespace, route.ingress) in ingresses and route.id not in routes
+    ]
 
 
 def naming(member: Member, error: SkerryError) -> SkerryError:
@@ -110,10 +126,15 @@ class _Preflight:
             is_retry = known is not None and command.request_id in known.requests
             if not is_retry and (infeasible := check_feasible(self._state, command.job)):
                 raise infeasible
-        result = _checked(self._apply(command))
-        return Step(MemberChange(member=member, outcome=getattr(result, "outcome", "unchanged")), command)
+        is_new = not exists(self._store, member)
+        outcome = getattr(_checked(self._apply(command)), "outcome", "unchanged")
+        if is_new and outcome == "replaced":  # only the record of a stopped job was left
+            outcome = "created"
+        return Step(MemberChange(member=member, outcome=outcome), command)
 
     def remove(self, member: Member) -> Step:
+        if member in self._intent.keep:
+            return Step(MemberChange(member=member, outcome="kept", reason="the request keeps it"))
         if users := sorted(map(str, dict.fromkeys(self._users(member)))):
             more = f" and {len(users) - USERS_NAMED} more" if len(users) > USERS_NAMED else ""
             reason = f"in use by {', '.join(users[:USERS_NAMED])}{more}"

@@ -73,6 +73,8 @@ SUBMIT_PLAN_VERSION = 3
 """The command version that introduced `SubmitJob.plan`."""
 APPLICATIONS_VERSION = 4
 """The command version that introduced `ChangeMember`."""
+INGRESS_VERSION = 5
+"""The command version that introduced `RouteSpec.ingress`."""
 TASK_FIELD_VERSIONS = {
     "command": 1,
     "env": 1,
@@ -1061,6 +1063,8 @@ def version_of(command: Command) -> int:
         if inner.plan is not None:
             return max(SUBMIT_PLAN_VERSION, version_of(SubmitJob(inner.job, "", -1, 0)))
         return max((TASK_FIELD_VERSIONS[name] for name in task_fields(inner.job.workload.task)), default=1)
+    if isinstance(inner, PutRoute) and inner.spec.ingress:
+        return INGRESS_VERSION
     return 1
 
 

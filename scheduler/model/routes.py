@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Annotated, Final, Literal
 
-from msgspec import Meta, Struct
+from msgspec import UNSET, Meta, Struct, UnsetType
 
 from scheduler.model.redaction import SENSITIVE
 from scheduler.model.task import DataKey, ObjectName
@@ -245,6 +245,8 @@ class RouteSpec(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """The largest request body. A larger one gets status 413."""
     filter: Filter | None = None
     """Decides on each request that has passed the rate limits. If it fails, the request is rejected."""
+    ingress: Name | UnsetType = UNSET
+    """The Kubernetes Ingress that it came from. Applying that Ingress removes the routes that it no longer has."""
 
     def __post_init__(self) -> None:
         """Raise ValueError if the fields contradict each other."""

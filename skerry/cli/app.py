@@ -8,6 +8,7 @@ import time
 import click
 from msgspec.structs import replace
 
+from scheduler.jobspec.compose.project import skerry_name
 from scheduler.model.responses.applications import ApplicationResponse, ApplicationSummary, ApplyResponse, MemberChange
 from skerry.cli.common import (
     Target,
@@ -144,6 +145,9 @@ async def _find(client: Client, name: str) -> ApplicationResponse:
         if len(found) > 1:
             raise UsageError(f"there are two applications {name}", hint=f"write {' or '.join(found)}")
         name = found[0] if found else name
+    if (normal := skerry_name(name)) != name:
+        hint = f"write {normal}; the name of a Compose project gets lower case, and hyphens for underscores"
+        raise UsageError(f"{name} is not a valid application name", hint=hint)
     return await client.applications.get(*split_name(name))
 
 

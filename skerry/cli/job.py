@@ -239,6 +239,8 @@ def run_job(
             progress("warning: without a quorum, the jobs cannot be checked together; submitting them one by one")
             return await follow(client, await submit_singly(client))
         changes.extend(applied.changes)
+        for warning in applied.warnings:
+            progress(f"warning: {warning}")
         if dry_run:
             return []
         _print_changes([each for each in changes if each.member.kind != "job" or each.member.id not in by_name])

@@ -35,6 +35,7 @@ def translate_ingress(name: str, metadata: Fields, spec: Fields) -> dict[str, Js
             routes.append(default)
     if not routes:
         spec.refuse("rules", "an Ingress needs a path or a defaultBackend")
+    routes = [route | {"ingress": name} for route in routes]
     return {name if number == 1 else f"{name}-rule-{number}": route for number, route in enumerate(routes, 1)}
 
 

@@ -40,8 +40,9 @@ class MemberChange(Struct, frozen=True, kw_only=True):
     """What a request did with one object.
 
     Attributes:
-        outcome: `created`, `replaced`, `unchanged` or `removed`; `kept` if it is in use; `waiting` for a volume that
-            only exiting allocations use; `orphaned` for a member that is neither in the request nor was to be removed.
+        outcome: `created`, `replaced`, `unchanged` or `removed`; `kept` if it is in use or in `keep`; `waiting` for a
+            volume that only exiting allocations use; `orphaned` for a member that is neither in the request nor was to
+            be removed.
         reason: Why it was kept or is waiting.
     """
 
@@ -56,8 +57,10 @@ class ApplyResponse(Response, frozen=True, kw_only=True):
     Attributes:
         application_index: The log index of the application's last change, or 0 if it does not exist.
         jobs: The responses for the submitted jobs. A dry run has none.
+        warnings: About the routes, such as one to a missing service. Each job has its own.
     """
 
     application_index: int
     changes: list[MemberChange]
     jobs: list[JobWriteResponse]
+    warnings: list[str]

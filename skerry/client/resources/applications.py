@@ -33,6 +33,7 @@ class Applications(Resource):
         objects: Documents = (),
         application: str | None = None,
         prune: bool = False,
+        keep: Sequence[Member] = (),
         adopt: bool = False,
         dry_run: bool = False,
         request_id: str | None = None,
@@ -46,6 +47,7 @@ class Applications(Resource):
                 ``name`` and ``data`` (bytes by key).
             application: ``namespace/name`` of the application that the objects belong to.
             prune: Remove the application's other members, except volumes and members that are in use.
+            keep: Members that pruning must not remove. What they use stays too.
             adopt: Take over existing objects that belong to no application.
             dry_run: Only report what would change.
             request_id, expected_versions: See `Jobs.submit_all`.
@@ -66,6 +68,7 @@ class Applications(Resource):
             **lists,
             "application": application,
             "prune": prune,
+            "keep": list(keep),
             "adopt": adopt,
             "dry_run": dry_run,
             "request_id": request_id or new_request_id(),

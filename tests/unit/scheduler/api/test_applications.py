@@ -98,7 +98,8 @@ class Replica:
         body["application"] = f"default/{app}" if app else None
         for field, document in objects:
             body.setdefault(field, []).append(document)
-        return asyncio.run(self._handlers().apply(api_call(body=msgspec.convert(body, ApplyRequest), caller=caller)))
+        self.call = api_call(body=msgspec.convert(body, ApplyRequest), caller=caller)
+        return asyncio.run(self._handlers().apply(self.call))
 
     def remove(self, app: str, caller: Caller = BOOTSTRAP, **fields: Any) -> ApplyResponse:
         path, body = {"namespace": "default", "name": app}, RemoveApplicationRequest(**fields)
@@ -177,7 +178,7 @@ def test_every_kind_is_created_kept_pruned_and_removed(replica: Replica) -> None
     assert outcomes(replica.run(job("new"), app="shop", prune=True)) == pruned
     assert outcomes(replica.remove("shop")) == {"job new": "removed"}
     assert replica.applications() == []
-    assert set(outcomes(replica.run(*EVERY_KIND, app="other")).values()) == {"created", "replaced"}
+    assert set(outcomes(replica.run(*EVERY_KIND, app="other")).values()) == {"created"}
 
 
 @pytest.mark.parametrize("each", EVERY_KIND)
@@ -334,3 +335,55 @@ def test_objects_are_checked_only_during_the_callers_turn(monkeypatch: pytest.Mo
     monkeypatch.setattr("scheduler.api.heavy_reads.DRY_RUNS_PER_TENANT_MAX", 0)
     with pytest.raises(Overloaded):
         Replica().run(job("web", no_such_field=1), caller=TENANT)
+
+
+@pytest.mark.parametrize("dry_run", [False, True])
+def test_route_to_a_missing_service_causes_a_warning(replica: Replica, dry_run: bool) -> None:
+    objects = service("front"), job("web", ports=[{"containerPort": 80}]), route("good", "front"), route("bad", "typo")
+    (warning,) = replica.run(*objects, dry_run=dry_run).warnings
+    assert warning.startswith("route default/bad: there is no service default/typo")
+
+
+@pytest.mark.parametrize(
+    ("first", "second"),
+    [
+        ({}, {}),
+        ({"app": "shop"}, {}),
+        ({"app": "shop"}, {"app": "shop"}),
+        ({"app": "shop"}, {"app": "shop", "prune": True}),
+        ({}, {"app": "shop", "adopt": True}),
+    ],
+)
+def test_ingress_replaces_all_its_routes_and_no_others(replica: Replica, first: Any, second: Any) -> None:
+    def of(ingress: str, name: str, **more: str) -> tuple[str, Any]:
+        return "routes", route(name)[1] | {"ingress": ingress} | more
+
+    replica.run(route("site-rule-3"), of("blog", "blog"), of("site", "far", namespace="bank"))
+    replica.run(of("site", "site"), of("site", "site-rule-2"), config("old"), **first)
+    assert outcomes(replica.run(of("site", "site"), **second))["route site-rule-2"] == "removed"
+    assert sorted(each.name for each in replica.world.state.store.routes.named) == [
+        "blog",
+        "far",
+        "site",
+        "site-rule-3",
+    ]
+
+
+def test_pruning_spares_a_kept_job_and_what_it_uses(replica: Replica) -> None:
+    replica.run(config("c"), service("front"), job("web", **uses("c")), job("db"), job("old"), app="shop")
+    replica.run(job("db"), app="shop", prune=True, keep=[{"kind": "job", "namespace": "default", "name": "web"}])
+    assert replica.members("shop") == ["config-map c", "job db", "job web", "service front"]
+
+
+@pytest.mark.parametrize("dry_run", [False, True])
+def test_job_that_was_removed_is_created_again(replica: Replica, dry_run: bool) -> None:
+    replica.run(job("web"), app="shop")
+    replica.remove("shop")
+    assert outcomes(replica.run(job("web"), app="shop", dry_run=dry_run)) == {"job web": "created"}
+
+
+@pytest.mark.parametrize(("dry_run", "mark"), [(False, ""), (True, "dry run,")])
+def test_audit_record_has_the_pruned_members_and_marks_a_dry_run(replica: Replica, dry_run: bool, mark: str) -> None:
+    replica.run(job("web"), job("old"), app="shop")
+    assert outcomes(replica.run(job("web"), app="shop", prune=True, dry_run=dry_run))["job old"] == "removed"
+    assert replica.call.admission.target == f"{mark}default/shop,remove job default/old,job default/web"

@@ -42,6 +42,7 @@ def test_each_path_and_the_default_backend_become_a_route() -> None:
         "shop-rule-3": {"path": "/", "path_type": "prefix"},
     }
     assert routes[1].body["backends"] == [{"service": "status", "port": "http"}]
+    assert {route.body["ingress"] for route in routes} == {"shop"}
 
 
 def test_default_backend_does_not_compete_with_a_rule_for_every_request() -> None:

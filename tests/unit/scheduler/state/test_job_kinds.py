@@ -17,11 +17,13 @@ from scheduler.model import commands
 from scheduler.model.responses.allocations import Allocation
 from scheduler.model.types import Exit, ResolvedJob
 from scheduler.state.apply import system_jobs
+from scheduler.state.apply.dependencies import failed_dependency
 from scheduler.state.apply.deployment import rollback_target, rollout_due
 from scheduler.state.apply.pinning import without_pins
+from scheduler.state.views import ready_for_ms
 from tests.support import scheduler_world
 from tests.support.api_calls import as_json
-from tests.support.scheduler_world import STOPPED, World
+from tests.support.scheduler_world import BAD, OK, STOPPED, World
 from tests.unit.chaos.checkers.test_against_fsm import Told
 
 
@@ -175,6 +177,40 @@ def test_job_that_waits_for_a_start_needs_no_readiness() -> None:
     world.schedule()
     assert [each.state for each in allocations(world, "web")] == ["placed"]
     assert "waiting for dependencies: default/db" in reason(world, "strict")
+
+
+@pytest.mark.parametrize(
+    ("fields", "end", "failed"),
+    [
+        ({"kind": "batch", "restartPolicy": "Never"}, BAD, "default/db"),
+        ({"kind": "batch"}, BAD, None),
+        ({"kind": "batch"}, OK, None),
+        ({"restartPolicy": "Never", "readinessProbe": {"tcpSocket": {"port": 1}}}, OK, "default/db"),
+    ],
+)
+def test_failed_dependency_is_found_within_the_namespace(fields: dict[str, Any], end: Exit, failed: str | None) -> None:
+    world = Told("a1")
+    world.submit(spec("web", depends_on=["api"]))
+    world.submit(spec("web", namespace="other", depends_on=["default/api"]))
+    world.submit(spec("api", depends_on=["db"]))
+    world.submit(spec("db", **fields))
+    world.schedule()
+    world.ends("default/db.0", end)
+    store = world.state.store
+    found = [failed_dependency(store, store.jobs.by_id[name]) for name in ("default/api", "default/web", "other/web")]
+    assert found == [failed, failed, None]
+
+
+def test_time_of_readiness_is_that_of_the_newest_allocation() -> None:
+    world = Told("a1")
+    world.submit(spec("web", replicas=2))
+    store, job = world.state.store, world.state.store.jobs.by_id["default/web"]
+    assert ready_for_ms(store, job, world.now_ms) is None
+    world.schedule()
+    world.runs("default/web.0")
+    world.now_ms += 60_000
+    world.runs("default/web.1")
+    assert ready_for_ms(store, job, world.now_ms + 700) == 700
 
 
 def test_removing_a_dependency_starts_the_job() -> None:

@@ -6,6 +6,7 @@ import asyncio
 import json
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -41,7 +42,7 @@ class Cluster(FakeClient):
     async def remove(self, namespace: str, name: str, **_: Any) -> ApplyResponse:
         self.changed.append(f"{namespace}/{name}")
         change = MemberChange(member=Member("volume", namespace, "data"), outcome=self.outcome)
-        return ApplyResponse(application_index=1, changes=[change], jobs=[])
+        return ApplyResponse(application_index=1, changes=[change], jobs=[], warnings=[])
 
     async def apply(self, **_: Any) -> ApplyResponse:
         raise ApiError({"code": "no-quorum"}, 503)
@@ -113,10 +114,27 @@ def test_built_image_is_submitted_by_its_digest_after_a_dry_run(monkeypatch: pyt
 
     async def apply(*, jobs: list[dict[str, Any]], dry_run: bool, **_: Any) -> ApplyResponse:
         requests.append((jobs[0]["image"], dry_run))
-        return ApplyResponse(application_index=1, changes=[], jobs=[])
+        return ApplyResponse(application_index=1, changes=[], jobs=[], warnings=[])
 
     bundle = Bundle([{"name": "web", "image": "app"}], builds=[Build("app", ())], application="shop")
     monkeypatch.setattr(cluster, "apply", apply)
     monkeypatch.setattr(job, "read_bundle", lambda files: bundle)
     monkeypatch.setattr(build, "build_and_push", lambda *_: {"app": pushed})
     assert (run(["run", "compose.yaml", *TARGET]), requests) == (OK, [("app", True), (pushed, False)])
+
+
+def test_compose_form_of_a_name_gets_a_hint(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    Cluster(monkeypatch, "my-shop/my-shop")
+    assert run(["app", "show", "my_shop", *TARGET]) == USAGE
+    assert "write my-shop" in capsys.readouterr().err
+
+
+def test_warnings_about_routes_are_printed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    response = ApplyResponse(application_index=1, changes=[], jobs=[], warnings=["route default/a: no service"])
+    monkeypatch.setattr(Cluster(monkeypatch), "apply", AsyncMock(return_value=response))
+    assert run_documents(tmp_path, [JOB], "--dry-run") == OK
+    assert "warning: route default/a: no service" in capsys.readouterr().err

@@ -22,7 +22,7 @@ from scheduler.model.responses.jobs import FieldChange, JobDetail, JobHistory, J
 from scheduler.model.responses.logs import Line, LogPage
 from scheduler.model.responses.profiles import SchedulerResponse
 from scheduler.model.responses.status import StatusResponse
-from scheduler.model.types import ContainerStatus, Exit
+from scheduler.model.types import Exit
 from skerry import startup
 from skerry.__main__ import main
 from skerry.base.errors import OutcomeUnknown
@@ -645,14 +645,9 @@ class Showing(Waiting):
     """A client of a cluster where a job's one allocation is ready, except as `fields` say."""
 
     def __init__(self, **fields: Any) -> None:
-        ready = {
-            "state": "running",
-            "version": 1,
-            "replicas": 1,
-            "rolling": True,
-            "rollout": {"phase": "done", "ready": 1},
-        }
-        self.detail = fake_response(JobDetail, ready | {"allocations": [{"state": "running"}]} | fields)
+        ready = {"state": "running", "version": 1, "replicas": 1, "rolling": True}
+        ready |= {"rollout": {"phase": "done", "ready": 1}, "allocations": [{"state": "running"}]}
+        self.detail = fake_response(JobDetail, ready | fields)
 
     async def submit(self, *_: Any, **__: Any) -> JobWriteResponse:
         return fake_response(JobWriteResponse, {"job": "default/web", "index": 7, "version": 1})
@@ -693,8 +688,7 @@ def test_wait_fails_at_once_for_a_failed_dependency(monkeypatch, capsys):
 
 
 def test_crash_hint_names_the_container(monkeypatch, capsys):
-    client = Showing(state="crash-looping")
-    containers = (ContainerStatus(name="main"), ContainerStatus(name="proxy", streak=3, last_exit=Exit("exited", 1)))
-    client.detail.allocations[0] = replace(client.detail.allocations[0], containers=containers)
+    containers = [{"name": "main"}, {"name": "proxy", "streak": 3, "last_exit": {"code": 1, "reason": "exited"}}]
+    client = Showing(state="crash-looping", allocations=[{"state": "running", "containers": containers}])
     assert client.wait(monkeypatch, "job", "restart", "web") == 1
     assert "`skerry logs default/web -c proxy`" in capsys.readouterr().err
