@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import difflib
+import re
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import Any, Final, TypeVar
 
+from scheduler.errors import JobFileError
+from scheduler.jobspec.parse import HINTS
 from scheduler.model.types import JOB_LABEL
 
 T = TypeVar("T")
@@ -50,6 +53,12 @@ class Bundle:
     origins: dict[tuple[str, str], str] = field(default_factory=dict)
     """The file of each job and resource, by ``Job`` or the resource's kind, and ``namespace/name``."""
     builds: list[Build] = field(default_factory=list)
+    inactive_jobs: list[str] = field(default_factory=list)
+    """The IDs of the jobs that pruning must keep: the services of inactive Compose profiles."""
+    prune_refusal: str = ""
+    """Why `inactive_jobs` is not known, if so."""
+    global_names: dict[tuple[str, str], str] = field(default_factory=dict)
+    """The file, object and field of each Compose network and volume with a ``name``, by its kind and Skerry name."""
     application: str | None = None
     """The application name that the documents imply, such as a Compose project's name."""
 
@@ -131,3 +140,26 @@ def select_jobs(jobs: list[Json], namespace: str, selector: Json) -> list[Json]:
         and isinstance(labels := job.get("labels", {}), dict)
         and selector.items() <= (labels | {JOB_LABEL: job.get("name")}).items()
     ]
+
+
+def value_at(document: Json, path: str) -> Any:
+    """Return the value at a path such as ``spec.containers[0].env``, or None."""
+    value: Any = document
+    for key, index in re.findall(r"([^.\[\]]+)|\[(\d+)\]", path):
+        if key:
+            value = value.get(key) if isinstance(value, dict) else None
+        else:
+            value = value[int(index)] if isinstance(value, list) and int(index) < len(value) else None
+    return value
+
+
+def relocated(error: JobFileError, owner: str, path: str) -> JobFileError:
+    """Return an error of job validation as an error about the field `path` of `owner`, which the job came from."""
+    job_field, message, hint = error.details.get("field", ""), error.message, error.hint
+    if job_field and path and message.startswith(job_field):
+        message = path + message.removeprefix(job_field)
+    elif path:
+        message = f"{path}: {message}"
+    if not path.endswith(job_field) and hint in HINTS.values() and ": " in hint:  # an example of a job file
+        hint = "correct this field"
+    return JobFileError(f"{owner}: {message}", hint=hint, **error.details | {"field": path})

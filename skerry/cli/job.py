@@ -21,6 +21,7 @@ from cluster.config.quantities import duration
 from raft.errors import NoQuorum, NotLeader
 from scheduler.jobspec import resolve
 from scheduler.jobspec.schema import DEFAULT_MIN_READY_S, JobSpec
+from scheduler.model.applications import Member
 from scheduler.model.features.autoscaling import AutoscalingStatus, Decision, format_amount
 from scheduler.model.lifecycle import JobState
 from scheduler.model.responses.allocations import Allocation
@@ -59,7 +60,15 @@ from skerry.cli.common import (
 )
 from skerry.cli.completion import job_argument
 from skerry.cli.limits import check_limits, print_limits
-from skerry.cli.manifests import add_file, application_of, build_images, documents_of, files_argument, read_bundle
+from skerry.cli.manifests import (
+    add_file,
+    application_of,
+    build_images,
+    check_global_names,
+    documents_of,
+    files_argument,
+    read_bundle,
+)
 from skerry.cli.output import (
     echo,
     escape_controls,
@@ -187,10 +196,14 @@ def run_job(
         raise UsageError("--atomic takes one or more jobs, and nothing else", hint=hint)
     if (prune or adopt) and not application:
         raise UsageError(f"{'--prune' if prune else '--adopt'} needs an application", hint="pass --app NAME")
+    if prune and bundle.prune_refusal:
+        hint = "leave out --prune, or correct what `docker compose --profile '*' config` reports"
+        raise UsageError(f"{bundle.prune_refusal}, so --prune cannot tell what to keep", hint=hint)
     if application and not bodies and not bundle.resources:  # a failed `helm template` must not prune everything
         raise UsageError("the files define nothing", hint=f"to remove everything, run `skerry app rm {application}`")
     is_only_jobs = not (bundle.resources or application or dry_run)
     changes: list[MemberChange] = []
+    inactive = [Member("job", *split_job(name)) for name in bundle.inactive_jobs]
 
     async def apply(client: Client, *, before_build: bool = False) -> ApplyResponse:
         # The jobs have no digests before the build, so the cluster cannot recognise a retry and excuse its versions.
@@ -200,6 +213,7 @@ def run_job(
                 **documents_of(bundle.resources),
                 application=application,
                 prune=prune,
+                keep=inactive,
                 adopt=adopt,
                 dry_run=dry_run or before_build,
                 request_id=new_request_id() if before_build else request,
@@ -209,6 +223,8 @@ def run_job(
             add_file(error, bundle)
             raise
 
+    if bundle.global_names:
+        call(target, partial(check_global_names, bundle=bundle))
     if bundle.builds and dry_run:
         progress("warning: --dry-run builds no image, so the jobs with a build are listed as changed")
     elif bundle.builds:
@@ -238,14 +254,18 @@ def run_job(
                 raise
             progress("warning: without a quorum, the jobs cannot be checked together; submitting them one by one")
             return await follow(client, await submit_singly(client))
-        changes.extend(applied.changes)
+        for each in applied.changes:
+            is_inactive = each.outcome == "kept" and each.member in inactive
+            changes.append(replace(each, reason="its profile is not active") if is_inactive else each)
         for warning in applied.warnings:
             progress(f"warning: {warning}")
         if dry_run:
             return []
         _print_changes([each for each in changes if each.member.kind != "job" or each.member.id not in by_name])
         responses = await follow(client, applied.jobs)
-        kept = [each.member for each in changes if each.outcome == "kept"]
+        kept = [
+            each.member for each in changes if each.outcome == "kept" and each.member.kind in ("secret", "config-map")
+        ]
         if wait and kept and application:  # the revisions that used them may be gone now
             index = applied.application_index
             pruned = await client.applications.remove(*split_name(application), only=kept, expected_index=index)

@@ -14,6 +14,7 @@ import yaml
 from scheduler.errors import JobFileError
 from scheduler.jobspec.compose.convert import convert_compose
 from scheduler.jobspec.compose.normalise import Compose, is_compose
+from scheduler.jobspec.compose.project import GLOBAL_PREFIXES
 from scheduler.jobspec.kubernetes.convert import convert
 from scheduler.jobspec.manifest import Build, Bundle, Json, Resource
 from scheduler.jobspec.parse import parse_documents
@@ -21,6 +22,7 @@ from scheduler.model.applications import APPLICATION_PATTERN
 from scheduler.model.limits import JOB_FILE_BYTES_MAX
 from skerry.base.errors import SkerryError
 from skerry.cli.output import escape_controls, print_json, progress
+from skerry.client.client import Client
 from skerry.errors import OK, UsageError
 
 STDIN = Path("-")
@@ -76,6 +78,25 @@ def build_images(builds: Sequence[Build], jobs: Sequence[Json], home: Path | Non
     for job in jobs:
         if job.get("image") in references:
             job["image"] = references[job["image"]]
+
+
+async def check_global_names(client: Client, bundle: Bundle) -> None:
+    """Raise JobFileError if another Compose project has a network or volume that Docker would share with this one."""
+    kinds = [kind for kind, _ in bundle.global_names]
+    existing = []
+    if "volume" in kinds:
+        existing += [("volume", each.namespace, each.name) for each in (await client.volumes.list()).volumes]
+    if "network" in kinds:
+        existing += [("network", each.namespace, each.name) for each in (await client.config_maps.list()).items]
+    for kind, namespace, name in existing:
+        default_name = f"{GLOBAL_PREFIXES[kind]}{namespace}-{name}"  # Docker calls the volume data of shop shop_data
+        where = bundle.global_names.get((kind, name)) or bundle.global_names.get((kind, default_name))
+        if where and namespace != bundle.jobs[0]["namespace"]:
+            raise JobFileError(
+                f"{where}: the project {namespace} has this {kind} too, but projects cannot share a {kind}",
+                hint="run the files as one project, choose another name, or remove it from the other project",
+                field="name",
+            )
 
 
 def read_file(file: Path) -> bytes:
@@ -152,6 +173,8 @@ def convert_files(files: tuple[Path, ...], output: str) -> int:
         progress(
             f"warning: {escape_controls(build.image)} is not built; push it to a registry that the nodes can reach"
         )
+    for where in bundle.global_names.values():
+        progress(f"warning: {escape_controls(where)}: it is not shared with other projects")
     if output == "json":
         print_json({"jobs": bundle.jobs, "resources": manifests, "warnings": bundle.warnings})
     else:

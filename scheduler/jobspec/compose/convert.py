@@ -10,13 +10,15 @@ from collections.abc import Sequence
 from typing import Final
 
 from scheduler.errors import JobFileError
+from scheduler.jobspec.compose.locations import locate
 from scheduler.jobspec.compose.mounts import translate_mounts
 from scheduler.jobspec.compose.networks import translate_networks
 from scheduler.jobspec.compose.normalise import Compose
 from scheduler.jobspec.compose.project import Project, Service, ignore, refuse, skerry_name
 from scheduler.jobspec.compose.services import translate_dependencies, translate_service
 from scheduler.jobspec.kubernetes.convert import REFUSALS_SHOWN, convert
-from scheduler.jobspec.manifest import Bundle, Fields, Json
+from scheduler.jobspec.manifest import Bundle, Fields, Json, relocated
+from scheduler.jobspec.resolve import resolve_object
 
 _SECTIONS: Final = ("name", "version", "services", "networks", "volumes", "configs", "secrets")
 _NO_LABELS: Final = "only Docker's API shows it"
@@ -60,11 +62,22 @@ def convert_compose(
         JobFileError: Compose is missing, or a field is invalid or unsupported. See `convert`.
     """
     project = translate(compose, compose.model(), namespace)
+    for service in project.services.values():
+        try:
+            resolve_object(service.job)
+        except JobFileError as error:
+            path = locate(service.fields.value, error.details.get("field", ""))
+            raise relocated(error, service.fields.owner, path) from None
     own = [*project.manifests.values(), *(service.job for service in project.services.values())]
     bundle = convert([*own, *documents], [*[compose.label] * len(own), *(files or [""] * len(documents))])
     bundle.warnings[:0] = dict.fromkeys([*compose.warnings, *project.bundle.warnings])
     bundle.warnings += _unlisted_overrides(compose)
     bundle.builds = project.bundle.builds
+    bundle.global_names = project.bundle.global_names
+    inactive = (skerry_name(key) for key in compose.all_services or () if key not in project.services)
+    bundle.inactive_jobs = [f"{project.namespace}/{name}" for name in inactive]
+    if compose.all_services is None:
+        bundle.prune_refusal = f"{compose.label}: a service of an inactive profile is invalid"
     bundle.application = skerry_name(project.model["name"]).strip("-")
     return bundle
 

@@ -102,9 +102,7 @@ class _Mounts:
         refuse(volume, {"external": "a volume belongs to its project", "driver_opts": "volumes are local directories"})
         if volume.get("driver", str, "local") != "local":
             volume.refuse("driver", "not supported; volumes are local directories")
-        name = volume.get("name", str, key)
-        name = key if name == f"{self._project.model['name']}_{key}" else name  # the namespace replaces that prefix
-        return self._project.claim("volume", name, name, volume, "name")
+        return self._project.global_name("volume", key) or self._project.claim("volume", key, key, volume, "name")
 
     def _add_shared(self, mount: Fields, name: str, target: str, options: Json) -> None:
         if not options.get("readOnly"):

@@ -78,6 +78,8 @@ def _connect(project: Project, service: Service, mode: str) -> None:
         names += [(alias, attachment, "aliases") for alias in attachment.get("aliases", list, [])]
         labels[f"{NETWORK_LABEL}/{key}"] = "true"
         is_internal &= _is_internal(project.definition("network", key))
+        if marker := project.global_name("network", key):
+            project.add_data(marker, {}, is_secret=False)
     peers = [{"labels": {label: value}} for label, value in labels.items()]
     job |= {"labels": labels, "ingress": peers}
     if is_internal:
@@ -93,7 +95,7 @@ def _connect(project: Project, service: Service, mode: str) -> None:
 
 def _is_internal(network: Fields) -> bool:
     """Check the definition of a network, and return whether it is cut off from the outside."""
-    network.take("name", "attachable")
+    network.take("attachable")
     refuse(network, {"external": "a project's networks are its own", "ipam": _ADDRESSES})
     if network.get("driver", str, "bridge") not in ("bridge", "overlay"):
         network.refuse("driver", "not supported; use bridge or overlay")

@@ -24,11 +24,11 @@ from typing import Any, Final
 import yaml
 
 from scheduler.errors import JobFileError
-from scheduler.jobspec.manifest import Json
+from scheduler.jobspec.compose.messages import summarize
+from scheduler.jobspec.manifest import Json, value_at
 
 TIMEOUT_S: Final = 30
 OUTPUT_BYTES_MAX: Final = 4 << 20
-MESSAGE_CHARS_MAX: Final = 1000
 _PROGRAMS: Final = (("docker", "compose"), ("docker-compose",))
 _LOG_LINE: Final = re.compile(r'time="[^"]*" level=\w+ msg="(.*)"')
 _IRRELEVANT: Final = re.compile(r"`version` is obsolete|'configs' key, which will be ignored|deploy sub-keys are not")
@@ -59,11 +59,13 @@ class Compose:
         files: Later files override earlier ones. Relative paths start at the directory of the first.
         variables: Values for interpolation. They take precedence over the environment.
         warnings: What Compose has printed.
+        all_services: The services of all profiles, once `model` has been called. None if Compose cannot list them.
     """
 
     files: Sequence[Path]
     variables: Mapping[str, str]
     warnings: list[str] = field(default_factory=list)
+    all_services: list[str] | None = field(default_factory=list)
 
     @property
     def directory(self) -> Path:
@@ -83,7 +85,12 @@ class Compose:
         """
         files = [os.path.abspath(file) for file in self.files]
         if not _find_program()[1]:
-            return self._config(files)
+            model = self._config(files)
+            try:
+                self.all_services = self._run(files, ["--profile=*", "config", "--services"]).decode().split()
+            except JobFileError:  # an invalid service does not matter while it is inactive
+                self.all_services = None
+            return model
         # Version 1 knows no `name`, and prints the services of all profiles.
         text = self.files[0].read_text(errors="replace")
         named = _PROJECT_NAME.search(text)
@@ -99,7 +106,20 @@ class Compose:
             for key, service in model.get("services", {}).items()
             if not service.get("profiles") or any(profile in active for profile in ("*", *service["profiles"]))
         }
+        self.all_services = list(model.get("services", ()))
+        for key, service in services.items():
+            self._drop_unset_build_arguments(key, value_at(service, "build.args") or {})
         return model | {"name": re.sub(r"[^-_a-z0-9]", "", name.lower()), "services": services}
+
+    def _drop_unset_build_arguments(self, service: str, arguments: Json) -> None:
+        """Version 1 prints an argument without a value as empty, which would override the Dockerfile's default."""
+        if empty := [name for name, value in arguments.items() if value == ""]:
+            written: Json = {}
+            for file in self.files:
+                written |= _written_build_arguments(file, service)
+            for name, value in self.look_up(*empty).items():
+                if value is None and written.get(name, "") is None:
+                    del arguments[name]
 
     def look_up(self, *names: str) -> dict[str, str | None]:
         """Return variables as Compose sees them, which includes ``.env``. Raises JobFileError."""
@@ -110,9 +130,15 @@ class Compose:
         return {name: values.get(name) for name in names}
 
     def _config(self, files: Sequence[str], stdin: str = "") -> Json:
+        if _find_program()[1]:
+            model: Json = _unescape(yaml.safe_load(self._run(files, ["config"], stdin)))
+        else:
+            model = _unescape(json.loads(self._run(files, ["config", "--format=json"], stdin)))
+        return model
+
+    def _run(self, files: Sequence[str], arguments: Sequence[str], stdin: str = "") -> bytes:
         program, is_version_1 = _find_program()
-        command = [*program, f"--project-directory={self.directory}", *(f"--file={file}" for file in files), "config"]
-        command += [] if is_version_1 else ["--format=json"]
+        command = [*program, f"--project-directory={self.directory}", *(f"--file={file}" for file in files), *arguments]
         environment = {**os.environ, **self.variables}
         try:
             done = subprocess.run(  # noqa: S603
@@ -129,17 +155,18 @@ class Compose:
         messages = [logged[1].replace('\\"', '"') if (logged := _LOG_LINE.match(line)) else line for line in lines]
         messages = [text for text in messages if text.strip() and not _IRRELEVANT.search(text)]
         if done.returncode != 0:
-            raise self._error(" ".join(messages)[-MESSAGE_CHARS_MAX:], is_version_1=is_version_1)
+            raise self._error(summarize(" ".join(messages)) or "Compose rejects it", is_version_1=is_version_1)
         if len(done.stdout) > OUTPUT_BYTES_MAX:
             raise self._error(f"the project has more than {OUTPUT_BYTES_MAX} bytes once it is expanded")
-        self.warnings += [f"{self.label}: {text}" for text in messages]
-        model: Json = _unescape(yaml.safe_load(done.stdout) if is_version_1 else json.loads(done.stdout))
-        return model
+        if "--services" not in arguments:  # those would repeat, or be about inactive services
+            unknown = "Compose has a warning; `docker compose config` prints it"
+            self.warnings += [f"{self.label}: {summarize(text) or unknown}" for text in messages]
+        return done.stdout
 
     def _error(self, message: str, *, is_version_1: bool = False) -> JobFileError:
-        hint = "correct the file; `docker compose config` checks it"
+        hint = "`docker compose config` prints the whole message, which may quote a password"
         if is_version_1:
-            hint = "correct the file, or install Compose 2 or later: docker-compose 1.29 does not know newer fields"
+            hint = "`docker-compose config` prints the whole message. Version 1.29 does not know newer fields"
         return JobFileError(f"{self.label}: {message}", hint=hint, field="")
 
 
@@ -165,6 +192,22 @@ def _unescape(value: Any) -> Any:
     if isinstance(value, list):
         return [_unescape(inner) for inner in value]
     return value.replace("$$", "$") if isinstance(value, str) else value
+
+
+def _written_build_arguments(file: Path, key: str) -> Json:
+    """Return a service's build arguments as one file has them. Compose has ruled out cycles of ``extends``."""
+    try:
+        document = yaml.safe_load(file.read_bytes())
+        service = document.get("services", document).get(key) or {}
+    except (OSError, yaml.YAMLError):  # the name of an extended file can have a variable
+        return {}
+    written = value_at(service, "build.args") or {}
+    if isinstance(written, list):
+        written = {text.partition("=")[0]: text.partition("=")[2] if "=" in text else None for text in written}
+    if not (base := service.get("extends")):
+        return written
+    base = {"service": base} if isinstance(base, str) else base
+    return _written_build_arguments(file.parent / base.get("file", file.name), base["service"]) | written
 
 
 def _upgrade(service: Json) -> Json:

@@ -13,6 +13,8 @@ from scheduler.jobspec.compose.normalise import Compose
 from scheduler.jobspec.manifest import Bundle, Fields, Json
 from scheduler.model.task import NAME_PATTERN
 
+GLOBAL_PREFIXES: Final = {"volume": "named-", "network": "named-network-"}
+"""They start the name of a volume with a ``name``, and of the empty config map that stands for such a network."""
 _SECONDS: Final = {"ns": 1e-9, "us": 1e-6, "µs": 1e-6, "ms": 1e-3, "s": 1, "m": 60, "h": 3600}
 _DURATION_PART: Final = re.compile(rf"(\d{{1,12}}(?:\.\d+)?)({'|'.join(_SECONDS)})")
 _SIZE: Final = re.compile(r"(\d{1,19}(?:\.\d+)?) ?([kmgt]?)i?b?", re.IGNORECASE)
@@ -62,6 +64,19 @@ class Project:
             fields.refuse(key, f"{written[:80]} must be a DNS label: up to 63 letters, digits, hyphens and underscores")
         elif (other := self._names.setdefault((kind, name), owner)) != owner:
             fields.refuse(key, f"the {kind} {name} is already used for {other}")
+        return name
+
+    def global_name(self, kind: str, key: str) -> str | None:
+        """Return Skerry's name for a volume or network that Docker would share with other projects, or None.
+
+        Namespaces share neither. The prefix lets `skerry run` find another project that uses the same name.
+        """
+        definition, default = self.definition(kind, key), f"{self.model['name']}_{key}"
+        if (written := definition.get("name", str, default)) == default:
+            return None
+        owner = written if kind == "volume" else key  # two keys for one network would get different labels
+        name = self.claim(kind, GLOBAL_PREFIXES[kind] + written, owner, definition, "name")
+        self.bundle.global_names[kind, name] = f"{definition.owner}: name"
         return name
 
     def add(self, kind: str, name: str, body: Json) -> None:

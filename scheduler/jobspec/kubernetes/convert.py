@@ -18,12 +18,13 @@ from scheduler.errors import JobFileError
 from scheduler.jobspec.kubernetes.annotations import is_installed, refuse_annotations
 from scheduler.jobspec.kubernetes.audit import AuditedFields
 from scheduler.jobspec.kubernetes.ingress import translate_ingress
+from scheduler.jobspec.kubernetes.locations import locate, locate_in_policy, locate_in_resource
 from scheduler.jobspec.kubernetes.network_policy import translate_network_policy
 from scheduler.jobspec.kubernetes.scaling import apply_autoscaler, apply_budget, check_autoscaler_version
 from scheduler.jobspec.kubernetes.services import check_pod_selection, declare_target_ports, translate_service
 from scheduler.jobspec.kubernetes.volumes import bind_volumes
 from scheduler.jobspec.kubernetes.workloads import translate_workload
-from scheduler.jobspec.manifest import NO_API, Bundle, Fields, Json, Resource
+from scheduler.jobspec.manifest import NO_API, Bundle, Fields, Json, Resource, relocated
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.model.catalog import NetworkPolicySpec, ServiceSpec
 from scheduler.model.routes import RouteSpec
@@ -74,6 +75,10 @@ _IGNORED_SECRET_TYPES: Final = {
 }
 
 
+_Policies = dict[tuple[int, str], str]
+"""The file and object of each budget and autoscaler, by the `id` of its job and the job's field."""
+
+
 class _DataNames(msgspec.Struct, frozen=True):
     namespace: Name
     name: ObjectName
@@ -87,6 +92,7 @@ class _Origin:
     file: str
     owner: str = ""
     """The manifest's ``Kind/name``, or "" for a job file."""
+    manifest: Json = field(default_factory=dict)
 
     def __str__(self) -> str:
         return f"{self.file}: {self.owner}" if self.file else self.owner
@@ -128,7 +134,7 @@ def convert(documents: Iterable[Json], files: Sequence[str] = ()) -> Bundle:
             bundle.jobs.append(document)
             origins.append(origin)
         else:
-            origin = replace(origin, owner=_owner(document))
+            origin = replace(origin, owner=_owner(document), manifest=document)
             _convert_manifest(
                 AuditedFields(document, str(origin), "", bundle, str(document.get("kind"))), bundle, links
             )
@@ -139,10 +145,11 @@ def convert(documents: Iterable[Json], files: Sequence[str] = ()) -> Bundle:
     bind_volumes(links.volumes, links.claims, converted)
     for spec, service in links.services:
         check_pod_selection(spec, service, converted)
+    policies: _Policies = {}
     for namespace, budget in links.budgets:
-        apply_budget(budget, namespace, converted)
+        policies[id(apply_budget(budget, namespace, converted)), "disruptionBudget"] = budget.owner
     for namespace, autoscaler in links.autoscalers:
-        apply_autoscaler(autoscaler, namespace, owned)
+        policies[id(apply_autoscaler(autoscaler, namespace, owned)), "autoscaling"] = autoscaler.owner
     for root in links.roots:
         root.finish()
     if refusals := bundle.refusals:
@@ -153,20 +160,20 @@ def convert(documents: Iterable[Json], files: Sequence[str] = ()) -> Bundle:
             field="",
             refused=refusals[:REFUSALS_SHOWN],
         )
+    defined: dict[tuple[str, str], _Origin] = {}
     for resource, origin in zip(bundle.resources, resource_origins, strict=True):
         _validate_resource(resource, str(origin))
-        bundle.origins[resource.kind, f"{resource.namespace}/{resource.name}"] = origin.file
+        _define(defined, resource.kind, f"{resource.namespace}/{resource.name}", origin)
     for job, origin in zip(bundle.jobs, origins, strict=True):
         if origin.owner:
-            _validate(job, str(origin))
+            _validate_workload(job, origin, policies)
             if declare_target_ports(job, bundle.resources):
-                _validate(job, str(origin))
+                _validate_workload(job, origin, policies)
         else:  # a single job file needs no introduction
-            named = replace(origin, owner=f"job {str(job.get('name'))[:63]}")
-            _validate(job, str(named) if len(origins) > 1 else "")
-        job_id = f"{job.get('namespace', 'default')}/{job['name']}"
-        bundle.origins["Job", job_id] = origin.file
-    _check_unique(bundle)
+            origin = replace(origin, owner=f"job {str(job.get('name'))[:63]}")
+            _validate(job, str(origin) if len(origins) > 1 else "")
+        _define(defined, "Job", f"{job.get('namespace', 'default')}/{job['name']}", origin)
+    bundle.origins = {key: origin.file for key, origin in defined.items()}
     return bundle
 
 
@@ -195,6 +202,16 @@ def _validate(job: Json, owner: str) -> None:
         raise JobFileError(f"{owner}: {error.message}", hint=error.hint, **error.details) from None
 
 
+def _validate_workload(job: Json, origin: _Origin, policies: _Policies) -> None:
+    try:
+        resolve_object(job)
+    except JobFileError as error:
+        path = error.details.get("field", "")
+        if policy := policies.get((id(job), path.partition(".")[0])):
+            raise relocated(error, policy, locate_in_policy(path)) from None
+        raise relocated(error, str(origin), locate(origin.manifest, job, path)) from None
+
+
 def _validate_resource(resource: Resource, owner: str) -> None:
     names: Json = {"namespace": resource.namespace, "name": resource.name}
     try:
@@ -207,17 +224,18 @@ def _validate_resource(resource: Resource, owner: str) -> None:
         else:
             msgspec.convert(names | {"keys": list(resource.body)}, _DataNames)
     except msgspec.ValidationError as error:
-        raise JobFileError(f"{owner}: {error}", hint="correct the manifest", field="") from None
+        problem, _, where = str(error).partition(" - at ")
+        path = locate_in_resource(resource, where.rpartition("$")[2].strip(".`"))
+        raise JobFileError(f"{owner}: {path}: {problem}", hint="correct the manifest", field=path) from None
 
 
-def _check_unique(bundle: Bundle) -> None:
-    names = [("job", job.get("namespace", "default"), job["name"]) for job in bundle.jobs]
-    names += [(each.kind, each.namespace, each.name) for each in bundle.resources]
-    seen = set()
-    for key in names:
-        if key in seen:
-            raise JobFileError(f"{key[0]} {key[1]}/{key[2]} is defined twice", hint="rename one of them", field="name")
-        seen.add(key)
+def _define(defined: dict[tuple[str, str], _Origin], kind: str, name: str, origin: _Origin) -> None:
+    if (kind, name) in defined:
+        message = (
+            f"{'job' if kind == 'Job' else kind} {name} is defined twice: by {defined[kind, name]} and by {origin}"
+        )
+        raise JobFileError(message, hint="rename one of them", field="name")
+    defined[kind, name] = origin
 
 
 def _is_translated(root: Fields, kind: str) -> bool:

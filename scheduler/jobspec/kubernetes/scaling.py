@@ -7,8 +7,8 @@ from contextlib import suppress
 from scheduler.jobspec.manifest import Fields, Json, select_jobs
 
 
-def apply_budget(spec: Fields, namespace: str, jobs: list[Json]) -> None:
-    """Add a PodDisruptionBudget to the one job that it selects."""
+def apply_budget(spec: Fields, namespace: str, jobs: list[Json]) -> Json | None:
+    """Add a PodDisruptionBudget to the one job that it selects, and return that job."""
     budget = spec.take("minAvailable", "maxUnavailable")
     selected = select_jobs(jobs, namespace, spec.child("selector").get("matchLabels", dict, {}))
     if spec.value.get("selector") is None or len(selected) != 1:
@@ -17,6 +17,8 @@ def apply_budget(spec: Fields, namespace: str, jobs: list[Json]) -> None:
         spec.refuse("selector", "selects a workload that already has a budget")
     else:
         selected[0]["disruptionBudget"] = budget
+        return selected[0]
+    return None
 
 
 def check_autoscaler_version(spec: Fields, version: str) -> None:
@@ -26,8 +28,8 @@ def check_autoscaler_version(spec: Fields, version: str) -> None:
             spec.refuse(key, f"is not a field of {version}")
 
 
-def apply_autoscaler(spec: Fields, namespace: str, owned: list[tuple[str, Json]]) -> None:
-    """Translate a HorizontalPodAutoscaler of autoscaling/v1 or v2. `owned` has each job with its ``Kind/name``."""
+def apply_autoscaler(spec: Fields, namespace: str, owned: list[tuple[str, Json]]) -> Json | None:
+    """Add a HorizontalPodAutoscaler to its job, and return that job. `owned` has each job with its ``Kind/name``."""
     policy = spec.take("minReplicas", "maxReplicas", "behavior")
     metrics = [_autoscaler_metric(metric) for metric in spec.children("metrics")]
     if percent := spec.get("targetCPUUtilizationPercentage", int, 0):
@@ -52,6 +54,8 @@ def apply_autoscaler(spec: Fields, namespace: str, owned: list[tuple[str, Json]]
         counts = [policy.get("minReplicas", 1), job.get("replicas"), policy.get("maxReplicas")]
         if all(isinstance(count, int) for count in counts):
             job["replicas"] = sorted(counts)[1]  # Kubernetes moves it into the bounds too
+        return job
+    return None
 
 
 def _autoscaler_metric(metric: Fields) -> Json:

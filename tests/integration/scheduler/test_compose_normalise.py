@@ -78,6 +78,7 @@ def test_compose_applies_variables_anchors_overrides_and_profiles(tmp_path: Path
     assert copied == {"/data": False, "/etc/web.env": None, "/cache": True}
     assert [each.name for each in bundle.resources if each.kind == "Service"] == ["debugger", "web", "gdb"]
     assert "UNSET_VARIABLE" in bundle.warnings[0]
+    assert bundle.inactive_jobs == ["shop/tracer"]
 
 
 def test_name_may_follow_the_services_and_configs_cause_no_warning(tmp_path: Path) -> None:
@@ -99,3 +100,28 @@ def test_scenario_deploys_a_project_in_its_own_namespace_with_its_parameters() -
     bundle = system.bundle({"GREETING": "Hi"}, "run1")
     assert {each["namespace"] for each in bundle.jobs} == {each.namespace for each in bundle.resources} == {"run1"}
     assert (bundle.jobs[-1]["env"], bundle.builds[0].image) == ({"GREETING": "Hi"}, "notes-web")
+
+
+@pytest.mark.parametrize(
+    ("field", "named"), [("environment: {P: 'hunter2${'}", "environment"), ("privileged: $P", "privileged")]
+)
+def test_error_names_the_field_without_its_value(tmp_path: Path, field: str, named: str) -> None:
+    (tmp_path / "compose.yaml").write_text(f"services:\n  web:\n    image: a\n    {field}")
+    with pytest.raises(JobFileError, match=named) as caught:
+        convert_compose(Compose([tmp_path / "compose.yaml"], {"P": "hunter2"}))
+    assert "hunter2" not in str(caught.value)
+
+
+def test_build_argument_without_a_value_keeps_the_default_of_the_dockerfile(tmp_path: Path) -> None:
+    (tmp_path / "base.yaml").write_text("services: {base: {build: {context: ., args: [INHERITED, BLANK=]}}}")
+    (tmp_path / "compose.yaml").write_text(
+        "services: {web: {extends: {file: base.yaml, service: base}, build: {context: ., args: {UNSET: , SET: }}}}"
+    )
+    (build,) = convert_compose(Compose([tmp_path / "compose.yaml"], {"SET": ""})).builds
+    assert sorted(each for each in build.arguments if "build-arg" in each) == ["--build-arg=BLANK=", "--build-arg=SET="]
+
+
+def test_invalid_inactive_service_only_prevents_pruning(tmp_path: Path) -> None:
+    (tmp_path / "compose.yaml").write_text("services: {web: {image: a}, b: {image: a, profiles: [x], secrets: [none]}}")
+    bundle = convert_compose(Compose([tmp_path / "compose.yaml"], {}))
+    assert bool(bundle.prune_refusal) != bool(bundle.inactive_jobs)

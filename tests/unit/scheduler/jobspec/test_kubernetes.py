@@ -205,7 +205,7 @@ def test_each_workload_kind_becomes_a_job(document: dict[str, Any], expected: di
         (other("Role", apiVersion="iam.services.k8s.aws/v1alpha1"), "apiVersion"),
         (manifest("Pod", {"affinity": AVOID_FIRST}), "spec.affinity: Skerry does not add the label"),
         (manifest("Pod", {"topologySpreadConstraints": [BY_REVISION]}), "the label pod-template-hash"),
-        (other("ConfigMap", data={"../a": "b"}), "keys[0]"),
+        (other("ConfigMap", data={"../a": "b"}), "data.../a"),
         (other("Service", spec={"selector": {"a": "b"}, "ports": [{"port": 0}]}), "ports[0].port"),
         (other("Service", spec={"type": "ExternalName"}), "spec.type"),
         (other("Service", spec={"selector": {POD_NAME: "db"}}), "no pod has these labels"),

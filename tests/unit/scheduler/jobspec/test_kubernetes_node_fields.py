@@ -64,7 +64,7 @@ def test_read_only_claim_overrides_its_mounts() -> None:
         ({"hostAliases": [{"ip": "1.2.3", "hostnames": ["a"]}]}, {}, "not an IP address"),
         ({"hostAliases": [{"ip": "::1", "hostnames": ["a\nb"]}]}, {}, "hostnames"),
         ({"dnsConfig": {"options": [{"name": "a\nnameserver"}]}}, {}, "options"),
-        ({}, variable(fieldRef={"fieldPath": "status.phase"}), "env.V"),
+        ({}, variable(fieldRef={"fieldPath": "status.phase"}), r"env\[0\].valueFrom"),
         ({}, variable(fieldRef={"fieldPath": "metadata.labels"}), "cannot hold all"),
         ({}, variable(fieldRef={"fieldPath": "metadata.labels['pod-template-hash']"}), "does not add"),
         ({}, variable(resourceFieldRef={"resource": "limits.cpu", "divisor": "0m"}), "divisor"),

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 from unittest.mock import AsyncMock
 
@@ -138,3 +139,36 @@ def test_warnings_about_routes_are_printed(
     monkeypatch.setattr(Cluster(monkeypatch), "apply", AsyncMock(return_value=response))
     assert run_documents(tmp_path, [JOB], "--dry-run") == OK
     assert "warning: route default/a: no service" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("wanted", "namespace", "name", "code"),
+    [
+        (("volume", "named-pg"), "blog", "named-pg", FAILED),
+        (("volume", "named-blog-pg"), "blog", "pg", FAILED),
+        (("volume", "named-pg"), "blog", "pg", OK),
+        (("volume", "named-pg"), "shop", "named-pg", OK),
+        (("network", "named-network-proxy"), "blog", "named-network-proxy", FAILED),
+    ],
+)
+def test_name_that_another_project_has_is_refused(
+    monkeypatch: pytest.MonkeyPatch, wanted: tuple[str, str], namespace: str, name: str, code: int
+) -> None:
+    cluster, existing = Cluster(monkeypatch), [SimpleNamespace(namespace=namespace, name=name)]
+    apply = AsyncMock(return_value=ApplyResponse(application_index=1, changes=[], jobs=[], warnings=[]))
+    monkeypatch.setattr(cluster, "list", AsyncMock(return_value=SimpleNamespace(volumes=existing, items=existing)))
+    monkeypatch.setattr(cluster, "apply", apply)
+    bundle = Bundle([JOB | {"namespace": "shop"}], global_names={wanted: "compose.yaml"}, application="shop")
+    monkeypatch.setattr(job, "read_bundle", lambda files: bundle)
+    assert (run(["run", "compose.yaml", *TARGET]), apply.called) == (code, code == OK)
+
+
+def test_second_prune_after_a_wait_spares_inactive_profiles(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster, kept = Cluster(monkeypatch), [Member("job", "default", "debug"), Member("service", "default", "debug")]
+    changes = [MemberChange(member=member, outcome="kept") for member in kept]
+    apply = AsyncMock(return_value=ApplyResponse(application_index=1, changes=changes, jobs=[], warnings=[]))
+    monkeypatch.setattr(cluster, "apply", apply)
+    bundle = Bundle([JOB], inactive_jobs=["default/debug"], application="shop")
+    monkeypatch.setattr(job, "read_bundle", lambda files: bundle)
+    assert run(["run", "compose.yaml", "--prune", "--wait", *TARGET]) == OK
+    assert (apply.call_args.kwargs["keep"], cluster.changed) == (kept[:1], [])

@@ -251,3 +251,31 @@ def test_field_is_refused_with_its_file_and_service(service: Json, field: str) -
 def test_definition_is_refused_by_name(service: Json, sections: Json, message: str) -> None:
     with pytest.raises(JobFileError, match=message):
         project({"web": service}, **sections)
+
+
+@pytest.mark.parametrize(
+    ("service", "field"),
+    [
+        ({"environment": {"SKERRY_A": "1"}}, "environment.SKERRY_A"),
+        ({"stop_grace_period": "9h"}, "stop_grace_period"),
+        ({"mem_limit": "64m", "mem_reservation": "1g"}, "mem_reservation"),
+        ({"deploy": {"replicas": 10**7}}, "deploy.replicas"),
+        ({"healthcheck": CHECK | {"timeout": "9999h"}}, "healthcheck.timeout"),
+        ({"extra_hosts": ["a=b"]}, "extra_hosts"),
+        ({"tmpfs": ["/a", "/a"]}, "tmpfs"),
+    ],
+)
+def test_error_of_job_validation_names_the_field_of_the_service(service: Json, field: str) -> None:
+    with pytest.raises(JobFileError, match=rf"compose.yaml: service My_Web: {field}\b"):
+        project({"My_Web": service})
+
+
+def test_only_a_name_that_is_not_the_default_is_global() -> None:
+    services = {"web": {"volumes": [DATA], "networks": {"back": None}}}
+    own = project(services, volumes={"data": {"name": "my_shop_data"}}, networks={"back": {"name": "my_shop_back"}})
+    assert (own.global_names, own.jobs[0]["volumes"][0]["local"]["name"]) == ({}, "data")
+    named = project(services, volumes={"data": {"name": "pg"}}, networks={"back": {"name": "proxy"}})
+    assert list(named.global_names) == [("network", "named-network-proxy"), ("volume", "named-pg")]
+    assert ("ConfigMap", "my-shop/named-network-proxy") in named.origins
+    with pytest.raises(JobFileError, match="network b: name: "):
+        project({"web": {"networks": {"a": None, "b": None}}}, networks={"a": {"name": "x"}, "b": {"name": "x"}})
