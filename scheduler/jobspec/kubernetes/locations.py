@@ -33,6 +33,8 @@ def locate(manifest: Json, job: Json, field: str) -> str:
     if name in ("containers", "initContainers") and index is not None:
         position = index + 1 if name == "containers" else index  # the first container is the job itself
         return _in_container(manifest, pod, f"{name}[{position}]", rest.removeprefix("."))
+    if name == "pod_resources":
+        return f"{pod}.resources{rest}"
     if name == "ports" and index is not None:
         return _port(manifest, pod, job["ports"][index]) + rest
     if name == "volumes" and index is not None:

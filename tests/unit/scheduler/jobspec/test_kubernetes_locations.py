@@ -48,6 +48,7 @@ METRIC = {"type": "Resource", "resource": {"name": "cpu", "target": {"averageUti
             workload(pod={"volumes": [{"name": "d", "persistentVolumeClaim": {"claimName": "A B"}}]}),
             f"{POD}.volumes[0].persistentVolumeClaim.claimName",
         ),
+        (workload(pod={"resources": {"limits": {"cpu": "x"}}}), f"{POD}.resources.limits.cpu"),
         (workload(replicas=-1), "spec.replicas"),
         (workload("Job", completions=10**7), "spec.completions"),
         (workload("Job", activeDeadlineSeconds=-1), "spec.activeDeadlineSeconds"),
