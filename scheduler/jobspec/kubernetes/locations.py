@@ -42,7 +42,7 @@ def locate(manifest: Json, job: Json, field: str) -> str:
     if name in audit_table()["Container"]:
         is_of_pod = name == "restartPolicy"
         return f"{pod}.{field}" if is_of_pod else _in_container(manifest, pod, "containers[0]", field)
-    if name in ("schedule", "timeZone", "concurrencyPolicy"):
+    if name in audit_table()["CronJobSpec"]:
         return f"spec.{field}"
     if name == "subdomain" and value_at(manifest, "spec.serviceName"):
         return "spec.serviceName"
