@@ -12,15 +12,15 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from agents.hooks import Launch, NodeFault, PrestartDelayed, PrestartFailed
+from agents.hooks import Launch, NodeFault, PrestartDelayed, PrestartFailed, sub_path_of
 from agents.images.local_registry import LocalRegistry
 from agents.images.pull import DiskFault, ImageConfig, PullFailed, SourceUnavailable, credentials, missing_packages
 from agents.images.store import Image, ImageStore
-from agents.sandboxer.spec import GROUPS_MAX, USER_ID_MAX
+from agents.sandboxer.spec import GROUPS_MAX, USER_ID_MAX, Mount
 from cluster.config.settings import ImagesSection
 from scheduler.model.agent_protocol import PROGRESS_CHARS_MAX, Key
 from scheduler.model.images import ImageReference, parse_image
-from scheduler.model.task import SecurityContext
+from scheduler.model.task import ImageVolume, SecurityContext, VolumeMount
 
 DEFAULT_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 ACCOUNTS_BYTES_MAX = 1 << 20
@@ -28,7 +28,7 @@ SYMLINKS_MAX = 40
 
 
 class ImageHook:
-    """Prepare the containers that have an image. Implements `Hook`."""
+    """Prepare the containers that have an image or mount one. Implements `Hook`."""
 
     def __init__(self, directory: Path, settings: ImagesSection) -> None:
         self.store = ImageStore(directory / "images", settings)
@@ -37,20 +37,19 @@ class ImageHook:
 
     async def prestart(self, launch: Launch) -> None:
         """See `Hook.prestart`."""
-        name = launch.container.image
-        if name is None:
-            return
+        volumes = {volume.name: volume.image for volume in launch.assignment.workload.task.volumes}
+        mounts = []
+        for wanted in launch.container.volume_mounts:
+            if volume := volumes.get(wanted.name):
+                mounts.append(await self._mount_of(launch, volume, wanted))
+        if launch.container.image is not None:
+            await self._prepare_root(launch, launch.container.image)
+        launch.mounts += mounts  # only now, because the hook is called again if a pull is delayed
+
+    async def _prepare_root(self, launch: Launch, name: str) -> None:
         if why := launch.drivers.get(launch.driver, "agent.drivers does not list it"):
             raise NodeFault(f"this node cannot run images with the {launch.driver} driver: {why}")
-        if packages := missing_packages():
-            raise NodeFault(f"this node cannot pull images: install {' and '.join(packages)}")
-        reference = parse_image(name)
-        try:
-            self._check_allowed(reference)
-            with launch.span.child("pull image", {"image": name}):
-                image = await self._acquire_pinned(launch, name, reference)
-        except PullFailed as error:
-            raise _pull_failure(name, reference, error) from None
+        image = await self._pull(launch, name, launch.container.image_pull_policy)
         if launch.driver == "microvm":
             launch.progress(f"building the disk of {name}")
             try:
@@ -64,9 +63,31 @@ class ImageHook:
         """See `Hook.collect`."""
         await self.store.collect(live)
 
-    async def _acquire_pinned(self, launch: Launch, name: str, reference: ImageReference) -> Image:
+    async def _mount_of(self, launch: Launch, volume: ImageVolume, wanted: VolumeMount) -> Mount:
+        """Resolve ``subPath`` here, because the sandboxer would create a missing one in the shared cache."""
+        image = await self._pull(launch, volume.reference, volume.pull_policy)
+        sub_path = sub_path_of(wanted, launch)
+        try:
+            source = resolve_in(self.store.rootfs(image), sub_path)
+            source.stat()
+        except OSError:
+            raise PrestartFailed(f"volume {wanted.name}: its subPath does not exist in {volume.reference}") from None
+        return Mount(str(source), wanted.mount_path, read_only=True)
+
+    async def _pull(self, launch: Launch, name: str, policy: str | None) -> Image:
+        if packages := missing_packages():
+            raise NodeFault(f"this node cannot pull images: install {' and '.join(packages)}")
+        reference = parse_image(name)
+        try:
+            self._check_allowed(reference)
+            with launch.span.child("pull image", {"image": name}):
+                return await self._acquire_pinned(launch, name, reference, policy)
+        except PullFailed as error:
+            raise _pull_failure(name, reference, error) from None
+
+    async def _acquire_pinned(self, launch: Launch, name: str, reference: ImageReference, policy: str | None) -> Image:
         """Get the image that the revision has pinned. If it has none yet, resolve the tag and offer the result."""
-        policy, digest = launch.container.image_pull_policy, dict(launch.assignment.images).get(name)
+        digest = dict(launch.assignment.images).get(name)
         if not digest:
             asks = reference.tag == "latest" or (bool(reference.tag) and launch.assignment.is_update)
             image = await self._acquire(launch, name, reference, policy or ("Always" if asks else "IfNotPresent"))

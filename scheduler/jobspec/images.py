@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from scheduler.errors import JobFileError
 from scheduler.model.images import parse_image
-from scheduler.model.task import Container, InitContainer, NamedContainer, Task, containers_of, is_pod
+from scheduler.model.task import Container, InitContainer, NamedContainer, Task, containers_of, images_of, is_pod
 
 
 def check_images(task: Task) -> None:
@@ -25,7 +25,10 @@ def check_images(task: Task) -> None:
                 hint="it does not inherit the job's image",
                 field=f"{prefix}command",
             )
-    if task.image_pull_secrets and not any(container.image for container in containers_of(task).values()):
+    for position, volume in enumerate(task.volumes):
+        if volume.image is not None:
+            _check_reference(volume.image.reference, f"volumes[{position}].image.reference")
+    if task.image_pull_secrets and not images_of(task):
         raise JobFileError("imagePullSecrets needs an image", hint="add image, or remove it", field="imagePullSecrets")
 
 
@@ -35,11 +38,15 @@ def _check_image(container: Container, prefix: str) -> None:
             field = f"{prefix}imagePullPolicy"
             raise JobFileError(f"{field} needs an image", hint="add image, or remove it", field=field)
         return
+    _check_reference(container.image, f"{prefix}image")
+
+
+def _check_reference(image: str, field: str) -> None:
     try:
-        parse_image(container.image)
+        parse_image(image)
     except ValueError as error:
         raise JobFileError(
             str(error),
             hint="write a lowercase name such as redis:7, HOST:PORT/team/app@sha256:DIGEST or oci:/PATH:TAG",
-            field=f"{prefix}image",
+            field=field,
         ) from None

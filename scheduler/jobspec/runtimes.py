@@ -37,6 +37,7 @@ def features_of(spec: JobSpec) -> tuple[str, ...]:
         "configMap": any(each.config_map for each in spec.volumes),
         "secret": any(each.secret for each in spec.volumes),
         "projected": any(each.projected or each.downward_api for each in spec.volumes),
+        "imageVolume": any(each.image for each in spec.volumes),
         "securityContext": any(each.security_context for each in containers),
         "capabilities": any(_drops_capabilities_of_root(each.security_context) for each in containers),
         "ports": spec.ports,

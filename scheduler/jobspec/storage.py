@@ -62,9 +62,9 @@ def check_storage(spec: JobSpec) -> None:
 
 def _check_volume(spec: JobSpec, volume: Volume, field: str) -> None:
     directories = (volume.empty_dir, volume.host_path, volume.local)
-    files = (volume.config_map, volume.secret, volume.downward_api, volume.projected)
+    files = (volume.config_map, volume.secret, volume.downward_api, volume.projected, volume.image)
     if sum(source is not None for source in (*directories, *files)) != 1:
-        hint = "set emptyDir: {}, hostPath, local, configMap, secret, downwardAPI or projected"
+        hint = "set emptyDir: {}, hostPath, local, configMap, secret, downwardAPI, projected or image"
         _fail(field, "a volume needs exactly one source", hint)
     if volume.downward_api is not None:
         _check_downward_files(spec, volume.downward_api, f"{field}.downwardAPI")

@@ -42,6 +42,7 @@ FEATURES: Final = {
     "configMap": "configMap volumes",
     "secret": "secret volumes",
     "projected": "projected and downwardAPI volumes",
+    "imageVolume": "image volumes",
     "securityContext": "securityContext",
     "capabilities": "capabilities.drop without runAsNonRoot or a runAsUser other than 0",
     "ports": "ports",
@@ -66,7 +67,7 @@ class DriverInfo(Struct, frozen=True):
     """How a workload on the bridge network has its address, for the matrix."""
 
 
-_VOLUMES: Final = ("emptyDir", "hostPath", "local", "configMap", "secret", "projected")
+_VOLUMES: Final = ("emptyDir", "hostPath", "local", "configMap", "secret", "projected", "imageVolume")
 _POD: Final = ("containers", "sidecars", "pod_resources")
 DRIVERS: Final = {
     PROCESS: DriverInfo("container", 0.2, ("image", "module")),

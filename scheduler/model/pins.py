@@ -11,7 +11,7 @@ from msgspec import Meta, Struct
 
 from scheduler.model.images import parse_image
 from scheduler.model.secrets import Kind
-from scheduler.model.task import Task, containers_of
+from scheduler.model.task import Task, images_of
 
 UNPINNED: Final = 0
 ABSENT: Final = -1
@@ -50,9 +50,8 @@ NO_PINS: Final = Pins()
 
 
 def tagged_images(task: Task) -> list[str]:
-    """Return the images of a task and its init containers that are not named by a digest, without duplicates."""
-    names = dict.fromkeys(each.image for each in containers_of(task).values() if each.image)
-    return [name for name in names if not _has_digest(name)]
+    """Return the images of a task that are not named by a digest, without duplicates."""
+    return [name for name in images_of(task) if not _has_digest(name)]
 
 
 def _has_digest(image: str) -> bool:

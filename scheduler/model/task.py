@@ -227,6 +227,15 @@ class LocalVolume(_Fields, frozen=True):
     """Give each allocation its own volume, named `NAME-INDEX`."""
 
 
+class ImageVolume(_Fields, frozen=True):
+    """The files of a container image, read-only."""
+
+    reference: Annotated[str, Meta(min_length=1, max_length=512)]
+    """The image, as in `image`."""
+    pull_policy: Literal["IfNotPresent", "Always", "Never"] | None = None
+    """Like `imagePullPolicy`."""
+
+
 class KeyToPath(_Fields, frozen=True):
     """The file for one key of a secret or config map."""
 
@@ -337,6 +346,8 @@ class Volume(_Fields, frozen=True):
     """Files with facts about the allocation."""
     projected: ProjectedVolume | None = None
     """Files from several secrets, config maps and facts."""
+    image: ImageVolume | None = None
+    """Files from an image."""
 
     def as_projected(self) -> ProjectedVolume | None:
         """Return a volume of files that the agent writes in its general form, or None for other volumes."""
@@ -684,6 +695,13 @@ def containers_of(task: Task) -> dict[str, Container]:
     found |= {f"initContainers[{number}].": each for number, each in enumerate(task.init_containers)}
     found |= {f"containers[{number}].": each for number, each in enumerate(task.containers)}
     return found
+
+
+def images_of(task: Task) -> list[str]:
+    """Return the images of all containers and volumes, without duplicates."""
+    names = [each.image for each in containers_of(task).values() if each.image]
+    names += [volume.image.reference for volume in task.volumes if volume.image]
+    return list(dict.fromkeys(names))
 
 
 def runs_to_completion(container: Container) -> bool:

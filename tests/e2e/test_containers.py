@@ -156,6 +156,25 @@ def test_pod_resources_limit_a_container_that_has_none(cluster: IsolatedCluster)
     assert allocation["cgroup"].split("/")[-2].endswith(".pod")
 
 
+def test_image_volume_is_read_only_and_a_missing_sub_path_is_not_created(cluster: IsolatedCluster) -> None:
+    def mounting(name: str, sub_path: str) -> dict[str, Any]:
+        mounts = [{"name": "tools", "mountPath": "/all"}, {"name": "tools", "mountPath": "/part", "subPath": sub_path}]
+        script = "test -e /all/bin/sh && /part/busybox echo found && ! touch /all/new && ! test -e /all/missing"
+        volumes = [{"name": "tools", "image": {"reference": "busybox"}}]
+        return {
+            "name": name,
+            "kind": "batch",
+            "backoffLimit": 0,
+            "volumes": volumes,
+            **shell(script, volumeMounts=mounts),
+        }
+
+    assert "its subPath does not exist in busybox" in run(cluster, mounting("absent", "missing"), *WAIT)
+    assert run(cluster, mounting("plain", "bin"), *WAIT) == ""
+    assert run(cluster, mounting("boxed", "bin") | {"image": "busybox"}, *WAIT) == ""
+    assert "found" in logs(cluster, "boxed")
+
+
 def test_wait_reports_a_deployment_that_exits_soon_after_its_start(cluster: IsolatedCluster) -> None:
     container = {"name": "app", "image": "busybox", "command": ["sh", "-c", "echo no password; sleep 1; exit 3"]}
     labels = {"app": "early"}

@@ -85,8 +85,12 @@ def _projected_volume() -> Fields:
         {"secret": {"name": SECRET, "optional": True}},
         {"downwardAPI": {"items": _FACTS}},
     ]
+    image = {"reference": f"data@sha256:{'0' * 64}", "pullPolicy": "IfNotPresent"}
     return {
-        "volumes": [{"name": "projected", "projected": {"sources": sources, "defaultMode": 0o440}}],
+        "volumes": [
+            {"name": "projected", "projected": {"sources": sources, "defaultMode": 0o440}},
+            {"name": "image", "image": image},
+        ],
         "volumeMounts": [{"name": "projected", "mountPath": "/mnt/projected", "subPathExpr": "$(VERSION)"}],
     }
 

@@ -20,7 +20,7 @@ from scheduler.model.images import LAYOUT
 from scheduler.model.redaction import redacted
 from scheduler.model.routes import RouteSpec
 from scheduler.model.secrets import SECRET, needs_of
-from scheduler.model.task import containers_of
+from scheduler.model.task import images_of
 from scheduler.model.types import ResolvedJob, Workload, job_id
 from scheduler.state import ClusterState
 from scheduler.state.apply.deployment import all_revisions
@@ -47,7 +47,7 @@ def privileges(workload: Workload) -> Iterator[tuple[Permission, str]]:
         yield Permission.HOST_NETWORK, "a hostPort"
     if any(volume.host_path is not None for volume in task.volumes):
         yield Permission.HOST_PATHS, "a hostPath volume"
-    if any((container.image or "").startswith(f"{LAYOUT}/") for container in containers_of(task).values()):
+    if any(image.startswith(f"{LAYOUT}/") for image in images_of(task)):
         yield Permission.HOST_PATHS, "an image in a directory of the node"
     if task.realtime is not None:
         yield Permission.REALTIME, "a real-time reservation"

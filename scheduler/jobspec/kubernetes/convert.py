@@ -115,7 +115,7 @@ class _Links:
 
 
 def convert(documents: Iterable[Json], files: Sequence[str] = ()) -> Bundle:
-    """Translate Kubernetes manifests. Documents without ``apiVersion`` are Skerry jobs, and are only validated.
+    """Translate Kubernetes manifests. Other documents are Skerry jobs, and are only validated.
 
     Args:
         documents: The parsed documents.
@@ -130,7 +130,8 @@ def convert(documents: Iterable[Json], files: Sequence[str] = ()) -> Bundle:
     origins: list[_Origin] = []  # of each job
     resource_origins: list[_Origin] = []
     for origin, document in _flatten(documents, files):
-        if "apiVersion" not in document or "command" in document:
+        is_manifest = "apiVersion" in document or str(document.get("kind")) in KINDS
+        if not is_manifest or "command" in document:
             bundle.jobs.append(document)
             origins.append(origin)
         else:
@@ -245,8 +246,9 @@ def _is_translated(root: Fields, kind: str) -> bool:
         root.refuse("kind", "not supported; write a route instead, see docs/guides/gateway.md")
     elif versions is None:
         root.refuse("kind", f"not supported; Skerry reads {', '.join(KINDS)}")
-    elif root.value["apiVersion"] not in versions:
-        root.refuse("apiVersion", f"not supported; Skerry reads the {kind} of {' or '.join(versions)}")
+    elif root.value.get("apiVersion") not in versions:
+        problem = "not supported" if "apiVersion" in root.value else "is missing"
+        root.refuse("apiVersion", f"{problem}; Skerry reads the {kind} of {' or '.join(versions)}")
     elif kind in IGNORED_KINDS:
         root.warn("kind", f"ignored; {IGNORED_KINDS[kind][1]}")
     else:
@@ -269,7 +271,7 @@ def _convert_manifest(root: Fields, bundle: Bundle, links: _Links) -> None:
     if not name:
         meta.refuse("name", "is missing")
     if kind in WORKLOAD_KINDS:
-        job: Json = {"name": name} | ({} if namespace == "default" else {"namespace": namespace})
+        job: Json = {"name": _job_name(kind, name, meta)} | ({} if namespace == "default" else {"namespace": namespace})
         bundle.jobs.append(job)
         translate_workload(kind, root.child("spec"), job, meta)
     elif kind == "Service":
@@ -293,6 +295,15 @@ def _convert_manifest(root: Fields, bundle: Bundle, links: _Links) -> None:
     elif kind != "Namespace":  # namespaces need no creation
         bundle.resources.append(Resource(kind, namespace, name, _data(root, secret=kind == "Secret"), document))
     links.roots.append(root)
+
+
+def _job_name(kind: str, name: str, meta: Fields) -> str:
+    """Replace dots, unless the name reaches the pods as a hostname or a label."""
+    if "." not in name or kind not in ("Deployment", "DaemonSet", "ReplicaSet", "ReplicationController"):
+        return name
+    renamed = name.replace(".", "--")  # one hyphen would more often give the name of another job
+    meta.warn("name", f"the job is called {renamed[:63]}, because its name cannot contain a dot")
+    return renamed
 
 
 def _data(root: Fields, *, secret: bool) -> Json:

@@ -47,6 +47,10 @@ def translate_pod(pod: Fields, job: Json) -> None:
     containers = list(pod.children("containers"))
     if not containers:
         pod.refuse("containers", "a pod needs a container")
+    policy = pod.value.get("restartPolicy") or "Always"
+    for container in containers:
+        if container.get("restartPolicy", str, policy) != policy:
+            container.refuse("restartPolicy", "not supported unless it equals the pod's")
     _add_containers(containers, list(pod.children("initContainers")), context, job)
     if shared := {
         part: amounts for part, amounts in pod.child("resources").take("requests", "limits").items() if amounts
@@ -136,13 +140,23 @@ def _container(container: Fields, pod_context: Json) -> Json:
     if not container.value.get("image"):
         container.refuse("image", "is missing")
     own = container.child("securityContext").take(*_USER_FIELDS, "readOnlyRootFilesystem", "capabilities")
-    mounts = [mount.take(*_MOUNT_FIELDS) for mount in container.children("volumeMounts")]
+    mounts = [_mount(mount) for mount in container.children("volumeMounts")]
     optional: Json = {"env": _environment(container), "securityContext": pod_context | own, "volumeMounts": mounts}
     for key in ("command", "args"):
         optional[key] = [job_file_text(container, key, word) for word in container.get(key, list, [])]
     if container.value.get("stdin") is True and len(optional["command"]) + len(optional["args"]) <= 1:
         container.refuse("stdin", "standard input is empty, so a shell would exit; run `sleep infinity` instead")
     return container.take(*_CONTAINER_FIELDS) | {key: value for key, value in optional.items() if value}
+
+
+def _mount(mount: Fields) -> Json:
+    """Translate a volume mount. Skerry's read-only mounts are always recursive."""
+    recursive = mount.get("recursiveReadOnly", str, "Disabled")
+    if recursive not in ("Disabled", "IfPossible", "Enabled"):
+        mount.refuse("recursiveReadOnly", "must be Disabled, IfPossible or Enabled")
+    elif recursive != "Disabled" and mount.value.get("readOnly") is not True:
+        mount.refuse("recursiveReadOnly", "needs readOnly: true")
+    return mount.take(*_MOUNT_FIELDS)
 
 
 def _environment(container: Fields) -> Json:

@@ -8,7 +8,7 @@ from scheduler.jobspec.manifest import NO_API, Fields, Json, select_jobs
 
 def translate_volume(volume: Fields) -> Json:
     """Return the job file's entry for a volume of a pod."""
-    translated = volume.take("name", "emptyDir", "hostPath", "configMap", "secret")
+    translated = volume.take("name", "emptyDir", "hostPath", "configMap", "secret", "image")
     if (claim := volume.child("persistentVolumeClaim")).value:
         translated["local"] = {"name": claim.get("claimName", str, "")}
         claim.get("readOnly", bool, False)  # see `protect_read_only_claims`

@@ -6,9 +6,11 @@ from typing import Any
 
 import pytest
 
+from scheduler.api.security.access import privileges
 from scheduler.errors import JobFileError
 from scheduler.jobspec.kubernetes.convert import convert
 from scheduler.jobspec.resolve import resolve_object
+from scheduler.model.pins import tagged_images
 from scheduler.model.types import ResolvedJob
 from tests.unit.scheduler.jobspec.test_kubernetes import manifest
 
@@ -117,3 +119,22 @@ def test_first_container_of_a_pod_is_the_main_one_and_all_ports_are_the_jobs() -
     (job,) = convert([manifest("Deployment", pod={"containers": containers, "initContainers": [sidecar]})]).jobs
     assert (job["containerName"], job["containers"], job["initContainers"]) == ("app", [HELPER | probe], [SIDECAR])
     assert [port["containerPort"] for port in job["ports"]] == [80, 81]
+
+
+def test_container_may_repeat_the_restart_policy_of_its_pod_but_not_change_it() -> None:
+    (job,) = convert([manifest("Deployment", pod={"containers": [HELPER, SIDECAR]})]).jobs
+    assert job["containers"] == [{"name": "proxy", "image": "app:1"}]
+    with pytest.raises(JobFileError, match=r"containers\[0\].restartPolicy: not supported unless"):
+        convert([manifest("Deployment", pod={"containers": [HELPER | {"restartPolicy": "Never"}]})])
+
+
+def test_image_volume_is_pinned_and_a_layout_needs_the_permission_for_host_paths() -> None:
+    mount = {"name": "data", "mountPath": "/data", "recursiveReadOnly": "Enabled"}
+    pod: dict[str, Any] = {"volumes": [{"name": "data", "image": {"reference": "oci:/srv/data:1"}}]}
+    with pytest.raises(JobFileError, match="recursiveReadOnly: needs readOnly"):
+        convert([manifest("Deployment", pod=pod | {"containers": [HELPER | {"volumeMounts": [mount]}]})])
+    pod["containers"] = [HELPER | {"volumeMounts": [mount | {"readOnly": True}]}]
+    (job,) = convert([manifest("Deployment", pod=pod)]).jobs
+    workload = resolve_object(job).workload
+    assert tagged_images(workload.task) == ["app:1", "oci:/srv/data:1"]
+    assert [why for _, why in privileges(workload)] == ["an image in a directory of the node"]

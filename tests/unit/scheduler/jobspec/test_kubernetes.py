@@ -351,3 +351,16 @@ def test_converted_output_converts_to_itself(tmp_path: Path, capsys: pytest.Capt
 @pytest.mark.parametrize(("given", "driver"), [("gvisor", "gvisor"), ("runsc", "gvisor"), ("runc", "oci")])
 def test_runtime_class_selects_the_driver(given: str, driver: str) -> None:
     assert convert([manifest("Pod", pod={"runtimeClassName": given})]).jobs[0]["runtimeClassName"] == driver
+
+
+def test_dot_is_replaced_only_in_names_that_pods_do_not_depend_on() -> None:
+    bundle = convert([manifest("Deployment") | {"metadata": {"name": "web-v1.2"}}])
+    assert bundle.jobs[0]["name"] == "web-v1--2"
+    assert "the job is called web-v1--2" in bundle.warnings[0]
+    with pytest.raises(JobFileError, match="name"):
+        convert([manifest("StatefulSet") | {"metadata": {"name": "web-v1.2"}}])
+
+
+def test_manifest_without_api_version_is_not_taken_for_a_job_file() -> None:
+    with pytest.raises(JobFileError, match="apiVersion: is missing"):
+        convert([{key: value for key, value in manifest("Deployment").items() if key != "apiVersion"}])

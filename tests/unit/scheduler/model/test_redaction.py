@@ -24,7 +24,7 @@ PUBLIC = {
     "Workload.kind", "Workload.ports", "on_disconnect", "network", "protocols", "node_selector", "labels", "drivers",
     "pool", "profile", "depends_on", "average_value", "ModelSource.name", "ModelSource.key",
     "ObjectPin.name", "Pins.images", "Pins.driver", "ResourceSet.cpu", "ResourceSet.memory", "ResourceSet.storage",
-    "SharedAmounts.cpu", "SharedAmounts.memory", "ContainerAmounts.name", "depends_on_start",
+    "ImageVolume.reference", "SharedAmounts.cpu", "SharedAmounts.memory", "ContainerAmounts.name", "depends_on_start",
 }  # fmt: skip
 """By the name of the field, or by ``Struct.field``."""
 
