@@ -6,8 +6,9 @@ import asyncio
 import contextlib
 import os
 import re
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from typing import Final
+from urllib.parse import urljoin, urlsplit, urlunsplit
 
 import aiohttp
 from msgspec import Struct
@@ -29,6 +30,9 @@ RunAction = Callable[[SandboxClient, WorkloadRecord, Action], Awaitable[str]]
 
 HOST_NETWORK_ADDRESS: Final = "127.0.0.1"
 BODY_BYTES_MAX: Final = 10 << 10
+REDIRECTS_MAX: Final = 10
+REDIRECT_STATUSES: Final = (301, 302, 303, 307, 308)
+DEFAULT_PORTS: Final = {"http": 80, "https": 443}
 OUTPUT_BYTES_MAX: Final = 200
 PIPE_BYTES: Final = 64 << 10
 _QUERY = re.compile(r"\?\S*")
@@ -45,7 +49,9 @@ async def run_action(client: SandboxClient, record: WorkloadRecord, action: Acti
     port = target.port if isinstance(target.port, int) else checks.ports[target.port]
     try:
         if isinstance(target, HttpGetAction):
-            failure = await _get(target, host, port)
+            # On the host network, the other ports of the address belong to the node and to other workloads.
+            own_ports = range(1 << 16) if record.address else (port, *checks.ports.values())
+            failure = await _get(target, host, port, own_ports)
             return "" if isinstance(action, HttpHook) else failure
         if isinstance(target, GrpcAction):
             from agents.health import grpc  # noqa: PLC0415 - see its docstring
@@ -63,24 +69,43 @@ async def run_action(client: SandboxClient, record: WorkloadRecord, action: Acti
     return ""
 
 
-async def _get(action: HttpGetAction, host: str, port: int) -> str:
+async def _get(action: HttpGetAction, host: str, port: int, own_ports: Collection[int]) -> str:
+    """Send the request. As in Kubernetes, follow redirects to the same host, and count any other as success.
+
+    Raises:
+        OSError: The connection failed, or a redirect cannot be followed. No message quotes a redirect's target.
+    """
     path = action.path if action.path.startswith("/") else f"/{action.path}"
-    async with (
-        aiohttp.ClientSession(
-            connector=aiohttp.TCPConnector(force_close=True, ssl=False),
-            headers={"User-Agent": "skerry-probe"},
-            timeout=aiohttp.ClientTimeout(),
-            auto_decompress=False,
-        ) as session,
-        session.get(
-            f"{action.scheme.lower()}://{host}:{port}{path}",
-            headers=[(header.name, header.value) for header in action.http_headers],
-            allow_redirects=False,
-        ) as response,
-    ):
-        with contextlib.suppress(asyncio.IncompleteReadError):  # closing unread would reset the server's connection
-            await response.content.readexactly(BODY_BYTES_MAX)
-        return "" if 200 <= response.status < 400 else f"GET {path.partition('?')[0]} returned {response.status}"
+    url = f"{action.scheme.lower()}://{host}:{port}{path}"
+    headers = [(header.name, header.value) for header in action.http_headers]
+    request = f"GET {path.partition('?')[0]}"
+    async with aiohttp.ClientSession(
+        connector=aiohttp.TCPConnector(force_close=True, ssl=False),
+        headers={"User-Agent": "skerry-probe"},
+        timeout=aiohttp.ClientTimeout(),
+        auto_decompress=False,
+    ) as session:
+        for redirects in range(REDIRECTS_MAX + 1):
+            async with session.get(url, headers=headers, allow_redirects=False) as response:
+                with contextlib.suppress(asyncio.IncompleteReadError):  # closing unread would reset the connection
+                    await response.content.readexactly(BODY_BYTES_MAX)
+            location = response.headers.get("Location", "")
+            if response.status not in REDIRECT_STATUSES or not location:
+                failure = f"{request} returned {response.status}{' after a redirect' if redirects else ''}"
+                return "" if 200 <= response.status < 400 else failure
+            target = urlsplit(urljoin(url, location))
+            if target.hostname != host:
+                return ""
+            if target.scheme not in DEFAULT_PORTS:
+                raise OSError(f"{request} redirects to another protocol than HTTP")
+            port = target.port or DEFAULT_PORTS[target.scheme]
+            if port not in own_ports:
+                raise OSError(f"{request} redirects to port {port} of the node, which is not in the job's ports")
+            if urlsplit(location).scheme:  # a custom Host header applies only to relative redirects
+                headers = [(name, value) for name, value in headers if name.lower() != "host"]
+            # The URL is built anew, so that no difference between two URL parsers can lead to another host.
+            url = urlunsplit((target.scheme, f"{host}:{port}", target.path, target.query, ""))
+    raise OSError(f"{request} redirects more than {REDIRECTS_MAX} times")
 
 
 async def _execute(client: SandboxClient, record: WorkloadRecord, command: Sequence[str], confidential: bool) -> str:

@@ -7,6 +7,7 @@ import socket
 from types import SimpleNamespace
 from typing import Any
 
+import msgspec
 import pytest
 from grpclib.health.check import ServiceStatus
 from grpclib.health.service import OVERALL, Health
@@ -14,7 +15,8 @@ from grpclib.health.v1.health_pb2 import HealthCheckResponse
 from grpclib.server import Server
 
 from agents.health import actions
-from scheduler.model.task import GrpcAction, HttpGetAction
+from agents.health.probes import Checks
+from scheduler.model.task import GrpcAction, HttpGetAction, HttpHeader
 
 
 @pytest.mark.parametrize("response", [b"HTTP/1.1 500 No\r\nContent-Length: 0\r\n\r\n", b"malformed\r\n\r\n"])
@@ -31,6 +33,47 @@ async def test_failure_leaves_out_the_query(response: bytes, monkeypatch: pytest
         failure = await actions.run_action(record, record, action)
     assert "/health" in failure
     assert "canary" not in failure
+
+
+@pytest.mark.parametrize(
+    ("location", "network", "expected", "requests"),
+    [
+        ("up", "bridge", "", 2),
+        ("/down?canary", "bridge", "GET / returned 500 after a redirect", 2),
+        ("/", "bridge", "GET / redirects more than 10 times", 11),
+        ("http://127.0.0.1:{other}/down", "bridge", "returned 500", 2),
+        ("http://127.0.0.1:{other}/down", "host, declared", "returned 500", 2),
+        ("http://127.0.0.1:{other}/up", "host", "not in the job's ports", 1),
+        ("/down", "host", "returned 500", 2),
+        ("http://localhost:{other}/down", "bridge", "", 1),
+        ("//127.0.0.1@localhost:{other}/down", "bridge", "", 1),
+        ("ftp://127.0.0.1:{other}/up", "bridge", "another protocol", 1),
+        ("", "bridge", "", 1),
+    ],
+)
+async def test_redirects_are_followed_only_within_the_workload(
+    location: str, network: str, expected: str, requests: int
+) -> None:
+    seen = []
+
+    async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        seen.append(await reader.readuntil(b"\r\n\r\n"))
+        status = {b"/": 302, b"/up": 200}.get(seen[-1].split()[1], 500)
+        writer.write(f"HTTP/1.1 {status} X\r\nLocation: {location.format(other=other)}\r\n\r\n".encode())
+        writer.close()
+
+    async with (
+        await asyncio.start_server(serve, "127.0.0.1", 0) as first,
+        await asyncio.start_server(serve, "127.0.0.1", 0) as second,
+    ):
+        port, other = (server.sockets[0].getsockname()[1] for server in (first, second))
+        checks = msgspec.json.encode(Checks(ports={"other": other} if "declared" in network else {})).decode()
+        record: Any = SimpleNamespace(checks=checks, address="127.0.0.1" if network == "bridge" else "")
+        action = HttpGetAction(port=port, http_headers=(HttpHeader("Host", "shop"),))
+        failure = await actions.run_action(record, record, action)
+    assert (expected in failure, bool(failure), len(seen)) == (True, bool(expected), requests)
+    assert "canary" not in failure
+    assert (b"Host: shop" in seen[-1]) == (requests == 1 or "//" not in location)
 
 
 async def grpc_failure(port: int, service: str = "") -> str:
