@@ -48,6 +48,7 @@ from agents.secrets import SecretsHook
 from agents.session import Dialer
 from agents.settings import AgentSettings, settings_from
 from agents.storage.disk_pressure import DiskCollector, DiskPressure, is_full
+from agents.storage.file_updates import FileUpdater
 from agents.storage.local_volume_inventory import LocalVolumes
 from agents.storage.volume_mounts import VolumeDirectory, Volumes
 from cluster.config.loader import LoadedConfig
@@ -111,6 +112,7 @@ class Agent:
         hooks: Sequence[Hook] = (),
         fault_hooks: Sequence[Hook] = (),
         volumes: Volumes | None = None,
+        secret_files: SecretFiles | None = None,
         local_volumes: LocalVolumes | None = None,
         network: WorkloadNetwork | None = None,
         cached_images: Callable[[], tuple[str, ...]] = tuple,
@@ -159,6 +161,10 @@ class Agent:
         if network is not None:
             self._hooks = (network.addresses, *self._hooks, network, *fault_hooks)
         self._network = network
+        self._file_updater = None
+        if secret_files is not None and addresses is not None:
+            running = self._reconciler.running
+            self._file_updater = FileUpdater(secret_files, downward, self._dialer.values, running, addresses.address_of)
         self._client: SandboxClient | None = None
         self._sandboxer_incarnation = ""
         """Incarnation of the current or most recent sandboxer."""
@@ -265,6 +271,8 @@ class Agent:
                     self._dialer.run(heartbeat_s=settings.heartbeat_s, confirm_timeout_s=settings.confirm_timeout_s)
                 )
                 tasks.create_task(self._provisional.run())
+                if self._file_updater is not None:
+                    tasks.create_task(self._file_updater.run())
         except BaseExceptionGroup as group:
             raise unwrap_group(group, NotAdmitted, ForeignDirectory, SandboxerGone, OSError) from None
         finally:
@@ -422,12 +430,13 @@ class Agent:
     def usage_heartbeat(self) -> Heartbeat:
         """Build a heartbeat with the resource usage and progress."""
         self._heartbeat_number += 1
+        stale_files = {} if self._file_updater is None else self._file_updater.problems
         return Heartbeat(
             self._heartbeat_number,
             self._metrics.by_allocation(),
             self._metrics.node(),
             metrics=self._metrics.report(int(self._credentials.expires_s) if self._credentials else 0),
-            progress=self._runner.progress() if self._runner is not None else {},
+            progress=self._runner.progress(stale_files) if self._runner is not None else {},
             unsteady=self._metrics.unsteady(),
         )
 
@@ -598,13 +607,8 @@ async def _run(settings: AgentSettings, stop: asyncio.Event) -> int:
             images = ImageHook(data_dir.directory, settings.images)
             volumes = Volumes(data_dir.directory, settings.host_paths, settings.system_paths)
             local = LocalVolumes(settings.node, VolumeDirectory(data_dir.directory), tracer.emit)
-            hooks: list[Hook] = [
-                images,
-                SecretFiles(data_dir.directory),
-                local,
-                volumes,
-                GpuDevices(settings.gpu_topology),
-            ]
+            secret_files = SecretFiles(data_dir.directory)
+            hooks: list[Hook] = [images, secret_files, local, volumes, GpuDevices(settings.gpu_topology)]
             collector = DiskCollector(data_dir.directory)
             async with contextlib.AsyncExitStack() as stack:
                 network = await stack.enter_async_context(contextlib.aclosing(NodeNetwork(settings)))
@@ -619,6 +623,7 @@ async def _run(settings: AgentSettings, stop: asyncio.Event) -> int:
                     collector=collector,
                     hooks=hooks,
                     volumes=volumes,
+                    secret_files=secret_files,
                     network=network,
                     cached_images=images.store.names,
                     pulls=images.store.pulls,

@@ -74,6 +74,8 @@ class Launch:
     """The names in `env` whose values come from a secret."""
     objects: dict[tuple[Kind, str], Values] = field(default_factory=dict, repr=False)
     """The values of the task's secrets and config maps, by (kind, name). An optional one that is missing is empty."""
+    object_indexes: dict[tuple[Kind, str], int] = field(default_factory=dict)
+    """The `ValuesReply.index` of each of `objects`."""
     downward: Callable[[EnvSource | DownwardFile], str] | None = None
     """Return the value of a `fieldRef` or `resourceFieldRef`."""
     registry_auth: bytes = field(default=b"", repr=False)
@@ -88,6 +90,11 @@ class Launch:
     """How CUDA refers to its GPUs, if not by their indexes on the node."""
     uid_base: int = 0
     """The host UID and GID of the workload's root, or 0 if the node has no range."""
+
+    @property
+    def object_bytes(self) -> int:
+        """The size of all values in `objects`."""
+        return sum(len(value) for values in self.objects.values() for value in values.values())
 
     @property
     def gpus(self) -> tuple[int, ...]:

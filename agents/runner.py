@@ -203,10 +203,11 @@ class AllocRunner:
         self._pending = self._reconciler.adopt(statuses, self._client.hello.sequence, self._containers.running())
         return {(split_name(each.allocation)[0], each.epoch): each.address for each in listed if each.address}
 
-    def progress(self) -> dict[str, str]:
-        """Return what the allocations that are being prepared are waiting for."""
-        waiting = [*self._migrator.progress(), *self._progress.items()][:PROGRESS_MAX]
-        return {allocation: text[:PROGRESS_CHARS_MAX] for (allocation, _), text in waiting if text}
+    def progress(self, others: Mapping[str, str] | None = None) -> dict[str, str]:
+        """Return what the allocations that are being prepared are waiting for, and `others` as far as they fit."""
+        waiting = {key[0]: text for key, text in (*self._migrator.progress(), *self._progress.items()) if text}
+        waiting |= {allocation: text for allocation, text in (others or {}).items() if allocation not in waiting}
+        return {allocation: text[:PROGRESS_CHARS_MAX] for allocation, text in list(waiting.items())[:PROGRESS_MAX]}
 
     async def run(self, usage_s: float) -> None:
         """Run until cancelled. Raises an exception group with SandboxerGone if the connection ends."""

@@ -2,6 +2,11 @@
 
 The files are in ``/dev/shm/skerry-secrets-NODE-RANDOM/ATTEMPT/CONTAINER/VOLUME``, which needs no privileges. Only the
 agent's user can enter the top directory. A workload sees just its own volumes, as read-only bind mounts.
+
+With ``config_updates: live``, a volume has the layout that programs written for Kubernetes watch. Its files are in a
+directory ``..VERSION``, the symlink ``..data`` leads there, and each top-level name is a symlink through ``..data``.
+One rename of ``..data`` thus changes all files. A ``subPath`` gets a copy of its own, because removing the old version
+would empty a directory that is mounted from it.
 """
 
 from __future__ import annotations
@@ -13,7 +18,7 @@ import os
 import shutil
 import stat
 import tempfile
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from pathlib import Path, PurePath
 from typing import Final, NamedTuple
 
@@ -23,20 +28,21 @@ from agents.sandboxer.spec import Mount
 from agents.sandboxer.start_errors import is_node_error
 from agents.secrets import ATTEMPT_BYTES_MAX
 from agents.security_context import apply_security_context
-from scheduler.model.agent_protocol import Key
-from scheduler.model.secrets import CONFIG_MAP, SECRET
-from scheduler.model.task import NamedContainer, ProjectedVolume
+from scheduler.model.agent_protocol import Assignment, Key
+from scheduler.model.secrets import CONFIG_MAP, SECRET, volume_needs
+from scheduler.model.task import Container, NamedContainer, ProjectedVolume, Volume, containers_of
 
 MEMORY_DIRECTORY: Final = Path("/dev/shm")  # noqa: S108  only private directories are used in it
 ENTRIES_MAX: Final = 2048
-"""The files and directories of one container. A task can repeat a key under many paths, in many volumes."""
+"""The files and directories of one attempt. A task can repeat a key under many paths, in many volumes."""
 DEPTH_MAX: Final = 32
+DATA_LINK: Final = "..data"
 
 
 class _File(NamedTuple):
     path: str
     data: bytes
-    mode: int | None
+    mode: int
 
 
 class SecretFiles:
@@ -53,22 +59,15 @@ class SecretFiles:
 
     async def prestart(self, launch: Launch) -> None:
         """See `Hook.prestart`."""
-        mounted = {mount.name for mount in launch.container.volume_mounts}
-        sources = {
-            volume.name: source
-            for volume in launch.assignment.workload.task.volumes
-            if volume.name in mounted and (source := volume.as_projected())
-        }
-        _check_size(launch, sources.values())
+        task = launch.assignment.workload.task
+        volumes = {volume.name: volume for volume in task.volumes}
         for mount in launch.container.volume_mounts:
-            if source := sources.get(mount.name):
+            if source := volumes[mount.name].as_projected():
                 sub_path = sub_path_of(mount, launch)
                 try:
                     async with self._turn:  # all starts together write one volume per iteration of the event loop
                         await asyncio.sleep(0)
-                        directory = self._directory(launch) / mount.name
-                        if not directory.exists():
-                            _write_volume(directory, source, launch)
+                        directory = self._provide(volumes[mount.name], launch, is_part=bool(sub_path))
                 except OSError as error:
                     failure = NodeFault if is_node_error(error) else PrestartFailed
                     raise failure(f"cannot write volume {mount.name} to {self._parent}: {error}") from None
@@ -77,6 +76,43 @@ class SecretFiles:
                         continue
                     raise PrestartFailed(f"volume {mount.name} has no file {sub_path} for subPath")
                 launch.mounts.append(Mount(str(directory), mount.mount_path, read_only=True, sub_path=sub_path))
+
+    def _provide(self, volume: Volume, launch: Launch, *, is_part: bool) -> Path:
+        """Return the directory to mount, after writing it if necessary. Raises OSError or PrestartFailed."""
+        directory = self._root() / _container_path(launch.assignment, launch.container) / volume.name
+        attempt, owner = directory.parents[1], _owner(launch)
+        if launch.assignment.workload.task.config_updates == "live" and any(volume_needs(volume)):
+            if not is_part:
+                if not (directory / DATA_LINK).exists():  # otherwise its files may be newer than the launch's
+                    _publish(directory, volume, launch, owner)
+                return directory
+            copies, directory = f"{volume.name}..*", directory.with_name(volume.name + _version(volume, launch))
+            for copy in list(directory.parent.glob(copies)):  # from before the container's restart
+                if copy != directory:
+                    shutil.rmtree(copy)
+        if not directory.exists():
+            _check_size(volume, launch, attempt, directory)
+            _write_files(directory, volume, launch, owner)
+        return directory
+
+    def updatable(self, assignment: Assignment) -> Iterator[tuple[Launch, Volume, Path]]:
+        """Yield the attempt's volumes that `update` can change, each with a new launch of its container."""
+        task = assignment.workload.task
+        for root in filter(_is_private, self._roots):
+            for container in containers_of(task).values():
+                mounted = [mount.name for mount in container.volume_mounts]
+                for volume in (each for each in task.volumes if each.name in mounted):
+                    directory = root / _container_path(assignment, container) / volume.name
+                    if (directory / DATA_LINK).exists():
+                        yield Launch.of(assignment, container), volume, directory
+
+    async def update(self, directory: Path, volume: Volume, launch: Launch) -> None:
+        """Give a volume the values in `launch`, unless it has them. Raises OSError or PrestartFailed."""
+        async with self._turn:
+            await asyncio.sleep(0)
+            with contextlib.suppress(FileNotFoundError):  # the attempt has ended
+                status = (directory / DATA_LINK).stat()
+                _publish(directory, volume, launch, (status.st_uid, status.st_gid))
 
     async def collect(self, live: frozenset[Key]) -> None:
         """See `Hook.collect`."""
@@ -100,15 +136,19 @@ class SecretFiles:
                 root.rmdir()
         self._roots = list(filter(_is_private, self._roots))
 
-    def _directory(self, launch: Launch) -> Path:
-        """Return the directory for the volumes of one container. Raises OSError."""
+    def _root(self) -> Path:
+        """Return the top directory, after creating it if necessary. Raises OSError."""
         self._roots = list(filter(_is_private, self._roots))
         if not self._roots:
             if not _is_tmpfs(self._parent):
                 raise OSError("it is not a tmpfs, and secrets must not reach a disk")
             self._roots.append(Path(tempfile.mkdtemp(prefix=self._prefix, dir=self._parent)))
-        container = launch.container.name if isinstance(launch.container, NamedContainer) else MAIN
-        return self._roots[0] / directory_name(launch.assignment.allocation, launch.assignment.epoch) / container
+        return self._roots[0]
+
+
+def _container_path(assignment: Assignment, container: Container) -> PurePath:
+    name = container.name if isinstance(container, NamedContainer) else MAIN
+    return PurePath(directory_name(assignment.allocation, assignment.epoch), name)
 
 
 def _is_optional(volume: ProjectedVolume) -> bool:
@@ -117,61 +157,117 @@ def _is_optional(volume: ProjectedVolume) -> bool:
     return any(files.optional for files in objects if files)
 
 
-def _files(volume: ProjectedVolume, launch: Launch) -> Iterator[_File]:
+def _files(volume: Volume, launch: Launch) -> Iterator[_File]:
     """Yield the files of a volume. Of two with the same path, the later one counts."""
+    projected = volume.as_projected()
+    assert projected is not None, "other volumes have their own hook"
+    for path, data, mode in _source_files(projected, launch):
+        yield _File(path, data, projected.default_mode if mode is None else mode)
+
+
+def _source_files(volume: ProjectedVolume, launch: Launch) -> Iterator[tuple[str, bytes, int | None]]:
     for source in volume.sources:
         if files := source.secret or source.config_map:
             values = launch.objects[SECRET if source.secret else CONFIG_MAP, files.name]
             if files.items:
-                yield from (_File(item.path, values[item.key], item.mode) for item in files.items if item.key in values)
+                yield from ((item.path, values[item.key], item.mode) for item in files.items if item.key in values)
             else:
-                yield from (_File(key, data, None) for key, data in values.items())
+                yield from ((key, data, None) for key, data in values.items())
         elif source.downward_api:
             assert launch.downward is not None, "the secrets hook runs first"
             for fact in source.downward_api.items:
-                yield _File(fact.path, launch.downward(fact).encode(), fact.mode)
+                yield fact.path, launch.downward(fact).encode(), fact.mode
 
 
-def _check_size(launch: Launch, volumes: Iterable[ProjectedVolume]) -> None:
-    """Raise PrestartFailed if the files would take too much of the node's memory, or too long to write."""
+def _check_size(volume: Volume, launch: Launch, attempt: Path, directory: Path) -> None:
+    """Raise PrestartFailed if an attempt's files would take too much of the node's memory, or too long to write.
+
+    The volume replaces `directory`. The rest is measured, because each container has its own copies, and those may
+    be of other versions.
+    """
     size_bytes = entries = 0
-    for volume in volumes:
-        directories: set[tuple[str, ...]] = set()
-        for file in _files(volume, launch):
-            parts = PurePath(file.path).parts
-            size_bytes += len(file.data)
-            entries += 1
-            directories.update(parts[:depth] for depth in range(1, len(parts)))
-            if size_bytes > ATTEMPT_BYTES_MAX or entries + len(directories) > ENTRIES_MAX or len(parts) > DEPTH_MAX:
-                raise PrestartFailed(
-                    f"its secret, config map and projected volumes exceed {ATTEMPT_BYTES_MAX >> 20} MiB or "
-                    f"{ENTRIES_MAX} files and directories together, or a depth of {DEPTH_MAX}; mount fewer of them"
-                )
-        entries += len(directories)
+    for parent, subdirectories, names in os.walk(attempt):
+        if parent == str(directory):
+            subdirectories.clear()
+            continue
+        sizes = [each.st_size for each in (Path(parent, name).lstat() for name in names) if stat.S_ISREG(each.st_mode)]
+        size_bytes += sum(sizes)
+        entries += 1 + len(sizes)
+    directories: set[tuple[str, ...]] = set()
+    for file in _files(volume, launch):
+        parts = PurePath(file.path).parts
+        size_bytes += len(file.data)
+        entries += 1
+        directories.update(parts[:depth] for depth in range(1, len(parts)))
+        if size_bytes > ATTEMPT_BYTES_MAX or entries + len(directories) > ENTRIES_MAX or len(parts) > DEPTH_MAX:
+            raise PrestartFailed(
+                f"the secret, config map and projected volumes of all its containers exceed {ATTEMPT_BYTES_MAX >> 20} "
+                f"MiB or {ENTRIES_MAX} files and directories together, or a depth of {DEPTH_MAX}; mount fewer of them"
+            )
 
 
-def _write_volume(directory: Path, source: ProjectedVolume, launch: Launch) -> None:
-    """Write a volume's files. The directory appears only when it is complete."""
+def _fs_group(launch: Launch) -> int | None:
     contexts = (launch.container.security_context, launch.assignment.workload.task.security_context)
-    fs_group = next((each.fs_group for each in contexts if each is not None and each.fs_group is not None), None)
-    partial = directory.with_name(f".{directory.name}")
+    return next((each.fs_group for each in contexts if each is not None and each.fs_group is not None), None)
+
+
+def _owner(launch: Launch) -> tuple[int, int]:
+    """Return the host UID and GID for a container's files. -1 leaves them to the agent's user."""
+    apply_security_context(launch)
+    user, fs_group = launch.spec.get("user", {}), _fs_group(launch)
+    uid, gid = user.get("uid", 0), user.get("gid", 0) if fs_group is None else fs_group
+    return (launch.uid_base + uid, launch.uid_base + gid) if launch.uid_base else (-1, -1)
+
+
+def _write_files(directory: Path, volume: Volume, launch: Launch, owner: tuple[int, int]) -> None:
+    """Write a volume's files. The directory appears only when it is complete."""
+    group_bits = 0 if _fs_group(launch) is None else stat.S_IRGRP
+    partial = directory.with_name("..partial")
     shutil.rmtree(partial, ignore_errors=True)
     partial.mkdir(parents=True)
-    for path, data, mode in _files(source, launch):
+    for path, data, mode in _files(volume, launch):
         file = partial / path
         file.parent.mkdir(parents=True, exist_ok=True)
         file.unlink(missing_ok=True)  # the file of an earlier source may be read-only
+        file.touch(0o600)  # a running workload can see it already
         file.write_bytes(data)
-        file.chmod((source.default_mode if mode is None else mode) | (0 if fs_group is None else stat.S_IRGRP))
-    apply_security_context(launch)
-    user = launch.spec.get("user", {})
-    uid, gid = user.get("uid", 0), user.get("gid", 0) if fs_group is None else fs_group
+        file.chmod(mode | group_bits)
     for entry in (partial, *partial.rglob("*")):
         if entry.is_dir():
             entry.chmod(0o755)
-        if launch.uid_base:
-            os.chown(entry, launch.uid_base + uid, launch.uid_base + gid)
+        os.chown(entry, *owner)
     partial.rename(directory)
+
+
+def _version(volume: Volume, launch: Launch) -> str:
+    """Name the versions of a volume's objects. All nodes agree on it, so a migrated workload finds its open files."""
+    indexes = [launch.object_indexes[need.kind, need.name] for need in volume_needs(volume)]
+    return f"..{hashlib.sha256(str(indexes).encode()).hexdigest()[:16]}"
+
+
+def _publish(directory: Path, volume: Volume, launch: Launch, owner: tuple[int, int]) -> None:
+    """Make ``..data`` lead to the values in `launch`. Calling it again completes an interrupted call."""
+    version = directory / _version(volume, launch)
+    link, new_link = directory / DATA_LINK, directory / f"{DATA_LINK}_tmp"
+    if not link.is_symlink() or link.readlink().name != version.name:
+        _check_size(volume, launch, directory.parents[1], directory)
+        if any(str(PurePath(file.path)).startswith("..") for file in _files(volume, launch)):
+            raise PrestartFailed(f"volume {volume.name} has a name that begins with two dots, which is reserved")
+        shutil.rmtree(version, ignore_errors=True)
+        _write_files(version, volume, launch, owner)
+        directory.chmod(0o755)
+        os.chown(directory, *owner)
+        new_link.unlink(missing_ok=True)
+        new_link.symlink_to(version.name)
+        new_link.replace(link)
+    wanted, present = set(os.listdir(version)), set(os.listdir(directory)) - {DATA_LINK, version.name}
+    for name in wanted - present:
+        (directory / name).symlink_to(f"{DATA_LINK}/{name}")
+    for old in (directory / name for name in present - wanted):
+        if old.is_symlink():
+            old.unlink()
+        else:
+            shutil.rmtree(old)
 
 
 def _is_private(path: Path) -> bool:

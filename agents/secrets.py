@@ -86,7 +86,7 @@ class SecretsHook:
             delay_s = min(2 * delay_s, RETRY_MAX_S)
         if shown:
             launch.progress("")
-        if sum(len(value) for values in launch.objects.values() for value in values.values()) > ATTEMPT_BYTES_MAX:
+        if launch.object_bytes > ATTEMPT_BYTES_MAX:
             raise PrestartFailed(f"its secrets and config maps have more than {ATTEMPT_BYTES_MAX >> 20} MiB together")
         return bool(shown)
 
@@ -100,7 +100,7 @@ class SecretsHook:
             return f"cannot fetch {describe(kind, namespace, name)}: {error.message}"
         if reply.error:
             return f"cannot fetch {describe(kind, namespace, name)}: {reply.error}"
-        launch.objects[kind, name] = reply.values or {}
+        launch.objects[kind, name], launch.object_indexes[kind, name] = reply.values or {}, reply.index
         return unmet(namespace, needs, reply.values)
 
 

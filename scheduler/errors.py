@@ -60,6 +60,12 @@ class SnapshotTooNew(SkerryError):
     code = "snapshot-too-new"
 
 
+class ObjectImmutable(SkerryError):
+    """The secret or config map was put as immutable, so its values cannot change."""
+
+    code = "immutable"
+
+
 class ObjectNotFound(SkerryError):
     """There is no secret or config map of that name."""
 

@@ -13,11 +13,13 @@ import errno
 import hashlib
 import os
 import re
+import shutil
 import stat
 import subprocess
 import tempfile
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, suppress
+from functools import partial
 from itertools import islice
 from pathlib import Path
 from typing import Final
@@ -32,6 +34,7 @@ from agents.sandboxer.protocol import MAIN, OUTPUT_DIRECTORY, directory_name, jo
 from agents.sandboxer.spec import Mount
 from agents.sandboxer.start_errors import is_node_error
 from agents.security_context import apply_security_context
+from agents.storage.disk_pressure import FREE_BYTES_MIN
 from agents.storage.local_volume_inventory import volume_ids
 from scheduler.model.agent_protocol import Assignment, Key
 from scheduler.model.task import HostPath, SecurityContext, Volume, VolumeMount, is_pod, writes_volume
@@ -177,12 +180,26 @@ class Volumes:
         else:
             path = _private(self._disk) / "local" / volume_ids(launch)[volume.name] / "data"
         if mount.copy_from_image:
-            async with self._copying.setdefault(path, asyncio.Lock()):
-                await _copy_from_image(Path(launch.spec["rootfs"]), mount.mount_path, path)
+            # The volumes of one attempt share a parent, and its limits.
+            async with self._copying.setdefault(path.parent, asyncio.Lock()):
+                check_room = partial(self._check_room, assignment, path)
+                await _copy_from_image(Path(launch.spec["rootfs"]), mount.mount_path, path, check_room)
         group = _fs_group(launch)
         if group is not None and path.stat().st_gid != group and writes_volume(assignment.workload.task, volume.name):
             await _give_to_group(path, group)
         return path
+
+    async def _check_room(self, assignment: Assignment, volume: Path, original: Path) -> None:
+        """Raise OSError if a copy of `original` in `volume` would exceed a limit of the attempt, or fill the disk."""
+        limits = [limit for limit in self._limits(assignment) if volume in limit[2]]
+        used = await _measure([original, *(directory for *_, directories in limits for directory in directories)])
+        size_bytes = used.get(original, 0)
+        copy = f"the {-(-size_bytes >> 20)}Mi that copy_from_image would add"
+        for description, limit, directories in limits:
+            if size_bytes + sum(used.get(directory, 0) for directory in directories) > limit:
+                raise OSError(f"with {copy}, {description} of {format_memory(limit)}")
+        if size_bytes > shutil.disk_usage(volume).free - FREE_BYTES_MIN:
+            raise OSError(errno.ENOSPC, f"the disk has no room for {copy}")
 
     def _empty_dir(self, assignment: Assignment, volume: Volume) -> Path:
         root = self._memory if volume.empty_dir and volume.empty_dir.medium else self._disk
@@ -251,16 +268,11 @@ class Volumes:
             for assignment in assignments
             for limit in self._limits(assignment)
         ]
-        used: dict[Path, int] = {}
-        paths = sorted({str(directory) for *_, directories in limits for directory in directories})
-        if paths:
-            try:
-                _, output = await _run("du", "--summarize", "--one-file-system", "--block-size=1", "-0", "--", *paths)
-            except OSError as error:
-                log.warning("cannot measure storage", why=repr(error))
-                return {}
-            lines = (line.partition("\t") for line in os.fsdecode(output).split("\0") if line)
-            used = {Path(path): int(size) for size, _, path in lines}
+        try:
+            used = await _measure(directory for *_, directories in limits for directory in directories)
+        except OSError as error:
+            log.warning("cannot measure storage", why=repr(error))
+            return {}
         exceeded = {}
         for key, description, limit, directories in limits:
             used_bytes = sum(used.get(directory, 0) for directory in directories)
@@ -405,23 +417,38 @@ def _create_beneath(root: Path, below: str, is_file: bool, owner: tuple[int, int
         os.fchown(created, *owner)
 
 
-async def _copy_from_image(rootfs: Path, mount_path: str, volume: Path) -> None:
+async def _measure(directories: Iterable[Path]) -> dict[Path, int]:
+    """Return the bytes that each directory takes, if it exists. Raises OSError."""
+    paths = sorted({str(directory) for directory in directories})
+    if not paths:
+        return {}
+    _, output = await _run("du", "--summarize", "--one-file-system", "--block-size=1", "-0", "--", *paths)
+    lines = (line.partition("\t") for line in os.fsdecode(output).split("\0") if line)
+    return {Path(path): int(size) for size, _, path in lines}
+
+
+async def _copy_from_image(
+    rootfs: Path, mount_path: str, volume: Path, check_room: Callable[[Path], Awaitable[None]]
+) -> None:
     """Give an empty volume the files, owner and mode of the image's directory at `mount_path`. Raises OSError.
 
     The files are first copied beside the volume, where no workload can swap in a symlink. A complete copy is renamed
     and then moved in, so a start that is interrupted at any point never leaves a volume that looks filled but is not.
+    No limit watches that place, so `check_room` must accept the image's directory first.
     """
     original = resolve_in(rootfs, mount_path)
-    partial, complete = volume.with_name(f".{volume.name}.copying"), volume.with_name(f".{volume.name}.copied")
+    staging, complete = volume.with_name(f".{volume.name}.copying"), volume.with_name(f".{volume.name}.copied")
     if not complete.exists():
         if not original.is_dir() or _has_files(volume):
             return
-        await _run("rm", "-rf", "--one-file-system", "--", str(partial))
-        failed, _ = await _run("cp", "--archive", "--no-target-directory", "--", str(original), str(partial))
+        await _run("rm", "-rf", "--one-file-system", "--", str(staging))
+        await check_room(original)
+        failed, _ = await _run("cp", "--archive", "--no-target-directory", "--", str(original), str(staging))
         if failed:
+            await _run("rm", "-rf", "--one-file-system", "--", str(staging))
             raise OSError(f"cannot copy {mount_path} from the image; check the free space of the node's disk")
-        await _run("sync", "--file-system", "--", str(partial))
-        partial.rename(complete)
+        await _run("sync", "--file-system", "--", str(staging))
+        staging.rename(complete)
     entries = ("find", str(complete), "-mindepth", "1", "-maxdepth", "1")
     failed, _ = await _run(*entries, "-exec", "mv", "--force", f"--target-directory={volume}", "--", "{}", "+")
     if failed:

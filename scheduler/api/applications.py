@@ -62,7 +62,7 @@ MEMBERS_PER_COST = 100
 CATALOG_ENTRIES_PER_STEP = 1000
 
 
-class NamedObject(PutObjectRequest):
+class NamedObject(PutObjectRequest, kw_only=True):
     """A secret or config map."""
 
     kind: Kind
@@ -220,7 +220,7 @@ class ApplicationHandlers(JobHandlers):
             with _about(member):
                 await self._check_access(call, member)
                 objects = ObjectHandlers(services, each.kind)
-                rotations, write = objects.commands_to_put((each.kind, each.namespace, each.name), each.data)
+                rotations, write = objects.commands_to_put((each.kind, each.namespace, each.name), each)
             reencryptions += rotations
             yield write
         for policy in body.network_policies:

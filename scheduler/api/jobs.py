@@ -543,6 +543,8 @@ def job_path(call: Call) -> tuple[str, str]:
 
 def _may_be_preparing(task: Task, state_counts: AllocationCounts) -> bool:
     """Return whether a node may be preparing an attempt. Other jobs are shown without asking other replicas."""
+    if task.config_updates == "live" and task.volumes:  # a node also reports files that it cannot update
+        return True
     if not state_counts.placed and not state_counts.unknown:  # after a node's return, it is unknown until it runs
         return False
     references = any(not isinstance(value, str) for value in task.env.values())

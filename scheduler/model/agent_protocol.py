@@ -416,6 +416,8 @@ class ValuesRequest(Struct, frozen=True, gc=False, array_like=True, tag=23):
     kind: Kind
     name: ObjectName
     id: Serial = 0
+    known_index: Serial = 0
+    """The `ValuesReply.index` of the values that the agent has. They are not sent again."""
 
 
 class DigestRequest(Struct, frozen=True, gc=False, array_like=True, tag=25):
@@ -436,11 +438,13 @@ class ValuesReply(Struct, frozen=True, gc=False, array_like=True, tag=24):
 
     id: int
     values: dict[str, bytes] | None = None
-    """The values that the attempt refers to, or None if the object does not exist or `error` is set."""
+    """The values that the attempt refers to, or None if they are known or absent, or `error` is set."""
     error: str = ""
     """Why the request was refused or the values cannot be decrypted."""
     digest: ImageDigest = ""
     """The digest that the image is pinned to."""
+    index: int = 0
+    """The log index that wrote this version of the object, or 0 if it does not exist."""
 
     def __repr__(self) -> str:
         return f"ValuesReply(id={self.id}, error={self.error!r})"

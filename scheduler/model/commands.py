@@ -75,6 +75,8 @@ APPLICATIONS_VERSION = 4
 """The command version that introduced `ChangeMember`."""
 INGRESS_VERSION = 5
 """The command version that introduced `RouteSpec.ingress`."""
+IMMUTABLE_VERSION = 5
+"""The command version that introduced `PutObject.immutable`."""
 TASK_FIELD_VERSIONS = {
     "command": 1,
     "env": 1,
@@ -107,6 +109,7 @@ TASK_FIELD_VERSIONS = {
     "realtime": 2,
     "annotations": 2,
     "pod_resources": 2,
+    "config_updates": 2,
 }
 """The command version that introduced each field of `Task`."""
 COMMAND_BYTES_MAX = 1 << 20
@@ -501,6 +504,8 @@ class PutObject(Struct, frozen=True, gc=False, array_like=True, tag=85):
     previous_index: Serial
     """Compare-and-set on the log index of the object's last change. 0 requires a new object."""
     time_ms: TimeMs
+    immutable: bool = False
+    """Refuse later puts. The proposer checks that, which `previous_index` makes safe."""
 
 
 class RemoveObject(Struct, frozen=True, gc=False, array_like=True, tag=86):
@@ -1055,6 +1060,8 @@ def version_of(command: Command) -> int:
         inner_version = 1 if isinstance(command.command, KeepObject) else version_of(command.command)
         return max(APPLICATIONS_VERSION, inner_version)
     inner = command.command if isinstance(command, Once) else command
+    if isinstance(inner, PutObject) and inner.immutable:
+        return IMMUTABLE_VERSION
     if isinstance(inner, SubmitJobs):
         return max((version_of(SubmitJob(job, "", -1, 0)) for job, _ in inner.jobs), default=1)
     if isinstance(inner, SubmitJob):

@@ -54,7 +54,7 @@ def needs_of(task: Task) -> dict[tuple[Kind, str], list[Need]]:
     containers = (*task.init_containers, task, *task.containers)
     mounted = [mount.name for container in containers for mount in container.volume_mounts]
     needs = [need for container in containers for need in _variable_needs(container)]
-    needs += [need for volume in task.volumes if volume.name in mounted for need in _volume_needs(volume)]
+    needs += [need for volume in task.volumes if volume.name in mounted for need in volume_needs(volume)]
     needs += [Need(SECRET, each.name, REGISTRY_AUTH_KEY, each.optional) for each in task.image_pull_secrets]
     grouped: dict[tuple[Kind, str], list[Need]] = {}
     for need in needs:
@@ -81,7 +81,8 @@ def _variable_needs(container: Container) -> Iterator[Need]:
             yield Need(SECRET if source.secret_ref else CONFIG_MAP, whole.name, "", whole.optional)
 
 
-def _volume_needs(volume: Volume) -> Iterator[Need]:
+def volume_needs(volume: Volume) -> Iterator[Need]:
+    """Yield the references of one volume."""
     projected = volume.as_projected()
     for source in projected.sources if projected else ():
         if files := source.secret or source.config_map:

@@ -687,6 +687,8 @@ class Task(Container, frozen=True, kw_only=True, omit_defaults=True):
     """Free text by key. Skerry does not interpret it, but a change starts a rollout, as in a pod template."""
     pod_resources: PodResources | None = None
     """CPU and memory for all containers together. A container then needs no `resources` of its own."""
+    config_updates: Literal["pinned", "live"] = "pinned"
+    """With `live`, containers start with the current secrets and config maps, and mounted files follow changes."""
 
 
 def containers_of(task: Task) -> dict[str, Container]:

@@ -37,6 +37,11 @@ def _assigned_spec(store: StateStore, node: str, request: PinnedRequest) -> Reso
     return store.jobs.spec_of(store.job_of(row), store.attempts.version[row])
 
 
+def _pin_of(spec: ResolvedJob, request: ValuesRequest) -> ObjectPin | None:
+    """Return the revision's entry for an object, or None if it always gets the current version."""
+    return None if spec.workload.task.config_updates == "live" else spec.pins.object(request.kind, request.name)
+
+
 def _revision_of(store: StateStore, request: ValuesRequest) -> list[int]:
     """Identify an attempt's revision in the trace: [job number, first version]."""
     row = store.find(request.allocation, request.epoch)
@@ -79,7 +84,7 @@ class ValueService:
         if isinstance(request, DigestRequest):
             is_open = bool(request.digest) and (request.image, "") in spec.pins.images
             return PinRevision(request.allocation, request.epoch, request.image, request.digest) if is_open else None
-        pin, namespace = spec.pins.object(request.kind, request.name), spec.workload.namespace
+        pin, namespace = _pin_of(spec, request), spec.workload.namespace
         if pin is None or store.objects.is_pinned(namespace, pin):
             return None
         needs = needs_of(spec.workload.task).get((request.kind, request.name), [])
@@ -100,10 +105,12 @@ class ValueService:
         if spec is None or needs is None:
             self._record("refuse", node, request, keys=[])
             return refusal
-        pin = spec.pins.object(request.kind, request.name)
+        pin = _pin_of(spec, request)
         row = version_to_send(store, spec.workload.namespace, request, pin)
         if row is None:
             return ValuesReply(request.id)
+        if row.index == request.known_index:
+            return ValuesReply(request.id, index=row.index)
         try:
             values = needed_values(self._keyring.decode(row.kind, row.namespace, row.name, row.payload), needs)
         except SecretsKeyError as error:
@@ -111,7 +118,7 @@ class ValueService:
         is_used = pin is not None and not unmet(row.namespace, needs, row.keys)
         pinned = {"revision": _revision_of(store, request), "written": row.index} if is_used else {}
         self._record("send", node, request, keys=list(values), **pinned)
-        return ValuesReply(request.id, values)
+        return ValuesReply(request.id, values, index=row.index)
 
     def _record(self, action: str, node: str, request: ValuesRequest, **fields: object) -> None:
         if request.kind == SECRET:

@@ -146,7 +146,8 @@ def documents_of(resources: Sequence[Resource]) -> dict[str, list[Json]]:
     for resource in resources:
         names = {"namespace": resource.namespace, "name": resource.name}
         if kind := _OBJECT_KINDS.get(resource.kind):
-            documents.setdefault("objects", []).append(names | {"kind": kind, "data": resource.body})
+            immutable = {"immutable": True} if resource.manifest.get("immutable") else {}
+            documents.setdefault("objects", []).append(names | {"kind": kind, "data": resource.body} | immutable)
         else:
             documents.setdefault(_ARGUMENTS[resource.kind], []).append(resource.body | names)
     return documents

@@ -82,7 +82,7 @@ def put_secret(target: Target, name: str, registry: str | None, username: str | 
     """Create a secret, or replace all its values.
 
     The PATH - means standard input. Prefer it to KEY=VALUE, which ends up in the shell's history.
-    Jobs keep their old values until `skerry job restart`.
+    Jobs keep their old values until `skerry job restart`, unless they have `config_updates: live`.
 
     \b
     Examples:
@@ -102,7 +102,8 @@ def put_secret(target: Target, name: str, registry: str | None, username: str | 
 def put_config_map(target: Target, name: str, **sources: Any) -> int:
     """Create a config map, or replace all its values.
 
-    The PATH - means standard input. Jobs keep their old values until `skerry job restart`.
+    The PATH - means standard input. Jobs keep their old values until `skerry job restart`, unless they have
+    `config_updates: live`.
 
     \b
     Examples:

@@ -120,6 +120,24 @@ def run_from_private_registry(cluster: Cluster, directory: Path) -> None:
         check_output(cluster, "image")
 
 
+def start_live_pod(cluster: Cluster) -> None:
+    """Start a job that follows the config map `live`, then change that and make it immutable."""
+
+    def apply(level: str, *, immutable: bool) -> subprocess.CompletedProcess[str]:
+        names = {"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "live"}}
+        return cluster.run("run", "-", stdin=json.dumps(names | {"data": {"level": level}, "immutable": immutable}))
+
+    job = {"name": "live", "command": ["/bin/sleep", "600"], "config_updates": "live"}
+    mounts = {
+        "volumes": [{"name": "v", "configMap": {"name": "live"}}],
+        "volumeMounts": [{"name": "v", "mountPath": "/live"}],
+    }
+    assert apply("old", immutable=False).returncode == 0
+    assert cluster.run("run", "-", "--wait", stdin=json.dumps(job | mounts)).returncode == 0
+    assert [apply("new", immutable=True).returncode for _ in range(2)] == [0, 0]
+    assert cluster.json("config-map", "put", "live", "level=newer", code=1)["error"]["code"] == "immutable"
+
+
 def check_output(cluster: Cluster, job: str) -> None:
     until(lambda: "read-only\n" in cluster.run("logs", job).stdout)
     logs = cluster.run("logs", job).stdout
@@ -133,6 +151,7 @@ def test_secret_reaches_the_workload_and_no_file(small: Cluster, tmp_path: Path)
     job.write_text(json.dumps(JOB))
     key.write_bytes(KEY)
     small.json("config-map", "put", "app", "level=visible-setting")
+    start_live_pod(small)  # its node polls while the rest of the test runs
     assert "secret default/db does not exist" in small.json("job", "plan", str(job))["warnings"][0]
     assert "warning: secret default/db does not exist" in small.run("run", str(job)).stderr
     until(lambda: "secret default/db does not exist" in small.run("job", "show", "web").stdout)
@@ -168,6 +187,8 @@ def test_secret_reaches_the_workload_and_no_file(small: Cluster, tmp_path: Path)
     assert len(in_memory()) == 3
     small.json("stop", "image")
     until(lambda: len(in_memory()) == 1)
+
+    until(lambda: small.run("exec", "live", "--", "cat", "/live/level").stdout == "new")
 
     # The job pins the first version, which must be readable after the key is rotated.
     old_key = (small.directory / "secrets-key").read_text()

@@ -202,7 +202,8 @@ def _difference(process: Workload, container: Mapping[str, Any], revision: Revis
     """Describe how a process differs from a container of a revision, or return ""."""
     env = container.get("env", {})
     wanted: dict[str, Any] = {name: value for name, value in env.items() if isinstance(value, str)}
-    if CONFIG_VARIABLE in env and revision.config is not None:
+    is_pinned = (revision.file or {}).get("config_updates") != "live"
+    if CONFIG_VARIABLE in env and revision.config is not None and is_pinned:
         wanted[CONFIG_VARIABLE] = revision.config
     expected = [*container["command"], *container.get("args", ())], wanted
     actual = list(process.command), {name: process.env.get(name) for name in wanted}

@@ -256,7 +256,10 @@ REVISION_FEATURES: Final[Mapping[str, Feature]] = {
     "other variables": _one_of(
         {"env": {"ADDRESS": {"fieldRef": {"fieldPath": "status.podIP"}}, "MEMORY": _MEMORY_REFERENCE}, **_NAMES},
         {"env": {"ABSENT": {"configMapKeyRef": {"name": "absent", "key": "absent", "optional": True}}}},
-        {"envFrom": [{"configMapRef": {"name": CONFIG_MAP, "optional": True}, "prefix": "ALL_"}]},
+        {
+            "envFrom": [{"configMapRef": {"name": CONFIG_MAP, "optional": True}, "prefix": "ALL_"}],
+            "config_updates": "live",
+        },
     ),
     "image": _one_of(
         {"image": "app:latest"},

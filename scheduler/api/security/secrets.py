@@ -15,7 +15,7 @@ from cluster.http.server import Call
 from scheduler.api.common import NAMES_LISTED_MAX, READ_S, WRITE_S, Services, read_page, visible
 from scheduler.api.security.access import check_existing_job
 from scheduler.encryption import key_id_of
-from scheduler.errors import ObjectNotFound
+from scheduler.errors import ObjectImmutable, ObjectNotFound
 from scheduler.model.commands import KeepObject, PutObject, ReencryptSecret, RemoveObject
 from scheduler.model.limits import OBJECT_BYTES_MAX
 from scheduler.model.responses.secrets import (
@@ -44,6 +44,8 @@ class PutObjectRequest(Struct, forbid_unknown_fields=True):
 
     data: Annotated[dict[str, bytes], Meta(max_length=KEYS_MAX)]
     """The values in base64, by key."""
+    immutable: bool = False
+    """Refuse other values until the object is removed."""
 
 
 class RemoveObjectRequest(Struct, forbid_unknown_fields=True):
@@ -92,7 +94,7 @@ class ObjectHandlers:
         for remaining in reversed(range(PUT_ATTEMPTS)):
             await services.proposer.barrier(timeout_s=READ_S)
             old = services.state.store.objects.get(*key)
-            rotations, command = self.commands_to_put(key, call.body.data)
+            rotations, command = self.commands_to_put(key, call.body)
             for rotation in rotations:
                 await services.write(rotation)
             if isinstance(command, KeepObject):
@@ -105,15 +107,16 @@ class ObjectHandlers:
         return await self._written(key, result.version, result.index, result.outcome)
 
     def commands_to_put(
-        self, key: tuple[Kind, str, str], data: Values
+        self, key: tuple[Kind, str, str], request: PutObjectRequest
     ) -> tuple[list[ReencryptSecret], PutObject | KeepObject]:
         """Return the commands that rotate an object's encryption key, and the one that gives it these values.
 
         Raises:
             BadRequest: The values are invalid.
+            ObjectImmutable: The object has other values, and is immutable.
             SecretsKeyError: This replica lacks a key.
         """
-        keyring, table, data = self._services.keyring, self._services.state.store.objects, _checked(data)
+        keyring, table, data = self._services.keyring, self._services.state.store.objects, _checked(request.data)
         if self._kind == SECRET:  # a replica with another key would write a secret that no other can read
             stored = (row for row in table.stored() if row.kind == SECRET)
             keyring.check_covers((row.namespace, row.name, row.payload) for row in stored)
@@ -124,11 +127,14 @@ class ObjectHandlers:
             for row in versions
             if key_id_of(row.payload) != key_id_of(payload)
         ]
-        if old is not None and keyring.decode(*key, old.payload) == data:
+        is_same = old is not None and keyring.decode(*key, old.payload) == data
+        if old is not None and is_same and (old.immutable or not request.immutable):
             return rotations, KeepObject(*key, old.index)
-        return rotations, PutObject(
-            *key, tuple(sorted(data)), payload, old.index if old else 0, self._services.wall_ms()
-        )
+        if old is not None and old.immutable:
+            hint = f"use another name, or remove it first with `skerry {self._kind} rm`"
+            raise ObjectImmutable(f"{describe(*key)} is immutable, and has other values", hint=hint)
+        previous_index, now_ms = old.index if old else 0, self._services.wall_ms()
+        return rotations, PutObject(*key, tuple(sorted(data)), payload, previous_index, now_ms, request.immutable)
 
     async def remove(self, call: Call) -> ObjectRemovedResponse:
         """Remove an object and its old versions. Running workloads keep their values."""

@@ -310,6 +310,7 @@ def _data(root: Fields, *, secret: bool) -> Json:
     """Return the values of a Secret or ConfigMap as bytes. Errors never quote a value."""
     if secret and (why := _IGNORED_SECRET_TYPES.get(root.get("type", str, ""))):
         root.warn("type", f"ignored; {why}")
+    root.get("immutable", bool, False)  # it is read from `Resource.manifest`
     data = {}
     encoded, plain = ("data", "stringData") if secret else ("binaryData", "data")
     for section in (encoded, plain):

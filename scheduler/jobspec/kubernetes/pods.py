@@ -82,9 +82,20 @@ def translate_pod(pod: Fields, job: Json) -> None:
     if subdomain := pod.get("subdomain", str, ""):
         job["subdomain"] = subdomain
     job |= translate_names(pod)
+    if _uses_objects(job):
+        job["config_updates"] = "live"
     for translated in (job, *job.get("initContainers", ()), *job.get("containers", ())):
         fill_in_service_account(pod, translated)
         protect_read_only_claims(pod, translated)
+
+
+def _uses_objects(job: Json) -> bool:
+    """Return whether a translated pod may give a secret or config map to a container."""
+    containers = (job, *job.get("initContainers", ()), *job.get("containers", ()))
+    sources = [value for each in containers for value in each.get("env", {}).values() if isinstance(value, dict)]
+    kinds = ("secretKeyRef", "configMapKeyRef", "secret", "configMap", "projected")
+    is_named = any(kind in source for source in (*sources, *job.get("volumes", ())) for kind in kinds)
+    return is_named or any("envFrom" in each for each in containers)
 
 
 def _stays_on_lost_node(pod: Fields) -> bool:

@@ -5,6 +5,8 @@ fork and a backup. Objects are pinned when the revision is created. What cannot 
 attempt that needs it, with `PinRevision`: an image's digest, and an object that was missing or has been removed since.
 The attempt starts only after that entry is committed, and the first such entry wins.
 
+With ``config_updates: live``, the entries for objects are never set. They only record that the job uses the objects.
+
 Resolving tags at submission would be simpler. But only the nodes have the mirrors, credentials and layout directories.
 """
 
@@ -66,6 +68,8 @@ def with_current_pins(store: StateStore, spec: ResolvedJob) -> ResolvedJob:
 
 def with_objects_pinned(store: StateStore, spec: ResolvedJob) -> ResolvedJob:
     """Pin each object whose pin is not in force to its current version, if that has all the required keys."""
+    if spec.workload.task.config_updates == "live":
+        return spec
     namespace, needs = spec.workload.namespace, needs_of(spec.workload.task)
     objects = tuple(
         pin

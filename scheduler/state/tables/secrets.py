@@ -39,6 +39,7 @@ class ObjectRow(Struct, frozen=True, gc=False, array_like=True):
     index: int
     """The log index that wrote this version."""
     updated_ms: int
+    immutable: bool = False
 
     @property
     def size_bytes(self) -> int:
@@ -161,7 +162,8 @@ def put(table: ObjectTable, jobs: JobTable, index: int, command: PutObject) -> O
     if (old.index if old else 0) != command.previous_index:
         message = f"{describe(*key)} was changed at the same time"
         return ObjectResult(index=index, code="version-conflict", message=message, hint="retry")
-    row = ObjectRow(*key, command.keys, command.payload, old.version + 1 if old else 1, index, command.time_ms)
+    version = old.version + 1 if old else 1
+    row = ObjectRow(*key, command.keys, command.payload, version, index, command.time_ms, command.immutable)
     if excess := table.named.excess(row):
         return ObjectResult(index=index, **excess.error())
     if old is not None and old.index in jobs.pinned and (excess := _retire(table, jobs, old)):

@@ -44,7 +44,7 @@ class Applications(Resource):
         Args:
             jobs, services, network_policies, routes: As for their own methods, with ``namespace`` and ``name``.
             objects: Secrets and config maps, each with ``kind`` (``secret`` or ``config-map``), ``namespace``,
-                ``name`` and ``data`` (bytes by key).
+                ``name``, ``data`` (bytes by key) and optionally ``immutable``.
             application: ``namespace/name`` of the application that the objects belong to.
             prune: Remove the application's other members, except volumes and members that are in use.
             keep: Members that pruning must not remove. What they use stays too.

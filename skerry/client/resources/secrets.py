@@ -18,7 +18,7 @@ class Secrets(Resource):
     """The methods of ``client.secrets``."""
 
     async def put(self, namespace: str, name: str, data: Mapping[str, bytes]) -> ObjectPutResponse:
-        """Create a secret, or replace all its values. Running workloads keep their values until they restart."""
+        """Create a secret, or replace all its values. Jobs that pin it keep their values until they restart."""
         return await self._transport.call(
             "POST", object_path("secrets", namespace, name), {"data": dict(data)}, returns=ObjectPutResponse
         )

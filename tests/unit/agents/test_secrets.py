@@ -2,20 +2,25 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
+import os
 from pathlib import Path
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import pytest
 
 from agents import secret_files
 from agents.downward import DownwardApi
+from agents.errors import SessionLost
 from agents.hooks import Launch, PrestartFailed, sub_path_of
 from agents.sandboxer import spec
 from agents.sandboxer_client import spec_of
 from agents.secret_files import SecretFiles
 from agents.secrets import SecretsHook
+from agents.storage import file_updates
+from agents.storage.file_updates import FileUpdater
 from scheduler.errors import JobFileError
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.model.agent_protocol import Assignment, ValuesReply, ValuesRequest
@@ -129,13 +134,168 @@ def test_files_are_private_and_a_restarted_agent_removes_them(tmp_path: Path, mo
     [(500_000, "{}"), (1, "{}/a/b/c/d/e/f/g/h/i"), (1, "a/" * 40 + "{}")],
     ids=["bytes", "count", "depth"],
 )
-def test_one_value_cannot_be_multiplied_into_the_nodes_memory(tmp_path: Path, size: int, path: str) -> None:
+def test_one_value_cannot_be_multiplied_into_the_nodes_memory(node: Node, size: int, path: str) -> None:
     items = [{"key": "key", "path": path.format(number)} for number in range(256)]
     volume = {"name": "v", "configMap": {"name": "big", "items": items}}
     launch = launch_of(volumes=[volume], volumeMounts=[{"name": "v", "mountPath": "/v"}])
+    node.put("big", key=bytes(size))
     with pytest.raises(PrestartFailed, match="mount fewer"):
-        run_virtually(SecretFiles(Path("/data"), tmp_path).prestart(prepare(launch, {"big": {"key": bytes(size)}})))
-    assert list(tmp_path.iterdir()) == []
+        node.start(launch)
+    assert list(node.directory.glob("*/*")) == []
+
+
+class Node:
+    """The hooks and the updater of an agent, with a replica that has `objects`."""
+
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
+        self.objects: dict[str, tuple[int, dict[str, bytes]]] = {}
+        self.replies: list[ValuesReply] = []
+        self.running: list[Assignment] = []
+        self.is_cut_off = False
+        self._index = 0
+        self.restart()
+
+    def restart(self) -> None:
+        self.files = SecretFiles(Path("/data"), self.directory)
+        self.updater = FileUpdater(self.files, NODE, self._fetch, lambda: self.running, lambda key: "10.0.0.9")
+
+    def put(self, name: str, **values: bytes) -> None:
+        self._index += 1
+        self.objects[name] = self._index, values
+
+    async def _fetch(self, request: Any) -> ValuesReply:
+        if self.is_cut_off:
+            raise SessionLost("cut off")
+        index, values = self.objects.get(request.name, (0, None))
+        self.replies.append(ValuesReply(0, None if index == request.known_index else values, index=index))
+        return self.replies[-1]
+
+    def start(self, launch: Launch) -> list[Path]:
+        """Return what each mount shows."""
+        launch.spec["address"] = "10.0.0.9"
+        for hook in (SecretsHook(NODE, self._fetch, Mock()), self.files):
+            run_virtually(hook.prestart(launch))
+        self.running.append(launch.assignment)
+        return [Path(mount.source, mount.sub_path).resolve() for mount in launch.mounts]
+
+    def update(self) -> None:
+        self.replies.clear()
+        run_virtually(self.updater.update())
+
+
+@pytest.fixture
+def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Node:
+    monkeypatch.setattr(secret_files, "_is_tmpfs", lambda directory: True)
+    return Node(tmp_path)
+
+
+def live_launch(*sources: Any, sub_path: str = "", **fields: Any) -> Launch:
+    volume = {"name": "v", "projected": {"sources": list(sources or [{"configMap": {"name": "app"}}])}}
+    mounts = [{"name": "v", "mountPath": "/v"}]
+    mounts += [{"name": "v", "mountPath": "/part", "subPath": sub_path}] if sub_path else []
+    return launch_of(**{"config_updates": "live", "volumes": [volume], "volumeMounts": mounts} | fields)
+
+
+def contents(volume: Path) -> dict[str, bytes]:
+    return {path.name: path.read_bytes() for path in volume.iterdir() if not path.name.startswith("..")}
+
+
+def test_live_volume_follows_its_objects_across_an_agent_restart(node: Node) -> None:
+    address = {"downwardAPI": {"items": [{"path": "ip", "fieldRef": {"fieldPath": "status.podIP"}}]}}
+    node.put("app", level=b"1", gone=b"1")
+    extra = {"secret": {"name": "extra", "optional": True}}
+    [volume] = node.start(live_launch({"configMap": {"name": "app"}}, extra, address))
+    first = (volume / "..data").resolve()
+    node.restart()
+    node.update()
+    assert (volume / "..data").resolve() == first
+    node.put("app", level=b"2")
+    node.put("extra", key=b"k")
+    node.update()
+    assert contents(volume) == {"level": b"2", "key": b"k", "ip": b"10.0.0.9"}
+    assert (os.readlink(volume / "level"), first.exists()) == ("..data/level", False)
+    del node.objects["extra"]
+    node.update()
+    assert contents(volume) == {"level": b"2", "ip": b"10.0.0.9"}
+
+
+def test_pinned_volume_never_changes_and_a_sub_path_only_at_a_restart(node: Node) -> None:
+    source = {"configMap": {"name": "app", "items": [{"key": "level", "path": "conf/level"}]}}
+    node.put("app", level=b"1")
+    whole, part = node.start(live_launch(source, sub_path="conf"))
+    pinned_workload = live_launch(config_updates="pinned").assignment.workload
+    [pinned] = node.start(Launch.of(Assignment("default/other.0", 7, 1, pinned_workload)))
+    node.put("app", level=b"2")
+    node.update()
+    assert [contents(each)["level"] for each in (whole / "conf", part, pinned)] == [b"2", b"1", b"1"]
+    _, new_part = node.start(live_launch(source, sub_path="conf"))
+    assert (contents(new_part), part.exists()) == ({"level": b"2"}, False)
+
+
+def test_many_attempts_cost_one_request_and_unchanged_values_are_not_sent(node: Node) -> None:
+    node.put("app", level=b"1")
+    workload = live_launch().assignment.workload
+    volumes = [node.start(Launch.of(Assignment(f"default/web.{n}", 7, 1, workload)))[0] for n in range(20)]
+    node.put("app", level=b"2")
+    for sent in ({"level": b"2"}, None):
+        node.update()
+        assert [reply.values for reply in node.replies] == [sent]
+        assert all(contents(volume) == {"level": b"2"} for volume in volumes)
+
+
+@pytest.mark.parametrize(("values", "why"), [({}, "has no key level"), ({"level": bytes(500_000)}, "mount fewer")])
+def test_unusable_update_keeps_the_old_files_and_is_reported(node: Node, values: dict[str, bytes], why: str) -> None:
+    node.put("app", level=b"1")
+    items = [{"key": "level", "path": str(number)} for number in range(20)]
+    [volume] = node.start(live_launch({"configMap": {"name": "app", "items": items}}))
+    node.put("app", **values)
+    node.update()
+    assert contents(volume)["0"] == b"1"
+    assert why in node.updater.problems["default/web.3"]
+    node.put("app", level=b"2")
+    node.update()
+    assert (contents(volume)["0"], node.updater.problems) == (b"2", {})
+
+
+def test_agent_that_is_cut_off_keeps_the_files_and_catches_up(node: Node) -> None:
+    node.put("app", level=b"1")
+    [volume] = node.start(live_launch({"configMap": {"name": "app", "optional": True}}))
+    node.put("app", level=b"2")
+
+    async def scenario() -> None:
+        running = asyncio.create_task(node.updater.run())
+        for node.is_cut_off, level in ((True, b"1"), (False, b"2")):
+            await asyncio.sleep(3 * file_updates.INTERVAL_S)
+            assert contents(volume) == {"level": level}
+        running.cancel()
+
+    run_virtually(scenario())
+
+
+@pytest.mark.parametrize("step", ["rename", "replace", "symlink_to"])
+def test_interrupted_update_shows_one_version_and_is_completed(node: Node, step: str) -> None:
+    node.put("app", a=b"1", b=b"1")
+    [volume] = node.start(live_launch())
+    node.put("app", a=b"2", b=b"2", c=b"2")
+    with patch.object(Path, step, side_effect=OSError("interrupted")):
+        node.update()
+    assert contents(volume) == {"a": b"1", "b": b"1"}
+    node.restart()
+    node.update()
+    assert (contents(volume), len(os.listdir(volume))) == ({"a": b"2", "b": b"2", "c": b"2"}, 5)
+
+
+@pytest.mark.parametrize("updates", ["pinned", "live"])
+def test_size_limit_covers_all_containers_of_a_pod(node: Node, updates: str) -> None:
+    node.put("app", key=bytes(500_000))
+    source = {"configMap": {"name": "app", "items": [{"key": "key", "path": str(n)} for n in range(10)]}}
+    side = {"name": "side", "command": ["x"], "volumeMounts": [{"name": "v", "mountPath": "/v"}]}
+    main = live_launch(source, containers=[side], config_updates=updates)
+    node.start(main)
+    node.start(Launch.of(main.assignment))  # a restart takes no more room
+    with pytest.raises(PrestartFailed, match="all its containers exceed 8 MiB"):
+        node.start(Launch.of(main.assignment, main.assignment.workload.task.containers[0]))
 
 
 def test_files_are_written_only_to_a_tmpfs() -> None:

@@ -116,6 +116,25 @@ def test_node_gets_only_the_keys_of_its_current_attempts() -> None:
         assert "no attempt that is assigned" in reply.error
 
 
+def test_live_job_gets_the_current_version_once_and_only_on_its_node() -> None:
+    world = World("a1", "a2")
+    first = put(world, password=b"1")
+    fields = {"env": {"P": {"secretKeyRef": {"name": "db", "key": "password"}}}, "config_updates": "live"}
+    world.submit(resolve_object({"name": "web", "command": ["x"], **fields}))
+    epoch = world.plan(world.at("default/web.0", "a1")).index
+    second = put(world, previous=first.index, password=b"2", root=b"3")
+    service = ValueService(world.state, keyring(OLD), Mock())
+
+    def ask(node: str, known_index: int) -> ValuesReply:
+        return service.answer(node, ValuesRequest("default/web.0", epoch, SECRET, "db", known_index=known_index))
+
+    assert ask("a1", first.index) == ValuesReply(0, {"password": b"2"}, index=second.index)
+    assert ask("a1", second.index) == ValuesReply(0, index=second.index)
+    assert (ask("a2", second.index).index, ask("a2", first.index).values) == (0, None)
+    assert world.state.store.objects.old_in("default") == []
+    assert world.apply(RemoveObject(SECRET, "default", "db", False, 0)).code == "in-use"
+
+
 @pytest.mark.parametrize(
     ("fields", "field"),
     [

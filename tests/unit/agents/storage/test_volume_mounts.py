@@ -6,16 +6,17 @@ import os
 import shutil
 from pathlib import Path
 from typing import Any
-from unittest.mock import patch
+from unittest.mock import Mock, patch
 
 import pytest
 from msgspec.structs import replace
 
-from agents.hooks import Launch, PrestartFailed
+from agents.hooks import Launch, NodeFault, PrestartFailed
 from agents.sandboxer.linux.mounts import open_source
 from agents.sandboxer.spec import Mount
 from agents.security_context import apply_security_context
 from agents.storage import volume_mounts
+from agents.storage.disk_pressure import FREE_BYTES_MIN
 from agents.storage.volume_mounts import Volumes
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.model.agent_protocol import Assignment
@@ -85,6 +86,27 @@ async def test_empty_volume_is_filled_from_the_image_once(hook: Volumes, tmp_pat
     (volume / ".seed").write_text("changed")
     await hook.prestart(copying_launch(rootfs))
     assert (volume / ".seed").read_text() == "changed"
+
+
+@pytest.mark.parametrize("limit", ["sizeLimit", "ephemeral-storage", "disk"])
+async def test_copy_that_would_exceed_a_limit_is_not_begun(
+    hook: Volumes, tmp_path: Path, limit: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name, size_bytes in (("a", 600_000), ("b", 1_200_000)):
+        (tmp_path / "rootfs" / name).mkdir(parents=True)
+        (tmp_path / "rootfs" / name / "file").write_bytes(os.urandom(size_bytes))
+    if limit == "disk":
+        monkeypatch.setattr(shutil, "disk_usage", lambda _: Mock(free=FREE_BYTES_MIN + (1 << 20)))
+    launch = launch_of(
+        image="app",
+        volumes=[{"name": name, "emptyDir": {limit: "1Mi"} if limit == "sizeLimit" else {}} for name in "ab"],
+        volumeMounts=[{"name": name, "mountPath": f"/{name}", "copy_from_image": True} for name in "ab"],
+        resources={"limits": {limit: "1500Ki"} if limit == "ephemeral-storage" else {}},
+    )
+    launch.spec["rootfs"] = str(tmp_path / "rootfs")
+    with pytest.raises(NodeFault if limit == "disk" else PrestartFailed, match=f"volume b: .*{limit}"):
+        await hook.prestart(launch)
+    assert [path.parent.name for path in (tmp_path / "allowed/node").rglob("file")] == ["a"]
 
 
 async def test_host_path_is_created_on_request(hook: Volumes, tmp_path: Path) -> None:

@@ -73,11 +73,35 @@ RICH = manifest(
 )
 
 
+@pytest.mark.parametrize("place", ["containers", "initContainers"])
+@pytest.mark.parametrize(
+    "use",
+    [
+        {},
+        {"env": [{"name": "A", "valueFrom": {"configMapKeyRef": {"name": "a", "key": "k"}}}]},
+        {"env": [{"name": "A", "valueFrom": {"secretKeyRef": {"name": "a", "key": "k"}}}]},
+        {"envFrom": [{"secretRef": {"name": "a"}}]},
+        {"configMap": {"name": "a"}},
+        {"secret": {"secretName": "a"}},
+        {"projected": {"sources": [{"secret": {"name": "a"}}]}},
+    ],
+)
+def test_pod_that_uses_an_object_gets_its_current_values(place: str, use: dict[str, Any]) -> None:
+    document = manifest("Deployment")
+    pod, is_variable = document["spec"]["template"]["spec"], any(key.startswith("env") for key in use)
+    if use and not is_variable:
+        pod["volumes"] = [{"name": "v", **use}]
+        use = {"volumeMounts": [{"name": "v", "mountPath": "/v"}]}
+    pod.setdefault(place, []).append({"name": "other", "image": "app:1", **use})
+    assert convert([document]).jobs[0].get("config_updates") == ("live" if use else None)
+
+
 def test_stateful_set_keeps_its_meaning() -> None:
     assert convert([RICH]).jobs == [
         {
             "name": "web",
             "kubernetes_kind": "StatefulSet",
+            "config_updates": "live",
             "podManagementPolicy": "OrderedReady",
             "containerName": "main",
             "replicas": 3,
