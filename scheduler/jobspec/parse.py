@@ -113,7 +113,9 @@ HINTS: Final = {
     "limits": "write amounts such as: limits: {cpu: 250m, memory: 64Mi, pids: 64}",
     "io": "write rates per second, such as: io: {readBps: 100Mi, writeBps: 50Mi, readIops: 1000, writeIops: 500}",
     "strategy": "write how it is updated, such as: strategy: {type: RollingUpdate, rollingUpdate: {maxUnavailable: 1}}",
-    "type": "use RollingUpdate (the default) or Recreate",
+    "strategy.type": "use RollingUpdate (the default) or Recreate",
+    "onPodConditions": "the only condition is DisruptionTarget",
+    "mountPath": "write an absolute path, such as /data",
     "rollingUpdate": "write rollingUpdate: {maxUnavailable: 1}",
     "maxUnavailable": "use a whole number, or a percentage such as 25%",
     "maxSurge": "use a whole number, or a percentage such as 25%",
@@ -240,13 +242,14 @@ def _hint(path: str) -> str:
     parts = re.sub(r"\[[^\]]*\]", "", path).split(".")
     if parts[-1] == "operator" and parts[0] != "tolerations":
         return "use In, NotIn, Exists or DoesNotExist; for nodes also Gt or Lt"
-    if parts[0] == "autoscaling" and parts[-1] in ("name", "type"):  # other sections have fields of these names
+    if parts[0] == "autoscaling" and parts[-1] == "name":  # not the job's name
         parts.pop()
     if parts[0] in ("ingress", "egress") and parts[-1] == "ports":
         return "write numbers, ranges or port names, such as: ports: [80, 53/UDP, 8000-8100, http]"
-    for part in reversed(parts):
-        if part in HINTS:
-            return HINTS[part]
+    for end in range(len(parts), 0, -1):
+        for key in (".".join(parts[:end]), parts[end - 1]):
+            if key in HINTS:
+                return HINTS[key]
     return "see the job file reference"
 
 

@@ -55,13 +55,12 @@ def read_bundle(files: Sequence[Path]) -> Bundle:
                 )
             compose_files.append(file)
             continue
+        source = "standard input" if file == STDIN else str(file)
         try:
             documents += parse_documents(content, name=None if file == STDIN else file.name)
         except JobFileError as error:
-            if len(files) == 1:
-                raise
-            raise JobFileError(f"{file}: {error.message}", hint=error.hint, **error.details) from None
-        names += ["standard input" if file == STDIN else str(file)] * (len(documents) - len(names))
+            raise JobFileError(f"{source}: {error.message}", hint=error.hint, **error.details) from None
+        names += [source] * (len(documents) - len(names))
     bundle = (
         convert_compose(Compose(compose_files, {}), documents, names) if compose_files else convert(documents, names)
     )

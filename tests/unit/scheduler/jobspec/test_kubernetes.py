@@ -388,3 +388,25 @@ def test_dot_is_replaced_only_in_names_that_pods_do_not_depend_on() -> None:
 def test_manifest_without_api_version_is_not_taken_for_a_job_file() -> None:
     with pytest.raises(JobFileError, match="apiVersion: is missing"):
         convert([{key: value for key, value in manifest("Deployment").items() if key != "apiVersion"}])
+
+
+CUSTOM_CONDITION = {"rules": [{"action": "FailJob", "onPodConditions": [{"type": "ConfigIssue"}]}]}
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        ("kind: Pod\n\tspec: {}", "web.yaml: this is not valid YAML"),
+        (
+            json.dumps(manifest("Job", {"podFailurePolicy": CUSTOM_CONDITION}, {"restartPolicy": "Never"})),
+            "the only condition is DisruptionTarget",
+        ),
+        ("{name: web, command: [sleep], strategy: {type: Blue}}", "use RollingUpdate (the default) or Recreate"),
+    ],
+)
+def test_error_in_a_single_file_says_what_to_correct(
+    text: str, expected: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    (tmp_path / "web.yaml").write_text(text)
+    assert run(["convert", str(tmp_path / "web.yaml")]) != 0
+    assert expected in capsys.readouterr().err
