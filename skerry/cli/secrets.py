@@ -162,7 +162,9 @@ def _add_commands(group: click.Group, kind: Kind) -> None:
         lines += [f"encrypted with key: {summary.key_id}"] if kind == SECRET else []
         return print_result(target, summary, "\n".join(lines))
 
-    @group.command("rm", help=described(f"Remove a {noun}. Running workloads keep their values.", "rm db"))
+    @group.command(
+        "rm", help=described(f"Remove a {noun}. Running workloads keep the values that they require.", "rm db")
+    )
     @namespaced_argument("name", _NAME)
     @click.option("--force", is_flag=True, help="Remove it even if a live job uses it.")
     @target_options

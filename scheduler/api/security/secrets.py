@@ -137,7 +137,7 @@ class ObjectHandlers:
         return rotations, PutObject(*key, tuple(sorted(data)), payload, previous_index, now_ms, request.immutable)
 
     async def remove(self, call: Call) -> ObjectRemovedResponse:
-        """Remove an object and its old versions. Running workloads keep their values."""
+        """Remove an object and its old versions. Running workloads keep the values that they require."""
         key = self._key(call)
         await self.check_users(call, key)
         command = RemoveObject(*key, call.body.force, self._services.wall_ms())
