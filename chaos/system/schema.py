@@ -20,6 +20,7 @@ from chaos.scenario.settings import as_text
 from scheduler.jobspec.compose.convert import convert_compose
 from scheduler.jobspec.compose.normalise import Compose, is_compose
 from scheduler.jobspec.kubernetes.convert import convert
+from scheduler.jobspec.kubernetes.hooks import as_installation
 from scheduler.jobspec.manifest import Bundle
 from scheduler.jobspec.parse import parse_documents
 from scheduler.model.limits import JOB_FILE_BYTES_MAX
@@ -78,6 +79,7 @@ class System(Struct, frozen=True, forbid_unknown_fields=True):
                 bundle = convert_compose(Compose(compose_files, variables), documents, namespace=namespace)
             else:
                 bundle = convert(documents)
+            as_installation(bundle)
             if self.scripts:
                 bundle = self._with_scripts(bundle, namespace)
         except SkerryError as error:

@@ -41,6 +41,18 @@ class Build:
     """The arguments of ``docker build``, without the tag."""
 
 
+@dataclass(slots=True, eq=False)
+class Hook:
+    """A Helm hook. Its jobs and resources are also among those of its bundle."""
+
+    events: list[str]
+    """Such as ``pre-install``."""
+    weight: int
+    name: str
+    jobs: list[Json] = field(default_factory=list)
+    resources: list[Resource] = field(default_factory=list)
+
+
 @dataclass(slots=True)
 class Bundle:
     """What a set of documents asks for."""
@@ -59,6 +71,7 @@ class Bundle:
     """Why `inactive_jobs` is not known, if so."""
     global_names: dict[tuple[str, str], str] = field(default_factory=dict)
     """The file, object and field of each Compose network and volume with a ``name``, by its kind and Skerry name."""
+    hooks: list[Hook] = field(default_factory=list)
     application: str | None = None
     """The application name that the documents imply, such as a Compose project's name."""
 

@@ -59,6 +59,7 @@ from skerry.cli.common import (
     watch_option,
 )
 from skerry.cli.completion import job_argument
+from skerry.cli.hooks import HOOK_TIMEOUT_S, Hooks
 from skerry.cli.limits import check_limits, print_limits
 from skerry.cli.manifests import (
     add_file,
@@ -166,6 +167,8 @@ def run_job(
 
     With --app, they form an application, which `skerry app` lists and removes. A Compose file names its own.
 
+    Helm hooks run before and after the other objects, and are always waited for: for 300 s, or a longer --wait-timeout.
+
     A service is ready when all its allocations pass their probes and have done so for minReadySeconds (default 5, or 0
     with a readiness probe). If a container has no readiness probe, --wait always waits until it has run for 5 s.
 
@@ -191,7 +194,7 @@ def run_job(
     by_name = {f"{body['namespace']}/{body['name']}": body for body in bodies}
     versions = _expected_versions(conditions, list(by_name))
     application = application_of(bundle, app_name)
-    if atomic and (bundle.resources or not bodies or application or dry_run):
+    if atomic and (bundle.resources or bundle.hooks or not bodies or application or dry_run):
         hint = "leave out --atomic; everything is still checked before the first change"
         raise UsageError("--atomic takes one or more jobs, and nothing else", hint=hint)
     if (prune or adopt) and not application:
@@ -201,23 +204,35 @@ def run_job(
         raise UsageError(f"{bundle.prune_refusal}, so --prune cannot tell what to keep", hint=hint)
     if application and not bodies and not bundle.resources:  # a failed `helm template` must not prune everything
         raise UsageError("the files define nothing", hint=f"to remove everything, run `skerry app rm {application}`")
-    is_only_jobs = not (bundle.resources or application or dry_run)
+    is_only_jobs = not (bundle.resources or bundle.hooks or application or dry_run)
     changes: list[MemberChange] = []
     inactive = [Member("job", *split_job(name)) for name in bundle.inactive_jobs]
 
-    async def apply(client: Client, *, before_build: bool = False) -> ApplyResponse:
-        # The jobs have no digests before the build, so the cluster cannot recognise a retry and excuse its versions.
+    async def wait_for_hook(client: Client, response: JobWriteResponse) -> JobWriteResponse:
+        return await _follow(client, response, by_name[response.job], request, True, max(wait_s, HOOK_TIMEOUT_S))
+
+    hooks = Hooks(bundle, by_name, application, adopt, wait_for_hook)
+    if prune and not hooks.other_jobs() and not hooks.other_resources():
+        raise UsageError("the files define only Helm hooks", hint="pass all files of the application when you prune")
+
+    async def apply(client: Client, *, early_check: bool = False) -> ApplyResponse:
+        # The jobs have no digests before a build, so the cluster cannot recognise a retry and excuse its versions.
+        is_check = dry_run or early_check
+        jobs, resources = (by_name, bundle.resources) if is_check else (hooks.other_jobs(), hooks.other_resources())
+        if not jobs and not resources:
+            return ApplyResponse(application_index=0, changes=[], jobs=[], warnings=[])
+        expected = {name: version for name, version in versions.items() if name in jobs}
         try:
             return await client.applications.apply(
-                jobs=bodies,
-                **documents_of(bundle.resources),
+                jobs=list(jobs.values()),
+                **documents_of(resources),
                 application=application,
                 prune=prune,
-                keep=inactive,
+                keep=[*inactive, *hooks.members],
                 adopt=adopt,
-                dry_run=dry_run or before_build,
-                request_id=new_request_id() if before_build else request,
-                expected_versions={} if before_build and request_id else versions,
+                dry_run=is_check,
+                request_id=new_request_id() if early_check else request,
+                expected_versions={} if early_check and request_id else expected,
             )
         except SkerryError as error:
             add_file(error, bundle)
@@ -228,7 +243,7 @@ def run_job(
     if bundle.builds and dry_run:
         progress("warning: --dry-run builds no image, so the jobs with a build are listed as changed")
     elif bundle.builds:
-        call(target, partial(apply, before_build=True))  # a push moves a tag that other jobs may use
+        call(target, partial(apply, early_check=True))  # a push moves a tag that other jobs may use
         build_images(bundle.builds, bodies, target.directory)
 
     async def submit_singly(client: Client) -> list[JobWriteResponse]:
@@ -246,6 +261,9 @@ def run_job(
             return await follow(client, committed.jobs)
         if (not by_name and not bundle.resources) or (is_only_jobs and len(bodies) == 1):
             return await follow(client, await submit_singly(client))
+        if bundle.hooks and not dry_run:
+            hooks.choose((await apply(client, early_check=True)).changes)
+            await hooks.run(client, "pre")
         try:
             applied = await apply(client)
         except SkerryError as error:
@@ -254,7 +272,7 @@ def run_job(
                 raise
             progress("warning: without a quorum, the jobs cannot be checked together; submitting them one by one")
             return await follow(client, await submit_singly(client))
-        for each in applied.changes:
+        for each in hooks.choose(applied.changes) if dry_run else hooks.without_hooks(applied.changes):
             is_inactive = each.outcome == "kept" and each.member in inactive
             changes.append(replace(each, reason="its profile is not active") if is_inactive else each)
         for warning in applied.warnings:
@@ -272,7 +290,9 @@ def run_job(
             removed = {each.member: each for each in pruned.changes if each.outcome == "removed"}
             _print_changes(list(removed.values()))
             changes[:] = [removed.get(each.member, each) for each in changes]
-        return responses
+        await hooks.run(client, "post")
+        changes.extend(hooks.changes)
+        return [*responses, *hooks.responses]
 
     with spinner("waiting", shown=wait):
         responses = call(target, submit_all)

@@ -16,6 +16,7 @@ from scheduler.jobspec.compose.convert import convert_compose
 from scheduler.jobspec.compose.normalise import Compose, is_compose
 from scheduler.jobspec.compose.project import GLOBAL_PREFIXES
 from scheduler.jobspec.kubernetes.convert import convert
+from scheduler.jobspec.kubernetes.hooks import as_installation
 from scheduler.jobspec.manifest import Build, Bundle, Json, Resource
 from scheduler.jobspec.parse import parse_documents
 from scheduler.model.applications import APPLICATION_PATTERN
@@ -27,7 +28,12 @@ from skerry.errors import OK, UsageError
 
 STDIN = Path("-")
 _OBJECT_KINDS = {"Secret": "secret", "ConfigMap": "config-map"}
-_KINDS = _OBJECT_KINDS | {"Job": "job", "Service": "service", "NetworkPolicy": "network-policy", "Route": "route"}
+API_KINDS: dict[str, Any] = _OBJECT_KINDS | {
+    "Job": "job",
+    "Service": "service",
+    "NetworkPolicy": "network-policy",
+    "Route": "route",
+}
 """The API's name for each kind of a bundle."""
 _ARGUMENTS = {"Service": "services", "NetworkPolicy": "network_policies", "Route": "routes"}
 
@@ -135,11 +141,11 @@ def application_of(bundle: Bundle, name: str | None) -> str | None:
 def add_file(error: SkerryError, bundle: Bundle) -> None:
     """If the cluster's error is about an object of the bundle, begin its message with that object's file."""
     for (kind, name), file in bundle.origins.items():
-        if file and error.details.get("object") == f"{_KINDS[kind]} {name}":
+        if file and error.details.get("object") == f"{API_KINDS[kind]} {name}":
             error.message = f"{file}: {error.message}"
 
 
-def documents_of(resources: Sequence[Resource]) -> dict[str, list[Json]]:
+def documents_of(resources: Sequence[Resource]) -> dict[str, Any]:
     """Return resources as the keyword arguments of `Applications.apply`."""
     documents: dict[str, list[Json]] = {}
     for resource in resources:
@@ -167,6 +173,9 @@ def convert_files(files: tuple[Path, ...], output: str) -> int:
       skerry convert compose.yaml
     """
     bundle = read_bundle(files)
+    if warning := as_installation(bundle):
+        bundle.warnings.append(warning)
+        progress(f"warning: {escape_controls(warning)}")
     # The routes of an Ingress share its manifest, which is printed once.
     manifests = list({id(resource.manifest): resource.manifest for resource in bundle.resources}.values())
     for build in bundle.builds:

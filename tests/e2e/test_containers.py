@@ -198,3 +198,28 @@ def test_single_container_restarts_in_place_with_its_address_and_files(cluster: 
     init, *addresses = logs(cluster, "third")
     assert (init, len(addresses), len(set(addresses))) == ("init", 3, 1)
     until(lambda: not list(cluster.directory.glob("*/volumes/empty/default_third*")), "the volume was deleted", 30)
+
+
+def test_helm_hook_runs_on_each_upgrade_and_its_failure_keeps_the_old_version(cluster: IsolatedCluster) -> None:
+    def document(kind: str, name: str, hook: str = "", **fields: Any) -> dict[str, Any]:
+        metadata = {"name": name, "annotations": {"helm.sh/hook": hook} if hook else {}}
+        return {"apiVersion": "v1", "kind": kind, "metadata": metadata, **fields}
+
+    def release(version: str, script: str) -> int:
+        container = {"name": "main", "image": "busybox", "command": ["sh", "-c", script]}
+        chart = [
+            document("ConfigMap", "release", data={"VERSION": version}),
+            document("ConfigMap", "installed", "pre-install", data={"VERSION": version}),
+            document("Pod", "migrate", "pre-upgrade", spec={"restartPolicy": "Never", "containers": [container]}),
+        ]
+        file = cluster.directory.parent / "chart.yaml"
+        file.write_text("\n---\n".join(map(json.dumps, chart)))
+        return cluster.run("run", str(file), "--app", "chart", "--prune").returncode
+
+    assert release("1", "false") == 0, "an installation skips the hook"
+    assert release("2", "hostname") == release("3", "hostname") == 0
+    assert (logs(cluster, "migrate"), allocations(cluster, "migrate")[0]["attempt"]) == (["migrate"], 2)
+    assert release("4", "false") == 1
+    versions = {each["name"]: each["version"] for each in cluster.json("config-map", "ls")["items"]}
+    assert (versions["installed"], versions["release"]) == (1, 3)
+    succeed(cluster, "app", "rm", "chart")

@@ -15,8 +15,9 @@ from typing import Final
 import msgspec
 
 from scheduler.errors import JobFileError
-from scheduler.jobspec.kubernetes.annotations import is_installed, refuse_annotations
+from scheduler.jobspec.kubernetes.annotations import refuse_annotations
 from scheduler.jobspec.kubernetes.audit import AuditedFields
+from scheduler.jobspec.kubernetes.hooks import read_hook
 from scheduler.jobspec.kubernetes.ingress import translate_ingress
 from scheduler.jobspec.kubernetes.locations import locate, locate_in_policy, locate_in_resource
 from scheduler.jobspec.kubernetes.network_policy import translate_network_policy
@@ -262,8 +263,10 @@ def _convert_manifest(root: Fields, bundle: Bundle, links: _Links) -> None:
     kind = str(document.get("kind"))[:63]
     root.take("apiVersion", "kind")
     meta = root.child("metadata")
-    if not is_installed(meta) or not _is_translated(root, kind):
+    hook = read_hook(meta)
+    if (hook and not hook.events) or not _is_translated(root, kind):
         return
+    job_count, resource_count = len(bundle.jobs), len(bundle.resources)
     refuse_annotations(meta)
     name, namespace = meta.get("name", str, ""), meta.get("namespace", str, "") or "default"
     if meta.take("labels") and kind == "Namespace":
@@ -295,6 +298,10 @@ def _convert_manifest(root: Fields, bundle: Bundle, links: _Links) -> None:
     elif kind != "Namespace":  # namespaces need no creation
         bundle.resources.append(Resource(kind, namespace, name, _data(root, secret=kind == "Secret"), document))
     links.roots.append(root)
+    if hook:
+        hook.jobs, hook.resources = bundle.jobs[job_count:], bundle.resources[resource_count:]
+        if hook.jobs or hook.resources:
+            bundle.hooks.append(hook)
 
 
 def _job_name(kind: str, name: str, meta: Fields) -> str:

@@ -182,8 +182,8 @@ def test_rollout_does_not_wait_after_an_allocation_is_ready(kind: str) -> None:
     assert resolve_object(convert([manifest(kind)]).jobs[0]).update.ready_ms == 0
 
 
-def test_only_the_hooks_of_an_installation_run() -> None:
-    for hooks, jobs in (("test", 0), ("pre-delete,post-upgrade", 0), ("pre-upgrade, post-install", 1)):
+def test_hooks_for_tests_and_deletions_do_not_run() -> None:
+    for hooks, jobs in (("test", 0), ("pre-delete,post-rollback", 0), ("pre-delete, post-install", 1)):
         bundle = convert([annotated(manifest("Job"), {"helm.sh/hook": hooks})])
         assert len(bundle.jobs) == jobs
         assert "helm.sh/hook" in bundle.warnings[0]
