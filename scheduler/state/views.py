@@ -51,6 +51,7 @@ from scheduler.model.types import (
     POOL_LABEL,
     AllocationState,
     ContainerStatus,
+    Limits,
     PlacementRules,
     ResolvedJob,
     allocation_id,
@@ -503,6 +504,10 @@ def job_detail(store: StateStore, job: JobRecord) -> JobDetail:
     return msgspec.structs.replace(job_head(store, job), allocations=AllocationListing(store, job).all())
 
 
+def _shown_limits(limits: Limits) -> JobLimits:
+    return JobLimits(limits.cpu_millicores, limits.memory_bytes, limits.pids)
+
+
 def job_head(store: StateStore, job: JobRecord, *, reveal: bool = False) -> JobDetail:
     """Describe a job without its allocations, and without the rollout and the reason, which depend on the time.
 
@@ -513,11 +518,14 @@ def job_head(store: StateStore, job: JobRecord, *, reveal: bool = False) -> JobD
     if spec.gpu_thousandths:
         requests["gpu_thousandths"] = spec.gpu_thousandths
     has_rules, is_periodic = spec.rules != NO_RULES, spec.cron != NO_CRON
+    main = workload.task.container_name
+    container_limits = {each.name or main: _shown_limits(each.limits) for each in workload.amounts}
     return JobDetail(
         **asdict(job_summary(store, job)),
         **asdict(shown_task(workload.task, reveal=reveal)),
         requests=requests,
-        limits=JobLimits(workload.limits.cpu_millicores, workload.limits.memory_bytes, workload.limits.pids),
+        limits=_shown_limits(workload.limits),
+        container_limits=container_limits or None,
         node_selector=dict(spec.node_selector),
         tolerations=spec.tolerations,
         labels=dict(spec.rules.labels) if has_rules else None,

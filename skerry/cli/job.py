@@ -629,6 +629,9 @@ def show_job(target: Target, name: str, limits: bool, show_all: bool, at: str | 
         for entry in document["allocations"]:
             if entry["id"] in checked:
                 entry["kernel"] = checked[entry["id"]]
+            for container in entry.get("containers", ()):
+                if kernel := checked.get(f"{entry['id']}/{container['name']}"):
+                    container["kernel"] = kernel
         print_json(document)
         return exit_code
     echo(f"job {response.job}: {format_state(response.state, provisional=response.provisional)}")

@@ -9,6 +9,7 @@ from msgspec import Struct
 from msgspec.structs import asdict, astuple
 
 from scheduler.model.responses.jobs import JobDetail
+from scheduler.model.task import is_pod
 from skerry.cli.output import print_table
 
 UNLIMITED_V1 = 1 << 62
@@ -85,24 +86,33 @@ class CheckedLimits(KernelLimits, frozen=True):
 
 
 def check_limits(job: JobDetail) -> dict[str, CheckedLimits]:
-    """Return the cgroup limits of the job's allocations that run on this machine, by allocation."""
+    """Return the cgroup limits of the job's local processes, by ``ALLOCATION`` or ``ALLOCATION/CONTAINER``."""
     checked = {}
+    own_limits = job.container_limits or {}
     for allocation in job.allocations:
-        actual = kernel_limits(allocation.pid) if allocation.state == "running" and allocation.pid else None
-        if actual is None:
+        if allocation.state != "running":
             continue
-        expected = asdict(job.limits)
-        if allocation.cpus:  # exclusive CPUs have no quota
-            expected["cpu_millicores"] = 0
-        matches = all(not limit or getattr(actual, name) == limit for name, limit in expected.items())
-        checked[allocation.id] = CheckedLimits(**asdict(actual), equals_spec=matches)
+        processes = [(f"{allocation.id}/{each.name}", each.name, each.pid) for each in allocation.containers]
+        if not is_pod(job):  # a pod's own process only holds its namespaces, and has no limits
+            processes = [(allocation.id, job.container_name, allocation.pid or 0)]
+        for key, container, pid in processes:
+            actual = kernel_limits(pid) if pid else None
+            if actual is None:
+                continue
+            expected = asdict(own_limits.get(container, job.limits))
+            if allocation.cpus:  # exclusive CPUs have no quota
+                expected["cpu_millicores"] = 0
+            matches = all(not limit or getattr(actual, name) == limit for name, limit in expected.items())
+            checked[key] = CheckedLimits(**asdict(actual), equals_spec=matches)
     return checked
 
 
 def print_limits(job: JobDetail, checked: Iterable[CheckedLimits]) -> None:
     """Print the job's limits and the cgroup limits that `check_limits` found."""
     names = job.limits.__struct_fields__
-    rows = [["the job file", *(limit or "no limit" for limit in astuple(job.limits)), ""]]
+    written = {"the job file": job.limits}
+    written |= {f"its container {name}": own for name, own in (job.container_limits or {}).items()}
+    rows = [[owner, *(limit or "no limit" for limit in astuple(own)), ""] for owner, own in written.items()]
     for kernel in checked:
         limits = [getattr(kernel, name) for name in names]
         verdict = "matches the job" if kernel.equals_spec else "DIFFERS from the job"

@@ -74,6 +74,7 @@ def test_each_container_is_probed_restarted_and_stopped_on_its_own(cluster: Isol
                 name="helper",
                 image="busybox",
                 env={"WHO": "helper"},
+                resources={"limits": {"memory": "48Mi"}},
                 lifecycle={"postStart": {"exec": {"command": ["touch", "/hooked"]}}},
                 readinessProbe={"exec": {"command": ["test", "-e", "/hooked"]}},
             )
@@ -84,6 +85,10 @@ def test_each_container_is_probed_restarted_and_stopped_on_its_own(cluster: Isol
     (before,) = allocations(cluster, "trio")
     printed = succeed(cluster, "exec", "trio", "-c", "helper", "--", "sh", "-c", "echo $WHO $SKERRY_IP")
     assert printed.split() == ["helper", before["address"]]
+    (checked,) = cluster.json("job", "show", "trio", "--limits")["allocations"]
+    kernel = {each["name"]: each.get("kernel") for each in checked["containers"]}
+    assert (kernel["helper"]["memory_bytes"], kernel["helper"]["equals_spec"]) == (48 << 20, True)
+    assert kernel["main"]["equals_spec"]
 
     succeed(cluster, "exec", "trio", "--", "rm", "/tmp/healthy")
     after = wait_for(cluster, "trio", lambda each: each["restarts"] and each["ready"])

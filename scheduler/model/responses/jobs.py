@@ -212,6 +212,8 @@ class JobDetail(Task, frozen=True, kw_only=True, tag_field="v", tag=1):
     requests: dict[str, int]
     """By resource: `cpu_millicores`, `memory_bytes`, `pids`, `storage_bytes`, `gpu_thousandths` and extended ones."""
     limits: JobLimits
+    container_limits: dict[str, JobLimits] | None = None
+    """By container, if the containers have limits of their own. `limits` is then the total."""
     node_selector: dict[str, str] = field(name="nodeSelector")
     tolerations: tuple[Toleration, ...]
     labels: dict[str, str] | None = None
