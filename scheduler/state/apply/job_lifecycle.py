@@ -295,7 +295,11 @@ def _put_version(
     if run_is_pending and job.admitted < job.replicas:  # the first allocations may be waiting for their retries
         run_is_pending = not job.progress.failures
     was_waiting = bool(job.status.awaited)  # then all allocations need queueing, as for a new revision
-    job.submitted_index, job.submitted_ms, job.traceparent = index, command.time_ms, command.traceparent
+    toggles_suspend = in_place and job.spec.cron.suspend != spec.cron.suspend
+    if toggles_suspend and replace(job.spec, cron=replace(job.spec.cron, suspend=spec.cron.suspend)) == spec:
+        run_is_pending = False  # the active run goes on; a newer `submitted_index` would end its placements
+    else:
+        job.submitted_index, job.submitted_ms, job.traceparent = index, command.time_ms, command.traceparent
     if in_place:
         if job.spec.cron != spec.cron:
             deployment.archive_revision(store, job, index)

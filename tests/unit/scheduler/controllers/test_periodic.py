@@ -270,6 +270,14 @@ def test_suspended_job_keeps_its_runs_and_makes_up_for_one_when_resumed() -> Non
     assert len(world.leader_looks()) == 1
 
 
+def test_suspending_lets_the_active_run_retry() -> None:
+    world = overlapping(1, backoff_limit=3)
+    world.submit(job(kind="batch", backoff_limit=3, cron=CronSchedule("* * * * *", "UTC", "Allow", suspend=True)))
+    world.ends("default/web.0", BAD)
+    world.now_ms += MINUTE_MS
+    assert len(world.schedule().placed) == 1
+
+
 def test_each_run_has_its_own_failures() -> None:
     world = clocked(backoff_limit=0)
     for _ in range(3):
