@@ -10,6 +10,7 @@ from scheduler.model.lifecycle import AttemptEvent, exit_event
 from scheduler.model.types import Exit
 from scheduler.state.apply import progress
 from scheduler.state.store import StateStore
+from scheduler.state.tables.allocations import AttemptTable
 from scheduler.state.tables.jobs import JobRecord, Progress
 
 LOWEST_PRIORITY = -1_000
@@ -30,6 +31,16 @@ def never_exceeded(job: JobRecord, now_ms: int) -> Outcome | None:
 def start_all(store: StateStore, job: JobRecord, now_ms: int) -> None:
     """`start-order-ignored`: admit all allocations of an ordered service at once."""
     progress._update(store, job, Progress(job.replicas), now_ms)
+
+
+def admit_replacements(job: JobRecord, attempts: AttemptTable, ordinal: int) -> bool:
+    """`replacement-order-ignored`: let only the first attempt of an ordered allocation wait for its turn."""
+    return ordinal < max(job.admitted, job.progress.started)
+
+
+def never_recreating(store: StateStore, job: JobRecord) -> bool:
+    """`recreate-overlaps`: replace each allocation as soon as its own predecessor has exited."""
+    return False
 
 
 def forget_priority(self: StateStore, row: int, address: str) -> None:

@@ -574,6 +574,22 @@ ALL = (
         _REPLICA, "scheduler.state.apply.progress", "_start_in_order", outcomes.start_all, "start-order",
     ),
     Mutation(
+        "replacement-order-ignored",
+        "a replaced member that starts while an earlier one is down may find no cluster to join",
+        _REPLICA, "scheduler.state.evaluations", "_is_admitted", outcomes.admit_replacements, "start-order",
+    ),
+    Mutation(
+        "recreate-overlaps",
+        "a service asks for Recreate because two of its revisions must not run at the same time",
+        _REPLICA, "scheduler.state.apply.progress", "_is_recreating", outcomes.never_recreating, "start-order",
+    ),
+    Mutation(
+        "foreign-object-taken-over",
+        "an application that takes over an object of the same name overwrites it, and later prunes it",
+        _REPLICA, "scheduler.state.apply.applications", "exists_without_owner", state.nothing_is_foreign,
+        "application-ownership",
+    ),
+    Mutation(
         "priority-forgotten",
         "an attempt that loses its job's priority can be preempted by less important work",
         _REPLICA, "scheduler.state.store", "StateStore.note_address", outcomes.forget_priority,

@@ -13,6 +13,7 @@ from numpy.typing import NDArray
 from cluster.sharding import Ring, position
 from scheduler.engine.rules.resources import port_key
 from scheduler.fsm import FSM
+from scheduler.model.applications import Member
 from scheduler.model.catalog import DYNAMIC_PORTS
 from scheduler.model.commands import AllocationStatus, Command, Placement, ReleaseLock
 from scheduler.model.network import ClusterNetwork
@@ -251,3 +252,8 @@ def previous_revision(store: StateStore, job: JobRecord) -> Revision | None:
     """`rollback-to-previous`: roll back to the previous revision, whether or not it was ever healthy."""
     revisions = store.jobs.revisions.get(job.number)
     return revisions[-1] if revisions else None
+
+
+def nothing_is_foreign(store: StateStore, member: Member) -> bool:
+    """`foreign-object-taken-over`: let an application treat an existing object without an owner as a new one."""
+    return False

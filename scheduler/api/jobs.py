@@ -452,7 +452,9 @@ class JobHandlers:
         state = self._services.state
         if not state_counts.waiting and not is_held_back(record):
             current = state.store.jobs.get(record.id)  # it may have been collected while its page was encoded
-            return "" if current is None else describe_drain(state.store, current) or describe_progress(current)
+            if current is None:
+                return ""
+            return describe_drain(state.store, current) or describe_progress(state.store, current)
         disconnected = await self._services.disconnected_nodes()
         try:
             async with self._services.explanations.take(call):

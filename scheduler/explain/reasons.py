@@ -65,7 +65,7 @@ def reason(
     counts = views.counts(store, job)
     surplus = _surplus(state, job)
     whys = describe_drain(store, job), describe_evictions(store, job, now_ms), _describe_rollout(store, job, now_ms)
-    eviction_note = "".join(f"; {why}" for why in (*whys, progress.describe(job)) if why) + surplus
+    eviction_note = "".join(f"; {why}" for why in (*whys, progress.describe(store, job)) if why) + surplus
     notes = f"; {lost}{eviction_note}" if (lost := describe_unknown(state, job)) else eviction_note
     if job.stopped:
         left = count_unfinished(store, job)
@@ -73,7 +73,7 @@ def reason(
             f"the job was stopped; {left} attempts have not exited yet" if left else "the job was stopped"
         ) + surplus
     if job.progress.outcome:
-        return f"{_schedule_note(state, job)}{progress.describe(job)}{_last_exit(state, row)}"
+        return f"{_schedule_note(state, job)}{progress.describe(store, job)}{_last_exit(state, row)}"
     if job.gang_failed:
         return "a member of the gang failed and will not be retried, so the other members were stopped"
     if job.is_system and not job.desired:

@@ -68,6 +68,7 @@ _FORMATTED: Final[dict[str, tuple[str, Callable[[Any], Any]]]] = {
     "surge_max": ("strategy.rollingUpdate.maxSurge", int),
     "ready_ms": ("minReadySeconds", _seconds),
     "deadline_ms": ("progressDeadlineSeconds", _seconds),
+    "on_delete": ("strategy.type", lambda on_delete: "OnDelete" if on_delete else None),
     "canary": ("strategy.canary", int),
     "auto_rollback": ("strategy.auto_rollback", bool),
     "estimate_ms": ("estimated_run_time", lambda value: format_duration(value) if value else None),

@@ -113,7 +113,7 @@ HINTS: Final = {
     "limits": "write amounts such as: limits: {cpu: 250m, memory: 64Mi, pids: 64}",
     "io": "write rates per second, such as: io: {readBps: 100Mi, writeBps: 50Mi, readIops: 1000, writeIops: 500}",
     "strategy": "write how it is updated, such as: strategy: {type: RollingUpdate, rollingUpdate: {maxUnavailable: 1}}",
-    "strategy.type": "use RollingUpdate (the default) or Recreate",
+    "strategy.type": "use RollingUpdate (the default), Recreate or OnDelete",
     "onPodConditions": "the only condition is DisruptionTarget",
     "mountPath": "write an absolute path, such as /data",
     "rollingUpdate": "write rollingUpdate: {maxUnavailable: 1}",

@@ -136,7 +136,12 @@ def resolve_update(spec: JobSpec) -> UpdatePolicy:
             field="progressDeadlineSeconds",
         )
     _check_surge(spec, strategy.rolling_update)
-    return UpdatePolicy(ready_ms=ready_s * 1000, deadline_ms=deadline_s * 1000, auto_rollback=strategy.auto_rollback)
+    return UpdatePolicy(
+        ready_ms=ready_s * 1000,
+        deadline_ms=deadline_s * 1000,
+        auto_rollback=strategy.auto_rollback,
+        on_delete=strategy.type == "OnDelete",
+    )
 
 
 def _check_surge(spec: JobSpec, pace: RollingUpdate) -> None:
@@ -177,15 +182,22 @@ def _check_strategy(spec: JobSpec) -> None:
                     field=name,
                 )
     strategy = spec.strategy or Strategy()
+    if strategy.type == "OnDelete" and spec.gang:
+        raise JobFileError(
+            "OnDelete cannot be used with a gang, whose members run the same revision",
+            hint="use type: Recreate",
+            field="strategy.type",
+        )
     rolling_only = {
         "canary": strategy.canary,
         "auto_rollback": strategy.auto_rollback,
-        "rollingUpdate": strategy.rolling_update != RollingUpdate(),
+        "rollingUpdate": strategy.type == "Recreate" and strategy.rolling_update != RollingUpdate(),
     }
     for name, value in rolling_only.items():
-        if value and strategy.type == "Recreate":
+        if value and strategy.type != "RollingUpdate":
+            effect = "everything at once" if strategy.type == "Recreate" else "nothing"
             raise JobFileError(
-                f"strategy.{name} has no meaning with Recreate, which replaces everything at once",
+                f"strategy.{name} has no meaning with {strategy.type}, which replaces {effect}",
                 hint="use type: RollingUpdate",
                 field=f"strategy.{name}",
             )
@@ -332,6 +344,7 @@ def _check_available(job: ResolvedJob) -> None:
         return
     conflicts = {
         "on_disconnect": (job.workload.on_disconnect == "stop", "on_disconnect: stop needs a lease from a quorum"),
+        "strategy.type": (job.update.on_delete, "a merge keeps only attempts of one revision, unlike OnDelete"),
         "gang": (job.gang, "only a quorum can place all members of a gang or none"),
         "volumes": (has_local_volumes(job.workload.task), "only a quorum can ensure that a volume has one writer"),
         "preemptionPolicy": (job.preemption != "Never", "only a quorum may preempt other jobs"),

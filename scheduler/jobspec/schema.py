@@ -165,7 +165,10 @@ class RollingUpdate(Struct, frozen=True, forbid_unknown_fields=True, rename="cam
     """How many allocations may be unavailable or additional during an update or a drain."""
 
     max_unavailable: Annotated[int, Meta(ge=0, le=REPLICAS_MAX)] | Percentage = "25%"
-    """A number, or a percentage of the replicas. It is rounded down, but to at least 1 without `maxSurge`."""
+    """A number, or a percentage of the replicas. It is rounded down, but to at least 1 without `maxSurge`.
+
+    For a system job, it is rounded up.
+    """
     max_surge: Annotated[int, Meta(ge=0, le=REPLICAS_MAX)] | Percentage = 0
     """How many additional allocations may start before old ones stop: a number, or a percentage (rounded up)."""
 
@@ -173,10 +176,13 @@ class RollingUpdate(Struct, frozen=True, forbid_unknown_fields=True, rename="cam
 class Strategy(Struct, frozen=True, forbid_unknown_fields=True):
     """How a changed service replaces its allocations."""
 
-    type: Literal["RollingUpdate", "Recreate"] = "RollingUpdate"
-    """`RollingUpdate` replaces a few allocations at a time. `Recreate` replaces all at once."""
+    type: Literal["RollingUpdate", "Recreate", "OnDelete"] = "RollingUpdate"
+    """`RollingUpdate` replaces a few allocations at a time. `Recreate` stops all before it starts any.
+
+    `OnDelete` leaves them running, and uses the change for new attempts only.
+    """
     rolling_update: RollingUpdate = field(default_factory=RollingUpdate, name="rollingUpdate")
-    """The pace of a rolling update."""
+    """The pace of a rolling update. With `OnDelete`, that of restarts and drains."""
     canary: Annotated[int, Meta(ge=0, le=REPLICAS_MAX)] = 0
     """Replace this many allocations first, then wait until the revision is promoted."""
     auto_rollback: bool = False

@@ -10,15 +10,16 @@ from scheduler.model.types import ResolvedJob
 def scaled(job: ResolvedJob, replicas: int) -> ResolvedJob:
     """Return the job with this many replicas, and with its update limits and disruption budget computed for them.
 
-    As in Kubernetes, percentages round up, except for the `maxUnavailable` of an update.
+    As in Kubernetes, percentages round up, except for the `maxUnavailable` of a service's update.
     """
     given, update, available_min = job.proportions, job.update, job.available_min
     if given.unavailable_max is not None:
         surge_max = _share(given.surge_max, replicas)
+        unavailable_max = _share(given.unavailable_max, replicas, round_up=job.workload.kind == "system")
         update = replace(
             update,
             # at least 1 without surge, so that a rollout can progress
-            unavailable_max=max(_share(given.unavailable_max, replicas, round_up=False), 0 if surge_max else 1),
+            unavailable_max=max(unavailable_max, 0 if surge_max else 1),
             surge_max=surge_max,
             # otherwise promotion would have nothing left to replace
             canary=min(given.canary, max(0, replicas - 1)),

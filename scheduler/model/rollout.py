@@ -35,11 +35,13 @@ class Fleet(Struct, frozen=True, eq=False):
     """How many of the allocations, at the end, are surge allocations."""
     tied: NDArray[np.bool_] | None = None
     """The allocation is or was on one draining node, the same for all, and can run nowhere else."""
+    held: NDArray[np.bool_] | None = None
+    """An update may not replace the allocation now, because the service is ordered."""
 
     def reversed(self) -> Fleet:
         """Return a fleet without surge allocations in descending order of ordinals."""
-        tied = None if self.tied is None else self.tied[::-1]
-        return Fleet(self.old[::-1], self.leaving[::-1], self.since_ms[::-1], tied=tied)
+        tied, held = (None if flags is None else flags[::-1] for flags in (self.tied, self.held))
+        return Fleet(self.old[::-1], self.leaving[::-1], self.since_ms[::-1], tied=tied, held=held)
 
 
 class Step(Struct, frozen=True):
@@ -107,6 +109,8 @@ def next_step(
         return Step((), (), phase, updated, ready_count, due_ms)
     outdated = _replaceable(update, old, updated, promoted) & (began_ms > 0 and phase is not Phase.CANARY)
     rolled = (outdated | (fleet.old & ~replica & ~ready)) & (began_ms > 0 and phase is Phase.ROLLING)
+    if fleet.held is not None:
+        rolled &= ~fleet.held
     budget = update.unavailable_max - (count - _count(ready)) if update.is_rolling else count
     rolled = _within_budget(rolled, ready, budget)
     moved = _within_budget(fleet.leaving & ~rolled, ready, budget - _count(rolled & ready))

@@ -472,6 +472,8 @@ class UpdatePolicy(Struct, frozen=True, gc=False, array_like=True):
     auto_rollback: bool = False
     surge_max: Annotated[int, Meta(ge=0, le=REPLICAS_MAX)] = 0
     """How many allocations may run in addition to the replicas."""
+    on_delete: bool = False
+    """A new revision applies only to new attempts. Restarts and drains still keep to the limits above."""
 
     @property
     def is_rolling(self) -> bool:
@@ -601,6 +603,11 @@ class ResolvedJob(Struct, frozen=True, gc=False, array_like=True):
             return f"run of {self.owner}"
         kind = f"{'periodic ' * (self.cron != NO_CRON)}{self.workload.kind} job"
         return f"{self.kubernetes_kind} ({kind})" if self.kubernetes_kind else kind
+
+    @property
+    def recreates(self) -> bool:
+        """Whether a new revision starts only after the old attempts have ended. That takes a quorum to know."""
+        return not (self.update.is_rolling or self.workload.kind == "batch" or self.is_available)
 
     @property
     def has_deadline(self) -> bool:

@@ -21,7 +21,7 @@ def due_ms(job: JobRecord, attempts: AttemptTable, ordinal: int) -> int | None:
     The first matching rule applies:
 
     1. Never, if the job is stopped, quarantined, a failed gang or not yet due, if it waits for dependencies, or if
-       the allocation is surplus or not admitted (`JobRecord.admitted`).
+       the allocation is surplus or not admitted (`_is_admitted`).
     2. Now, if there is no attempt yet.
     3. Never, while an attempt is placed, running or stopping. Its exit comes first.
     4. For an unknown attempt: now, if its node is lost and its policy is `replace` or `stop`, except in a system job.
@@ -44,6 +44,8 @@ def split_due(job: JobRecord, attempts: AttemptTable, ordinals: Int64s) -> tuple
     """
     if _places_nothing(job):
         return ordinals[:0], ordinals[:0]
+    if job.progress.started > job.admitted:
+        return ordinals[:0], ordinals
     ordinals = ordinals[ordinals < job.admitted]
     if job.is_system:
         ordinals = ordinals[np.array(job.system_slots, dtype=np.int64)[ordinals] != NONE]
@@ -53,7 +55,7 @@ def split_due(job: JobRecord, attempts: AttemptTable, ordinals: Int64s) -> tuple
     never[tried] = IS_HOLDING[states]
     ended, states = tried[~IS_LIVE[states]], states[~IS_LIVE[states]]
     rows = job.newest[ordinals[ended]]
-    superseded = (attempts.version.gather(rows) < job.revision_start) | (attempts.stop_index.gather(rows) > 0)
+    superseded = (attempts.version.gather(rows) < job.current_from) | (attempts.stop_index.gather(rows) > 0)
     superseded |= attempts.epoch.gather(rows) <= job.runs.start_index
     now[ended] = superseded
     if not should_restart(job.policy, AllocationState.COMPLETE, 0, 0):
@@ -67,8 +69,23 @@ def _places_nothing(job: JobRecord) -> bool:
     return bool(job.stopped or job.quarantine or job.awaits_first_run or job.gang_failed or job.status.awaited)
 
 
+def _is_admitted(job: JobRecord, attempts: AttemptTable, ordinal: int) -> bool:
+    """Return whether the rules for the whole job let the allocation have an attempt.
+
+    In an ordered service, only first starts and the successors of stopped attempts wait for their turn. After an exit
+    or a reboot, Kubernetes restarts the containers of the same pod, in any order. The replacements for a lost node do
+    not wait either: the earlier allocations may need them for a quorum to become ready again.
+    """
+    if ordinal < job.admitted:
+        return True
+    row = job.newest_row(ordinal)
+    if ordinal >= job.progress.started or row == NONE or job.progress.recreating:
+        return False
+    return not attempts.stop_index[row] or attempts.is_abandoned(row)
+
+
 def _undelayed_ms(job: JobRecord, attempts: AttemptTable, ordinal: int) -> int | None:
-    if _places_nothing(job) or ordinal >= job.admitted or not job.wants(ordinal):
+    if _places_nothing(job) or not _is_admitted(job, attempts, ordinal) or not job.wants(ordinal):
         return None
     row = job.newest_row(ordinal)
     if row < 0:

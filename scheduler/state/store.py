@@ -30,6 +30,7 @@ from scheduler.model.lifecycle import (
 )
 from scheduler.model.network import address_number, address_text, allocation_addresses
 from scheduler.model.provisional import ProvisionalAttempt
+from scheduler.model.resources import requests_of
 from scheduler.model.types import NO_CRON, AllocationState, ContainerStatus, Exit, ExitReason, PortMapping, ResolvedJob
 from scheduler.state.claims import FreeCapacity
 from scheduler.state.estimates import Estimates
@@ -79,6 +80,15 @@ class Table(Protocol):
 
     def sections(self) -> Mapping[str, Section]:
         """Return its sections by name."""
+
+
+def _holdings(spec: ResolvedJob) -> tuple[object, ...]:
+    """Return what `StateStore.place` takes from a specification."""
+    workload, task = spec.workload, spec.workload.task
+    resources = requests_of(spec), spec.gpu_thousandths, spec.exclusive_cpus
+    network = workload.network, workload.ports, workload.protocols, workload.container_ports
+    fence = workload.on_disconnect, workload.on_disconnect == "stop" and task.termination_grace_period_seconds
+    return resources, network, fence, claims_of(workload, 0), driver_of(task, task)
 
 
 class StateStore:
@@ -247,7 +257,7 @@ class StateStore:
                 attempt=1 if is_first else next_attempt(job, attempts, ordinal),
                 epoch=epoch,
                 node=slot,
-                version=job.version,
+                version=self._version_after(job, before, slot) if job.status.kept_from else job.version,
                 need=job.need,
                 ports=ports,
                 placed_ms=time_ms,
@@ -280,6 +290,19 @@ class StateStore:
         if backing_off or not job.pending.ready_count():  # otherwise the job's place in the queue is unchanged
             self.jobs.update_queue(job)
         return rows
+
+    def _version_after(self, job: JobRecord, before: int, slot: int) -> int:
+        """Return the version for the attempt that follows the row `before` under `OnDelete`.
+
+        A restart on the same node keeps its revision, like a container in its pod. But a node is always chosen and
+        charged for the job's newest revision, so that works only if both hold the same things.
+        """
+        attempts = self.attempts
+        if before == NONE or attempts.stop_index[before] or attempts.node[before] != slot:
+            return job.version
+        version = attempts.version[before]
+        is_kept = job.current_from <= version < job.revision_start
+        return version if is_kept and _holdings(self.jobs.spec_of(job, version)) == _holdings(job.spec) else job.version
 
     def _choose_driver(self, job: JobRecord, slot: int, source: int) -> str:
         """Return a new attempt's driver. Prefer the migrating row `source`'s or the revision's, if the node has it."""
@@ -407,6 +430,9 @@ class StateStore:
         slots = attempts.node.gather(rows[IS_STOPPABLE[states] | (states == UNKNOWN_CODE)])
         for slot in np.bincount(slots).nonzero()[0].tolist():
             self.nodes.touch_stops(slot, index)
+        for number in np.unique(attempts.job.gather(rows)).tolist():
+            if (job := self.jobs.by_number[number]).spec.ordered:
+                self.jobs.touch(job)
 
     def update_priority(self, job: JobRecord) -> None:
         """Apply the job's current priority to its live attempts.

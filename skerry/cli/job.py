@@ -486,6 +486,9 @@ def _format_progress(current: JobDetail, rollout: RolloutStatus) -> str:
         parts.append(f"{rollout.ready} ready")
     elif rollout.phase == "done" and current.kind != "batch" and _is_unproven(current):
         parts.append(f"for less than {DEFAULT_MIN_READY_S} s")
+    old = min(current.replicas - rollout.updated, counts["running"])
+    if rollout.phase == "done" and old > 0 and current.kind != "batch":  # with the strategy OnDelete
+        parts.append(f"{old} on an earlier revision")
     failures = [allocation.probe_failure for allocation in current.allocations if not allocation.ready]
     parts += [failure for failure in failures if failure][:1]
     suffix = "" if rollout.phase == "done" else f"; {_format_rollout(current, rollout)}"

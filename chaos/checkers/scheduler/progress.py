@@ -95,33 +95,106 @@ def _submitted(runs: dict[str, _Run], event: Event) -> None:
 
 
 def start_order(trace: Trace) -> Finding:
-    """Check that an `OrderedReady` service places an allocation only after the one before it has been ready."""
+    """Check that `OrderedReady` waits for earlier allocations to be ready, and `Recreate` for old ones to exit."""
     verdict = Verdict("start-order")
-    for incarnation, events in applied_from_start(trace, "job", "place", "status"):
-        ordered: dict[str, Event] = {}
-        seen_ready: dict[str, set[str]] = {}
-        unordered: set[str] = set()  # their allocations may have been admitted before they became ordered
-        for event in events:
-            if event.k == "status":
-                for allocation, _, _, state in event.rows("reports", str, int, int, str):
-                    if state == "running":
-                        seen_ready.setdefault(allocation.rpartition(".")[0], set()).add(allocation)
-                continue
-            job = event.text("job")
-            if event.k == "job" and event.get("do") != "submit":
-                for table in (ordered, seen_ready):
-                    table.pop(job, None)
-                unordered.discard(job)
-            elif event.k == "job" and event.mapping("rules").get("ordered"):
-                ordered[job] = event
-            elif event.k == "job":
-                unordered.add(job)
-            elif event.get("do") == "bind" and job in ordered and job not in unordered:
-                verdict.checked += 1
-                allocation = event.text("allocation")
-                ordinal = allocation.rpartition(".")[2]
-                earlier = f"{job}.{int(ordinal) - 1}" if ordinal.isdecimal() and int(ordinal) else ""
-                if earlier and earlier not in seen_ready.get(job, ()):
-                    text = f"{allocation} was placed before {earlier} was ready (as applied by {incarnation[0]})"
-                    verdict.violated(text, ordered[job], event)
+    for incarnation, applied in applied_from_start(trace, "job", "place", "status", "roll", "node"):
+        events, seen = list(applied), f"(as applied by {incarnation[0]})"
+        _check_first_starts(verdict, [event for event in events if event.k not in ("roll", "node")], seen)
+        _check_replacements(verdict, events, seen)
+        _check_recreation(verdict, events, seen)
     return verdict.finding("no service starts in order")
+
+
+def _check_first_starts(verdict: Verdict, events: list[Event], seen: str) -> None:
+    ordered: dict[str, Event] = {}
+    seen_ready: dict[str, set[str]] = {}
+    unordered: set[str] = set()  # their allocations may have been admitted before they became ordered
+    for event in events:
+        if event.k == "status":
+            for allocation, _, _, state in event.rows("reports", str, int, int, str):
+                if state == "running":
+                    seen_ready.setdefault(allocation.rpartition(".")[0], set()).add(allocation)
+            continue
+        job = event.text("job")
+        if event.k == "job" and event.get("do") != "submit":
+            for table in (ordered, seen_ready):
+                table.pop(job, None)
+            unordered.discard(job)
+        elif event.k == "job" and event.mapping("rules").get("ordered"):
+            ordered[job] = event
+        elif event.k == "job":
+            unordered.add(job)
+        elif event.get("do") == "bind" and job in ordered and job not in unordered:
+            verdict.checked += 1
+            allocation = event.text("allocation")
+            ordinal = allocation.rpartition(".")[2]
+            earlier = f"{job}.{int(ordinal) - 1}" if ordinal.isdecimal() and int(ordinal) else ""
+            if earlier and earlier not in seen_ready.get(job, ()):
+                text = f"{allocation} was placed before {earlier} was ready {seen}"
+                verdict.violated(text, ordered[job], event)
+
+
+def _check_replacements(verdict: Verdict, events: list[Event], seen: str) -> None:
+    """Check that the successor of an attempt that a rollout has stopped is placed while all earlier ones are ready."""
+    ordered: dict[str, Event] = {}
+    ready: dict[str, set[int]] = {}  # the epochs by allocation; a migration has two
+    replaced: dict[str, bool] = {}  # whether it has exited; an attempt on a lost node is replaced without waiting
+    newest: dict[str, int] = {}
+    for event in events:
+        if event.k == "status":
+            for allocation, epoch, _, state in event.rows("reports", str, int, int, str):
+                if state == "running":
+                    ready.setdefault(allocation, set()).add(epoch)
+                else:
+                    ready.get(allocation, set()).discard(epoch)
+        elif event.k == "job":
+            ordered.pop(event.text("job"), None)
+            if event.mapping("rules").get("ordered"):
+                ordered[event.text("job")] = event
+        elif event.k == "roll":
+            replaced |= {f"{event.text('job')}.{ordinal}": False for ordinal in event.sequence("replaced")}
+            if event.has("back_to"):  # the restored specification is not traced again
+                ordered.pop(event.text("job"), None)
+        elif event.k == "place" and event.get("do") == "release":
+            allocation = event.text("allocation")
+            ready.get(allocation, set()).discard(event.number("epoch"))
+            if allocation in replaced and newest.get(allocation) == event.number("epoch"):
+                replaced[allocation] = True
+        elif event.k == "place" and event.get("do") == "bind":
+            allocation = event.text("allocation")
+            job, _, ordinal = allocation.rpartition(".")
+            newest[allocation] = event.number("epoch")
+            if replaced.pop(allocation, False) and job in ordered and ordinal.isdecimal():
+                verdict.checked += 1
+                down = next((f"{job}.{n}" for n in range(int(ordinal)) if not ready.get(f"{job}.{n}")), "")
+                if down:
+                    verdict.violated(
+                        f"{allocation} was replaced while {down} was not ready {seen}", ordered[job], event
+                    )
+
+
+def _check_recreation(verdict: Verdict, events: list[Event], seen: str) -> None:
+    """Check that nothing is placed while an attempt from before a `Recreate` update lives, except on a lost node."""
+    live: dict[str, dict[tuple[str, int], str]] = {}  # by job, the node of each attempt
+    updates: dict[str, Event | None] = {}  # None for the first such revision, which may adopt running attempts
+    for event in events:
+        if event.k == "node" and event.get("do") == "lost":
+            lost = event.text("node")
+            live = {job: {key: node for key, node in nodes.items() if node != lost} for job, nodes in live.items()}
+        elif event.k == "job":
+            job, revision = event.text("job"), event.mapping("rules").get("recreates")
+            if revision is None:
+                updates.pop(job, None)
+            elif revision == event.get("version") and event.get("outcome") != "unchanged":
+                updates[job] = event if job in updates else None
+        elif event.k == "place":
+            job, key = event.text("job"), (event.text("allocation"), event.number("epoch"))
+            attempts = live.setdefault(job, {})
+            if event.get("do") == "release":
+                attempts.pop(key, None)
+            elif event.get("do") == "bind" and not is_provisional(key[1]):
+                if (update := updates.get(job)) is not None:
+                    verdict.checked += 1
+                    if old := next((name for name, epoch in attempts if epoch < update.number("index")), ""):
+                        verdict.violated(f"{key[0]} was placed before the old {old} had exited {seen}", update, event)
+                attempts[key] = event.text("node")

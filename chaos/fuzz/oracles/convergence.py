@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
+from math import inf
 from typing import Any, Final, Protocol
 
 from msgspec import UNSET
@@ -370,7 +371,7 @@ def check_drains(state: FSM) -> str:
         entry = store.nodes.entries[slot]
         for row in sorted(store.nodes.rows[slot]) if entry.state is NodeState.DRAINING and not entry.lost_index else ():
             record = store.job_of(row)
-            busy = record.rollout.is_active or len(record.pending) > 0
+            busy = record.rollout.is_active or len(record.pending) > 0 or record.admitted < record.replicas
             states = [store.attempts.state(each) for each in record.newest[: record.replicas].tolist() if each >= 0]
             active = states.count(AllocationState.RUNNING) + states.count(AllocationState.PLACED)
             if record.spec.workload.kind == "service" and not busy and record.spec.available_min < active:
@@ -535,7 +536,9 @@ def check_job_specs(state: FSM, processes: Mapping[str, Mapping[AttemptKey, Work
             # A rollout that waits for capacity, or for a revision that is never ready, keeps its surge allocations.
             is_stuck = file is not None and NEVER_READY in file["command"]
             surge = record.rollout.surge if record is not None and (len(record.pending) or is_stuck) else 0
-            if file is not None and "replicas" in file and int(key[0].rpartition(".")[2]) >= file["replicas"] + surge:
+            is_surplus = file is not None and int(key[0].rpartition(".")[2]) >= file.get("replicas", inf) + surge
+            # `oracles.progress` checks the scale-down of an ordered service, which may have to wait.
+            if file is not None and is_surplus and file.get("podManagementPolicy") != "OrderedReady":
                 return f"{key[0]} of epoch {key[1]} runs on {node}, but its job file specifies {file['replicas']}"
             if (
                 record is None

@@ -17,6 +17,12 @@ def check_progress(state: FSM, now_ms: int) -> str:
     for record in state.store.jobs:
         if record.stopped or record.quarantine or record.status.awaited or record.awaits_first_run:
             continue
+        if record.progress.recreating:
+            attempts = state.store.attempts
+            rows = attempts.chains(record.newest).tolist()
+            if not any(attempts.is_live(row) and not attempts.is_abandoned(row) for row in rows):
+                return f"{record.id} waits for old attempts, although none is left"
+            continue
         check = _check_order if record.spec.ordered else _check_batch
         if problem := check(state, record, now_ms):
             return f"{record.id} {problem}"
@@ -54,12 +60,15 @@ def _check_order(state: FSM, record: JobRecord, now_ms: int) -> str:
     attempts = state.store.attempts
     for ordinal in range(record.replicas):
         row = record.newest_row(ordinal)
-        if row < 0 and ordinal not in record.pending:
+        if (row < 0 or (attempts.stop_index[row] and not attempts.is_live(row))) and ordinal not in record.pending:
             return f"does not start allocation {ordinal}, although the earlier ones are ready"
         if (
             row < 0
             or not attempts.is_ready(row)
             or attempts.ready_ms[row] + record.spec.update.ready_ms + LATE_MS > now_ms
         ):
-            break
+            return ""
+    surplus = [row for row in record.newest[record.replicas :].tolist() if state.store.is_live(row)]
+    if surplus and all(map(attempts.is_ready, surplus)):
+        return "does not scale down, although all allocations are ready"
     return ""

@@ -6,6 +6,7 @@ content from the plan. The processes come from the simulated kernels.
 - A submission creates a revision from its job file, and a restart from the current one. Both pin the config map.
 - A rollback returns to an earlier revision with its pins. It keeps the replica count. Scaling changes no revision.
 - An attempt runs the revision that was current when it was placed: first the init containers, then the main process.
+- With `OnDelete`, only a restart replaces attempts, and a successor on the same node may keep an earlier revision.
 """
 
 from __future__ import annotations
@@ -38,6 +39,11 @@ class Revision(Struct, frozen=True):
     """None if the model cannot tell."""
     config: str | None
     """The value of the config map that it pins. None if the model cannot tell."""
+
+    @property
+    def is_on_delete(self) -> bool:
+        """Whether it leaves the attempts of earlier revisions running."""
+        return (self.file or {}).get("strategy", {}).get("type") == "OnDelete" and self.cause != "restart"
 
 
 UNKNOWN: Final = Revision(0, "", None, None)
@@ -81,6 +87,9 @@ def check_revisions(
         changes = _changes(trace, job)
         revisions = _revisions(changes, calls, configs)
         ran = {key: processes for key, processes in attempts.items() if _job(key[1]) == job}
+        if any(revision.is_on_delete for revision in revisions):
+            successors = _successors_on_same_node(trace, job)
+            ran = {key: processes for key, processes in ran.items() if key not in successors}
         problems = (
             *_check_attempts(revisions, ran, wiped),
             *_check_settled(revisions, settled, job),
@@ -90,6 +99,13 @@ def check_revisions(
         if problems:
             return [Failure(CHECKER, problems[0])]
     return []
+
+
+def _successors_on_same_node(trace: Trace, job: str) -> set[tuple[str, str, int]]:
+    """Return (node, allocation, epoch) for the attempts on a node on which their allocation has run before."""
+    binds = (event for event in trace.kind("place") if event.get("do") == "bind" and event.text("job") == job)
+    placed = sorted({(event.text("node"), event.text("allocation"), event.number("epoch")) for event in binds})
+    return {after for before, after in pairwise(placed) if before[:2] == after[:2]}
 
 
 def _changes(trace: Trace, job: str) -> list[Event]:
@@ -220,7 +236,9 @@ def _check_settled(revisions: Sequence[Revision], settled: Settled, job: str) ->
         revision, attempt = _current(revisions, settled.index), f"{process.allocation} of epoch {process.epoch}"
         if revision.cause == "restart" and process.epoch < revision.index:
             yield f"{attempt} was not replaced by the restart at index {revision.index}"
-        if revision.file is not None and (difference := _difference(process, revision.file, revision)):
+        if revision.file is None or revision.is_on_delete:
+            continue
+        if difference := _difference(process, revision.file, revision):
             yield f"at the end, {attempt} {difference}"
 
 

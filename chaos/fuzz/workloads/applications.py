@@ -15,6 +15,7 @@ from chaos.fuzz.plan import ApplicationStep
 from chaos.fuzz.report import Failure
 from chaos.fuzz.workloads.isolation import JOB
 
+CHECKER: Final = "application-ownership"
 NAMESPACE: Final = "applied"
 FOREIGN_PATH: Final = f"/v1/config-maps/{NAMESPACE}/foreign"
 STEP_S: Final = 0.5
@@ -47,7 +48,7 @@ class ApplicationWorkload:
         is_lost = document.get("code") == "no-such-object" or document.get("data", _data("user")) != _data("user")
         if is_lost and not self.failures:
             detail = "an application changed or removed a config map that it neither created nor adopted"
-            self.failures.append(Failure("application-ownership", detail))
+            self.failures.append(Failure(CHECKER, detail))
 
     async def _send(self, path: str, body: Any = None) -> Any:
         """Return the response's document, or an empty one without a response."""

@@ -541,18 +541,20 @@ def _revision_calls(rng: Random, profile: Profile, job: dict[str, Any], swarm: l
 
 
 def _paced_calls(rng: Random, profile: Profile, end_ms: int) -> list[Call]:
-    """Maybe submit a batch job with rules for the whole job and a service that starts in order, and resize both."""
+    """Maybe submit and change a batch job with rules for the whole job, an ordered service and a recreated one."""
     if rng.randrange(100) >= PACED_PERCENT:
         return []
     command = ["/bin/sim-run", str(rng.choice((200, 1_000))), rng.choice(("0", "0", "1"))]
     batch = _job(rng, "paced", batch=True) | {"command": command} | job_fields.batch_rules(rng)
     ordered = _job(rng, "ordered", batch=False) | {"podManagementPolicy": "OrderedReady"}
     ordered["minReadySeconds"] = rng.randint(0, 1)
+    ordered["strategy"] = {"rollingUpdate": {"maxUnavailable": 2}}  # so that replacements have an order
+    recreated = _job(rng, "recreated", batch=False) | {"strategy": {"type": "Recreate"}}
     calls = []
-    for job in (batch, ordered):
+    for job in (batch, ordered, recreated):
         at_ms = rng.randint(START_MS, 4_000)
         first = job | {"replicas": 4, "nodeSelector": {}}
-        second = first | {"replicas": rng.randint(1, 5)} | rng.choice(({}, {}, {"env": {"VERSION": "2"}}))
+        second = first | {"replicas": rng.randint(1, 5)} | rng.choice(({}, {"env": {"VERSION": "2"}}))
         second |= {"parallelism": rng.randint(1, 3)} if "parallelism" in job else {}
         calls.append(_call(rng, profile, at_ms, "submit", job["name"], 1, job=first))
         calls.append(_call(rng, profile, rng.randint(at_ms, end_ms), "submit", job["name"], 2, job=second))

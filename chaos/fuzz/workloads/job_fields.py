@@ -241,6 +241,7 @@ JOB_FEATURES: Final[Mapping[str, Feature]] = {
     "manifest": _one_of({"kubernetes_kind": "StatefulSet", "subdomain": "members"}),
     "strategy": _one_of(
         {"strategy": {"type": "Recreate"}},
+        {"strategy": {"type": "OnDelete"}},
         {"strategy": {"canary": 1}},
         {"strategy": {"auto_rollback": True}, "progressDeadlineSeconds": 3},
         {"strategy": {"rollingUpdate": {"maxSurge": 1, "maxUnavailable": 0}}},

@@ -69,6 +69,12 @@ def _named(kind: str, fields: Callable[[int], dict[str, Any]], number_in: Callab
     )
 
 
+def _service(number: int) -> dict[str, Any]:
+    """Store a port. Every other version selects a single allocation of each job."""
+    fields = {"selector": LABELS, "ports": [{"port": number, "targetPort": 80}], "headless": number % 3 == 0}
+    return fields | ({"allocation_index": number // 2 % 3} if number % 2 else {})
+
+
 def _put_site(number: int, now_ms: int) -> Request:
     """Store a latency, and a forecast that makes flexible jobs wait for the next hour in every other version."""
     hours_ms = [now_ms - now_ms % HOUR_MS + hour * HOUR_MS for hour in range(3)]
@@ -92,11 +98,7 @@ def _put_policy(number: int, now_ms: int) -> Request:
 RESOURCES: Final[Mapping[str, Resource]] = {
     "config-map": _object("config-maps"),
     "secret": _object("secrets"),
-    "service": _named(
-        "services",
-        lambda number: {"selector": LABELS, "ports": [{"port": number, "targetPort": 80}], "headless": number % 3 == 0},
-        lambda response: response["ports"][0]["port"],
-    ),
+    "service": _named("services", _service, lambda response: response["ports"][0]["port"]),
     "route": _named(
         "routes",
         lambda number: {"backends": [{"service": NAME, "weight": number}]},

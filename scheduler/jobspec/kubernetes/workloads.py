@@ -55,8 +55,7 @@ def translate_workload(kind: str, spec: Fields, job: Json, metadata: Fields) -> 
     if kind in ("Job", "CronJob"):
         job["labels"] = dict.fromkeys(JOB_NAME_LABELS, job["name"]) | job.get("labels", {})
     elif kind in ("ReplicaSet", "ReplicationController"):
-        job |= _min_ready(spec, job) | {"strategy": {"rollingUpdate": {"maxUnavailable": 1}}}
-        spec.warn("template", "a change replaces the running allocations one at a time; Kubernetes would keep them")
+        job |= _min_ready(spec, job) | _on_delete()
     else:
         _strategy(kind, spec, job)
 
@@ -97,14 +96,20 @@ def _stateful(spec: Fields, job: Json) -> None:
         job["volumes"] = [*others, {"name": name, "local": {"name": f"{name}-{job['name']}", "per_allocation": True}}]
 
 
+def _on_delete() -> Json:
+    """`skerry job restart` and drains replace one allocation at a time."""
+    return {"strategy": {"type": "OnDelete", "rollingUpdate": {"maxUnavailable": 1}}}
+
+
 def _strategy(kind: str, spec: Fields, job: Json) -> None:
     job |= _min_ready(spec, job) | spec.take("progressDeadlineSeconds")
     strategy = spec.child("strategy" if kind == "Deployment" else "updateStrategy")
     chosen = strategy.get("type", str, "RollingUpdate")
     if chosen == "Recreate" and kind == "Deployment":
         job["strategy"] = {"type": chosen}
-        if job.get("replicas", 1) != 1:
-            strategy.warn("type", "a new allocation waits only until the one that it replaces has exited, not for all")
+        return
+    if chosen == "OnDelete" and kind != "Deployment":
+        job |= _on_delete()
         return
     if chosen != "RollingUpdate":
         strategy.refuse("type", f"{chosen[:40]} is not supported")

@@ -27,6 +27,7 @@ from scheduler.model.rollout import NO_STEP, Fleet, Step, next_step
 from scheduler.model.task import has_local_volumes
 from scheduler.model.types import GANG_MAX, NO_CRON, ResolvedJob, job_id
 from scheduler.state.apply import isolation
+from scheduler.state.apply.progress import remaining_surplus
 from scheduler.state.apply.services import check_job_ports
 from scheduler.state.apply.system_jobs import follow_nodes
 from scheduler.state.holds import NOMINATED
@@ -144,20 +145,30 @@ def all_revisions(store: StateStore, job: JobRecord) -> tuple[Revision, ...]:
 
 def archive_revision(store: StateStore, job: JobRecord, index: int) -> None:
     """Add the current revision to the history, and stop the attempts of a revision that drops out of it."""
-    kept, dropped = _archived(all_revisions(store, job))
+    kept, dropped = _archived(store, job, all_revisions(store, job))
     if dropped is not None:
         store.order_stop_rows(_rows_of(store, job, dropped), index)
     store.jobs.revisions[job.number] = kept
 
 
-def _archived(revisions: tuple[Revision, ...]) -> tuple[tuple[Revision, ...], Revision | None]:
+def _archived(
+    store: StateStore, job: JobRecord, revisions: tuple[Revision, ...]
+) -> tuple[tuple[Revision, ...], Revision | None]:
     """Return the revisions to keep, and the one that drops out. The newest stable revision never does."""
     if len(revisions) <= REVISIONS_KEPT:
         return revisions, None
     kept = list(revisions)
     pinned = kept[0].stable and not any(revision.stable for revision in kept[1:])
-    dropped = kept.pop(1 if pinned else 0)
+    dropped = kept[1 if pinned else 0]
+    if job.spec.update.on_delete:  # its attempts may run for any number of revisions
+        unused = (each for each in kept[1 if pinned else 0 : -1] if not _is_in_use(store, job, each))
+        dropped = next(unused, dropped)
+    kept.remove(dropped)
     return tuple(kept), dropped
+
+
+def _is_in_use(store: StateStore, job: JobRecord, revision: Revision) -> bool:
+    return any(map(store.is_live, _rows_of(store, job, revision).tolist()))
 
 
 def _is_new_revision(job: JobRecord, spec: ResolvedJob) -> bool:
@@ -172,7 +183,7 @@ def growth(store: StateStore, spec: ResolvedJob, *, restarts: bool = False) -> d
     if job is not None and (restarts or _is_new_revision(job, spec)):
         # The current revision may still be marked as stable, and that decides which one drops out.
         now = all_revisions(store, job)
-        outcomes = _archived(now)[0], _archived((*now[:-1], replace(now[-1], stable=True)))[0]
+        outcomes = _archived(store, job, now)[0], _archived(store, job, (*now[:-1], replace(now[-1], stable=True)))[0]
         revisions = max(outcomes, key=lambda kept: sum(revision.size_bytes for revision in kept))
     charge = job_charge(spec, encoded_bytes(spec), revisions, is_active=True)
     charge.update(store.feature_charge(job, spec))
@@ -350,8 +361,8 @@ def reconcile(
     if not in_place:
         if job.rollout.is_active:
             changes = advance(store, job, index, time_ms)
-        elif before is not None and job.spec.cron == NO_CRON:  # a periodic job changes with its next run
-            store.order_stops(job, 0, index)
+        elif before is not None and job.spec.cron == NO_CRON and not job.spec.update.on_delete:
+            store.order_stops(job, 0, index)  # a periodic job changes with its next run instead
     store.forget_surplus(job)
     if old_replicas == 0 and job.live == 0 and not (job.awaits_first_run or job.is_system or job.status.awaited):
         job.pending.clear()
@@ -387,13 +398,15 @@ def revise(
     The previous revision is archived, unless a stopped job returns with the same specification. With `restarts`,
     running attempts are replaced even if they match `spec`.
     """
-    rolling_out = job.version > 0 and not job.stopped and spec.update.is_rolling and not job.status.awaited
+    keeps_running = job.version > 0 and not job.stopped and spec.update.is_rolling and not job.status.awaited
+    rolling_out = keeps_running and (restarts or rolled_back_from > 0 or not spec.update.on_delete)
+    kept_from = job.current_from if keeps_running and not rolling_out else 0
     awaited = still_awaited(job, spec)
     is_new = _is_new_revision(job, spec) or restarts or rolled_back_from > 0
     if is_new:
         archive_revision(store, job, index)
-    if spec.ordered and rolling_out:  # the allocations that have started stay admitted
-        job.progress = Progress(max(1, job.admitted))
+    if spec.ordered and keeps_running:
+        job.progress = Progress(started=max(job.progress.started, job.admitted))
     elif spec.cron != NO_CRON and job.progress.since_ms and not job.stopped:  # the active run goes on, with its timeout
         job.progress = replace(initial_progress(spec), since_ms=job.progress.since_ms)
     else:
@@ -409,6 +422,7 @@ def revise(
         restarted=restarts,
         stable=job.status.stable and not is_new,
         awaited=awaited,
+        kept_from=kept_from,
     )
     rollout = RolloutProgress(
         is_active=rolling_out,
@@ -426,6 +440,15 @@ def revise(
     job.stopped = False
     if not restarts:
         _adopt(store, job)
+
+
+def change_strategy(store: StateStore, job: JobRecord, before: ResolvedJob, time_ms: int) -> None:
+    """After a change in place, end the rollout if the job has switched to `OnDelete`, or start one on leaving it."""
+    on_delete = job.spec.update.on_delete
+    if on_delete != before.update.on_delete and not job.status.awaited:
+        job.status = replace(job.status, kept_from=1 if on_delete and job.rollout.is_active else 0)
+        job.rollout = replace(job.rollout, is_active=not on_delete, resumed_ms=time_ms)
+        store.update_pending_many(job)
 
 
 def _adopt(store: StateStore, job: JobRecord) -> None:
@@ -462,7 +485,20 @@ def _fleet(store: StateStore, job: JobRecord) -> Fleet:
     if job.is_system:
         pinned = list(job.ordinal_on.values())
         return Fleet(old[pinned], leaving[pinned], since_ms[pinned])
-    return Fleet(old, leaving, since_ms, job.rollout.surge, _tied(store, job, leaving) if leaving.any() else None)
+    tied = _tied(store, job, leaving) if leaving.any() else None
+    held = _held(store, job, since_ms > 0) if job.spec.ordered and job.spec.update.is_rolling else None
+    return Fleet(old, leaving, since_ms, job.rollout.surge, tied, held)
+
+
+def _held(store: StateStore, job: JobRecord, ready: NDArray[np.bool_]) -> NDArray[np.bool_]:
+    """Return `Fleet.held`. As in a StatefulSet, an update waits until all are ready and a scale-down is over.
+
+    The first allocation that is not ready is not held, so that an update can repair a broken revision.
+    """
+    held = np.full(len(ready), not ready.all() or len(remaining_surplus(store, job)) > 0)
+    if not ready.all():
+        held[ready.argmin()] = False
+    return held
 
 
 def _tied(store: StateStore, job: JobRecord, leaving: NDArray[np.bool_]) -> NDArray[np.bool_] | None:

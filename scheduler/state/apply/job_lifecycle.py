@@ -311,6 +311,7 @@ def _put_version(
             job.status = replace(job.status, awaited=deployment.still_awaited(job, spec))
         job.version += 1
         job.put(spec)
+        deployment.change_strategy(store, job, before or spec, command.time_ms)
     else:
         deployment.revise(store, job, spec, index, command.time_ms, restarts=restarts)
     # the pending run may need this very change, so restart it with the new specification
@@ -380,7 +381,7 @@ def _traced_rules(job: JobRecord) -> dict[str, int]:
     """Return the rules for the job as a whole, for the trace."""
     spec, rules = job.spec, job.spec.batch
     if spec.workload.kind != "batch":
-        return {"ordered": 1} if spec.ordered else {}
+        return ({"ordered": 1} if spec.ordered else {}) | ({"recreates": job.revision_start} if spec.recreates else {})
     return {
         "revision": job.revision_start,
         "backoff_limit": spec.backoff_limit,

@@ -85,6 +85,8 @@ def check_source(store: StateStore, allocation: str, epoch: int) -> Rejection | 
     attempts, row = store.attempts, job.newest_row(ordinal)
     if row == NONE or attempts.epoch[row] != epoch or not attempts.is_ready(row):
         return "cannot-migrate", f"{allocation} cannot be migrated: it is not running and ready"
+    if attempts.version[row] < job.revision_start and job.spec.update.on_delete and not job.rollout.is_active:
+        return "cannot-migrate", f"{allocation} cannot be migrated: it runs an earlier revision (OnDelete)"
     if job.rollout.is_active or ordinal >= job.replicas or not job.is_current(attempts.version[row], epoch):
         return "migration-busy", f"{job.id} is being updated"
     if any(each.allocation.rpartition(".")[0] == job.id for each in store.migrations.active):

@@ -1,8 +1,9 @@
 """Apply the rules that concern a job as a whole: which allocations may start, and when a batch job has ended.
 
 `evaluations` looks at one allocation at a time. These rules reach it through `JobRecord.admitted`: only the ordinals
-below that number get attempts. `parallelism` and `OrderedReady` raise it step by step, and the end of a run lowers it
-to 0. A plan therefore needs no check of its own, because apply places only pending allocations.
+below that number get attempts. `parallelism` raises it step by step, and `OrderedReady` keeps it just above the first
+allocation that is not ready. It is 0 after the end of a run, and while `Recreate` waits for the old attempts. A plan
+therefore needs no check of its own, because apply places only pending allocations.
 
 `follow` runs after each command, once for each job that the command touched. It counts the allocations again with array
 operations. Counters would be cheaper, but scaling, preemption and new runs would each have to keep them right. Only the
@@ -21,9 +22,10 @@ from numpy.typing import NDArray
 from scheduler.model.batch import Outcome, SuccessRule
 from scheduler.model.commands import RollOut, RolloutTarget
 from scheduler.model.types import AllocationState, RestartPolicy
+from scheduler.state.pages import Int64s
 from scheduler.state.results import Change
 from scheduler.state.store import StateStore
-from scheduler.state.tables.allocations import IS_HOLDING, IS_LIVE, NONE, STATE_CODE
+from scheduler.state.tables.allocations import IS_LIVE, NONE, STATE_CODE
 from scheduler.state.tables.jobs import GangStatus, JobRecord, Progress, initial_progress
 
 TIMERS_PER_COMMAND: Final = 16
@@ -37,9 +39,11 @@ def follow(store: StateStore, index: int, now_ms: int) -> list[Change]:
         job = store.jobs.by_number.get(number)
         if job is None or job.stopped or job.quarantine or job.status.awaited:
             continue
-        if job.spec.ordered:
-            _start_in_order(store, job, now_ms)
-            _stop_in_order(store, job, index)
+        if job.spec.workload.kind != "batch":
+            _update(store, job, replace(job.progress, recreating=_is_recreating(store, job)), now_ms)
+            if job.spec.ordered:
+                _start_in_order(store, job, now_ms)
+                _stop_in_order(store, job, index)
         elif not job.replicas:
             _update(store, job, initial_progress(job.spec), now_ms)
         elif job.progress.outcome is None:
@@ -60,36 +64,58 @@ def _update(store: StateStore, job: JobRecord, progress: Progress, now_ms: int) 
     """Store a job's progress, and queue or dequeue the allocations that it affects."""
     if progress == job.progress:
         return
+    affects_all = progress.recreating != job.progress.recreating
     before, job.progress = job.admitted, progress
     store.jobs.save(job)
     first, last = sorted((before, job.admitted))
-    store.update_pending_many(job, np.arange(first, last))
+    store.update_pending_many(job, None if affects_all else np.arange(first, last))
     store.note_finished(job, now_ms)
 
 
+def _is_recreating(store: StateStore, job: JobRecord) -> bool:
+    """Return whether a `Recreate` update still waits for an attempt of an earlier revision."""
+    if not job.spec.recreates:
+        return False
+    attempts = store.attempts
+    rows = attempts.chains(job.newest)
+    return bool((attempts.awaited(rows) & (attempts.version.gather(rows) < job.revision_start)).any())
+
+
 def _start_in_order(store: StateStore, job: JobRecord, now_ms: int) -> None:
-    """Admit the next allocation once all earlier ones have been ready for `minReadySeconds`."""
-    admitted, since_ms = max(1, job.admitted), 0
-    rows = job.newest[:admitted]
-    if admitted < job.replicas and (rows != NONE).all():
-        ready_ms = store.attempts.ready_since_ms(rows)
-        since_ms = int(ready_ms.max()) if ready_ms.all() else 0
-    wait_ms = job.spec.update.ready_ms
-    if since_ms and (not wait_ms or since_ms + wait_ms <= now_ms):
-        _update(store, job, Progress(admitted + 1), now_ms)
-        if store.is_holding(job.newest_row(admitted)):  # it outlived a scale-down, and may be ready already
-            _update(store, job, Progress(admitted + 1, since_ms=since_ms), now_ms)
-    else:
-        _update(store, job, Progress(admitted, since_ms=since_ms), now_ms)
+    """Admit the allocations up to the first that has not been ready for `minReadySeconds`.
+
+    If all have been, `Progress.admitted` is one more than the replicas.
+    """
+    rows, wait_ms = job.replica_rows, job.spec.update.ready_ms
+    since_ms = np.zeros(job.replicas + 1, dtype=np.int64)
+    (tried,) = (rows != NONE).nonzero()
+    since_ms[tried] = store.attempts.ready_since_ms(rows[tried])
+    available = (since_ms > 0) & (since_ms + wait_ms <= now_ms) if wait_ms else since_ms > 0
+    first = int(available.argmin())
+    started = min(max(job.progress.started, first + 1), job.replicas)
+    progress = replace(job.progress, admitted=first + 1, since_ms=int(since_ms[first]), started=started)
+    _update(store, job, progress, now_ms)
+
+
+def remaining_surplus(store: StateStore, job: JobRecord) -> Int64s:
+    """Return the rows that a scale-down still has to stop or wait for, by ascending ordinal."""
+    rows = job.newest[job.replicas :]
+    rows = rows[rows != NONE]
+    remaining: Int64s = rows[store.attempts.awaited(rows)] if len(rows) else rows
+    return remaining
 
 
 def _stop_in_order(store: StateStore, job: JobRecord, index: int) -> None:
-    """Stop the highest surplus allocation. Those on lost nodes are not waited for."""
-    surplus = job.newest[job.replicas :]
-    (tried,) = (surplus != NONE).nonzero()
-    if len(tried):
-        holding = tried[IS_HOLDING[store.attempts.states(surplus[tried])]]
-        store.order_stops(job, job.replicas + int(holding.max(initial=0)), index)
+    """Stop the highest surplus allocation if all replicas are ready. Abandoned attempts are not waited for.
+
+    As in the StatefulSet controller, one that is not ready also waits for the other surplus allocations to be ready.
+    """
+    rows, first = remaining_surplus(store, job), job.replicas
+    if len(rows):
+        ready = store.attempts.ready_since_ms(rows) > 0
+        may_stop = job.progress.admitted > job.replicas and (ready[-1] or ready[:-1].all())
+        first = store.attempts.ordinal[int(rows[-1])] + (0 if may_stop else 1)
+    store.order_stops(job, first, index)
 
 
 def _follow_batch(store: StateStore, job: JobRecord, index: int, now_ms: int) -> list[Change]:
@@ -175,7 +201,7 @@ def _end_run(store: StateStore, job: JobRecord, outcome: Outcome, index: int, no
     return "roll", {"index": index, "job": job.id, "version": job.version, "phase": phase, "why": outcome.value}
 
 
-def describe(job: JobRecord) -> str:
+def describe(store: StateStore, job: JobRecord) -> str:
     """Say which rule has ended the job's run or holds back its allocations, or return ""."""
     progress, rules = job.progress, job.spec.batch
     if job.stopped:
@@ -192,8 +218,33 @@ def describe(job: JobRecord) -> str:
         return f"the job {'is complete' if progress.outcome.is_success else 'failed'} ({progress.outcome}): {why}"
     if progress.closed:
         return "a worker has succeeded, so no more are started"
+    if progress.recreating:
+        return "new allocations wait until all old ones have exited (Recreate)"
+    if job.spec.workload.kind != "batch":
+        return _describe_order(store, job) or _describe_kept(store, job)
     held = job.wanted - job.admitted
     if not held or job.awaits_first_run:
         return ""
-    why = "the earlier ones to be ready (OrderedReady)" if job.spec.ordered else f"parallelism: {rules.parallelism}"
-    return f"{held} of {job.wanted} allocations wait for {why}"
+    return f"{held} of {job.wanted} allocations wait for parallelism: {rules.parallelism}"
+
+
+def _describe_kept(store: StateStore, job: JobRecord) -> str:
+    if not job.status.kept_from:
+        return ""
+    rows = job.replica_rows[job.replica_rows != NONE]
+    old = np.count_nonzero(
+        IS_LIVE[store.attempts.states(rows)] & (store.attempts.version.gather(rows) < job.revision_start)
+    )
+    return f"{old} of {job.desired} allocations keep an earlier revision until `skerry job restart`" if old else ""
+
+
+def _describe_order(store: StateStore, job: JobRecord) -> str:
+    if not job.spec.ordered:
+        return ""
+    later = range(job.admitted, job.replicas)
+    held = sum(not store.is_live(job.newest_row(ordinal)) and ordinal not in job.pending for ordinal in later)
+    if held:
+        return f"{held} of {job.wanted} allocations wait for the earlier ones to be ready (OrderedReady)"
+    if len(remaining_surplus(store, job)):
+        return "each surplus allocation stops once the earlier ones are ready and the later ones exited (OrderedReady)"
+    return ""

@@ -285,12 +285,23 @@ class AttemptTable:
 
     def abandoned(self, newest: Int64s) -> list[int]:
         """Return the rows in these chains for which `is_abandoned` holds."""
-        found, rows = list[int](), newest[newest != NONE]
-        while len(rows):
-            found += filter(self.is_abandoned, rows[self.lost_index.gather(rows) > 0].tolist())
-            rows = self._previous.gather(rows) - 1
-            rows = rows[rows != NONE]
+        rows = self.chains(newest)
+        return list(filter(self.is_abandoned, rows[self.lost_index.gather(rows) > 0].tolist()))
+
+    def awaited(self, rows: Int64s) -> NDArray[np.bool_]:
+        """Return which attempts are live and not abandoned."""
+        found: NDArray[np.bool_] = IS_LIVE[self.states(rows)]
+        (lost,) = self.lost_index.gather(rows).nonzero()
+        found[lost] = [not self.is_abandoned(row) for row in rows[lost].tolist()]
         return found
+
+    def chains(self, newest: Int64s) -> Int64s:
+        """Return these rows and their retained predecessors, without `NONE`."""
+        generations = [newest[newest != NONE]]
+        while len(generations[-1]):
+            rows = self._previous.gather(generations[-1]) - 1
+            generations.append(rows[rows != NONE])
+        return np.concatenate(generations)
 
     def find(self, newest: int, epoch: int) -> int:
         """Return the row with this epoch in the chain that starts at `newest`, or `NONE`."""

@@ -135,6 +135,8 @@ class JobStatus(Struct, frozen=True, gc=False, array_like=True):
     """All allocations of this revision were ready at once, so it is a target for automatic rollbacks."""
     awaited: tuple[str, ...] = ()
     """The dependencies that the job waits for. Nothing is placed until this is empty."""
+    kept_from: int = 0
+    """With `OnDelete`, the first version whose attempts are not replaced. 0 if that is the revision's own."""
 
 
 class RolloutProgress(Struct, frozen=True, gc=False, array_like=True):
@@ -176,20 +178,24 @@ class GangStatus(Struct, frozen=True, gc=False, array_like=True):
 
 
 class Progress(Struct, frozen=True, gc=False, array_like=True):
-    """How far the current run of a batch job, or the start of an ordered service, has come. See `apply.progress`."""
+    """How far the current run of a batch job, or the start of a service, has come. See `apply.progress`."""
 
     admitted: int = 0
-    """With `parallelism` or in an ordered service, only the ordinals below this get attempts."""
+    """With `parallelism` or in an ordered service, only the ordinals below this get attempts. See also `started`."""
     failures: int = 0
     """The failed attempts that count towards a batch job's `backoffLimit`."""
     fatal: bool = False
     """A failure has matched a `FailJob` rule."""
     since_ms: int = 0
-    """Since when a run with a timeout is active, or all admitted allocations of a service are ready. Otherwise 0."""
+    """Since when a run with a timeout is active, or the allocation that an ordered service waits for is ready, or 0."""
     closed: bool = False
     """An allocation of a work queue has succeeded."""
     outcome: Outcome | None = None
     """The rule that ended the run. It stays None if every allocation just finishes."""
+    started: int = 0
+    """In an ordered service, the ordinals below this have been admitted before. They restart without waiting."""
+    recreating: bool = False
+    """A `Recreate` update waits for the attempts of earlier revisions to end."""
 
 
 def initial_progress(spec: ResolvedJob) -> Progress:
@@ -370,7 +376,7 @@ class JobRecord(Struct, eq=False, gc=False):
     @property
     def admitted(self) -> int:
         """How many of the `wanted` allocations, from ordinal 0 on, may get attempts now."""
-        if self.progress.closed or self.progress.outcome:
+        if self.progress.closed or self.progress.outcome or self.progress.recreating:
             return 0
         is_limited = self.spec.ordered or self.spec.batch.parallelism
         return min(self.progress.admitted, self.wanted) if is_limited else self.wanted
@@ -444,9 +450,14 @@ class JobRecord(Struct, eq=False, gc=False):
         """Whether the current run of a gang was stopped because a member failed permanently."""
         return self.gang_status.failed_index > self.runs.start_index
 
+    @property
+    def current_from(self) -> int:
+        """The first version whose attempts count as current: that of the revision, or an earlier one with OnDelete."""
+        return self.status.kept_from or self.revision_start
+
     def is_current(self, version: int, epoch: int) -> bool:
-        """Return whether an attempt with this version and epoch belongs to the current revision and run."""
-        return version >= self.revision_start and epoch > self.runs.start_index
+        """Return whether an attempt with this version and epoch belongs to a current revision and the current run."""
+        return version >= self.current_from and epoch > self.runs.start_index
 
     @property
     def feasibility_key(self) -> Hashable:
@@ -622,12 +633,14 @@ class JobTable:
             record.progress,
         )
         self._update_indexes(record)
-        if record.spec.workload.kind == "batch" or record.spec.ordered:
+        if record.spec.workload.kind == "batch" or (record.spec.recreates and record.live):
             self.touched[record.number] = None
+        else:
+            self.touch(record)
 
     def touch(self, record: JobRecord) -> None:
         """Note that an attempt or a timer of the job has changed, in case its `Progress` depends on that."""
-        if record.spec.ordered or record.progress.since_ms or record.counts_allocations:
+        if record.spec.ordered or record.progress.since_ms or record.progress.recreating or record.counts_allocations:
             self.touched[record.number] = None
 
     def remember(self, record: JobRecord, request_id: str, request: AcceptedRequest) -> None:

@@ -76,7 +76,7 @@ class Job(Applied, frozen=True, tag="job"):
     priority: int = 0
     estimate_ms: int = 0
     rules: dict[str, int] = {}
-    """The rules for a batch job as a whole, such as `parallelism`, or `ordered` for a service that starts in order."""
+    """The rules for a job as a whole, such as `parallelism`, `ordered`, or `recreates` with the revision's version."""
     system: bool = False
     rows: int = 0
     """The attempt rows that remain after a collection."""

@@ -32,7 +32,7 @@ from raft.core import quorum
 from scheduler.model.pins import NO_PINS
 from scheduler.model.types import ResolvedJob
 from scheduler.replication import proposals
-from scheduler.state.apply import applications, pinning, plan_apply
+from scheduler.state.apply import pinning, plan_apply
 from scheduler.state.store import StateStore
 from tests.support.budget import sample
 
@@ -56,6 +56,8 @@ QUICK = (
     "priority-forgotten",
     "backoff-limit-ignored",
     "start-order-ignored",
+    "replacement-order-ignored",
+    "recreate-overlaps",
 )
 SEEDS_MAX = 25
 
@@ -107,10 +109,9 @@ def test_overwrite_that_is_repeated_after_an_unknown_outcome_is_caught(monkeypat
     assert [failure.checker for failure in failures] == ["resources-readable"]
 
 
-def test_application_that_takes_over_a_foreign_object_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(applications, "exists_without_owner", lambda store, member: False)
+def test_application_that_takes_over_a_foreign_object_is_caught() -> None:
     seeds = [seed for seed in range(100) if draw_applications(draw_profile(seed))]
-    assert "application-ownership" in _violated(seeds)
+    assert "application-ownership" in _violated(seeds, "foreign-object-taken-over")
 
 
 @pytest.mark.soak

@@ -8,6 +8,7 @@ from click.testing import CliRunner
 
 from chaos.checkers import CHECKERS
 from chaos.errors import BreakUnknown
+from chaos.fuzz.workloads import applications
 from chaos.mutations import MUTATIONS, apply_mutations, find_mutations, mutate_process, resolve_target
 from cluster.telemetry.trace import PROCESS_META
 from scheduler.model.agent_protocol import Assignment, Desired, StopOrder
@@ -41,7 +42,7 @@ def test_mutation_has_the_signature_of_the_function_it_replaces(name):
 
 @pytest.mark.parametrize("name", sorted(MUTATIONS))
 def test_every_mutation_names_a_known_checker(name):
-    assert MUTATIONS[name].checker in CHECKERS
+    assert MUTATIONS[name].checker in (*CHECKERS, applications.CHECKER)
 
 
 @pytest.mark.usefixtures("unbroken")

@@ -19,6 +19,7 @@ from skerry.cli.main import run
 
 EXAMPLE = Path(__file__).parents[4] / "examples" / "kubernetes.yaml"
 CLAIM = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}
+ON_DELETE = {"strategy": {"type": "OnDelete", "rollingUpdate": {"maxUnavailable": 1}}}
 
 
 def manifest(kind: str, spec: Any = None, pod: Any = None, container: Any = None) -> dict[str, Any]:
@@ -176,6 +177,9 @@ def test_only_a_headless_service_may_have_no_ports() -> None:
             manifest("Job", {"podFailurePolicy": {"rules": [IGNORE_DISRUPTIONS]}}, {"restartPolicy": "Never"}),
             {"podFailurePolicy": {"rules": [IGNORE_DISRUPTIONS]}},
         ),
+        (manifest("ReplicationController"), ON_DELETE),
+        (manifest("StatefulSet", {"updateStrategy": {"type": "OnDelete"}}), ON_DELETE),
+        (manifest("DaemonSet", {"updateStrategy": {"type": "OnDelete"}}), ON_DELETE),
         (manifest("StatefulSet"), {"podManagementPolicy": "OrderedReady"}),
         (manifest("Pod", {"priorityClassName": "system-node-critical"}), {"priority": 1_000_000_000}),
         (
@@ -401,7 +405,10 @@ CUSTOM_CONDITION = {"rules": [{"action": "FailJob", "onPodConditions": [{"type":
             json.dumps(manifest("Job", {"podFailurePolicy": CUSTOM_CONDITION}, {"restartPolicy": "Never"})),
             "the only condition is DisruptionTarget",
         ),
-        ("{name: web, command: [sleep], strategy: {type: Blue}}", "use RollingUpdate (the default) or Recreate"),
+        (
+            "{name: web, command: [sleep], strategy: {type: Blue}}",
+            "use RollingUpdate (the default), Recreate or OnDelete",
+        ),
     ],
 )
 def test_error_in_a_single_file_says_what_to_correct(

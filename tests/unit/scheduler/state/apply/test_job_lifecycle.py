@@ -30,7 +30,8 @@ def test_new_job_has_version_one_and_all_allocations_pending() -> None:
     assert (done.ok, done.job, done.version, done.outcome, done.index) == (True, "default/web", 1, "created", 2)
     assert waiting(world) == ["default/web.0", "default/web.1", "default/web.2"]
     fields = {"do": "submit", "index": 2, "job": "default/web", "version": 1, "request_id": "r1", "outcome": "created"}
-    assert done.changes == (("job", fields | {"timestamp_us": done.timestamp_us, "replicas": 3}),)
+    more = {"timestamp_us": done.timestamp_us, "replicas": 3, "rules": {"recreates": 1}}
+    assert done.changes == (("job", fields | more),)
 
 
 def test_the_same_request_id_again_gets_the_first_result_and_changes_nothing() -> None:
@@ -150,7 +151,7 @@ def test_scaling_down_and_up_replaces_the_stopped_allocation_after_its_exit() ->
     assert waiting(world) == ["default/web.1"]
 
 
-def test_new_revision_stops_old_attempts_and_replaces_each_after_its_exit() -> None:
+def test_new_revision_stops_old_attempts_and_replaces_them_after_their_exits() -> None:
     world = World("a1")
     world.submit(job(replicas=2))
     world.schedule()
@@ -159,14 +160,13 @@ def test_new_revision_stops_old_attempts_and_replaces_each_after_its_exit() -> N
     assert [world.state_of(f"default/web.{n}") for n in range(2)] == ["stopping", "stopping"]
     assert waiting(world) == []
     world.ends("default/web.1")
-    assert waiting(world) == ["default/web.1"]
+    assert waiting(world) == []
+    assert [stop.allocation for stop in world.state.desired_for("a1")[1]] == ["default/web.0"]
+    world.ends("default/web.0")
     world.schedule()
     assert world.formatted("default/web.1").attempt == 2
-    assignments, stops = world.state.desired_for("a1")
-    assert [(item.allocation, item.workload.task.command) for item in assignments] == [
-        ("default/web.1", ("/bin/other",))
-    ]
-    assert [stop.allocation for stop in stops] == ["default/web.0"]
+    assignments, _ = world.state.desired_for("a1")
+    assert [item.workload.task.command for item in assignments] == [("/bin/other",)] * 2
 
 
 def test_new_revision_resets_failure_counts() -> None:
@@ -221,7 +221,8 @@ def test_a_stopped_job_submitted_again_waits_for_the_exits_of_its_old_attempts()
     assert (again.outcome, again.version) == ("replaced", 2)
     assert waiting(world) == []
     world.ends("default/web.0")
-    assert waiting(world) == ["default/web.0"]
+    world.ends("default/web.1")
+    assert waiting(world) == ["default/web.0", "default/web.1"]
 
 
 def test_invalid_command_is_rejected_identically_on_every_replica() -> None:

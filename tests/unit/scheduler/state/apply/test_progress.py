@@ -11,19 +11,25 @@ from chaos.checkers import CHECKERS
 from chaos.fuzz.oracles.progress import check_progress
 from chaos.fuzz.oracles.restarts import check_restarts
 from chaos.fuzz.workloads.job_fields import batch_rules
+from chaos.mutations import MUTATIONS, resolve_target
 from chaos.trace.events import Event, Trace
 from scheduler.errors import JobFileError
+from scheduler.explain.placement import explain
 from scheduler.fsm import FSM
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.model import commands
+from scheduler.model.proportions import scaled
 from scheduler.model.types import ContainerStatus, Exit
 from scheduler.state.apply import progress
-from scheduler.state.apply.deployment import rollout_due
+from scheduler.state.apply.deployment import REVISIONS_KEPT, rollout_due
 from tests.support.scheduler_world import BAD, LOST, NODE_FAULT, OK, OOM, STOPPED, World
 
 JOB = "default/web"
 INDEXED = {"completionMode": "Indexed"}
 ORDERED = {"kind": "service", "podManagementPolicy": "OrderedReady", "minReadySeconds": 0}
+RECREATE = {"kind": "service", "strategy": {"type": "Recreate"}}
+ON_DELETE = {"kind": "service", "strategy": {"type": "OnDelete"}, "minReadySeconds": 0}
+APART = {"ports": [{"containerPort": 80, "hostPort": 8080}]}
 
 
 def exited(code: int) -> Exit:
@@ -74,6 +80,15 @@ class Cluster(World):
     def end(self, end: Exit, *ordinals: int) -> None:
         for ordinal in ordinals:
             self.ends(f"{JOB}.{ordinal}", end)
+
+    @property
+    def versions(self) -> list[int]:
+        store = self.state.store
+        return store.attempts.version.gather(store.jobs.by_id[JOB].replica_rows).tolist()
+
+    @property
+    def waits_for(self) -> str:
+        return progress.describe(self.state.store, self.state.store.jobs.by_id[JOB])
 
     @property
     def result(self) -> tuple[str, str | None]:
@@ -267,6 +282,160 @@ def test_ordered_service_starts_upwards_and_is_updated_and_scaled_down_from_the_
     assert cluster.start() == [0]
 
 
+def ordered_cluster(replicas: int, **fields: Any) -> Cluster:
+    cluster = Cluster(replicas=replicas, **ORDERED | fields)
+    for _ in range(replicas):
+        cluster.start()
+    return cluster
+
+
+def test_ordered_replacement_waits_for_earlier_allocations_but_a_restart_does_not() -> None:
+    cluster = ordered_cluster(3)
+    cluster.change(env={"VERSION": "2"})
+    cluster.end(BAD, 0, 1)
+    cluster.end(STOPPED, 2)
+    cluster.schedule()
+    assert cluster.ordinals("placed") == [0, 1]
+    assert "1 of 3 allocations wait for the earlier ones" in cluster.waits_for
+    assert [cluster.start(), cluster.start()] == [[0, 1], [0, 1, 2]]
+
+
+def test_ordered_service_that_was_stopped_starts_in_order_again() -> None:
+    cluster = ordered_cluster(2)
+    cluster.end(BAD, 1)
+    cluster.apply(commands.StopJob("default", "web", "stop", cluster.now_ms))
+    cluster.end(STOPPED, 0)
+    cluster.change()
+    assert cluster.start(60_000) == [0]
+
+
+def test_ordered_scale_down_waits_for_the_remaining_allocations_and_an_update_for_the_scale_down() -> None:
+    cluster = ordered_cluster(4)
+    cluster.end(BAD, 0)
+    cluster.change(replicas=2)
+    assert cluster.ordinals("stopping") == []
+    assert "surplus allocation stops once" in cluster.waits_for
+    cluster.start(1_000)
+    cluster.change(env={"VERSION": "2"})
+    for ordinal in (3, 2, 1):
+        cluster.start()
+        assert cluster.ordinals("stopping") == [ordinal]
+        cluster.end(STOPPED, ordinal)
+
+
+def test_ordered_update_replaces_only_the_first_allocation_that_is_not_ready() -> None:
+    cluster = ordered_cluster(3)
+    cluster.end(BAD, 0, 1, 2)
+    cluster.now_ms += 1_000
+    cluster.schedule()
+    cluster.change(env={"VERSION": "2"})
+    assert (cluster.ordinals("stopping"), cluster.ordinals("placed")) == ([0], [1, 2])
+
+
+def test_ordered_scale_down_waits_for_a_lost_node_until_it_returns() -> None:
+    cluster = ordered_cluster(2, on_disconnect="keep", **APART)
+    cluster.change(replicas=0)
+    cluster.lose(node := cluster.formatted(f"{JOB}.1").node)
+    assert cluster.ordinals("running") == [0]
+    cluster.register(node)
+    cluster.end(LOST, 1)
+    assert cluster.ordinals("stopping") == [0]
+
+
+def test_ordered_service_replaces_an_allocation_on_a_lost_node_without_waiting() -> None:
+    cluster = ordered_cluster(2, **APART)
+    cluster.end(BAD, 0)
+    cluster.lose(cluster.formatted(f"{JOB}.1").node)
+    assert 1 in cluster.state.store.jobs.by_id[JOB].pending
+
+
+@pytest.mark.parametrize("kind", [{"kind": "service", "replicas": 2}, {"kind": "system"}])
+def test_recreate_starts_nothing_until_all_old_attempts_have_exited(kind: dict[str, Any]) -> None:
+    cluster = Cluster(**RECREATE | kind)
+    cluster.start()
+    cluster.change(env={"VERSION": "2"})
+    cluster.end(STOPPED, 0)
+    assert (cluster.start(), cluster.result[0]) == ([], "starting")
+    assert "(Recreate)" in cluster.waits_for
+    cluster.end(STOPPED, 1)
+    assert cluster.start() == [0, 1]
+
+
+@pytest.mark.parametrize(("policy", "running"), [("replace", [0]), ("keep", [])])
+def test_recreate_waits_for_a_surplus_attempt_on_a_lost_node_only_with_keep(policy: str, running: list[int]) -> None:
+    cluster = Cluster(replicas=2, on_disconnect=policy, **RECREATE | APART)
+    cluster.start()
+    cluster.change(env={"VERSION": "2"}, replicas=1)
+    cluster.end(STOPPED, 0)
+    assert cluster.start() == []
+    cluster.lose(node := cluster.formatted(f"{JOB}.1").node)
+    assert cluster.start() == running
+    cluster.register(node)
+    cluster.end(LOST, 1)
+    assert cluster.start() == [0]
+
+
+def test_on_delete_uses_a_change_only_for_new_allocations_until_a_restart() -> None:
+    cluster = Cluster(replicas=2, **ON_DELETE)
+    cluster.start()
+    cluster.change(env={"VERSION": "2"}, replicas=3)
+    assert (cluster.start(), cluster.versions) == ([0, 1, 2], [1, 1, 2])
+    assert "2 of 3 allocations keep an earlier revision" in explain(cluster.state, JOB, cluster.now_ms).reason
+    cluster.apply(commands.RestartJob("default", "web", "again", cluster.now_ms))
+    for ordinal in range(3):
+        cluster.start()
+        assert cluster.ordinals("stopping") == [ordinal]
+        cluster.end(STOPPED, ordinal)
+        cluster.start()
+    assert cluster.versions == [3, 3, 3]
+
+
+@pytest.mark.parametrize(
+    ("change", "version"), [({"env": {"VERSION": "2"}}, 1), ({"resources": {"requests": {"cpu": "7m"}}}, 2)]
+)
+def test_on_delete_restart_keeps_its_revision_if_it_holds_the_same(change: dict[str, Any], version: int) -> None:
+    cluster = Cluster(**ON_DELETE)
+    cluster.start()
+    cluster.change(**change)
+    cluster.end(BAD, 0)
+    assert (cluster.start(), cluster.start(1_000), cluster.versions) == ([], [0], [version])
+
+
+def test_on_delete_needs_upgraded_replicas() -> None:
+    spec = resolve_object({"name": "web", "command": ["/bin/true"]} | ON_DELETE)
+    assert commands.version_of(commands.SubmitJob(spec, "", -1, 0)) == commands.ON_DELETE_VERSION
+
+
+def test_on_delete_keeps_a_revision_in_the_history_while_it_runs() -> None:
+    cluster = Cluster(**ON_DELETE)
+    cluster.start()
+    for version in range(REVISIONS_KEPT + 3):
+        cluster.change(env={"VERSION": str(version)})
+    assert (cluster.start(), cluster.versions) == ([0], [1])
+
+
+def test_leaving_on_delete_rolls_the_change_out_and_returning_to_it_ends_the_rollout() -> None:
+    cluster = Cluster(replicas=2, **ON_DELETE)
+    cluster.start()
+    cluster.change(env={"VERSION": "2"})
+    cluster.change(strategy={"type": "RollingUpdate"})
+    assert cluster.start() == [1]
+    cluster.change(strategy={"type": "OnDelete"})
+    cluster.end(STOPPED, 0)
+    assert (cluster.start(), cluster.start(), cluster.versions) == ([0, 1], [0, 1], [4, 1])
+
+
+@pytest.mark.parametrize(("kind", "unavailable_max"), [("service", 2), ("system", 3)])
+def test_percentage_of_unavailable_allocations_rounds_up_only_in_a_system_job(kind: str, unavailable_max: int) -> None:
+    file = {
+        "name": "web",
+        "kind": kind,
+        "command": ["/bin/true"],
+        "strategy": {"rollingUpdate": {"maxUnavailable": "25%"}},
+    }
+    assert scaled(resolve_object(file), 10).update.unavailable_max == unavailable_max
+
+
 @pytest.mark.parametrize(
     ("fields", "named"),
     [
@@ -291,6 +460,9 @@ def test_ordered_service_starts_upwards_and_is_updated_and_scaled_down_from_the_
         ),
         ({"successPolicy": {"rules": [{"succeededCount": 2}]}, **INDEXED}, "successPolicy.rules[0].succeededCount"),
         ({"podManagementPolicy": "OrderedReady"}, "podManagementPolicy"),
+        (ON_DELETE | {"gang": True}, "strategy.type"),
+        (ON_DELETE | {"consistency": "available"}, "strategy.type"),
+        (ON_DELETE | {"strategy": {"type": "OnDelete", "canary": 1}}, "strategy.canary"),
         (ORDERED | {"strategy": {"rollingUpdate": {"maxSurge": 1}}}, "podManagementPolicy"),
     ],
 )
@@ -303,7 +475,9 @@ def test_rule_that_cannot_be_honoured_is_refused_by_name(fields: dict[str, Any],
 def random_history(seed: int) -> str:
     """Return the first problem in a history of exits, losses and changes. A restored state must always be equal."""
     rng = Random(seed)
-    rules = ORDERED | {"minReadySeconds": rng.randint(0, 1)} if seed % 4 == 0 else batch_rules(rng)
+    in_pairs = {"minReadySeconds": rng.randint(0, 1), "strategy": {"rollingUpdate": {"maxUnavailable": 2}}}
+    services = (ORDERED | in_pairs, RECREATE, ORDERED | ON_DELETE, ORDERED | RECREATE)
+    rules = services[seed // 2 % len(services)] if seed % 2 == 0 else batch_rules(rng)
     cluster = Cluster(
         replicas=rng.choice((3, 5, 40)), resources={"requests": {"cpu": "1m", "memory": "1Mi", "pids": 1}}, **rules
     )
@@ -322,7 +496,7 @@ def random_history(seed: int) -> str:
             cluster.end(LOST, *cluster.ordinals("unknown"))
         elif running := cluster.ordinals("running"):
             cluster.end(rng.choice((OK, OK, OK, BAD, exited(2), NODE_FAULT)), rng.choice(running))
-        cluster.end(STOPPED, *cluster.ordinals("stopping"))
+        cluster.end(STOPPED, *cluster.ordinals("stopping")[rng.randint(0, 1) :])
         cluster.start(rng.choice((0, 1_000, 3_000)))
         state, restored = cluster.state, FSM()
         restored.restore(state.index, state.term, state.freeze().chunks())
@@ -337,7 +511,7 @@ def random_history(seed: int) -> str:
 
 
 def test_random_histories_keep_the_rules() -> None:
-    assert [problem for seed in range(12) if (problem := random_history(seed))] == []
+    assert [problem for seed in range(16) if (problem := random_history(seed))] == []
 
 
 @pytest.mark.parametrize(
@@ -346,3 +520,20 @@ def test_random_histories_keep_the_rules() -> None:
 def test_oracle_detects_a_job_that_is_stuck(monkeypatch: pytest.MonkeyPatch, rule: str, problem: str) -> None:
     monkeypatch.setattr(progress, rule, lambda *_: [])
     assert any(problem in random_history(seed) for seed in range(12))
+
+
+@pytest.mark.parametrize(
+    ("name", "problem"), [("replacement-order-ignored", "was replaced while"), ("recreate-overlaps", "had exited")]
+)
+def test_checker_detects_an_early_replacement(monkeypatch: pytest.MonkeyPatch, name: str, problem: str) -> None:
+    monkeypatch.setattr(*resolve_target(MUTATIONS[name]), MUTATIONS[name].replacement)
+    in_pairs = {"strategy": {"rollingUpdate": {"maxUnavailable": 2}}}
+    cluster = Cluster(replicas=2, **RECREATE if name == "recreate-overlaps" else ORDERED | in_pairs)
+    cluster.start()
+    cluster.start()
+    cluster.change(env={"VERSION": "2"})
+    cluster.end(STOPPED, 1)
+    if name != "recreate-overlaps":
+        cluster.end(STOPPED, 0)
+    cluster.start()
+    assert problem in CHECKERS["start-order"](Trace(cluster.events)).detail
