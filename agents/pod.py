@@ -1,9 +1,9 @@
 """Supervise a *pod*: an attempt in which several containers run at the same time.
 
-The attempt's own process only sleeps and holds the network, like the pause container of Kubernetes. Each container is a
-further record in the sandboxer (see `agents.containers`), which stops it with the pod and announces the pod's exit
-last. The agent sums up the containers in the pod's health, and gives the pod its exit status. The reconciler, the lease
-and the cluster thus see one attempt, as they do for a single container.
+The attempt's own process only sleeps and holds the network and IPC, like the pause container of Kubernetes. Each
+container is a further record in the sandboxer (see `agents.containers`), which stops it with the pod and announces the
+pod's exit last. The agent sums up the containers in the pod's health, and gives the pod its exit status. The
+reconciler, the lease and the cluster thus see one attempt, as they do for a single container.
 
 The simpler design makes the main container the attempt and the others its dependants. It cannot restart the main
 container without ending the attempt, and so without stopping the others.

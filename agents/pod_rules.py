@@ -6,7 +6,8 @@ Everything follows from the sandboxer's records, so a restarted agent continues 
    passed its startup probe, and any other container until its `postStart` hook has finished.
 2. A sidecar is always restarted. The other containers follow the job's restart policy, with the cluster's backoff.
 3. The pod ends when its regular containers have exited for good. It has failed if any of them has.
-4. The pod fails early if a container cannot be started, or if the failures exceed the job's `backoffLimit`.
+4. The pod fails early if a container's first start fails, or if the failures exceed the job's `backoffLimit`. A restart
+   that fails counts as a run that failed.
 5. A crash loop ends the pod if no regular container is running or has exited for good. The node may be the cause, and
    only the cluster can try another one, where all containers run again.
 """
@@ -36,7 +37,7 @@ from scheduler.model.lifecycle import (
 from scheduler.model.task import Container, InitContainer, runs_to_completion
 from scheduler.model.types import AllocationState, ContainerStatus, Exit, ExitReason
 
-_FATAL: Final = (ExitReason.START_FAILED, ExitReason.NODE_FAULT, ExitReason.EVICTED)
+_FATAL: Final = (ExitReason.NODE_FAULT, ExitReason.EVICTED)
 """The exits that another run in this pod would not help with."""
 
 
@@ -116,7 +117,8 @@ def members_of(assignment: Assignment, records: Mapping[str, WorkloadRecord], no
                 wants_restart = should_restart(assignment.restart_policy, ended, 0, -1)
             if wants_restart:
                 counts = ended is AllocationState.FAILED and not isinstance(container, InitContainer)
-                is_stable = now_unix_ms - record.started_unix_ms >= STABLE_AFTER_MS
+                has_run = record.exit.reason != ExitReason.START_FAILED  # otherwise it may have no start time
+                is_stable = has_run and now_unix_ms - record.started_unix_ms >= STABLE_AFTER_MS
                 streak = 1 if is_stable or record.exit.reason == ExitReason.KILLED else history.streak + 1
                 history = History(history.failures + counts, streak, replace(record.exit, detail=""))
         members.append(Member(name, record_name, container, record, ended, wants_restart, history))
@@ -130,7 +132,8 @@ def deciding_member(members: list[Member], retries: int) -> Member | None:
     for member in members:
         if member.record is None or member.record.exit is None:
             continue
-        if member.record.exit.reason in _FATAL:
+        reason = member.record.exit.reason
+        if reason in _FATAL or (reason == ExitReason.START_FAILED and not member.record.restarts):
             return member
         if runs_to_completion(member.container) and member.ended is not AllocationState.COMPLETE:
             return member

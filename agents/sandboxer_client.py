@@ -33,7 +33,7 @@ from scheduler.model.agent_protocol import Assignment
 from scheduler.model.drivers import PROCESS, WASM
 from scheduler.model.provisional import is_provisional
 from scheduler.model.task import Task, is_pod
-from scheduler.model.types import Exit
+from scheduler.model.types import Exit, RestartPolicy
 from skerry.base.errors import SkerryError
 
 READS_PER_WAKE = 64
@@ -432,9 +432,20 @@ def spec_of(assignment: Assignment, generation: int = 0, launch: Launch | None =
         "mounts": [dataclasses.asdict(mount) for mount in launch.mounts],
         **({"confidential": True} if launch.secret_variables else {}),
         "checks": "" if container is POD else encode_checks(workload, container),
-        **({"is_pod": True, **_shared_of(assignment)} if container is POD else {}),
+        **(_pod_fields(assignment) if container is POD else {}),
         **launch.spec,
         **_stop_signal_of(launch),
+    }
+
+
+def _pod_fields(assignment: Assignment) -> dict[str, Any]:
+    """Return the fields that mark a pod, and that let the sandboxer tell without an agent whether it has finished."""
+    policy, others = assignment.restart_policy, [each.name for each in assignment.workload.task.containers]
+    return {
+        "is_pod": True,
+        **_shared_of(assignment),
+        "awaited": "" if policy is RestartPolicy.ALWAYS else " ".join((protocol.MAIN, *others)),
+        "retries": 0 if policy is RestartPolicy.NEVER else assignment.retries,
     }
 
 

@@ -120,6 +120,8 @@ def meta_from_record(record: Record) -> AttemptMeta:
         oom_limit_bytes=int(record.get("ol", 0)),
         priority=int(record.get("op", 0)),
         is_pod=bool(record.get("is_pod")),
+        awaited=tuple(record.get("awaited", ())),
+        retries=int(record.get("retries", 0)),
         pod=str(record.get("pod", "")),
         restarts=int(record.get("restarts", 0)),
         history=str(record.get("history", "")),

@@ -19,17 +19,19 @@
 6. A workload that a migration paused is resumed only if it was not stopped, and only under the same lease rule.
 7. A container of a pod starts only while the pod runs, and is stopped with it. The pod's exit is announced after the
    exits of all its containers. The pod is thus their fence, and a container that has exited may be started again.
+8. A pod whose containers have finished reports their exit, also if it is lost before an agent has seen them finish.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 from enum import Enum
 from typing import Any, Final, cast
 
 from agents.sandboxer import events, fence
 from agents.sandboxer.fence import Lease
+from agents.sandboxer.protocol import join_name
 from agents.sandboxer.records import ClientRecord, ExitFields, HealthFields, HealthRecord, MetaRecord
 from agents.sandboxer.spec import STOP, AttemptMeta, Key, Spec, fence_scope
 
@@ -39,6 +41,8 @@ MS_NS: Final = 1_000_000
 KILL_REPEAT_NS: Final = 1_000 * MS_NS
 EXITED_MAX: Final = 4096
 """Maximum exited records kept if the agent never forgets them. The oldest are dropped first."""
+OWN_EXITS: Final = ("exited", "signaled", "oom", events.UNHEALTHY)
+"""The exit reasons of a container that its pod's stop did not cause."""
 
 
 class AttemptState(Enum):
@@ -188,7 +192,7 @@ def meta_to_record(meta: AttemptMeta) -> MetaRecord:
     if meta.checks:
         record["c"] = meta.checks
     if meta.is_pod:
-        record["is_pod"] = True
+        record["is_pod"], record["awaited"], record["retries"] = True, list(meta.awaited), meta.retries
     if meta.pod:
         record["pod"], record["restarts"], record["history"] = meta.pod, meta.restarts, meta.history
     return record
@@ -619,7 +623,26 @@ class SandboxCore:
         attempt.reason = exit_reason(attempt)
         return [events.Kill(attempt.meta.key), *self._stop_containers(attempt, attempt.meta.grace_ms, now_ns)]
 
+    def _outcome(self, pod: AttemptMeta) -> ExitFields | None:
+        """Return the exit that the agent would have stored for a pod whose containers have all finished, or None."""
+        exits, restarts = [], 0
+        for name in pod.awaited:
+            container = self._find((join_name(pod.allocation, name), pod.epoch))
+            if container is None or container.reason not in OWN_EXITS:
+                return None
+            end = exit_fields(container)
+            end["detail"] = ": ".join(filter(None, (f"container {name.lstrip('.')}", end["detail"])))
+            exits.append(end)
+            restarts += container.meta.restarts
+        failed = [end for end in exits if (end["reason"], end["code"]) != ("exited", 0)]
+        if not exits or (failed and not 0 <= pod.retries < restarts + len(failed)):
+            return None
+        return (failed or exits)[0]
+
     def _finish_attempt(self, attempt: Attempt) -> list[events.Effect]:
+        if (outcome := self._outcome(attempt.meta)) is not None:
+            health = attempt.health or events.Health(started=True, ready=False)
+            attempt.health = replace(health, outcome=health.outcome or outcome)
         if attempt.state is not AttemptState.DRAINING:
             attempt.reason = exit_reason(attempt)
         attempt.state = AttemptState.EXITED

@@ -81,6 +81,8 @@ class MetaRecord(TypedDict):
     op: int
     c: NotRequired[str]
     is_pod: NotRequired[bool]
+    awaited: NotRequired[list[str]]
+    retries: NotRequired[int]
     pod: NotRequired[str]
     restarts: NotRequired[int]
     history: NotRequired[str]

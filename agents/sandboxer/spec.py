@@ -58,6 +58,10 @@ def fence_scope(allocation: str, epoch: int) -> str:
     return allocation if epoch < PROVISIONAL_BASE else f"{allocation}@{epoch}"
 
 
+_MAY_CHANGE: Final = ("priority", "retries")
+"""The fields that may differ when a start is repeated."""
+
+
 class BadSpec(ValueError):
     """A request or workload spec is invalid."""
 
@@ -86,6 +90,10 @@ class AttemptMeta:
     priority: int = 0
     is_pod: bool = False
     """Whether it runs no command, and only holds the network of its containers."""
+    awaited: tuple[str, ...] = ()
+    """For a pod that can finish: the containers whose exits finish it."""
+    retries: int = 0
+    """How many failures of those containers the agent retries, or -1 for any number."""
     pod: str = ""
     """The allocation whose attempt of the same epoch it is a container of, or ""."""
     restarts: int = 0
@@ -237,12 +245,14 @@ def parse(fields: Any) -> Spec:
         job=_text(fields, "job"),
         grace_ms=round(task.termination_grace_period_seconds * 1000),
         on_disconnect=on_disconnect,
-        digest=_digest({name: value for name, value in fields.items() if name != "priority"}),  # it may change
+        digest=_digest({name: value for name, value in fields.items() if name not in _MAY_CHANGE}),
         oom_limit_bytes=memory_bytes or memory_request_bytes,
         priority=parse_integer({**defaults, **fields}, "priority", -PRIORITY_MAX, PRIORITY_MAX),
         active_deadline_ms=round((task.active_deadline_seconds or 0) * 1000),
         checks=parse_stored(fields, "checks"),
         is_pod=bool(fields.get("is_pod")),
+        awaited=tuple(parse_stored(fields, "awaited").split()),
+        retries=parse_integer({"retries": 0, **fields}, "retries", -1, EPOCH_MAX),
         pod=_text({"pod": "", **fields}, "pod"),
         restarts=parse_integer({"restarts": 0, **fields}, "restarts", 0, EPOCH_MAX),
         history=parse_stored(fields, "history"),

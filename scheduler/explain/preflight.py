@@ -33,7 +33,7 @@ _REMOVED_FIRST: Final = ("route", "job", "service")
 
 
 class Intent(Struct, frozen=True, kw_only=True):
-    """What a request asks for.
+    """The objects that one request creates, updates and removes.
 
     Attributes:
         application: The ID of the application, or "" if the objects are to join none.

@@ -66,19 +66,16 @@ def _matches(requirement: Requirement, value: str) -> bool:
     return number is not None and (number > bound if requirement.operator == "Gt" else number < bound)
 
 
-def _required_terms(spec: JobSpec, nodes: NodeAffinity) -> tuple[NodeTerm, ...] | None:
-    """Return the required node affinity.
-
-    A real-time job also avoids the static CPU policy, because SCHED_DEADLINE needs a process that may use every CPU.
-    """
+def _required_terms(nodes: NodeAffinity, avoids_static_cpus: bool) -> tuple[NodeTerm, ...] | None:
+    """Return the required node affinity."""
     terms = None if nodes.required is None else nodes.required.node_selector_terms
-    if spec.realtime is None:
+    if not avoids_static_cpus:
         return terms
     shared = Requirement(CPU_POLICY_LABEL, "DoesNotExist")
     if terms is None:
         return (NodeTerm((shared,)),)
     if any(len(term.match_expressions) == REQUIREMENTS_MAX for term in terms):
-        why = f"a node term of a real-time job has at most {REQUIREMENTS_MAX - 1} matchExpressions"
+        why = f"a job that must avoid {CPU_POLICY_LABEL} has at most {REQUIREMENTS_MAX - 1} matchExpressions per term"
         raise JobFileError(why, hint="remove one", field="affinity.nodeAffinity")
     return tuple(
         term if term == NodeTerm() else replace(term, match_expressions=(*term.match_expressions, shared))
@@ -86,8 +83,11 @@ def _required_terms(spec: JobSpec, nodes: NodeAffinity) -> tuple[NodeTerm, ...] 
     )
 
 
-def resolve_rules(spec: JobSpec) -> PlacementRules:
+def resolve_rules(spec: JobSpec, *, is_denied_exclusive_cpus: bool = False) -> PlacementRules:
     """Validate and normalise the job's placement rules.
+
+    Two kinds of jobs avoid nodes with the static CPU policy: real-time jobs, because SCHED_DEADLINE needs a process
+    that may use every CPU, and pods that would expect exclusive CPUs there but get none.
 
     Raises:
         JobFileError: A rule is invalid or can never be met.
@@ -112,7 +112,7 @@ def resolve_rules(spec: JobSpec) -> PlacementRules:
     _check_satisfiable(spec, nodes, near, apart)
     rules = PlacementRules(
         tuple(sorted(spec.labels.items())),
-        _required_terms(spec, nodes),
+        _required_terms(nodes, is_denied_exclusive_cpus or spec.realtime is not None),
         nodes.preferred,
         PodAffinityRules(
             tuple(map(_normalise, near.required)),

@@ -33,12 +33,32 @@ def check_containers(spec: JobSpec) -> None:
                     hint="remove it, or make the container a sidecar with restartPolicy: Always",
                     field=f"{prefix}{name}",
                 )
-    if is_pod(spec) and spec.node_selector.get(CPU_POLICY_LABEL) == "static":
+    if is_pod(spec) and (field := _static_policy_field(spec)):
         raise JobFileError(
             "a job with several containers, sidecars or pod_resources cannot have exclusive CPUs",
-            hint=f"remove {CPU_POLICY_LABEL} from nodeSelector, or make a job of each container",
-            field="nodeSelector",
+            hint=f"remove {CPU_POLICY_LABEL} from {field}, or make a job of each container",
+            field=field,
         )
+
+
+def _static_policy_field(spec: JobSpec) -> str:
+    """Return the field by which a job requires nodes with the static CPU policy, or ""."""
+    if spec.node_selector.get(CPU_POLICY_LABEL) == "static":
+        return "nodeSelector"
+    required = spec.affinity and spec.affinity.node_affinity and spec.affinity.node_affinity.required
+    rules = [each for term in required.node_selector_terms for each in term.match_expressions] if required else []
+    is_required = any(each.key == CPU_POLICY_LABEL and each.operator in ("In", "Exists") for each in rules)
+    return "affinity.nodeAffinity" if is_required else ""
+
+
+def expects_exclusive_cpus(spec: JobSpec, amounts: Sequence[ContainerAmounts]) -> bool:
+    """Return whether it is a pod in which Kubernetes' static CPU policy would give a container exclusive CPUs."""
+    is_guaranteed = all(
+        (each.limits.cpu_millicores, each.limits.memory_bytes) == (each.cpu_millicores, each.memory_bytes)
+        for each in amounts
+    )
+    has_whole_cpus = any(each.cpu_millicores >= 1000 and each.cpu_millicores % 1000 == 0 for each in amounts)
+    return is_pod(spec) and not spec.pod_resources and is_guaranteed and has_whole_cpus
 
 
 def total_amounts(spec: JobSpec, amounts: Sequence[ContainerAmounts]) -> ContainerAmounts:

@@ -28,7 +28,7 @@ from scheduler.errors import JobFileError
 from scheduler.jobspec.affinity import resolve_rules
 from scheduler.jobspec.autoscaling import resolve_autoscaling
 from scheduler.jobspec.batch import resolve_batch, resolve_order
-from scheduler.jobspec.containers import check_containers, share_resources, total_amounts
+from scheduler.jobspec.containers import check_containers, expects_exclusive_cpus, share_resources, total_amounts
 from scheduler.jobspec.cron import resolve_schedule
 from scheduler.jobspec.health import check_health
 from scheduler.jobspec.images import check_images
@@ -305,7 +305,7 @@ def resolve(spec: JobSpec) -> ResolvedJob:
         spec.priority,
         _node_selector(spec.node_selector, workload.task),
         spec.tolerations,
-        with_drivers(spec, resolve_rules(spec)),
+        with_drivers(spec, resolve_rules(spec, is_denied_exclusive_cpus=expects_exclusive_cpus(spec, amounts))),
         resolve_update(spec),
         _parse_quantity(requested.gpu, "resources.requests.gpu", parse_gpu_thousandths),
         spec.preemption_policy or ("Never" if spec.consistency == "available" else "PreemptLowerPriority"),

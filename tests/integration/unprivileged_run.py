@@ -24,6 +24,21 @@ def launch(directory: Path) -> Client:
     return Client(directory)
 
 
+def check_pod(client: Client, memory_bytes: int) -> None:
+    """Containers with different users share the network, IPC and /dev/shm."""
+    pod = client.start("d/pod.0", "pod", is_pod=True, network="none", memory_bytes=memory_bytes)
+    script = "readlink /proc/self/ns/net /proc/self/ns/ipc; touch /dev/shm/$(id -u); ls /dev/shm"
+    for uid in (7, 8):
+        fields = {"pod": "d/pod.0", "network": "none", "user": {"uid": uid}, "memory_bytes": memory_bytes}
+        container = client.start(f"d/pod.0/c{uid}", "/bin/sh", "-c", script, **fields)
+        assert client.exit_of(f"d/pod.0/c{uid}")["code"] == 0, client.exit_of(f"d/pod.0/c{uid}")
+    shared = [os.readlink(f"/proc/{pod['pid']}/ns/{kind}") for kind in ("net", "ipc")]
+    assert Path(container["output"], "stdout").read_text().split() == [*shared, "7", "8"]
+    client.start("d/pod.0/.main", "sleep", "100", **fields)
+    executed = client.ask("exec", [0, 2, 2], allocation="d/pod.0", epoch=1, argv=["test", "-e", "/dev/shm/7"])
+    assert executed.get("status") == 0, executed
+
+
 def main(directory: Path) -> None:
     roomy = 1 << 30
     client = launch(directory)
@@ -36,6 +51,7 @@ def main(directory: Path) -> None:
     client.start("d/volume.0", "/bin/sh", "-c", script, memory_bytes=roomy, mounts=mounts, user={"uid": 999})
     assert client.exit_of("d/volume.0")["code"] == 0, client.exit_of("d/volume.0")
     assert (directory / "volume/part/made").exists()
+    check_pod(client, roomy)
     bridge = client.start("d/bridge.0", "sleep", "9", network="bridge")["exit"]["detail"]
     client.start("d/hog.0", *conformance.PYTHON, conformance.HOG, memory_bytes=128 << 20)
     tree = client.start("d/tree.0", "/bin/sh", "-c", "sleep 100 & sleep 100 & sleep 100", memory_bytes=roomy)

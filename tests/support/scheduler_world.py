@@ -50,6 +50,7 @@ def job(name: str = "web", **changes: Any) -> ResolvedJob:
         task=Task(
             command=changes.pop("command", ("/bin/sleep", "60")),
             env=changes.pop("env", {}),
+            containers=changes.pop("containers", ()),
             termination_grace_period_seconds=changes.pop("grace_s", 5),
             active_deadline_seconds=changes.pop("active_deadline_s", 0) or None,
         ),

@@ -56,7 +56,9 @@ class SpawnConfig:
     is_pod: bool = False
     """Sleep instead of running the command."""
     pod_pidfd: int = -1
-    """The process of the container's pod, or -1. With `own_network`, join its network instead of creating one."""
+    """The process of the container's pod, or -1. Join its IPC namespace, and with `own_network` its network."""
+    pod_shm: int = -1
+    """A detached mount of the pod's ``/dev/shm``, which the driver sets once it has joined the pod."""
     memory_request_bytes: int = 0
     """The workload's memory request, or 0 if it has none."""
     address_space_bytes: int = 0

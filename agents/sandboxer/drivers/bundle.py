@@ -37,6 +37,8 @@ _KERNEL_MOUNTS: Final = (
     ("/proc", "proc", "nosuid,noexec,nodev"),
     ("/dev", "tmpfs", "nosuid,mode=755,size=65536k"),
     ("/dev/pts", "devpts", "nosuid,noexec,newinstance,ptmxmode=0666,mode=0620,gid=5"),
+)
+_IPC_MOUNTS: Final = (
     ("/dev/shm", "tmpfs", "nosuid,noexec,nodev,mode=1777"),  # noqa: S108 - a mount point
     ("/dev/mqueue", "mqueue", "nosuid,noexec,nodev"),
 )
@@ -47,7 +49,20 @@ _RUNTIME_OWNED: Final = ("dev", "proc", "sys")
 def write(config: SpawnConfig, init_pid: int) -> None:
     """Create the bundle at `DIRECTORY`. Call this in a private mount namespace. Raises OSError."""
     shared = [(path, path) for path in ("/sys", *config.devices)]
-    write_config(runtime_config(config, init_pid, [*shared, *prepare(config)]))
+    binds = prepare(config)
+    if config.pod_shm >= 0:
+        shared += _mount_pod_ipc(config.pod_shm)
+    write_config(runtime_config(config, init_pid, [*shared, *binds]))
+
+
+def _mount_pod_ipc(shm: int) -> list[tuple[str, str]]:
+    """Mount `_IPC_MOUNTS` in the bundle, and return their binds. runc has no privileges in the pod's IPC namespace."""
+    mounts.attach(shm, os.open(DIRECTORY, os.O_PATH | os.O_CLOEXEC), "shm")
+    os.mkdir(f"{DIRECTORY}/mqueue")
+    syscalls.mount(
+        "mqueue", f"{DIRECTORY}/mqueue", "mqueue", syscalls.MS_NOSUID | syscalls.MS_NODEV | syscalls.MS_NOEXEC
+    )
+    return [(f"{DIRECTORY}/{os.path.basename(target)}", target) for target, _, _ in _IPC_MOUNTS]
 
 
 def prepare(config: SpawnConfig, *, bind_all: bool = False, keep_sources: bool = False) -> list[tuple[str, str]]:
@@ -132,16 +147,19 @@ def _write_etc(config: SpawnConfig, root: int) -> None:
 def runtime_config(config: SpawnConfig, init_pid: int, binds: list[tuple[str, str]]) -> RuntimeConfig:
     """Return the contents of ``config.json``. `binds` are (source, target) pairs.
 
-    The container joins the user and PID namespaces of `init_pid`, and inherits the runtime's network namespace.
+    The container joins the user and PID namespaces of `init_pid`, and inherits the runtime's network namespace. In a
+    pod, it also inherits the IPC namespace.
     """
     user = config.user
     bounding = [f"CAP_{name}" for name in config.capabilities]
     held = [] if user.uid else bounding
     ids = [{"containerID": 0, "hostID": config.uid_base, "size": BLOCK_SIZE}]
     joined = [{"type": kind, "path": f"/proc/{init_pid}/ns/{kind}"} for kind in ("user", "pid")]
+    in_pod = config.pod_shm >= 0
+    created = ("mount", "uts") if in_pod else ("mount", "uts", "ipc")
     mounts: list[RuntimeMount] = [
         {"destination": target, "type": kind, "source": kind, "options": options.split(",")}
-        for target, kind, options in _KERNEL_MOUNTS
+        for target, kind, options in (_KERNEL_MOUNTS if in_pod else _KERNEL_MOUNTS + _IPC_MOUNTS)
     ]
     mounts += [{"destination": target, "type": "bind", "source": path, "options": ["rbind"]} for path, target in binds]
     return {
@@ -158,7 +176,7 @@ def runtime_config(config: SpawnConfig, init_pid: int, binds: list[tuple[str, st
         },
         "mounts": mounts,
         "linux": {
-            "namespaces": [*joined, *({"type": kind} for kind in ("mount", "uts", "ipc"))],
+            "namespaces": [*joined, *({"type": kind} for kind in created)],
             "uidMappings": ids,
             "gidMappings": ids,
             "maskedPaths": _MASKED,

@@ -151,6 +151,7 @@ class OciDriver:
             syscalls.close_all_but(*pipes, *config.cgroup_fds, *kept)
             init_pid, sync = self._start_init(config, context, parent)
             stdout, stderr = (start_copier(fd, config.uid_base) for fd in (config.stdout, config.stderr))
+            config = process.join_pod(config)
             enter_namespaces(config)
             bundle.write(config, init_pid)
             process.set_rlimits(shared, 0)
@@ -302,8 +303,6 @@ def enter_namespaces(config: SpawnConfig) -> None:
     read-only /sys also keeps runc from creating cgroups.
     """
     creates_network = config.own_network and config.pod_pidfd < 0
-    if config.own_network and not creates_network:
-        syscalls.setns(config.pod_pidfd, syscalls.CLONE_NEWNET)
     host_netlink = Netlink() if config.veth and creates_network else None
     syscalls.unshare(syscalls.CLONE_NEWNS | (syscalls.CLONE_NEWNET if creates_network else 0))
     syscalls.mount("none", "/", None, syscalls.MS_REC | syscalls.MS_PRIVATE)

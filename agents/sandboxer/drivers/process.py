@@ -291,18 +291,25 @@ class _SetupProgress:
         return UNPRIVILEGED_HINT if self.own_root and isinstance(error, PermissionError) else ""
 
 
+def join_pod(config: SpawnConfig) -> SpawnConfig:
+    """Join the namespaces of the container's pod, if that is still to do, and fill in `pod_shm`. Raises OSError."""
+    if config.pod_pidfd < 0 or config.pod_shm >= 0:
+        return config
+    return replace(config, pod_shm=namespaces.join_pod(config.pod_pidfd, network=config.own_network))
+
+
 def _enter_namespaces(config: SpawnConfig, progress: _SetupProgress) -> None:
     """Unshare the host's namespaces, and set up the network and the file system."""
     progress.step = "opening netlink on the host"
     creates_network = config.own_network and config.pod_pidfd < 0
     host_netlink = Netlink() if config.veth and creates_network else None
+    progress.step = "joining its pod"
+    config = join_pod(config)
     progress.step = "creating its namespaces"
-    namespaces.enter(config.hostname, network=creates_network)
+    namespaces.enter(config.hostname, network=creates_network, ipc=config.pod_pidfd < 0)
     progress.step = "setting up its network"
     if creates_network:
         network.configure_namespace(config.veth, host_netlink)
-    elif config.own_network:
-        syscalls.setns(config.pod_pidfd, syscalls.CLONE_NEWNET)
     if config.setup is not None:
         progress.step = "preparing its runtime"
         config.setup.prepare()
@@ -312,7 +319,7 @@ def _enter_namespaces(config: SpawnConfig, progress: _SetupProgress) -> None:
         config.hostname, config.address, config.domain, config.host_aliases, host_network=not config.own_network
     )
     files |= etc.account_files(user, filesystem.SCRATCH)
-    filesystem.enter(config.directory, config.data_dir, files, config.mounts, config.devices)
+    filesystem.enter(config.directory, config.data_dir, files, config.mounts, config.devices, config.pod_shm)
     progress.own_root = True
     if config.setup is not None:
         config.setup.furnish()
@@ -533,6 +540,9 @@ class ProcessDriver:
         if helper == 0:
             try:
                 self._helper = os.getpid()
+                if config.pod_pidfd >= 0:
+                    syscalls.setns(config.pod_pidfd, syscalls.CLONE_NEWUSER)
+                    config = join_pod(config)
                 namespaces.enter_rootless_userns(config.user.uid, config.user.gid)
                 syscalls.unshare(syscalls.CLONE_NEWPID)
                 self._fork(config, parent, child, main)

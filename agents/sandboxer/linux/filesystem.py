@@ -20,6 +20,7 @@ from agents.sandboxer.spec import Mount
 
 SCRATCH: Final = "/scratch"
 """Where a workload sees its attempt's working directory."""
+SHARED_MEMORY: Final = "/dev/shm"  # noqa: S108 - a mount point
 SYSTEM_DIRECTORIES: Final = ("/usr", "/bin", "/sbin", "/lib*", "/opt", "/sys")
 _ETC: Final = (
     "alternatives", "ld.so.cache", "ld-musl-*", "ssl", "pki", "ca-certificates", "crypto-policies", "localtime",
@@ -54,7 +55,12 @@ def system_entries() -> tuple[tuple[str, str, bool], ...]:
 
 
 def enter(
-    work: str, data_dir: str, etc: Mapping[str, str], volumes: Sequence[Mount], devices: Sequence[str] = ()
+    work: str,
+    data_dir: str,
+    etc: Mapping[str, str],
+    volumes: Sequence[Mount],
+    devices: Sequence[str] = (),
+    pod_shm: int = -1,
 ) -> None:
     """Replace this process's root. Call it in new mount and PID namespaces, before dropping privileges.
 
@@ -64,6 +70,7 @@ def enter(
         etc: The contents of generated files, by their name under ``/etc``.
         volumes: The workload's mounts.
         devices: Further device nodes, such as the nodes of the workload's GPUs.
+        pod_shm: The result of `namespaces.join_pod`, or -1 for a private ``/dev/shm``.
 
     Raises:
         OSError: A mount failed. For one of `volumes`, the message names its target.
@@ -85,6 +92,10 @@ def enter(
     _bind_read_only()
     _mount_kernel_file_systems()
     root = os.open(".", os.O_PATH | os.O_CLOEXEC)
+    if pod_shm >= 0:
+        mounts.attach(pod_shm, root, SHARED_MEMORY)
+    else:
+        syscalls.mount("shm", "dev/shm", "tmpfs", _NO_PROGRAMS, "mode=1777")
     for mount, tree in trees:
         with mounts.naming(mount):
             mounts.attach(tree, root, mount.target)
@@ -133,8 +144,7 @@ def _mount_kernel_file_systems() -> None:
             syscalls.mount(f"proc/{name}", f"proc/{name}", None, syscalls.MS_BIND | syscalls.MS_REC)
             syscalls.mount_read_only(f"proc/{name}")
     syscalls.mount("run", "run", "tmpfs", _NO_PRIVILEGES, "mode=1777")
-    syscalls.mount("shm", "dev/shm", "tmpfs", _NO_PROGRAMS, "mode=1777")
-    with contextlib.suppress(OSError):  # the kernel may lack these two
+    with contextlib.suppress(OSError):  # the kernel may lack these two, and refuses the first in a rootless pod
         syscalls.mount("mqueue", "dev/mqueue", "mqueue", _NO_PROGRAMS)
     with contextlib.suppress(OSError):
         syscalls.mount("devpts", "dev/pts", "devpts", syscalls.MS_NOSUID, "newinstance,ptmxmode=0666,max=256")

@@ -5,6 +5,7 @@ that regained all capabilities in it could not mount anything or change its netw
 still privileged, writes the UID map and then joins it.
 
 A rootless sandboxer instead enters a user namespace *first*, mapping only its own UID, in order to create the others.
+A container's user namespace is nested in its pod's, because only there may it join the pod's other namespaces.
 """
 
 from __future__ import annotations
@@ -42,10 +43,25 @@ def enter_rootless_userns(uid: int = 0, gid: int = 0) -> None:
     write_kernel_file("/proc/self/gid_map", f"{gid or own_gid} {own_gid} 1")
 
 
-def enter(hostname: str, *, network: bool) -> None:
-    """Unshare the mount, UTS, IPC and optionally network namespaces. Raises OSError."""
-    own_network = syscalls.CLONE_NEWNET if network else 0
-    syscalls.unshare(syscalls.CLONE_NEWNS | syscalls.CLONE_NEWUTS | syscalls.CLONE_NEWIPC | own_network)
+def join_pod(pidfd: int, *, network: bool) -> int:
+    """Join a pod's IPC and optionally network namespaces, and return a detached mount of its ``/dev/shm``.
+
+    The caller ends up in a new mount namespace. Raises OSError.
+    """
+    syscalls.unshare(syscalls.CLONE_NEWNS)  # a rootless sandboxer could not return to the node's
+    with contextlib.ExitStack() as stack:
+        stack.callback(os.close, own := os.open("/proc/self/ns/mnt", os.O_RDONLY | os.O_CLOEXEC))
+        # A mount can be copied only from within its namespace.
+        syscalls.setns(pidfd, syscalls.CLONE_NEWNS | syscalls.CLONE_NEWIPC | (syscalls.CLONE_NEWNET if network else 0))
+        stack.callback(syscalls.setns, own, syscalls.CLONE_NEWNS)
+        stack.callback(os.close, directory := os.open(filesystem.SHARED_MEMORY, os.O_PATH | os.O_CLOEXEC))
+        return syscalls.clone_tree(directory, read_only=False)
+
+
+def enter(hostname: str, *, network: bool, ipc: bool = True) -> None:
+    """Unshare the mount and UTS namespaces, and optionally those of the network and IPC. Raises OSError."""
+    optional = (syscalls.CLONE_NEWNET if network else 0) | (syscalls.CLONE_NEWIPC if ipc else 0)
+    syscalls.unshare(syscalls.CLONE_NEWNS | syscalls.CLONE_NEWUTS | optional)
     syscalls.sethostname(hostname)
     syscalls.mount("none", "/", None, syscalls.MS_REC | syscalls.MS_PRIVATE)
     if network:  # allow ports below 1024 and ping without capabilities

@@ -44,7 +44,7 @@ class Row(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     @property
     def is_translated(self) -> bool:
-        """Whether the converter must read it."""
+        """Whether the converter translates the field, rather than refusing or ignoring it."""
         return self.refused is None and not self.ignored and not self.unused
 
     def is_unset(self, value: object) -> bool:

@@ -21,6 +21,7 @@ from msgspec.structs import replace
 from scheduler.model.commands import AbortMigration, Migrate, Placement, Plan, ReportMigration
 from scheduler.model.drivers import AVAILABLE, CRIU, DRIVERS, OCI, PROCESS, driver_label
 from scheduler.model.migration import RESTART, STOP_START, WHY_CHARS_MAX, Migration, MigrationReport, Phase, Step
+from scheduler.model.task import is_pod
 from scheduler.model.types import AllocationState, RestartPolicy
 from scheduler.state.apply.plan_apply import bind_event, check_rules, ignoring_attempts
 from scheduler.state.apply.preemption import Rejection
@@ -184,6 +185,8 @@ def _has_criu(store: StateStore, node: str) -> bool:
 
 def _unsavable(job: JobRecord) -> str:
     """Return why no driver could migrate the job's allocations live, or ""."""
+    if is_pod(job.spec.workload.task):
+        return "a job with several containers, sidecars or pod_resources cannot be saved"
     if job.spec.gpu_thousandths > 0:
         return "the state of a GPU cannot be saved"
     if any(volume.empty_dir or volume.host_path for volume in job.spec.workload.task.volumes):
@@ -218,7 +221,7 @@ def _choose_method(store: StateStore, migration: Migration, offer: MigrationRepo
         (not offer.method, "its driver cannot save memory state"),
         (offer.method == CRIU and not _has_criu(store, migration.destination), "CRIU does not work on the destination"),
     )
-    note = next((why for applies, why in obstacles if applies), "") or _unsavable(job)
+    note = _unsavable(job) or next((why for applies, why in obstacles if applies), "")
     if not note:
         return replace(migration, phase=Phase.PREPARING, method=offer.method, source_certificate=offer.certificate)
     migration = replace(migration, note=note)

@@ -6,6 +6,7 @@ from typing import Any
 
 import msgspec
 import pytest
+from msgspec.structs import replace
 
 from agents.pod_rules import History, Member, deciding_member, members_of, pod_health, starts_of
 from agents.sandboxer.events import Health
@@ -70,6 +71,18 @@ def test_only_regular_containers_end_a_started_pod(
 ) -> None:
     found = deciding_member(members(policy, proxy=record(1, streak=9), main=main, helper=helper), retries)
     assert (found and found.name) == deciding
+
+
+@pytest.mark.parametrize("name", ["proxy", "helper"])
+def test_failed_start_ends_the_pod_only_if_it_is_the_containers_first(name: str) -> None:
+    def after_failed_start(restarts: int) -> list[Member]:
+        end = Exit(None, None, "start-failed", False)
+        failed = replace(record(1, streak=restarts), exit=end, started_unix_ms=-(10**9))  # it has no start time
+        return members(**{"proxy": record(), "main": record(), "helper": record(), name: failed})
+
+    assert deciding_member(after_failed_start(0), -1) is not None
+    assert deciding_member(after_failed_start(2), -1) is None
+    assert [(each.member.name, each.delay_ms) for each in starts_of(after_failed_start(2))] == [(name, 4000)]
 
 
 def test_pod_is_ready_only_with_all_containers_and_sidecars() -> None:

@@ -1,6 +1,7 @@
 """The conformance suite of drivers, with the real runtimes. Each driver has one sandboxer for all its tests.
 
 To add a driver, add it to `DRIVERS`. If it cannot run a shell, give it a function that prepares each of `PROGRAMS`.
+A driver in `POD_DRIVERS` must meet the same contract for a container that runs beside another one: see `subjects`.
 Emulated guests boot slowly, so only `make soak` runs it for microVMs. CI has `test_microvm.py`.
 """
 
@@ -11,16 +12,19 @@ import os
 import shutil
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
+from typing import Any
 
 import pytest
 import pytest_asyncio
 from msgspec.structs import replace
 
-from agents.hooks import Launch
+from agents.hooks import POD, Launch
 from agents.sandboxer.drivers.microvm import disk
+from agents.sandboxer.protocol import split_name
 from agents.sandboxer_client import SandboxerRefused, WorkloadRecord
 from scheduler.model import drivers
 from scheduler.model.task import Realtime
+from scheduler.model.types import Exit
 from skerry.base.errors import SkerryError
 from tests.integration.sandbox_rig import DEADLINE_S, Rig, alive, assignment, command_name
 from tests.support import wasm
@@ -33,6 +37,7 @@ PROGRAMS = {
     "grow": "x=0123456789abcdef; while :; do x=$x$x; done",
 }
 """exit: write to both streams and exit with 3. wait: write a line and run for ever. grow: allocate without end."""
+STUBBORN = "trap '' TERM; echo ready; while :; do sleep 1; done"
 MEMORY_BYTES = 192 << 20
 LEASE_S = 1.0
 
@@ -70,6 +75,7 @@ DRIVERS: dict[str, Callable[[Launch, str, Path], None]] = {
     "wasm": as_module,
     "microvm": in_shell,
 }
+POD_DRIVERS = ("process", "oci")
 
 pytestmark = [pytest.mark.root, pytest.mark.asyncio(loop_scope="module")]
 
@@ -85,12 +91,61 @@ async def node(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPath
         await rig.end()
 
 
-async def request_start(node: Rig, name: str, program: str, on_disconnect: str = "keep") -> WorkloadRecord:
-    assigned = assignment(name, "-", memory=MEMORY_BYTES, pids=128, grace_s=300, on_disconnect=on_disconnect)
+async def request_start(
+    node: Rig,
+    name: str,
+    program: str,
+    on_disconnect: str = "keep",
+    *,
+    script: str = "",
+    memory: int = MEMORY_BYTES,
+    **fields: object,
+) -> WorkloadRecord:
+    """Start a workload, or the container of a pod. `script` replaces the program, and `fields` go into the spec."""
+    allocation, container = split_name(name)
+    grace_s, network = (1, "none") if container else (300, "")
+    assigned = assignment(
+        allocation, "-", memory=memory, pids=128, grace_s=grace_s, on_disconnect=on_disconnect, network=network
+    )
     launch = Launch.of(assigned)
     launch.driver = node.driver
     DRIVERS[node.driver](launch, program, node.directory)
+    launch.argv = ("/bin/sh", "-c", script) if script else launch.argv
+    launch.spec |= {"allocation": name, "pod": allocation if container else "", **fields}
     return await node.client.start(assigned, launch=launch)
+
+
+async def start_pod(node: Rig, pod: str, on_disconnect: str = "keep", **fields: object) -> WorkloadRecord:
+    assigned = assignment(pod, "-", grace_s=1, on_disconnect=on_disconnect, network="none")
+    launch = Launch.of(assigned, POD)
+    launch.spec |= {"driver": "process", "rootfs": "", **fields}
+    return await node.client.start(assigned, launch=launch)
+
+
+async def start_in(node: Rig, pod: WorkloadRecord, name: str, script: str, **options: Any) -> WorkloadRecord:
+    name = f"{pod.allocation}/{name}"
+    record = await request_start(node, name, "wait", script=script, **options)
+    if "echo ready" in script:
+        await eventually(lambda: output(record).endswith("ready\n"), "the container wrote its line")
+    return record
+
+
+async def subjects(node: Rig, job: str, on_disconnect: str = "keep") -> tuple[list[str], list[WorkloadRecord]]:
+    """Return the names under which to test a workload: alone and, if the driver can, as a pod's second container.
+
+    The second result has the records of that pod and of its first container, which both run.
+    """
+    if node.driver not in POD_DRIVERS:
+        return [f"d/{job}.0"], []
+    pod = await start_pod(node, f"d/{job}.1", on_disconnect)
+    first = await start_in(node, pod, "first", STUBBORN, on_disconnect=on_disconnect)
+    return [f"d/{job}.0", f"{pod.allocation}/second"], [pod, first]
+
+
+async def exit_of(node: Rig, name: str) -> Exit:
+    ended = (await node.exited(name)).exit
+    assert ended is not None
+    return ended
 
 
 async def start(node: Rig, name: str, program: str, on_disconnect: str = "keep") -> WorkloadRecord:
@@ -101,13 +156,15 @@ async def start(node: Rig, name: str, program: str, on_disconnect: str = "keep")
     return record
 
 
-async def start_fenced(node: Rig, name: str) -> list[int]:
-    """Start a workload with ``on_disconnect: stop`` and return its processes. A microVM need not finish booting."""
-    if node.driver != "microvm":
-        return processes(await start(node, name, "wait", "stop"))
-    record = await request_start(node, name, "wait", "stop")
-    await eventually(lambda: any(command_name(pid).startswith("qemu") for pid in processes(record)), "QEMU runs")
-    return processes(record)
+async def start_fenced(node: Rig, job: str) -> tuple[list[str], list[int]]:
+    """Start `subjects` with ``on_disconnect: stop``, and return their allocations and processes."""
+    names, records = await subjects(node, job, "stop")
+    if node.driver == "microvm":  # it need not finish booting
+        records.append(record := await request_start(node, names[0], "wait", "stop"))
+        await eventually(lambda: any(command_name(pid).startswith("qemu") for pid in processes(record)), "QEMU runs")
+    else:
+        records += [await start(node, name, "wait", "stop") for name in names]
+    return [split_name(name)[0] for name in names], [pid for each in records for pid in processes(each)]
 
 
 def output(record: WorkloadRecord, stream: str = "stdout") -> str:
@@ -122,11 +179,13 @@ def processes(record: WorkloadRecord) -> list[int]:
 
 
 async def test_output_and_exit_status_are_reported(node: Rig) -> None:
-    await start(node, "d/exit.0", "exit")
-    record = await node.exited("d/exit.0")
-    assert record.exit is not None
-    assert (record.exit.reason, record.exit.code) == ("exited", 3), record.exit
-    assert (output(record), output(record, "stderr")) == ("out\n", "err\n")
+    names, others = await subjects(node, "exit")
+    for name in names:
+        record = await start(node, name, "exit")
+        ended = await exit_of(node, name)
+        assert (ended.reason, ended.code) == ("exited", 3), ended
+        assert (output(record), output(record, "stderr")) == ("out\n", "err\n")
+    assert all(alive(each.pid) and "out" not in output(each) for each in others)
 
 
 async def test_realtime_reservation_applies_to_the_main_thread_or_is_refused(node: Rig) -> None:
@@ -155,24 +214,27 @@ async def test_realtime_reservation_applies_to_the_main_thread_or_is_refused(nod
 
 
 async def test_workload_over_its_memory_limit_is_killed(node: Rig) -> None:
-    await start(node, "d/grow.0", "grow")
-    ended = (await node.exited("d/grow.0")).exit
-    assert ended is not None
-    assert ended.reason == "oom", ended
+    names, others = await subjects(node, "grow")
+    for name in names:
+        await start(node, name, "grow")
+        ended = await exit_of(node, name)
+        assert ended.reason == "oom", ended
+    assert all(alive(each.pid) for each in others)
 
 
 async def test_workload_is_adopted_and_then_stops_within_its_grace_period(node: Rig) -> None:
-    before = await start(node, "d/kept.0", "wait")
-    kept = processes(before)
+    names, records = await subjects(node, "kept")
+    records += [await start(node, name, "wait") for name in names]
+    kept = [pid for each in records for pid in processes(each)]
     await node.kill_sandboxer()
     await node.connect()
-    after = await node.record("d/kept.0")
-    assert after is not None
-    assert (after.state, after.pid) == ("running", before.pid)
-    await node.client.stop("d/kept.0", 1)
-    ended = (await node.exited("d/kept.0")).exit
-    assert ended is not None
-    assert ended.reason == "stopped"
+    for before in records:
+        after = await node.record(before.allocation)
+        assert after is not None
+        assert (after.state, after.pid) == ("running", before.pid)
+    for allocation, _ in map(split_name, names):
+        await node.client.stop(allocation, 1)
+        assert (await exit_of(node, allocation)).reason == "stopped"
     assert not any(map(alive, kept))
 
 
@@ -185,21 +247,22 @@ async def test_stop_workload_is_fenced_when_the_lease_expires(node: Rig) -> None
     await node.renew(LEASE_S)
     renewing = asyncio.create_task(renew())
     try:
-        fenced = await start_fenced(node, "d/fenced.0")
+        allocations, fenced = await start_fenced(node, "fenced")
     finally:
         renewing.cancel()
-    ended = (await node.exited("d/fenced.0")).exit
-    assert ended is not None
-    assert ended.reason == "lease"
+    for allocation in allocations:
+        assert (await exit_of(node, allocation)).reason == "lease"
     assert not any(map(alive, fenced))
 
 
 async def test_stop_workload_dies_with_the_sandboxer(node: Rig) -> None:
     await node.renew(120)
-    fenced = await start_fenced(node, "d/orphan.0")
+    allocations, fenced = await start_fenced(node, "orphan")
     await node.kill_sandboxer()
     await eventually(lambda: not any(map(alive, fenced)), "the workload died")
     await node.connect()
+    for pod in allocations[1:]:
+        assert (await exit_of(node, pod)).reason in ("lost", "signaled")
 
 
 async def test_smoke_run_measured_the_driver(node: Rig) -> None:

@@ -10,12 +10,18 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from agents.hooks import POD, Launch
 from agents.sandboxer import events, fence, runtime
 from agents.sandboxer.adoption import Verdict, classify_process, rebuild
 from agents.sandboxer.drivers.process import PRE_EXEC_NAME
 from agents.sandboxer.fence import Lease
 from agents.sandboxer.journal import Record, encode_record, parse, torn_bytes
 from agents.sandboxer.linux.syscalls import ProcessStat
+from agents.sandboxer.protocol import MAIN
+from agents.sandboxer_client import spec_of
+from scheduler.jobspec.resolve import resolve_object
+from scheduler.model.agent_protocol import Assignment
+from scheduler.model.types import RestartPolicy
 from tests.support.sandboxer_driver import CALLER, Driver, of, spec
 
 STAT = ProcessStat(pid=40, name="web", state="S", parent=1, session=40, start_ticks=700, wait_status=0)
@@ -144,3 +150,39 @@ def test_outcome_of_a_pod_survives_crashes_before_its_exit(boot_id: str) -> None
     node = Driver(rebuild(nothing_runs, compacted, boot_id).state)
     node.step(events.CgroupEmpty(pod.key))
     assert [record["exit"] for record in node.core.records()] == [outcome]
+
+
+@pytest.mark.parametrize("interruption", ["reboot", "lease"])
+@pytest.mark.parametrize(
+    ("policy", "retries", "codes", "expected"),
+    [
+        ("OnFailure", 6, (0, 0), 0),
+        ("OnFailure", 6, (0,), None),
+        ("OnFailure", 6, (0, 3), None),
+        ("OnFailure", 0, (0, 3), 3),
+        ("Never", -1, (0, 3), 3),
+        ("Always", -1, (0, 0), None),
+    ],
+)
+def test_pod_that_finished_without_an_agent_is_not_reported_as_interrupted(
+    interruption: str, policy: str, retries: int, codes: tuple[int, ...], expected: int | None
+) -> None:
+    job = resolve_object({"name": "web", "command": ["x"], "containers": [{"name": "helper", "command": ["x"]}]})
+    assigned = Assignment("default/web.0", 5, 1, job.workload, restart_policy=RestartPolicy(policy), retries=retries)
+    node = Driver()
+    pod = node.running(**spec_of(assigned, launch=Launch.of(assigned, POD)))
+    containers = [node.running(allocation=f"{pod.allocation}/{name}", pod=pod.allocation) for name in (MAIN, "helper")]
+    for container, code in zip(containers, codes, strict=False):
+        node.end(container, events.ExitStatus(code, None))
+    if interruption == "reboot":
+        nothing_runs: Any = SimpleNamespace(names=list)
+        written = [effect.record for effect in of(node.effects, events.AppendJournal)]
+        node = Driver(rebuild(nothing_runs, written, "boot-2").state)
+    else:
+        node.step(events.StopRequested(CALLER, *pod.key, 0, reason=events.LEASE))
+    for each in (*containers, pod):
+        node.step(events.MainExited(each.key, events.ExitStatus(None, 9), 0))
+        node.step(events.CgroupEmpty(each.key))
+    [end] = [record["exit"] for record in node.core.records() if record["is_pod"]]
+    assert end is not None
+    assert (end["code"], end["reason"] == "exited") == (expected, expected is not None)

@@ -16,6 +16,8 @@ from tests.unit.scheduler.jobspec.test_kubernetes import manifest
 
 HELPER = {"name": "helper", "image": "app:1"}
 SIDECAR = {"name": "proxy", "image": "app:1", "restartPolicy": "Always"}
+STATIC = {"matchExpressions": [{"key": "skerry/cpu-policy", "operator": "Exists"}]}
+ON_STATIC = {"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": [STATIC]}}}
 
 
 def limited(container: dict[str, Any], cpu: float) -> dict[str, Any]:
@@ -36,6 +38,8 @@ def test_request_is_that_of_the_largest_stage(init_cpu: float, request_millicore
         ({"containers": [HELPER], "runtimeClassName": "gvisor"}, "gvisor does not support several containers"),
         ({"initContainers": [SIDECAR], "runtimeClassName": "microvm"}, "microvm does not support sidecars"),
         ({"pod_resources": {"limits": {"cpu": 1}}, "runtimeClassName": "gvisor"}, "not support pod-level resources"),
+        ({"containers": [HELPER], "nodeSelector": {"skerry/cpu-policy": "static"}}, "cannot have exclusive CPUs"),
+        ({"initContainers": [SIDECAR], "affinity": ON_STATIC}, "cannot have exclusive CPUs"),
         ({"containers": [HELPER | {"name": "main"}]}, "two containers are named main"),
         ({"containers": [{"name": "empty"}]}, "container empty needs an image or a command"),
         ({"containers": [limited(HELPER, -1)]}, r"containers\[0\].resources.limits.cpu"),
@@ -105,6 +109,12 @@ def test_init_container_gets_the_limit_of_its_pod_and_not_of_the_main_container(
 def test_invalid_pod_resources_are_refused(shared: dict[str, Any], own: list[dict[str, Any]], message: str) -> None:
     with pytest.raises(JobFileError, match=message):
         pod_with(shared, *own)
+
+
+@pytest.mark.parametrize(("main_cpu", "avoids"), [(1, True), (1.5, False)])
+def test_pod_avoids_the_nodes_on_which_it_would_expect_exclusive_cpus(main_cpu: float, avoids: bool) -> None:
+    main, helper = (HELPER | {"resources": {"limits": {"cpu": each, "memory": "64Mi"}}} for each in (main_cpu, 0.5))
+    assert ("skerry/cpu-policy" in repr(resolve_object(main | {"containers": [helper]}))) is avoids
 
 
 def test_only_container_of_a_pod_keeps_its_name_for_logs_and_exec() -> None:

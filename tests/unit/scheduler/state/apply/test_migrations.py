@@ -9,6 +9,7 @@ import pytest
 from scheduler.fsm import FSM
 from scheduler.model import commands
 from scheduler.model.migration import Migration, MigrationReport, Phase, Step
+from scheduler.model.task import NamedContainer
 from tests.support.scheduler_world import STOPPED, World, job
 
 WEB = "default/web.0"
@@ -113,6 +114,14 @@ def test_workload_that_must_not_restart_stays(changes: dict[str, Any], more: dic
     world = running(**changes)
     migrate(world, **more)
     assert (tell(world, "a1", Step.OFFERED), world.state_of(WEB)) == (Phase.FAILED, "running")
+
+
+@pytest.mark.parametrize("offered", ["", "checkpoint"])
+def test_live_migration_of_several_containers_is_refused_by_name(offered: str) -> None:
+    world = running(containers=(NamedContainer(name="helper", command=("x",)),))
+    migrate(world, live_only=True)
+    assert tell(world, "a1", Step.OFFERED, offered) is Phase.FAILED
+    assert "not possible: a job with several containers" in record(world).error
 
 
 @pytest.mark.parametrize(("label", "live"), [("true", True), ("unavailable", False), ("", False)])
