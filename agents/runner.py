@@ -55,6 +55,7 @@ from scheduler.model.migration import MigrationReport
 from scheduler.model.secrets import sees_secrets
 from scheduler.model.task import Container, InitContainer, Task, is_pod, runs_to_completion
 from scheduler.model.types import AllocationState, ExitReason, RestartPolicy
+from scheduler.model.units import format_memory
 
 log = structlog.get_logger(__name__)
 
@@ -117,8 +118,8 @@ class AllocRunner:
     """Drive one sandboxer connection until it ends.
 
     `emit` records a trace event. `on_report` is called after reports are queued. `withhold` sees every report first,
-    and returns True to keep it from the quorum. `new_endpoint` and `memory_bytes` are for the `Migrator`.
-    `pids` is the node's capacity, or 0 to evict no workload for its PIDs.
+    and returns True to keep it from the quorum. `new_endpoint` is for the `Migrator`. `memory_bytes` and `pids` are
+    the node's capacity. With a `pids` of 0, no workload is evicted for its PIDs.
     """
 
     def __init__(
@@ -141,6 +142,7 @@ class AllocRunner:
         pids: int = 0,
     ) -> None:
         self._pids = pids
+        self._memory_bytes = memory_bytes
         self._start_pacer, self._event_pacer = Pacer(STEPS_PER_ITERATION), Pacer(STEPS_PER_ITERATION)
         self._migrator = Migrator(client, reconciler.assigned, self._report_migration, new_endpoint, memory_bytes)
         self._withhold = withhold
@@ -592,7 +594,9 @@ class AllocRunner:
             began_s = loop.time()
             assignments = (*self._reconciler.running(), *self._initializing.values())
             migrating = self._migrator.live()
-            for key, reason in (await volumes.over_limit(assignments)).items():
+            await self._release_memory(volumes)
+            exceeded = await volumes.over_limit(assignments) | await self._over_memory_limit(volumes, assignments)
+            for key, reason in exceeded.items():
                 if key in migrating or key in self._migrator.live():  # its checkpoint is in its directory
                     continue
                 log.warning("storage limit exceeded", allocation=key[0], epoch=key[1], why=reason)
@@ -600,6 +604,40 @@ class AllocRunner:
                     for name in self._containers.live_names(key) if key in self._initializing else key[:1]:
                         await self._client.stop(name, key[1], grace_s=0, eviction=reason)
             await asyncio.sleep(max(COLLECT_INTERVAL_S, STORAGE_IDLE_FACTOR * (loop.time() - began_s)))
+
+    async def _release_memory(self, volumes: Volumes) -> None:
+        """Stop keeping an exited attempt's volumes once the cluster has given their memory to other work."""
+        held = await volumes.in_memory(self._restartable)
+        if not held:
+            return
+        assigned = (*self._reconciler.running(), *self._reconciler.waiting())
+        free_bytes = self._memory_bytes - sum(each.requests.memory_bytes for each in assigned)
+        for each in assigned:  # these requests cover the volumes that they are about to take over
+            held.pop((each.allocation, each.restarts_epoch), None)
+        for key, size_bytes in held.items():
+            if size_bytes <= free_bytes:
+                free_bytes -= size_bytes
+            else:
+                self._restartable.pop(key, None)
+
+    async def _over_memory_limit(self, volumes: Volumes, assignments: Iterable[Assignment]) -> dict[Key, str]:
+        """Return the restarted attempts that exceed their memory limit together with their volumes in memory.
+
+        The kernel charges the files of earlier runs to those runs' cgroups. A pod has a parent cgroup that covers them.
+        """
+        limits = {
+            (each.allocation, each.epoch): each.workload.limits.memory_bytes
+            for each in assignments
+            if each.restarts_epoch and each.workload.limits.memory_bytes
+        }
+        exceeded = {}
+        for key, files_bytes in (await volumes.in_memory(limits)).items():
+            with suppress(SandboxerRefused):  # by a sandboxer of an older version
+                room_bytes = limits[key] - await self._client.anonymous_bytes(*key)
+                # It may have deleted files since they were measured, and only then allocated its memory.
+                if files_bytes > room_bytes and (await volumes.in_memory([key])).get(key, 0) > room_bytes:
+                    exceeded[key] = f"it exceeded its memory limit of {format_memory(limits[key])} with its volumes"
+        return exceeded
 
     async def _collect_for(self, hook: Hook) -> None:
         while True:

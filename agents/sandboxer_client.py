@@ -32,7 +32,7 @@ from agents.sandboxer.events import STOPPED, Health
 from scheduler.model.agent_protocol import Assignment
 from scheduler.model.drivers import PROCESS, WASM
 from scheduler.model.provisional import is_provisional
-from scheduler.model.task import Task, is_pod
+from scheduler.model.task import Task, is_pod, runs_to_completion
 from scheduler.model.types import Exit, RestartPolicy
 from skerry.base.errors import SkerryError
 
@@ -443,20 +443,26 @@ def _pod_fields(assignment: Assignment) -> dict[str, Any]:
     policy, others = assignment.restart_policy, [each.name for each in assignment.workload.task.containers]
     return {
         "is_pod": True,
-        **_shared_of(assignment),
+        "shared": _shared_of(assignment),
         "awaited": "" if policy is RestartPolicy.ALWAYS else " ".join((protocol.MAIN, *others)),
         "retries": 0 if policy is RestartPolicy.NEVER else assignment.retries,
     }
 
 
-def _shared_of(assignment: Assignment) -> dict[str, list[int]]:
-    """Return what a pod's containers share. The mere sum of their limits may be too low for an init container."""
-    shared, limits = assignment.workload.task.pod_resources, assignment.workload.limits
-    if shared is None:
-        return {}
-    cpu_millicores = limits.cpu_millicores if shared.limits.cpu else 0
-    memory_bytes = limits.memory_bytes if shared.limits.memory else 0
-    return {"shared": [cpu_millicores, memory_bytes, assignment.requests.cpu_millicores]}
+def _shared_of(assignment: Assignment) -> list[int]:
+    """Return the CPU limit, memory limit and CPU request of all containers of a pod together.
+
+    Files in memory and IPC objects outlive the run that created them. They then count only against this memory limit.
+    """
+    workload, shared = assignment.workload, assignment.workload.task.pod_resources
+    cpu_millicores = workload.limits.cpu_millicores if shared and shared.limits.cpu else 0
+    own = {each.name: each.limits.memory_bytes for each in workload.amounts}
+    stages, sidecars_bytes = [workload.limits.memory_bytes], 0
+    for container in () if shared and shared.limits.memory else workload.task.init_containers:
+        limit = own.get(container.name, own[""])
+        stages.append(limit and sidecars_bytes + limit)  # an init container may need more than all later ones
+        sidecars_bytes += 0 if runs_to_completion(container) else limit
+    return [cpu_millicores, max(stages) if all(stages) else 0, assignment.requests.cpu_millicores]
 
 
 def _stop_signal_of(launch: Launch) -> dict[str, int]:
@@ -660,6 +666,10 @@ class SandboxClient:
         """Return the current resource usage of the running workloads."""
         response = await self._request("usage")
         return msgspec.convert(response, Usage)
+
+    async def anonymous_bytes(self, allocation: str, epoch: int) -> int:
+        """Return an attempt's memory without files, or 0 if it is not running or the node has no cgroups."""
+        return int((await self._request("anonymous", allocation=allocation, epoch=epoch))["bytes"])
 
     async def forget(self, allocation: str, epoch: int) -> None:
         """Delete an exited attempt's record and output, if any. Its epoch stays fenced.

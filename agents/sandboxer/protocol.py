@@ -19,6 +19,7 @@ a message appear in its field ``fds``.
 | limit | pids | empty; limits the PIDs of all workloads together |
 | list | | records |
 | usage | | workloads {allocation: [cpu_ns, memory_bytes, pids]}, node [cpu_ns, memory_bytes], throttling |
+| anonymous | allocation, epoch | bytes: its memory without files |
 | forget | allocation, epoch | empty; deletes an exited attempt's record and output |
 | shutdown | stop_workloads | empty, after the workloads have stopped if that was requested |
 """

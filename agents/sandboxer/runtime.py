@@ -361,6 +361,10 @@ class Runtime:
             "throttling": {allocation: self._backend.throttling(name) for allocation, name in names.items()},
         }
 
+    def anonymous_bytes(self, key: Key) -> int:
+        """Return an attempt's memory without files, or 0 if it has no processes."""
+        return self._backend.anonymous_bytes(self._handles[key].name) if key in self._handles else 0
+
     def limit_pids(self, pids: int) -> None:
         """Limit the PIDs of all workloads together. Raises OSError."""
         self._backend.limit_pids(pids)

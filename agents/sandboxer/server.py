@@ -134,6 +134,7 @@ class RequestHandler:
             "limit": self._limit,
             "list": self._list,
             "usage": self._usage,
+            "anonymous": self._anonymous,
             "forget": self._forget,
             "shutdown": self._shutdown,
         }.get(str(op))
@@ -227,6 +228,9 @@ class RequestHandler:
 
     def _usage(self, caller: events.Caller, message: protocol.Json) -> None:
         self.respond(caller, self._runtime.usage())
+
+    def _anonymous(self, caller: events.Caller, message: protocol.Json) -> None:
+        self.respond(caller, {"bytes": self._runtime.anonymous_bytes(_key(message))})
 
     def _shutdown(self, caller: events.Caller, message: protocol.Json) -> None:
         self._runtime.dispatch(events.ShutdownRequested(caller, message.get("stop_workloads") is not False))

@@ -261,6 +261,16 @@ class Volumes:
                 with suppress(OSError):
                     path.rmdir()
 
+    async def in_memory(self, keys: Iterable[Key]) -> dict[Key, int]:
+        """Return the bytes in the memory volumes of those attempts that have any."""
+        paths = {key: self._memory / "empty" / directory_name(*key) for key in keys}
+        try:
+            used = await _measure(path for path in paths.values() if path.exists())
+        except OSError as error:
+            log.warning("cannot measure volumes in memory", why=repr(error))
+            return {}
+        return {key: used[path] for key, path in paths.items() if used.get(path)}
+
     async def over_limit(self, assignments: Iterable[Assignment]) -> dict[Key, str]:
         """Return the attempts that exceed ``ephemeral-storage`` or a ``sizeLimit``, each with the reason."""
         limits = [

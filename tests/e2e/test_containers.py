@@ -228,3 +228,21 @@ def test_helm_hook_runs_on_each_upgrade_and_its_failure_keeps_the_old_version(cl
     versions = {each["name"]: each["version"] for each in cluster.json("config-map", "ls")["items"]}
     assert (versions["installed"], versions["release"]) == (1, 3)
     succeed(cluster, "app", "rm", "chart")
+
+
+@pytest.mark.parametrize(
+    "others", [[], [shell("exec sleep 600", name="idle", resources={"limits": {"memory": "8Mi"}})]]
+)
+def test_files_in_memory_count_against_the_limit_after_a_restart(cluster: IsolatedCluster, others: list[Any]) -> None:
+    fill = "head -c 40M /dev/zero >/shared/file; exit 1"
+    hold = "dd if=/dev/zero bs=40M count=1 | sleep 600"
+    job: dict[str, Any] = {
+        "name": f"memory{len(others)}",
+        **shell(f"[ -e /shared/file ] || {{ {fill}; }}; {hold}"),
+        "resources": {"limits": {"memory": "64Mi"}},
+        "volumes": [{"name": "shared", "emptyDir": {"medium": "Memory"}}],
+        "containers": others,
+    }
+    assert run(cluster, job) == ""
+    wait_for(cluster, job["name"], lambda each: "oom" in str(each) or "exceeded its memory limit" in str(each))
+    succeed(cluster, "stop", job["name"])

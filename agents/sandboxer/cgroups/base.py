@@ -127,6 +127,10 @@ class CgroupBackend(ABC):
     def usage(self, name: str) -> tuple[int, int, int]:
         """Return (cumulative cpu_ns, memory_bytes, pids)."""
 
+    def anonymous_bytes(self, name: str) -> int:
+        """Return the memory that is not in files, or 0 if that is unknown."""
+        return 0
+
     def throttling(self, name: str) -> tuple[int, int]:
         """Return the cumulative (periods of the CPU limit with runnable processes, periods that reached the limit)."""
         return 0, 0

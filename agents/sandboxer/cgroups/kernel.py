@@ -4,7 +4,7 @@ A cgroup's exclusive CPUs are stored on it as an extended attribute, and every o
 There is no state file that could disagree with the kernel after a crash. The ``cpuset``, ``io`` and ``devices``
 controllers are not used until a workload needs them.
 
-A pod with shared limits gets a *parent* cgroup, which holds the limits, the pod's cgroup and those of its containers.
+A pod gets a *parent* cgroup, which holds the limits, the pod's cgroup and those of its containers.
 The pod's own cgroup cannot be the parent, because on v2 a cgroup with processes cannot limit its children.
 """
 

@@ -176,6 +176,10 @@ class V1(kernel.KernelBackend):
             base.read_number(f"{self._dir('pids', name)}/pids.current"),
         )
 
+    def anonymous_bytes(self, name: str) -> int:
+        """See `CgroupBackend.anonymous_bytes`."""
+        return base.read_number(f"{self._dir('memory', name)}/memory.stat", "total_rss")
+
     def throttling(self, name: str) -> tuple[int, int]:
         """Return the cumulative (periods, throttled periods) of the CPU limit."""
         stat = f"{self._dir('cpu', name)}/cpu.stat"

@@ -140,6 +140,10 @@ class V2(kernel.KernelBackend):
             base.read_number(f"{group}/pids.current"),
         )
 
+    def anonymous_bytes(self, name: str) -> int:
+        """See `CgroupBackend.anonymous_bytes`."""
+        return base.read_number(f"{self.path(name)}/memory.stat", "anon")
+
     def throttling(self, name: str) -> tuple[int, int]:
         """Return the cumulative (periods, throttled periods) of the CPU limit."""
         stat = f"{self.path(name)}/cpu.stat"

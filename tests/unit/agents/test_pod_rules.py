@@ -8,10 +8,11 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
+from agents.hooks import POD, Launch
 from agents.pod_rules import History, Member, deciding_member, members_of, pod_health, starts_of
 from agents.sandboxer.events import Health
 from agents.sandboxer.protocol import MAIN
-from agents.sandboxer_client import WorkloadRecord
+from agents.sandboxer_client import WorkloadRecord, spec_of
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.model.agent_protocol import Assignment
 from scheduler.model.types import Exit, RestartPolicy
@@ -89,3 +90,14 @@ def test_pod_is_ready_only_with_all_containers_and_sidecars() -> None:
     assert pod_health(members(proxy=record(), main=record(), helper=record())).ready
     assert not pod_health(members(proxy=record(0), main=record(), helper=record())).ready
     assert not pod_health(members(proxy=record(), main=record())).started
+
+
+@pytest.mark.parametrize(("init_mib", "expected_mib"), [(10, 30), (50, 60), (0, 0)])
+def test_memory_limit_of_a_pod_is_that_of_its_largest_stage(init_mib: int, expected_mib: int) -> None:
+    def limited(mib: int) -> dict[str, Any]:
+        return {"resources": {"limits": {"memory": f"{mib}Mi"}} if mib else {"requests": {"cpu": 1}}}
+
+    inits = [INITS[0] | limited(10), INITS[1] | limited(init_mib)]
+    job = resolve_object({"name": "web", **RUNS, **limited(20), "initContainers": inits})
+    assignment = Assignment("default/web.0", 1, 1, job.workload)
+    assert spec_of(assignment, launch=Launch.of(assignment, POD))["shared"][1] == expected_mib << 20

@@ -8,12 +8,15 @@ from typing import Any
 from unittest.mock import AsyncMock, Mock
 
 import pytest
+from msgspec.structs import replace
 
 from agents.hooks import NodeFault, PrestartDelayed, PrestartFailed
 from agents.metrics import MetricsTracker
 from agents.reconcile import Reconciler
 from agents.reporter import Reporter
 from agents.runner import STEPS_PER_ITERATION, AllocRunner
+from agents.sandboxer_client import WorkloadRecord
+from scheduler.model.agent_protocol import NO_CAPACITY, Key
 from scheduler.model.types import Exit
 from tests.unit.agents.test_reconcile import assignment, desired
 
@@ -88,5 +91,32 @@ async def test_large_set_is_started_over_many_iterations_of_the_event_loop() -> 
         iterations += 1
         await asyncio.sleep(0)
     assert iterations >= 100 // STEPS_PER_ITERATION
+    running.cancel()
+    await asyncio.gather(running, return_exceptions=True)
+
+
+@pytest.mark.parametrize(("requested", "restarts_epoch", "is_kept"), [(60, 0, True), (61, 0, False), (61, 3, True)])
+async def test_memory_volume_of_an_exited_attempt_is_kept_only_while_no_other_needs_the_memory(
+    monkeypatch: pytest.MonkeyPatch, requested: int, restarts_epoch: int, is_kept: bool
+) -> None:
+    monkeypatch.setattr("agents.runner.COLLECT_INTERVAL_S", 0.001)
+    exited = WorkloadRecord(
+        "default/web.0", 3, 1, "", "exited", 9, "", "", 1, False, 0, 0, Exit(1, None, "exited", True)
+    )
+    client, reconciler, collected = AsyncMock(), Reconciler(), asyncio.Queue[frozenset[Key]]()
+    client.events, client.usage, client.hello.sequence = lambda: AsyncMock(), asyncio.Event().wait, 1
+    client.list.return_value = [exited]
+    volumes = AsyncMock(collect=collected.put, over_limit=AsyncMock(return_value={}))
+    volumes.in_memory.side_effect = lambda keys: dict.fromkeys(keys, 40)
+    runner = AllocRunner(
+        client, reconciler, Reporter(), MetricsTracker(lambda: 0), emit=Mock(), on_report=Mock(), collector=None,
+        hooks=[volumes], volumes=volumes, clock=Mock(), run_action=Mock(), memory_bytes=100,
+    )  # fmt: skip
+    await runner.adopt()
+    requests = replace(NO_CAPACITY, memory_bytes=requested)
+    reconciler.apply_desired(desired(20, replace(assignment(), requests=requests, restarts_epoch=restarts_epoch)))
+    running = asyncio.create_task(runner.run(usage_s=1))
+    await collected.get()
+    assert (("default/web.0", 3) in await collected.get()) is is_kept
     running.cancel()
     await asyncio.gather(running, return_exceptions=True)
