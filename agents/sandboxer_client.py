@@ -441,10 +441,11 @@ def spec_of(assignment: Assignment, generation: int = 0, launch: Launch | None =
 def _pod_fields(assignment: Assignment) -> dict[str, Any]:
     """Return the fields that mark a pod, and that let the sandboxer tell without an agent whether it has finished."""
     policy, others = assignment.restart_policy, [each.name for each in assignment.workload.task.containers]
+    names = [protocol.join_name(assignment.allocation, each) for each in (protocol.MAIN, *others)]
     return {
         "is_pod": True,
         "shared": _shared_of(assignment),
-        "awaited": "" if policy is RestartPolicy.ALWAYS else " ".join((protocol.MAIN, *others)),
+        "awaited": "" if policy is RestartPolicy.ALWAYS else " ".join(names),
         "retries": 0 if policy is RestartPolicy.NEVER else assignment.retries,
     }
 

@@ -31,7 +31,6 @@ from typing import Any, Final, cast
 
 from agents.sandboxer import events, fence
 from agents.sandboxer.fence import Lease
-from agents.sandboxer.protocol import join_name
 from agents.sandboxer.records import ClientRecord, ExitFields, HealthFields, HealthRecord, MetaRecord
 from agents.sandboxer.spec import STOP, AttemptMeta, Key, Spec, fence_scope
 
@@ -627,11 +626,11 @@ class SandboxCore:
         """Return the exit that the agent would have stored for a pod whose containers have all finished, or None."""
         exits, restarts = [], 0
         for name in pod.awaited:
-            container = self._find((join_name(pod.allocation, name), pod.epoch))
+            container = self._find((name, pod.epoch))
             if container is None or container.reason not in OWN_EXITS:
                 return None
             end = exit_fields(container)
-            end["detail"] = ": ".join(filter(None, (f"container {name.lstrip('.')}", end["detail"])))
+            end["detail"] = ": ".join(filter(None, (f"container {name.rpartition('/')[2].lstrip('.')}", end["detail"])))
             exits.append(end)
             restarts += container.meta.restarts
         failed = [end for end in exits if (end["reason"], end["code"]) != ("exited", 0)]
