@@ -98,11 +98,11 @@ def test_init_container_gets_the_limit_of_its_pod_and_not_of_the_main_container(
 @pytest.mark.parametrize(
     ("shared", "own", "message"),
     [
-        (cpu(2, 1), [{}], r"pod_resources.requests.cpu \(2\) is more than pod_resources.limits.cpu"),
+        (cpu(2, 1), [{}], r"spec.resources.requests.cpu \(2\) is more than"),
         (cpu(1), [cpu(0.6), cpu(0.6)], "requests.cpu .* that the containers request"),
         (cpu(limit=1), [cpu(limit=0.6), cpu(limit=0.6)], "limits.cpu .* that the containers request"),
         (cpu(limit=1), [{}, cpu(0.1, 2)], "less than the limit of container c1"),
-        ({"limits": {"memory": "lots"}}, [{}], "pod_resources.limits.memory"),
+        ({"limits": {"memory": "lots"}}, [{}], "spec.resources.limits.memory"),
         ({"limits": {"hugepages-2Mi": "2Mi"}}, [{}], "spec.resources.limits.hugepages-2Mi"),
     ],
 )
