@@ -116,10 +116,10 @@ def _strategy(kind: str, spec: Fields, job: Json) -> None:
     pace = strategy.child("rollingUpdate")
     if kind != "Deployment":
         job["strategy"] = {"rollingUpdate": {"maxUnavailable": 1} | pace.take("maxUnavailable", "maxSurge")}
-    elif any("local" in volume for volume in job.get("volumes", ())):
-        job["strategy"] = {"type": "Recreate"}
-        pace.take("maxUnavailable", "maxSurge")
-        strategy.warn("type", "becomes Recreate, because two copies cannot share a claim")
-    else:
-        defaults = {"maxUnavailable": "25%", "maxSurge": "25%"}
-        job["strategy"] = {"rollingUpdate": defaults | pace.take("maxUnavailable", "maxSurge")}
+        return
+    limits = {"maxUnavailable": "25%", "maxSurge": "25%"} | pace.take("maxUnavailable", "maxSurge")
+    if limits["maxSurge"] not in (0, "0%") and any("local" in volume for volume in job.get("volumes", ())):
+        unavailable = limits["maxUnavailable"]
+        limits = {"maxUnavailable": 1 if unavailable in (0, "0%") else unavailable}
+        pace.warn("maxSurge", "becomes 0, so each old pod stops first, because two copies cannot share a claim")
+    job["strategy"] = {"rollingUpdate": limits}

@@ -159,7 +159,15 @@ def test_only_a_headless_service_may_have_no_ports() -> None:
         (manifest("Deployment"), {"strategy": {"rollingUpdate": {"maxUnavailable": "25%", "maxSurge": "25%"}}}),
         (
             manifest("Deployment", pod={"volumes": [{"name": "d", "persistentVolumeClaim": {"claimName": "d"}}]}),
-            {"strategy": {"type": "Recreate"}},
+            {"strategy": {"rollingUpdate": {"maxUnavailable": "25%"}}},
+        ),
+        (
+            manifest(
+                "Deployment",
+                {"strategy": {"rollingUpdate": {"maxUnavailable": 0}}},
+                {"volumes": [{"name": "d", "persistentVolumeClaim": {"claimName": "d"}}]},
+            ),
+            {"strategy": {"rollingUpdate": {"maxUnavailable": 1}}},
         ),
         (manifest("ReplicaSet", {"replicas": 2}), {"replicas": 2, "kubernetes_kind": "ReplicaSet"}),
         (manifest("ReplicationController", {"selector": {"app": "web"}}), {"labels": {"app": "web"}}),
