@@ -38,6 +38,7 @@ def test_fresh_seeds_pass_all_checkers_and_leak_no_memory():
     def seeds():
         for seed in range(FIRST, FIRST + SEEDS):
             yield seed
+            gc.collect()  # otherwise the count includes the garbage of the last seed, whose size varies
             objects.append(len(gc.get_objects()))
 
     with runner() as run:
