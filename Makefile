@@ -81,7 +81,7 @@ reference: $(STAMP)
 
 bench: $(STAMP)
 	@mkdir -p out/bench
-	@$(BIN)/python -m benchmarks raft --docs docs/benchmark-details.md -o json
+	@$(BIN)/python -m benchmarks raft --docs docs/component-benchmarks.md -o json
 	@$(BIN)/python -m benchmarks peers --docs docs/benchmarks.md -o json
 
 # Runs every built-in chaos scenario that has a live backend, or those named in SCENARIOS, on real processes.
@@ -111,7 +111,7 @@ soak: $(STAMP)
 	@$(MAKE) --no-print-directory catalogue
 	@$(BIN)/python -m benchmarks soak --minutes $(SOAK_MINUTES)
 
-# BASE_IMAGE=NAME selects the base image; see docs/guides/compose.md.
+# BASE_IMAGE=NAME selects the base image; see docs/guides/cluster-in-docker.md.
 IMAGE ?= skerry:local
 image:
 	@tools/image $(IMAGE)

@@ -6,7 +6,7 @@
 #   docker-compose --profile monitoring up        # with Prometheus, Grafana and Jaeger: docs/guides/monitoring.md
 #   docker-compose down -v                        # leaves nothing
 #
-# After changing the sources: `down`, then `up --build`.  See docs/guides/compose.md.
+# After changing the sources: `down`, then `up --build`.  See docs/guides/cluster-in-docker.md.
 
 x-common: &common
   image: ${SKERRY_IMAGE:-skerry:local}

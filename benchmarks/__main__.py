@@ -1,7 +1,7 @@
 """Run a benchmark: ``python -m benchmarks raft|state|place|submit|scale|peers|openb|forecast|cli|gateway|soak``.
 
 Results go to ``out/bench/*.json`` and, with ``--docs``, into the generated tables of ``docs/benchmarks.md`` or
-``docs/benchmark-details.md``.
+``docs/component-benchmarks.md``.
 """
 
 from __future__ import annotations

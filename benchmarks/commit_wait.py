@@ -1,6 +1,6 @@
 """Measure what commit wait adds to a job submission, on three real replicas on this machine.
 
-``python -m benchmarks.commit_wait [WRITES]`` prints a table for docs/benchmark-details.md. Each row is a new cluster
+``python -m benchmarks.commit_wait [WRITES]`` prints a table for docs/component-benchmarks.md. Each row is a new cluster
 with a configured clock error ε. One client submits jobs without allocations, one at a time, to the leader and to a
 follower.
 """

@@ -1,6 +1,6 @@
 """Measure leader failover in virtual time, on networks with round trips of 1, 10 and 100 ms.
 
-``python -m benchmarks.simulated_failovers [SEEDS]`` prints the table in docs/benchmark-details.md. It measures the
+``python -m benchmarks.simulated_failovers [SEEDS]`` prints the table in docs/component-benchmarks.md. It measures the
 protocol and its timeouts: disk writes take 0.1 to 2 ms and computation takes no time. `python -m benchmarks raft`
 measures real processes.
 """

@@ -130,7 +130,7 @@ def _apply(state: FSM, command: commands.Command) -> None:
 
 
 def markdown_table(results: list[dict[str, Any]]) -> str:
-    """The table for `docs/benchmark-details.md`."""
+    """The table for `docs/component-benchmarks.md`."""
     names = {
         "freeze_ms": "freeze: event loop blocked, ms (worst)",
         "apply_beside_ms": "longest command during the write, ms (worst)",

@@ -98,5 +98,5 @@ echo
 sed -n 's/^invariants: /Invariants: /p' "$out/check.txt"
 echo '  "Not checked" means that this run did not exercise them.'
 echo
-echo "The cluster is stopped. To try it yourself, follow docs/tutorial.md."
+echo "The cluster is stopped. To try it yourself, follow docs/tutorials/first-cluster.md."
 echo "Open the trace page in a browser: $PWD/$out/demo.html"

@@ -1,4 +1,4 @@
-# A Job whose sidecar serves it on localhost, and is stopped when the Job is done. See docs/guides/containers.md.
+# A Job whose sidecar serves it on localhost, and is stopped when the Job is done. See docs/guides/sidecars.md.
 #   skerry run examples/sidecar.yaml --wait
 apiVersion: batch/v1
 kind: Job

@@ -584,7 +584,7 @@ def faults_page() -> Iterator[str]:
     """Document the fault registry."""
     yield "# Faults"
     yield (
-        "[Scenario files](../guides/chaos.md), `skerry chaos inject`, the dashboard and the\n"
+        "[Scenario files](../guides/scenario-files.md), `skerry chaos inject`, the dashboard and the\n"
         f"[fuzzer](../guides/simulator.md) share these faults.\n"
         f"They are defined in {source('chaos/faults/registry.py')}.\n"
         "`skerry chaos faults NAME` prints an example of each, like this one:"
@@ -594,7 +594,7 @@ def faults_page() -> Iterator[str]:
         "Parameters in brackets are optional. The `sim` backend is the simulator, `proxy` is a `skerry dev` or\n"
         "Compose cluster, and `netns` is a cluster in network namespaces.\n\n"
         "The last two columns give the backends that can apply a fault to replicas, agents and their control links,\n"
-        "and to [workloads](../guides/chaos.md#faults-on-workloads), which are selected as in `job:etcd/0`.\n"
+        "and to [workloads](../guides/scenario-files.md#faults-on-workloads), which are selected as in `job:etcd/0`.\n"
         "A network fault on an agent also affects the traffic between its workloads and those of other nodes.\n"
         "Where it cannot (in the simulator, without root, or on the host's network), the result has a note."
     )
@@ -609,7 +609,7 @@ def faults_page() -> Iterator[str]:
     yield "## Parameters"
     yield table(("Parameter", "Meaning"), ((f"`{name}`", prose(each.description)) for name, each in PARAMETERS.items()))
     yield "## Triggers"
-    yield 'A step with `on = "EVENT"` [waits for that event](../guides/search.md#time-a-fault-at-an-event).'
+    yield 'A step with `on = "EVENT"` [waits for that event](../guides/fault-search.md#time-a-fault-at-an-event).'
     triggers = ((f"`{name}`", prose(each.description), f"that {each.subject}") for name, each in TRIGGERS.items())
     yield table(("Event", "Meaning", "The selector `trigger`"), triggers)
 
@@ -619,8 +619,8 @@ def scenarios_page() -> Iterator[str]:
     yield "# Scenarios"
     yield (
         "Run one with `skerry chaos run NAME --backend BACKEND`, or start with the\n"
-        "[partition tutorial](../partition-tutorial.md). A backend's column gives the verdict to expect, and is empty\n"
-        "if the backend lacks one of the scenario's [faults](faults.md). A scenario marked `fail` demonstrates a\n"
+        "[partition tutorial](../tutorials/partitions.md). A backend's column gives the expected verdict, and is\n"
+        "empty if the backend lacks one of the scenario's [faults](faults.md). A scenario marked `fail` shows a\n"
         "violation. Change a parameter with `--param NAME=VALUE`, or vary it with `skerry chaos sweep`."
     )
     yield (
@@ -628,9 +628,9 @@ def scenarios_page() -> Iterator[str]:
         "otherwise on `netns`. An overloaded machine can cause extra elections and exceed a latency budget."
     )
     yield (
-        "The `etcd-` and `redis-` scenarios [test other software](../guides/tutorial.md). Their nodes must run as\n"
-        "root and be able to pull the image. `python -m tests.support.experiments` runs each with its control, using\n"
-        "Debian's builds in place of the images."
+        "The `etcd-` and `redis-` scenarios [test other software](../tutorials/redis-lost-writes.md).\n"
+        "Their nodes must run as root and be able to pull the image. `python -m tests.support.experiments` runs each\n"
+        "with its control, using Debian's builds in place of the images."
     )
     rows = []
     for scenario in builtin_scenarios():

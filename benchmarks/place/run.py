@@ -265,7 +265,7 @@ _ROWS: Final = {
 
 
 def markdown_table(result: dict[str, Any]) -> str:
-    """Format the result for `docs/benchmark-details.md`."""
+    """Format the result for `docs/component-benchmarks.md`."""
     rows = []
     for name, found in {**result["results"], **result["ratios"]}.items():
         median, low, high = (_shown(found[key]) for key in ("median", "min", "max"))

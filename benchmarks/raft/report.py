@@ -1,4 +1,4 @@
-"""Format the result of the Raft benchmark for `docs/benchmark-details.md`."""
+"""Format the result of the Raft benchmark for `docs/component-benchmarks.md`."""
 
 from __future__ import annotations
 

@@ -216,7 +216,7 @@ _ROWS: Final = {
 
 
 def markdown_table(result: dict[str, Any]) -> str:
-    """Format the result for `docs/benchmark-details.md`."""
+    """Format the result for `docs/component-benchmarks.md`."""
     at = result["environment"]
     columns = {}
     for count, found in result["owners"].items():

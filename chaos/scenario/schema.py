@@ -435,7 +435,7 @@ def parse_scenario(
     except msgspec.ValidationError as error:
         raise ScenarioInvalid(
             f"{source}: {error}",
-            hint="docs/guides/chaos.md shows the fields, and `skerry chaos faults` each fault's parameters",
+            hint="docs/guides/scenario-files.md shows the fields, and `skerry chaos faults` each fault's parameters",
         ) from None
     except (RecursionError, ValueError):  # tomllib has no limits of its own
         raise ScenarioInvalid(f"{source} is nested too deeply, or has a number that is too long") from None

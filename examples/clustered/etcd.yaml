@@ -1,4 +1,4 @@
-# Three etcd members that authenticate each other with certificates. See docs/guides/clustered.md.
+# Three etcd members that authenticate each other with certificates. See docs/guides/example-applications.md.
 #   examples/clustered/etcd-certificates.sh etcd-peer
 #   skerry secret put etcd-peer --from-file etcd-peer
 #   skerry run examples/clustered/etcd.yaml --wait

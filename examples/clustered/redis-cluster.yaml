@@ -1,4 +1,5 @@
-# A Redis Cluster of three shards with one replica each, and a Job that forms it. See docs/guides/clustered.md.
+# A Redis Cluster of three shards with one replica each, and a Job that forms it.
+# See docs/guides/example-applications.md.
 #   openssl rand -hex 16 | tr -d '\n' | skerry secret put redis --from-file password=-
 #   skerry run examples/clustered/redis-cluster.yaml --wait
 apiVersion: v1

@@ -1,4 +1,5 @@
-# A Redis primary with two replicas, and three Sentinels that replace a failed primary. See docs/guides/clustered.md.
+# A Redis primary with two replicas, and three Sentinels that replace a failed primary.
+# See docs/guides/example-applications.md.
 #   openssl rand -hex 16 | tr -d '\n' | skerry secret put redis --from-file password=-
 #   skerry run examples/clustered/redis-sentinel.yaml --wait
 apiVersion: v1

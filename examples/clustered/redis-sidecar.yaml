@@ -1,4 +1,4 @@
-# A Redis primary with two replicas, each with a Sentinel as its sidecar. See docs/guides/clustered.md.
+# A Redis primary with two replicas, each with a Sentinel as its sidecar. See docs/guides/example-applications.md.
 #   openssl rand -hex 16 | tr -d '\n' | skerry secret put redis --from-file password=-
 #   skerry run examples/clustered/redis-sidecar.yaml --wait
 apiVersion: v1

@@ -1,4 +1,4 @@
-# A ZooKeeper ensemble of three servers. See docs/guides/clustered.md.
+# A ZooKeeper ensemble of three servers. See docs/guides/example-applications.md.
 #   skerry run examples/clustered/zookeeper.yaml --wait
 apiVersion: v1
 kind: ConfigMap

@@ -1,4 +1,4 @@
-# nginx in front of the web app, on port 8080 of its node. See docs/guides/stack.md.
+# nginx in front of the web app, on port 8080 of its node. See docs/guides/example-applications.md.
 name: nginx
 image: nginx:1
 depends_on: [web]  # nginx exits if it cannot resolve the name

@@ -1,4 +1,4 @@
-# PostgreSQL, with its password in a secret and its data on a local volume. See docs/guides/stack.md.
+# PostgreSQL, with its password in a secret and its data on a local volume. See docs/guides/example-applications.md.
 apiVersion: v1
 kind: Secret
 metadata: {name: postgres}

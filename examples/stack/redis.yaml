@@ -1,4 +1,4 @@
-# Redis, with its data on a local volume. See docs/guides/stack.md.
+# Redis, with its data on a local volume. See docs/guides/example-applications.md.
 name: redis
 image: redis:7
 args: [--appendonly, "yes"]

@@ -1,4 +1,4 @@
-# A web app that counts visits in Redis and keeps notes in PostgreSQL. See docs/guides/stack.md.
+# A web app that counts visits in Redis and keeps notes in PostgreSQL. See docs/guides/example-applications.md.
 name: web
 image: python:3
 command: [python3, /app/app.py]
