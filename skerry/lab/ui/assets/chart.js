@@ -1,8 +1,9 @@
 // Line charts over time.
 
 import { h } from './dom.js';
+import { isPhone } from './widgets.js';
 
-const [WIDTH, HEIGHT, LEFT, RIGHT, TOP, BOTTOM] = [640, 150, 46, 630, 8, 128];
+const [HEIGHT, LEFT, TOP, BOTTOM] = [150, 46, 8, 128];
 const LOAD_WINDOWS_S = [20, 40, 60, 120];
 const TICKS_S = [5, 10, 15, 30, 60, 120, 300, 600, 1800, 3600, 3 * 3600, 6 * 3600, 12 * 3600, 86400, 2 * 86400, 7 * 86400];
 const UNITS = [[86400, 'd'], [3600, 'h'], [60, 'min'], [1, 's']];
@@ -31,11 +32,13 @@ function timeTicks(pastS, futureS) {
  * `bands` are {start_s, end_s, description}, and `marks` are {time_s, description}.
  */
 export function chart(title, series, { now, pastS, futureS = 0, gapS, least = 2, bands = [], marks = [], logarithmic = false }) {
+  const width = isPhone() ? 340 : 640;
+  const right = width - 10;
   const shown = series.map(({ points }) => points.filter(([time]) => time > now - pastS));
   const highest = Math.max(least, ...shown.flat().map(([, value]) => 1.05 * (value ?? 0)));
   const scale = logarithmic ? (value) => Math.log10(Math.max(1, value)) : (value) => value;
   const ticks = logarithmic ? Array.from({ length: Math.ceil(scale(highest)) + 1 }, (_, n) => 10 ** n) : [0, 0.5, 1].map((part) => part * ceiling(highest));
-  const x = (time) => +(LEFT + (RIGHT - LEFT) * Math.min(1, Math.max(0, (time - now + pastS) / (pastS + futureS)))).toFixed(1);
+  const x = (time) => +(LEFT + (right - LEFT) * Math.min(1, Math.max(0, (time - now + pastS) / (pastS + futureS)))).toFixed(1);
   const y = (value) => +(BOTTOM - ((BOTTOM - TOP) * scale(value)) / scale(ticks.at(-1))).toFixed(1);
   const line = (points, stepped) => points.map(([time, value], n) => {
     if (value === null) return '';
@@ -44,10 +47,10 @@ export function chart(title, series, { now, pastS, futureS = 0, gapS, least = 2,
   }).join('');
   return h('figure.chart',
     h('figcaption', h('strong', title), series.map(({ label, colour, latest }) => h('span.swatch', { class: colour }, `${label} `, latest !== undefined && h('b', latest ?? '–')))),
-    h('svg', { viewBox: `0 0 ${WIDTH} ${HEIGHT}`, role: 'img', 'aria-label': `${title} over the last ${Math.round(pastS)} seconds` },
+    h('svg', { viewBox: `0 0 ${width} ${HEIGHT}`, role: 'img', 'aria-label': `${title} over the last ${Math.round(pastS)} seconds` },
       h('g', bands.map((band) => h('rect.band', { x: x(band.start_s), width: x(band.end_s ?? now) - x(band.start_s), y: TOP, height: BOTTOM - TOP }, h('title', band.description)))),
-      ticks.map((value) => [h('path.grid', { d: `M${LEFT} ${y(value)}H${RIGHT}` }), h('text.y', { x: LEFT - 8, y: y(value) }, rounded(value))]),
-      timeTicks(pastS, futureS).map(([offset, label]) => h('text', { x: Math.min(x(now + offset), RIGHT - (offset > 0 ? 14 : 6)), y: HEIGHT - 8 }, label)),
+      ticks.map((value) => [h('path.grid', { d: `M${LEFT} ${y(value)}H${right}` }), h('text.y', { x: LEFT - 8, y: y(value) }, rounded(value))]),
+      timeTicks(pastS, futureS).map(([offset, label]) => h('text', { x: Math.min(x(now + offset), right - (offset > 0 ? 14 : 6)), y: HEIGHT - 8 }, label)),
       h('g', marks.filter((mark) => mark.time_s > now - pastS).map((mark) => h('path.mark', { d: `M${x(mark.time_s)} ${TOP}V${BOTTOM}` }, h('title', mark.description)))),
       series.map(({ colour, stepped, dashed }, n) => h('path.series', { class: dashed ? `${colour} dashed` : colour, d: line(shown[n], stepped) })).reverse()));
 }

@@ -130,6 +130,7 @@ addEventListener('hashchange', () => {
 });
 addEventListener('refresh', refresh);
 addEventListener('redraw', draw);
+addEventListener('resize', draw);
 document.addEventListener('visibilitychange', refresh);
 
 if (localStorage.getItem('skerry-theme')) root.dataset.theme = localStorage.getItem('skerry-theme');

@@ -14,6 +14,8 @@ const TONES = {
 export const ROWS_MAX = 200;
 const EMPTY_PAGES_MAX = 25;
 
+/** Whether style.css uses its phone layout. Drawings are then narrower, so that their text is not scaled down. */
+export const isPhone = () => matchMedia('(max-width: 640px)').matches;
 export const tone = (word) => Object.keys(TONES).find((name) => TONES[name].includes(word)) ?? 'plain';
 export const badge = (word) => h('span.badge', { class: tone(word) }, word);
 export const empty = (...text) => h('p.empty', text);
@@ -43,9 +45,9 @@ export function heading(title, subtitle, ...tools) {
 export function table(columns, rows, nothing = 'Nothing to show.') {
   if (!rows.length) return empty(nothing);
   const numeric = columns.map((title) => (title.startsWith('#') ? 'number' : null));
-  return h('div.scroll', h('table',
+  return h('div.scroll', h('table', { class: columns.length > 3 && 'many-columns' },
     h('thead', h('tr', columns.map((title, n) => h('th', { scope: 'col', class: numeric[n] }, title.replace('#', ''))))),
-    h('tbody', rows.slice(0, ROWS_MAX).map((row) => h('tr', row.map((cell, n) => h('td', { class: numeric[n] }, cell ?? '–')))))),
+    h('tbody', rows.slice(0, ROWS_MAX).map((row) => h('tr', row.map((cell, n) => h('td', { class: numeric[n], 'data-title': columns[n]?.replace('#', '') }, cell ?? '–')))))),
   rows.length > ROWS_MAX && empty(`Showing the first ${ROWS_MAX} of ${rows.length}.`));
 }
 
