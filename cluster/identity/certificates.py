@@ -32,7 +32,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from cluster.errors import BadRequest, ConfigError
 from cluster.identity.principal import Principal, Role, parse_principal
 from cluster.identity.tls import CA, CA_KEY, CERTIFICATE, KEY, link_client_context, server_context
-from cluster.identity.validity import validity_problem
+from cluster.identity.validity import CA_WARNING_S, RENEW_CA_HINT, validity_problem
 
 CA_LIFETIME_S = 10 * 365 * 86_400
 PINNED_LIFETIME_S = 2 * 86_400
@@ -174,6 +174,12 @@ def _host_name(host: str) -> x509.GeneralName:
         return x509.DNSName(host)
 
 
+def _write_ca(directory: Path, subject: x509.Name, key: ec.EllipticCurvePrivateKey, lifetime_s: float) -> None:
+    builder = _builder(subject, key.public_key(), lifetime_s, is_ca=True).issuer_name(subject)
+    write_secret(directory / CA, builder.sign(key, hashes.SHA256()).public_bytes(Encoding.PEM).decode())
+    (directory / CA).chmod(0o644)
+
+
 class Authority:
     """A cluster's CA, loaded from `directory`. Raises ConfigError."""
 
@@ -183,17 +189,26 @@ class Authority:
         if self._key.public_key() != self._certificate.public_key():
             raise ConfigError(f"{directory / CA_KEY} is not the key of {CA}", hint="copy both from the same cluster")
         self.pem = self._certificate.public_bytes(Encoding.PEM).decode()
+        self.expires = self._certificate.not_valid_after_utc
         self.cluster = str(self._certificate.subject.get_attributes_for_oid(NameOID.ORGANIZATION_NAME)[0].value)
 
     @classmethod
     def create(cls, directory: Path, cluster: str) -> Authority:
         """Generate a CA and save it in `directory`."""
         key = ec.generate_private_key(ec.SECP256R1())
-        subject = _subject(cluster, f"Skerry CA {os.urandom(4).hex()}")
-        builder = _builder(subject, key.public_key(), CA_LIFETIME_S, is_ca=True).issuer_name(subject)
         write_secret(directory / CA_KEY, _key_pem(key))
-        write_secret(directory / CA, builder.sign(key, hashes.SHA256()).public_bytes(Encoding.PEM).decode())
-        (directory / CA).chmod(0o644)
+        _write_ca(directory, _subject(cluster, f"Skerry CA {os.urandom(4).hex()}"), key, CA_LIFETIME_S)
+        return cls(directory)
+
+    @classmethod
+    def renew(cls, directory: Path, lifetime_s: float = CA_LIFETIME_S) -> Authority:
+        """Replace the CA's certificate in `directory` with one that expires in `lifetime_s`.
+
+        The key and the subject stay, so the old and the new certificate vouch for the same machines. They can
+        therefore get the new one in any order.
+        """
+        old = cls(directory)
+        _write_ca(directory, old._certificate.subject, old._key, lifetime_s)
         return cls(directory)
 
     def sign(
@@ -286,6 +301,21 @@ class Credentials:
         """Why the CA is not valid now, or "". No renewal helps then."""
         return validity_problem(self._ca)
 
+    @property
+    def ca_warning(self) -> str:
+        """A sentence that says that the CA expires soon, or ""."""
+        if not 0 < self.ca_expires_s - time.time() < CA_WARNING_S:
+            return ""
+        return f"the CA of {self.principal.name} expires on {self._ca.not_valid_after_utc:%F %T} UTC; {RENEW_CA_HINT}"
+
+    @property
+    def expiry_hint(self) -> str:
+        """How a machine without the CA's key gets a certificate once its own is not valid."""
+        hint = "if the clock is right, start with a new --join-token; the machine keeps its name"
+        if self.principal.role is Role.REPLICA:
+            return f"{hint}. Without a quorum, copy {CA_KEY} into {self.directory} instead"
+        return hint
+
     def require(self, cluster: str, role: Role, name: str) -> None:
         """Raise ConfigError unless the certificate is for this process, and is valid or can be renewed locally."""
         own = self.principal
@@ -296,11 +326,7 @@ class Credentials:
                 hint="check security.tls_dir, cluster.name and the ID",
             )
         if self.problem and self.authority is None:
-            raise ConfigError(
-                f"{self.directory / CERTIFICATE} {self.problem}",
-                hint="if the clock is right, start with a new --join-token; the machine keeps its name"
-                + (f". Without a quorum, copy {CA_KEY} into this directory instead" if role is Role.REPLICA else ""),
-            )
+            raise ConfigError(f"{self.directory / CERTIFICATE} {self.problem}", hint=self.expiry_hint)
 
     def install(self, certificate_pem: str) -> None:
         """Save a renewed certificate and use it for new connections. Open connections are not affected.

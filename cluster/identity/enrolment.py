@@ -24,6 +24,7 @@ from cluster.http.problems import Problem, refusal_of
 from cluster.identity.certificates import Credentials, fingerprint, first_certificate, signing_request, write_secret
 from cluster.identity.principal import Role
 from cluster.identity.tls import CA, CERTIFICATE, expecting, link_client_context, unverified_context
+from cluster.identity.validity import RENEW_CA_HINT
 from cluster.net.interfaces import DialRefused, Network
 from cluster.net.tcp import AiohttpNetwork
 from skerry.base.errors import SkerryError
@@ -235,12 +236,18 @@ class Renewer:
                 expiry = f"expires in {left_s / 3600:.1f} h" if left_s > 0 else "has expired"
                 if left_s > 0 and credentials.problem:
                     expiry = credentials.problem
-                self.alert = f"the certificate of {credentials.principal.name} {expiry} and cannot be renewed: {error}"
-                log.warning(self.alert, hint=getattr(error, "hint", ""))
+                why = error.message if isinstance(error, SkerryError) and left_s <= 0 else error
+                self.alert = f"the certificate of {credentials.principal.name} {expiry} and cannot be renewed: {why}"
+                if left_s <= 0 and credentials.authority is None:  # replicas accept no renewal from it any more
+                    log.error(self.alert, hint=credentials.expiry_hint)
+                else:
+                    log.warning(self.alert, hint=getattr(error, "hint", ""))
                 pause_s = min(2 * pause_s, CHECK_S, max(RETRY_S, left_s / 4) if left_s > 0 else CHECK_S)
             else:
                 self.alert, complete, pause_s = "", True, RETRY_S
                 log.info("renewed the certificate", valid_s=round(credentials.expires_s - time.time()))
+                if warning := credentials.ca_warning:
+                    log.warning(warning)
                 if credentials.renew_s <= time.time():  # this clock is far ahead of the issuer's
                     pause_s = min(CHECK_S, max(RETRY_S, (credentials.expires_s - time.time()) / 4))
             await asyncio.sleep(pause_s)
@@ -249,7 +256,7 @@ class Renewer:
         is_new = not self.alert.startswith("the CA")
         self.alert = f"the CA of {self._credentials.principal.name} {problem}"
         if is_new:
-            log.error(self.alert, hint="correct the clock; if it is right, create a new CA with `skerry tls init`")
+            log.error(self.alert, hint=f"correct the clock; if it is right, {RENEW_CA_HINT}")
 
     async def _renew(self) -> None:
         """Install a new certificate. A replica whose clock yields an invalid one is skipped like one that is down."""

@@ -7,6 +7,10 @@ from datetime import UTC, datetime
 
 from cryptography import x509
 
+CA_WARNING_S = 90 * 86_400
+"""How long before its expiry the CA is reported."""
+RENEW_CA_HINT = "renew the CA: see `skerry tls renew-ca --help`"
+
 
 def validity_problem(certificate: x509.Certificate) -> str:
     """Return why a certificate is not valid by this machine's clock, as a predicate such as "expired on ...", or ""."""

@@ -893,7 +893,11 @@ class Replica:
         self._is_repaired = self._is_repaired or (
             status.leader is not None and status.applied_index > self._end_at_start
         )
-        warnings = (describe_slow_disks(self.driver.core.slow_disks), self._log_damage if self._is_repaired else "")
+        warnings = (
+            describe_slow_disks(self.driver.core.slow_disks),
+            self._log_damage if self._is_repaired else "",
+            self._credentials.ca_warning if self._credentials else "",
+        )
         alerts = (
             "" if self._is_repaired else self._log_damage,
             self.consistency_guard.alert,

@@ -14,7 +14,7 @@ from cryptography import x509
 
 from cluster.errors import ClearText
 from cluster.identity.tls import api_client_context, is_loopback, unverified_context
-from cluster.identity.validity import validity_problem
+from cluster.identity.validity import RENEW_CA_HINT, validity_problem
 from cluster.net.connector import tcp_connector
 
 CA_VARIABLE, CLEAR_TEXT_VARIABLE = "SKERRY_CA_FILE", "SKERRY_ALLOW_CLEAR_TEXT"
@@ -69,19 +69,19 @@ class Connection:
         OpenSSL's error has no dates, so the certificate is read over an unverified connection that sends nothing.
         """
         authorities = self.tls.get_ca_certs(binary_form=True) if self.tls else ()
-        certificates = [("the CA", encoded) for encoded in authorities]
+        advice = "check the clocks of this machine and of the replica"
+        certificates = [("the CA", encoded, f"{advice}, or {RENEW_CA_HINT}") for encoded in authorities]
         parts = urlsplit(url)
         with contextlib.suppress(OSError):
             async with asyncio.timeout(INSPECT_TIMEOUT_S):
                 _, writer = await asyncio.open_connection(parts.hostname, parts.port or 443, ssl=unverified_context())
             served = writer.get_extra_info("ssl_object").getpeercert(binary_form=True)
             writer.transport.abort()
-            certificates.append(("the server's certificate", served))
-        advice = "check the clocks of this machine and of the replica"
-        for name, encoded in certificates:
+            certificates.append(("the server's certificate", served, f"{advice}, and the replica's log"))
+        for name, encoded, remedy in certificates:
             with contextlib.suppress(ValueError, x509.InvalidVersion):
                 if problem := validity_problem(x509.load_der_x509_certificate(encoded)):
-                    return f"{name} {problem}; {advice}"
+                    return f"{name} {problem}; {remedy}"
         return advice
 
     def connector(self, **options: Any) -> aiohttp.TCPConnector:

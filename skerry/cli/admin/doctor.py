@@ -32,6 +32,7 @@ from agents.sandboxer.linux.netlink import Interface, Netlink
 from agents.storage.disk_pressure import HEADROOM_PERCENT, is_full
 from cluster.auth import Caller
 from cluster.identity.certificates import issued_lifetime_s
+from cluster.identity.validity import CA_WARNING_S, RENEW_CA_HINT
 from cluster.runtime.bounded_clock import kernel_error_us
 from scheduler.model.drivers import AVAILABLE, DRIVERS, OCI, driver_label, node_drivers
 from scheduler.model.network import ClusterNetwork
@@ -47,7 +48,6 @@ from skerry.client.discovery import NoCluster
 from skerry.errors import FAILED, NOT_ALLOWED, OK, exit_code
 
 DAY_S = 86_400
-CA_WARNING_S = 90 * DAY_S
 TOKEN_WARNING_S = 7 * DAY_S
 SKEW_S_MAX = 5.0
 SYNC_CLOCK = "run a time service such as chrony or systemd-timesyncd on every machine"
@@ -304,7 +304,7 @@ def check_certificates(by_address: dict[str, Any], authorities: list[Any], now_s
     if authorities:
         ca_left_s = max(ssl.cert_time_to_seconds(each["notAfter"]) for each in authorities) - now_s
         expiry = f"expires in {ca_left_s / DAY_S:.0f} days"
-        yield _judge("CA", expiry, expiry * (ca_left_s < CA_WARNING_S), "create a new CA with `skerry tls init`")
+        yield _judge("CA", expiry, expiry * (ca_left_s < CA_WARNING_S), RENEW_CA_HINT)
 
 
 def check_status(status: StatusResponse, own_version: str) -> Iterator[Finding]:

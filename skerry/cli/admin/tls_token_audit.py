@@ -34,7 +34,7 @@ ROLES = click.Choice(["node", "replica"])
 
 @click.group()
 def tls() -> None:
-    """Create a CA, enrol machines with join tokens, and revoke certificates.
+    """Create and renew a CA, enrol machines with join tokens, and revoke certificates.
 
     \b
     Examples:
@@ -81,6 +81,29 @@ def init(replicas: tuple[str, ...], cluster: str, out: Path) -> int:
     for name in hosts:
         print(f"  copy {out / name} to replica {name}, and pass it as --tls-dir")
     print(f"for clients: export SKERRY_CA_FILE={out.absolute() / CA} SKERRY_TOKEN_FILE={out.absolute() / API_TOKEN}")
+    return OK
+
+
+@tls.command("renew-ca")
+@click.argument("directory", type=click.Path(path_type=Path, exists=True, file_okay=False))
+def renew_ca(directory: Path) -> int:
+    """Make the CA valid for ten years from now, before or after it has expired.
+
+    DIRECTORY holds ca.pem and ca-key.pem, like the output of `skerry tls init`. Only ca.pem is replaced. The key stays,
+    so all certificates remain valid. Copy the new ca.pem into the --tls-dir of every replica and agent, and restart
+    them one at a time. Then give it to all clients, and replace unused join tokens.
+
+    \b
+    Examples:
+      skerry tls renew-ca skerry-tls
+    """
+    try:
+        authority = Authority.renew(directory)
+    except OSError as error:
+        raise UsageError(f"cannot write to {directory}: {error.strerror}", hint="run this as its owner") from None
+    print(f"the CA of cluster {authority.cluster} is now valid until {authority.expires:%F}")
+    print(f"  copy {directory / CA} into the --tls-dir of every replica and agent, and restart them one at a time")
+    print("  then give it to all clients, and replace unused join tokens")
     return OK
 
 
@@ -371,7 +394,11 @@ def with_identity(load: Callable[[], LoadedConfig], role: Role, join_token: str 
     if not config.security.tls_dir:
         return loaded
     directory = Path(config.security.tls_dir)
-    if join_token and (not (directory / CERTIFICATE).exists() or Credentials(directory).problem):
+    is_enrolled = (directory / CERTIFICATE).exists()
+    problem = Credentials(directory).problem if join_token and is_enrolled else ""
+    if problem:  # the token may be the used one from the first start, whose refusal does not mention the expiry
+        progress(f"{directory / CERTIFICATE} {problem}")
+    if join_token and (problem or not is_enrolled):
         _enrol(loaded, role, join_token)
         loaded = load()  # a replica has received files that settings default to
         config = loaded.config

@@ -59,8 +59,11 @@ def stop(unit: str) -> None:
         assert launch(unit, "ExecStop").wait(60) == 0, f"ExecStop of {unit} failed"
     pid = int(pid_file.read_text())
     pid_file.unlink()
-    process = os.pidfd_open(pid)
-    os.kill(pid, signal.SIGTERM)
+    try:
+        process = os.pidfd_open(pid)
+        os.kill(pid, signal.SIGTERM)
+    except ProcessLookupError:  # it has exited by itself
+        return
     assert select.select([process], [], [], 60)[0], f"{unit} did not stop"
 
 

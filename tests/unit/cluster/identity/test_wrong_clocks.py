@@ -17,6 +17,7 @@ from cluster.identity.certificates import Authority, Credentials, signing_reques
 from cluster.identity.enrolment import CertificateResponse, Renewer
 from cluster.identity.principal import Role
 from skerry.base.errors import SkerryError
+from skerry.cli.admin.tls_token_audit import renew_ca
 from skerry.client import Client
 
 DAY_S = 86_400
@@ -110,3 +111,28 @@ async def test_hint_of_a_client_names_the_date_and_the_clock(tmp_path: Path, sub
                 await client._transport._exchange.send("GET", f"https://{address}", "/v1/status")
     assert caught.value.hint.startswith(f"{subject} is not valid before 20")
     assert "this machine's clock says" in caught.value.hint
+
+
+@pytest.mark.parametrize("days_left", [30, -30])
+async def test_renewed_ca_vouches_for_existing_certificates(tmp_path: Path, days_left: int) -> None:
+    Authority.create(tmp_path, "c")
+    Authority.renew(tmp_path, days_left * DAY_S).provision(tmp_path / "n1", Role.REPLICA, "n1", LIFETIME_S)
+    old = Credentials(tmp_path / "n1")
+    assert ("renew-ca" in old.ca_warning, bool(old.ca_problem)) == (days_left > 0, days_left < 0)
+
+    assert renew_ca.main([str(tmp_path)], standalone_mode=False) == 0
+    (tmp_path / "n1/ca.pem").write_bytes((tmp_path / "ca.pem").read_bytes())
+    new = Credentials(tmp_path / "n1")
+    assert (new.ca_warning, new.ca_problem) == ("", "")
+    async with await asyncio.start_server(lambda _, writer: writer.close(), "127.0.0.1", 0, ssl=old.api) as server:
+        reader, writer = await asyncio.open_connection(*server.sockets[0].getsockname(), ssl=new.client)
+        assert await reader.read() == b""
+        writer.close()
+        await writer.wait_closed()
+
+
+async def test_running_node_with_an_expired_certificate_says_how_to_return(tmp_path: Path) -> None:
+    Authority.create(tmp_path, "c").provision(tmp_path / "a1", Role.NODE, "a1", -1)
+    with patch.object(enrolment, "log") as log:
+        await one_pass(renewer_of(Credentials(tmp_path / "a1")))
+    assert "--join-token" in log.error.call_args.kwargs["hint"]
