@@ -60,6 +60,12 @@ class SnapshotTooNew(SkerryError):
     code = "snapshot-too-new"
 
 
+class SnapshotTooOld(SkerryError):
+    """A snapshot has a format that this version no longer reads."""
+
+    code = "snapshot-too-old"
+
+
 class ObjectImmutable(SkerryError):
     """The secret or config map was put as immutable, so its values cannot change."""
 

@@ -17,7 +17,8 @@ from raft.protocols import Disk
 from raft.storage.segments import create_segment, planned_bytes
 from skerry.base.rng import Rng
 
-FORMAT_VERSION = 3
+FORMAT_VERSION = 4
+"""That of release 0.1.0. Earlier builds applied some commands differently, so their logs must not be replayed."""
 IDENTITY_NAME = "identity.json"
 _NEW_NAME = "identity.new"
 _BYTES_MAX = 1 << 16

@@ -95,7 +95,7 @@ class RaftStateMachine:
 
         Raises:
             ValueError: `chunks` is not a complete snapshot of that index and term.
-            SnapshotTooNew: A newer version wrote the snapshot.
+            SnapshotTooNew, SnapshotTooOld: This version does not read the snapshot's format.
         """
         loaded = self.state.empty()
         loaded.restore(index, term, chunks)

@@ -59,7 +59,7 @@ def inspect(backup: Path) -> tuple[Snapshot, FSM]:
 
     Raises:
         StoreCorrupt: The file is corrupt or truncated.
-        StoreTooNew, SnapshotTooNew: A newer version wrote it.
+        StoreTooNew, SnapshotTooNew, SnapshotTooOld: This version does not read its format.
         RestoreError: The file cannot be read.
     """
     try:

@@ -194,7 +194,7 @@ class ClusterState(ABC):
 
         Raises:
             ValueError: `chunks` is not a complete snapshot with that index and term.
-            SnapshotTooNew: A newer version wrote it.
+            SnapshotTooNew, SnapshotTooOld: This version does not read the snapshot's format.
         """
         self.store = restore_store(self.empty_store(), index, term, chunks)
         self.index, self.term = index, term

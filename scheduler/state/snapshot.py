@@ -25,7 +25,7 @@ import numpy as np
 from msgspec import Struct
 from msgspec.structs import astuple
 
-from scheduler.errors import SnapshotTooNew
+from scheduler.errors import SnapshotTooNew, SnapshotTooOld
 from scheduler.state.deduplication import Loader, SharedValue, digest_of, encode
 from scheduler.state.pages import PAGE_BYTES_MAX, Int64s, Objects, Page, packed, unpacked
 from scheduler.state.store import StateStore
@@ -177,6 +177,12 @@ def _count_holding(store: StateStore) -> dict[int, int]:
 
 FORMAT: Final = 14
 """The version of the stream and the digest. Raise it whenever the bytes of a page change."""
+FORMAT_MIN: Final = 14
+"""The oldest format that is read: that of 0.1.0. An upgraded replica starts from the snapshot of its predecessor.
+
+An older snapshot needs no conversion, because formats only grow: a missing section stays empty, and a missing field
+gets its default.
+"""
 CHUNK_BYTES: Final = 256 << 10
 _OBJECT_BYTES_MAX: Final = PAGE_BYTES_MAX
 _LENGTH_MAX: Final = 1024
@@ -299,8 +305,8 @@ def restore_store(store: StateStore, index: int, term: int, chunks: Iterable[byt
         chunks: The stream, split at any points.
 
     Raises:
-        ValueError: The stream is corrupt, has an older format, or has another index or term.
-        SnapshotTooNew: A newer version wrote it.
+        ValueError: The stream is corrupt, or has another index or term.
+        SnapshotTooNew, SnapshotTooOld: This version does not read its format.
     """
     objects = _unpack(chunks)
     try:
@@ -336,8 +342,13 @@ def _head(first: Any) -> Head:
             f"the snapshot has format {version}, this version supports {FORMAT}",
             hint="use the version that wrote it, or a newer one",
         )
-    if version < FORMAT:
-        raise ValueError(f"the snapshot is damaged or older than format {FORMAT}; use the version that wrote it")
+    if 0 < version < FORMAT_MIN:
+        raise SnapshotTooOld(
+            f"the snapshot has format {version}, but this version reads only {FORMAT_MIN} and newer",
+            hint="use the version that wrote it; data from before release 0.1.0 cannot be upgraded",
+        )
+    if version <= 0:
+        raise ValueError("the snapshot does not start with its format")
     return _HEAD.decode(msgpack.packb(first))
 
 

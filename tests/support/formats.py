@@ -15,7 +15,9 @@ from typing import Any
 
 from msgspec import Struct, inspect
 
-from agents import sandboxer_client
+from agents import data_dir, pod_rules, provisional, sandboxer_client
+from agents.images.store import Image
+from agents.network.policy import LocalWorkload
 from cluster.transport import framing
 from raft import messages
 from raft.storage import identity, segments
@@ -24,9 +26,10 @@ from scheduler.leases import renewals
 from scheduler.model import agent_protocol, commands
 from scheduler.model.node_metrics import JobMetrics
 from scheduler.model.responses.members import MemberList
+from scheduler.provisional import fork, journal
 from scheduler.replication import health, members, proposals
 from scheduler.sessions import relay
-from scheduler.state import snapshot
+from scheduler.state import results, snapshot
 from scheduler.state.pages import Objects, Value
 
 _FIELDS = re.compile(r" \| (?=\w+: )")
@@ -56,6 +59,12 @@ ROOTS: dict[str, tuple[Any, ...]] = {
     ),
     "agents": (agent_protocol.Frame, JobMetrics),
     "sandboxers": (sandboxer_client.SandboxerHello, sandboxer_client.WorkloadRecord, sandboxer_client.Usage),
+    "results": results._RESULT_TYPES,
+    "provisional journals": (journal.Checkpoint, fork.Entry),
+    "agent files": (
+        data_dir.Identity, provisional.Entry, sandboxer_client.SandboxerOptions, pod_rules.History, LocalWorkload,
+        Image,
+    ),
 }  # fmt: skip
 
 
@@ -63,9 +72,13 @@ def today() -> str:
     """Return the description of the current formats."""
     lines = []
     for title, roots in ROOTS.items():
-        found = dict.fromkeys(each for root in roots for each in _structs(inspect.type_info(root)))
-        lines += [f"# {title}", *(_line(each) for each in found), ""]
+        lines += [f"# {title}", *(_line(each) for each in structs_in(roots)), ""]
     return "\n".join(lines)
+
+
+def structs_in(roots: tuple[Any, ...]) -> list[type[Struct]]:
+    """Return the structs that these types are or contain."""
+    return list(dict.fromkeys(each for root in roots for each in _structs(inspect.type_info(root))))
 
 
 def broken(before: str, now: str) -> list[str]:

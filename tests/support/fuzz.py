@@ -13,6 +13,7 @@ from msgspec import inspect as types
 TEXTS = (
     "", "n1", "a" * 32, "0" * 32, "0:ab", "default", "unknown", "not-done", "127.0.0.1:7100", "j-1", "x1.2",
     "web", "nvidia", "a=b", "NoSchedule", "10m", "/bin/true", "GET", "host", "none", "bridge", "2026-01-01T00:00:00Z",
+    "metadata.name", "default/web",
 )  # fmt: skip
 NUMBERS = (0, 1, 2, 7, 100, 1_000, 65_535, 1 << 31, 1 << 61)
 
@@ -48,7 +49,8 @@ def random_value(kind: Any, random: Random, depth: int = 0) -> Any:
         case types.TupleType(item_types=several):
             return [random_value(each, random, depth + 1) for each in several]
         case types.ListType(item_type=item) | types.VarTupleType(item_type=item) | types.SetType(item_type=item):
-            return [random_value(item, random, depth + 1) for _ in range(random.randrange(4) if depth < 6 else 0)]
+            count = max(kind.min_length or 0, random.randrange(4) if depth < 6 else 0)
+            return [random_value(item, random, depth + 1) for _ in range(count)]
         case types.StructType(fields=fields, tag=tag, tag_field=tag_field, array_like=is_array):
             values = {field.encode_name: random_value(field.type, random, depth + 1) for field in fields}
             if is_array:

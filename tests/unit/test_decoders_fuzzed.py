@@ -32,7 +32,7 @@ from raft.errors import StoreTooNew
 from raft.messages import Base, Configuration, Entry, HardState, Message, SnapshotHeader, decode_configuration
 from raft.storage.segments import decode_body, decode_header, encode_body, encode_frame
 from raft.storage.snapshot_files import SnapshotDamaged, read_file, write_file
-from scheduler.errors import CommandTooNew, SnapshotTooNew
+from scheduler.errors import CommandTooNew, SnapshotTooNew, SnapshotTooOld
 from scheduler.fsm import FSM
 from scheduler.model import commands
 from scheduler.model.task import Task
@@ -161,7 +161,7 @@ FRONTS: dict[str, tuple[Make, Take, tuple[type[BaseException], ...]]] = {
     "configuration": (of(Configuration), decode_configuration, DECODE_ERRORS),
     "frame of the log": (frame_of_the_log, take_log, ()),
     "snapshot file": (snapshot_file, take_snapshot_file, (SnapshotDamaged, StoreTooNew)),
-    "state": (state_snapshot, take_state, (ValueError, SnapshotTooNew)),
+    "state": (state_snapshot, take_state, (ValueError, SnapshotTooNew, SnapshotTooOld)),
     "forwarded call": (of(commands.Envelope), lambda data: decode_rpc(commands.decode, data), (BadRpc, CommandTooNew)),
     "result": (of(tuple[str, int]), results.decode_result, (OutcomeUnknown,)),
     "body of an API call": (of(dict[str, int], json=True), lambda data: _decode(NUMBERS, data), (BadRequest,)),

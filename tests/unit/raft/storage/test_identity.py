@@ -69,8 +69,8 @@ def test_a_copied_directory_is_refused() -> None:
 
 def test_a_directory_of_a_newer_version_is_refused() -> None:
     disk = closed_store(FaultyDisk(Random(1)))
-    rewrite_identity(disk, format=4)
-    with pytest.raises(StoreTooNew, match="format 4") as caught:
+    rewrite_identity(disk, format=5)
+    with pytest.raises(StoreTooNew, match="format 5") as caught:
         opened(disk)
     assert caught.value.hint
 

@@ -2,11 +2,24 @@
 
 from __future__ import annotations
 
-import pytest
+from pathlib import Path
 
+import pytest
+from msgspec import defstruct, structs
+
+from agents.sandboxer import adoption
+from cluster.transport import framing
+from raft.errors import StoreTooOld
+from raft.storage import identity
+from scheduler.errors import SnapshotTooOld
 from scheduler.model import commands
+from scheduler.state import snapshot
+from scheduler.state.apply import plan_apply
+from scheduler.state.pages import Objects
+from scheduler.state.results import Result
 from scheduler.state.snapshot import FORMAT
-from tests.support import formats, recorded
+from scheduler.state.store import StateStore
+from tests.support import formats, recorded, released
 
 ADVICE = "see Upgrades in scheduler/DESIGN.md"
 
@@ -57,3 +70,73 @@ def test_recorded_commands_keep_their_effect() -> None:
 def _commands(history: recorded.History, wrong: int) -> list[commands.Command]:
     """One of these did not do what it did."""
     return [commands.decode(data) for data in history.log[wrong * recorded.EVERY : (wrong + 1) * recorded.EVERY]]
+
+
+def test_current_version_is_recorded() -> None:
+    assert released.current_version() in released.versions(), "see Release in CONTRIBUTING.md"
+
+
+@pytest.mark.parametrize("version", released.versions())
+def test_messages_and_rows_of_a_release_still_decode(version: str) -> None:
+    release = released.read(version)
+    assert release.protocols == released.protocols(), ADVICE
+    assert released.unreadable_samples(release) == [], ADVICE
+
+
+@pytest.mark.parametrize("version", released.versions())
+def test_data_directories_of_a_release_keep_their_meaning(version: str, tmp_path: Path) -> None:
+    check_replicas(tmp_path, version)
+    released.check_agent(released.read(version), tmp_path / "agent")
+
+
+def check_replicas(directory: Path, version: str = "0.1.0") -> None:
+    for number, replica in enumerate(released.read(version).replicas):
+        released.check_replica(replica, directory / str(number))
+
+
+def test_next_snapshot_format_reads_the_released_one(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    sections = StateStore.sections
+    monkeypatch.setattr(snapshot, "FORMAT", FORMAT + 1)
+    monkeypatch.setattr(StateStore, "sections", lambda store: sections(store) | {"new": Objects(str)})
+    check_replicas(tmp_path)
+
+
+@pytest.mark.parametrize(
+    ("module", "name", "value", "error"),
+    [
+        (snapshot, "FORMAT_MIN", FORMAT + 1, SnapshotTooOld),
+        (identity, "FORMAT_VERSION", identity.FORMAT_VERSION + 1, StoreTooOld),
+        (plan_apply, "apply_plan", lambda store, index, command: Result(index=index), AssertionError),
+    ],
+)
+def test_change_that_breaks_a_released_directory_is_noticed(
+    module: object, name: str, value: object, error: type[Exception], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(module, name, value)
+    with pytest.raises(error):
+        check_replicas(tmp_path)
+
+
+def test_change_that_breaks_a_released_journal_is_noticed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(adoption, "meta_from_record", lambda record: record["new"])
+    with pytest.raises(AssertionError, match="journal"):
+        released.check_agent(released.read("0.1.0"), tmp_path)
+
+
+@pytest.mark.parametrize(
+    ("fields", "is_readable"),
+    [
+        ([("link", int), ("number", int), ("new", int, 0)], True),
+        ([("link", int), ("number", int), ("new", int)], False),
+        ([("link", int), ("number", str)], False),
+        ([("link", int)], False),
+    ],
+)
+def test_change_that_breaks_a_released_message_is_noticed(
+    fields: list[tuple], is_readable: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    changed = defstruct("Ping", fields, array_like=True, tag=framing.Ping.__struct_config__.tag)
+    monkeypatch.setattr(formats, "ROOTS", {"links": (changed,)})
+    release = released.read("0.1.0")
+    pings = [sample for sample in release.samples if sample[:2] == ("links", "Ping")]
+    assert released.unreadable_samples(structs.replace(release, samples=pings)) == ["links: Ping"] * (not is_readable)

@@ -8,12 +8,12 @@ from collections.abc import Iterator
 import msgpack
 import pytest
 
-from scheduler.errors import SnapshotTooNew
+from scheduler.errors import SnapshotTooNew, SnapshotTooOld
 from scheduler.fsm import FSM
 from scheduler.model import commands
 from scheduler.model.types import Gpus, Taint, TaintEffect
 from scheduler.state.pages import OBJECTS_SHIFT, Objects, unpacked
-from scheduler.state.snapshot import FORMAT, FrozenState
+from scheduler.state.snapshot import FORMAT, FORMAT_MIN, FrozenState
 from tests.support.scheduler_world import GIB, OOM, World, job
 from tests.support.state_views import whole
 
@@ -157,7 +157,7 @@ def test_damage_anywhere_is_noticed_and_changes_nothing() -> None:
         again = FSM()
         try:
             again.restore(world.state.index, world.state.term, [bytes(damaged)])
-        except (ValueError, SnapshotTooNew):
+        except (ValueError, SnapshotTooNew, SnapshotTooOld):
             refused += 1
             assert (again.index, list(again.store.jobs)) == (0, [])
         else:  # compressed zeros can be said in another way
@@ -191,9 +191,9 @@ def test_snapshot_from_a_newer_version_is_rejected() -> None:
         FSM().restore(world.state.index, world.state.term, [unknown])
 
 
-def test_snapshot_in_an_older_format_is_rejected() -> None:
-    with pytest.raises(ValueError, match="older than format"):
-        FSM().restore(1, 1, [msgpack.packb([FORMAT - 1, 1, 1, []])])
+def test_snapshot_from_before_the_first_release_is_rejected() -> None:
+    with pytest.raises(SnapshotTooOld, match=f"format {FORMAT_MIN - 1}"):
+        FSM().restore(1, 1, [msgpack.packb([FORMAT_MIN - 1, 1, 1, []])])
 
 
 @pytest.mark.parametrize("start", ["c6ffffffff", "ddffffffff", "dfffffffff", "91" * 2000, "c1"])

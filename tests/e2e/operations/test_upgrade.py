@@ -1,0 +1,182 @@
+"""Upgrade and downgrade between two builds as the guides describe, on the machines of `tests.support.machines`.
+
+The old build is this checkout. The new one is a copy with `NEXT_RELEASE` applied.
+"""
+
+from __future__ import annotations
+
+import json
+import shutil
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from scheduler.model.commands import VERSION
+from scheduler.state.snapshot import FORMAT
+from tests.support.machines import ROOT, Workstation, guide_sections, machines
+from tests.support.polling import until
+
+pytestmark = [pytest.mark.root, pytest.mark.netns, pytest.mark.soak, pytest.mark.timeout(900)]
+
+PACKAGES = ("skerry", "raft", "cluster", "scheduler", "agents", "chaos")
+NEXT_RELEASE = (
+    # A new command. `skerry tls token revoke` sends it, which saves adding a route.
+    ("scheduler/model/commands.py", f"\nVERSION = {VERSION}\n", f"\nVERSION = {VERSION + 1}\n"),
+    (
+        "scheduler/model/commands.py",
+        "\nCommand = (\n",
+        "\nclass Note(Struct, frozen=True, array_like=True, tag=9999):\n    text: str\n\nCommand = (\n    Note |\n",
+    ),
+    (
+        "scheduler/model/commands.py",
+        "    if isinstance(command, ChangeMember):\n",
+        "    if isinstance(command, Note):\n        return VERSION\n    if isinstance(command, ChangeMember):\n",
+    ),
+    ("scheduler/api/security/identities.py", "commands import Command,", "commands import Note, Command,"),
+    ("scheduler/api/security/identities.py", "RevokeJoinToken(call", "Note(call"),
+    (
+        "scheduler/fsm.py",
+        "            case commands.Plan():\n",
+        "            case commands.Note():\n"
+        "                store.notes[index] = command.text\n"
+        "                return Result(index=index)\n"
+        "            case commands.Plan():\n",
+    ),
+    # A new section and a new field of a row, and so a new snapshot format.
+    ("scheduler/state/snapshot.py", f"\nFORMAT: Final = {FORMAT}\n", f"\nFORMAT: Final = {FORMAT + 1}\n"),
+    ("scheduler/state/store.py", "state.pages import ", "state.pages import Objects, "),
+    ("scheduler/state/store.py", "self.is_fork = False\n", "self.is_fork, self.notes = False, Objects(str)\n"),
+    ("scheduler/state/store.py", "sorted(sections.items())", "sorted({**sections, 'notes': self.notes}.items())"),
+    ("scheduler/state/tables/secrets.py", "immutable: bool = False\n", "immutable: bool = False; owner: str = ''\n"),
+)  # fmt: skip
+NEW_COMMAND = "skerry tls token revoke note --address 10.0.0.11:7200"
+FREQUENT_SNAPSHOTS = (
+    "SKERRY_RAFT_SNAPSHOT_ENTRIES=32",
+    "SKERRY_RAFT_SNAPSHOT_CATCHUP_ENTRIES=100",
+    "SKERRY_RAFT_DIGEST_EVERY=16",
+)
+FENCED_JOB = "name: fenced\non_disconnect: stop\nreplicas: 2\nports: [{containerPort: 9, hostPort: 9}]\n"
+FENCED_JOB += "command: [/bin/sleep, '86401']\n"
+FENCED_PID = "ssh a1 \"pgrep -f '^/bin/sleep 86401'\" || true"
+
+
+@pytest.fixture(scope="module")
+def builds(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    directory = tmp_path_factory.mktemp("builds")
+    for build in ("old", "new"):
+        for package in PACKAGES:
+            shutil.copytree(ROOT / package, directory / build / package)
+    for name, old, new in NEXT_RELEASE:
+        file = directory / "new" / name
+        assert file.read_text().count(old) == 1, f"{name} has changed: update NEXT_RELEASE"
+        file.write_text(file.read_text().replace(old, new))
+    return directory
+
+
+@pytest.fixture
+def workstation(tmp_path: Path, builds: Path) -> Iterator[Workstation]:
+    """Like pip, ``install_skerry`` replaces a machine's files while its processes run. It installs $BUILD."""
+    with machines(tmp_path) as booted:
+        run = f'exec {sys.executable} -P -m skerry "$@"'
+        booted.define("skerry", f"PYTHONPATH={builds}/$BUILD {run}")
+        booted.define("installed", f"PYTHONPATH=/usr/src/skerry {run}")
+        booted.define(
+            "install_skerry",
+            "[ ! -e ~/bin/before-$1 ] || before-$1\n"
+            f'ssh $1 "rm -rf /usr/src/skerry; cp -a {builds}/$BUILD /usr/src/skerry\n'
+            'mkdir -p /opt/skerry/bin; install ~/bin/installed /opt/skerry/bin/skerry"',
+        )
+        booted("export BUILD=old")
+        yield booted
+
+
+def switch(workstation: Workstation, build: str, machine: str) -> None:
+    unit = "skerry-agent" if machine.startswith("a") else "skerry-replica"
+    workstation(f"BUILD={build} install_skerry {machine}; ssh {machine} systemctl restart {unit}")
+
+
+def versions(status: dict) -> list[str]:
+    return [replica["program"] for replica in status["replicas"]]
+
+
+def test_rolling_upgrade_keeps_workloads_and_writes(workstation: Workstation) -> None:
+    sections = guide_sections()
+    workstation.deploy(sections, *FREQUENT_SNAPSHOTS)
+    (workstation.home / "fenced.yaml").write_text(FENCED_JOB)
+    workstation("skerry run ~/fenced.yaml --wait")
+    servers, fenced, old = workstation.web_servers(), workstation(FENCED_PID), versions(workstation.status())[0]
+    assert fenced
+    workstation.define(
+        "before-n3",  # stay mixed for some snapshots and digests
+        "wanted=$(($(wc -l < ~/acknowledged) + 40))\n"
+        "until [ $(wc -l < ~/acknowledged) -ge $wanted ]; do sleep 1; done\n"
+        f"BUILD=old skerry status -o json > ~/mixed; {NEW_COMMAND} 2> ~/refusal; rm ~/bin/before-n3",
+    )
+    with workstation.writing():
+        workstation.wait_for_writes(40)
+        workstation(f"export BUILD=new\n{sections['Upgrade']}", timeout_s=400)
+        mixed = json.loads((workstation.home / "mixed").read_text())
+        new = versions(mixed)[0]
+        assert (mixed["health"], versions(mixed)) == ("healthy", [new, new, old])
+        assert new != old
+        assert "n3 cannot apply this command" in (workstation.home / "refusal").read_text()
+
+        workstation("for i in 0 1; do until skerry exec shop/web.$i -- /bin/true; do sleep 1; done; done")
+        assert versions(workstation.wait_until_healthy()) == [new, new, new]
+        assert (workstation.web_servers(), workstation(FENCED_PID)) == (servers, fenced)
+        workstation(NEW_COMMAND)
+        workstation(
+            "echo 'name: after\nkind: batch\ncommand: [/bin/true]' > ~/after.yaml; skerry run ~/after.yaml --wait"
+        )
+
+        workstation.define("upgrade-sandboxer", "kill -KILL $(pgrep -f 'agents.sandboxer .*--node a1 ')")
+        workstation("ssh a1 upgrade-sandboxer")
+        until(lambda: workstation(FENCED_PID) not in ("", fenced), "the fenced workload has restarted", pause_s=1)
+        assert workstation.web_servers() == servers
+
+        switch(workstation, "old", "n3")
+        workstation.wait_for_log("n3", "snapshot-too-new")
+        switch(workstation, "new", "n3")
+        workstation.wait_until_healthy()
+    assert not any("diverged" in log.read_text() for log in workstation.home.glob("n?.log"))
+
+    workstation(
+        """export BUILD=old
+        for machine in n1 n2 n3; do ssh $machine 'systemctl stop skerry-replica; rm -r /var/lib/skerry/replica/*'; done
+        install_skerry n1
+        scp ~/before-upgrade.skerry n1:/opt/backup
+        ssh n1 'env $(cat /etc/skerry/replica.env) skerry restore /opt/backup --config /etc/skerry/replica.toml
+          chown -R skerry: /var/lib/skerry/replica; systemctl restart skerry-replica'
+        for i in 0 1; do until skerry exec shop/web.$i -- /bin/true; do sleep 1; done; done"""
+    )
+    assert versions(workstation.status()) == [old]
+    assert workstation.web_servers() == servers
+
+
+def test_downgrade_works_until_a_replica_has_newer_data(workstation: Workstation) -> None:
+    workstation.deploy(guide_sections())
+    servers, old = workstation.web_servers(), versions(workstation.status())
+    with workstation.writing():
+        for build, order in (("new", ("n1", "n2", "n3", "a1")), ("old", ("a1", "n1", "n2", "n3"))):
+            for machine in order:
+                switch(workstation, build, machine)
+                status = workstation.wait_until_healthy()
+            assert (versions(status) == old) == (build == "old")
+    workstation("for i in 0 1; do until skerry exec shop/web.$i -- /bin/true; do sleep 1; done; done")
+    assert workstation.web_servers() == servers
+
+
+def test_old_replica_that_needs_a_new_snapshot_stops_until_it_is_upgraded(workstation: Workstation) -> None:
+    workstation.deploy(guide_sections(), *FREQUENT_SNAPSHOTS)
+    with workstation.writing():
+        for machine in ("n1", "n2"):
+            switch(workstation, "new", machine)
+            workstation.wait_until_healthy()
+        workstation("ssh n3 systemctl stop skerry-replica")
+        workstation.wait_for_writes(170)
+        switch(workstation, "old", "n3")
+        workstation.wait_for_log("n3", "snapshot-too-new")
+        switch(workstation, "new", "n3")
+        workstation.wait_until_healthy()
