@@ -13,7 +13,7 @@ release = tomllib.loads((Path(__file__).parent.parent / "pyproject.toml").read_t
 
 extensions = ["myst_parser"]
 root_doc = "docs/index"
-include_patterns = ["README.md", "CONTRIBUTING.md", "CHANGELOG.md", "docs/**", "**/DESIGN.md"]
+include_patterns = ["README.md", "CONTRIBUTING.md", "CHANGELOG.md", "SECURITY.md", "docs/**", "**/DESIGN.md"]
 exclude_patterns = [".*", "out", "dist", "skerry-dev", "tests"]
 myst_heading_anchors = 4
 smartquotes = False  # It would turn the -- of an option into a dash.

@@ -1,0 +1,60 @@
+name: CI
+
+on:
+  push:
+    branches: [main]
+  pull_request:
+
+permissions:
+  contents: read
+
+concurrency:
+  group: ${{ github.workflow }}-${{ github.ref }}
+  cancel-in-progress: ${{ github.event_name == 'pull_request' }}
+
+jobs:
+  all:
+    name: Lint, documentation and all tests
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    # .ci/run needs root, and installs Debian 12's packages. Its tests create cgroups, namespaces and containers.
+    container:
+      image: debian:12
+      options: --privileged --cgroupns=host --init
+      # Docker and the tests mount overlays there, which cannot be stored on the container's own overlay.
+      volumes:
+        - /var/lib/docker
+        - /tmp
+    steps:
+      - name: Install the tools that .ci/run expects
+        run: |
+          apt-get update -qq
+          apt-get install -y -qq ca-certificates curl docker.io git make python3-venv
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          micromamba-binary-path: /usr/local/bin/micromamba
+          init-shell: none
+      - name: Start Docker
+        run: |
+          setsid dockerd > /var/log/dockerd.log 2>&1 &
+          timeout 60 sh -c 'until docker info > /dev/null 2>&1; do sleep 1; done' || { cat /var/log/dockerd.log; exit 1; }
+      - run: |
+          git config --global --add safe.directory "$GITHUB_WORKSPACE"
+          .ci/run
+
+  newest-python:
+    name: Unit and simulation tests on the newest Python, without root
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v5
+        with:
+          python-version: 3.x
+          check-latest: true
+      - run: make test PYTHON=python
