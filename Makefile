@@ -14,7 +14,7 @@ PACKAGES := skerry raft cluster scheduler agents chaos
 SYSTEM_TESTS := tests/integration tests/e2e
 PYTEST := $(BIN)/python -m pytest --quiet --numprocesses auto
 
-.PHONY: install demo test test-system test-ml lint bench soak catalogue spec docs reference clean system-packages image
+.PHONY: install demo test test-system test-ml test-criu lint bench soak catalogue spec docs reference clean system-packages image
 .DELETE_ON_ERROR:
 
 install: $(STAMP)
@@ -46,6 +46,11 @@ $(VENV)/.ml-installed: $(STAMP)
 # Tests that need PyTorch, which is a download of several gigabytes. Not part of CI.
 test-ml: $(VENV)/.ml-installed
 	@$(BIN)/python -m pytest --quiet tests/e2e/soak_ml.py $(PYTEST_FLAGS)
+
+# Live migration with CRIU, in a virtual machine whose kernel Debian's CRIU supports. Not part of CI.
+test-criu: $(STAMP)
+	@tools/system-packages criu
+	@$(BIN)/python -m pytest --quiet tests/e2e/soak_criu.py -o timeout=1800 $(PYTEST_FLAGS)
 
 system-packages:
 	@tools/system-packages test
@@ -103,9 +108,8 @@ soak: $(STAMP)
 	@SKERRY_FUZZ_S=$(FUZZ_S) $(BIN)/python -m pytest tests/unit/test_decoders_fuzzed.py -o timeout=0 $(PYTEST_FLAGS)
 	@$(BIN)/python tools/fuzz_api.py out/soak/api $(API_FUZZ_S)
 	@$(BIN)/python -m pytest tests/e2e/soak_dask.py -o timeout=900 $(PYTEST_FLAGS)
-	@tools/system-packages criu
 	@$(BIN)/python -m pytest tests/e2e/soak_sidecars.py -o timeout=900 $(PYTEST_FLAGS)
-	@$(BIN)/python -m pytest tests/e2e/soak_criu.py -o timeout=1800 $(PYTEST_FLAGS)
+	@$(MAKE) --no-print-directory test-criu
 	@$(BIN)/python -m pytest tests/e2e/soak_migration.py -o timeout=900 $(PYTEST_FLAGS)
 	@$(MAKE) --no-print-directory test-ml
 	@$(MAKE) --no-print-directory catalogue

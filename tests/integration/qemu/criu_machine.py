@@ -51,6 +51,8 @@ def command(directory: Path, script: str) -> list[str]:
     (directory / "initrd").write_bytes(b"".join(part.read_bytes() for part in parts))
     return [
         *("qemu-system-x86_64", "-M", "q35", "-accel", "tcg", "-cpu", machine.CPU, "-m", "1024"),
+        # The guest's clock counts instructions and skips idle time, so a busy host cannot make its timeouts expire.
+        *("-icount", "shift=0,sleep=off", "-rtc", "clock=vm"),
         *("-nographic", "-nodefaults", "-serial", "stdio", "-no-reboot"),
         *("-kernel", str(kernel), "-initrd", str(directory / "initrd")),
         *("-append", "console=ttyS0 quiet panic=-1 loglevel=3 mitigations=off cryptomgr.notests"),
