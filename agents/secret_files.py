@@ -6,7 +6,8 @@ agent's user can enter the top directory. A workload sees just its own volumes, 
 With ``config_updates: live``, a volume has the layout that programs written for Kubernetes watch. Its files are in a
 directory ``..VERSION``, the symlink ``..data`` leads there, and each top-level name is a symlink through ``..data``.
 One rename of ``..data`` thus changes all files. A ``subPath`` gets a copy of its own, because removing the old version
-would empty a directory that is mounted from it.
+would empty a directory that is mounted from it. It would also detach whatever is mounted inside it, so the mount points
+of nested mounts are real files and directories beside the symlinks.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ from agents.secrets import ATTEMPT_BYTES_MAX
 from agents.security_context import apply_security_context
 from scheduler.model.agent_protocol import Assignment, Key
 from scheduler.model.secrets import CONFIG_MAP, SECRET, volume_needs
-from scheduler.model.task import Container, NamedContainer, ProjectedVolume, Volume, containers_of
+from scheduler.model.task import Container, NamedContainer, ProjectedVolume, Volume, VolumeMount, containers_of
 
 MEMORY_DIRECTORY: Final = Path("/dev/shm")  # noqa: S108  only private directories are used in it
 ENTRIES_MAX: Final = 2048
@@ -67,7 +68,7 @@ class SecretFiles:
                 try:
                     async with self._turn:  # all starts together write one volume per iteration of the event loop
                         await asyncio.sleep(0)
-                        directory = self._provide(volumes[mount.name], launch, is_part=bool(sub_path))
+                        directory = self._provide(volumes[mount.name], mount, launch, is_part=bool(sub_path))
                 except OSError as error:
                     failure = NodeFault if is_node_error(error) else PrestartFailed
                     raise failure(f"cannot write volume {mount.name} to {self._parent}: {error}") from None
@@ -77,13 +78,15 @@ class SecretFiles:
                     raise PrestartFailed(f"volume {mount.name} has no file {sub_path} for subPath")
                 launch.mounts.append(Mount(str(directory), mount.mount_path, read_only=True, sub_path=sub_path))
 
-    def _provide(self, volume: Volume, launch: Launch, *, is_part: bool) -> Path:
+    def _provide(self, volume: Volume, mount: VolumeMount, launch: Launch, *, is_part: bool) -> Path:
         """Return the directory to mount, after writing it if necessary. Raises OSError or PrestartFailed."""
         directory = self._root() / _container_path(launch.assignment, launch.container) / volume.name
         attempt, owner = directory.parents[1], _owner(launch)
         if launch.assignment.workload.task.config_updates == "live" and any(volume_needs(volume)):
             if not is_part:
+                directory = directory.with_name(_live_name(launch.container, mount))
                 if not (directory / DATA_LINK).exists():  # otherwise its files may be newer than the launch's
+                    _create_mount_points(directory, volume, mount, launch)
                     _publish(directory, volume, launch, owner)
                 return directory
             copies, directory = f"{volume.name}..*", directory.with_name(volume.name + _version(volume, launch))
@@ -98,11 +101,12 @@ class SecretFiles:
     def updatable(self, assignment: Assignment) -> Iterator[tuple[Launch, Volume, Path]]:
         """Yield the attempt's volumes that `update` can change, each with a new launch of its container."""
         task = assignment.workload.task
+        volumes = {volume.name: volume for volume in task.volumes}
         for root in filter(_is_private, self._roots):
             for container in containers_of(task).values():
-                mounted = [mount.name for mount in container.volume_mounts]
-                for volume in (each for each in task.volumes if each.name in mounted):
-                    directory = root / _container_path(assignment, container) / volume.name
+                mounted = {_live_name(container, mount): volumes[mount.name] for mount in container.volume_mounts}
+                for name, volume in mounted.items():
+                    directory = root / _container_path(assignment, container) / name
                     if (directory / DATA_LINK).exists():
                         yield Launch.of(assignment, container), volume, directory
 
@@ -149,6 +153,33 @@ class SecretFiles:
 def _container_path(assignment: Assignment, container: Container) -> PurePath:
     name = container.name if isinstance(container, NamedContainer) else MAIN
     return PurePath(directory_name(assignment.allocation, assignment.epoch), name)
+
+
+def _mount_points(container: Container, mount: VolumeMount) -> list[PurePath]:
+    """Return where the container's other mounts lie inside `mount`, as relative paths."""
+    prefix = f"/{os.path.normpath(mount.mount_path).strip('/')}/"
+    targets = (f"/{os.path.normpath(each.mount_path).strip('/')}" for each in container.volume_mounts)
+    return [PurePath(target.removeprefix(prefix)) for target in targets if target.startswith(prefix)]
+
+
+def _live_name(container: Container, mount: VolumeMount) -> str:
+    """Name a live volume's directory. One with mount points is not shared, because other mounts would show them."""
+    return f"{mount.name}.{container.volume_mounts.index(mount)}" if _mount_points(container, mount) else mount.name
+
+
+def _create_mount_points(directory: Path, volume: Volume, mount: VolumeMount, launch: Launch) -> None:
+    """As in Kubernetes, a mount point is a directory unless it covers a file of the volume."""
+    files = {PurePath(file.path) for file in _files(volume, launch)}
+    for point in _mount_points(launch.container, mount):
+        if len(point.parts) > DEPTH_MAX or str(point).startswith(".."):
+            raise PrestartFailed(f"a mount inside volume {volume.name} is too deep, or begins with two dots")
+        (directory / point.parent).mkdir(parents=True, exist_ok=True)
+        if point in files:
+            (directory / point).touch(0o644)
+        else:
+            (directory / point).mkdir(exist_ok=True)
+        for parent in point.parents:
+            (directory / parent).chmod(0o755)
 
 
 def _is_optional(volume: ProjectedVolume) -> bool:
@@ -260,14 +291,23 @@ def _publish(directory: Path, volume: Volume, launch: Launch, owner: tuple[int, 
         new_link.unlink(missing_ok=True)
         new_link.symlink_to(version.name)
         new_link.replace(link)
-    wanted, present = set(os.listdir(version)), set(os.listdir(directory)) - {DATA_LINK, version.name}
+    _link_files(directory, version, PurePath(DATA_LINK))
+
+
+def _link_files(directory: Path, files: Path, target: PurePath) -> None:
+    """Give `directory` a symlink through `target` for each name in `files`, and remove old links and versions."""
+    wanted, present = set(os.listdir(files) if files.is_dir() else ()), set(os.listdir(directory))
     for name in wanted - present:
-        (directory / name).symlink_to(f"{DATA_LINK}/{name}")
-    for old in (directory / name for name in present - wanted):
-        if old.is_symlink():
-            old.unlink()
-        else:
-            shutil.rmtree(old)
+        (directory / name).symlink_to(target / name)
+    is_top = files.parent == directory
+    for entry in (directory / name for name in present - ({DATA_LINK, files.name} if is_top else set())):
+        if entry.is_symlink():
+            if entry.name not in wanted:
+                entry.unlink()
+        elif is_top and entry.name.startswith(".."):
+            shutil.rmtree(entry)
+        elif entry.is_dir():  # it leads to a mount point
+            _link_files(entry, files / entry.name, ".." / target / entry.name)
 
 
 def _is_private(path: Path) -> bool:

@@ -220,6 +220,21 @@ def test_live_volume_follows_its_objects_across_an_agent_restart(node: Node) -> 
     assert contents(volume) == {"level": b"2", "ip": b"10.0.0.9"}
 
 
+def test_update_keeps_the_mount_points_of_nested_mounts(node: Node) -> None:
+    items = [{"key": "level", "path": path} for path in ("level", "covered", "conf/level", "conf/covered")]
+    volumes = [{"name": "v", "configMap": {"name": "app", "items": items}}, {"name": "other", "emptyDir": {}}]
+    points = ["covered", "conf/covered", "new/directory"]
+    mounts = [{"name": "v", "mountPath": path} for path in ("/v/", "/plain")]
+    mounts += [{"name": "other", "mountPath": f"/v/{point}"} for point in points]
+    node.put("app", level=b"1")
+    volume, plain = node.start(live_launch(volumes=volumes, volumeMounts=mounts))
+    inodes = [(volume / point).stat().st_ino for point in points]
+    node.put("app", level=b"2")
+    node.update()
+    assert [(volume / point).stat().st_ino for point in points] == inodes
+    assert [path.read_bytes() for path in (volume / "level", volume / "conf/level", plain / "covered")] == [b"2"] * 3
+
+
 def test_pinned_volume_never_changes_and_a_sub_path_only_at_a_restart(node: Node) -> None:
     source = {"configMap": {"name": "app", "items": [{"key": "level", "path": "conf/level"}]}}
     node.put("app", level=b"1")
