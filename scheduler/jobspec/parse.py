@@ -78,6 +78,7 @@ HINTS: Final = {
     "parallelism": "use a whole number from 1, or omit it to run all replicas at once",
     "completionMode": "use NonIndexed (the default) or Indexed",
     "work_queue": "use true or false",
+    "keep_replicas": "use true or false",
     "job_timeout_seconds": "use whole seconds from 1 to 31536000, or omit it for no limit",
     "podFailurePolicy": "write rules such as: rules: [{action: FailJob, onExitCodes: {operator: In, values: [42]}}]",
     "successPolicy": 'write rules such as: rules: [{succeededIndexes: "0,2-4", succeededCount: 1}]',

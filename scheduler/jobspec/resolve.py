@@ -325,6 +325,7 @@ def resolve(spec: JobSpec) -> ResolvedJob:
         autoscaling=resolve_autoscaling(spec),
         batch=batch,
         ordered=resolve_order(spec),
+        keep_replicas=spec.keep_replicas,
         **asdict(resolve_timing(spec)),
     )
     job = scaled(job, spec.count)

@@ -213,6 +213,8 @@ class JobSpec(Task, frozen=True, forbid_unknown_fields=True, kw_only=True, omit_
     """The kind of the job's manifest. It affects the downward API, and no other kind can replace the running job."""
     replicas: Annotated[int, Meta(ge=0, le=REPLICAS_MAX)] | UnsetType = UNSET
     """The number of allocations. Default: 1. A system job cannot set it. With `autoscaling`, only the first count."""
+    keep_replicas: bool = False
+    """If a running service and its new job file both set this, the service keeps its current count."""
     autoscaling: Autoscaling | None = None
     """Adjust the replicas of a service to its load."""
     depends_on: Annotated[tuple[JobReference, ...], Meta(max_length=DEPENDENCIES_MAX)] = ()

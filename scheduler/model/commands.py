@@ -70,7 +70,7 @@ The leader stamps it on every entry once all replicas support it. Entries with a
 OVERLAP_VERSION = 5
 """The command version that introduced overlapping runs, `CronSchedule.suspend` and `Workload.naming`."""
 ON_DELETE_VERSION = 5
-"""The command version that introduced `UpdatePolicy.on_delete`."""
+"""The command version that introduced `UpdatePolicy.on_delete` and `ResolvedJob.keep_replicas`."""
 SUBMIT_PLAN_VERSION = 3
 """The command version that introduced `SubmitJob.plan`."""
 APPLICATIONS_VERSION = 4
@@ -1069,7 +1069,7 @@ def version_of(command: Command) -> int:
     if isinstance(inner, SubmitJob):
         if inner.job.cron.overlap == "Allow" or inner.job.cron.suspend or inner.job.workload.naming:
             return OVERLAP_VERSION
-        if inner.job.update.on_delete:
+        if inner.job.update.on_delete or inner.job.keep_replicas:
             return ON_DELETE_VERSION
         if inner.plan is not None:
             return max(SUBMIT_PLAN_VERSION, version_of(SubmitJob(inner.job, "", -1, 0)))

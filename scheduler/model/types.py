@@ -576,6 +576,8 @@ class ResolvedJob(Struct, frozen=True, gc=False, array_like=True):
     batch: BatchRules = NO_BATCH_RULES
     ordered: bool = False
     """Whether each allocation of a service starts only after the earlier ones are ready."""
+    keep_replicas: bool = False
+    """Whether a submission keeps the count of a service that has this setting too."""
 
     @property
     def attempt_policy(self) -> RestartPolicy:
@@ -637,6 +639,7 @@ class ResolvedJob(Struct, frozen=True, gc=False, array_like=True):
             depends_on_start=(),
             consistency="strong",
             autoscaling=None,
+            keep_replicas=False,
             estimate_ms=0,
             deadline_after_ms=0,
             deadline_at_ms=0,

@@ -133,7 +133,7 @@ def _autoscaling(rng: Random) -> Fields:
         metrics.append({"name": "concurrency", "averageValue": 5})
         more = {"warmPool": True}
     behavior = {"scaleUp": rules, "scaleDown": rules}
-    return {"autoscaling": {"maxReplicas": 3, "metrics": metrics, "behavior": behavior, **more}}
+    return {"autoscaling": {"maxReplicas": 3, "metrics": metrics, "behavior": behavior, **more}, "keep_replicas": True}
 
 
 def _init_containers(rng: Random) -> Fields:

@@ -23,7 +23,7 @@ from scheduler.jobspec.kubernetes.locations import locate, locate_in_policy, loc
 from scheduler.jobspec.kubernetes.network_policy import translate_network_policy
 from scheduler.jobspec.kubernetes.scaling import apply_autoscaler, apply_budget, check_autoscaler_version
 from scheduler.jobspec.kubernetes.services import check_pod_selection, declare_target_ports, translate_service
-from scheduler.jobspec.kubernetes.volumes import bind_volumes
+from scheduler.jobspec.kubernetes.volumes import bind_volumes, missing_claims
 from scheduler.jobspec.kubernetes.workloads import translate_workload
 from scheduler.jobspec.manifest import NO_API, Bundle, Fields, Json, Resource, relocated
 from scheduler.jobspec.resolve import resolve_object
@@ -171,6 +171,11 @@ def convert(documents: Iterable[Json], files: Sequence[str] = ()) -> Bundle:
             _validate_workload(job, origin, policies)
             if declare_target_ports(job, bundle.resources):
                 _validate_workload(job, origin, policies)
+            bundle.warnings += [
+                f"{origin}: PersistentVolumeClaim {name} is not in the input, so the workload gets a local volume of "
+                "that name, which starts empty unless it exists"
+                for name in missing_claims(job, links.claims)
+            ]
         else:  # a single job file needs no introduction
             origin = replace(origin, owner=f"job {str(job.get('name'))[:63]}")
             _validate(job, str(origin) if len(origins) > 1 else "")

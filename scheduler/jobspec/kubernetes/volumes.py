@@ -85,6 +85,13 @@ def bind_volumes(volumes: list[tuple[str, Fields]], claims: list[tuple[str, str,
         check_claim(claim)  # the local volume is created when a job first uses it
 
 
+def missing_claims(job: Json, claims: list[tuple[str, str, Fields]]) -> list[str]:
+    """Return the claims that a translated job names, but that are not among `claims`."""
+    defined = [name for namespace, name, _ in claims if namespace == job.get("namespace", "default")]
+    local = [volume["local"] for volume in job.get("volumes", ()) if "local" in volume]
+    return [each["name"] for each in local if not each.get("per_allocation") and each["name"] not in defined]
+
+
 def _same_class(one: Fields, other: Fields) -> bool:
     """Compare explicit storage classes. A claim without one gets the cluster's default, which is unknown."""
     storage_class = one.value.get("storageClassName")

@@ -44,7 +44,7 @@ def translate_workload(kind: str, spec: Fields, job: Json, metadata: Fields) -> 
     elif kind == "DaemonSet":
         job["kind"] = "system"
     else:
-        job |= spec.take("replicas")
+        job |= spec.take("replicas") or {"keep_replicas": True}
     translate_pod(pod, job)
     refuse_annotations(pod_metadata)
     if kind not in ("Job", "CronJob"):

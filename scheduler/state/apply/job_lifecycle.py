@@ -64,9 +64,12 @@ def submit(store: StateStore, index: int, command: SubmitJob) -> JobResult:
 def submitted_spec(store: StateStore, job: JobRecord | None, spec: ResolvedJob) -> ResolvedJob:
     """Return what submitting `spec` makes of a job. An autoscaled service keeps its count, within the new bounds."""
     spec = pinning.with_pins(store, job, isolation.narrowed(store, spec))
-    if spec.autoscaling is None or job is None or job.stopped or job.spec.workload.kind != "service":
+    if job is None or job.stopped or job.spec.workload.kind != "service":
         return spec
-    return scaled(spec, spec.autoscaling.bounded(job.replicas))
+    if spec.autoscaling is not None:
+        return scaled(spec, spec.autoscaling.bounded(job.replicas))
+    # As with `kubectl apply`, removing `replicas` from a manifest resets the count once.
+    return scaled(spec, job.replicas) if spec.keep_replicas and job.spec.keep_replicas else spec
 
 
 def check_replaces(job: JobRecord | None, name: str, command: SubmitJob, index: int) -> JobResult | None:

@@ -321,6 +321,17 @@ def test_disruption_budget_needs_exactly_one_workload() -> None:
         convert([BUDGET, BUDGET, manifest("Deployment")])
 
 
+def test_claim_that_is_not_in_the_input_is_named_in_a_warning() -> None:
+    def warnings(*documents: dict[str, Any]) -> list[str]:
+        return [text for text in convert(documents).warnings if "is not in the input" in text]
+
+    claim = other("PersistentVolumeClaim", spec=CLAIM)
+    [warning] = warnings(CLAIMANT, claim | {"metadata": {"name": "web", "namespace": "other"}})
+    assert warning.startswith("Deployment/web: PersistentVolumeClaim web ")
+    assert warnings(CLAIMANT, claim) == []
+    assert ["Claim old " in text for text in warnings(RICH)] == [True]
+
+
 def test_claim_on_host_path_volume_becomes_the_path() -> None:
     for claim in (HOST_CLAIM, other("PersistentVolumeClaim", spec={"volumeName": "web"})):
         (job,) = convert([CLAIMANT, claim, HOST_VOLUME]).jobs

@@ -25,6 +25,7 @@ from tests.support import scheduler_world
 from tests.support.api_calls import as_json
 from tests.support.scheduler_world import BAD, OK, STOPPED, World
 from tests.unit.chaos.checkers.test_against_fsm import Told
+from tests.unit.scheduler.jobspec.test_kubernetes import manifest
 
 
 def spec(name: str, **more: Any) -> ResolvedJob:
@@ -324,6 +325,17 @@ def test_another_kind_of_job_is_refused_until_the_job_is_stopped() -> None:
         assert [without_pins(job.spec) for job in world.state.store.jobs] == [first]
         world.stop("shop")
         assert world.submit(second).outcome == "replaced"
+
+
+def test_manifest_without_replicas_keeps_the_count_unless_it_had_them_before() -> None:
+    def count_after(**fields: object) -> int:
+        world.submit(resolve_object(convert([manifest("Deployment", fields)]).jobs[0]))
+        return world.state.store.jobs.by_id["default/web"].replicas
+
+    world = World("a1")
+    assert count_after() == 1
+    world.apply(commands.ScaleJob("default", "web", 3, "scale", 0))
+    assert [count_after(), count_after(minReadySeconds=1), count_after(replicas=2), count_after()] == [3, 3, 2, 1]
 
 
 def test_finished_job_gives_up_its_name_and_is_no_target_for_an_automatic_rollback() -> None:
