@@ -19,6 +19,7 @@ from pathlib import Path
 
 import pytest
 import structlog
+from hypothesis import HealthCheck, settings
 
 from chaos.backends.netns.namespaces import check_requirements
 from chaos.errors import NetnsUnavailable
@@ -31,6 +32,10 @@ HEAVY = ("test_compose.py", "test_cgroup_v2_in_qemu.py")
 """System test files that each keep two CPUs busy. They would miss their deadlines if they ran at the same time."""
 SHORT = ("tests/integration/cluster/", "tests/integration/raft/", "tests/integration/skerry/")
 """Folders of short system test files. They run last, so that no worker is idle while another ends a long file."""
+
+settings.register_profile("skerry", deadline=None, suppress_health_check=[HealthCheck.too_slow])
+settings.load_profile("skerry")
+"""Hypothesis measures wall-clock time for both, so they would fail tests on a busy machine."""
 
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 """Without cached bytecode, every process that a test starts would take twice as long to start."""
