@@ -95,17 +95,19 @@ class HttpApi:
     async def request(
         self, replica: str, path: str, *, body: Any = None, timeout_s: float, method: str = ""
     ) -> ApiResponse:
-        """Send a request: by default a GET, or a POST if `body` is given."""
+        """Send a request: by default a GET, or a POST if `body` is given. JSON lines are returned as a list."""
         method = method or ("GET" if body is None else "POST")
         try:
             async with asyncio.timeout(timeout_s):
                 async with self._session.request(method, self._apis[replica] + path, json=body) as response:
+                    if response.content_type == "application/x-ndjson":
+                        return ApiResponse(response.status, msgspec.json.Decoder().decode_lines(await response.read()))
                     return ApiResponse(response.status, await response.json(content_type=None))
         except aiohttp.ClientConnectorError:
             raise NotSent("unreachable") from None  # no connection, so the request never left
         except TimeoutError:
             raise NoResponse("timeout") from None
-        except (aiohttp.ClientError, OSError, ValueError) as error:
+        except (aiohttp.ClientError, OSError, ValueError, msgspec.DecodeError) as error:
             raise NoResponse(type(error).__name__) from None
 
 

@@ -3,18 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import sys
 import time
 from collections import deque
 from collections.abc import Callable
-from typing import Any, get_args
 
 import click
 from msgspec.structs import asdict
 
-from scheduler.model.migration import Phase
-from scheduler.model.provisional import Decision
 from scheduler.model.responses.nodes import NodeSummary
 from scheduler.model.responses.status import ReplicaSummary
 from scheduler.model.responses.usage import AllocationUsageRow, CpuAndMemory, NodeUsageRow, UsageLimits
@@ -23,10 +19,8 @@ from skerry.cli.common import Target, call, namespace_filter, target_options, wa
 from skerry.cli.completion import complete_jobs, complete_nodes
 from skerry.cli.output import WATCH_INTERVAL_S, echo, escape_controls, print_json, print_note, print_table, progress
 from skerry.client.client import Client
+from skerry.client.event_text import INTERNAL_KINDS, Event, describe, matches, some_names
 from skerry.errors import FAILED, OK
-
-Event = dict[str, Any]
-NAMES_SHOWN = 3
 
 job_filter = click.option("--job", metavar="JOB", default="", shell_complete=complete_jobs, help="Only show this job.")
 node_filter = click.option(
@@ -168,12 +162,6 @@ def isolation_problems(nodes: list[NodeSummary]) -> dict[str, str]:
     return {why: some_names(names) for why, names in affected.items()}
 
 
-def some_names(names: list[Any]) -> str:
-    """Join the first few names, and count the rest."""
-    more = f" and {len(names) - NAMES_SHOWN} more" if len(names) > NAMES_SHOWN + 1 else ""
-    return ", ".join(map(str, names[:NAMES_SHOWN] if more else names)) + more
-
-
 # --- events ---
 
 
@@ -200,7 +188,7 @@ def events(target: Target, job: str, node: str, namespace: str, tail: int, follo
     namespace, job = _split_job(namespace, job)
 
     def wanted(event: Event) -> bool:
-        if event["k"] in ("heartbeat", "gap") or (event["k"] in _INTERNAL and target.output == "table"):
+        if event["k"] in ("heartbeat", "gap") or (event["k"] in INTERNAL_KINDS and target.output == "table"):
             return False
         return matches(event, namespace, job, node)
 
@@ -247,97 +235,12 @@ async def read_events(
         await asyncio.sleep(WATCH_INTERVAL_S)
 
 
-_INTERNAL = ("session", "address", "shard", "reserve", "booking")
-_SUBJECTS = (
-    "allocation",
-    "job",
-    "service",
-    "gateway",
-    "object",
-    "volume",
-    "lock",
-    "node",
-    "pool",
-    "namespace",
-    "session",
-)
-"""The fields that can name what an event is about, most specific first."""
-_MESSAGES = {
-    ("job", "submit"): "version {version} submitted: {outcome}",
-    ("job", "stop"): "stop requested",
-    ("job", "collect"): "garbage collected",
-    ("place", "bind"): "attempt {attempt} placed on {node}",
-    ("place", "release"): "attempt {attempt} ended on {node} ({why})",
-    ("place", "refuse"): "placement on {node} rejected ({why})",
-    **{("migrate", phase.value): "migration from {source} to {destination}: {do} ({why})" for phase in Phase},
-    **{("live-drain", do): "live drain {do}" for do in ("began", "done", "cancelled")},
-    ("live-drain", "failed"): "live drain failed, and the node stays cordoned: {why}",
-    ("roll", None): "version {version}: {phase}",
-    ("autoscale", None): "autoscaled from {before} to {after}: {why}",
-    **{("merge", do): f"merge, {do}: {{subject}}: {{why}}" for do in get_args(Decision)},
-    ("merge", "complete"): "merged the provisional work of {origin}",
-    ("deadline", "on-track"): "deadline {deadline} is on track again",
-    ("deadline", "at-risk"): "deadline {deadline} is at risk: {why}",
-    ("deadline", "missed"): "deadline {deadline} was missed: {why}",
-    ("deadline", "met"): "deadline {deadline} was met",
-    ("deadline", "abandoned"): "failed or was stopped before its deadline {deadline}",
-    ("deadline", "delay"): "delayed until {until}: {why}",
-    ("rebalance", "round"): "rebalancing ({strategy}): {moves} move(s) planned",
-    ("rebalance", "move"): "moves from {node} to {target} {why}",
-    ("rebalance", "skip"): "is not moved to {target}: {why}",
-    ("policy", "mode"): "learned policy: {mode}",
-    ("policy", "decide"): "learned policy chose {action}: {outcome} ({why})",
-    ("volume", "create"): "created on {node}",
-    ("volume", "missing"): "its files are missing on {node}",
-    ("volume", "found"): "its files are back on {node}",
-    ("volume", "unknown"): "found on {node}, but unknown to the cluster",
-    ("volume", "gone"): "no longer an unknown volume on {node}",
-    ("volume", "adopt"): "adopted on {node}",
-    ("volume", "remove"): "removed from {node} (it was {state})",
-    ("preempt", None): "preempts {victims}",
-    ("quarantine", None): "quarantined: {why}",
-    ("lock", "grant"): "granted to session {session}",
-    ("lock", "closed"): "released, because session {session} was closed",
-    ("node", "register"): "registered in pool {pool}",
-    ("node", "lost"): "lost after {silent_ms} ms without a heartbeat; {unknown} allocation(s) unknown",
-    ("node", "marks"): "labels or taints changed; taints: {taints}",
-}
-_ENVELOPE = ("v", "k", "do", "index", "time_ms")
-
-
-def matches(event: Event, namespace: str, job: str, node: str) -> bool:
-    """Return whether an event concerns the namespace, job name and node; "" matches all. Victims count as well."""
-    if node and node not in (event.get("node"), event.get("source"), event.get("destination")):
-        return False
-    names = [event[key] for key in ("job", "service", "object", "volume") if key in event and (not job or key == "job")]
-    names += [str(each).rpartition(".")[0] for key in ("victims", "evicted") for each in event.get(key, ())]
-    return not namespace or any(
-        name == f"{namespace}/{job}" if job else name.startswith(f"{namespace}/") for name in names
-    )
-
-
 def format_event(event: Event, *, wide: bool = False) -> str:
-    """Format an event as its local time, its subject and a message. Unknown kinds list their fields."""
-    key = next((key for key in _SUBJECTS if event.get(key)), "")
-    subject = f"{event.get('type', key)} {event[key]}" if key else event["k"]
-    fields = {name: _format_field(value) for name, value in event.items()}
-    try:
-        message = _MESSAGES[event["k"], event.get("do")].format_map(fields)
-    except KeyError:
-        if event["k"] == "node" and "state" in event:
-            message = f"{event.get('do')}: now {event['state']}"
-        else:
-            rest = (f"{name}={value}" for name, value in fields.items() if name not in (*_ENVELOPE, key, "type"))
-            message = " ".join((event.get("do") or event["k"], *rest))
+    """Format an event as its local time, its subject and a message."""
+    subject, message = describe(event)
     when = time.strftime("%b %d %H:%M:%S", time.localtime(event["time_ms"] / 1000)) if "time_ms" in event else "-"
     index = f"{event['index']:>7}  " if wide else ""
     return escape_controls(f"{when:<15}  {index}{subject:<27}  {message}", keep_colours=False)
-
-
-def _format_field(value: Any) -> str:
-    if isinstance(value, list):
-        return some_names(value) or "none"
-    return value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)
 
 
 # --- top ---

@@ -65,6 +65,10 @@ class FakeCluster:
             return ApiResponse(200, self.documents[route])
         if route in ("/v1/pools", "/v1/sites", "/v1/scheduler"):
             return ApiResponse(200, {})
+        if route == "/v1/usage":
+            return ApiResponse(200, {"nodes": [], "allocations": []})
+        if route == "/v1/events":
+            return ApiResponse(200, [{"k": "heartbeat", "index": 7}])
         if route.startswith("/v1/migrations/"):
             return ApiResponse(200, {"migrations": []})
         return ApiResponse(404, {"code": "no-such-job", "detail": "there is no such job"})

@@ -14,8 +14,8 @@ from scheduler.model.network import PeerPath
 from scheduler.model.responses.nodes import NodeSummary
 from skerry.base.errors import SkerryError
 from skerry.cli.admin.findings import Finding
-from skerry.cli.monitor import some_names
 from skerry.client.client import Client
+from skerry.client.event_text import some_names
 from skerry.errors import NOT_ALLOWED, exit_code
 
 CHECK: Final = "node paths"

@@ -14,13 +14,13 @@ from typing import Any
 
 from msgspec.structs import asdict
 
-from chaos.backends.protocols import Allocation, LiveBackend, WorkloadFault
+from chaos.backends.protocols import Allocation, LiveBackend, NotSent, WorkloadFault
 from chaos.scenario.cluster_status import StatusReader
 from chaos.scenario.selectors import Roles
 from chaos.trace.reachability import LinkState
 from cluster.sharding import SPACE, position, ring_of
 from scheduler.replication.health import UNREACHABLE
-from skerry.base.errors import SkerryError
+from skerry.base.errors import OutcomeUnknown, SkerryError
 from skerry.errors import ApiError, Unreachable
 
 FRESH_S = 0.8
@@ -161,6 +161,7 @@ class Monitor(StatusReader):
 
         Raises:
             Unreachable: No replica responds.
+            OutcomeUnknown: A write was sent, but not answered.
             ApiError: The replica rejected the request.
         """
         best = await self.status()
@@ -169,9 +170,10 @@ class Monitor(StatusReader):
         replica, timeout_s = best["answered_by"], READ_TIMEOUT_S if body is None else WRITE_TIMEOUT_S
         try:
             response = await self._api.request(replica, path, body=body, timeout_s=timeout_s)
-        except ConnectionError:
-            hint = "" if body is None else "the request may still take effect"
-            raise Unreachable(f"no response from {replica}", hint=hint) from None
+        except ConnectionError as error:
+            if body is not None and not isinstance(error, NotSent):
+                raise OutcomeUnknown(f"no response from {replica}") from None
+            raise Unreachable(f"no response from {replica}") from None
         if response.status >= 400:
             raise ApiError(response.document, response.status)
         return response.document

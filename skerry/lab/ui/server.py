@@ -37,10 +37,13 @@ from skerry.lab.ui.access import login_token, matches, sign
 from skerry.lab.ui.manual import BackgroundLoad, ManualFaults, scenario_text
 from skerry.lab.ui.monitor import Monitor, ring_document
 from skerry.lab.ui.runs import Library, ScenarioRunner, SearchRequest
+from skerry.lab.ui.workloads import is_load_job, list_jobs, select_events, specification, total_usage
 
 BODY_BYTES_MAX = 512 << 10
 BODY_TIMEOUT_S = 10.0
 RATE_MAX = 1000
+MEASURED_MAX = 1000
+"""How many of a job's allocations are summed for its charts."""
 CONNECT_RETRY_S = 1.0
 LOOPBACK_NAMES = ("localhost", "127.0.0.1", "[::1]")
 
@@ -68,13 +71,20 @@ _STATUSES = {
     DashboardError.code: 500,
 }
 _NAME = "[a-z0-9][a-z0-9-]*"
+_NODE = f"/api/nodes/{{node:{_NAME}}}"
 _JOB = f"/api/jobs/{{job:{_NAME}/{_NAME}}}"
+_READ_PARAMETERS = ("container", "cursor", "limit", "next_token", "prefix", "previous", "state")
 
 T = TypeVar("T")
 
 
 class _Job(Struct, forbid_unknown_fields=True):
     text: str
+    request_id: str = msgspec.field(default_factory=new_request_id)
+
+
+class _NodeChange(Struct, forbid_unknown_fields=True):
+    live: bool = False
 
 
 class _Heal(Struct, forbid_unknown_fields=True):
@@ -206,7 +216,10 @@ class Dashboard(_Pages):
             ("GET", "/api/state", self._state),
             ("GET", "/api/ring", self._ring),
             ("GET", "/api/nodes", self._read("/v1/nodes")),
-            ("GET", f"/api/nodes/{{node:{_NAME}}}", self._read("/v1/nodes/{node}")),
+            ("GET", _NODE, self._read("/v1/nodes/{node}")),
+            ("GET", f"{_NODE}/events", self._events),
+            ("GET", f"{_NODE}/usage", self._usage),
+            ("POST", f"{_NODE}/{{action:cordon|drain|uncordon}}", self._change_node),
             ("GET", "/api/pools", self._read("/v1/pools")),
             ("GET", "/api/sites", self._read("/v1/sites")),
             ("GET", "/api/scheduler", self._read("/v1/scheduler")),
@@ -215,12 +228,16 @@ class Dashboard(_Pages):
             ("GET", f"{_JOB}/history", self._read("/v1/jobs/{job}/history")),
             ("GET", f"{_JOB}/explain", self._read("/v1/explain/{job}")),
             ("GET", f"{_JOB}/logs", self._read("/v1/logs/{job}")),
+            ("GET", f"{_JOB}/logs/{{index:[0-9]+}}", self._read("/v1/logs/{job}.{index}")),
+            ("GET", f"{_JOB}/specification", self._specification),
+            ("GET", f"{_JOB}/events", self._events),
+            ("GET", f"{_JOB}/usage", self._usage),
             ("GET", f"{_JOB}/autoscaling", self._read("/v1/jobs/{job}/autoscaling")),
             ("GET", f"{_JOB}/migrations", self._read("/v1/migrations/{job}")),
             ("GET", f"{_JOB}/network", lambda request: self._monitor.job_network(request.match_info["job"])),
             ("GET", "/api/routes", self._read("/v1/routes")),
             ("POST", "/api/jobs", self._submit_job),
-            ("POST", f"{_JOB}/stop", self._stop_job),
+            ("POST", f"{_JOB}/{{action:stop|scale|restart|rollback|promote}}", self._change_job),
             ("GET", "/api/faults", self._registry),
             ("POST", "/api/faults", self._inject),
             ("POST", "/api/heal", self._heal),
@@ -289,11 +306,18 @@ class Dashboard(_Pages):
         return read
 
     async def _list_jobs(self, request: web.Request) -> Any:
-        """List the jobs. `provisional` has the jobs that replicas without a quorum have changed, with the `replica`."""
-        listed = await self._read("/v1/jobs")(request)
-        answers = await self._monitor.provisional(_stale_read("/v1/jobs", request))
+        """List the jobs. `provisional` has the jobs that replicas without a quorum have changed, with the `replica`.
+
+        The load generator's jobs are only counted as `hidden`, unless ``?load=true``.
+        """
+        path, shows_load = _stale_read("/v1/jobs", request), request.query.get("load") == "true"
+        listed = await list_jobs(self._monitor.request, path, shows_load=shows_load)
+        answers = await self._monitor.provisional(path)
         rows = [job | {"replica": each["replica"]} for each in answers for job in each["jobs"] if "provisional" in job]
-        return listed | {"jobs": [job for job in listed["jobs"] if "provisional" not in job], "provisional": rows}
+        return listed | {
+            "jobs": [job for job in listed["jobs"] if "provisional" not in job],
+            "provisional": [job for job in rows if shows_load or not is_load_job(job["job"])],
+        }
 
     async def _show_job(self, request: web.Request) -> Any:
         """Show a job. `sides` has the provisional views of replicas without a quorum."""
@@ -303,13 +327,34 @@ class Dashboard(_Pages):
         answers = await self._monitor.provisional(_stale_read(f"/v1/jobs/{request.match_info['job']}", request))
         return job | {"sides": [each for each in answers if each.get("provisional")]}
 
-    async def _submit_job(self, request: web.Request) -> Any:
-        job = msgspec.to_builtins(parse_job((await _body(request, _Job)).text))
-        return await self._monitor.request("/v1/jobs", {"job": job, "request_id": new_request_id()})
+    async def _specification(self, request: web.Request) -> Any:
+        return {"text": specification(await self._read("/v1/jobs/{job}")(request))}
 
-    async def _stop_job(self, request: web.Request) -> Any:
-        path = f"/v1/jobs/{request.match_info['job']}/stop"
-        return await self._monitor.request(path, {"request_id": new_request_id()})
+    async def _events(self, request: web.Request) -> Any:
+        query = urlencode({"follow": "false", "since": request.query.get("since", "0")})
+        return select_events(await self._monitor.request(f"/v1/events?{query}"), **_subject(request))
+
+    async def _usage(self, request: web.Request) -> Any:
+        subject = _subject(request)
+        query = urlencode(subject | {"limit": MEASURED_MAX if subject["job"] else 0})
+        return total_usage(await self._monitor.request(f"/v1/usage?{query}"), time.time(), subject["node"])
+
+    async def _submit_job(self, request: web.Request) -> Any:
+        body = await _body(request, _Job)
+        job = msgspec.to_builtins(parse_job(body.text))
+        return await self._monitor.request("/v1/jobs", {"job": job, "request_id": body.request_id})
+
+    async def _change_job(self, request: web.Request) -> Any:
+        """Forward a write, which the replica validates. The browser chooses the request ID, so that it can retry."""
+        path = "/v1/jobs/{job}/{action}".format_map(request.match_info)
+        return await self._monitor.request(path, await _body(request, dict[str, Any]))
+
+    async def _change_node(self, request: web.Request) -> Any:
+        query = "?live=true" if (await _body(request, _NodeChange)).live else ""
+        try:
+            return await self._monitor.request("/v1/nodes/{node}/{action}".format_map(request.match_info) + query, {})
+        finally:
+            self._monitor.invalidate()
 
     # --- faults and load ----------------------------------------------------------------------
 
@@ -440,13 +485,19 @@ def _problem(error: SkerryError, status: int) -> web.Response:
 
 def _stale_read(path: str, request: web.Request) -> str:
     """Return the target of a stale read, with the request's parameters that select a page."""
-    given = {name: request.query.get(name) for name in ("cursor", "limit", "next_token", "prefix", "state")}
+    given = {name: request.query.get(name) for name in _READ_PARAMETERS}
     return f"{path}?{urlencode({'stale': 'true'} | {name: value for name, value in given.items() if value})}"
+
+
+def _subject(request: web.Request) -> dict[str, str]:
+    """Return the job or node in the path, as the filters of events and usage."""
+    namespace, _, job = request.match_info.get("job", "").partition("/")
+    return {"namespace": namespace, "job": job, "node": request.match_info.get("node", "")}
 
 
 def _only_uses_the_api(request: web.Request) -> bool:
     """Return whether the replicas decide on a request. Faults, the load and runs use this machine's own means."""
-    return request.path.startswith("/api/jobs") or (
+    return request.path.startswith(("/api/jobs", "/api/nodes")) or (
         request.method == "GET" and not request.path.startswith(("/api/runs/", "/api/searches/"))
     )
 

@@ -178,7 +178,6 @@ async def test_job_page_shows_drivers_and_migrations(browser, tmp_path):
     cluster.documents = {
         "/v1/jobs/default/web": {"job": "default/web", "counts": {}, "allocations": [allocation]},
         "/v1/explain/default/web": {"reason": "placed"},
-        "/v1/logs/default/web": {"lines": [], "cursor": "", "current": True},
         "/v1/migrations/default/web": {"migrations": migrations},
     }
     async with dashboard(cluster, tmp_path) as client, tab(browser) as page:
@@ -191,7 +190,8 @@ async def test_job_page_shows_drivers_and_migrations(browser, tmp_path):
 
 async def test_untrusted_text_and_reports_cannot_run_in_the_page(browser, tmp_path):
     cluster = FakeCluster(tmp_path)
-    job = {"job": "default/web", "state": HOSTILE, "command": [HOSTILE], "counts": {"running": 0}, "allocations": []}
+    job = {"job": "default/web", "state": HOSTILE, "command": [HOSTILE], "counts": {"running": 0}}
+    job["allocations"] = [{"id": "default/web.0", "node": "a1"}]
     line = {"t": 0, "allocation": "default/web.0", "stream": "stdout", "text": f"log {HOSTILE}"}
     cluster.documents = {
         "/v1/jobs/default/web": job,
@@ -205,6 +205,9 @@ async def test_untrusted_text_and_reports_cannot_run_in_the_page(browser, tmp_pa
       document.documentElement.dataset.ready = 'yes';</script>""")
     async with dashboard(cluster, tmp_path) as client, tab(browser) as page:
         await load(page, str(client.make_url(f"/?token={TOKEN}#/jobs/default/web")))
+        await shows(page, HOSTILE)
+        await press(page, "Logs")
+        await page.fill("[type=search]", "<img")
         await shows(page, f"log {HOSTILE}")
         assert await page.evaluate("document.querySelector('#injected')") is None
         parse = f"try {{ document.body.innerHTML = {json.dumps(HOSTILE)}; }} catch (error) {{ error.name }}"
@@ -237,7 +240,6 @@ async def test_routes_lead_to_a_job_with_its_charts_and_scaling_decisions(browse
         "/v1/jobs/default/web": job,
         "/v1/jobs/default/web/autoscaling": status,
         "/v1/explain/default/web": {"reason": "placed"},
-        "/v1/logs/default/web": {"lines": [], "cursor": "", "current": True},
         "/v1/migrations/default/web": {"migrations": []},
     }
     async with dashboard(cluster, tmp_path) as client, tab(browser) as page:

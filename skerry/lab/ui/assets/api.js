@@ -13,8 +13,9 @@ export function takeToken() {
 
 export const setToken = (token) => localStorage.setItem(KEY, token.replace(/[^\w-]/g, ''));
 
-/** GET a path, or POST `body` to it. Throws an Error with the problem's `status` and `hint`. */
+/** GET a path, or POST `body` to it. Throws an Error with the problem's `status`, `hint` and `outcome`. */
 export async function api(path, body) {
+  const unanswered = body === undefined ? 'not-done' : 'unknown';
   let response;
   try {
     response = await fetch(`/api/${path}`, {
@@ -24,9 +25,9 @@ export async function api(path, body) {
       signal: AbortSignal.timeout(body === undefined ? 15_000 : 300_000),
     });
   } catch {
-    throw Object.assign(new Error('The dashboard does not respond'), { hint: 'is the cluster still running?' });
+    throw Object.assign(new Error('The dashboard does not respond'), { hint: 'is the cluster still running?', outcome: unanswered });
   }
   const answer = await response.json().catch(() => ({}));
   if (response.ok) return answer;
-  throw Object.assign(new Error(answer.detail ?? `HTTP ${response.status}`), { status: response.status, hint: answer.hint });
+  throw Object.assign(new Error(answer.detail ?? `HTTP ${response.status}`), { status: response.status, hint: answer.hint, outcome: answer.outcome ?? unanswered });
 }

@@ -4,9 +4,11 @@ import { api, setToken, takeToken } from './api.js';
 import { h, patch } from './dom.js';
 import { clusterPage } from './cluster.js';
 import { runPage, runsPage, scenariosPage, searchPage, searchesPage } from './experiments.js';
+import { jobPage } from './job.js';
+import { nodePage } from './node.js';
 import { routesPage } from './traffic.js';
 import { badge, button, dialog, empty, field, problem, table } from './widgets.js';
-import { jobPage, jobsPage, nodePage, nodesPage } from './workloads.js';
+import { jobsPage, nodesPage } from './workloads.js';
 
 const POLL_MS = 1000;
 const PER_ITEM_MS = 3; // long lists cost the replicas more, so they are refreshed less often

@@ -6,10 +6,10 @@ import { h, patch } from './dom.js';
 const TONES = {
   good: ['healthy', 'ready', 'running', 'pass', 'complete', 'ok', 'applied', 'adopted', 'succeeded'],
   warn: ['degraded', 'pending', 'waiting', 'placed', 'stopping', 'unknown', 'paused', 'cordoned', 'draining', 'candidate',
-    'pre-candidate', 'unready', 'disconnected', 'provisional', 'evicted', 'inconclusive'],
+    'pre-candidate', 'unready', 'disconnected', 'provisional', 'evicted', 'inconclusive', 'canary'],
   bad: ['unavailable', 'lost', 'failed', 'fail', 'crash-looping', 'quarantined', 'killed', 'unreachable', 'error', 'conflict', 'rejected',
-    'found', 'fails-without-faults'],
-  accent: ['leader', 'baseline', 'searching', 'confirming', 'shrinking', 'repeating'],
+    'found', 'fails-without-faults', 'stalled'],
+  accent: ['leader', 'baseline', 'searching', 'confirming', 'shrinking', 'repeating', 'rolling'],
 };
 export const ROWS_MAX = 200;
 const EMPTY_PAGES_MAX = 25;
@@ -27,6 +27,7 @@ export const cpu = (millicores) => (millicores % 1000 ? `${millicores}m` : Strin
 export const memory = (bytes) => (bytes >= 2 ** 30 ? `${+(bytes / 2 ** 30).toFixed(1)} GiB` : `${Math.round(bytes / 2 ** 20)} MiB`);
 export const seconds = (s) => (s < 60 ? `${Math.max(0, Math.round(s))} s` : `${Math.floor(s / 60)} min ${Math.floor(s % 60)} s`);
 export const clock = (unixS) => new Date(unixS * 1000).toLocaleTimeString('en-GB');
+export const dateTime = (unixMs) => new Date(unixMs).toLocaleString('en-GB', { month: 'short', day: 'numeric', hour: '2-digit', minute: '2-digit', second: '2-digit' });
 export const jobLink = (id, label = id.replace(/^default\//, '')) => h('a', { href: `#/jobs/${id}` }, label);
 export const nodeLink = (id) => (id ? h('a', { href: `#/nodes/${id}` }, id) : '–');
 /** The number of all nodes. `state.nodes` has only the first ones of a large cluster. */
@@ -122,9 +123,10 @@ async function busy(control, action, onError) {
   }
 }
 
+const report = (error) => toast(capital(error.message) + (error.hint ? ` Hint: ${error.hint}` : ''), 'bad');
+
 /** A button. If `unless` is a reason, the button shows it instead of acting. */
 export function button(label, action, { kind, unless, ...props } = {}) {
-  const report = (error) => toast(capital(error.message) + (error.hint ? ` Hint: ${error.hint}` : ''), 'bad');
   const onclick = (event) => (unless ? toast(unless, 'warn') : busy(event.currentTarget, action, report));
   return h('button', { type: 'button', class: kind, onclick, 'aria-disabled': unless ? 'true' : null, title: unless || null, ...props }, label);
 }
@@ -138,7 +140,10 @@ export function dialog(title, body, verb, submit) {
   const values = () => Object.fromEntries(new FormData(node.querySelector('form') ?? undefined));
   const onsubmit = (event) => {
     event.preventDefault();
-    busy(node.querySelector('[type=submit]'), async () => { await submit(values()); node.close(); }, draw);
+    // The user may close the form, or open another, before the response arrives.
+    const isOpen = () => node.open && event.target.isConnected;
+    const send = async () => { await submit(values()); if (isOpen()) node.close(); };
+    busy(node.querySelector('[type=submit]'), send, (error) => (isOpen() ? draw(error) : report(error)));
   };
   function draw(error) {
     patch(node, h('form', { onsubmit, onchange: () => draw() },

@@ -15,7 +15,8 @@ from scheduler.model.responses.tokens import WhoamiResponse
 from skerry.cli import output
 from skerry.cli.admin import doctor
 from skerry.cli.main import show_error
-from skerry.cli.monitor import format_event, matches, read_events
+from skerry.cli.monitor import format_event, read_events
+from skerry.client.event_text import matches
 from skerry.errors import Unreachable, UsageError
 from tests.support.api_calls import fake_response
 from tests.unit.skerry.cli.fake_client import FakeClient

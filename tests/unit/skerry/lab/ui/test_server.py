@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import io
-import re
 import socket
 
 import aiohttp
@@ -77,7 +76,8 @@ async def test_no_route_acts_without_the_token_or_for_another_origin(client, clu
     routes = [route for route in client.app.router.routes() if route.resource.canonical.startswith("/api/")]
     assert len(routes) > 20
     for route in routes:
-        path = re.sub(r"{\w+}", "x", route.resource.canonical.replace("{job}", "default/web"))
+        action = "drain" if "{node}" in route.resource.canonical else "stop"
+        path = route.resource.canonical.format(job="default/web", node="a1", id="x", index=0, action=action)
         response = await client.request(route.method, path, json=ISOLATE, headers=headers)
         assert response.status == status, path
         assert "Access-Control-Allow-Origin" not in response.headers
@@ -90,7 +90,8 @@ async def test_a_dashboard_without_the_bootstrap_token_only_forwards_to_the_api(
         assert (await client.post(path, json=ISOLATE)).status == 403, path
     assert (await client.get("/api/runs/x")).status == 403
     assert (cluster.requests, cluster.impaired) == ([], {})
-    assert (await client.post("/api/jobs/default/web/stop")).status == 200
+    for path in ("/api/jobs/default/web/stop", "/api/nodes/a1/drain"):
+        assert (await client.post(path, json={})).status == 200
 
 
 async def test_page_has_a_strict_policy_sets_no_cookie_and_does_not_poll(client, cluster):
@@ -166,7 +167,7 @@ async def test_ring_arcs_agree_with_the_scheduler(client, cluster):
 async def test_jobs_are_validated_submitted_and_stopped(client, cluster):
     await call(client, "jobs", {"text": 'name = "web"\nnonsense = 1'}, 400)
     await call(client, "jobs", {"text": 'name = "web"\nkind = "service"\ncommand = ["/bin/true"]'})
-    await call(client, "jobs/default/web/stop", {})
+    await call(client, "jobs/default/web/stop", {"request_id": "r1"})
     assert [path for _, path, body in cluster.requests if body] == ["/v1/jobs", "/v1/jobs/default/web/stop"]
     assert (await call(client, "jobs/default/absent", status=404))["code"] == "no-such-job"
 

@@ -1,0 +1,148 @@
+// The page of one job: its actions, its rollout and its tabs. Only the open tab is loaded.
+
+import { ENDED, promoteButton, restartButton, scaleButton, stopButton } from './actions.js';
+import { eventsCard, readEvents, readUsage, usageCard } from './activity.js';
+import { api } from './api.js';
+import { h } from './dom.js';
+import { jobFaults } from './faults.js';
+import { logsTab } from './logs.js';
+import { autoscalingCards } from './traffic.js';
+import { rollbackButton, versionsTab } from './versions.js';
+import {
+  ROWS_MAX, amount, badge, capital, card, clock, cpu, empty, facts, heading, memory, meter, nodeLink, plural, staleNotice, table,
+} from './widgets.js';
+import { crumb, deadlineBadge, driver, exitText, isLate, marked, readyMeter } from './workloads.js';
+
+const PHASES = {
+  rolling: 'Allocations are being replaced.',
+  canary: 'The canaries are ready. Promote them to continue, or roll back.',
+  stalled: 'No new allocation became ready before the deadline. Nothing more is replaced until one does.',
+};
+
+function placement(explained) {
+  const format = { cpu, memory, 'ephemeral-storage': memory };
+  const percent = (value, row) => `${Math.round((100 * value) / row.of)}%`;
+  const part = (name, row) => [name, name in row.parts && percent(row.parts[name], row), row.values?.[name] && `(${row.values[name]})`].filter(Boolean).join(' ');
+  const rows = [
+    ...(explained.scores ?? []).map((row) => [nodeLink(row.node), h('span.badge.good', 'fits'), percent(row.score, row),
+      Object.keys({ ...row.parts, ...row.values }).map((name) => part(name, row)).join(', ')]),
+    ...(explained.nodes ?? []).filter((row) => row.filter).map((row) => [nodeLink(row.node), h('span.badge.bad', row.filter), null,
+      row.need === null ? null : `needs ${(format[row.filter] ?? String)(row.need)}, has ${(format[row.filter] ?? String)(row.have)}`]),
+  ];
+  return card('Placement', explained.profile && h('span.soft', `profile ${explained.profile}`),
+    h('p.text', capital(explained.reason), explained.nearest && !explained.reason.includes(explained.nearest.change) && ` Nearest fit: ${explained.nearest.node} (${explained.nearest.change}).`),
+    explained.profile_reason && h('p.text', capital(explained.profile_reason)),
+    rows.length > 0 && table(['Node', 'Result', '#Score', 'Why'], rows),
+    rows.length > 0 && rows.length < explained.counts?.nodes && empty(`Showing ${rows.length} of ${plural(explained.counts.nodes, 'node')}.`),
+    explained.replaced?.length > 0 && table(['Moved or restarted', 'From', 'To', 'Why'], explained.replaced.map((row) => [row.allocation, nodeLink(row.from), nodeLink(row.to), row.why])));
+}
+
+function migrationsCard({ migrations, progress }) {
+  if (!migrations.length) return null;
+  const outcome = (each) => each.error || (each.live && each.phase === 'succeeded' ? `Kept its memory; paused for ${each.downtime_ms} ms` : each.note);
+  return card('Migrations', progress && h('span.soft', progress), table(['Time', 'Allocation', 'From', 'To', 'Phase', 'Method', 'Why', 'Outcome'], migrations.map((each) => [
+    clock(each.began_ms / 1000), each.allocation, nodeLink(each.source), nodeLink(each.destination), badge(each.phase), each.method || null,
+    each.reason, outcome(each) || null])));
+}
+
+function containerLines({ containers = [] }) {
+  return containers.map((each) => h('small.container', `${each.name}: ${each.state}`, each.state === 'running' && !each.ready && ', unready',
+    each.restarts > 0 && `, ${plural(each.restarts, 'restart')}`, each.last_exit && `, last exit ${exitText(each.last_exit)}`));
+}
+
+function allocations(job, measured = {}) {
+  return table(['Allocation', 'State', 'Node', 'Driver', '#Attempt', '#Restarts', '#CPU', '#Memory', '#PID', 'Exit or probe'], job.allocations.map((each) => [
+    each.id, h('span', marked(each.state === 'running' && !each.ready ? 'unready' : each.state, each.epoch >= job.provisional_epoch),
+      job.progress?.[each.id] && h('span.soft', ` ${job.progress[each.id]}`), containerLines(each)),
+    nodeLink(each.node), driver(each), each.attempt, each.restarts, measured[each.id] && cpu(measured[each.id].cpu_millicores),
+    measured[each.id] && memory(measured[each.id].memory_bytes), each.pid || null, exitText(each.exit) || each.probe_failure]), 'This job has no allocations.');
+}
+
+function rolloutCard(state, job) {
+  const { phase, revision, updated, ready } = job.rollout ?? {};
+  if (!PHASES[phase]) return null;
+  return card(`Rollout of version ${revision}`, [badge(phase), phase === 'canary' && promoteButton(state, job)],
+    facts({ 'Updated or updating': meter(updated, job.replicas, amount), 'Ready, old and new': meter(ready, job.replicas, amount) }),
+    h('p.text', PHASES[phase], job.auto_rollback && phase === 'rolling' && ' If the rollout stalls, it is rolled back.'));
+}
+
+function summaryCard(job) {
+  return card('Job', [marked(job.state, job.provisional), job.deadline && deadlineBadge(job)], facts({
+    Kind: job.kind, Version: job.version, Ready: readyMeter(job), Restarts: job.restarts, Pool: job.pool, Priority: job.priority,
+    Requests: job.requests && `${cpu(job.requests.cpu_millicores)} CPU, ${memory(job.requests.memory_bytes)}`,
+    ...(job.schedule && { Schedule: `${job.schedule} (${job.timeZone})`, 'Next run': job.next_run_ms && new Date(job.next_run_ms).toLocaleString() }),
+    ...(job.consistency && { Consistency: job.consistency }),
+    ...(job.deadline && { Deadline: new Date(job.deadline.deadline_ms).toLocaleString() }),
+    ...(job.realtime && { 'Real time': `${job.realtime.runtime_us} µs every ${job.realtime.period_us} µs` }),
+    ...(job.image && { Image: job.image }),
+    ...(job.address && { Service: job.ports.map((port) => `${job.address}:${port.containerPort}/${port.protocol}`).join(', ') }),
+  }), job.reason && h('p.text.soft', capital(job.reason)));
+}
+
+const overviewTab = {
+  async load(job) {
+    const path = `jobs/${job.job}`;
+    const [network, explained, moves, usage, { merges }, scaling] = await Promise.all([
+      api(`${path}/network`).catch((error) => ({ unavailable: error.message })), api(`${path}/explain`),
+      api(`${path}/migrations`).catch(() => ({ migrations: [] })), readUsage(path),
+      job.consistency === 'available' ? api(`${path}/history`) : { merges: [] },
+      job.autoscaling && api(`${path}/autoscaling`).catch((error) => error)]);
+    return { network, explained, moves, usage, merges, scaling };
+  },
+  view: (state, job, { network, explained, moves, usage, merges, scaling }) => [
+    summaryCard(job),
+    card('Allocations', job.next_token && h('span.soft', `first ${job.allocations.length} of ${amount(job.replicas)}; for all, use skerry job show --all`),
+      h('div.allocations', allocations(job, usage.measured))),
+    (job.sides ?? []).filter(() => !job.provisional || job.sides.length > 1).map((side) => card(`On ${side.replica}, without a quorum`,
+      [h('span.soft', `version ${side.version}`), marked(side.state, true)], h('div.allocations', allocations(side)))),
+    !ENDED.includes(job.state) && usageCard(state, usage, { limit: 'limit', running: job.counts.running + job.counts.unknown }),
+    scaling && autoscalingCards(state, scaling),
+    jobFaults(state, network),
+    placement(explained),
+    migrationsCard(moves),
+    merges.length > 0 && card('Merge decisions', null, table(['Time', 'Decision', 'About', 'From', 'Why'], merges.map((each) => [
+      clock(each.time_ms / 1000), badge(each.decision), each.subject, each.replica,
+      h('span', capital(each.reason), each.edit && h('div', 'To apply it: ', h('code', `skerry job recover ${job.job} ${each.edit}`)))]))),
+  ],
+};
+
+function yamlLine(line) {
+  const [, indent, key, rest] = line.match(/^([ -]*)([\w./-]+:(?= |$))?([^]*)$/);
+  return [indent, key && h('b', key), rest, '\n'];
+}
+
+const specificationTab = {
+  load: ({ job }) => api(`jobs/${job}/specification?limit=1`),
+  view: (_, job, { text }) => card('Specification', h('span.soft', `version ${job.version}, with defaults filled in`),
+    h('pre.specification', text.trimEnd().split('\n').map(yamlLine)),
+    h('footer.soft', 'This is not the job file. The API leaves out the main container’s env and some scheduling settings, such as the limits of a rollout. Versions shows changes to every field.')),
+};
+
+const eventsTab = { load: ({ job }, before) => readEvents(`jobs/${job}`, before), view: (_, job, events) => eventsCard(events) };
+
+const TABS = new Map([['overview', overviewTab], ['specification', specificationTab], ['versions', versionsTab], ['events', eventsTab], ['logs', logsTab]]);
+
+function tabs(job, open) {
+  return h('div.tabs', { role: 'navigation', 'aria-label': 'Parts of the job' }, [...TABS.keys()].map((name) => h('a',
+    { href: `#/jobs/${job.job}${name === 'overview' ? '' : `/${name}`}`, 'aria-current': name === open ? 'page' : null }, name[0].toUpperCase() + name.slice(1))));
+}
+
+export const jobPage = {
+  /** `id` is namespace/name, and may be followed by the name of a tab. */
+  async load(id, before) {
+    const [namespace, name, wanted] = id.split('/');
+    const tab = TABS.has(wanted) ? wanted : 'overview';
+    const job = await api(`jobs/${namespace}/${name}?limit=${ROWS_MAX}`);
+    return { job, tab, content: await TABS.get(tab).load(job, before?.content) };
+  },
+  size: ({ job, content }) => job.allocations.length + (content.explained?.nodes?.length ?? 0),
+  view: (state, { job, tab, content }) => [
+    heading(crumb('#/jobs', 'Jobs', job.job), h('code.command', [...job.command ?? [], ...job.args ?? []].join(' ')),
+      scaleButton(state, job), restartButton(state, job), rollbackButton(state, job), stopButton(state, job)),
+    staleNotice(state),
+    job.lost_edit && h('p.notice.warn', `A provisional ${job.lost_edit.subject} on ${job.lost_edit.replica} was not applied: ${job.lost_edit.reason}.`),
+    isLate(job) && h('p.notice.warn', `Deadline ${job.deadline.summary}.`),
+    tabs(job, tab),
+    rolloutCard(state, job), TABS.get(tab).view(state, job, content),
+  ],
+};

@@ -1,0 +1,87 @@
+// A job's logs. The browser keeps the latest lines of one container, and searches those.
+
+import { api } from './api.js';
+import { h } from './dom.js';
+import { amount, card, clock, empty, plural, problem, redraw } from './widgets.js';
+
+const LINES_KEPT = 10_000;
+const LINES_SHOWN = 500;
+const PAGES_MAX = 10;
+const MERGED_MAX = 64; // the API's limit on the allocations in one read
+
+/** What has been read from one source: {container, index, previous}. Choosing another source starts a new buffer. */
+const newBuffer = (source) => ({ source, lines: [], cursor: '', errors: [], error: null, isCurrent: false, isTrimmed: false });
+
+const indexOf = (allocation) => allocation.id.split('.').pop();
+const containersOf = (job) => [job.containerName ?? 'main', ...[...job.containers ?? [], ...job.initContainers ?? []].map(({ name }) => name)];
+const placed = (job) => job.allocations.filter(({ node }) => node);
+
+/** Continue reading. An error is kept next to the lines, because a node that is cut off must not hide them. */
+async function read(job, buffer) {
+  const { container, index, previous } = buffer.source;
+  try {
+    for (let count = 0; count < PAGES_MAX; count++) {
+      const page = await api(`jobs/${job}/logs${index && `/${index}`}?${new URLSearchParams({ container, previous: previous || '', cursor: buffer.cursor })}`);
+      const lines = [...buffer.lines, ...page.lines].sort((a, b) => a.t - b.t); // a slow node's lines come in a later page
+      Object.assign(buffer, {
+        lines: lines.slice(-LINES_KEPT), cursor: page.cursor, errors: Object.entries(page.errors ?? {}), error: null,
+        isCurrent: page.current || page.ended || !page.lines.length, isTrimmed: buffer.isTrimmed || lines.length > LINES_KEPT,
+      });
+      if (buffer.isCurrent) break;
+    }
+  } catch (error) {
+    buffer.error = error;
+  }
+}
+
+/** When a line was written. A line with `earliest` has only an upper bound. */
+const logTime = (line) => `${'earliest' in line ? 'before ' : ''}${clock(line.t)}.${String(Math.floor(line.t * 1000) % 1000).padStart(3, '0')}`;
+
+function logLine(line, pattern) {
+  const parts = pattern ? line.text.split(pattern).map((part, n) => (n % 2 ? h('mark', part) : part)) : line.text;
+  return h('div', { class: line.stream }, h('span.soft', `${logTime(line)} ${line.allocation.split('/')[1]} `), parts, line.partial && h('span.soft', ' [line continues]'));
+}
+
+function controls(job, logs) {
+  const { source } = logs.buffer;
+  function choose(change) {
+    logs.buffer = newBuffer({ ...source, ...change });
+    redraw();
+    dispatchEvent(new Event('refresh'));
+  }
+  function select(label, current, options, onchange) {
+    const all = options.some(([value]) => value === current) ? options : [...options, [current, `${current} (gone)`]];
+    return h('select', { 'aria-label': label, onchange: (event) => onchange(event.target.value) },
+      all.map(([value, text]) => h('option', { key: value, value, selected: value === current }, text)));
+  }
+  const hasPrevious = source.previous || placed(job).some((each) => each.waiting || each.previous?.length);
+  return [
+    h('input', { type: 'search', placeholder: 'Search', 'aria-label': 'Search the logs', oninput: (event) => { logs.search = event.target.value; redraw(); } }),
+    select('Container', source.container, containersOf(job).map((name) => [name, `Container ${name}`]), (container) => choose({ container })),
+    select('Allocation', source.index, [['', job.replicas > MERGED_MAX ? `First ${MERGED_MAX} allocations` : 'All allocations'],
+      ...placed(job).map((each) => [indexOf(each), each.id.split('/')[1]])], (index) => choose({ index })),
+    select('Stream', logs.stream, [['', 'stdout and stderr'], ['stdout', 'stdout'], ['stderr', 'stderr']], (stream) => { logs.stream = stream; redraw(); }),
+    hasPrevious && h('label', h('input', { type: 'checkbox', onchange: (event) => choose({ previous: event.target.checked }) }), ' Previous attempt'),
+  ];
+}
+
+export const logsTab = {
+  async load(job, before) {
+    const logs = before ?? { search: '', stream: '', buffer: newBuffer({ container: containersOf(job)[0], index: '', previous: false }) };
+    if (placed(job).length) await read(job.job, logs.buffer);
+    return logs;
+  },
+  view(_, job, logs) {
+    const { lines, errors, error, isCurrent, isTrimmed } = logs.buffer;
+    const pattern = logs.search && new RegExp(`(${logs.search.replace(/[^\w\s]/g, '\\$&')})`, 'i');
+    const found = lines.filter((line) => ['', line.stream].includes(logs.stream) && (!pattern || pattern.test(line.text)));
+    const summary = [
+      (pattern || logs.stream ? `${amount(found.length)} of ` : '') + plural(lines.length, 'line'), found.length > LINES_SHOWN && `showing the last ${LINES_SHOWN}`,
+      isTrimmed && 'older lines are not searched', !isCurrent && !error && placed(job).length > 0 && 'still reading…'];
+    const nothing = !placed(job).length ? 'No allocation has been placed.' : lines.length ? 'No line matches.' : isCurrent && !errors.length && 'No output yet.';
+    return card('Logs', controls(job, logs),
+      h('div', error && problem(error), errors.map(([allocation, code]) => h('p.notice.warn', `The log of ${allocation} cannot be read: ${code}.`))),
+      found.length ? h('div.log', { tabindex: 0, role: 'region', 'aria-label': 'Log lines' }, h('div', found.slice(-LINES_SHOWN).map((line) => logLine(line, pattern)))) : nothing && empty(nothing),
+      h('footer.soft', summary.filter(Boolean).join(' · ')));
+  },
+};
