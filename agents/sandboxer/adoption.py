@@ -19,7 +19,7 @@ from agents.sandboxer.drivers.process import PRE_EXEC_NAMES
 from agents.sandboxer.events import NODE_FAULT, ExitStatus, RecoveredAttempt, RecoveredState
 from agents.sandboxer.fence import NO_LEASE, Lease
 from agents.sandboxer.linux.syscalls import LINUX, TICK_NS, ProcessStat
-from agents.sandboxer.spec import PROCESS, SIGTERM, AttemptMeta, Key, fence_scope
+from agents.sandboxer.spec import PROCESS, SIGTERM, AttemptMeta, Key, fence_scope, merge_old_fences
 
 if TYPE_CHECKING:
     from agents.sandboxer.interfaces import Kernel
@@ -205,6 +205,7 @@ def _replay(records: list[Record]) -> _JournalState:
     for record in records:
         with contextlib.suppress(KeyError, ValueError, TypeError):
             journal.apply(record)
+    journal.floors = merge_old_fences(journal.floors)
     return journal
 
 

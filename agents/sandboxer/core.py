@@ -10,6 +10,7 @@
 
 1. A start needs an epoch above the allocation's *floor*. Starts and stops both raise the floor, so an attempt runs at
    most once, and never after its stop. A provisional epoch has a floor of its own, so it fences only itself.
+   Old floors are merged into one that all allocations share, so that their number is bounded.
 2. Nothing is spawned until its intent record is durable. Stops and fences never wait for the disk.
 3. An exit is announced only when all of the attempt's processes are gone, because the scheduler then frees its
    capacity. The cgroup is removed only once the exit is durable, so a crash cannot lose the status.
@@ -32,7 +33,7 @@ from typing import Any, Final, cast
 from agents.sandboxer import events, fence
 from agents.sandboxer.fence import Lease
 from agents.sandboxer.records import ClientRecord, ExitFields, HealthFields, HealthRecord, MetaRecord
-from agents.sandboxer.spec import STOP, AttemptMeta, Key, Spec, fence_scope
+from agents.sandboxer.spec import ANY_ALLOCATION, STOP, AttemptMeta, Key, Spec, fence_scope, merge_old_fences
 
 SIGKILL: Final = 9
 
@@ -310,6 +311,7 @@ class SandboxCore:
                 effects = self._tick(now_ns)
             case _:
                 effects = self._attempt_event(event, now_ns)
+        self._floors = merge_old_fences(self._floors)
         return effects + self._finish_if_done()
 
     def _attempt_event(
@@ -388,7 +390,7 @@ class SandboxCore:
         meta, caller = event.spec.meta, event.caller
         if self._shutdown_callers is not None:
             return events.Reject(caller, events.SHUTTING_DOWN, "the sandboxer is shutting down", "reconnect", True)
-        floor = self.floor(fence_scope(*meta.key))
+        floor = max(self.floor(fence_scope(name, meta.epoch)) for name in (meta.allocation, ANY_ALLOCATION))
         if meta.pod:
             pod = self._attempts.get(meta.pod_key)
             if pod is None or not pod.meta.is_pod or pod.state is not AttemptState.RUNNING:

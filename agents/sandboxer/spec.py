@@ -15,6 +15,11 @@ ALLOCATION_PATTERN: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9./-]{0,209}\Z")
 EPOCH_MAX: Final = 1 << 62
 PROVISIONAL_BASE: Final = 1 << 52
 """Epochs from here up were assigned without a quorum. They are not ordered with any other epoch."""
+ANY_ALLOCATION: Final = "*"
+"""Has two floors, which apply to every allocation: one for committed epochs and one for provisional epochs."""
+FENCES_KEPT: Final = 4096
+FENCES_MAX: Final = 3 * FENCES_KEPT
+"""Above this many floors, all but the highest `FENCES_KEPT` committed and provisional ones are merged."""
 ARGUMENTS_MAX: Final = 1024
 ENVIRONMENT_MAX: Final = 1024
 STRING_BYTES_MAX: Final = 128 << 10
@@ -55,7 +60,29 @@ Key = tuple[str, int]
 
 def fence_scope(allocation: str, epoch: int) -> str:
     """Name the epochs that are ordered with this one: all committed ones of its allocation, or only itself."""
-    return allocation if epoch < PROVISIONAL_BASE else f"{allocation}@{epoch}"
+    if epoch < PROVISIONAL_BASE:
+        return allocation
+    return f"{allocation}@" if allocation == ANY_ALLOCATION else f"{allocation}@{epoch}"
+
+
+def merge_old_fences(floors: dict[str, int]) -> dict[str, int]:
+    """Bound the floors by scope: merge all but the highest into those of `ANY_ALLOCATION`.
+
+    Every fenced epoch stays fenced. So does an attempt that was placed before thousands of others on this node and has
+    still not started. It is reported as lost, and replaced. Dropping old floors instead would let a stale start run.
+    """
+    if len(floors) <= FENCES_MAX:
+        return floors
+    merged: dict[str, int] = {}
+    for is_provisional in (False, True):
+        group = {scope: epoch for scope, epoch in floors.items() if (epoch >= PROVISIONAL_BASE) == is_provisional}
+        # Compare epochs and not positions: the attempts of one plan share an epoch, and some may still have to start.
+        lowest_kept = min(sorted(group.values())[-FENCES_KEPT:], default=0)
+        merged |= {scope: epoch for scope, epoch in group.items() if epoch >= lowest_kept}
+        if highest_old := max((epoch for epoch in group.values() if epoch < lowest_kept), default=0):
+            shared = fence_scope(ANY_ALLOCATION, highest_old)
+            merged[shared] = max(merged.get(shared, 0), highest_old)
+    return merged
 
 
 _MAY_CHANGE: Final = ("priority", "retries")

@@ -12,17 +12,18 @@ from hypothesis import strategies as st
 
 from agents.hooks import POD, Launch
 from agents.sandboxer import events, fence, runtime
-from agents.sandboxer.adoption import Verdict, classify_process, rebuild
+from agents.sandboxer.adoption import Verdict, classify_process, compact_records, rebuild
 from agents.sandboxer.drivers.process import PRE_EXEC_NAME
 from agents.sandboxer.fence import Lease
 from agents.sandboxer.journal import Record, encode_record, parse, torn_bytes
 from agents.sandboxer.linux.syscalls import ProcessStat
 from agents.sandboxer.protocol import MAIN
+from agents.sandboxer.spec import PROVISIONAL_BASE
 from agents.sandboxer_client import spec_of
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.model.agent_protocol import Assignment
 from scheduler.model.types import RestartPolicy
-from tests.support.sandboxer_driver import CALLER, Driver, of, spec
+from tests.support.sandboxer_driver import CALLER, Driver, of, refusal, spec
 
 STAT = ProcessStat(pid=40, name="web", state="S", parent=1, session=40, start_ticks=700, wait_status=0)
 ZOMBIE = replace(STAT, state="Z", wait_status=3 << 8)
@@ -136,6 +137,25 @@ def test_fences_survive_any_number_of_restarts(deeds: list[tuple[bool, str, int]
             node.step(events.StartRequested(CALLER, spec(*deed[1:])))
         else:
             node.step(events.StopRequested(CALLER, *deed[1:], 0))
+
+
+@pytest.mark.parametrize("bases", [(0,), (PROVISIONAL_BASE,), (0, PROVISIONAL_BASE)])
+def test_fences_are_bounded_and_no_fenced_epoch_starts(bases: tuple[int, ...], monkeypatch) -> None:
+    monkeypatch.setattr("agents.sandboxer.spec.FENCES_KEPT", 4)
+    monkeypatch.setattr("agents.sandboxer.spec.FENCES_MAX", 12)
+    stopped = [(f"default/job-{number}.0", base + number) for number in range(1, 100) for base in bases]
+    node = Driver()
+    for key in stopped:
+        node.step(events.StopRequested(CALLER, *key, 0))
+    assert len(node.core._floors) <= 12
+    compacted = compact_records([effect.record for effect in of(node.effects, events.AppendJournal)])
+    assert len(compacted) <= 1 + 12
+    nothing_runs: Any = SimpleNamespace(names=list)
+    for driver in (node, Driver(rebuild(nothing_runs, compacted, "boot-1").state)):
+        for key in stopped:
+            assert refusal(driver.step(events.StartRequested(CALLER, spec(*key)))) == "stale-epoch"
+        for number, epoch in enumerate((97, PROVISIONAL_BASE + 97)):  # placed a little earlier, and never stopped
+            assert of(driver.step(events.StartRequested(CALLER, spec(f"default/late.{number}", epoch))), events.Spawn)
 
 
 @pytest.mark.parametrize("boot_id", ["", "boot-2"])
