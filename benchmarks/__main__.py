@@ -429,34 +429,28 @@ def scale(
 @docs_option
 @output_option
 def soak(minutes: float, out: Path, docs: Path | None, output: str) -> int:
-    """Run a live cluster with job churn and faults. Exit with 1 if memory, descriptors, disk use or latency grow.
+    """Run a live cluster with job churn, traffic and faults. Needs root.
 
-    The first third is warm-up, so a run of a few minutes may fail. A failed run keeps the cluster's directory.
+    Exit with 1 if memory, descriptors, kernel objects, disk use or latency grow, or if the traffic stops. The first
+    third is warm-up, so a run of a few minutes may fail. A failed run keeps the cluster's directory.
     """
+    from benchmarks.soak.report import markdown_report
     from benchmarks.soak.run import run_soak
 
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # as Ctrl-C: no process outlives this
     directory = Path(mkdtemp(prefix="skerry-soak-"))
     progress(f"the cluster's directory is {directory / 'dev'}")
     result = run_soak(directory / "dev", 60 * minutes, progress)
+    document = msgspec.to_builtins(result)
     out.parent.mkdir(parents=True, exist_ok=True)
-    out.write_text(json.dumps({"v": 1, **result}, indent=1) + "\n", encoding="utf-8")
-    rows: list[tuple[str, ...]] = [
-        ("Metric", "Of", "First third", "Middle third", "Last third", "Verdict"),
-        ("---",) * 6,
-    ]
-    rows += [tuple(map(str, figure.values())) for figure in result["figures"]]
-    errors = ", ".join(f"{count} {code}" for code, count in result["errors"].items()) or "none"
-    table = "".join(f"| {' | '.join(row)} |\n" for row in rows)
-    table += f"\n{minutes:g} minutes, {result['jobs']} jobs and {result['faults']} faults. Client errors: {errors}."
+    out.write_text(json.dumps({"v": 1, **document}) + "\n", encoding="utf-8")
+    report = markdown_report(result)
     if docs is not None:
-        rewrite_table(docs, "bench soak", table)
-    print_json(result) if output == "json" else print(table)
-    for problem in result["problems"]:
-        progress(f"FAILED: {problem}")
-    if not result["problems"]:
+        rewrite_table(docs, "bench soak", report)
+    print_json(document) if output == "json" else print(report)
+    if not result.problems:
         shutil.rmtree(directory)
-    return 1 if result["problems"] else 0
+    return 1 if result.problems else 0
 
 
 @bench.command()

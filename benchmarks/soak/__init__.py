@@ -1,1 +1,1 @@
-"""A long live run with job churn and faults, which fails if resource use or latency grows."""
+"""A long live run with job churn, traffic and faults, which fails if resource use or latency grows."""
