@@ -24,6 +24,7 @@ from chaos.backends.netns.namespaces import Namespace, check_requirements
 from chaos.backends.protocols import LiveBackend
 from chaos.faults.links import LinkFault, both_ways
 from cluster.config.settings import all_keys
+from scheduler.model.limits import LIMITS
 from skerry.client import Client
 from skerry.lab.dev.control import DevCluster
 from skerry.lab.dev.detached import start_detached, stop_detached
@@ -32,7 +33,7 @@ REPLICAS, AGENTS = ("n1", "n2", "n3"), ("a1", "a2")
 SURVIVORS: Final = ("n1", "n2", "a1")
 """Never killed, so that their leaks accumulate. Neither are the sandboxers, DNS servers, gateway and proxy."""
 FINISHED_JOBS_S: Final = 20
-SETTINGS: Final = {
+SETTINGS: Final[dict[str, int | str]] = {
     "retention.finished_jobs_s": FINISHED_JOBS_S,
     "retention.events": 512,
     "retention.exited_attempts": 16,
@@ -45,6 +46,8 @@ SETTINGS: Final = {
     "log.level": "warning",
 }
 """Limits that a few minutes of churn reach."""
+HISTORY_LIMIT, HISTORY_BYTES = "history-bytes", 65_536
+"""The namespace's share of past job versions, which outlive their jobs. The default takes longer than a run to fill."""
 FAULTS: Final = (
     ("isolate", "leader", 4),
     ("kill", "n3", 5),
@@ -56,7 +59,7 @@ FAULTS: Final = (
 )
 """(kind, target, seconds), in a cycle. A network fault on a node also affects its workloads."""
 CALM_S: Final = 18.0
-ROUND_INTERVAL_S: Final = 6.0
+ROUND_INTERVAL_S: Final = 8.0
 REQUEST_INTERVAL_S: Final = 0.25
 SAMPLE_INTERVAL_S: Final = 5.0
 SETTLE_S: Final = FINISHED_JOBS_S + 25.0
@@ -120,6 +123,7 @@ class Soak:
         gateway = aiohttp.ClientSession(self._info["gateway_url"])
         async with self._client, gateway, open_backend(self._cluster) as backend:
             workloads = Workloads(self._client, gateway, self._elapsed_s)
+            await self._client.namespaces.set("default", {HISTORY_LIMIT: str(HISTORY_BYTES)})
             await workloads.start(AGENTS)
             await asyncio.sleep(SAMPLE_INTERVAL_S)
             sampler = Sampler(self._info, SURVIVORS)
@@ -142,9 +146,11 @@ class Soak:
         problems += [f"{name} exited" for name in sampler.exited()]
         if not status.available:
             problems.append(status.summary)
+        settings = [Setting(key, value, all_keys()[key].default) for key, value in SETTINGS.items()]
+        settings.append(Setting(HISTORY_LIMIT, HISTORY_BYTES, LIMITS[HISTORY_LIMIT].share))
         return Result(
             duration_s=self._duration_s,
-            settings=[Setting(key, value, all_keys()[key].default) for key, value in SETTINGS.items()],
+            settings=settings,
             faults=dict(self._faults),
             errors=dict(workloads.errors),
             traffic=traffic,

@@ -23,7 +23,7 @@ Series = Sequence[tuple[float, float]]
 RSS, DESCRIPTORS, DISK, LATENCY = "RSS (MiB)", "descriptors", "disk (MiB)", "latency (ms)"
 KERNEL: Final = "kernel objects"
 TOLERANCES: Final = {
-    RSS: (2.0, 0.03),
+    RSS: (2.0, 0.0),
     DESCRIPTORS: (8.0, 0.0),
     DISK: (1.0, 0.1),
     LATENCY: (100.0, 0.5),

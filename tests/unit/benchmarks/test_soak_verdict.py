@@ -10,7 +10,7 @@ from benchmarks.soak.verdict import DESCRIPTORS, DISK, GATEWAY, KERNEL, LATENCY,
 @pytest.mark.parametrize(
     ("metric", "value_at", "until_s", "verdict"),
     [
-        (RSS, lambda t: 60 + t / 200, 1800, "grows"),
+        (RSS, lambda t: 100 + t / 240, 1800, "grows"),
         (DESCRIPTORS, lambda t: 20 + t // 60, 1800, "grows"),
         (DISK, lambda t: 1 + t / 400, 1800, "grows"),
         (LATENCY, lambda t: 100 + t, 1800, "grows"),
