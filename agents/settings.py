@@ -235,7 +235,7 @@ def _gpu_topology(loaded: LoadedConfig) -> GpuTopology:
         return gpus.read_topology(Path(agent.gpu_topology))
     except (OSError, ValueError) as error:
         raise loaded.invalid(
-            key, str(error), hint="name a TOML file like examples/hardware/gpus.toml, and leave agent.gpus out"
+            key, str(error), hint="name a file like hardware/gpus.toml of `skerry examples`, and omit agent.gpus"
         ) from None
 
 

@@ -6,14 +6,13 @@ scenario.
 
 from __future__ import annotations
 
-import ast
 import importlib
 import inspect
 import json
 import re
 import textwrap
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import groupby, pairwise
+from itertools import groupby
 from pathlib import Path
 from typing import Any
 from unittest.mock import MagicMock
@@ -57,6 +56,7 @@ from scheduler.model.units import format_memory
 from scheduler.server.metrics import add_metrics
 from skerry.base.errors import SkerryError
 from skerry.base.trace_events import KINDS
+from skerry.cli import schema
 from skerry.cli.main import root
 from skerry.errors import exit_code
 from skerry.gateway.metrics import gateway_metrics
@@ -117,15 +117,8 @@ def source(path: str) -> str:
 
 
 def field_docs(struct: type) -> dict[str, str]:
-    """Return the docstrings below the fields of a class and its bases, which Python does not keep at run time."""
-    docs = {}
-    for base in reversed(struct.__mro__):
-        if base.__module__.partition(".")[0] in PACKAGES:
-            (definition,) = ast.parse(inspect.getsource(base)).body
-            for field, following in pairwise(definition.body):
-                if isinstance(field, ast.AnnAssign) and isinstance(following, ast.Expr):
-                    docs[field.target.id] = prose(following.value.value)
-    return docs
+    """Return the docstrings below the fields of a struct, as Markdown."""
+    return {name: prose(text) for name, text in schema.field_docs(struct).items()}
 
 
 def type_name(kind: types.Type) -> str:

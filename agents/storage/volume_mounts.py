@@ -28,7 +28,7 @@ from weakref import WeakValueDictionary
 import structlog
 
 from agents.hooks import Launch, NodeFault, PrestartFailed, sub_path_of
-from agents.images.hook import resolve_in
+from agents.images.hook import DEFAULT_PATH, resolve_in
 from agents.sandboxer.linux import mounts, syscalls
 from agents.sandboxer.protocol import MAIN, OUTPUT_DIRECTORY, directory_name, join_name
 from agents.sandboxer.spec import Mount
@@ -131,6 +131,10 @@ class Volumes:
         if launch.container.image is None:
             for path in self._system_paths:
                 launch.mounts.append(Mount(path, path, read_only=True, optional=True))
+            if self._system_paths:
+                # Last, so that they only add programs, such as the python3 that uv installed on a machine without one.
+                directories = [DEFAULT_PATH, *(f"{path}/bin" for path in self._system_paths)]
+                launch.env = {"PATH": ":".join(directories), **launch.env}
         volumes = {volume.name: volume for volume in launch.assignment.workload.task.volumes}
         for wanted in launch.container.volume_mounts:
             volume, sub_path = volumes[wanted.name], sub_path_of(wanted, launch)

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
-from typing import Final
+from typing import Annotated, Final
 
-from msgspec import Struct
+from msgspec import Meta, Struct
 
 from chaos.errors import ScenarioInvalid
 
@@ -23,6 +23,11 @@ _SECONDS = {"ms": 0.001, "s": 1.0, "m": 60.0}
 _PERCENT = re.compile(rf"([+-]?){_NUMBER}%")
 _BANDWIDTH = re.compile(rf"{_NUMBER} ?(KB|kB|MB|KiB|MiB)/s")
 _BYTES = {"KB": 1_000, "kB": 1_000, "MB": 1_000_000, "KiB": 1 << 10, "MiB": 1 << 20}
+
+DURATION_SCHEMA: Final = {"type": "string", "pattern": f"^{_DURATION.pattern}$"}
+Duration = Annotated[str, Meta(extra_json_schema=DURATION_SCHEMA)]
+"""The pattern is only for editors. `parse_seconds` checks the value, and has a better message."""
+Rate = Annotated[str, Meta(extra_json_schema={"pattern": f"^{_NUMBER}/s$"})]
 
 Value = str | int
 """A parameter's value, as it is written in a scenario file or on the command line."""

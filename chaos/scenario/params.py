@@ -15,7 +15,8 @@ NESTING_MAX = 24
 VALUE_LENGTH_MAX = 1000
 """Bounds how much substitution can enlarge a file."""
 
-_NAME = re.compile(r"[a-z][a-z0-9_]{0,31}")
+NAME_PATTERN = "[a-z][a-z0-9_]{0,31}"
+_NAME = re.compile(NAME_PATTERN)
 _REFERENCE = re.compile(rf"\$(\$?)\{{({_NAME.pattern})\}}")
 
 

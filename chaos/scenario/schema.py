@@ -21,7 +21,7 @@ from msgspec.structs import replace
 
 from chaos.checkers import CHECKERS
 from chaos.errors import FaultUnsupported, ScenarioInvalid
-from chaos.faults.parameters import PARAMETERS
+from chaos.faults.parameters import PARAMETERS, Duration, Rate
 from chaos.faults.parameters import parse_seconds as parse_seconds
 from chaos.faults.registry import BACKENDS, FAULTS, WORKLOAD_BACKENDS, check_supported, find_fault
 from chaos.scenario.params import apply_params
@@ -103,7 +103,7 @@ PER_SIDE = ("unavailable_ms", "availability_pct", "write_p50_ms", "write_p99_ms"
 PER_ALLOCATION = ("client_availability_pct", "client_unavailable_ms", "client_recovery_ms")
 """The metrics of ``[clients]``. They also exist for each allocation, as ``METRIC.JOB.INDEX``."""
 
-Id = Annotated[str, Meta(pattern=r"^[a-z0-9][a-z0-9-]{0,31}\Z")]
+Id = Annotated[str, Meta(pattern=r"^[a-z0-9][a-z0-9-]{0,31}$(?!\n)")]
 
 _SUFFIX = ".toml"
 _BUILTIN_DIRECTORY = Path(str(resources.files("chaos") / "scenarios"))
@@ -136,9 +136,9 @@ class ClusterSize(Struct, frozen=True, forbid_unknown_fields=True):
 class HttpLoad(Struct, frozen=True, forbid_unknown_fields=True):
     """A service with a route, and GET requests to it through the gateway."""
 
-    rate: str = "50/s"
-    path: Annotated[str, Meta(pattern=r"^/[!-~]{0,1023}\Z")] = "/"
-    timeout: str = "2s"
+    rate: Rate = "50/s"
+    path: Annotated[str, Meta(pattern=r"^/[!-~]{0,1023}$(?!\n)")] = "/"
+    timeout: Duration = "2s"
     file: str = ""
     """The service's job file, relative to the scenario. By default, a small Python server."""
     replicas: Annotated[int, Meta(ge=1, le=100)] | None = None
@@ -179,9 +179,9 @@ class HttpLoad(Struct, frozen=True, forbid_unknown_fields=True):
 class Load(Struct, frozen=True, forbid_unknown_fields=True):
     """The client load. Each replica has one client, and the clients share the rates equally."""
 
-    rate: str = "20/s"
+    rate: Rate = "20/s"
     """Job submissions per second."""
-    reads: str = "0/s"
+    reads: Rate = "0/s"
     """Linearizable reads per second."""
     timestamp_reads: bool = False
     """Read at the client's current time instead, like ``skerry job show --at now``."""
@@ -202,7 +202,7 @@ class Load(Struct, frozen=True, forbid_unknown_fields=True):
     on_disconnect: Literal["replace", "keep", "stop"] = "replace"
     grace: Annotated[int, Meta(ge=0, le=3600)] = 5
     """Seconds between SIGTERM and SIGKILL."""
-    timeout: str = "2s"
+    timeout: Duration = "2s"
     http: HttpLoad | None = None
     consistency: Literal["strong", "available"] = "strong"
     """With `available`, replicas without a quorum acknowledge submissions provisionally."""
@@ -246,29 +246,34 @@ def parse_rate(text: str, where: str) -> float:
 class Step(Struct, frozen=True, forbid_unknown_fields=True, rename={"from_": "from", "for_": "for"}):
     """One step of the schedule: inject or heal a fault at time `t`. `PARAMETERS` describes the fault's fields."""
 
-    t: str
+    t: Duration
+    """When the step happens, from the start of the load."""
     id: Id | None = None
+    """A name for the fault, so that a later step can heal it."""
     fault: str | None = None
+    """The fault to inject. ``skerry chaos faults`` describes each."""
     heal: str | None = None
-    for_: str | None = None
+    """The `id` of the fault to end, or ``*`` for all."""
+    for_: Duration | None = None
+    """How long the fault lasts."""
     on: str | None = None
-    """A key of `TRIGGERS`. The fault starts at the first such event after `t`."""
-    within: str | None = None
+    """A trigger. The fault starts at the first such event after `t`."""
+    within: Duration | None = None
     """How long after `t` that event may come. By default, as long as the fault still fits into the scenario."""
     groups: tuple[str, ...] = ()
     bridge: str | None = None
     from_: str | None = None
     to: str | None = None
     target: str | None = None
-    latency: str | None = None
-    jitter: str | None = None
+    latency: Duration | None = None
+    jitter: Duration | None = None
     loss: str | None = None
     rate: str | None = None
-    period: str | None = None
+    period: Duration | None = None
     traffic: str | None = None
     offset: str | None = None
     drift: str | None = None
-    after: str | None = None
+    after: Duration | None = None
     cpu: int | str | None = None
     point: int | str | None = None
     role: str | None = None
@@ -342,12 +347,16 @@ class Expect(Struct, frozen=True, forbid_unknown_fields=True):
 class Scenario(Struct, frozen=True, forbid_unknown_fields=True):
     """A scenario file."""
 
-    name: Annotated[str, Meta(pattern=r"^[a-z0-9][a-z0-9-]{0,62}\Z")]
+    name: Annotated[str, Meta(pattern=r"^[a-z0-9][a-z0-9-]{0,62}$(?!\n)")]
+    """The scenario's name, of lowercase letters, digits and hyphens."""
     lesson: Annotated[str, Meta(max_length=500)] = ""
+    """What the scenario shows."""
     verdict: Literal["pass", "fail"] = "pass"
     """The documented verdict: "fail" if the scenario demonstrates a violation. It does not change a run's verdict."""
     seed: Annotated[int, Meta(ge=0, le=(1 << 63) - 1)] = 0
-    duration: str = "15s"
+    """The seed of the run's random choices."""
+    duration: Duration = "15s"
+    """How long the load runs."""
     params: dict[str, Value] = field(default_factory=dict)
     """The parameters' values in this run."""
     settings: dict[str, Value] = field(default_factory=dict)
@@ -357,12 +366,17 @@ class Scenario(Struct, frozen=True, forbid_unknown_fields=True):
     keep_majority: bool = False
     """Skip a fault that would leave no replica, or no allocation of a job, connected to a majority."""
     cluster: ClusterSize = field(default_factory=ClusterSize)
+    """The replicas and agents that the scenario needs."""
     load: Load = field(default_factory=Load)
-    """With a `system` and no ``[load]`` table, its rate is zero."""
+    """The client load on Skerry itself. With a `system` and no ``[load]`` table, its rate is zero."""
     system: System | None = None
+    """Other software to deploy and test."""
     clients: Clients | None = None
+    """The clients of `system`, whose history is checked."""
     at: Annotated[tuple[Step, ...], Meta(max_length=STEPS_MAX)] = ()
+    """The steps that inject and heal faults."""
     expect: Expect = field(default_factory=Expect)
+    """What must hold for the run to pass."""
 
     @property
     def backends(self) -> list[str]:

@@ -12,7 +12,7 @@ import msgspec
 from msgspec import Meta, Struct, field
 
 from chaos.errors import ScenarioInvalid
-from chaos.faults.parameters import parse_seconds
+from chaos.faults.parameters import Duration, Rate, parse_seconds
 from chaos.history.jepsen import FUNCTIONS, ModelName
 from chaos.scenario.params import substitute_known
 from chaos.scenario.results import Value
@@ -47,7 +47,7 @@ class System(Struct, frozen=True, forbid_unknown_fields=True):
     """Files that appear in `SCRIPTS_DIRECTORY` of every allocation."""
     ready: Command | dict[str, Command] = field(default_factory=dict)
     """A shell command that must succeed in every allocation, or one for each job."""
-    timeout: str = "120s"
+    timeout: Duration = "120s"
     roles: Annotated[dict[str, Command], Meta(max_length=8)] = field(default_factory=dict)
 
     def ready_command(self, job: str) -> str | None:
@@ -151,13 +151,13 @@ class Clients(Struct, frozen=True, forbid_unknown_fields=True):
     program: Command | Annotated[tuple[str, ...], Meta(min_length=1, max_length=64)] | None = None
     operations: tuple[Function, ...] = ()
     """The operations that `program` implements, if it has more than the model requires."""
-    rate: str = "5/s"
+    rate: Rate = "5/s"
     """The most operations per second of each process."""
     concurrency: Annotated[int, Meta(ge=1, le=4)] = 1
     """The number of writing processes in each allocation, and of reading ones."""
-    timeout: str = "2s"
+    timeout: Duration = "2s"
     operations_per_key: Annotated[int, Meta(ge=2, le=10_000)] = 60
-    settle: str = "0s"
+    settle: Duration = "0s"
     """How long to wait before the final read, once the system is ready again."""
 
     @property

@@ -200,7 +200,10 @@ class AgentSection(_Section, frozen=True):
     ] = ()
     system_paths: Annotated[
         tuple[NodePath, ...],
-        Meta(description="further directories that all workloads without an image see read-only", max_length=16),
+        Meta(
+            description="directories that workloads without an image see read-only, with their bin on PATH",
+            max_length=16,
+        ),
     ] = ()
     stop_workloads_on_exit: Annotated[
         bool, Meta(description="stop all workloads and the sandboxer when the agent shuts down cleanly")

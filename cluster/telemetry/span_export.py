@@ -51,7 +51,7 @@ def exporting(service: str, instance: str) -> Iterator[None]:
             log.error(
                 "OTEL_* variables ask for tracing, but a package is missing; continuing without it",
                 why=str(error),
-                hint="install Skerry with the extra `otel` (pip install '.[otel]'), or set OTEL_SDK_DISABLED=true",
+                hint="install Skerry with the extra `otel` (see docs/guides/install.md), or set OTEL_SDK_DISABLED=true",
             )
         except Exception as error:
             log.error("cannot set up tracing; continuing without it", why=str(error), hint="check the OTEL_* variables")

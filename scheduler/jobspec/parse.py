@@ -251,7 +251,7 @@ def _hint(path: str) -> str:
         for key in (".".join(parts[:end]), parts[end - 1]):
             if key in HINTS:
                 return HINTS[key]
-    return "see the job file reference"
+    return "see docs/reference/job.md"
 
 
 def _name_variable(path: str, job: Any) -> str:

@@ -326,13 +326,13 @@ def min_ready_ms(job: ResolvedJob) -> int:
     return job.update.ready_ms if job.update.is_rolling else default_min_ready_s(job.workload.task) * 1000
 
 
-def job_schemas() -> dict[str, Any]:
-    """Return the JSON Schemas of `JobSpec` and its parts, as OpenAPI components.
+def job_schemas(ref_template: str = "#/components/schemas/{name}") -> dict[str, Any]:
+    """Return the JSON Schemas of `JobSpec` and its parts, by default as OpenAPI components.
 
-    They include the forms that admission normalises before decoding: numeric quantities and extended resources.
+    They include the forms that admission normalises before decoding: numeric quantities, times and extended resources.
     Rules that span several fields are not expressed.
     """
-    _, schemas = msgspec.json.schema_components([JobSpec], ref_template="#/components/schemas/{name}")
+    _, schemas = msgspec.json.schema_components([JobSpec], ref_template=ref_template)
     requests = schemas[Requests.__name__]
     for fields in (schemas[each.__name__]["properties"] for each in (Requests, LimitSet, ResourceSet)):
         for name, (minimum, maximum) in QUANTITY_RANGES.items():
@@ -348,4 +348,6 @@ def job_schemas() -> dict[str, Any]:
     for container in (JobSpec, NamedContainer, InitContainer):
         env = schemas[container.__name__]["properties"]["env"]
         env["propertyNames"] = {"pattern": ENV_NAME_PATTERN, "maxLength": ENV_NAME_MAX}
+    for name in ("deadline", "estimated_run_time"):
+        schemas[JobSpec.__name__]["properties"][name]["anyOf"].append({"type": "integer"})
     return schemas

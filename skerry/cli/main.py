@@ -14,15 +14,18 @@ from click.shell_completion import CompletionItem
 
 from skerry import errors
 from skerry.base.errors import SkerryError
+from skerry.base.resources import SHARE, locate_pages
 from skerry.cli.output import echo
 
 # Topic -> command name -> (module, attribute, one-line help). Loading lazily keeps `--help` fast.
 TOPICS = {
     "Get started": {
         "dev": ("skerry.cli.testing.dev", "dev", "Run a local development cluster."),
+        "examples": ("skerry.cli.examples", "examples", "Copy the example jobs and scenarios to a directory."),
         "doctor": ("skerry.cli.admin.doctor", "doctor", "Check this machine and the cluster for problems."),
         "ui": ("skerry.cli.testing.ui", "ui", "Serve the dashboard."),
         "completion": ("skerry.cli.completion", "completion", "Print a shell completion script."),
+        "schema": ("skerry.cli.schema", "schema", "Print a JSON Schema of job or scenario files, for editors."),
     },
     "Run jobs": {
         "run": ("skerry.cli.job", "run_job", "Submit job files or Kubernetes manifests."),
@@ -131,6 +134,10 @@ class LazyGroup(click.Group):
             with formatter.section(topic):
                 formatter.write_dl([(name.ljust(width), row[2]) for name, row in commands.items()])
 
+    def format_epilog(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        """Say where the documentation is, on one line so that the path can be copied."""
+        formatter.write(f"\nDocumentation: {SHARE / 'docs' / 'index.md'}\n")
+
     def shell_complete(self, ctx: click.Context, incomplete: str) -> list[CompletionItem]:
         """Complete command names without importing the commands."""
         names = [CompletionItem(name, help=row[2]) for name, row in COMMANDS.items() if name.startswith(incomplete)]
@@ -148,6 +155,7 @@ def root() -> None:
 
     \b
     Examples:
+      skerry examples
       skerry dev --detach
       skerry run examples/service.toml --wait
       skerry job ls
@@ -197,7 +205,7 @@ def show_error(error: Any, arguments: list[str]) -> None:
         print(json.dumps({"v": 1, "ok": False, "error": problem, "exit": errors.exit_code(error)}, default=str))
     echo(f"error: {error.message} [{error.code}]", file=sys.stderr)
     if error.hint:
-        echo(f"hint: {error.hint}", file=sys.stderr)
+        echo(f"hint: {locate_pages(error.hint)}", file=sys.stderr)
     if error.outcome == "unknown" and error.retryable:
         resolves = "; retry with the same --request-id to find out" if error.details.get("request_id") else ""
         print(f"outcome: unknown{resolves}", file=sys.stderr)

@@ -209,7 +209,7 @@ class Filters:
             try:
                 engine = (await asyncio.to_thread(importlib.import_module, "agents.wasm.engine")).FilterEngine()
             except ImportError:
-                raise InvalidModule("the gateway lacks wasmtime; install the Python extra skerry[wasm]") from None
+                raise InvalidModule("the gateway lacks wasmtime; install Skerry with the extra `wasm`") from None
             self._engine = self._engine or engine
         output, pipe = os.memfd_create("skerry-filter"), asyncio.subprocess.PIPE
         try:

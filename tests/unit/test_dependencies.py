@@ -13,7 +13,7 @@ import pytest
 
 ROOT = Path(__file__).parents[2]
 PYPROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())
-PRODUCT = PYPROJECT["tool"]["hatch"]["build"]["targets"]["wheel"]["packages"]
+PRODUCT = PYPROJECT["tool"]["importlinter"]["root_packages"]
 DEVELOPMENT = ["tests", "benchmarks", "tools", "spec"]
 OUR_MODULES = {*PRODUCT, *DEVELOPMENT, "conformance"}  # tests/integration/qemu/conformance.py also runs on its own
 PRODUCT_EXTRAS = ["otel", "wasm", "ml"]

@@ -132,7 +132,7 @@ def receive(sock: socket.socket) -> tuple[bytes, list[int]]:
 def create(host: Host) -> WasmDriver:
     """See `probing.MODULES`."""
     if not (package := host.programs.get("wasmtime")):
-        raise Unavailable(f"the sandboxer started without the Python extra skerry[wasm]; {INSTALL}wasmtime")
+        raise Unavailable(f"the sandboxer started without Skerry's extra `wasm`; {INSTALL}wasmtime")
     host.files.append(package)
     return WasmDriver(host.shared)
 

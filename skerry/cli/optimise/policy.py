@@ -229,7 +229,7 @@ def _ml_extra() -> Iterator[None]:
     except ModuleNotFoundError as error:
         if error.name not in ("gymnasium", "torch", "stable_baselines3"):
             raise
-        hint = "run `pip install '.[ml]'` in Skerry's source directory; Q-learning needs only gymnasium"
+        hint = "install Skerry with the extra `ml` (see docs/guides/install.md); Q-learning needs only gymnasium"
         raise UsageError(f"{error.name} is not installed", hint=hint) from None
 
 

@@ -245,7 +245,8 @@ def _announce(info: dict[str, Any], output: str) -> None:
         print(f"  warning: {warning}")
     if Path(info["dir"]).resolve() != Path(DEV_DIRECTORY).resolve():
         print(f"for other commands to find it: export SKERRY_DIR={shlex.quote(info['dir'])}")
-    print("try: skerry status    skerry run examples/service.toml --wait    skerry chaos run minority-leader")
+    example = "skerry run examples/service.toml --wait" if Path("examples/service.toml").exists() else "skerry examples"
+    print(f"try: skerry status    {example}    skerry chaos run minority-leader")
     sys.stdout.flush()
 
 

@@ -39,6 +39,7 @@ from chaos.explain.sentence import pluralise
 from cluster.config.loader import load
 from cluster.identity.principal import node_token
 from skerry.base.files import write_private
+from skerry.base.resources import SHARE
 from skerry.errors import DevError
 from skerry.lab.dev.credentials import provision
 from skerry.lab.ui.access import agent_chaos_token, chaos_token
@@ -289,7 +290,7 @@ def chaos_endpoints(directory: Path, layout: ClusterLayout, extra: dict[str, str
 
 
 def _prometheus_config(directory: Path, layout: ClusterLayout) -> str:
-    """Return the equivalent of ``deploy/prometheus/prometheus.yml``. The alert rules exist only in a checkout."""
+    """Return the equivalent of ``deploy/prometheus/prometheus.yml``."""
 
     def job(name: str, path: str) -> dict[str, Any]:
         return {
@@ -303,11 +304,10 @@ def _prometheus_config(directory: Path, layout: ClusterLayout) -> str:
             ],
         }
 
-    rules = Path(__file__).resolve().parents[3] / "deploy" / "prometheus" / "alerts.yml"
     any_replica = {"metric_relabel_configs": [{"action": "labeldrop", "regex": "instance"}]}
     config = {
         "global": {"scrape_interval": "5s", "evaluation_interval": "5s"},
-        "rule_files": [str(rules)] if rules.exists() else [],
+        "rule_files": [str(SHARE / "deploy" / "prometheus" / "alerts.yml")],
         "scrape_configs": [job("skerry", "/metrics"), job("skerry-nodes", "/metrics/nodes") | any_replica],
     }
     return yaml.safe_dump(config, sort_keys=False)

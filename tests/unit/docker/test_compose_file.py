@@ -42,7 +42,7 @@ def test_one_service_builds_the_image_before_any_other_needs_it() -> None:
 def test_build_context_has_every_package_and_needs_no_generated_file() -> None:
     included = {line[1:] for line in (ROOT / ".dockerignore").read_text().splitlines() if line.startswith("!")}
     wheel = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["hatch"]["build"]["targets"]["wheel"]
-    assert included >= set(wheel["packages"])
+    assert included >= set(wheel["only-include"])
     assert all((ROOT / path).exists() and not path.startswith("out") for path in included)
 
 

@@ -36,7 +36,7 @@ def test_missing_extra_is_explained_and_stops_nothing(monkeypatch: pytest.Monkey
     monkeypatch.setitem(sys.modules, "cluster.telemetry.otel", None)
     with capture_logs() as logs, span_export.exporting("skerry", "n1"):
         assert spans.start_request("submit", PARENT) is spans.NO_SPAN
-    assert "[otel]" in logs[0]["hint"]
+    assert "extra `otel`" in logs[0]["hint"]
 
 
 def test_nothing_is_imported_when_off_and_a_hung_collector_blocks_nothing() -> None:
