@@ -19,9 +19,17 @@ PYTEST := $(BIN)/python -m pytest --quiet --numprocesses auto
 
 install: $(STAMP)
 
+# With PYTHON=NAME, replace an environment of another version. Otherwise the tests would silently run on the old one.
+ifneq ($(origin PYTHON),file)
+ifneq ($(shell $(PYTHON) -VV),$(shell $(BIN)/python -VV 2>/dev/null))
+.PHONY: $(STAMP)
+REPLACE_VENV := yes
+endif
+endif
+
 $(STAMP): pyproject.toml constraints.txt tools/system-packages
 	@PYTHON="$(PYTHON)" tools/system-packages python
-	@test -x $(BIN)/python || $(PYTHON) -m venv $(VENV)
+	@test -x $(BIN)/python -a -z "$(REPLACE_VENV)" || $(PYTHON) -m venv --clear $(VENV)
 	@echo "installing Skerry and its pinned dependencies into $(VENV)"
 	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --constraint constraints.txt --editable '.[dev]'
 	@$(BIN)/python -m compileall -q $(PACKAGES)

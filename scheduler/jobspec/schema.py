@@ -15,7 +15,7 @@ from scheduler.model.batch import Count, FailurePolicy, PositiveCount, SuccessPo
 from scheduler.model.catalog import DYNAMIC_PORTS
 from scheduler.model.features.autoscaling import Autoscaling
 from scheduler.model.features.sites import SitePreferences
-from scheduler.model.task import InitContainer, NamedContainer, Quantity, ResourceSet, Task
+from scheduler.model.task import InitContainer, NamedContainer, Quantity, ResourceSet, SharedAmounts, Task
 from scheduler.model.types import (
     DEFAULT_POOL,
     DEPENDENCIES_MAX,
@@ -334,7 +334,7 @@ def job_schemas(ref_template: str = "#/components/schemas/{name}") -> dict[str, 
     """
     _, schemas = msgspec.json.schema_components([JobSpec], ref_template=ref_template)
     requests = schemas[Requests.__name__]
-    for fields in (schemas[each.__name__]["properties"] for each in (Requests, LimitSet, ResourceSet)):
+    for fields in (schemas[each.__name__]["properties"] for each in (Requests, LimitSet, ResourceSet, SharedAmounts)):
         for name, (minimum, maximum) in QUANTITY_RANGES.items():
             if name in fields:
                 forms = fields[name]["anyOf"]

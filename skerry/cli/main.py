@@ -12,6 +12,7 @@ from typing import Any
 import click
 from click.shell_completion import CompletionItem
 
+import agents  # noqa: F401  every command needs its `add_missing_calls`
 from skerry import errors
 from skerry.base.errors import SkerryError
 from skerry.base.resources import SHARE, locate_pages
