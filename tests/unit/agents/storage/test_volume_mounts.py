@@ -59,6 +59,16 @@ async def test_host_path_is_refused(hook: Volumes, tmp_path: Path, path: str, ki
     assert not list((tmp_path / "allowed-not").iterdir())
 
 
+async def test_programs_of_system_paths_come_last_on_the_default_path(tmp_path: Path) -> None:
+    default, own, image = launch_of(), launch_of(), launch_of(image="app")
+    own.env["PATH"] = "/own"
+    for launch in (default, own, image):
+        await Volumes(tmp_path, system_paths=["/srv/python"]).prestart(launch)
+    assert default.env["PATH"].endswith(":/usr/bin:/sbin:/bin:/srv/python/bin")
+    assert own.env["PATH"] == "/own"
+    assert "PATH" not in image.env
+
+
 def copying_launch(rootfs: Path) -> Launch:
     mount = {"name": "v", "mountPath": "/link", "copy_from_image": True}
     launch = launch_of(image="app", volumes=[{"name": "v", "emptyDir": {}}], volumeMounts=[mount])
