@@ -31,8 +31,9 @@ def examples(directory: Path, output: str) -> None:
     source = SHARE / "examples"
     if not source.is_dir():
         raise UsageError(f"this installation has no examples: {source} is missing", hint="install Skerry again")
-    # Installers compile the Python examples.
-    files = [file for file in sorted(source.rglob("*")) if file.is_file() and file.parent.name != "__pycache__"]
+    # Installers compile the Python examples, and the script of `make demo` works only in a checkout.
+    files = [file for file in sorted(source.rglob("*")) if file.is_file() and not file.match("__pycache__/*")]
+    files = [file for file in files if file.name != "demo.sh"]
     copied: list[str] = []
     kept: list[str] = []
     for file in files:
