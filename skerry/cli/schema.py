@@ -149,7 +149,8 @@ def _add_expectations(fields: Schema) -> None:
 def _settings() -> Schema:
     """Describe the keys ``[PROCESS:]SECTION.KEY``, both quoted and as the tables that TOML makes of them."""
     value = {"type": ["string", "number", "boolean"]}
-    sections, patterns = {}, {}
+    sections: Schema = {}
+    patterns: Schema = {}
     allowed = [key for key in all_keys().values() if not key.name.startswith(RESERVED)]
     for section, keys in groupby(allowed, key=lambda key: key.section):
         fields = {key.field: value | {"description": key.description} for key in keys}
