@@ -329,7 +329,7 @@ def min_ready_ms(job: ResolvedJob) -> int:
 def job_schemas(ref_template: str = "#/components/schemas/{name}") -> dict[str, Any]:
     """Return the JSON Schemas of `JobSpec` and its parts, by default as OpenAPI components.
 
-    They include the forms that admission normalises before decoding: numeric quantities, times and extended resources.
+    They include the forms that admission normalises before decoding: numeric quantities and extended resources.
     Rules that span several fields are not expressed.
     """
     _, schemas = msgspec.json.schema_components([JobSpec], ref_template=ref_template)
@@ -348,6 +348,4 @@ def job_schemas(ref_template: str = "#/components/schemas/{name}") -> dict[str, 
     for container in (JobSpec, NamedContainer, InitContainer):
         env = schemas[container.__name__]["properties"]["env"]
         env["propertyNames"] = {"pattern": ENV_NAME_PATTERN, "maxLength": ENV_NAME_MAX}
-    for name in ("deadline", "estimated_run_time"):
-        schemas[JobSpec.__name__]["properties"][name]["anyOf"].append({"type": "integer"})
     return schemas

@@ -56,7 +56,10 @@ def schema(kind: str) -> None:
 
 def job_schema() -> Schema:
     """Return the schema of a job file."""
-    return _document("Skerry job", JobSpec, job_schemas(_DEFINITION))
+    definitions = job_schemas(_DEFINITION)
+    for name in ("deadline", "estimated_run_time"):  # a number of seconds needs no quotes
+        definitions["JobSpec"]["properties"][name]["anyOf"].append({"type": "integer"})
+    return _document("Skerry job", JobSpec, definitions)
 
 
 def scenario_schema() -> Schema:
