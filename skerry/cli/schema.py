@@ -28,6 +28,7 @@ from chaos.scenario.triggers import TRIGGERS
 from chaos.system.schema import PROPERTIES
 from cluster.config.settings import all_keys
 from scheduler.jobspec.schema import JobSpec, job_schemas
+from skerry.startup import PACKAGES
 
 Schema = dict[str, Any]
 
@@ -78,7 +79,7 @@ def field_docs(struct: type) -> dict[str, str]:
     """Return the docstrings below the fields of a struct and its bases, which Python does not keep at run time."""
     docs = {}
     for base in reversed(struct.__mro__):
-        if not issubclass(base, msgspec.Struct) or base is msgspec.Struct:
+        if base.__module__.partition(".")[0] not in ("skerry", *PACKAGES):
             continue
         definition = ast.parse(inspect.getsource(base)).body[0]
         for statements in pairwise(ast.iter_child_nodes(definition)):
