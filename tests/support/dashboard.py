@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Sequence
 from pathlib import Path
@@ -23,7 +24,7 @@ RESOURCES = {"cpu_millicores": 1000, "memory_bytes": 1 << 30}
 class FakeCluster:
     """A fake of the API, links, processes and tracer.
 
-    `documents` are served by path, and `requests` logs each request.
+    `documents` are served by path, and `requests` logs each request. The replicas respond while `responsive` is set.
     """
 
     replicas = ("n1", "n2", "n3")
@@ -31,6 +32,8 @@ class FakeCluster:
 
     def __init__(self, trace: Path) -> None:
         self.trace = trace
+        self.responsive = asyncio.Event()
+        self.responsive.set()
         self.requests: list[tuple[str, str, Any]] = []
         self.documents: dict[str, Any] = {}
         self.impaired: dict[str, tuple[Sequence[Pair], LinkFault]] = {}
@@ -55,6 +58,7 @@ class FakeCluster:
     async def request(self, replica: str, path: str, *, body: Any = None, timeout_s: float) -> ApiResponse:
         self.requests.append((replica, path, body))
         route = path.partition("?")[0]
+        await self.responsive.wait()
         if self.processes[replica] != "running":
             raise NotSent("unreachable")
         if body is not None:
@@ -87,6 +91,15 @@ class FakeCluster:
 
     async def states(self) -> dict[str, str]:
         return dict(self.processes)
+
+    async def pids(self) -> dict[str, int]:
+        return {name: 1 for name, state in self.processes.items() if state != "stopped"}
+
+    async def kill(self, name: str) -> None:
+        self.processes[name] = "stopped"
+
+    async def start(self, name: str) -> None:
+        self.processes[name] = "running"
 
     async def pause(self, name: str) -> None:
         self.processes[name] = "paused"

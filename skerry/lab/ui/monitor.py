@@ -1,14 +1,18 @@
 """Ask every replica for its own view of the cluster, and the chaos API for the faults in effect.
 
 Nothing here runs in the background. Requests from browsers drive the polling, and all browsers share its results.
+
+Replicas are slowest during a fault, when the user most wants to see it. So a snapshot waits for the chaos API, but
+hardly for the replicas: it has each one's last response, with its age.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import math
-from collections.abc import Iterator, Sequence
-from functools import lru_cache, reduce
+from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
+from functools import lru_cache, partial, reduce
 from itertools import permutations, product
 from typing import Any
 
@@ -25,17 +29,51 @@ from skerry.errors import ApiError, Unreachable
 
 FRESH_S = 0.8
 """How long a replica's response is reused."""
+FAULTS_FRESH_S = 0.3
 WAIT_S = 0.7
-"""How long a snapshot waits for responses. A paused replica must not delay the view of the others."""
-STATUS_TIMEOUT_S = 2.0
+"""How long a request waits for responses. A paused replica must not delay the view of the others."""
+SNAPSHOT_WAIT_S = 0.1
+"""How long a snapshot waits for the replicas if they have been polled recently."""
+CURRENT_S = 3.0
+"""The age beyond which a response is only the last known state."""
+PROVISIONAL_TIMEOUT_S = 2.0
 READ_TIMEOUT_S = 5.0
 WRITE_TIMEOUT_S = 15.0
 ALLOCATIONS_DRAWN_MAX = 7
 """Each has an arrow to every other."""
-_FAULTS = ""
-"""The key of the poll of the chaos API. The other polls are keyed by replica ID."""
 
 Document = dict[str, Any]
+
+
+def _now_s() -> float:
+    return asyncio.get_running_loop().time()
+
+
+class _Poll:
+    """A read that callers share. At most one is in flight, and at most one starts per `fresh_s`."""
+
+    def __init__(self, read: Callable[[], Coroutine[Any, Any, None]], fresh_s: float) -> None:
+        self._read = read
+        self._fresh_s = fresh_s
+        self._task: asyncio.Task[None] | None = None
+        self._started_s = -math.inf
+
+    async def run(self, wait_s: float) -> None:
+        """Start the read if it is due, and wait until it ends or has taken `wait_s`."""
+        if self._task is None or (self._task.done() and _now_s() - self._started_s >= self._fresh_s):
+            self._task, self._started_s = asyncio.create_task(self._read()), _now_s()
+        await asyncio.wait([self._task], timeout=max(0.0, self._started_s + wait_s - _now_s()))
+
+    def expire(self) -> None:
+        """Make the next read due at once."""
+        self._started_s = -math.inf
+
+    def cancel(self) -> asyncio.Task[None] | None:
+        """Abandon the read in flight, and return its task."""
+        task, self._task = self._task, None
+        if task is not None:
+            task.cancel()
+        return task
 
 
 class Monitor(StatusReader):
@@ -44,28 +82,32 @@ class Monitor(StatusReader):
     def __init__(self, backend: LiveBackend) -> None:
         super().__init__(backend.api)
         self._backend = backend
-        self._views: dict[str, Document | None] = dict.fromkeys(backend.api.replicas)
+        self._views: dict[str, Document] = {}
+        """Each replica's last response."""
+        self._seen_s: dict[str, float] = {}
+        self._has_failed: dict[str, bool] = {}
         self._links: list[Document] = []
         self._processes: dict[str, str] = {}
+        self._workload_faults = 0
         self._chaos_error = ""
-        self._polls: dict[str, asyncio.Task[None]] = {}
-        self._started_s = -math.inf
+        self._polls = {id: _Poll(partial(self._poll_replica, id), FRESH_S) for id in backend.api.replicas}
+        self._faults_poll = _Poll(self._poll_faults, FAULTS_FRESH_S)
+        self._workloads_poll = _Poll(self._poll_workloads, FRESH_S)
+        self._refreshed_s = -math.inf
 
-    async def _refresh(self) -> None:
-        now_s = asyncio.get_running_loop().time()
-        if now_s - self._started_s >= FRESH_S:
-            self._started_s = now_s
-            for name in (_FAULTS, *self._views):
-                if name not in self._polls or self._polls[name].done():
-                    self._polls[name] = asyncio.create_task(self._poll_replica(name) if name else self._poll_faults())
-        await asyncio.wait(self._polls.values(), timeout=max(0.0, self._started_s + WAIT_S - now_s))
+    async def _refresh(self, wait_s: float) -> None:
+        self._refreshed_s = _now_s()
+        await asyncio.gather(self._faults_poll.run(WAIT_S), *(poll.run(wait_s) for poll in self._polls.values()))
 
     async def _poll_replica(self, replica: str) -> None:
         try:
-            response = await self._api.request(replica, "/v1/status?digest=false", timeout_s=STATUS_TIMEOUT_S)
-            self._views[replica] = response.document if response.status == 200 else None
+            response = await self._api.request(replica, "/v1/status?digest=false", timeout_s=READ_TIMEOUT_S)
         except ConnectionError:
-            self._views[replica] = None
+            self._has_failed[replica] = True
+            return
+        self._has_failed[replica] = response.status != 200
+        if response.status == 200:
+            self._views[replica], self._seen_s[replica] = response.document, _now_s()
 
     async def _poll_faults(self) -> None:
         try:
@@ -76,38 +118,56 @@ class Monitor(StatusReader):
         except (SkerryError, OSError) as error:
             self._chaos_error = str(error) or "the chaos API does not respond"
 
+    async def _poll_workloads(self) -> None:
+        if self._backend.workloads is not None:
+            with contextlib.suppress(SkerryError, OSError):  # a job's page shows the error
+                self._workload_faults = len(await self._backend.workloads.active())
+
     def invalidate(self) -> None:
         """Make the next snapshot poll again, because a fault was injected or healed."""
-        self._started_s = -math.inf
+        self._faults_poll.cancel()  # its response may predate the change
+        self._workloads_poll.cancel()
+        for poll in self._polls.values():
+            poll.expire()
 
     async def close(self) -> None:
         """Cancel the polls in flight."""
-        for poll in self._polls.values():
-            poll.cancel()
-        await asyncio.gather(*self._polls.values(), return_exceptions=True)
+        tasks = [poll.cancel() for poll in (self._faults_poll, self._workloads_poll, *self._polls.values())]
+        await asyncio.gather(*filter(None, tasks), return_exceptions=True)
+
+    def _age_s(self, replica: str) -> float:
+        return _now_s() - self._seen_s[replica]
 
     def _live_views(self) -> dict[str, Document]:
-        return {
-            id: view for id, view in self._views.items() if view and self._processes.get(id, "running") == "running"
-        }
+        """Return the views of the replicas that are worth asking, even if they are slow."""
+        running = [id for id in self._views if self._processes.get(id, "running") == "running"]
+        return {id: self._views[id] for id in running if not self._has_failed[id]}
+
+    def _current_views(self) -> dict[str, Document]:
+        return {id: view for id, view in self._live_views().items() if self._age_s(id) < CURRENT_S}
 
     async def status(self) -> Document | None:
-        """Return the best view: with a quorum, in the latest term, and from the leader if possible."""
-        await self._refresh()
-        return max(
-            self._live_views().values(),
-            key=lambda view: (view["available"], view["term"], view["leader"] == view["answered_by"]),
-            default=None,
-        )
+        """Return the best view of a replica that responds."""
+        await self._refresh(WAIT_S)
+        views = self._current_views() or self._live_views()
+        return views[_best_informed(views)] if views else None
 
     async def known_roles(self, *, refresh_leader: bool) -> Roles:
         """Return the current roles, because agents may join while the dashboard runs."""
         return await self.roles()
 
     async def snapshot(self) -> Document:
-        """Return the cluster's status, each replica's own view, the nodes and the impaired links."""
-        best, views = await self.status(), self._live_views()
-        replicas = [_own_view(id, views.get(id)) | {"process": self._processes.get(id)} for id in self._views]
+        """Return the cluster's status, each replica's own view, the nodes and the faults in effect.
+
+        A replica that is not `responding` has its last known view. If none responds, the status and the nodes are the
+        last known ones too, and `stale_s` is their age.
+        """
+        is_watched = _now_s() - self._refreshed_s < CURRENT_S
+        await asyncio.gather(self._refresh(SNAPSHOT_WAIT_S if is_watched else WAIT_S), self._workloads_poll.run(0))
+        views = self._current_views()
+        source = _best_informed(views) if views else min(self._views, key=self._age_s, default="")
+        best = self._views.get(source)
+        replicas = [self._replica(id, responding=id in views) for id in self._polls]
         committed = max(replica.get("commit_index", 0) for replica in replicas)
         for replica in replicas:
             if replica["responding"]:
@@ -121,12 +181,18 @@ class Monitor(StatusReader):
             if node.get("provisional_session") == id
         }
         return {
-            "status": best and {key: value for key, value in best.items() if key not in ("nodes", "replicas")},
+            "status": best and _without_lists(best),
+            "stale_s": self._age_s(source) if best and not views else None,
             "replicas": replicas,
             "nodes": [self._node(node, sessions, provisional) for node in (best["nodes"] if best else ())],
             "links": self._links,
+            "workload_faults": self._workload_faults,
             "chaos_error": self._chaos_error,
         }
+
+    def _replica(self, id: str, *, responding: bool) -> Document:
+        known = _own_view(id, self._views[id]) | {"age_s": self._age_s(id)} if id in self._views else {}
+        return known | {"id": id, "responding": responding, "process": self._processes.get(id)}
 
     def _node(self, node: Document, sessions: dict[str, str], provisional: dict[str, str]) -> Document:
         id = node["id"]
@@ -183,14 +249,25 @@ class Monitor(StatusReader):
 
         async def ask(replica: str) -> list[Document]:
             try:
-                response = await self._api.request(replica, path, timeout_s=STATUS_TIMEOUT_S)
+                response = await self._api.request(replica, path, timeout_s=PROVISIONAL_TIMEOUT_S)
             except ConnectionError:
                 return []
             return [response.document | {"replica": replica}] if response.status == 200 else []
 
-        await self._refresh()
+        await self._refresh(WAIT_S)
         answers = await asyncio.gather(*(ask(id) for id, view in self._live_views().items() if not view["available"]))
         return [document for answer in answers for document in answer]
+
+
+def _without_lists(view: Document) -> Document:
+    """Return a status without its nodes and replicas, but with the IDs of the `unreachable` replicas."""
+    status = {key: value for key, value in view.items() if key not in ("nodes", "replicas")}
+    return status | {"unreachable": [row["id"] for row in view["replicas"] if row["role"] == UNREACHABLE]}
+
+
+def _best_informed(views: Mapping[str, Document]) -> str:
+    """Return the replica with the best view: with a quorum, in the latest term, and the leader if possible."""
+    return max(sorted(views), key=lambda id: (views[id]["available"], views[id]["term"], views[id]["leader"] == id))
 
 
 def _impaired_links(allocations: Sequence[Allocation], faults: Sequence[WorkloadFault]) -> Iterator[Document]:
@@ -202,13 +279,11 @@ def _impaired_links(allocations: Sequence[Allocation], faults: Sequence[Workload
             yield {"from": source.id, "to": target.id, **asdict(reduce(LinkState.combined, states))}
 
 
-def _own_view(id: str, view: Document | None) -> Document:
+def _own_view(id: str, view: Document) -> Document:
     """Return what a replica says about itself and the cluster."""
-    if view is None:
-        return {"id": id, "responding": False, "role": UNREACHABLE}
     own: Document = next((row for row in view["replicas"] if row["id"] == id), {"role": "removed", "commit_index": 0})
     reaches = [row["id"] for row in view["replicas"] if row["id"] != id and row["role"] != UNREACHABLE]
-    return own | {"id": id, "responding": True, "reaches": reaches, "summary": view["summary"]}
+    return own | {"reaches": reaches, "summary": view["summary"]}
 
 
 @lru_cache(maxsize=8)

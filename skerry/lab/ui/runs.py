@@ -23,6 +23,7 @@ from typing import Annotated, Any
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 
+from chaos.backends.protocols import Backend
 from chaos.errors import ScenarioInvalid
 from chaos.faults.parameters import parse_seconds
 from chaos.scenario.results import REPORT_FILE, RESULT_FILE, RunResult, list_runs, new_run_directory, read_result
@@ -63,18 +64,18 @@ class Library:
         """Return the file of a built-in or saved scenario. Raise DashboardNotFound if there is none."""
         return _child_of(self._folder(saved), f"{name}.toml")
 
-    def scenarios(self) -> dict[str, Any]:
-        """Describe all scenarios, saved ones first, and report the files that are invalid."""
+    def scenarios(self, backend: Backend) -> dict[str, Any]:
+        """Describe all scenarios, saved ones first, and whether `backend` can run them. Report the invalid files."""
         found, errors = [], []
         for saved in (True, False):
             for file in sorted(self._folder(saved).glob("*.toml"), key=lambda file: file.stem)[:SAVED_MAX]:
                 try:
                     text = _read(self.scenario_file(file.stem, saved=saved))
-                    described = _describe(parse_scenario(text, str(file), confined=True))
+                    described = _describe(parse_scenario(text, str(file), confined=True), backend)
                     found.append(described | {"name": file.stem, "saved": saved, "text": text})
                 except (SkerryError, OSError) as error:
                     errors.append(str(error))
-        return {"scenarios": found, "errors": errors}
+        return {"scenarios": found, "errors": errors, "directory": str(self._folder(saved=True))}
 
     def save(self, name: str, text: str) -> Path:
         """Validate a scenario, given without its name, and save it. An existing file is never replaced."""
@@ -146,20 +147,25 @@ def _read(file: Path) -> str:
         return stream.read(FILE_BYTES_MAX + 1).decode(errors="replace")
 
 
-def _describe(scenario: Scenario) -> dict[str, Any]:
-    faults = list(dict.fromkeys(step.fault for step in scenario.at if step.fault))
-    simulated = list(dict.fromkeys(str(step.fault) for step in scenario.at if "proxy" not in step.backends))
-    simulated += ["changed settings"] * bool(scenario.settings) + ["deliberate bugs"] * bool(scenario.breaks)
-    real = "real programs" if scenario.system else "HTTP load" if scenario.load.http else ""
+def _describe(scenario: Scenario, backend: Backend) -> dict[str, Any]:
+    has_real_programs = bool(scenario.system) or any(step.workloads_only for step in scenario.at)
+    unsupported = list(dict.fromkeys(str(step.fault) for step in scenario.at if backend.name not in step.backends))
+    unsupported += ["changed settings"] * bool(scenario.settings) + ["deliberate bugs"] * bool(scenario.breaks)
+    if scenario.load.http and backend.gateway is None:
+        unsupported.append("HTTP load, because it has no gateway")
+    if has_real_programs and backend.workloads is None:
+        unsupported.append(f"faults on workloads: {backend.workloads_unavailable}")
+    real = "real programs" if has_real_programs else "HTTP load" if scenario.load.http else ""
     return {
         "lesson": scenario.lesson,
         "duration": scenario.duration,
         "seed": scenario.seed,
         "params": scenario.params,
-        "faults": faults,
+        "faults": list(dict.fromkeys(step.fault for step in scenario.at if step.fault)),
         "cluster": scenario.cluster,
+        "backends": scenario.backends,
         "not_simulated": f"The simulator does not support {real}." if real else "",
-        "not_live": f"A running cluster does not support {', '.join(simulated)}." if simulated else "",
+        "not_live": f"This cluster does not support {', '.join(unsupported)}." if unsupported else "",
     }
 
 

@@ -201,6 +201,7 @@ class Dashboard(_Pages):
         super().__init__(cluster.token, hosts)
         self._public.append(self._report)
         self._cluster = cluster
+        self._backend = backend
         self._monitor = Monitor(backend)
         self._faults = ManualFaults(backend, self._monitor)
         self._load = BackgroundLoad(backend)
@@ -246,7 +247,7 @@ class Dashboard(_Pages):
             ("GET", "/api/recording", self._recorded_scenario),
             ("POST", "/api/recording/clear", _command(self._faults.clear)),
             ("POST", "/api/recording/trace", self._record_trace),
-            ("GET", "/api/scenarios", lambda _: asyncio.to_thread(self._library.scenarios)),
+            ("GET", "/api/scenarios", lambda _: asyncio.to_thread(self._library.scenarios, self._backend)),
             ("POST", "/api/scenarios", self._save_scenario),
             ("GET", "/api/runs", self._list_runs),
             ("GET", "/api/runs/{id}", self._show_run),

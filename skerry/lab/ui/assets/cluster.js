@@ -3,16 +3,19 @@
 import { api } from './api.js';
 import { loadChart } from './chart.js';
 import { h } from './dom.js';
+import { effectOn, halted, injected } from './effects.js';
 import { Selection, delayInput, faultButton, faultList, inject, linkInspector, number } from './faults.js';
-import { hashRing, nodeState, relayedPaths, replicaState, topology } from './topology.js';
+import { effectTag, hashRing, nodeState, relayedPaths, replicaState, reportedState, topology } from './topology.js';
 import {
-  amount, badge, button, capital, card, dialog, empty, facts, field, heading, nodeCount, nodeLink, plural, post, table,
+  amount, badge, button, capital, card, dialog, empty, facts, field, heading, nodeCount, nodeLink, plural, post, seconds, table, tone,
 } from './widgets.js';
 
 const SIDES = ['A', 'B', 'C'];
 const selection = new Selection();
 
 const selector = (state, id) => `${state.replicas.some((replica) => replica.id === id) ? 'replica' : 'agent'}:${id}`;
+
+const asOf = (replica) => (replica.role ? `${seconds(replica.age_s)} ago` : 'never');
 
 function splitDialog(state) {
   const ids = [...state.replicas, ...state.nodes.slice(0, 32)].map(({ id }) => id);
@@ -61,8 +64,8 @@ function inspector(state) {
   const target = selector(state, selected.id);
   const { process } = replica ?? node;
   const unless = state.locked || (!process ? 'This process cannot be controlled from here.' : process === 'stopped' && 'This process is not running.');
-  return card(`${replica ? 'Replica' : 'Node'} ${selected.id}`, badge(replica ? replicaState(replica) : nodeState(node)),
-    facts(replica ? { Term: replica.term, Leader: replica.leader, Committed: replica.commit_index, Applied: replica.applied_index }
+  return card(`${replica ? 'Replica' : 'Node'} ${selected.id}`, [badge(replica ? replicaState(replica) : nodeState(node)), !halted(process) && effectTag(effectOn(state, replica ?? node))],
+    facts(replica ? { Term: replica.term, Leader: replica.leader, Committed: replica.commit_index, Applied: replica.applied_index, ...(!replica.responding && { 'As of': asOf(replica) }) }
       : { Details: nodeLink(node.id), Allocations: node.allocations, 'Session with': node.session }),
     h('div.actions', faultButton(state, 'Isolate', () => ({ fault: 'isolate', target }), { kind: 'danger' }),
       faultButton(state, 'Kill', () => ({ fault: 'kill', target }), { kind: 'danger', unless }),
@@ -85,8 +88,8 @@ function loadCard(state) {
 function views(state) {
   return card('What each replica sees', h('span.soft', 'each one is asked directly'),
     table(['Replica', 'Role', '#Term', 'Leader', '#Committed', '#Lag', 'Reaches', 'Its view of the cluster'], state.replicas.map((replica) => [
-      replica.id, badge(replicaState(replica)), replica.term, replica.responding ? replica.leader ?? 'none' : null, replica.commit_index, replica.lag,
-      replica.responding ? replica.reaches.join(', ') || 'no peer' : null, replica.summary])),
+      replica.id, badge(replicaState(replica)), replica.term, replica.role && (replica.leader ?? 'none'), replica.commit_index, replica.lag,
+      replica.role && (replica.reaches.join(', ') || 'no peer'), replica.role && [!replica.responding && h('strong', `${asOf(replica)}: `), replica.summary]])),
     h('div', [...(state.status?.alerts ?? []), ...(state.status?.warnings ?? [])].map((alert) => h('p.notice.warn', capital(alert)))));
 }
 
@@ -96,12 +99,23 @@ function routes(state) {
   if (names.every((name) => name === 'star')) return null;
   const cell = (replica, to) => {
     const route = replica.routes?.find((each) => each.to === to);
-    if (!route) return null;
+    if (!route || !replica.responding) return null;
     if (route.round_trip_ms === null) return h('span.badge.bad', 'no route');
     return [`${route.round_trip_ms.toFixed(1)} ms `, route.via.length > 0 && h('span.badge.relayed', `via ${route.via.join(', ')}`)];
   };
   return card('Routes', h('span.soft', `${names.join(' and ')} topology, ${relayedPaths(state).length} relayed; round trips are measured end to end`),
     table(['From', ...state.replicas.map(({ id }) => `To ${id}`)], state.replicas.map((replica) => [replica.id, ...state.replicas.map(({ id }) => cell(replica, id))])));
+}
+
+/** What has been injected, beside what the cluster has noticed. The second can take a whole lease to follow the first. */
+function comparison(state) {
+  const faults = injected(state);
+  const troubled = state.nodes.map((node) => [node.id, reportedState(node)]).filter(([, word]) => word !== 'ready').map((each) => each.join(' '));
+  const isCurrent = state.status && state.stale_s === null;
+  return h('dl.comparison',
+    h('div', { class: faults.length ? 'bad' : 'plain' }, h('dt', 'Injected'), h('dd', { title: faults.join('; ') }, faults.join('; ') || (state.chaos_error ? 'unknown' : 'nothing'))),
+    h('div', { class: isCurrent ? tone(state.status.health) : 'plain' }, h('dt', 'The cluster reports'),
+      h('dd', isCurrent ? [state.status.health, ...state.status.unreachable.map((id) => `${id} unreachable`), ...troubled].join('; ') : 'nothing: no replica responds')));
 }
 
 export const clusterPage = {
@@ -110,9 +124,9 @@ export const clusterPage = {
   view(state, ring) {
     const { status } = state;
     const { ready, allocations } = status?.next_token ? status.node_counts : {
-      ready: state.nodes.filter((node) => nodeState(node) === 'ready').length, allocations: state.nodes.reduce((sum, node) => sum + node.allocations, 0) };
+      ready: state.nodes.filter((node) => reportedState(node) === 'ready').length, allocations: state.nodes.reduce((sum, node) => sum + node.allocations, 0) };
     return [
-      heading('Cluster', status ? capital(status.summary) : 'No replica responds.', facts({
+      heading('Cluster', !status ? 'No replica responds.' : capital(state.stale_s === null ? status.summary : `${seconds(state.stale_s)} ago: ${status.summary}`), facts({
         Leader: (status?.available && status.leader) || 'none', Term: status?.term,
         Replicas: `${state.replicas.filter((replica) => replica.responding).length} of ${state.replicas.length} up`,
         Nodes: `${amount(ready)} of ${amount(nodeCount(state))} ready`, Work: plural(allocations, 'allocation'),
@@ -121,7 +135,7 @@ export const clusterPage = {
       h('div.columns.wide',
         card('Topology', [faultButton(state, 'Isolate the leader', () => ({ fault: 'isolate', target: 'leader' }), { kind: 'danger', 'data-key': 'i' }),
           button('Split…', () => splitDialog(state), { unless: state.locked, 'data-key': 's' }), button('More faults…', () => faultDialog(state), { unless: state.locked, 'data-key': 'f' })],
-        topology(state, selection.target, selection.toggle)),
+        comparison(state), topology(state, selection.target, selection.toggle)),
         h('div.stack', h('div', { key: JSON.stringify(selection.target) }, inspector(state)), faultList(state))),
       routes(state),
       loadCard(state),

@@ -2,12 +2,13 @@
 
 import { api } from './api.js';
 import { h } from './dom.js';
-import { badge, button, card, dialog, facts, field, heading, plural, post, seconds, table } from './widgets.js';
+import { badge, button, card, dialog, facts, field, heading, nodeCount, plural, post, redraw, seconds, table } from './widgets.js';
 
 const BACKENDS = { proxy: 'This cluster', sim: 'The simulator' };
 
 const when = (run) => new Date(run.time_s * 1000).toLocaleString('en-GB', { dateStyle: 'medium', timeStyle: 'medium' });
 const milliseconds = (value) => (value == null ? null : `${value} ms`);
+const prose = (text) => text.split('`').map((part, n) => (n % 2 ? h('code', part) : part));
 const reportLink = (run, label) => run.report_url && h('a.button', { href: run.report_url, target: '_blank', rel: 'noopener' }, label);
 
 const searchFields = () => [
@@ -16,15 +17,21 @@ const searchFields = () => [
   field('Majority', h('select', { name: 'majority' }, h('option', { value: 'keep' }, 'Keep a majority connected'), h('option', { value: 'any' }, 'Allow any faults'))),
 ];
 
+/** Return why each of `BACKENDS` cannot run a scenario, or '' if it can. */
+function obstacles(state, scenario) {
+  const { replicas, agents } = scenario.cluster;
+  const tooSmall = replicas > state.replicas.length || agents > nodeCount(state);
+  const size = `It needs ${plural(replicas, 'replica')}${agents ? ` and ${plural(agents, 'node')}` : ''}, more than this cluster has.`;
+  return { proxy: scenario.not_live || (tooSmall ? size : ''), sim: scenario.not_simulated };
+}
+
 /** Ask how to run a scenario or, with `search`, how to search it. */
 function runDialog(state, scenario, search = false) {
   const verb = search ? 'Search' : 'Run';
-  const { replicas, agents } = scenario.cluster;
-  const tooSmall = replicas > state.replicas.length || agents > state.nodes.length;
-  const notLive = scenario.not_live || (tooSmall && `It needs ${plural(replicas, 'replica')} and ${plural(agents, 'node')}, more than this cluster has.`);
+  const why = obstacles(state, scenario);
   const body = () => [
-    h('p.soft', scenario.lesson),
-    field('Run on', h('select', { name: 'backend', required: true }, Object.entries(BACKENDS).map(([value, label]) => h('option', { value, disabled: !!(value === 'proxy' ? notLive : scenario.not_simulated) }, label))), [notLive, scenario.not_simulated].filter(Boolean).join(' ')),
+    h('p.soft', prose(scenario.lesson)),
+    field('Run on', h('select', { name: 'backend', required: true }, Object.entries(BACKENDS).map(([value, label]) => h('option', { value, disabled: !!why[value] }, label))), Object.values(why).join(' ').trim()),
     field('Seed', h('input', { name: 'seed', value: scenario.seed, required: true, pattern: '[0-9]{1,15}' })),
     search && searchFields(),
     Object.entries(scenario.params).map(([name, value]) => field(name, h('input', { name: `param.${name}`, value: String(value), required: true }))),
@@ -58,16 +65,50 @@ function progress(run) {
     log(run));
 }
 
+const filter = { text: '', backend: '' };
+
+function filterControls() {
+  const oninput = ({ target }) => {
+    filter[target.name] = target.value;
+    redraw();
+  };
+  return [
+    h('input', { type: 'search', name: 'text', value: filter.text, oninput, placeholder: 'Name, lesson or fault', 'aria-label': 'Filter the scenarios' }),
+    h('select', { name: 'backend', oninput, 'aria-label': 'Where the scenarios run' }, Object.entries({ '': 'Any backend', ...BACKENDS })
+      .map(([value, label]) => h('option', { value, selected: value === filter.backend }, value ? `Runs on ${label.toLowerCase()}` : label))),
+  ];
+}
+
+function matchesFilter(state, scenario) {
+  const text = [scenario.name, scenario.lesson, ...scenario.faults].join(' ').toLowerCase();
+  return !obstacles(state, scenario)[filter.backend] && filter.text.toLowerCase().split(/\s+/).every((word) => text.includes(word));
+}
+
+function scenarioRow(state, scenario, directory) {
+  const why = obstacles(state, scenario);
+  const places = Object.keys(BACKENDS).filter((backend) => !why[backend]);
+  const file = scenario.saved ? `${directory}/${scenario.name}.toml` : scenario.name;
+  const command = `skerry chaos run ${file} ${scenario.backends.includes('proxy') ? '--temporary' : '--backend netns'}`;
+  const unless = state.run?.running ? 'Another scenario is running.' : !places.length && `${why.proxy} ${why.sim}`;
+  return [
+    [scenario.name, ' ', scenario.saved && h('span.badge.accent', 'saved')], prose(scenario.lesson), h('span.soft', scenario.faults.join(', ')),
+    h('div.places', places.map((backend) => h('span.badge.good', `✓ ${BACKENDS[backend].toLowerCase()}`)),
+      !places.length && scenario.backends.length > 0 && h('code', command), h('small', Object.values(why).join(' ').trim())),
+    scenario.duration,
+    h('div.tools.nowrap', ['Run', 'Search'].map((verb) => button(`${verb}…`, () => runDialog(state, scenario, verb === 'Search'), { 'aria-label': `${verb} ${scenario.name}`, unless })))];
+}
+
 export const scenariosPage = {
   load: (_, before) => before ?? api('scenarios'),
-  view: (state, { scenarios, errors }) => [
-    heading('Scenarios', 'Each applies load and a schedule of faults, then checks the invariants and the recovery.'),
-    state.run && progress(state.run), errors.map((error) => h('p.notice.warn', error)),
-    card(plural(scenarios.length, 'scenario'), null, table(['Scenario', 'Lesson', 'Faults', '#Duration', ''], scenarios.map((scenario) => [
-      [scenario.name, ' ', scenario.saved && h('span.badge.accent', 'saved')], scenario.lesson, h('span.soft', scenario.faults.join(', ')), scenario.duration,
-      h('div.tools.nowrap', ['Run', 'Search'].map((verb) => button(`${verb}…`, () => runDialog(state, scenario, verb === 'Search'),
-        { 'aria-label': `${verb} ${scenario.name}`, unless: state.run?.running && 'Another scenario is running.' })))]))),
-  ],
+  view(state, { scenarios, errors, directory }) {
+    const shown = scenarios.filter((scenario) => matchesFilter(state, scenario));
+    return [
+      heading('Scenarios', 'Each applies load and a schedule of faults, then checks the invariants and the recovery.'),
+      state.run && progress(state.run), errors.map((error) => h('p.notice.warn', error)),
+      card(`${shown.length < scenarios.length ? `${shown.length} of ` : ''}${plural(scenarios.length, 'scenario')}`, filterControls(),
+        table(['Scenario', 'Lesson', 'Faults', 'Runs on', '#Duration', ''], shown.map((scenario) => scenarioRow(state, scenario, directory)), 'No scenario matches the filter.')),
+    ];
+  },
 };
 
 export const runsPage = {

@@ -2,7 +2,8 @@
 
 import { api } from './api.js';
 import { h } from './dom.js';
-import { describeLink, describeRoute, impairment, jobTopology, shortName } from './topology.js';
+import { describeLink, impairment, injected } from './effects.js';
+import { describeRoute, jobTopology, shortName } from './topology.js';
 import { badge, button, capital, card, clock, dialog, empty, facts, field, nodeLink, post, redraw, seconds, toast } from './widgets.js';
 
 export const number = (id) => Number(document.getElementById(id).value);
@@ -17,7 +18,8 @@ export class Selection {
   toggle = (target, byKeyboard) => {
     this.target = JSON.stringify(target) === JSON.stringify(this.target) ? null : target;
     redraw();
-    if (byKeyboard) document.querySelector('.actions button')?.focus();
+    if (byKeyboard) document.querySelector('.stack .actions button')?.focus();
+    else document.querySelector('.stack .actions:last-child')?.scrollIntoView({ block: 'nearest' }); // on a phone, the controls are below the drawing
   };
 }
 
@@ -55,8 +57,7 @@ async function openTrace() {
 /** The faults injected here. `network` is that of a job, whose faults may also come from elsewhere. */
 export function faultList(state, network) {
   const active = state.faults.filter((fault) => fault.end_s === null);
-  const broken = network?.is_faulty || state.links.length > 0
-    || [...state.replicas, ...state.nodes].some(({ process }) => process && process !== 'running');
+  const broken = network?.is_faulty || injected(state).length > 0;
   const none = !state.faults.length && 'Inject a fault first.';
   const row = (fault) => h('li', { key: fault.id }, h('div', fault.description,
     h('small', [clock(fault.start_s), seconds((fault.end_s ?? state.time_s) - fault.start_s), ...fault.notes].join(' · '))),

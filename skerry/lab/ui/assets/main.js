@@ -3,23 +3,27 @@
 import { api, setToken, takeToken } from './api.js';
 import { h, patch } from './dom.js';
 import { clusterPage } from './cluster.js';
+import { injected } from './effects.js';
 import { runPage, runsPage, scenariosPage, searchPage, searchesPage } from './experiments.js';
 import { jobPage } from './job.js';
 import { nodePage } from './node.js';
 import { routesPage } from './traffic.js';
-import { badge, button, dialog, empty, field, problem, table } from './widgets.js';
+import { badge, button, dialog, empty, field, problem, seconds, table } from './widgets.js';
 import { jobsPage, nodesPage } from './workloads.js';
 
 const POLL_MS = 1000;
+const STATE_POLL_MS = 400; // for faults from other clients. The server asks the replicas only once per second.
+const OVERDUE_MS = 3000;
 const PER_ITEM_MS = 3; // long lists cost the replicas more, so they are refreshed less often
+// A local section shows files, not the replicas' state.
 const SECTIONS = [
   { name: 'cluster', title: 'Cluster', list: clusterPage },
   { name: 'nodes', title: 'Nodes', list: nodesPage, item: nodePage },
   { name: 'jobs', title: 'Jobs', list: jobsPage, item: jobPage },
   { name: 'routes', title: 'Routes', list: routesPage },
-  { name: 'scenarios', title: 'Scenarios', list: scenariosPage },
-  { name: 'runs', title: 'Runs', list: runsPage, item: runPage },
-  { name: 'searches', title: 'Searches', list: searchesPage, item: searchPage },
+  { name: 'scenarios', title: 'Scenarios', list: scenariosPage, isLocal: true },
+  { name: 'runs', title: 'Runs', list: runsPage, item: runPage, isLocal: true },
+  { name: 'searches', title: 'Searches', list: searchesPage, item: searchPage, isLocal: true },
 ];
 const SHORTCUTS = [['1 to 7', 'Go to a page'], ['Tab, Enter', 'Select a process or a link, or press a button'], ['i', 'Isolate the leader'], ['s', 'Split the cluster'],
   ['f', 'Inject any fault'], ['h', 'Heal all faults'], ['l', 'Start or stop the load'], ['t', 'Switch between light and dark'], ['Esc', 'Close a dialog']];
@@ -28,12 +32,13 @@ const root = document.documentElement;
 let state = null;
 let stateError = null;
 let route = null;
+const stateTimes = {};
 
 function navigate() {
   const [, name, ...rest] = location.hash.split('/');
   const section = SECTIONS.find((each) => each.name === name) ?? SECTIONS[0];
   const id = section.item ? rest.filter((part) => /^\w[\w.-]*$/.test(part)).join('/') : '';
-  route = { section, id, page: id ? section.item : section.list, data: null, error: null };
+  route = { section, id, page: id ? section.item : section.list, data: null, error: null, times: {} };
   document.title = `${id || section.title} · Skerry`;
 }
 
@@ -52,19 +57,37 @@ function poller(step) {
   };
 }
 
+/** Await `load`, and note in `times` since when it is pending and when it last succeeded. */
+async function timed(times, load) {
+  times.pendingMs = Date.now();
+  try {
+    const result = await load();
+    times.loadedMs = Date.now();
+    return result;
+  } finally {
+    times.pendingMs = null;
+  }
+}
+
+/** The age in seconds of the data on the page, if it is out of date. Otherwise 0. */
+function staleS(times, error) {
+  const isOverdue = error || (times.pendingMs && Date.now() - times.pendingMs > OVERDUE_MS);
+  return isOverdue && times.loadedMs ? (Date.now() - times.loadedMs) / 1000 : 0;
+}
+
 const pollState = poller(async () => {
   try {
-    [state, stateError] = [await api('state'), null];
+    [state, stateError] = [await timed(stateTimes, () => api('state')), null];
   } catch (error) {
     stateError = error;
   }
-  return POLL_MS + PER_ITEM_MS * (state?.nodes.length ?? 0);
+  return STATE_POLL_MS + PER_ITEM_MS * (state?.nodes.length ?? 0);
 });
 
 const pollPage = poller(async () => {
   const current = route;
   try {
-    [current.data, current.error] = [await current.page.load?.(current.id, current.data, state), null];
+    [current.data, current.error] = [await timed(current.times, () => current.page.load?.(current.id, current.data, state)), null];
   } catch (error) {
     current.error = error;
   }
@@ -99,14 +122,19 @@ function frame() {
   const { section, page, data, error, id } = route;
   const ready = state && (data || !page.load);
   const run = state?.run?.running && state.run;
+  const faults = state && !stateError ? injected(state) : [];
+  const stateAgeS = staleS(stateTimes, stateError) + (state?.stale_s ?? 0);
+  const ageS = Math.max(section.isLocal ? 0 : stateAgeS, data ? staleS(route.times, error) : 0);
   return [
     h('header.top', h('a.brand', { href: '#/' }, h('img', { src: '/assets/icon.svg', alt: '', width: 26 }), 'Skerry'),
       h('nav', { 'aria-label': 'Pages' }, SECTIONS.map((each, n) => h('a', { href: `#/${each.name}`, 'aria-current': each === section ? 'page' : null, 'data-key': n + 1 }, each.title))),
       h('div.tools', run && h('a.badge.accent', { href: '#/scenarios' }, `running ${run.scenario}`),
-        state && !stateError && badge(state.status?.health ?? 'unreachable'),
+        faults.length > 0 && h('a.tag.bad', { href: '#/cluster', title: `Injected: ${faults.join('; ')}` }, `✕ ${faults[0]}${faults.length > 1 ? ` +${faults.length - 1}` : ''}`),
+        state && badge((!stateAgeS && state.status?.health) || 'no response'),
         button('◐', switchTheme, { kind: 'icon', 'aria-label': 'Switch between light and dark', 'data-key': 't' }),
         button('?', showShortcuts, { kind: 'icon', 'aria-label': 'Keyboard shortcuts', 'data-key': '?' }))),
     h('main', { key: `${section.name}/${id}`, tabindex: -1, class: stateError && 'offline' }, (stateError ?? error) && problem(stateError ?? error),
+      ageS > 0 && h('p.notice.warn', `This is the last known state, from ${seconds(ageS)} ago. ${state?.stale_s ? 'No replica has responded since.' : 'Waiting for a newer one.'}`),
       ready ? page.view(state, data) : !stateError && !error && empty('Loading…')),
   ];
 }
@@ -133,6 +161,7 @@ addEventListener('hashchange', () => {
 addEventListener('refresh', refresh);
 addEventListener('redraw', draw);
 addEventListener('resize', draw);
+setInterval(() => staleS(stateTimes, stateError) && draw(), POLL_MS); // no poll ends, but the age grows
 document.addEventListener('visibilitychange', refresh);
 
 if (localStorage.getItem('skerry-theme')) root.dataset.theme = localStorage.getItem('skerry-theme');

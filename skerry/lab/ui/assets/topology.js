@@ -1,59 +1,55 @@
 // The drawing of replicas, nodes and the directed links between them, and of the hash ring.
+// A shape's text is what the cluster reports. Its tag and outline are what has been injected.
 
 import { h } from './dom.js';
-import { empty, nodeCount, plural, table, tone } from './widgets.js';
+import { describeLink, effectOn, halted, impairment, isBlocked, linksEffect } from './effects.js';
+import { empty, isPhone, nodeCount, plural, seconds, table, tone } from './widgets.js';
 
-const WIDTH = 860;
-const RADIUS = 48;
+const RADIUS = 52;
+const CLEARANCE = RADIUS + 22; // from a circle's centre to the axis of the arrows that pass it
+const MARGIN = RADIUS + 8;
 const NODES_MAX = 10;
-const NODE_Y = 392;
+const MARKS = { paused: '‖', 'slow links': '≈' };
 
 /** An allocation's ID without its namespace. The IDs of replicas and nodes have none. */
 export const shortName = (id) => id.split('/').pop();
-export const impairment = (state, from, to) => state.links.find((link) => link.from === from && link.to === to);
 
-/** Describe a link's impairment in a few words. */
-export function describeLink(link) {
-  if (!link) return 'healthy';
-  if (link.cut) return 'cut';
-  return [
-    (link.latency_ms || link.jitter_ms) && `${link.latency_ms}${link.jitter_ms ? ` ± ${link.jitter_ms}` : ''} ms`,
-    link.loss && `${+(link.loss * 100).toFixed(1)}% loss`,
-    link.bytes_per_s && `${+(link.bytes_per_s / 1000).toFixed(1)} kB/s`,
-    link.reset && 'reset',
-  ].filter(Boolean).join(', ') || 'impaired';
-}
-
-const linkTone = (link) => (!link ? 'plain' : link.cut ? 'bad' : 'warn');
-const halted = (process) => ({ paused: 'paused', stopped: 'killed' })[process];
-export const replicaState = (replica) => halted(replica.process) ?? replica.role;
-export const nodeState = (node) => halted(node.process)
-  ?? (node.provisional ? 'provisional' : node.connected || node.state === 'lost' ? node.state : 'disconnected');
+const linkTone = (link) => (!link ? 'plain' : isBlocked(link) ? 'bad' : 'warn');
+const effectTone = (effect) => (effect in MARKS ? 'warn' : 'bad');
+const effectText = (effect) => `${MARKS[effect] ?? '✕'} ${effect}`;
+export const effectTag = (effect) => effect && h('span.tag', { class: effectTone(effect) }, effectText(effect));
+export const replicaState = (replica) => halted(replica.process) ?? (replica.responding ? replica.role : 'no response');
+export const reportedState = (node) => (node.provisional ? 'provisional' : node.connected || node.state === 'lost' ? node.state : 'disconnected');
+export const nodeState = (node) => halted(node.process) ?? reportedState(node);
 
 /** Describe how one replica reaches another, as it reports it. */
 export function describeRoute(state, from, to) {
-  const route = state.replicas.find(({ id }) => id === from)?.routes?.find((each) => each.to === to);
+  const route = state.replicas.find(({ id, responding }) => id === from && responding)?.routes?.find((each) => each.to === to);
   if (!route) return null;
   const delay = route.round_trip_ms === null ? 'no response' : `${route.round_trip_ms.toFixed(1)} ms round trip`;
   return `${route.via.length ? `via ${route.via.join(', ')}` : 'direct'}, ${delay}`;
 }
 
 /** The relayed routes, each as a list of replicas from its origin to its destination. */
-export const relayedPaths = (state) => state.replicas.flatMap(({ id, routes }) => (routes ?? []).filter(({ via }) => via.length).map(({ to, via }) => [id, ...via, to]));
+export const relayedPaths = (state) => state.replicas.filter(({ responding }) => responding).flatMap(({ id, routes }) => (routes ?? []).filter(({ via }) => via.length).map(({ to, via }) => [id, ...via, to]));
 
-function aroundEllipse(ids) {
-  const [centre, rx, ry] = ids.length <= 3 ? [196, 270, 138] : [176, 290, 120];
-  return Object.fromEntries(ids.map((id, n) => {
-    const angle = (2 * Math.PI * n) / ids.length;
-    return [id, ids.length === 1 ? [WIDTH / 2, 150] : [WIDTH / 2 + rx * Math.sin(angle), centre - ry * Math.cos(angle)]];
-  }));
-}
-
-function positions(state, nodes) {
-  const at = aroundEllipse(state.replicas.map(({ id }) => id));
-  const step = Math.min(150, (WIDTH - 10) / nodes.length);
-  nodes.forEach((node, n) => { at[node.id] = [WIDTH / 2 + (n - (nodes.length - 1) / 2) * step, NODE_Y]; });
-  return at;
+/**
+ * Place circles on an ellipse. Return each one's position and the drawing's size.
+ * The closest that an arrow comes to a third circle is r (1 − cos step), on a circle of radius r. Stretching only adds to that.
+ */
+function layout(ids) {
+  const step = (2 * Math.PI) / ids.length;
+  const ry = ids.length > 3 ? Math.max(130, CLEARANCE / (1 - Math.cos(step))) : 130;
+  const rx = isPhone() ? ry : Math.max(ry, 290);
+  const start = ids.length === 2 ? -Math.PI / 2 : 0;
+  const points = ids.map((_, n) => [rx * Math.sin(start + n * step), -ry * Math.cos(start + n * step)]);
+  const extent = (axis, least) => {
+    const [low, high] = [Math.min, Math.max].map((pick) => pick(...points.map((point) => point[axis])));
+    const size = Math.max(least, high - low + 2 * MARGIN);
+    return [(low + high - size) / 2, size];
+  };
+  const [[x, width], [y, height]] = [extent(0, isPhone() ? 340 : 800), extent(1, 0)];
+  return { at: Object.fromEntries(ids.map((id, n) => [id, points[n]])), viewBox: [x, y, width, height].join(' ') };
 }
 
 /** Return a function that gives the attributes of a shape that the user can select. */
@@ -67,48 +63,72 @@ const picker = (selected, select) => (target, label) => {
   return { role: 'button', tabindex: 0, 'aria-label': label, 'aria-pressed': String(pressed), onclick: () => select(target), onkeydown };
 };
 
-/** Draw an arrow from each of the circles `ids` to every other. `state.links` has the impaired ones. */
-function arrows(state, ids, at, pick) {
+/** Describe a link for a screen reader and a tooltip. `down` maps the processes that do not run to the reason. */
+function linkLabel(network, from, to, down) {
+  const link = impairment(network, from, to);
+  const end = [from, to].find((id) => down[id]);
+  return `Link from ${shortName(from)} to ${shortName(to)}: ${end && !link ? `${shortName(end)} is ${down[end]}` : describeLink(link)}`;
+}
+
+/** Draw an arrow from each of the circles `ids` to every other. `network.links` has the impaired ones. */
+function arrows(network, ids, at, pick, down) {
   function arrow(from, to) {
-    const link = impairment(state, from, to);
+    const link = impairment(network, from, to);
+    const isDown = !link && (down[from] || down[to]);
     const [[x1, y1], [x2, y2]] = [at[from], at[to]];
     const length = Math.hypot(x2 - x1, y2 - y1);
     const degrees = (Math.atan2(y2 - y1, x2 - x1) * 180) / Math.PI;
     const [start, end, middle] = [RADIUS + 7, length - RADIUS - 7, length / 2];
-    const label = `Link from ${shortName(from)} to ${shortName(to)}: ${describeLink(link)}`;
-    return h('g.link', { ...pick({ from, to }, label), class: linkTone(link), transform: `translate(${x1} ${y1}) rotate(${degrees}) translate(0 -9)` },
+    return h('g.link', { ...pick({ from, to }, linkLabel(network, from, to, down)), class: isDown ? 'down' : linkTone(link), transform: `translate(${x1} ${y1}) rotate(${degrees}) translate(0 -9)` },
       h('rect.hit', { x: start - 3, y: -9, width: end - start + 6, height: 18, rx: 9 }),
-      h('path.wire', { d: `M${start} 0H${end - 8}` }),
-      h('path.head', { d: `M${end} 0l-10 -4.5v9z` }),
-      link?.cut && h('path.cross', { d: `M${middle - 5} -5l10 10m0 -10l-10 10` }),
-      link && !link.cut && h('text', { transform: `translate(${middle} -12) rotate(${Math.abs(degrees) > 90 ? 180 : 0})` }, describeLink(link)));
+      h('path.wire', { d: `M${start} 0H${isDown ? end : end - 8}` }),
+      !isDown && h('path.head', { d: `M${end} 0l-10 -4.5v9z` }),
+      isBlocked(link) && h('path.cross', { d: `M${middle - 5} -5l10 10m0 -10l-10 10` }),
+      link && !link.cut && h('text', { transform: `translate(${middle} -13) rotate(${Math.abs(degrees) > 90 ? 180 : 0})` }, describeLink(link)));
   }
   return h('g', ids.map((from) => ids.map((to) => from !== to && arrow(from, to))));
 }
 
-const linkLegend = () => [h('span.line', 'healthy'), h('span.line.bad', 'cut'), h('span.line.warn', 'impaired')];
+/** Draw a replica or an allocation, with a tag if a fault has an `effect` on it. */
+function circle(props, [name, role, detail], effect) {
+  const top = effect ? -27 : -18;
+  return h('g.replica', props, h('circle.halo', { r: RADIUS + 6 }), h('circle.body', { r: RADIUS }),
+    h('text.name', { y: top }, name), h('text.role', { y: top + 19 }, role), h('text.detail', { y: top + 35 }, detail),
+    effect && h('g.effect', { class: effectTone(effect) }, h('circle', { r: RADIUS }),
+      h('rect', { x: -46, y: 19, width: 92, height: 21, rx: 5 }), h('text', { y: 29.5 }, effectText(effect))));
+}
+
+const linkLegend = () => [h('span.line', 'healthy'), h('span.line.bad', '✕ cut'), h('span.line.warn', '≈ slow'), h('span.line.down', 'an end is down')];
 
 /** Draw a job's allocations and the links between them. For `selected` and `select`, see `topology`. */
 export function jobTopology(network, selected, select) {
   const ids = network.allocations.map(({ id }) => id);
-  const at = aroundEllipse(ids);
+  const { at, viewBox } = layout(ids);
   const pick = picker(selected, select);
-  const shape = ({ id, state, node }) => h('g.replica', { ...pick({ id }, `Allocation ${shortName(id)}: ${state} on ${node}`), class: tone(state), transform: `translate(${at[id]})` },
-    h('circle.halo', { r: RADIUS + 5 }), h('circle.body', { r: RADIUS }),
-    h('text.name', { y: -16 }, shortName(id).length > 8 ? id.slice(id.lastIndexOf('.')) : shortName(id)),
-    h('text.role', { y: 3 }, state), h('text.detail', { y: 19 }, `on ${node.slice(0, 10)}`));
+  const down = Object.fromEntries(network.allocations.map(({ id, state }) => [id, ['killed', 'paused'].includes(state) && state]));
+  function shape({ id, state, node }) {
+    const effect = down[id] || linksEffect(network, id, ids)?.replace('isolated', 'no peers'); // other jobs may still reach it
+    const name = shortName(id).length > 7 ? id.slice(id.lastIndexOf('.')) : shortName(id);
+    return circle({ ...pick({ id }, `Allocation ${shortName(id)}: ${state} on ${node}`), class: effect ? 'plain' : tone(state), transform: `translate(${at[id]})` },
+      [name, !down[id] && state, `on ${node.slice(0, 10)}`], effect);
+  }
   return [
-    h('svg.topology', { viewBox: `0 0 ${WIDTH} ${ids.length > 1 && ids.length !== 3 ? 390 : 330}`, role: 'group', 'aria-label': 'Allocations and their links' },
-      arrows(network, ids, at, pick), h('g', network.allocations.map(shape))),
+    h('svg.topology', { viewBox, role: 'group', 'aria-label': 'Allocations and their links' },
+      arrows(network, ids, at, pick, down), h('g', network.allocations.map(shape))),
     h('p.legend', linkLegend()),
   ];
 }
 
 /** Draw the cluster. `selected` is {id} or {from, to}; `select` is called with the same. */
 export function topology(state, selected, select) {
-  const nodes = state.nodes.slice(0, NODES_MAX);
-  const at = positions(state, nodes);
+  const ids = state.replicas.map((replica) => replica.id);
+  const { at, viewBox } = layout(ids);
   const pick = picker(selected, select);
+  const down = Object.fromEntries([...state.replicas, ...state.nodes].map(({ id, process }) => [id, halted(process)]));
+  // The limit must not hide a fault.
+  const severity = (node) => (effectOn(state, node) ? 2 : +ids.some((id) => impairment(state, node.id, id) ?? impairment(state, id, node.id)));
+  const drawn = [...state.nodes].sort((a, b) => severity(b) - severity(a)).slice(0, NODES_MAX);
+  const nodes = state.nodes.filter((node) => drawn.includes(node));
 
   /** Draw a route beside the links that it uses, bending past each relay on the side of the centre. */
   function route(path) {
@@ -123,45 +143,44 @@ export function topology(state, selected, select) {
       h('path.head', { d: 'M0 0l-13 -6v12z', transform: `translate(${last}) rotate(${degrees})` }));
   }
 
+  /** A node's link to a replica. As a line, it would have to pass behind the replicas in between. */
   function nodeLink(node, replica) {
-    const link = impairment(state, node.id, replica.id) ?? impairment(state, replica.id, node.id);
-    if (!link && node.session !== replica.id) return null;
-    const d = `M${at[node.id][0]} ${NODE_Y - 22}L${at[replica.id]}`;
-    return h('g.link.session', { ...pick({ from: node.id, to: replica.id }, `Link from ${node.id} to ${replica.id}: ${describeLink(link)}`), class: linkTone(link) },
-      h('path.hit', { d }), h('path.wire', { d }));
+    const directions = [[node.id, replica], [replica, node.id]];
+    const [from, to] = directions.find((ends) => isBlocked(impairment(state, ...ends))) ?? directions.find((ends) => impairment(state, ...ends)) ?? directions[0];
+    const link = impairment(state, from, to);
+    const label = linkLabel(state, from, to, down) + (node.session === replica ? ', has the session' : '');
+    const kind = !link && (down[from] || down[to]) ? 'down' : linkTone(link);
+    return h('span.link.session', { ...pick({ from, to }, label), title: label, class: node.session === replica ? `${kind} held` : kind },
+      link && (isBlocked(link) ? '✕' : '≈'), replica);
   }
 
   function replicaShape(replica) {
-    const word = replicaState(replica);
-    const detail = replica.responding ? `term ${replica.term} · lag ${replica.lag}` : 'no response';
-    return h('g.replica', { ...pick({ id: replica.id }, `Replica ${replica.id}: ${word}, ${detail}`), class: tone(word), 'data-id': replica.id, 'data-role': word, transform: `translate(${at[replica.id]})` },
-      h('circle.halo', { r: RADIUS + 5 }), h('circle.body', { r: RADIUS }),
-      h('text.name', { y: -16 }, replica.id), h('text.role', { y: 3 }, word),
-      h('text.detail', { y: 19 }, replica.responding && `term ${replica.term}`),
-      replica.lag > 0 && h('g.lag', { transform: `translate(${at[replica.id][0] < WIDTH / 2 ? -72 : 72} -34)` },
-        h('rect', { x: -34, y: -9, width: 68, height: 18, rx: 9 }), h('text', `lag ${replica.lag}`)));
+    const { id, responding, role, term, lag, age_s: ageS } = replica;
+    const [word, effect] = [replicaState(replica), effectOn(state, replica)];
+    const lastKnown = role ? [`was ${role.replace('pre-', '')}`, `${seconds(ageS)} ago`] : ['no response', ''];
+    const lines = responding ? [role, `term ${term}${lag ? `, lag ${lag > 999 ? `${Math.round(lag / 1000)}k` : lag}` : ''}`] : lastKnown;
+    return circle({ ...pick({ id }, `Replica ${id}: ${[effect, ...lines].filter(Boolean).join(', ')}`), class: responding ? tone(word) : 'plain stale', 'data-id': id, 'data-role': word, transform: `translate(${at[id]})` },
+      [id, ...lines], effect);
   }
 
   function nodeShape(node) {
-    const word = nodeState(node);
-    const half = nodes.length > 7 ? 39 : 52;
-    return h('g.node', { ...pick({ id: node.id }, `Node ${node.id}: ${word}`), class: tone(word), transform: `translate(${at[node.id]})` },
-      h('rect.halo', { x: -half - 4, y: -26, width: 2 * half + 8, height: 52, rx: 12 }),
-      h('rect.body', { x: -half, y: -22, width: 2 * half, height: 44, rx: 8 }),
-      h('text.name', { y: -8 }, node.id.slice(0, 10)), h('text.detail', { y: 10 }, word === 'ready' ? plural(node.allocations, 'alloc') : word));
+    const [word, effect] = [reportedState(node), effectOn(state, node)];
+    const report = state.stale_s !== null ? `was ${word}` : word !== 'ready' ? word : effect ? 'still seen as ready' : `ready, ${plural(node.allocations, 'alloc')}`;
+    const kind = effect ? `faulty ${effectTone(effect)}` : state.stale_s !== null ? 'plain stale' : tone(word);
+    return h('div.node', { key: node.id, class: kind },
+      h('div', pick({ id: node.id }, `Node ${node.id}: ${effect ? `${effect}, ` : ''}${report}`), h('div.title', h('b', node.id), effectTag(effect)), h('small', report)),
+      h('div.links', ids.map((id) => nodeLink(node, id))));
   }
 
-  const ids = state.replicas.map((replica) => replica.id);
   // All routes at once would hide the links, so draw those of the selection, or else those of the leader.
   const relayed = relayedPaths(state).filter((path) => path.every((id) => ids.includes(id)));
   const origin = [selected?.from, selected?.id, state.status?.leader, relayed[0]?.[0]].find((id) => ids.includes(id));
   const shown = relayed.filter((path) => path[0] === origin && (selected?.from !== origin || path.at(-1) === selected.to));
   return [
-    h('svg.topology', { viewBox: `0 0 ${WIDTH} ${nodes.length ? 424 : 350}`, role: 'group', 'aria-label': 'Topology' },
-      h('g', nodes.map((node) => state.replicas.map((replica) => nodeLink(node, replica)))),
-      arrows(state, ids, at, pick),
-      h('g', state.replicas.map(replicaShape)), h('g', shown.map(route)), h('g', nodes.map(nodeShape))),
-    h('p.legend', linkLegend(), h('span.line.thin', 'agent session'),
+    h('svg.topology', { viewBox, role: 'group', 'aria-label': 'Replicas and their links' },
+      arrows(state, ids, at, pick, down), h('g', state.replicas.map(replicaShape)), h('g', shown.map(route))),
+    h('div.nodes', { role: 'group', 'aria-label': 'Nodes and their links' }, nodes.map(nodeShape)),
+    h('p.legend', linkLegend(), nodes.length > 0 && h('span', h('span.link.session.plain.held', ids[0]), ' has the node’s session'),
       shown.length > 0 && h('span.line.relayed', `relayed from ${origin}`),
       state.nodes.length > nodes.length && h('a', { href: '#/nodes' }, plural(nodeCount(state) - nodes.length, 'more node'))),
   ];

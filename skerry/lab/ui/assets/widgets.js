@@ -7,7 +7,7 @@ const TONES = {
   good: ['healthy', 'ready', 'running', 'pass', 'complete', 'ok', 'applied', 'adopted', 'succeeded'],
   warn: ['degraded', 'pending', 'waiting', 'placed', 'stopping', 'unknown', 'paused', 'cordoned', 'draining', 'candidate',
     'pre-candidate', 'unready', 'disconnected', 'provisional', 'evicted', 'inconclusive', 'canary'],
-  bad: ['unavailable', 'lost', 'failed', 'fail', 'crash-looping', 'quarantined', 'killed', 'unreachable', 'error', 'conflict', 'rejected',
+  bad: ['unavailable', 'lost', 'failed', 'fail', 'crash-looping', 'quarantined', 'killed', 'unreachable', 'no response', 'error', 'conflict', 'rejected',
     'found', 'fails-without-faults', 'stalled'],
   accent: ['leader', 'baseline', 'searching', 'confirming', 'shrinking', 'repeating', 'rolling'],
 };
@@ -32,7 +32,7 @@ export const jobLink = (id, label = id.replace(/^default\//, '')) => h('a', { hr
 export const nodeLink = (id) => (id ? h('a', { href: `#/nodes/${id}` }, id) : '–');
 /** The number of all nodes. `state.nodes` has only the first ones of a large cluster. */
 export const nodeCount = (state) => state.status?.node_counts?.total ?? state.nodes.length;
-export const staleNotice = (state) => !state.status?.available && h('p.notice.warn', 'The cluster has no quorum. This is one replica’s copy of the state, which may be out of date.');
+export const staleNotice = (state) => !state.status?.available && state.stale_s === null && h('p.notice.warn', 'The cluster has no quorum. This is one replica’s copy of the state, which may be out of date.');
 
 export function card(title, tools, ...body) {
   return h('section.card', { 'aria-label': title }, h('header', h('h2', title), h('div.tools', tools)), body);

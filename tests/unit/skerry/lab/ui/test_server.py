@@ -149,6 +149,41 @@ async def test_state_shows_both_sides_of_a_partition(client, cluster):
     ]  # fmt: skip
 
 
+async def test_slow_replicas_delay_no_fault_and_keep_their_last_view(client, cluster, monkeypatch):
+    monkeypatch.setattr(monitor, "CURRENT_S", 600.0)
+    monkeypatch.setattr(monitor, "FRESH_S", 0.0)
+    assert (await call(client, "state"))["stale_s"] is None
+    cluster.responsive.clear()
+    cluster.processes["a1"] = "paused"
+    async with asyncio.timeout(monitor.WAIT_S / 2):
+        await state_when(client, lambda state: state["nodes"][0]["process"] == "paused")
+    cluster.processes |= dict.fromkeys(cluster.replicas, "paused")
+    state = await state_when(client, lambda state: state["stale_s"])
+    assert (state["status"]["leader"], state["nodes"][0]["state"]) == ("n1", "ready")
+    assert [(each["responding"], each["term"], each["age_s"] > 0) for each in state["replicas"]] == [
+        (False, 1, True)
+    ] * 3
+
+
+async def test_state_after_an_injection_is_not_from_an_earlier_poll(client, cluster, monkeypatch):
+    monkeypatch.setattr(monitor, "FAULTS_FRESH_S", 600.0)
+    await call(client, "state")
+    await call(client, "faults", ISOLATE)
+    assert (await call(client, "state"))["links"]
+
+
+async def test_scenarios_say_what_this_cluster_lacks(client):
+    scenarios = {each["name"]: each for each in (await call(client, "scenarios"))["scenarios"]}
+    assert scenarios["minority-leader"]["not_live"] == scenarios["minority-leader"]["not_simulated"] == ""
+    for name, reason in (
+        ("etcd-stale-reads", "workloads"),
+        ("users-unaffected", "gateway"),
+        ("slow-disk", "slow-disk"),
+    ):
+        assert reason in scenarios[name]["not_live"]
+    assert all(bool(each["not_simulated"]) == ("sim" not in each["backends"]) for each in scenarios.values())
+
+
 async def test_browsers_share_one_poll(client, cluster, monkeypatch):
     monkeypatch.setattr(monitor, "FRESH_S", 600.0)
     await asyncio.gather(*(call(client, "state") for _ in range(10)))
