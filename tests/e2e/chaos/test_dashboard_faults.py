@@ -24,14 +24,14 @@ PHONE = {"width": 390, "height": 844}
 # What the example of each fault must add to the drawing, apart from colour.
 MARKS = {
     "partition": "✕ minority",
-    "one-way-partition": "✕ can’t send",  # noqa: RUF001
+    "one-way-partition": "✕ can’t send",
     "bridge": ".cross",
     "ring": ".cross",
     "flap": "✕ minority",
-    "cut": "✕ can’t send",  # noqa: RUF001
+    "cut": "✕ can’t send",
     "isolate": "✕ isolated",
-    "drop-inbound": "✕ can’t hear",  # noqa: RUF001
-    "drop-outbound": "✕ can’t send",  # noqa: RUF001
+    "drop-inbound": "✕ can’t hear",
+    "drop-outbound": "✕ can’t send",
     "isolate-agents": "✕ isolated",
     "delay": "100 ms",
     "jitter": "± 50 ms",
