@@ -114,6 +114,10 @@ async def test_faults_of_other_clients_are_drawn_and_named(browser, tmp_path):
         await shows(page, "Link a1 → n2")
         await press(page, "Runs")
         await shows(page, "✕ n3 killed +1")
+        await press(page, "Cluster")
+        await press(page, "Link from n2 to n3")
+        await press(page, "Cut")
+        await shows(page, "; n3 killed")  # although the partition names n3 as well
 
 
 @pytest.mark.parametrize("size", [3, 5, 7])

@@ -57,9 +57,10 @@ export function effectOn(state, { id, process }) {
 /** List the faults in effect. Those of other clients have no description, so their effects are listed instead. */
 export function injected(state) {
   const own = state.faults.filter((fault) => fault.end_s === null).map((fault) => fault.description);
-  const named = own.join(' ').split(/[ ,]+/);
+  // A partition names a process too, but does not explain why it is down.
+  const isExplained = (id, effect) => own.some((text) => text.split(/[ ,]+/).includes(id) && text.startsWith({ killed: 'kill', paused: 'pause' }[effect] ?? ''));
   const effects = [...state.replicas, ...state.nodes].map((each) => [each.id, effectOn(state, each)]).filter(([, effect]) => effect);
-  const listed = effects.filter(([id]) => !named.includes(id)).map(([id, effect]) => `${id} ${effect}`);
+  const listed = effects.filter(([id, effect]) => !isExplained(id, effect)).map(([id, effect]) => `${id} ${effect}`);
   if (own.length) return [...own, ...listed];
   const links = state.links.filter((link) => !effects.some(([id, effect]) => effect === 'isolated' && (id === link.from || id === link.to)));
   const blocked = links.filter(isBlocked).length;

@@ -6,7 +6,7 @@ import { describeLink, effectOn, halted, impairment, isBlocked, linksEffect } fr
 import { empty, isPhone, nodeCount, plural, seconds, table, tone } from './widgets.js';
 
 const RADIUS = 52;
-const CLEARANCE = RADIUS + 22; // from a circle's centre to the axis of the arrows that pass it
+const CLEARANCE = RADIUS + 32; // from a circle's centre to the axis of the arrows that pass it, with room for their labels
 const MARGIN = RADIUS + 8;
 const NODES_MAX = 10;
 const MARKS = { paused: '‖', 'slow links': '≈' };
