@@ -55,6 +55,12 @@ def test_page_matches_the_code(page: Path) -> None:
         assert problems(page.read_text(encoding="utf-8")) == []
 
 
+def test_readme_stays_short() -> None:
+    lines = (ROOT / "README.md").read_text(encoding="utf-8").splitlines()
+    assert len(lines) <= 100
+    assert [line for line in lines if len(line) > 120] == []
+
+
 @pytest.mark.parametrize(
     "page",
     [
