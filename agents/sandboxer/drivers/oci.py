@@ -290,7 +290,11 @@ def start_copier(file: int, owner: int) -> int:
         (os.POSIX_SPAWN_OPEN, 2, os.devnull, os.O_WRONLY, 0),
     ]
     command = ["sh", "-c", _COPY, "skerry-output"]
-    os.posix_spawn("/bin/sh", command, {"PATH": process.DEFAULT_PATH}, file_actions=stdio, setsid=True)
+    environment = {"PATH": process.DEFAULT_PATH}
+    try:
+        os.posix_spawn("/bin/sh", command, environment, file_actions=stdio, setsid=True)
+    except NotImplementedError:  # a portable build of Python; a process group also keeps the sandboxer's signals away
+        os.posix_spawn("/bin/sh", command, environment, file_actions=stdio, setpgroup=0)
     os.close(read)
     os.close(file)
     return write

@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import os
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
+
+from agents.sandboxer.drivers.oci import start_copier
 
 PORTABLE_BUILD = """
 import fcntl, os, signal, subprocess, sys
@@ -41,3 +45,20 @@ assert raises(PermissionError, os.ftruncate, file, 9)
 @pytest.mark.parametrize("start", ["import agents.sandboxer", "import skerry.cli.main"])
 def test_missing_calls_are_added(start: str) -> None:
     subprocess.run([sys.executable, "-c", f"{PORTABLE_BUILD}\n{start}\n{USE}"], check=True, timeout=60)
+
+
+def test_output_is_copied_where_posix_spawn_lacks_setsid(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    real_spawn, pids = os.posix_spawn, []
+
+    def spawn(*arguments, setsid=False, **options):
+        if setsid:
+            raise NotImplementedError("posix_spawn: setsid unavailable on this platform")
+        pids.append(real_spawn(*arguments, **options))
+
+    monkeypatch.setattr(os, "posix_spawn", spawn)
+    monkeypatch.setattr(os, "fchown", lambda *_: None)
+    with open(start_copier(os.open(tmp_path / "output", os.O_WRONLY | os.O_CREAT), 0), "wb") as pipe:
+        assert os.getpgid(pids[0]) == pids[0]
+        pipe.write(b"text")
+    os.waitpid(pids[0], 0)
+    assert (tmp_path / "output").read_text() == "text"
