@@ -344,7 +344,7 @@ def commit_reports(
             return (await batcher.commit(ReportStatus(node, "i1", (status,) * count, 0))).code
 
         codes.extend(await asyncio.gather(*(report(*each) for each in arrivals)))
-        log.entries = [(round(at_s - began_s, 3), nodes) for at_s, nodes in log.entries]
+        log.entries = [(round(at_s - began_s, 3), names) for at_s, names in log.entries]
         running.cancel()
 
     run_virtually(main())

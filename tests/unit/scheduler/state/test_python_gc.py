@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import sys
 from typing import Any
 
 import structlog
@@ -14,6 +15,8 @@ from scheduler.sessions.desired_state import DesiredStateTracker
 from tests.support.scheduler_world import World, job
 
 JOBS, REPLICAS = 100, 20
+TRACKED_PER_JOB = 8 if sys.version_info < (3, 14) else 20
+"""From 3.14, Python also tracks the dicts that hold only atomic values, of which a job has 12."""
 
 
 class Deaf:
@@ -44,4 +47,4 @@ def test_jobs_allocations_and_events_add_few_gc_tracked_objects() -> None:
     assert len(wanted.assignments) == JOBS * REPLICAS
     assert changelog.after(0, 1 << 20)[1] > JOBS * REPLICAS
     del wanted
-    assert walked() - before < 8 * JOBS + 100, "none an allocation, a handful a job"
+    assert walked() - before < TRACKED_PER_JOB * JOBS + 100, "none an allocation, a handful a job"
