@@ -13,6 +13,7 @@ from msgspec import UNSET, Meta, Struct, UnsetType
 from scheduler.model.redaction import SENSITIVE
 from scheduler.model.task import DataKey, ObjectName
 from scheduler.model.types import Name, PortNumber
+from skerry.base.decoding import reuse_integer_defaults
 
 HOSTS_MAX: Final = 16
 HEADERS_MAX: Final = 16
@@ -110,6 +111,9 @@ class Timeouts(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, om
     idle_ms: DurationMs = 300_000
     """For the next part of a body in either direction, or the next WebSocket frame."""
 
+    def __post_init__(self) -> None:
+        reuse_integer_defaults(self)
+
 
 class Retries(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
     """When a failed request is sent again, to another endpoint if there is one."""
@@ -173,6 +177,7 @@ class RateLimit(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, o
             raise ValueError("a rate limit with `shares` needs `per: header`")
         if self.burst is not None and self.algorithm == "sliding-window":
             raise ValueError("a sliding window has no `burst`")
+        reuse_integer_defaults(self)
 
 
 class Queue(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):

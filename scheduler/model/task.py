@@ -14,6 +14,7 @@ from msgspec import Meta, Struct, field
 
 from scheduler.model.redaction import SENSITIVE, SENSITIVE_QUERY, redacted
 from scheduler.model.units import parse_cpu_millicores, parse_memory_bytes
+from skerry.base.decoding import reuse_integer_defaults
 
 COMMAND_ARGUMENTS_MAX = 256
 ENVIRONMENT_MAX = 256
@@ -259,6 +260,9 @@ class ConfigMapVolume(_Fields, frozen=True):
     optional: bool = False
     """Start the workload even if the config map does not exist."""
 
+    def __post_init__(self) -> None:
+        reuse_integer_defaults(self)
+
 
 class SecretVolume(_Fields, frozen=True):
     """A read-only directory in memory with one file per key of a secret."""
@@ -271,6 +275,9 @@ class SecretVolume(_Fields, frozen=True):
     """The files' permissions."""
     optional: bool = False
     """Start the workload even if the secret does not exist."""
+
+    def __post_init__(self) -> None:
+        reuse_integer_defaults(self)
 
 
 class DownwardFile(_Fields, frozen=True):
@@ -299,6 +306,9 @@ class DownwardVolume(DownwardFiles, frozen=True):
     default_mode: FileMode = 0o644
     """The files' permissions."""
 
+    def __post_init__(self) -> None:
+        reuse_integer_defaults(self)
+
 
 class ObjectFiles(Reference, frozen=True):
     """One file per key of a secret or config map."""
@@ -325,6 +335,9 @@ class ProjectedVolume(_Fields, frozen=True):
     """Where the files come from. If two have the same path, the later one wins."""
     default_mode: FileMode = 0o644
     """The files' permissions."""
+
+    def __post_init__(self) -> None:
+        reuse_integer_defaults(self)
 
 
 class Volume(_Fields, frozen=True):

@@ -348,7 +348,7 @@ def _head(first: Any) -> Head:
             hint="use the version that wrote it; data from before release 0.1.0 cannot be upgraded",
         )
     if version <= 0:
-        raise ValueError("the snapshot does not start with its format")
+        raise ValueError("the snapshot is damaged: it does not start with its format")
     return _HEAD.decode(msgpack.packb(first))
 
 

@@ -95,7 +95,7 @@ def protocols() -> dict[str, int]:
 def unreadable_samples(release: Release) -> list[str]:
     """Return the samples that no longer decode, or that lose a value when they do."""
     current: dict[tuple[str, str], list[type[Struct]]] = {}
-    for section, kind in _structs():
+    for section, kind in all_structs():
         current.setdefault((section, kind.__name__), []).append(kind)
     return [
         f"{section}: {name}"
@@ -123,7 +123,7 @@ def check_agent(release: Release, directory: Path) -> None:
     assert _extends(_attempts(release.agent[protocol.JOURNAL_NAME]), release.attempts), "the journal differs"
 
 
-def _structs() -> Iterator[tuple[str, type[Struct]]]:
+def all_structs() -> Iterator[tuple[str, type[Struct]]]:
     for title, roots in formats.ROOTS.items():
         for kind in formats.structs_in(roots):
             yield title.partition(",")[0], kind
@@ -198,9 +198,9 @@ def _random_field(annotation: Any, random: Random) -> Any:
     info = inspect.type_info(annotation)
     info = info.type if isinstance(info, inspect.Metadata) else info
     if isinstance(info, inspect.StructType):
-        return _sample(info.cls)
+        return sample(info.cls)
     if isinstance(info, inspect.VarTupleType) and isinstance(info.item_type, inspect.StructType):
-        return (_sample(info.item_type.cls),)
+        return (sample(info.item_type.cls),)
     decoder = msgpack.Decoder(annotation)
     for _ in range(ATTEMPTS):
         with contextlib.suppress(*DECODE_ERRORS):
@@ -209,7 +209,7 @@ def _random_field(annotation: Any, random: Random) -> Any:
 
 
 @functools.cache
-def _sample(kind: type[Struct]) -> Struct:
+def sample(kind: type[Struct]) -> Struct:
     return BY_HAND.get(kind) or _random_struct(kind, Random(kind.__name__))
 
 
@@ -247,7 +247,7 @@ async def _record_agent(directory: Path) -> Files:
 
 def record(directory: Path) -> Release:
     """Return what the current code writes. `directory` is for temporary files."""
-    samples = [(section, kind.__name__, msgpack.encode(_sample(kind))) for section, kind in _structs()]
+    samples = [(section, kind.__name__, msgpack.encode(sample(kind))) for section, kind in all_structs()]
     logs = [history.log for history in recorded.read().histories[::-4]]
     replicas = [_record_replica(log, directory / f"replica{number}") for number, log in enumerate(logs)]
     agent = asyncio.run(_record_agent(directory / "agent"))

@@ -10,6 +10,7 @@ from typing import Annotated, Final, Literal
 from msgspec import Meta, Struct
 
 from scheduler.model.units import format_memory
+from skerry.base.decoding import reuse_integer_defaults
 
 WINDOW_S_MAX: Final = 3600
 POLICY_PERIOD_S_MAX: Final = 1800
@@ -103,6 +104,9 @@ class Predictive(_Fields, frozen=True, kw_only=True):
     """Ignore the forecast while the 95th percentile of its relative error is above this fraction."""
     model: ModelSource | None = None
     """Forecast with an LSTM from `skerry policy train-forecast` instead of the regression. It has its own seasons."""
+
+    def __post_init__(self) -> None:
+        reuse_integer_defaults(self)
 
 
 class Autoscaling(_Fields, frozen=True, kw_only=True):

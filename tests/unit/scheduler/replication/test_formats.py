@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from msgspec import defstruct, structs
+from msgspec import defstruct, msgpack, structs
 
 from agents.sandboxer import adoption
 from cluster.transport import framing
@@ -140,3 +140,15 @@ def test_change_that_breaks_a_released_message_is_noticed(
     release = released.read("0.1.0")
     pings = [sample for sample in release.samples if sample[:2] == ("links", "Ping")]
     assert released.unreadable_samples(structs.replace(release, samples=pings)) == ["links: Ping"] * (not is_readable)
+
+
+def test_encodings_do_not_depend_on_which_integers_python_shares() -> None:
+    checked = 0
+    for _, kind in released.all_structs():
+        for field in structs.fields(kind) if kind.__struct_config__.omit_defaults else ():
+            if type(field.default) is int and 256 < field.default <= 1024:
+                explicit = msgpack.decode(msgpack.encode(released.sample(kind))) | {field.encode_name: field.default}
+                again = msgpack.encode(msgpack.decode(msgpack.encode(explicit), type=kind))
+                assert field.encode_name not in msgpack.decode(again), f"{kind.__name__} needs reuse_integer_defaults"
+                checked += 1
+    assert checked
