@@ -207,6 +207,9 @@ def test_the_init_image_is_a_whole_elf_executable(machine: str) -> None:
     assert process.build_init_elf("vax") is None
 
 
+@pytest.mark.filterwarnings(
+    "ignore:.*use of fork:DeprecationWarning"
+)  # pytest-xdist has a thread; the child only execs
 def test_the_init_image_waits_until_it_is_killed() -> None:
     image = process.create_init_memfd()
     pid = os.fork()
