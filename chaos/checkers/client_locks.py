@@ -198,8 +198,9 @@ class NoEarlySessionExpiry(LeaderRule):
             if opened is None or not appends:
                 continue
             # Several leaders may have written this index, and even the oldest entry can win (Raft, Figure 8). The trace
-            # does not say which one did, so the leader that waited longest is judged.
-            leader, entry = max(appends, key=lambda pair: pair[1].t - pair[0].t)
+            # does not say which one did, so the leader that waited longest for this session is judged.
+            waited_s = [append.t - max(opened.t, election.t) for election, append in appends]
+            leader, entry = appends[waited_s.index(max(waited_s))]
             since = max(opened, leader, key=lambda event: event.t)
             if timing_fault(trace, [leader.n], since.t, entry.t) is not None:
                 self.verdict.unknown(f"the clock of {leader.n} was out of bounds")

@@ -1161,6 +1161,18 @@ def test_leader_must_commit_under_its_newest_configuration() -> None:
     assert finding(made, "commit-by-quorum").ok is False
 
 
+def test_session_expiry_is_not_blamed_on_an_entry_from_before_the_session() -> None:
+    made = full_run()
+    index = first(made, "session", made.leader, do="expired")["index"]
+    rival = next(node for node in ALL if node != made.leader)
+    start = made.lines("role")[0]
+    elected = made.insert(rival, "role", start, role="leader", term=0, leader=rival, why="")
+    elected["t"] -= 3600
+    elected["hlc"] -= 3_600_000 << 16
+    made.insert(rival, "append", start, term=0, first=index, index=index, last_term=0)
+    assert finding(made, "no-early-session-expiry").ok is True
+
+
 def test_session_expiry_is_not_blamed_on_a_later_leader_whose_entry_was_overwritten() -> None:
     made = full_run()
     index = first(made, "session", made.leader, do="expired")["index"]
