@@ -1,6 +1,6 @@
 """Measure the CPU time that an open dashboard adds to a cluster. Run ``python -m benchmarks.dashboard``.
 
-A client sends the requests of an open page, once per second as a browser does, to the dashboard of an otherwise idle
+A client sends the requests of an open page, once per second, to the dashboard of an otherwise idle
 `skerry dev` cluster. Periods with and without it alternate. A replica is one event loop, so the share of a core that
 it spends on the dashboard is the share of its peak throughput that is lost.
 """
