@@ -8,7 +8,12 @@
 #
 # After changing the sources: `down`, then `up --build`.  See docs/guides/cluster-in-docker.md.
 
+x-logging: &logging              # by default, Docker keeps a container's output without limit
+  driver: json-file
+  options: {max-size: 10m, max-file: "2"}
+
 x-common: &common
+  logging: *logging
   image: ${SKERRY_IMAGE:-skerry:local}
   pull_policy: never             # built once, by the credentials service, on which all others depend
   init: true                     # reaps what workloads leave behind, and passes signals on
@@ -83,6 +88,7 @@ x-agent-environment: &agent-environment
   SKERRY_IMAGES_LAYOUT_DIRS: /srv/images
 
 x-monitoring: &monitoring
+  logging: *logging
   profiles: [monitoring]
   restart: unless-stopped
   cap_drop: [ALL]

@@ -35,9 +35,11 @@ from scheduler.model.provisional import is_provisional
 from scheduler.model.task import Task, is_pod, runs_to_completion
 from scheduler.model.types import Exit, RestartPolicy
 from skerry.base.errors import SkerryError
+from skerry.base.files import rotate_log
 
 READS_PER_WAKE = 64
 
+LOG_BYTES_MAX: Final = 1 << 20
 CONNECT_TIMEOUT_S = 15.0
 
 REQUEST_TIMEOUT_S = 30.0
@@ -246,6 +248,7 @@ def launch(directory: Path, options: SandboxerOptions) -> str:
     if options.revision:
         command += ["--revision", options.revision]
     environment = {"PATH": os.environ.get("PATH", os.defpath), "PYTHONPATH": str(root), "LANG": "C.UTF-8"}
+    rotate_log(directory / protocol.LOG_NAME, LOG_BYTES_MAX)  # it grows mainly by restarts
     with (directory / protocol.LOG_NAME).open("ab") as log:
         try:
             done = subprocess.run(  # noqa: S603 - our own module

@@ -40,7 +40,7 @@ DURABLE: Final = b"D"
 FAILED: Final = b"F"
 MESSAGE_BYTES_MAX: Final = 128 << 10
 BATCH_MAX: Final = 512
-COMPACT_BYTES: Final = 1 << 20
+COMPACT_BYTES: Final = 128 << 10
 """The journal is compacted when it exceeds this size, and again whenever it has grown fourfold."""
 
 QUEUED_RECORDS_MAX: Final = 100_000

@@ -25,13 +25,13 @@ KERNEL: Final = "kernel objects"
 TOLERANCES: Final = {
     RSS: (2.0, 0.0),
     DESCRIPTORS: (8.0, 0.0),
-    DISK: (1.0, 0.1),
+    DISK: (0.15, 0.1),
     LATENCY: (100.0, 0.5),
     KERNEL: (8.0, 0.5),
 }
 """Allowed growth by metric: the larger of an amount and a fraction of the middle third.
 
-Descriptors move with leadership and agent sessions. A sandboxer's journal grows by 1 MiB between compactions.
+Descriptors move with leadership and agent sessions. A sandboxer's journal grows by about 0.1 MiB between compactions.
 """
 LEFT_BEHIND_MAX: Final = {KERNEL: 0, DESCRIPTORS: 8}
 """By how much the idle cluster after the run may exceed the one before it."""

@@ -475,6 +475,9 @@ class LogSection(_Section, frozen=True):
 
     level: Annotated[Literal["debug", "info", "warning", "error"], Meta(description="minimum log level")] = "info"
     format: Annotated[Literal["console", "json"], Meta(description="log format")] = "console"
+    rotate_bytes: Annotated[
+        int, Meta(ge=4096, le=1 << 28, description="size at which `skerry dev` rotates a log; one older file is kept")
+    ] = 10 << 20
 
 
 class Config(_Section, frozen=True):

@@ -1,7 +1,8 @@
-"""Write files that hold credentials or other private data."""
+"""Write files that hold credentials or other private data, and rotate logs."""
 
 from __future__ import annotations
 
+import contextlib
 import os
 from pathlib import Path
 
@@ -13,3 +14,21 @@ def write_private(file: Path, text: str) -> None:
     with os.fdopen(descriptor, "w", encoding="utf-8") as stream:
         stream.write(text)
     temporary.replace(file)
+
+
+def rotate_log(file: Path, bytes_max: int) -> None:
+    """If `file` exceeds `bytes_max`, save that many of its newest bytes as ``FILE.1`` and empty it.
+
+    This is logrotate's ``copytruncate``. Renaming would not work, because the writer keeps its descriptor, which must
+    be in append mode. A line that is written between the read and the truncation is lost. Errors are ignored.
+    """
+    with contextlib.suppress(OSError), file.open("r+b", buffering=0) as log:
+        status = os.fstat(log.fileno())
+        if status.st_size <= bytes_max:
+            return
+        log.seek(status.st_size - bytes_max)
+        newest = log.read()
+        log.truncate(0)  # before the copy is written, so that this also works on a full disk
+        previous = file.with_name(file.name + ".1")
+        previous.touch(mode=status.st_mode & 0o777)
+        previous.write_bytes(newest)

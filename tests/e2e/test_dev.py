@@ -17,6 +17,7 @@ import pytest
 
 from skerry.lab.dev.layout import ClusterLayout, make_layout
 from tests.support.dev_cluster import COMMAND_S, EXAMPLES, Cluster
+from tests.support.polling import until
 
 pytestmark = pytest.mark.root
 
@@ -86,6 +87,23 @@ def test_ctrl_c_stops_all_workloads_and_removes_every_cgroup(tmp_path):
     assert [pid for pid in [*pids, *workers] if alive(pid)] == []
     assert list(cluster.directory.rglob("*.sock")) == []
     assert not (cluster.directory / "dev.json").exists()
+
+
+def test_logs_are_rotated_while_their_processes_run(tmp_path):
+    cluster = Cluster(tmp_path / "c")
+    cluster.start("--replicas", "1", "--agents", "0", "--set", "log.rotate_bytes=4096")
+    logs = [cluster.directory / "logs" / "n1.log", tmp_path / "c.supervisor.log"]
+    try:
+        for log in logs:
+            with log.open("ab") as stream:
+                stream.write(b"filler\n" * 1000)
+        until(lambda: all(log.with_suffix(".log.1").exists() for log in logs), "both logs are rotated")
+    finally:
+        cluster.json("dev", "stop")
+    for log in logs:
+        assert "stop" in log.read_text()
+        assert "filler" not in log.read_text()
+        assert "\0" not in log.read_text()
 
 
 def test_acknowledged_writes_survive_sigkill_of_all_processes(tmp_path):

@@ -52,8 +52,9 @@ def start_detached(directory: Path, arguments: Sequence[str], on_progress: Calla
         )
     (directory / "dev.json").unlink(missing_ok=True)  # left by a killed supervisor
     directory.parent.mkdir(parents=True, exist_ok=True)
-    log_file = directory.parent / f"{directory.name}.supervisor.log"  # users often redirect our output to DIR.log
-    with log_file.open("wb") as log:
+    log_file = supervisor_log(directory)
+    with log_file.open("ab") as log:  # rotation needs append mode
+        log.truncate(0)
         os.fchmod(log.fileno(), 0o600)  # it receives the dashboard's login URL
         child = subprocess.Popen(  # noqa: S603  # our own interpreter and arguments
             [sys.executable, "-P", "-m", "skerry", "dev", "--dir", str(directory), *arguments],
@@ -79,6 +80,11 @@ def start_detached(directory: Path, arguments: Sequence[str], on_progress: Calla
         raise
     child.terminate()
     raise DevError(f"the cluster was not ready within {START_S:g} s", hint=f"see {log_file} and {directory / 'logs'}")
+
+
+def supervisor_log(directory: Path) -> Path:
+    """Return the file that receives the output of the detached supervisor of the cluster in `directory`."""
+    return directory.parent / f"{directory.name}.supervisor.log"  # users often redirect our output to DIR.log
 
 
 def _parse_error(output: str) -> tuple[str, str]:

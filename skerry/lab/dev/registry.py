@@ -129,7 +129,7 @@ class DevRegistry:
 
     async def _spawn(self) -> asyncio.subprocess.Process:
         command = configure(self._storage, Path(self.access.password_file), {"net": "unix", "addr": SOCKET})
-        with (self._directory / "logs" / "registry.log").open("wb") as output:
+        with (self._directory / "logs" / "registry.log").open("ab") as output:
             return await asyncio.create_subprocess_exec(
                 "setpriv",
                 "--pdeathsig=KILL",

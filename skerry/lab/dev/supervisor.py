@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import fcntl
 import json
 import os
@@ -22,14 +23,14 @@ from raft.errors import Removed
 from scheduler.model.responses.nodes import NodeSummary
 from scheduler.model.responses.status import StatusResponse
 from scheduler.replication.health import UNREACHABLE
-from skerry.base.files import write_private
+from skerry.base.files import rotate_log, write_private
 from skerry.client.client import Client
 from skerry.client.connection import CA_VARIABLE
 from skerry.client.discovery import DEV_LOCK
 from skerry.errors import ApiError, DevError, Unreachable
 from skerry.lab.dev.child_process import Child, ProcessTable, Reply, Request
 from skerry.lab.dev.control import SOCKET, ControlServer
-from skerry.lab.dev.detached import remove_networks, stop_sandboxer
+from skerry.lab.dev.detached import remove_networks, stop_sandboxer, supervisor_log
 from skerry.lab.dev.layout import HOST, ClusterLayout, chaos_endpoints, taken_ports, write_files
 from skerry.lab.dev.network import NodeNamespaces, reserve_range
 from skerry.lab.dev.registry import DevRegistry
@@ -43,6 +44,7 @@ AGENT_GRACE_S = 15.0
 GRACE_S = 5.0
 SERVER_GRACE_S = 15.0
 SERVER_RESTART_S = 1.0
+ROTATE_INTERVAL_S = 1.0
 GATEWAY_CREDENTIAL = "gateway-token"
 
 
@@ -221,12 +223,21 @@ class Supervisor:
             for server in filter(None, (self._ui, self._gateway)):
                 server.start()
             ready(info)
-            await self._stopping.wait()
+            await self._rotate_logs_until_stopped()
         finally:
             await self._stop_all()
             if reservation is not None:
                 reservation.close()
             os.close(lock)
+
+    async def _rotate_logs_until_stopped(self) -> None:
+        key = "log.rotate_bytes"
+        bytes_max = load(None, {}, {key: self._settings.get(key)}).config.log.rotate_bytes
+        while not self._stopping.is_set():
+            for file in (*self._directory.glob("logs/*.log"), supervisor_log(self._directory)):
+                rotate_log(file, bytes_max)
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(self._stopping.wait(), ROTATE_INTERVAL_S)
 
     async def _start_registry(self, registry: DevRegistry) -> dict[str, str]:
         """Make the registry reachable from every agent, and return the settings that name it."""

@@ -81,3 +81,8 @@ def test_each_container_gets_only_its_own_credentials(tmp_path: Path) -> None:
         else:
             allowed = {"credentials": set(secrets), "cli": {"token"}, "ui": {"token"}}.get(name, set())
         assert {what for what, secret in secrets.items() if secret in text} == allowed, name
+
+
+def test_every_service_has_a_limit_on_its_log() -> None:
+    for name, service in EVERY_SERVICE.items():
+        assert "max-size" in service["logging"]["options"], name
