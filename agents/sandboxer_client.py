@@ -39,7 +39,7 @@ from skerry.base.files import rotate_log
 
 READS_PER_WAKE = 64
 
-LOG_BYTES_MAX: Final = 1 << 20
+LOG_BYTES_MAX = 1 << 20
 CONNECT_TIMEOUT_S = 15.0
 
 REQUEST_TIMEOUT_S = 30.0

@@ -55,12 +55,21 @@ from scheduler.explain.placement import (
     why_not_placed,
 )
 from scheduler.jobspec.cron import check_fires
+from scheduler.jobspec.export import export_job
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.model.commands import PromoteJob, RestartJob, ScaleJob, StopJob, SubmitJob
 from scheduler.model.lifecycle import JobState
 from scheduler.model.responses.allocations import Allocation, AllocationCounts
 from scheduler.model.responses.explain import Explanation
-from scheduler.model.responses.jobs import AllocationPage, JobDetail, JobHistory, JobList, JobSummary, JobWriteResponse
+from scheduler.model.responses.jobs import (
+    AllocationPage,
+    JobDetail,
+    JobHistory,
+    JobList,
+    JobSpecification,
+    JobSummary,
+    JobWriteResponse,
+)
 from scheduler.model.responses.plan import JobPlan
 from scheduler.model.task import Task
 from scheduler.model.types import NAME_PATTERN, NO_CRON, REPLICAS_MAX, RequestId, ResolvedJob, job_id
@@ -319,6 +328,16 @@ class JobHandlers:
         )
         proposal = self._services.proposer.propose(command, timeout_s=WRITE_S)
         return await self._traced_write("submit", key, body.request_id, proposal)
+
+    async def specification(self, call: Call) -> JobSpecification:
+        """Return the current version of a job as a job file."""
+        await self._services.read_barrier(call.query)
+        key, state = job_id(*job_path(call)), self._services.state
+        job = state.store.jobs.get(key)
+        if job is None:
+            raise self._services.job_not_found(key)
+        exported = export_job(job.spec, reveal=sees_values(call.caller))
+        return JobSpecification(index=state.index, job=key, version=job.version, specification=exported)
 
     async def history(self, call: Call) -> JobHistory:
         """List a job's revisions, merge decisions and scaling decisions, newest first."""

@@ -119,7 +119,15 @@ from scheduler.model.responses.applications import ApplicationList, ApplicationR
 from scheduler.model.responses.catalog import CatalogResponse, PrometheusTargetGroup, TraefikConfig
 from scheduler.model.responses.events import EventLine
 from scheduler.model.responses.explain import Explanation
-from scheduler.model.responses.jobs import AllocationPage, AtomicResponse, JobAtTime, JobDetail, JobHistory, JobList
+from scheduler.model.responses.jobs import (
+    AllocationPage,
+    AtomicResponse,
+    JobAtTime,
+    JobDetail,
+    JobHistory,
+    JobList,
+    JobSpecification,
+)
 from scheduler.model.responses.locks import (
     AcquireResponse,
     LockList,
@@ -444,6 +452,12 @@ def _table(services: Services, events: EventStreamHandler, metrics: Metrics, tra
         write_job(f"{job}/promote", jobs.promote, "Promote a rollout's canaries.", body=PromoteRequest),
         write_job(f"{job}/rollback", jobs.rollback, "Roll a job back to an earlier revision.", body=RollbackRequest),
         submit(f"{job}/recover", jobs.recover, "Submit a provisional edit that lost in a merge.", body=RecoverRequest),
+        read_fork(
+            f"{job}/specification",
+            fork.read(lambda each: JobHandlers(each).specification),
+            "Get the current version of a job as a job file.",
+            returns=JobSpecification,
+        ),
         read_fork(
             f"{job}/history",
             fork.read(lambda each: JobHandlers(each).history),

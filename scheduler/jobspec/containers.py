@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from scheduler.errors import JobFileError
 from scheduler.jobspec.schema import JobSpec
-from scheduler.model.task import NamedContainer, containers_of, is_pod, runs_to_completion
+from scheduler.model.task import NamedContainer, Task, containers_of, is_pod, runs_to_completion
 from scheduler.model.types import AMOUNT_MAX, CPU_POLICY_LABEL, ContainerAmounts, Limits
 from scheduler.model.units import format_cpu, format_memory
 
@@ -51,7 +51,7 @@ def _static_policy_field(spec: JobSpec) -> str:
     return "affinity.nodeAffinity" if is_required else ""
 
 
-def expects_exclusive_cpus(spec: JobSpec, amounts: Sequence[ContainerAmounts]) -> bool:
+def expects_exclusive_cpus(spec: Task, amounts: Sequence[ContainerAmounts]) -> bool:
     """Return whether it is a pod in which Kubernetes' static CPU policy would give a container exclusive CPUs."""
     is_guaranteed = all(
         (each.limits.cpu_millicores, each.limits.memory_bytes) == (each.cpu_millicores, each.memory_bytes)

@@ -99,7 +99,7 @@ def _diff(path: str, before: Any, after: Any, shown_before: Any, shown_after: An
         yield from _diff_pins(before, after)
         return
     if isinstance(before, Workload):
-        old, new = _ports(before), _ports(after)
+        old, new = ports_as_written(before), ports_as_written(after)
         if old != new:
             yield FieldChange("ports", old, new)
         before, after = (replace(each, ports=(), protocols=(), container_ports=()) for each in (before, after))
@@ -137,7 +137,7 @@ def _pinned(pins: Pins) -> dict[str, tuple[int | str, str]]:
     return found
 
 
-def _ports(workload: Workload) -> list[dict[str, str | int]]:
+def ports_as_written(workload: Workload) -> list[dict[str, str | int]]:
     """Return the ports as a job file gives them, without defaults."""
     ports = msgspec.to_builtins(workload.port_mappings())
     return [{key: value for key, value in port.items() if value not in ("", 0, "TCP")} for port in ports]

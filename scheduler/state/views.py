@@ -280,6 +280,7 @@ def describe_attempts(
                 gpus=() if gpu_share is None else gpu_share.devices,
                 cpus=attempts.cpus.get(row, ()),
                 containers=attempts.containers.get(row, ()),
+                version=attempts.version[row],
             )
         )
     return described

@@ -40,6 +40,8 @@ class Attempt(Struct, frozen=True, gc=False, omit_defaults=True):
     """The exclusive CPUs."""
     containers: tuple[ContainerStatus, ...] = ()
     """Its containers and sidecars, if it has several, once all of them have been started."""
+    version: int = 0
+    """The version of the job with which it was placed."""
 
 
 class Allocation(Attempt, frozen=True, gc=False, kw_only=True):

@@ -304,6 +304,16 @@ class JobAtTime(Task, frozen=True, kw_only=True, tag_field="v", tag=1):
     requests: dict[str, int]
 
 
+class JobSpecification(ProvisionalRead, frozen=True, kw_only=True):
+    """The current version of a job, as a job file."""
+
+    index: int
+    job: str
+    version: int
+    specification: dict[str, Any]
+    """The content of a job file. A read-only token gets sensitive values as `(hidden)`."""
+
+
 class RevisionSummary(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """A retained revision of a job."""
 

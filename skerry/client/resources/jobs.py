@@ -8,7 +8,15 @@ from typing import Any
 
 from scheduler.model.features.autoscaling import AutoscalingStatus
 from scheduler.model.responses.explain import Explanation
-from scheduler.model.responses.jobs import AtomicResponse, JobAtTime, JobDetail, JobHistory, JobList, JobWriteResponse
+from scheduler.model.responses.jobs import (
+    AtomicResponse,
+    JobAtTime,
+    JobDetail,
+    JobHistory,
+    JobList,
+    JobSpecification,
+    JobWriteResponse,
+)
 from scheduler.model.responses.plan import JobPlan
 from skerry.client.failover import PREFER_QUORUM
 from skerry.client.resources.resource import Resource, job_path, split_job
@@ -107,6 +115,11 @@ class Jobs(Resource):
         """Submit the specification of a provisional edit that a merge did not apply. `history` gives its ID."""
         body = {"request_id": request_id or new_request_id(), "edit": edit}
         return await self._transport.call("POST", f"{job_path(job)}/recover", body, returns=JobWriteResponse)
+
+    async def specification(self, job: str) -> JobSpecification:
+        """Get the current version of a job. Its ``specification`` can be changed and passed to `submit`."""
+        path = f"{job_path(job)}/specification"
+        return await self._transport.call("GET", path, query=PREFER_QUORUM, returns=JobSpecification)
 
     async def history(self, job: str) -> JobHistory:
         """List a job's retained ``revisions`` and the decisions of its ``merges``, both newest first."""

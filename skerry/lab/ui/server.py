@@ -329,7 +329,7 @@ class Dashboard(_Pages):
         return job | {"sides": [each for each in answers if each.get("provisional")]}
 
     async def _specification(self, request: web.Request) -> Any:
-        return {"text": specification(await self._read("/v1/jobs/{job}")(request))}
+        return specification(await self._read("/v1/jobs/{job}/specification")(request))
 
     async def _events(self, request: web.Request) -> Any:
         query = urlencode({"follow": "false", "since": request.query.get("since", "0")})

@@ -9,8 +9,6 @@ from typing import Any
 import yaml
 from yarl import URL
 
-from scheduler.model.task import Task
-from scheduler.model.units import format_cpu, format_duration, format_gpu, format_memory
 from skerry.client.event_text import INTERNAL_KINDS, Event, describe, matches
 from skerry.client.transport import PAGE_ITEMS_MAX
 from skerry.lab.ui.monitor import Document
@@ -21,31 +19,6 @@ PAGES_MAX = 10
 
 _LOAD_JOB = re.compile(r"[^/]+/(load-[0-9a-f]{6}|c[0-9a-f]{8})-([0-9]+(-.+)?|http)")
 """The generators name their jobs after the run: that of `BackgroundLoad`, or that of a scenario."""
-_AMOUNTS: dict[str, tuple[str, Callable[[int], str | int]]] = {
-    "cpu_millicores": ("cpu", format_cpu),
-    "memory_bytes": ("memory", format_memory),
-    "storage_bytes": ("ephemeral-storage", format_memory),
-    "gpu_thousandths": ("gpu", format_gpu),
-}
-_SAME_IN_A_JOB_FILE = (
-    "ports",
-    "labels",
-    "pool",
-    "priority",
-    "consistency",
-    "nodeSelector",
-    "tolerations",
-    "placement",
-    "subdomain",
-    "depends_on",
-    "autoscaling",
-    "restartPolicy",
-    "schedulerName",
-    "schedule",
-    "timeZone",
-    "concurrencyPolicy",
-    "suspend",
-)
 
 
 def is_load_job(job: str) -> bool:
@@ -69,42 +42,17 @@ async def list_jobs(read: Callable[[str], Awaitable[Any]], path: str, *, shows_l
     return page | {"jobs": jobs, "hidden": hidden}
 
 
-def specification(job: Document) -> str:
-    """Return the settings in a `JobDetail` as YAML, with the names and units of a job file where it has them."""
-    namespace, name = job["job"].split("/")
-    fields = {"name": name, "namespace": namespace, "kind": job["kind"], "replicas": job["replicas"]}
-    fields |= {key: job[key] for key in Task.__struct_encode_fields__ if key in job}
-    # With several containers, `resources` in a job file belongs to the main one, but the API has only the sums.
-    resources = "total_resources" if job.get("container_limits") else "resources"
-    derived = {
-        resources: {"requests": _amounts(job["requests"]), "limits": _amounts(job["limits"])},
-        **{key: job.get(key) for key in _SAME_IN_A_JOB_FILE},
-        **job.get("batch", {}),
-        "rules": {key: rule for key, rule in job.get("rules", {}).items() if rule},
-        "estimated_run_time": job.get("estimate_ms") and format_duration(job["estimate_ms"]),
-        "minReadySeconds": job["ready_ms"] // 1000,
-        "strategy": job["auto_rollback"] and {"auto_rollback": True},
-    }
-    fields |= {key: value for key, value in derived.items() if value}
-    fields |= {key: job[key] for key in ("ingress", "egress") if key in job}  # an empty list allows nothing
-    if job["backoffLimit"] >= 0:
-        fields["backoffLimit"] = job["backoffLimit"]
-    return yaml.safe_dump(_without_nulls(fields), sort_keys=False, allow_unicode=True, width=1 << 20)
+def specification(response: Document) -> Document:
+    """Return the `version` of a `JobSpecification`, and its job file as YAML `text`."""
+    text = yaml.dump(response["specification"], Dumper=_Dumper, sort_keys=False, allow_unicode=True, width=1 << 20)
+    return {"version": response["version"], "text": text}
 
 
-def _amounts(amounts: dict[str, int]) -> dict[str, str | int]:
-    shown = {}
-    for key, amount in amounts.items():
-        name, formatted = _AMOUNTS.get(key, (key, int))
-        if amount:
-            shown[name] = formatted(amount)
-    return shown
+class _Dumper(yaml.SafeDumper):
+    """Writes text of several lines, such as a script, as a literal block."""
 
-
-def _without_nulls(value: Any) -> Any:
-    if isinstance(value, dict):
-        return {key: _without_nulls(item) for key, item in value.items() if item is not None}
-    return [_without_nulls(item) for item in value] if isinstance(value, list) else value
+    def represent_scalar(self, tag: str, value: Any, style: str | None = None) -> yaml.ScalarNode:
+        return super().represent_scalar(tag, value, "|" if "\n" in value else style)
 
 
 def select_events(lines: Sequence[Event], namespace: str, job: str, node: str) -> Document:

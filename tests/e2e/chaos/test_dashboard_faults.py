@@ -137,7 +137,7 @@ async def test_last_known_state_is_shown_with_its_age(browser, tmp_path, monkeyp
             patch.setattr(monitor, "CURRENT_S", 1.0)
             for text in ("This is the last known state, from", "s ago: healthy", "was leader", "was ready"):
                 await shows(page, text)
-        assert await page.inner_text(".top .badge") == "no response"
+            assert await page.inner_text(".top .badge") == "no response"
         cluster.responsive.set()
         await wait_for_script(page, "!document.body.innerText.includes(' ago')")
 
@@ -159,10 +159,16 @@ async def test_scenarios_are_filtered_by_text_and_by_backend(browser, tmp_path):
 
 
 async def test_pages_fit_a_phone_and_a_tap_brings_the_controls_into_view(browser, tmp_path):
-    fits = "[...document.querySelectorAll('html, .scroll')].every((each) => each.scrollWidth <= each.clientWidth)"
+    fits = (
+        "[...document.querySelectorAll('html, .scroll, dialog')].every((box) => box.scrollWidth <= box.clientWidth)"
+    )
     cluster = FakeCluster(tmp_path)
     cluster.documents = {"/v1/jobs": {"jobs": []}, "/v1/routes": {"routes": []}}
     async with opened(browser, cluster, **PHONE) as page:
+        await press(page, "More faults")
+        await shows(page, "Inject a fault")
+        assert await page.evaluate(fits), "the form for faults"
+        await press(page, "Cancel")
         await press(page, "Replica n2")
         assert (await page.get_by_role("button", name="Pause").bounding_box())["y"] < PHONE["height"]
         await press(page, "Pause")

@@ -13,6 +13,7 @@ from aiohttp.test_utils import TestServer
 from playwright.async_api import Page, Route
 
 from chaos.backends.live import open_backend
+from scheduler.jobspec.resolve import load_job, resolve_object
 from skerry.client.client import Client
 from skerry.lab.dev.control import DevCluster
 from skerry.lab.ui.access import login_token
@@ -91,6 +92,7 @@ async def test_job_is_scaled_promoted_rolled_back_restarted_and_stopped(browser,
         await press(page, "Versions")
         for text in ("env.WORD: one", "+ env.WORD: two", "Rollout of version 3", "The canaries are ready"):
             await shows(page, text)
+        assert [each.version for each in (await client.jobs.get("web")).allocations].count(3) == 1
         await confirm(page, "Promote", "Promote canaries", "Promoted version 3")
         await wait_for_script(page, "!document.body.innerText.includes('Rollout of')")
 
@@ -108,6 +110,8 @@ async def test_job_is_scaled_promoted_rolled_back_restarted_and_stopped(browser,
 
         await press(page, "Specification")
         await shows(page, "replicas: 2")
+        shown = load_job(await page.inner_text(".specification"), format="yaml")
+        assert shown == resolve_object(job | {"replicas": 2})
         await press(page, "Events")
         await confirm(page, "Stop", "Stop job", "stop requested")
         assert await page.get_by_text("version 2 submitted: scaled").count() == 1

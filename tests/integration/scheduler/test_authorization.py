@@ -58,6 +58,7 @@ POST   /v1/jobs/atomic                               submit                 own
 GET    /v1/jobs/{namespace}/{name}/version           read                   own
 GET    /v1/jobs                                      read                   any
 GET    /v1/jobs/{namespace}/{name}                   read                   own
+GET    /v1/jobs/{namespace}/{name}/specification     read                   own
 GET    /v1/jobs/{namespace}/{name}/history           read                   own
 GET    /v1/jobs/{namespace}/{name}/autoscaling       read                   own
 POST   /v1/gateways/{gateway}/remove                 operate                none
@@ -320,6 +321,7 @@ async def test_a_read_token_sees_no_env_values(cluster: ReplicaCluster) -> None:
             assert ("second-value" in str(await caller.jobs.get("default/with-env"))) == sees
             assert ("second-value" in str(await caller.jobs.plan(job))) == sees
             assert ("second-value" in str(await caller.jobs.history("default/with-env"))) == sees
+            assert ("second-value" in str(await caller.jobs.specification("default/with-env"))) == sees
 
 
 async def test_a_namespace_cannot_take_or_see_the_routes_of_another(cluster: ReplicaCluster) -> None:

@@ -51,10 +51,10 @@ function containerLines({ containers = [] }) {
 }
 
 function allocations(job, measured = {}) {
-  return table(['Allocation', 'State', 'Node', 'Driver', '#Attempt', '#Restarts', '#CPU', '#Memory', '#PID', 'Exit or probe'], job.allocations.map((each) => [
+  return table(['Allocation', 'State', 'Node', 'Driver', '#Version', '#Attempt', '#Restarts', '#CPU', '#Memory', '#PID', 'Exit or probe'], job.allocations.map((each) => [
     each.id, h('span', marked(each.state === 'running' && !each.ready ? 'unready' : each.state, each.epoch >= job.provisional_epoch),
       job.progress?.[each.id] && h('span.soft', ` ${job.progress[each.id]}`), containerLines(each)),
-    nodeLink(each.node), driver(each), each.attempt, each.restarts, measured[each.id] && cpu(measured[each.id].cpu_millicores),
+    nodeLink(each.node), driver(each), each.version, each.attempt, each.restarts, measured[each.id] && cpu(measured[each.id].cpu_millicores),
     measured[each.id] && memory(measured[each.id].memory_bytes), each.pid || null, exitText(each.exit) || each.probe_failure]), 'This job has no allocations.');
 }
 
@@ -112,10 +112,10 @@ function yamlLine(line) {
 }
 
 const specificationTab = {
-  load: ({ job }) => api(`jobs/${job}/specification?limit=1`),
-  view: (_, job, { text }) => card('Specification', h('span.soft', `version ${job.version}, with defaults filled in`),
+  load: ({ job }) => api(`jobs/${job}/specification`),
+  view: (_, job, { text, version }) => card('Specification', h('span.soft', `version ${version}, with defaults filled in`),
     h('pre.specification', text.trimEnd().split('\n').map(yamlLine)),
-    h('footer.soft', 'This is not the job file. The API leaves out the main container’s env and some scheduling settings, such as the limits of a rollout. Versions shows changes to every field.')),
+    h('footer.soft', text.includes('(hidden)') ? 'A read-only token does not see the values that are marked (hidden).' : 'This is a complete job file, which you can change and submit.')),
 };
 
 const eventsTab = { load: ({ job }, before) => readEvents(`jobs/${job}`, before), view: (_, job, events) => eventsCard(events) };
