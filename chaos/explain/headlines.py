@@ -1,4 +1,4 @@
-"""Summarise a run in five lines: faults, leadership, availability, latency and safety."""
+"""Summarise a run in a line each for faults, leadership, availability, latency, workloads and safety."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from chaos.explain.provisional import provisional_summary
 from chaos.explain.sentence import duration, elapsed, join_names, join_some, pluralise
 from chaos.explain.system import describe_clients, describe_roles
 from chaos.explain.users import describe_requests
-from chaos.explain.workloads import disruption
+from chaos.explain.workloads import disruption, workload_summary
 from chaos.trace.events import Trace
 from chaos.trace.http_requests import http_requests
 from chaos.trace.members import system_run
@@ -38,7 +38,7 @@ class Headline(Struct, frozen=True):
 def headlines(
     trace: Trace, findings: Sequence[Finding] | None = None, *, since_s: float = 0, run: str = ""
 ) -> list[Headline]:
-    """Return the five lines, and a sixth about the users of a service if the run had HTTP load.
+    """Return the lines. There is also one about the users of a service if the run had HTTP load.
 
     A run with a system gets lines about its allocations and clients, and those about Skerry only if they have news.
 
@@ -54,8 +54,9 @@ def headlines(
     lines = {"Faults": _faults(trace, since_s), "Users": describe_requests(requests) if requests else ""}
     own = {
         "Leadership": _leadership(trace, since_s),
-        "Availability": f"{_availability(trace, sent, since_s)} {disruption(trace, since_s)}".rstrip(),
+        "Availability": _availability(trace, sent, since_s),
         "Latency": _latency(trace, sent, since_s),
+        "Workloads": workload_summary(trace, since_s),
         "Safety": safety,
     }
     if system := system_run(trace, run):

@@ -6,9 +6,11 @@ from collections import Counter
 
 from chaos.checkers.client_requests import WRITES
 from chaos.explain.sentence import TimedSentence, duration, elapsed, join_names, join_some, pluralise, sentence_at
-from chaos.trace.attempts import Attempt, gap_ms, overlap_ms, successions
+from chaos.trace.attempts import Attempt, gap_ms, overlap_ms, placed_attempts, successions
 from chaos.trace.events import Event, Trace
+from chaos.trace.faults import ROUNDING_S, fault_intervals
 from chaos.trace.provisional import is_provisional_ack
+from chaos.trace.writes import writes
 
 EXIT_REASONS = {"lease": "the node's lease expired", "timeout": "the deadline was exceeded"}
 """Descriptions of the exit reasons that are not self-explanatory."""
@@ -31,13 +33,18 @@ def _runs(trace: Trace) -> set[str]:
 
 
 def write_outcomes(trace: Trace, since_hlc: int = 0) -> list[TimedSentence]:
-    """Summarise the outcomes of all writes from `since_hlc` on."""
+    """Summarise the outcomes of the writes from `since_hlc` on. Like the metrics, count only the load, if any."""
+    load = {write.sent.text("id") for write in trace.derive(writes) if write.run and write.sent.hlc >= since_hlc}
+    others: set[str] = set()
     outcome: dict[str, Event] = {}
     sent: dict[str, Event] = {}
     was_unknown: set[str] = set()
     for event in trace.kind("op"):
         id, phase = event.text("id"), event.get("ph")
         if event.get("op") not in WRITES or event.hlc < since_hlc:
+            continue
+        if load and id not in load:
+            others.add(id)
             continue
         sent.setdefault(id, event)
         if phase == "info":
@@ -63,6 +70,8 @@ def write_outcomes(trace: Trace, since_hlc: int = 0) -> list[TimedSentence]:
     resolved = [id for id in was_unknown if outcome.get(id) is not None and outcome[id].get("ph") == "ok"]
     if resolved:
         text += f"; {len(resolved)} of the acknowledged writes first had an unknown outcome"
+    if others:
+        text += f". This leaves out {pluralise(len(others), 'write')} outside the load, such as for setup or cleanup"
     last = max(outcome.values() or sent.values(), key=lambda e: e.hlc)
     shown = [event for event in outcome.values() if event.get("ph") != "ok"][:10]
     oks = [event for event in outcome.values() if event.get("ph") == "ok"]
@@ -235,6 +244,27 @@ def replacements(trace: Trace) -> list[TimedSentence]:
         if older.node != newer.node:
             groups.setdefault((older.node, _job_label_of(trace, older.allocation)), []).append((older, newer))
     return [_replacement(node, job, pairs) for (node, job), pairs in groups.items()]
+
+
+def workload_summary(trace: Trace, since_s: float) -> str:
+    """Summarise the placements and lost nodes since a Unix time. Return "" for a cluster without nodes."""
+    if not trace.kind("node", "place", "run"):
+        return ""
+    faults = [interval for interval in trace.derive(fault_intervals) if interval.fault.t >= since_s]
+
+    def is_within_a_fault(first: Event, last: Event) -> bool:
+        return any(fault.lasts_through(first.t - ROUNDING_S, last.t) for fault in faults)
+
+    placed = [(bind, start) for bind, start in placed_attempts(trace) if bind.t >= since_s]
+    during = [(bind, start) for bind, start in placed if is_within_a_fault(bind, bind)]
+    late = [bind for bind, start in during if start is None or not is_within_a_fault(bind, start)]
+    text = pluralise(len(placed), "placement").capitalize()
+    if placed and faults:
+        text += f", {len(during) or 'none'} of them during faults"
+    if late and trace.kind("run"):  # without the nodes' events, no start is known
+        nodes = join_some(sorted({bind.text("node") for bind in late}), NODES_MAX, ", ")
+        text += f": {len(during) - len(late)} started while the fault lasted, and {len(late)} did not (on {nodes})"
+    return f"{text}. {disruption(trace, since_s) or 'No node was declared lost.'}"
 
 
 def disruption(trace: Trace, since_s: float) -> str:

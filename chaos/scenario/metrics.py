@@ -11,17 +11,14 @@ from chaos.checkers.client_requests import lost_writes
 from chaos.checkers.harness import full_cuts
 from chaos.explain.causes import leader_losses, leadership_trigger, node_trigger
 from chaos.scenario.recovery import Recovery, measure_recovery
-from chaos.trace.attempts import Attempt, attempts, gap_ms, overlap_candidates, overlap_ms, successions
+from chaos.trace.attempts import Attempt, attempts, gap_ms, overlap_candidates, overlap_ms, placed_attempts, successions
 from chaos.trace.events import Event, Trace
-from chaos.trace.faults import fault_intervals
+from chaos.trace.faults import ROUNDING_S, fault_intervals
 from chaos.trace.http_requests import http_requests
 from chaos.trace.operations import measured_operations, measured_outages
 from chaos.trace.outages import outages_of
 from chaos.trace.provisional import dropped_requests, is_provisional_ack, merge_decisions
 from chaos.trace.writes import LOAD_STARTED, LOAD_STOPPED, Write, load_note, measured_writes, percentile
-
-ROUNDING_S = 0.002
-"""A heal event reports two durations in whole milliseconds, so the start derived from them can be this early."""
 
 
 def _faults(trace: Trace, run: str) -> list[Event]:
@@ -299,12 +296,8 @@ def _during_fault(trace: Trace, run: str, spans: list[tuple[Event, Event]]) -> i
 
 def _placed_during_fault(trace: Trace, run: str) -> int:
     """Count the load's allocations that were both placed and started during a fault."""
-    binds: dict[tuple[str, int], Event] = {}
-    for event in trace.kind("place", "provisional"):
-        if event.get("do") in ("bind", "place") and _belongs_to_run(event.text("allocation"), run):
-            binds.setdefault((event.text("allocation"), event.number("epoch")), event)
-    starts = {(each.allocation, each.epoch): each.started for found in attempts(trace).values() for each in found}
-    return _during_fault(trace, run, [(bind, starts[key]) for key, bind in binds.items() if key in starts])
+    own = [(bind, start) for bind, start in placed_attempts(trace) if _belongs_to_run(bind.text("allocation"), run)]
+    return _during_fault(trace, run, [(bind, start) for bind, start in own if start is not None])
 
 
 def _leader_changed(trace: Trace, start_ms: int) -> bool:

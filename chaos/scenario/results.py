@@ -62,6 +62,7 @@ class RunResult(Struct, frozen=True):
         notes: Remarks that do not change the verdict, such as traffic that a fault could not reach.
         failed: The names of the expectations that did not hold. ``check`` stands for the check command.
         injected: The faults that began, by ID, such as ``{"f1": "isolate n2"}``.
+        conditions: What a pass requires, in words.
     """
 
     scenario: str
@@ -87,6 +88,7 @@ class RunResult(Struct, frozen=True):
     history: Verdict | None = None
     failed: tuple[str, ...] = ()
     injected: dict[str, str] = field(default_factory=dict)
+    conditions: tuple[str, ...] = ()
 
 
 def worst_verdict(results: Iterable[RunResult]) -> str:

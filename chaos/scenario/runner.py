@@ -24,7 +24,7 @@ from chaos.scenario.nemesis import Nemesis
 from chaos.scenario.proof import Proof, idle_cuts
 from chaos.scenario.recovery import Recovery
 from chaos.scenario.results import NOT_HEALED, RunResult
-from chaos.scenario.schema import MINIMUMS, ClusterSize, Scenario, fault_schedule, parse_seconds
+from chaos.scenario.schema import MINIMUMS, ClusterSize, Expect, Scenario, fault_schedule, parse_seconds
 from chaos.scenario.selectors import Roles, resolve_groups
 from chaos.system.experiment import SystemExperiment
 from chaos.system.schema import PROPERTIES
@@ -342,6 +342,22 @@ def _expectation_of(failure: str) -> str:
     return NOT_HEALED if failure.startswith(NOT_HEALED) else failure.split()[0].removesuffix(":")
 
 
+def _conditions(expect: Expect, history_property: str | None) -> tuple[str, ...]:
+    """Describe what `evaluate_run` requires for a pass."""
+    conditions = [f"the clients' history satisfies {history_property}"] if history_property else []
+    if expect.check is not None:
+        conditions.append("the check command succeeds")
+    conditions.append("none of Skerry's invariants is violated")
+    for name, limit in expect.budget.items():
+        conditions.append(f"{name} is at {'least' if name.partition('.')[0] in MINIMUMS else 'most'} {limit}")
+    if expect.eventually:
+        deadlines = ", ".join(f"{name} within {limit}" for name, limit in expect.eventually.items())
+        conditions.append(f"after the last heal, {deadlines}")
+    if expect.sometimes:
+        conditions.append(f"the run covers {', '.join(expect.sometimes)}")
+    return tuple(conditions)
+
+
 def evaluate_run(scenario: Scenario, trace: Trace, run: Run, where: str) -> RunResult:
     """Compute the result of a finished run. `where` is the location of its trace."""
     checked = check_trace(trace)
@@ -354,7 +370,8 @@ def evaluate_run(scenario: Scenario, trace: Trace, run: Run, where: str) -> RunR
     # With clients, `linearizable` is about their register, and not about Skerry's own API.
     own_property = PROPERTIES[scenario.clients.model] if scenario.clients else None
     history = run.system.check() if run.system else None
-    if history is not None and not history.ok and (expect.check is None or own_property in expect.always):
+    history_decides = expect.check is None or own_property in expect.always
+    if history is not None and not history.ok and history_decides:
         if history.ok is None:
             inconclusive.append(f"{own_property} could not be decided: {history.summary}")
         else:
@@ -393,5 +410,6 @@ def evaluate_run(scenario: Scenario, trace: Trace, run: Run, where: str) -> RunR
         history=history,
         failed=tuple(dict.fromkeys(map(_expectation_of, failed))),
         injected=run.injected,
+        conditions=_conditions(expect, own_property if history_decides else None),
         notes=tuple(dict.fromkeys([*run.notes, *idle_by_design])),
     )

@@ -109,6 +109,19 @@ def powered_off(trace: Trace) -> dict[str, list[Event]]:
     return found
 
 
+def placed_attempts(trace: Trace) -> list[tuple[Event, Event | None]]:
+    """Return the first event of each placement, provisional or not, and the attempt's start if the trace has one."""
+    binds: dict[tuple[str, int], Event] = {}
+    for event in trace.kind("place", "provisional"):
+        if event.get("do") in ("bind", "place"):
+            binds.setdefault((event.text("allocation"), event.number("epoch")), event)
+    starts: dict[tuple[str, int], Event] = {}
+    for allocation, history in attempts(trace).items():
+        for attempt in history:
+            starts.setdefault((allocation, attempt.epoch), attempt.started)
+    return [(bind, starts.get(key)) for key, bind in binds.items()]
+
+
 def successions(trace: Trace) -> list[tuple[Attempt, Attempt]]:
     """Return consecutive pairs of attempts of the same allocation, ordered by the later start."""
     pairs = [pair for found in attempts(trace).values() for pair in pairwise(found)]

@@ -27,6 +27,8 @@ ISOLATION_FAULTS = ("isolate",)
 """Faults that cut machines off from all others in both directions."""
 PROCESS_DOWN_FAULTS = ("kill", "power", "power-all", "wipe", "bit-rot")
 """Faults during which a replica's process is not running."""
+ROUNDING_S = 0.002
+"""A heal event reports two durations in whole milliseconds, so the start derived from them can be this early."""
 POWER_FAULTS = ("power", "power-agent", "power-all")
 """Faults that kill every process on the machine."""
 TIMING_FAULTS = ("pause", "stall", "clock-drift")

@@ -109,5 +109,6 @@ def percentile(values: Iterable[float], percent: int) -> float | None:
 
 
 def percentile_ms(attempts: Iterable[Write], percent: int) -> float | None:
-    """Return a latency percentile of the acknowledged writes, or None if there are none."""
-    return percentile((write.latency_ms for write in attempts if write.acknowledged), percent)
+    """Return a latency percentile of the acknowledged writes, rounded up as in the metrics. None without any."""
+    latency_ms = percentile((write.latency_ms for write in attempts if write.acknowledged), percent)
+    return None if latency_ms is None else math.ceil(round(latency_ms, 2))

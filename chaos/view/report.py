@@ -49,7 +49,7 @@ _TILES = (
     ("client_recovery_ms", "First write after heal"),
     ("http_failed", "HTTP failures"),
     ("http_p99_ms", "HTTP p99"),
-    ("unavailable_ms", "Longest outage"),
+    ("unavailable_ms", "Longest full outage"),
     ("recovery_ms", "Recovery after heal"),
     ("write_p50_ms", "Median write"),
     ("write_p99_ms", "p99 write"),
@@ -164,7 +164,7 @@ class Report:
             history_rows=operation_rows(result.history.operations) if result and result.history else (),
             violations=[self._violation(finding, event) for finding, event in self._violations],
             reasons=self._other_reasons(),
-            tiles=_tiles(metrics, has_http=bool(result and result.metrics.get("http_requests"))),
+            tiles=_tiles(metrics, result) if result else (),
             headlines=headlines(self._trace, self._findings, since_s=since_s, run=self._run),
             network_states=len(states),
             drawings=[drawn for state in states[:DRAWINGS_MAX] for drawn in self._drawings(state)],
@@ -450,11 +450,18 @@ class Report:
         return metrics
 
 
-def _tiles(metrics: dict[str, _Metric], *, has_http: bool) -> list[tuple[str, _Metric]]:
-    """Return the main metrics with their labels."""
-    hidden = ("write_p50_ms", "write_p99_ms") if has_http else ()  # keep to one row
+def _tiles(metrics: dict[str, _Metric], result: RunResult) -> list[tuple[str, _Metric, str]]:
+    """Return the main metrics, each with its label and a remark, which may be empty."""
+    hidden = ("write_p50_ms", "write_p99_ms") if result.metrics.get("http_requests") else ()  # keep to one row
+    remarks = {"recovery_ms": "until everything caught up"}
+    # A short outage of all clients must not hide a long one on one side of the partition.
+    for name in ("unavailable_ms", "client_unavailable_ms"):
+        by_side = {key: value or 0 for key, value in result.metrics.items() if key.startswith(f"{name}.")}
+        worst = max(by_side, key=lambda key: by_side[key], default="")
+        if worst and by_side[worst] > (result.metrics.get(name) or 0):
+            remarks[name] = f"via {worst.partition('.')[2]}: {metrics[worst].value}"
     return [
-        (label, metrics[name])
+        (label, metrics[name], remarks.get(name, ""))
         for name, label in _TILES
         if name in metrics and metrics[name].value and name not in hidden
     ]

@@ -117,7 +117,7 @@ def fetch(target: Target, out: Path) -> int:
 @output_option
 @verbose_option
 def explain(directory: Path, output: str, verbose: bool) -> int:
-    """Summarize the trace in DIRECTORY in five lines, then tell the whole run in plain sentences.
+    """Summarize the trace in DIRECTORY in a few lines, then tell the whole run in plain sentences.
 
     The story states every fault and outage. It names a cause only if the trace supports it. With --verbose, each
     sentence lists the IDs of its events.

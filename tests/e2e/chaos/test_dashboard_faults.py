@@ -159,9 +159,7 @@ async def test_scenarios_are_filtered_by_text_and_by_backend(browser, tmp_path):
 
 
 async def test_pages_fit_a_phone_and_a_tap_brings_the_controls_into_view(browser, tmp_path):
-    fits = (
-        "[...document.querySelectorAll('html, .scroll, dialog')].every((box) => box.scrollWidth <= box.clientWidth)"
-    )
+    fits = "[...document.querySelectorAll('html, .scroll, dialog')].every((box) => box.scrollWidth <= box.clientWidth)"
     cluster = FakeCluster(tmp_path)
     cluster.documents = {"/v1/jobs": {"jobs": []}, "/v1/routes": {"routes": []}}
     async with opened(browser, cluster, **PHONE) as page:

@@ -11,7 +11,7 @@ import pytest
 
 from chaos.explain.headlines import headlines
 from chaos.explain.summary import explain_trace
-from chaos.scenario.schema import parse_scenario
+from chaos.scenario.schema import load_scenario, parse_scenario
 from chaos.sim.injector import Injector
 from chaos.sim.scenarios import run_scenario
 from chaos.trace.reader import damage, read_trace
@@ -26,7 +26,7 @@ def step(at: str, fault: str, lasting: str, **values: Any) -> str:
 def told(
     out: Path, *steps: str, seconds: int = 4, replicas: int = 3, agents: int = 0, load: str = ""
 ) -> tuple[str, dict[str, str]]:
-    """Run a scenario and return its story and its five lines."""
+    """Run a scenario and return its story and its summary."""
     text = f'name = "told"\nduration = "{seconds}s"\n[cluster]\nreplicas = {replicas}\nagents = {agents}\n'
     run_scenario(parse_scenario(f'{text}[load]\nrate = "15/s"\n{load}\n{"".join(steps)}', "told.toml"), out=out)
     trace = read_trace(out)
@@ -137,8 +137,20 @@ def test_summary_tells_what_happened_to_the_workloads_of_a_lost_node(tmp_path: P
     _, lines = told(tmp_path, step("1s", "isolate", "22s", target="agent:a1"), seconds=24, agents=2, load=load)
     assert re.search(
         r"Nodes: 1 workload was fenced; a1 was declared lost; 1 allocation moved, after up to [\d.]+ s without running",
-        lines["Availability"],
+        lines["Workloads"],
     )
+
+
+def test_story_and_summary_agree_with_the_metrics(tmp_path: Path) -> None:
+    result = run_scenario(load_scenario("two-sites"), out=tmp_path)
+    trace, measured = read_trace(tmp_path), result.metrics
+    story = " ".join(sentence.text for sentence in explain_trace(trace))
+    assert f"sent: {measured['acked']} acknowledged" in story
+    assert "leaves out 12 writes outside the load" in story
+    workloads = {line.label: line.text for line in headlines(trace)}["Workloads"]
+    assert f": {measured['placed_during_fault']} started while the fault lasted" in workloads
+    assert workloads.endswith("did not (on a1). No node was declared lost.")
+    assert "unavailable_ms.west is at most 3000" in result.conditions
 
 
 def test_summary_of_a_violation_still_says_whether_a_write_was_lost(tmp_path: Path) -> None:

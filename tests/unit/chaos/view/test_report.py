@@ -40,6 +40,13 @@ def test_failed_run_shows_its_reasons_lesson_and_exceeded_budget():
     assert text.count("missed") == 1
 
 
+def test_passed_run_shows_its_conditions_and_the_side_with_the_longest_outage():
+    metrics = {"unavailable_ms": 300, "unavailable_ms.east": 5000, "unavailable_ms.west": 300}
+    text = _text(partitioned_run(), _result(metrics=metrics, conditions=("acked_lost is at most 0",)))
+    assert "Longest full outage 300 ms via east: 5,000 ms" in text
+    assert "The run passes if acked_lost is at most 0." in text
+
+
 def test_partition_is_told_per_side():
     text = _text(partitioned_run())
     assert "Leader: n1 at the start, n2 at the end. Cannot reach a majority: n1." in text

@@ -31,7 +31,7 @@ def test_explain_starts_with_five_lines(trace: Run, tmp_path: Path) -> None:
     code, out, err = trace("explain", good_run().write(tmp_path))
     assert (code, err) == (0, "")
     labels = [line.partition(":")[0] for line in out.splitlines()[:6]]
-    assert labels == ["Faults", "Leadership", "Availability", "Latency", "Safety", ""]
+    assert labels == ["Faults", "Leadership", "Availability", "Latency", "Workloads", "Safety"]
 
 
 def test_summary_of_a_run_leaves_out_earlier_faults_on_the_same_cluster(trace: Run, tmp_path: Path) -> None:
