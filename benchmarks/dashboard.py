@@ -1,28 +1,36 @@
-"""Measure the CPU time that an open dashboard adds to a cluster. Run ``python -m benchmarks.dashboard``.
+"""Measure the CPU time that an open dashboard adds to a cluster, and how soon it shows a fault.
 
-A client sends the requests of an open page, once per second, to the dashboard of an otherwise idle
-`skerry dev` cluster. Periods with and without it alternate. A replica is one event loop, so the share of a core that
-it spends on the dashboard is the share of its peak throughput that is lost.
+Run ``python -m benchmarks.dashboard``. Chromium opens the dashboard of an otherwise idle `skerry dev` cluster. Periods
+with and without it alternate. A replica is one event loop, so the share of a core that it spends on the dashboard is
+the share of its peak throughput that is lost.
 """
 
 from __future__ import annotations
 
 import argparse
 import asyncio
-import json
 import statistics
 import tempfile
 import time
+from collections.abc import Awaitable, Callable
+from functools import partial
 from pathlib import Path
 from typing import Any
 
-import aiohttp
+from playwright.async_api import Page
 
+from chaos.backends.live import open_backend
+from chaos.faults.links import LinkFault, both_ways
 from skerry.cli.output import print_table, progress
 from skerry.client.client import Client
+from skerry.lab.dev.control import DevCluster
 from skerry.lab.dev.detached import start_detached, stop_detached
+from tests.support.browser import chromium, load, press, shows, tab, wait_for_script
 
-PAGES = {"closed": (), "Cluster": ("state",), "Jobs": ("state", "jobs")}
+PAGES = ("closed", "Cluster", "Jobs")
+INJECTIONS = 10
+
+Action = Callable[[], Awaitable[object]]
 
 
 def cpu_s(pid: int) -> float:
@@ -40,26 +48,57 @@ async def measure(info: dict[str, Any], token: str, jobs: int, rounds: int, seco
     async with Client(list(info["apis"].values()), token=token, ca_file=info["ca_file"]) as client:
         job = {"kind": "service", "replicas": 0, "command": ["/bin/true"]}
         await asyncio.gather(*(client.jobs.submit(job | {"name": f"job-{number}"}) for number in range(jobs)))
-    base, _, login = info["ui_url"].partition("/?token=")
-    async with aiohttp.ClientSession(base, headers={"Authorization": f"Bearer {login}"}) as session:
+        leader = (await client.cluster.status()).leader
+    with chromium() as browser:
+        async with tab(browser) as page:
+            print(f"leader: {leader}; median % of one core")
+            await measure_cost(info, page, rounds, seconds)
+            print("from the start of an injection by another client until the page names the fault")
+            await measure_fault_display(info, page)
 
-        async def get(path: str) -> Any:
-            async with session.get(f"/api/{path}", raise_for_status=True) as response:
-                return json.loads(await response.read())
 
-        await get("state")
-        pids = {name: info["pids"][name] for name in (*info["apis"], "proxy")}
-        pids["dashboard"] = dashboard_pid(info["supervisor"], set(info["pids"].values()))
-        percent: dict[str, list[dict[str, float]]] = {page: [] for page in PAGES}
-        for page in [*PAGES] * rounds:
-            before, start_s = {name: cpu_s(pid) for name, pid in pids.items()}, time.monotonic()
-            for _ in range(seconds):
-                await asyncio.gather(asyncio.sleep(1), *map(get, PAGES[page]))
-            elapsed_s = time.monotonic() - start_s
-            percent[page].append({name: 100 * (cpu_s(pid) - before[name]) / elapsed_s for name, pid in pids.items()})
-        print(f"leader: {(await get('state'))['status']['leader']}; median % of one core")
+async def measure_fault_display(info: dict[str, Any], page: Page) -> None:
+    await load(page, info["ui_url"])
+    rows = []
+    async with open_backend(DevCluster(info)) as backend:
+        links, processes = backend.links, backend.processes
+        pairs = (await links.matrix()).existing(both_ways(["a1"], list(info["apis"])))
+        faults: dict[str, tuple[Action, Action]] = {
+            "a1 isolated": (partial(links.impair, "cut", pairs, LinkFault(cut=True)), partial(links.heal, "cut")),
+            "n3 paused": (partial(processes.pause, "n3"), partial(processes.resume, "n3")),
+            "n3 killed": (partial(processes.kill, "n3"), partial(processes.start, "n3")),
+        }
+        for text, (inject, heal) in faults.items():
+            times_ms = []
+            for number in range(INJECTIONS):
+                await wait_for_script(page, "!document.querySelector('.top .tag')")
+                await asyncio.sleep(2 + number / INJECTIONS)  # so that injections are not in step with the polls
+                start_s = time.monotonic()
+                await inject()
+                await shows(page, text)
+                times_ms.append(1000 * (time.monotonic() - start_s))
+                await heal()
+            rows.append((text, f"{statistics.median(times_ms):.0f}", f"{max(times_ms):.0f}"))
+    print_table(("fault", "median ms", "max ms"), rows)
+
+
+async def measure_cost(info: dict[str, Any], page: Page, rounds: int, seconds: int) -> None:
+    await load(page, info["ui_url"])
+    pids = {name: info["pids"][name] for name in (*info["apis"], "proxy", "a1")}
+    pids["dashboard"] = dashboard_pid(info["supervisor"], set(info["pids"].values()))
+    percent: dict[str, list[dict[str, float]]] = {title: [] for title in PAGES}
+    for title in PAGES * rounds:
+        await page.goto("about:blank")
+        if title != "closed":
+            await load(page, info["ui_url"])
+            await press(page, title)
+        await asyncio.sleep(1)
+        before, start_s = {name: cpu_s(pid) for name, pid in pids.items()}, time.monotonic()
+        await asyncio.sleep(seconds)
+        elapsed_s = time.monotonic() - start_s
+        percent[title].append({name: 100 * (cpu_s(pid) - before[name]) / elapsed_s for name, pid in pids.items()})
     rows = [
-        (page, *(f"{statistics.median(each[name] for each in percent[page]):.2f}" for name in pids)) for page in PAGES
+        (title, *(f"{statistics.median(row[name] for row in percent[title]):.2f}" for name in pids)) for title in PAGES
     ]
     print_table(("page", *pids), rows)
 

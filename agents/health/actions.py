@@ -103,7 +103,7 @@ async def _get(action: HttpGetAction, host: str, port: int, own_ports: Collectio
                 raise OSError(f"{request} redirects to port {port} of the node, which is not in the job's ports")
             if urlsplit(location).scheme:  # a custom Host header applies only to relative redirects
                 headers = [(name, value) for name, value in headers if name.lower() != "host"]
-            # The URL is built anew, so that no difference between two URL parsers can lead to another host.
+            # The URL is rebuilt, so that no difference between two URL parsers can lead to another host.
             url = urlunsplit((target.scheme, f"{host}:{port}", target.path, target.query, ""))
     raise OSError(f"{request} redirects more than {REDIRECTS_MAX} times")
 

@@ -43,7 +43,7 @@ SETTINGS: Final[dict[str, int | str]] = {
     "trace.roll_bytes": 16_384,
     "security.audit_bytes_max": 131_072,
     "security.certificate_lifetime_s": 240,
-    "log.rotate_bytes": 16_384,
+    "log.rotate_bytes": 4096,
 }
 """Limits that a few minutes of churn reach."""
 HISTORY_LIMIT, HISTORY_BYTES = "history-bytes", 65_536

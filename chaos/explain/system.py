@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Sequence
+from itertools import pairwise
 
 from chaos.explain.faults import DescribedFault, described_faults
 from chaos.explain.sentence import TimedSentence, duration, join_names, join_some, pluralise, sentence_at
@@ -12,6 +13,8 @@ from chaos.trace.members import member_histories, member_name, member_roles
 from chaos.trace.operations import ClientOperation, ClientOutage, client_operations, measured_outages
 
 ITEMS_MAX = 5
+SHARED_MIN_MS = 2000
+"""Roles are probed about once per second, so a clean failover can look like a shorter overlap."""
 OUTAGES_MAX = 20
 """The most outages that are told for one client, or for all together. The longest ones are chosen."""
 
@@ -52,8 +55,25 @@ def describe_roles(trace: Trace, run: str) -> str:
                 holders.setdefault(role, []).append(name)
         if before is not None and before.number("attempt") != event.number("attempt"):
             restarted[name] = None
-    told = [f"Seen as {role}, in order: {join_some(names, ITEMS_MAX, ', ')}." for role, names in holders.items()]
+    told = []
+    for role, names in holders.items():
+        told.append(f"Seen as {role}, in order: {join_some(names, ITEMS_MAX, ', ')}.")
+        if (shared_ms := _shared_ms(trace, run, role)) >= SHARED_MIN_MS:
+            told.append(f"For {duration(shared_ms)}, several were seen as {role} at once.")
     return " ".join(told + ([f"Restarted: {join_some(list(restarted), ITEMS_MAX, ', ')}."] if restarted else []))
+
+
+def _shared_ms(trace: Trace, run: str, role: str) -> int:
+    """Return for how long several allocations had a role, as in a split brain, until the run's last observation."""
+    observations = [event for event in trace.kind("member", "operation") if event.text("run") == run]
+    has_role: dict[str, bool] = {}
+    total_ms = 0
+    for event, following in pairwise(observations):
+        if event.k == "member":
+            has_role[event.text("allocation")] = role in member_roles(event)
+        if sum(has_role.values()) > 1:
+            total_ms += following.ms - event.ms
+    return total_ms
 
 
 def client_outcomes(trace: Trace) -> list[TimedSentence]:
@@ -137,7 +157,7 @@ def describe_clients(trace: Trace, run: str) -> str:
         if later:
             longest[client] = _length(max(later, key=lambda outage: outage.duration_ms))
     told = [f"{length} {f'in {client}' if client else 'for all clients'}" for client, length in longest.items()]
-    parts = [f"Longest outage: {join_some(told, ITEMS_MAX, ', ')}."] if told else []
-    parts += [f"No write ever succeeded {join_some(never, ITEMS_MAX, ' or ')}."] if never else []
+    parts = [f"No write ever succeeded {join_some(never, ITEMS_MAX, ' or ')}."] if never else []
     parts += [f"From the start, no write succeeded {join_some(late, ITEMS_MAX, ', ')}."] if late else []
+    parts += [f"Longest {'other ' if parts else ''}outage: {join_some(told, ITEMS_MAX, ', ')}."] if told else []
     return f"{_totals(operations)} {' '.join(parts) or 'No client had an outage.'}"

@@ -194,6 +194,8 @@ class Report:
     def _facts(self) -> list[str]:
         kinds = Counter(lane.kind for lane in self._timeline.lanes)
         facts = [pluralise(kinds["replica"], "replica"), pluralise(kinds["agent"], "agent")]
+        if self._system.members:  # which may have replicas of its own
+            facts = [f"hosted by Skerry with {' and '.join(facts)}"]
         if (result := self._result) is not None:
             facts += [f"{result.backend} backend" if result.backend else "", f"seed {result.seed}"]
             facts += [f"{name} = {value}" for name, value in (result.params | result.settings).items()]

@@ -95,7 +95,7 @@ class SystemReport:
         ]
         rows += [("all clients", outages)] if outages else []
         legend = [*colours.items(), *((name, colour) for name, colour, _ in OUTCOMES.values() if clients)]
-        legend += [("shows the violation", "bad")] if self._cited else []
+        legend += [("example of the violation", "bad")] if self._cited else []
         note = "Roles are probed about once per second. Point at an operation or a log line to read it."
         if len(names) > LANES_MAX:
             note += f" Only the first {LANES_MAX} of {len(names)} allocations are shown."

@@ -97,6 +97,17 @@ def test_story_tells_what_a_fault_on_a_node_did_to_its_workloads():
     assert headlines(made.trace())[1].text == "Seen as leader, in order: db.0, db.1."
 
 
+@pytest.mark.parametrize(
+    ("demoted_ms", "ending"), [(2500, "db.1."), (7000, "5.0 s, several were seen as leader at once.")]
+)
+def test_summary_tells_a_split_brain_from_a_failover(demoted_ms, ending):
+    made = system()
+    member(made, 2000, 1, roles=["leader"])
+    member(made, demoted_ms, 0)
+    write(made, 9000, 5, 1)
+    assert headlines(made.trace())[1].text.endswith(ending)
+
+
 def test_story_says_when_a_cut_spared_the_workloads():
     made = system()
     fault(made, "isolate", "a0", {"links": ["a0~n1", "n1~a0"]}, {})
