@@ -201,6 +201,15 @@ async def test_refusals_and_unknown_outcomes_are_told_apart_and_a_retry_applies_
         await shows(page, "Restarting default/idle as version 2")
 
         await press(page, "Scale")
+        await page.route("**/scale", lose_response, times=2)
+        for replicas in ("1", "0", "1"):
+            await page.fill("[name=replicas]", replicas)
+            await press(page, "Scale job")
+            await wait_for_script(page, "!document.querySelector('dialog [aria-busy]')")
+            assert (await client.jobs.get("idle")).replicas == int(replicas)
+        await shows(page, "Scaling default/idle to 1 replica")
+
+        await press(page, "Scale")
         await client.jobs.stop("idle")
         await press(page, "Scale job")
         await shows(page, "Nothing was changed: default/idle is stopped")

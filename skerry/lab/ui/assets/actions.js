@@ -19,17 +19,18 @@ const randomId = () => crypto.getRandomValues(new BigUint64Array(1))[0].toString
 /**
  * Open a form for one write. `send(values, requestId)` posts it, and `done(response, values)` describes its success.
  * The same values keep their request ID, so sending them again after an unknown outcome cannot apply them twice.
+ * Only the latest ID is kept. After 3, 5 and 3 again, the first ID would get its old response and leave 5 replicas.
  */
 export function writeDialog(state, { title, body, verb, send, done }) {
-  const requestIds = new Map();
+  let request = null;
   let isUnknown = false;
   const warning = !state.status?.available && h('p.notice.warn', 'The cluster has no quorum. Only jobs with consistency: available can be submitted, scaled or stopped, and only provisionally.');
   dialog(title, (values) => [warning, body(values)], verb, async (values) => {
     const key = JSON.stringify(values);
-    if (!requestIds.has(key)) requestIds.set(key, `ui-${randomId()}`);
+    if (request?.key !== key) request = { key, id: `ui-${randomId()}` };
     let response;
     try {
-      response = await send(values, requestIds.get(key));
+      response = await send(values, request.id);
     } catch (error) {
       // The refusal of a retry does not show that the earlier attempt had no effect.
       isUnknown ||= error.outcome === 'unknown';

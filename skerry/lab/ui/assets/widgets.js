@@ -146,7 +146,8 @@ export function dialog(title, body, verb, submit) {
     busy(node.querySelector('[type=submit]'), send, (error) => (isOpen() ? draw(error) : report(error)));
   };
   function draw(error) {
-    patch(node, h('form', { onsubmit, onchange: () => draw() },
+    // Pressing the submit button ends an edit. Removing the error then would move the button away from the click.
+    patch(node, h('form', { onsubmit, onchange: () => draw(error) },
       h('h2', { id: 'dialog-title' }, title), h('div.fields', body(values())), error && problem(error),
       h('footer', button(submit ? 'Cancel' : 'Close', () => node.close()), submit && h('button.primary', { type: 'submit' }, verb))));
   }
