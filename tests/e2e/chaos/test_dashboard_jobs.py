@@ -72,6 +72,11 @@ async def confirm(page: Page, action: str, verb: str, result: str) -> None:
     await shows(page, result)
 
 
+async def lose_response(route: Route) -> None:
+    await route.fetch()
+    await route.abort()
+
+
 async def log_is(page: Page, *texts: str) -> None:
     lines = "[...document.querySelectorAll('.log > div > div')].map((line) => line.innerText.replace(/^.*?:\\S+ /, ''))"
     await wait_for_script(page, f"{lines}.sort().join() === {json.dumps(','.join(texts))}")
@@ -189,10 +194,6 @@ async def test_node_is_cordoned_drained_and_uncordoned(browser, dev, client):
 
 
 async def test_refusals_and_unknown_outcomes_are_told_apart_and_a_retry_applies_once(browser, dev, client):
-    async def lose_response(route: Route) -> None:
-        await route.fetch()
-        await route.abort()
-
     await client.jobs.submit(service("idle", replicas=0))
     async with visit(browser, dev, "jobs/default/idle/versions", refusals=True) as page:
         await page.route("**/restart", lose_response, times=1)
@@ -213,6 +214,28 @@ async def test_refusals_and_unknown_outcomes_are_told_apart_and_a_retry_applies_
         await client.jobs.stop("idle")
         await press(page, "Scale job")
         await shows(page, "Nothing was changed: default/idle is stopped")
+
+
+async def test_rollback_does_only_what_its_form_showed(browser, dev, client):
+    for word in ("one", "two"):
+        await client.jobs.submit(service("moving", replicas=0, env={"WORD": word}))
+    async with visit(browser, dev, "jobs/default/moving/events", refusals=True) as page:
+        await press(page, "Roll back")
+        await shows(page, "env.WORD: two")
+        await client.jobs.submit(service("moving", replicas=0, env={"WORD": "three"}))
+        await press(page, "Roll back")
+        for text in ("Nothing was changed", "env.WORD: three"):
+            await shows(page, text)
+        await client.jobs.stop("moving")
+        await press(page, "Roll back")
+        await shows(page, "A rollback starts it again")
+        assert (await client.jobs.get("moving")).state == "stopped"
+
+        await page.route("**/rollback", lose_response, times=1)
+        await press(page, "Roll back")
+        await shows(page, "Outcome unknown")
+        await press(page, "Roll back")
+        await shows(page, "back to version 1, as version 4")
 
 
 async def test_load_stays_out_of_the_job_list(browser, dev, client):

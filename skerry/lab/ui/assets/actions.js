@@ -17,7 +17,7 @@ requests = { cpu = "100m", memory = "32Mi" }
 const randomId = () => crypto.getRandomValues(new BigUint64Array(1))[0].toString(16);
 
 /**
- * Open a form for one write. `send(values, requestId)` posts it, and `done(response, values)` describes its success.
+ * Open a form for one write. `send(values, requestId, mayBeApplied)` posts it, and `done(response, values)` describes its success.
  * The same values keep their request ID, so sending them again after an unknown outcome cannot apply them twice.
  * Only the latest ID is kept. After 3, 5 and 3 again, the first ID would get its old response and leave 5 replicas.
  */
@@ -27,13 +27,14 @@ export function writeDialog(state, { title, body, verb, send, done }) {
   const warning = !state.status?.available && h('p.notice.warn', 'The cluster has no quorum. Only jobs with consistency: available can be submitted, scaled or stopped, and only provisionally.');
   dialog(title, (values) => [warning, body(values)], verb, async (values) => {
     const key = JSON.stringify(values);
-    if (request?.key !== key) request = { key, id: `ui-${randomId()}` };
+    if (request?.key !== key) request = { key, id: `ui-${randomId()}`, mayBeApplied: false };
     let response;
     try {
-      response = await send(values, request.id);
+      response = await send(values, request.id, request.mayBeApplied);
     } catch (error) {
       // The refusal of a retry does not show that the earlier attempt had no effect.
-      isUnknown ||= error.outcome === 'unknown';
+      request.mayBeApplied ||= error.outcome === 'unknown';
+      isUnknown ||= request.mayBeApplied;
       if (!isUnknown) throw Object.assign(error, { message: `Nothing was changed: ${error.message}` });
       const subject = error.outcome === 'unknown' ? 'This change' : 'This attempt was refused, but the earlier one';
       throw Object.assign(error, { message: `Outcome unknown. ${subject} may still take effect: ${error.message}`, hint: 'it is safe to send this form again.' });
@@ -67,7 +68,8 @@ export function stopButton(state, { job, state: jobState }) {
   return !ENDED.includes(jobState) && button('Stop', open, { kind: 'danger', 'aria-label': `Stop ${job}`, key: job });
 }
 
-const unlessStopped = (job) => ['stopping', 'stopped'].includes(job.state) && 'This job is stopped. Submit it again first.';
+export const isStopped = (job) => ['stopping', 'stopped'].includes(job.state);
+const unlessStopped = (job) => isStopped(job) && 'This job is stopped. Submit it again first.';
 
 export function scaleButton(state, job) {
   const bounds = job.autoscaling;

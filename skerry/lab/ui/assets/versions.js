@@ -1,6 +1,6 @@
 // A job's revisions with their differences, and the rollback to one of them.
 
-import { writeDialog } from './actions.js';
+import { isStopped, writeDialog } from './actions.js';
 import { api } from './api.js';
 import { h } from './dom.js';
 import { button, card, dateTime, empty, field, post, toast } from './widgets.js';
@@ -26,23 +26,36 @@ function undone(revisions, version) {
   return [...changes.values()].filter((change) => mayDiffer(change) && !KEPT.test(change.field));
 }
 
+/** Read what the effect of a rollback depends on. `key` changes with it, but not when the job is only scaled. */
+async function readBasis(job) {
+  const [{ revisions }, detail] = await Promise.all([api(`jobs/${job}/history`), api(`jobs/${job}?limit=1`)]);
+  return { revisions, detail, key: [detail.created_ms, revisions[0]?.version, isStopped(detail)].join() };
+}
+
 /** Ask for a rollback to `version`, by default to the latest revision that differs from the current one. */
 async function rollBack(state, job, version) {
-  const { revisions } = await api(`jobs/${job}/history`);
-  const earlier = revisions.slice(1);
+  let basis = await readBasis(job);
+  const earlier = basis.revisions.slice(1);
   if (!earlier.length) return toast('This job has no earlier revision.', 'warn');
-  const first = version ?? (earlier.find((each) => undone(revisions, each.version).length) ?? earlier[0]).version;
+  const first = version ?? (earlier.find((each) => undone(basis.revisions, each.version).length) ?? earlier[0]).version;
   function body(values) {
-    const changes = undone(revisions, Number(values.version ?? first));
+    const changes = undone(basis.revisions, Number(values.version ?? first));
     return [
+      isStopped(basis.detail) && h('p.notice.warn', 'This job is stopped. A rollback starts it again.'),
       field('Version', h('select', { name: 'version' }, earlier.map((each) => h('option', { value: each.version, selected: each.version === first },
         `${each.version}, of ${dateTime(each.time_ms)}${each.stable ? ', stable' : ''}`))),
       'This creates a new version. It keeps the current replica count, priority and update strategy.'),
       changes.length ? diff(changes) : h('p.soft', 'It has the same settings as the current revision.')];
   }
+  async function send(values, id, mayBeApplied) {
+    // The API takes no expected version for a rollback. A retry skips the check, because it would find its own change.
+    const shown = basis;
+    if (!mayBeApplied) basis = await readBasis(job);
+    if (basis.key !== shown.key) throw Object.assign(new Error(`${job} was updated or stopped while this form was open`), { hint: 'review the form, and send it again.' });
+    return post(`jobs/${job}/rollback`, { version: Number(values.version), request_id: id });
+  }
   return writeDialog(state, {
-    title: `Roll ${job} back?`, verb: 'Roll back', body,
-    send: (values, id) => post(`jobs/${job}/rollback`, { version: Number(values.version), request_id: id }),
+    title: `Roll ${job} back?`, verb: 'Roll back', body, send,
     done: (response, values) => `Rolling ${job} back to version ${values.version}, as version ${response.version}.`,
   });
 }
