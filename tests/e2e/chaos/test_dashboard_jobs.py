@@ -222,9 +222,9 @@ async def test_rollback_does_only_what_its_form_showed(browser, dev, client):
     async with visit(browser, dev, "jobs/default/moving/events", refusals=True) as page:
         await press(page, "Roll back")
         await shows(page, "env.WORD: two")
-        await client.jobs.submit(service("moving", replicas=0, env={"WORD": "three"}))
+        await client.jobs.submit(service("moving", replicas=0, env={"WORD": "three", "EMPTY": ""}, egress=[]))
         await press(page, "Roll back")
-        for text in ("Nothing was changed", "env.WORD: three"):
+        for text in ("Nothing was changed", "env.WORD: three", 'env.EMPTY: ""', "egress: []"):
             await shows(page, text)
         await client.jobs.stop("moving")
         await press(page, "Roll back")

@@ -8,12 +8,12 @@ import { button, card, dateTime, empty, field, post, toast } from './widgets.js'
 /** The fields that a rollback takes from the current version. */
 const KEPT = /^(replicas|priority|autoscaling|depends_on|disruptionBudget|strategy|minReadySeconds|progressDeadlineSeconds)/;
 
-const isUnset = (value) => value === null || ['""', '[]', '{}'].includes(JSON.stringify(value));
-const text = (value) => (typeof value === 'string' ? value : JSON.stringify(value));
+const text = (value) => (typeof value === 'string' && value ? value : JSON.stringify(value));
 
+/** Only null is unset. An empty value is a setting: `egress: []` allows no connections. */
 function diff(changes) {
   return h('div.diff', changes.map(({ field: name, before, after }) => [
-    !isUnset(before) && h('del.bad', `− ${name}: ${text(before)}`), !isUnset(after) && h('ins.good', `+ ${name}: ${text(after)}`)]));
+    before !== null && h('del.bad', `− ${name}: ${text(before)}`), after !== null && h('ins.good', `+ ${name}: ${text(after)}`)]));
 }
 
 /** What returning to `version` changes: the later revisions, undone from the newest to the oldest. */
