@@ -218,6 +218,26 @@ async def test_untrusted_text_and_reports_cannot_run_in_the_page(browser, tmp_pa
         await shows(page, "denied")
 
 
+async def test_long_and_coloured_log_lines_are_searched_within_limits(browser, tmp_path):
+    line = {"t": 0, "allocation": "default/web.0", "stream": "stdout"}
+    texts = ["x" * 16_000] * 300 + ["\x1b[1;31mERROR\x1b[0m: " + "z" * 1000]
+    logs = {"lines": [line | {"text": text} for text in texts], "cursor": "", "current": True}
+    cluster = FakeCluster(tmp_path)
+    cluster.documents = {
+        "/v1/jobs/default/web": {"job": "default/web", "allocations": [{"id": "default/web.0", "node": "a1"}]},
+        "/v1/logs/default/web": logs,
+    }
+    async with dashboard(cluster, tmp_path) as client, tab(browser) as page:
+        await load(page, str(client.make_url(f"/?token={TOKEN}#/jobs/default/web/logs")))
+        await page.wait_for_selector(".log")
+        logs["lines"] = []
+        assert await page.evaluate("document.querySelector('.log').textContent.length") < 250_000
+        await shows(page, "older lines are not searched")
+        await page.fill("[type=search]", "z")
+        await shows(page, "ERROR: " + "z" * 1000)
+        assert 0 < await page.locator("mark").count() < 100
+
+
 async def test_routes_lead_to_a_job_with_its_charts_and_scaling_decisions(browser, tmp_path):
     now_ms = int(time.time()) * 1000
     points = tuple(

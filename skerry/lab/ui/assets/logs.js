@@ -4,8 +4,11 @@ import { api } from './api.js';
 import { h } from './dom.js';
 import { amount, card, clock, empty, plural, problem, redraw } from './widgets.js';
 
-const LINES_KEPT = 10_000;
-const LINES_SHOWN = 500;
+// A line has up to 16 KiB, so a limit on lines alone would let a workload freeze the tab.
+const KEPT = { lines: 10_000, characters: 4_000_000 };
+const SHOWN = { lines: 500, characters: 200_000 };
+const MARKS_PER_LINE_MAX = 10;
+const ANSI_SEQUENCE = /\x1b\[[0-?]*[ -/]*[@-~]/g; // ECMA-48, section 5.4
 const PAGES_MAX = 10;
 const MERGED_MAX = 64; // the API's limit on the allocations in one read
 
@@ -16,16 +19,29 @@ const indexOf = (allocation) => allocation.id.split('.').pop();
 const containersOf = (job) => [job.containerName ?? 'main', ...[...job.containers ?? [], ...job.initContainers ?? []].map(({ name }) => name)];
 const placed = (job) => job.allocations.filter(({ node }) => node);
 
+/** The last lines that fit within `limits`. */
+function tail(lines, limits) {
+  const last = lines.slice(-limits.lines);
+  let characters = 0;
+  for (let index = last.length - 1; index >= 0; index--) {
+    characters += last[index].text.length;
+    if (characters > limits.characters) return last.slice(index + 1);
+  }
+  return last;
+}
+
 /** Continue reading. An error is kept next to the lines, because a node that is cut off must not hide them. */
 async function read(job, buffer) {
   const { container, index, previous } = buffer.source;
   try {
     for (let count = 0; count < PAGES_MAX; count++) {
       const page = await api(`jobs/${job}/logs${index && `/${index}`}?${new URLSearchParams({ container, previous: previous || '', cursor: buffer.cursor })}`);
-      const lines = [...buffer.lines, ...page.lines].sort((a, b) => a.t - b.t); // a slow node's lines come in a later page
+      const added = page.lines.map((line) => ({ ...line, text: line.text.replace(ANSI_SEQUENCE, '') }));
+      const lines = [...buffer.lines, ...added].sort((a, b) => a.t - b.t); // a slow node's lines come in a later page
+      const kept = tail(lines, KEPT);
       Object.assign(buffer, {
-        lines: lines.slice(-LINES_KEPT), cursor: page.cursor, errors: Object.entries(page.errors ?? {}), error: null,
-        isCurrent: page.current || page.ended || !page.lines.length, isTrimmed: buffer.isTrimmed || lines.length > LINES_KEPT,
+        lines: kept, cursor: page.cursor, errors: Object.entries(page.errors ?? {}), error: null,
+        isCurrent: page.current || page.ended || !page.lines.length, isTrimmed: buffer.isTrimmed || lines.length > kept.length,
       });
       if (buffer.isCurrent) break;
     }
@@ -37,8 +53,13 @@ async function read(job, buffer) {
 /** When a line was written. A line with `earliest` has only an upper bound. */
 const logTime = (line) => `${'earliest' in line ? 'before ' : ''}${clock(line.t)}.${String(Math.floor(line.t * 1000) % 1000).padStart(3, '0')}`;
 
+function highlighted(text, pattern) {
+  const parts = text.split(pattern, 2 * MARKS_PER_LINE_MAX);
+  return [parts.map((part, n) => (n % 2 ? h('mark', part) : part)), text.slice(parts.join('').length)];
+}
+
 function logLine(line, pattern) {
-  const parts = pattern ? line.text.split(pattern).map((part, n) => (n % 2 ? h('mark', part) : part)) : line.text;
+  const parts = pattern ? highlighted(line.text, pattern) : line.text;
   return h('div', { class: line.stream }, h('span.soft', `${logTime(line)} ${line.allocation.split('/')[1]} `), parts, line.partial && h('span.soft', ' [line continues]'));
 }
 
@@ -75,13 +96,14 @@ export const logsTab = {
     const { lines, errors, error, isCurrent, isTrimmed } = logs.buffer;
     const pattern = logs.search && new RegExp(`(${logs.search.replace(/[^\w\s]/g, '\\$&')})`, 'i');
     const found = lines.filter((line) => ['', line.stream].includes(logs.stream) && (!pattern || pattern.test(line.text)));
+    const shown = tail(found, SHOWN);
     const summary = [
-      (pattern || logs.stream ? `${amount(found.length)} of ` : '') + plural(lines.length, 'line'), found.length > LINES_SHOWN && `showing the last ${LINES_SHOWN}`,
+      (pattern || logs.stream ? `${amount(found.length)} of ` : '') + plural(lines.length, 'line'), found.length > shown.length && `showing the last ${shown.length}`,
       isTrimmed && 'older lines are not searched', !isCurrent && !error && placed(job).length > 0 && 'still reading…'];
     const nothing = !placed(job).length ? 'No allocation has been placed.' : lines.length ? 'No line matches.' : isCurrent && !errors.length && 'No output yet.';
     return card('Logs', controls(job, logs),
       h('div', error && problem(error), errors.map(([allocation, code]) => h('p.notice.warn', `The log of ${allocation} cannot be read: ${code}.`))),
-      found.length ? h('div.log', { tabindex: 0, role: 'region', 'aria-label': 'Log lines' }, h('div', found.slice(-LINES_SHOWN).map((line) => logLine(line, pattern)))) : nothing && empty(nothing),
+      found.length ? h('div.log', { tabindex: 0, role: 'region', 'aria-label': 'Log lines' }, h('div', shown.map((line) => logLine(line, pattern)))) : nothing && empty(nothing),
       h('footer.soft', summary.filter(Boolean).join(' · ')));
   },
 };
