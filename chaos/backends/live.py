@@ -273,7 +273,8 @@ async def run_scenario(
         out: A directory for the history and the logs of the scenario's system.
     """
     chosen = scenario.seed if seed is None else seed
-    id = f"c{new_incarnation(SystemRng())}"
+    # The dashboard hides jobs that are named after a run. The last letter tells them from a user's c20261229-1.
+    id = f"c{new_incarnation(SystemRng())[:-1]}f"
     if any(step.on for step in scenario.at):
         await cluster.collect_trace()  # so that a trigger does not wait for the download of a long trace
     async with open_backend(cluster, scenario=scenario.name, seed=chosen) as backend:

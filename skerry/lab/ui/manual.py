@@ -186,7 +186,7 @@ class BackgroundLoad:
         if self.running:
             raise DashboardConflict("the load is already running", hint="stop it first")
         self.rate, self._stop, self._latencies_ms, self._failed = rate, asyncio.Event(), [], 0
-        self._run_id, self._started_s = f"load-{secrets.token_hex(3)}", time.time()
+        self._run_id, self._started_s = f"skerry-load-{secrets.token_hex(3)}", time.time()
         task = asyncio.create_task(self._run(self._run_id, self._stop))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)

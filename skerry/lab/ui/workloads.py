@@ -17,7 +17,7 @@ EVENTS_MAX = 200
 PAGES_MAX = 10
 """How many pages of the API are read to fill one page that leaves jobs out."""
 
-_LOAD_JOB = re.compile(r"[^/]+/(load-[0-9a-f]{6}|c[0-9a-f]{8})-([0-9]+(-.+)?|http)")
+_LOAD_JOB = re.compile(r"[^/]+/(skerry-load-[0-9a-f]{6}|c[0-9a-f]{7}[a-f])-([0-9]+(-.+)?|http)")
 """The generators name their jobs after the run: that of `BackgroundLoad`, or that of a scenario."""
 
 

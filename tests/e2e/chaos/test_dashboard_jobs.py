@@ -243,7 +243,7 @@ async def test_load_stays_out_of_the_job_list(browser, dev, client):
         await press(page, "Start load")
 
         async def has_load() -> bool:
-            return bool((await client.jobs.list(prefix="default/load-")).jobs)
+            return bool((await client.jobs.list(prefix="default/skerry-load-")).jobs)
 
         await eventually(has_load, "the load has a job", pause_s=0.05)
         await press(page, "Stop load")
