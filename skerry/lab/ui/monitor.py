@@ -18,7 +18,7 @@ from typing import Any
 
 from msgspec.structs import asdict
 
-from chaos.backends.protocols import Allocation, LiveBackend, NotSent, WorkloadFault
+from chaos.backends.protocols import Allocation, ApiResponse, LiveBackend, NotSent, WorkloadFault
 from chaos.scenario.cluster_status import StatusReader
 from chaos.scenario.selectors import Roles
 from chaos.trace.reachability import LinkState
@@ -86,6 +86,8 @@ class Monitor(StatusReader):
         """Each replica's last response."""
         self._seen_s: dict[str, float] = {}
         self._has_failed: dict[str, bool] = {}
+        self._refusal: ApiResponse | None = None
+        """The latest refusal of the dashboard's token, unless a replica has accepted it since."""
         self._links: list[Document] = []
         self._processes: dict[str, str] = {}
         self._workload_faults = 0
@@ -98,6 +100,7 @@ class Monitor(StatusReader):
     async def _refresh(self, wait_s: float) -> None:
         self._refreshed_s = _now_s()
         await asyncio.gather(self._faults_poll.run(WAIT_S), *(poll.run(wait_s) for poll in self._polls.values()))
+        self._check_token()
 
     async def _poll_replica(self, replica: str) -> None:
         try:
@@ -108,6 +111,17 @@ class Monitor(StatusReader):
         self._has_failed[replica] = response.status != 200
         if response.status == 200:
             self._views[replica], self._seen_s[replica] = response.document, _now_s()
+            self._refusal = None
+        elif response.status in (401, 403):
+            self._refusal = response
+
+    def _check_token(self) -> None:
+        """Raise ApiError if no replica accepts the token. One that lags may refuse a token that is only new."""
+        if self._refusal is not None and not self._live_views():
+            problem = self._refusal.document
+            detail = f"the replicas refuse the dashboard's API token: {problem.get('detail')}"
+            hint = "start `skerry ui` with a valid token that is not limited to namespaces"
+            raise ApiError(problem | {"detail": detail, "hint": hint}, self._refusal.status)
 
     async def _poll_faults(self) -> None:
         try:
@@ -208,6 +222,7 @@ class Monitor(StatusReader):
 
     async def job_network(self, job: str) -> Document:
         """Return a job's first allocations and the impaired links between them, or why they are `unavailable`."""
+        self._check_token()  # the agents are asked with other credentials
         if (workloads := self._backend.workloads) is None:
             return {"unavailable": self._backend.workloads_unavailable}
         allocations, faults = await asyncio.gather(workloads.allocations(), workloads.active())

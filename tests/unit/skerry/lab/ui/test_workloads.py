@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from yarl import URL
 
-from chaos.backends.protocols import NoResponse, NotSent
+from chaos.backends.protocols import ApiResponse, NoResponse, NotSent
 from skerry.lab.ui import monitor
 from skerry.lab.ui.workloads import EVENTS_MAX, PAGES_MAX, is_load_job, list_jobs, select_events, total_usage
 from tests.support.dashboard import FakeCluster, dashboard
@@ -88,6 +88,26 @@ async def test_write_without_a_response_reports_whether_it_was_sent(cluster, tmp
         for path in ("/api/jobs/default/web/restart", "/api/nodes/a1/drain"):
             response = await client.post(path, json={})
             assert (await response.json(content_type=None))["outcome"] == outcome
+
+
+@pytest.mark.parametrize(("status", "forwarded"), [(401, 502), (403, 403)])
+async def test_refused_token_is_not_reported_as_an_outage(cluster, tmp_path, monkeypatch, status, forwarded):
+    monkeypatch.setattr(monitor, "FRESH_S", 0.0)
+    answer, refusing = cluster.request, set(cluster.replicas)
+
+    async def request(replica, path, **options):
+        if replica in refusing:
+            return ApiResponse(status, {"code": "forbidden", "detail": "it has expired"})
+        return await answer(replica, path, **options)
+
+    cluster.request = request
+    async with dashboard(cluster, tmp_path) as client:
+        for path in ("/api/state", "/api/pools", "/api/jobs/default/web/network"):
+            response = await client.get(path)
+            assert response.status == forwarded
+            assert "it has expired" in await response.text()
+        refusing.remove("n1")
+        assert (await client.get("/api/pools")).status == 200
 
 
 async def test_only_the_listed_actions_are_forwarded(cluster, tmp_path):
