@@ -167,7 +167,7 @@ async def test_nodes_page_shows_sites_and_the_reason_for_each_move(browser, tmp_
             await shows(page, text)
 
 
-async def test_job_page_shows_drivers_and_migrations(browser, tmp_path):
+async def test_job_page_shows_drivers_and_migrations_and_reports_broken_responses(browser, tmp_path):
     allocation = {"id": "default/web.0", "state": "running", "ready": True, "node": "a2", "driver": "gvisor"}
     migration = {"allocation": "default/web.0", "source": "a1", "destination": "a2", "began_ms": 0, "live": True}
     migrations = [
@@ -186,6 +186,13 @@ async def test_job_page_shows_drivers_and_migrations(browser, tmp_path):
         for text in ("gvisor", "checkpoint", "paused for 412 ms", "the connection broke"):
             await shows(page, text)
         assert log.errors == []
+
+        await page.route("**/restart", lambda route: route.fulfill(body='{"job": "default/web", "provis'))
+        await press(page, "Restart")
+        await press(page, "Restart job")
+        await shows(page, "Outcome unknown")
+        del cluster.documents["/v1/explain/default/web"]["reason"]
+        await shows(page, "This page cannot be shown")
 
 
 async def test_untrusted_text_and_reports_cannot_run_in_the_page(browser, tmp_path):

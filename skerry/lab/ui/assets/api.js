@@ -16,7 +16,7 @@ export const setToken = (token) => localStorage.setItem(KEY, token.replace(/[^\w
 /** GET a path, or POST `body` to it. Throws an Error with the problem's `status`, `hint` and `outcome`. */
 export async function api(path, body) {
   const unanswered = body === undefined ? 'not-done' : 'unknown';
-  let response;
+  let response, answer;
   try {
     response = await fetch(`/api/${path}`, {
       method: body === undefined ? 'GET' : 'POST',
@@ -24,10 +24,10 @@ export async function api(path, body) {
       body: body === undefined ? undefined : JSON.stringify(body),
       signal: AbortSignal.timeout(body === undefined ? 15_000 : 300_000),
     });
+    answer = await (response.ok ? response.json() : response.json().catch(() => ({})));
   } catch {
     throw Object.assign(new Error('The dashboard does not respond'), { hint: 'is the cluster still running?', outcome: unanswered });
   }
-  const answer = await response.json().catch(() => ({}));
   if (response.ok) return answer;
   throw Object.assign(new Error(answer.detail ?? `HTTP ${response.status}`), { status: response.status, hint: answer.hint, outcome: answer.outcome ?? unanswered });
 }

@@ -118,6 +118,16 @@ function login() {
     field('Login URL or token', h('input', { name: 'token', type: 'password', required: true, autocomplete: 'off' })), h('button.primary', 'Log in')));
 }
 
+/** Describe a page. An uncaught error would leave the old page and health on the screen, as if they were current. */
+function view(page, data) {
+  try {
+    return page.view(state, data);
+  } catch (error) {
+    console.error(error);
+    return problem({ message: `This page cannot be shown: ${error.message}` });
+  }
+}
+
 function frame() {
   const { section, page, data, error, id } = route;
   const ready = state && (data || !page.load);
@@ -135,7 +145,7 @@ function frame() {
         button('?', showShortcuts, { kind: 'icon', 'aria-label': 'Keyboard shortcuts', 'data-key': '?' }))),
     h('main', { key: `${section.name}/${id}`, tabindex: -1, class: stateError && 'offline' }, (stateError ?? error) && problem(stateError ?? error),
       ageS > 0 && h('p.notice.warn', `This is the last known state, from ${seconds(ageS)} ago. ${state?.stale_s ? 'No replica has responded since.' : 'Waiting for a newer one.'}`),
-      ready ? page.view(state, data) : !stateError && !error && empty('Loading…')),
+      ready ? view(page, data) : !stateError && !error && empty('Loading…')),
   ];
 }
 
