@@ -34,6 +34,9 @@ def examples(directory: Path, output: str) -> None:
     # Installers compile the Python examples, and the script of `make demo` works only in a checkout.
     files = [file for file in sorted(source.rglob("*")) if file.is_file() and not file.match("__pycache__/*")]
     files = [file for file in files if file.name != "demo.sh"]
+    for folder in sorted({directory / parent for file in files for parent in file.relative_to(source).parents[:-1]}):
+        if os.path.islink(folder):  # unlike Path.is_symlink, it leaves a permission error to the copy
+            raise UsageError(f"{folder} is a symbolic link", hint="remove it, or name another directory")
     copied: list[str] = []
     kept: list[str] = []
     for file in files:
