@@ -210,12 +210,15 @@ def leadership_trigger(trace: Trace, loss: LeaderLoss) -> Event | None:
 
 
 def node_trigger(trace: Trace, node: str, before: Event) -> Event | None:
-    """Return the start of the last fault that stopped a node or cut it off from the replicas, if there was one."""
+    """Return the start of the last fault that stopped a node or cut it off from the majority, if there was one."""
 
     def is_impaired(phase: Phase) -> bool:
         if not phase.voters:  # the trace has not named them yet
             return not phase.is_running(node)
-        return not any(phase.connected(node, voter) for voter in phase.voters)
+        # A replica in a minority cannot renew a lease. One that reaches a possible leader forwards the renewal.
+        eligible = [voter for voter in phase.voters if phase.reaches_majority(voter)]
+        relays = [voter for voter in phase.voters if any(phase.connected(voter, leader) for leader in eligible)]
+        return not any(phase.connected(node, voter) for voter in relays or phase.voters)
 
     onset = _onset(phases_between(trace, 0, before.ms), is_impaired)
     return None if onset is None else onset.began

@@ -1,6 +1,7 @@
 """Log endpoint: read the output of one allocation, or of all allocations of a job.
 
 The cursor is opaque to clients. It is the URL-safe base64 of a JSON object with one cursor per allocation.
+Its keys are the allocations' indexes, because 64 full names would not fit in a request line.
 """
 
 from __future__ import annotations
@@ -70,12 +71,13 @@ class LogsHandler:
     async def show(self, call: Call) -> LogPage:
         """Return the lines after the cursor, for allocation ``namespace/name.0`` or job ``namespace/name``."""
         query: LogsQuery = call.query
-        cursors = decode_cursor(query.cursor)
+        by_index = decode_cursor(query.cursor)
         await self._services.read_barrier(query)
         placed, is_single, is_active = self._allocations(call.path["namespace"], call.path["name"])
         job = self._services.state.store.jobs.by_id[placed[0].id.rpartition(".")[0]]
         scheduled = job.spec.cron != NO_CRON and not job.stopped
         suffix = container_suffix(job.id, job.spec.workload.task, query.container)
+        cursors = {f"{job.id}.{index}{suffix}": cursor for index, cursor in by_index.items()}
         nodes = {entry.id + suffix: entry.node for entry in placed if entry.node}
         epochs = None
         if query.previous:
@@ -97,9 +99,10 @@ class LogsHandler:
         if output.ended and not finished and not output.lines:
             await asyncio.sleep(min(query.wait_ms, RESTART_POLL_MS) / 1000)
         starting = {entry.id + suffix for entry in placed if entry.state == AllocationState.PLACED}
+        by_index = {name.removesuffix(suffix).rpartition(".")[2]: cursor for name, cursor in output.cursors.items()}
         return LogPage(
             lines=output.lines,
-            cursor=encode_cursor(output.cursors),
+            cursor=encode_cursor(by_index),
             ended=output.ended and finished,
             current=output.current,
             errors={key: code for key, code in output.errors.items() if code != "no-logs" or key not in starting},

@@ -265,6 +265,21 @@ async def test_logs_are_served_by_any_replica_and_resume_from_the_cursor(
     assert (caught.value.code, caught.value.problem["retryable"]) == ("node-unreachable", True)
 
 
+async def test_log_cursor_of_many_allocations_with_long_names_fits_in_a_request(
+    cluster: ReplicaCluster, agents: dict[str, FakeAgent]
+) -> None:
+    agent, name = agents["a1"], "x" * 63
+    await join(cluster, agent, "n1")
+    requests = {"cpu": "10m", "memory": "1Mi", "pids": 4}
+    await cluster.submit(name, via="n1", namespace=name, replicas=64, resources={"requests": requests})
+    await agent.wait(lambda agent: len(agent.desired) == 64)
+    agent.lines |= {f"{name}/{name}.{index}": ["old"] for index in range(64)}
+    first = await cluster.call("GET", f"/v1/logs/{name}/{name}", via="n1")
+    agent.lines[f"{name}/{name}.63"].append("new")
+    more = await cluster.call("GET", f"/v1/logs/{name}/{name}?cursor={first['cursor']}", via="n1")
+    assert [line["text"] for line in more["lines"]] == ["new"]
+
+
 async def test_cordoned_node_gets_no_allocations_until_uncordoned(
     cluster: ReplicaCluster, agents: dict[str, FakeAgent]
 ) -> None:

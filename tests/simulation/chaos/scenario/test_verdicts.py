@@ -144,8 +144,11 @@ def test_clients_that_all_use_a_cut_off_replica_have_an_outage(run):
     assert result.metrics["unavailable_ms"] >= 2900
 
 
-def test_replacement_is_timed_from_the_fault_on_its_node(run):
-    cut = '{ t = "6s", for = "22s", fault = "isolate", target = "agent:a1" }'
+@pytest.mark.parametrize(
+    "fault", ['"isolate", target = "agent:a1"', '"partition", groups = ["follower+agent:a1", "rest+agent:a2"]']
+)
+def test_replacement_is_timed_from_the_fault_on_its_node(run, fault):
+    cut = f'{{ t = "6s", for = "22s", fault = {fault} }}'
     unrelated = '{ t = "1s", for = "20s", fault = "delay", target = "replicas", latency = "1ms" }'
     text = f'duration = "29s"\ncluster.agents = 2\nload = {{ rate = "1/s", {SERVICE} }}\nat = [{unrelated}, {cut}]'
     assert 10_000 < run(text).metrics["replaced_ms"] < 15_000
