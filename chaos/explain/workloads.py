@@ -9,6 +9,7 @@ from chaos.explain.sentence import TimedSentence, duration, elapsed, join_names,
 from chaos.trace.attempts import Attempt, gap_ms, overlap_ms, placed_attempts, successions
 from chaos.trace.events import Event, Trace
 from chaos.trace.faults import ROUNDING_S, fault_intervals
+from chaos.trace.nodes import node_changes
 from chaos.trace.provisional import is_provisional_ack
 from chaos.trace.writes import writes
 
@@ -219,13 +220,11 @@ def lease_expiries(trace: Trace) -> list[TimedSentence]:
 def node_losses(trace: Trace) -> list[TimedSentence]:
     """Describe the nodes that were declared lost or removed."""
     narration: list[TimedSentence] = []
-    seen: set[tuple[str, int]] = set()
     proposals = [e for e in trace.kind("lease") if e.get("do") == "lost"]
-    for event in trace.kind("node"):
+    for event in trace.derive(node_changes):
         key = (event.text("node"), event.number("index"))
-        if event.get("do") not in ("lost", "removed") or key in seen:
+        if event.get("do") == "register":
             continue
-        seen.add(key)
         if event.get("do") == "removed":
             narration.append(sentence_at(event, f"Node {key[0]} was permanently removed at index {key[1]}.", [event]))
             continue
@@ -269,7 +268,7 @@ def workload_summary(trace: Trace, since_s: float) -> str:
 
 def disruption(trace: Trace, since_s: float) -> str:
     """Summarise the lost nodes and their workloads since a Unix time. Return "" if there were none."""
-    lost = {e.text("node"): e for e in trace.kind("node") if e.get("do") == "lost" and e.t >= since_s}
+    lost = {e.text("node"): e for e in trace.derive(node_changes) if e.get("do") == "lost" and e.t >= since_s}
     expiries = [e for e in trace.kind("lease") if e.get("do") == "expire" and e.t >= since_s]
     told = []
     if fenced := sum(max(0, event.number("fenced")) for event in expiries):
@@ -287,6 +286,8 @@ def disruption(trace: Trace, since_s: float) -> str:
             text += f", after up to {duration(gap)} without running"
         if overlap := max(overlap_ms(older, newer) for older, newer in moved):
             text += f", and ran twice for up to {duration(overlap)}"
+            if all(older.replaceable for older, newer in moved if overlap_ms(older, newer)):
+                text += ", which on_disconnect: replace allows"
         told.append(text)
     return f"Nodes: {'; '.join(told)}." if told else ""
 

@@ -8,6 +8,7 @@ from msgspec import Struct
 
 from chaos.trace.attempts import attempts
 from chaos.trace.events import Event, Trace
+from chaos.trace.nodes import node_changes
 from chaos.trace.raft_state import STATE_REPLACED
 
 
@@ -74,12 +75,8 @@ def _caught_up(trace: Trace, start_ms: int, healed_ms: int) -> dict[str, int | N
 
 def _registered(trace: Trace, start_ms: int, healed_ms: int) -> dict[str, int | None]:
     """Return when each node that was declared lost registered again, or the time of the heal if that is later."""
-    changes: dict[tuple[int, str], Event] = {}
-    for event in trace.kind("node"):
-        if event.get("do") in ("lost", "register", "removed"):
-            changes.setdefault((event.number("index"), event.text("node")), event)
     found: dict[str, int | None] = {}
-    for _, event in sorted(changes.items()):
+    for event in trace.derive(node_changes):
         text = f"node {event.text('node')} was still lost"
         if event.get("do") == "lost" and event.ms >= start_ms:
             found[text] = None

@@ -346,12 +346,16 @@ class Report:
         buckets = max(1, min(BUCKETS_MAX, len(self._writes) // WRITES_PER_BUCKET))
         width_s = next((w for w in (0.1, 0.25, 0.5, 1, 2, 5) if w * buckets >= 0.9 * length_s), length_s / buckets)
         whole = max(1, int(length_s / width_s))
+        # The last bucket takes the remainder. A plot that ended early would look like an outage.
+        edges_s = [*(first_s + n * width_s for n in range(whole)), first_s + length_s]
 
         def rate(acknowledged: bool) -> list[Point]:
             ends = [each.ended for each in self._writes if each.ended and each.acknowledged == acknowledged]
-            counts = Counter(int((self._s(end) - first_s) / width_s) for end in ends)
-            steps = range(whole + 1) if ends else ()
-            return [(first_s + n * width_s, counts[min(n, whole - 1)] / width_s) for n in steps]
+            counts = Counter(min(whole - 1, int((self._s(end) - first_s) / width_s)) for end in ends)
+            steps: list[Point] = [
+                (start, counts[n] / (end - start)) for n, (start, end) in enumerate(pairwise(edges_s))
+            ]
+            return [*steps, (edges_s[-1], steps[-1][1])] if ends else []
 
         series = [Series("acknowledged", rate(True), "area", "good"), Series("failed", rate(False), "steps", "bad")]
         gaps = sorted(self._outages(self._trace.derive(outages), "outage"), key=lambda gap: gap.start - gap.end)

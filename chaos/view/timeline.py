@@ -17,6 +17,7 @@ from msgspec.structs import replace
 from chaos.trace.attempts import powered_off
 from chaos.trace.clock import run_clock
 from chaos.trace.events import Event, Incarnation, Trace
+from chaos.trace.nodes import node_changes
 
 LANE_KINDS = ("replica", "agent", "client", "proxy", "other")
 AXIS_US_MAX = 1 << 52
@@ -249,11 +250,11 @@ def _declared_lost(timeline: Timeline) -> list[Bar]:
     """Build bars from the first event that declares a node lost until it registers again."""
     found: list[Bar] = []
     lost: dict[str, Event] = {}
-    for event in timeline.trace.kind("node"):
+    for event in timeline.trace.derive(node_changes):
         node = event.text("node")
         if event.text("do") == "lost" and node in timeline.number:
             lost.setdefault(node, event)
-        elif event.text("do") == "register" and node in lost and event.number("index") > lost[node].number("index"):
+        elif event.text("do") == "register" and node in lost:
             start, lane = lost.pop(node), timeline.number[node]
             start_us, end_us = timeline.us(start), timeline.us(event)
             found.append(Bar(lane, start_us, end_us, "lost", timeline.at(start), timeline.at(event)))

@@ -65,6 +65,16 @@ def test_run_without_faults_shows_no_outage_network_or_timeout():
     assert not re.search(r"outage \d|Network|Election timeout|violation|Why", text)
 
 
+def test_throughput_is_plotted_until_the_last_write():
+    made = Made().replicas(3)
+    for ms in range(0, 19_900, 160):
+        made.write(ms, 3, "n1")
+    report = Report(made.line(), None, ())
+    points = report._throughput().series[0].points
+    assert points[-1][0] > 19.8
+    assert all(5 < rate < 7 for _, rate in points)
+
+
 def test_election_timeout_is_plotted_when_it_changes():
     made = partitioned_run()
     made.at(0, "n1", "store", election_ms=150)

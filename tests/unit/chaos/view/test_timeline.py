@@ -328,6 +328,7 @@ def test_lost_node_is_shown_until_it_registers_again():
         made.at(10, replica, "node", do="lost", index=5, node="a1", state="lost")
     made.at(20, "n1", "node", do="removed", index=8, node="a1", state="lost")
     made.at(30, "n1", "node", do="register", index=9, node="a1", state="ready")
+    made.at(35, "n3", "node", do="lost", index=5, node="a1", state="lost")  # n3 catches up after a partition
     made.at(40, "n1", "note", text="end")
     assert [(bar.what, bar.start // 1000, bar.end // 1000) for bar in absences(made.line())] == [("lost", 10, 30)]
 
