@@ -272,6 +272,7 @@ services:
   ui:                             # the dashboard; to do without: docker-compose up --scale ui=0
     <<: *client
     command: skerry ui --listen 0.0.0.0:7200 --public-url http://127.0.0.1:${SKERRY_PORT_UI:-7200}
+    depends_on: [a1, a2, a3, a4]  # not on their health, so that it prints its URL while `up -d` still waits
     ports: ["127.0.0.1:${SKERRY_PORT_UI:-7200}:7200"]
 
   prometheus-token:               # gives Prometheus a read-only token and the CA, and exits

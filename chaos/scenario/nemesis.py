@@ -83,6 +83,8 @@ class Nemesis:
         keep_majority: bool = False,
     ) -> None:
         self.proofs: dict[str, Proof] = {}
+        self.first_leader: str | None = None
+        """The leader at the first injection, if that selected replicas by role."""
         self._keep_majority = keep_majority
         self._skipped: list[str] = []
         self._untriggered: list[str] = []
@@ -222,7 +224,10 @@ class Nemesis:
             # A fault that is being healed still takes its members away, but not for long.
             await _all(self.heal(id) for id, active in list(self._active.items()) if active.ending.is_set())
         members = await self._current_members(faults)
-        roles = await self._status.known_roles(refresh_leader=any(uses_leader(each.step) for each in faults))
+        selects_by_role = any(uses_leader(each.step) for each in faults)
+        roles = await self._status.known_roles(refresh_leader=selects_by_role)
+        if selects_by_role and not self.proofs:
+            self.first_leader = roles.leader
         matrix = await self._matrix(faults)
         if repeated := [each.id for each in faults if each.id in self._active]:
             raise ScenarioInvalid(f"fault {repeated[0]} is already active")

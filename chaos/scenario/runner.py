@@ -25,7 +25,7 @@ from chaos.scenario.proof import Proof, idle_cuts
 from chaos.scenario.recovery import Recovery
 from chaos.scenario.results import NOT_HEALED, RunResult
 from chaos.scenario.schema import MINIMUMS, ClusterSize, Expect, Scenario, fault_schedule, parse_seconds
-from chaos.scenario.selectors import Roles, resolve_groups
+from chaos.scenario.selectors import Roles, needs_leader, resolve_groups
 from chaos.system.experiment import SystemExperiment
 from chaos.system.schema import PROPERTIES
 from chaos.trace.events import Trace
@@ -145,10 +145,20 @@ class Run:
                 if self.system is not None:
                     tasks.create_task(self.system.run(stop, healed))
                 await self._run_load(stop)
+                self._check_sides(roles.leader)
                 healed.set()
                 await self._settle()
         finally:
             await _uninterrupted(self._clean_up())
+
+    def _check_sides(self, leader: str | None) -> None:
+        """Make the run inconclusive if `leader`, by which the sides were chosen, was replaced before any fault."""
+        at_fault = self._nemesis.first_leader
+        if at_fault not in (None, leader) and any(map(needs_leader, self._scenario.load.sides.values())):
+            self.unknowns.append(
+                f"leadership moved from {leader} to {at_fault} before the first fault, "
+                "so load.sides and the fault selected different replicas; repeat the run"
+            )
 
     async def _run_load(self, stop: asyncio.Event) -> None:
         """Run the load and the faults. The `eventually` timers start at the last heal, while the load continues."""

@@ -157,7 +157,7 @@ class PreVoteQuorum(ConfigurationRule):
         supporters = {event.n, *self._granted.get((incarnation, term), ())}
         if not any(each.has_quorum(supporters) for each in self._configs.recent(event)):
             self._suspects.append(
-                (event, f"{event.n} began term {term} with pre-votes from {', '.join(sorted(supporters))}")
+                (event, f"{event.n} began term {term} with pre-votes from only {', '.join(sorted(supporters))}")
             )
 
     def finish(self, trace: Trace) -> None:

@@ -222,3 +222,19 @@ def test_all_placed_is_unknown_if_no_process_starts(run):
     result = run(text, fail_to_start)
     assert result.verdict == "unknown"
     assert result.reasons == ("all-placed had nothing to check: 1 job(s) never started a process",)
+
+
+def test_run_is_inconclusive_if_the_leader_of_its_sides_is_replaced_before_the_fault(run):
+    async def transfer_leadership(api, replica, path, *, body=None, timeout_s):
+        if path == "/v1/jobs" and body and body["request_id"].endswith(".n1.2"):
+            await REAL_ASK(api, replica, "/v1/members/transfer", body={}, timeout_s=timeout_s)
+        return await REAL_ASK(api, replica, path, body=body, timeout_s=timeout_s)
+
+    text = """
+        duration = "4s"
+        load.sides = { east = "leader", west = "rest" }
+        at = [{ t = "2s", for = "1s", fault = "isolate", target = "leader" }]"""
+    assert run(text).verdict == "pass"
+    result = run(text, transfer_leadership)
+    assert result.verdict == "unknown"
+    assert "load.sides and the fault selected different replicas" in result.reasons[0]
