@@ -20,7 +20,7 @@ from scheduler.jobspec.diff import ports_as_written
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.model.drivers import AUTO, PROCESS, driver_label, drivers_of
 from scheduler.model.redaction import redacted
-from scheduler.model.types import NO_CRON, ContainerAmounts, NodeTerm, ResolvedJob
+from scheduler.model.types import JOB_LABEL, NO_CRON, ContainerAmounts, NodeTerm, ResolvedJob
 from scheduler.model.units import format_cpu, format_duration, format_gpu, format_memory, format_time
 
 Fields = dict[str, Any]
@@ -42,7 +42,7 @@ def _job_file(job: ResolvedJob, inherited: tuple[str, ...]) -> Fields:
         ports=ports_as_written(workload),
         network=workload.network,
         subdomain=workload.subdomain,
-        labels=dict(job.rules.labels),
+        labels={key: value for key, value in job.rules.labels if key != JOB_LABEL},  # an overlapping run has it
         restartPolicy=job.restart_policy,
         on_disconnect=workload.on_disconnect,
         consistency=job.consistency,

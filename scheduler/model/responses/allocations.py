@@ -41,7 +41,7 @@ class Attempt(Struct, frozen=True, gc=False, omit_defaults=True):
     containers: tuple[ContainerStatus, ...] = ()
     """Its containers and sidecars, if it has several, once all of them have been started."""
     version: int = 0
-    """The version of the job with which it was placed."""
+    """The version of the job that it runs. An attempt that a rollback keeps gets the rollback's version."""
 
 
 class Allocation(Attempt, frozen=True, gc=False, kw_only=True):

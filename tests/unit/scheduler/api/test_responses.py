@@ -12,7 +12,7 @@ from msgspec import Struct, inspect
 from cluster.http.server import JSON, Route
 from tests.support.routes import all_routes
 
-FREE_FORM = {"FieldChange.before", "FieldChange.after"}
+FREE_FORM = {"FieldChange.before", "FieldChange.after", "JobSpecification.specification"}
 """The fields that may hold any JSON value."""
 JSON_ROUTES = [route for route in all_routes() if route.media == JSON]
 
