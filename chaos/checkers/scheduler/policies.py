@@ -267,7 +267,8 @@ class _Rollout:
         """Check a step taken at `now_s`. Return a description of the violation, or ""."""
         self._promoted = self._promoted or event.get("phase") == PROMOTED
         job, moved = event.text("job"), event.sequence("moved")
-        stopped = [f"{job}.{ordinal}" for ordinal in event.sequence("replaced")]
+        tied = moved if event.get("tied") else ()  # a drain stops these together, limited only by the disruption budget
+        stopped = [f"{job}.{ordinal}" for ordinal in event.sequence("replaced") if ordinal not in tied]
         running = allocations.running.get(job, {})
         canary, replicas = self._settings["canary"], self._settings["replicas"]
         self._replaced |= dict.fromkeys(

@@ -54,6 +54,24 @@ def test_drain_stops_and_names_all_tied_allocations(fields: dict[str, Any], why:
     assert world.state.job_state("default/db") == "running"
 
 
+@pytest.mark.parametrize("forgery", [{"tied": False}, {"moved": [0]}])
+def test_rollout_limits_exempt_only_the_tied_allocations_that_a_drain_stops(forgery: dict[str, Any]) -> None:
+    world = Told("a1")
+    world.submit(spec("db", replicas=3, **BY_NAME))
+    settle(world)
+    world.submit(spec("db", replicas=3, env={"VERSION": "2"}, **BY_NAME))
+    world.ends("default/db.0")
+    world.schedule()
+    world.runs("default/db.0")
+    world.cordon("a1", "draining")
+    settle(world)
+    step = next(event for event in world.events if event.k == "roll" and event.has("tied"))
+    assert (step.get("replaced"), step.get("moved")) == ([0, 1, 2], [0, 2])
+    assert world.finding("rollout-limits").ok is True
+    step.raw.update(forgery)
+    assert world.finding("rollout-limits").ok is False
+
+
 def test_allocation_that_must_run_beside_a_tied_one_is_tied() -> None:
     term = {"topologyKey": "skerry/node", "labelSelector": {"matchLabels": {"app": "db"}}}
     _, node = drained(db=VOLUME | {"labels": {"app": "db"}}, proxy={"affinity": {"podAffinity": {REQUIRED: [term]}}})
