@@ -348,7 +348,7 @@ async def _while_valid(issued: IssuedTokens, caller: Caller, access: Access) -> 
             ended = error
             deadline.reschedule(loop.time())
         else:
-            timer = loop.call_later(RECHECK_S, recheck)
+            timer = loop.call_later(RECHECK_S, recheck)  # noqa: F821  deleted only after the timer is cancelled
 
     timer = loop.call_later(RECHECK_S, recheck)
     try:
@@ -360,5 +360,6 @@ async def _while_valid(issued: IssuedTokens, caller: Caller, access: Access) -> 
         raise (TokenEnded(ended.message, hint=ended.hint) if access.audited else ended) from None
     finally:
         timer.cancel()
+        del recheck  # it refers to itself; see `cluster.runtime.collector`
     if not access.audited:
         issued.check(caller)  # the handler's read barrier may have brought a revocation

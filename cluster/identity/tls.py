@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import copy
 import ipaddress
 import ssl
 from collections.abc import Callable, Iterator
@@ -112,7 +113,7 @@ class _Connection(ssl.SSLObject):
 
     def do_handshake(self) -> None:
         if self._error is not None:
-            raise self._error
+            raise copy.copy(self._error)
         try:
             super().do_handshake()
         except (ssl.SSLWantReadError, ssl.SSLWantWriteError):
@@ -121,7 +122,7 @@ class _Connection(ssl.SSLObject):
             self.report(describe_tls_error(error))
             if not isinstance(error, ssl.SSLCertVerificationError):
                 raise
-            self._error = error
+            self._error = copy.copy(error)  # a raised error refers to `self` through its traceback
             raise ssl.SSLWantReadError from None
         try:
             self.verify(certificate_uri(self.getpeercert()))

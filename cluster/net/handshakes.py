@@ -76,14 +76,17 @@ class Handshakes(asyncio.Protocol):
                 connection.close()
                 return
             await self._pacer.wait()
-            with contextlib.suppress(OSError):  # the context has reported why
+            protocol = self._protocol()
+            try:
                 await asyncio.get_running_loop().connect_accepted_socket(
-                    self._protocol,
+                    lambda: protocol,
                     connection,
                     ssl=self._tls,
                     ssl_handshake_timeout=self._limits.header_timeout_s,
                     ssl_shutdown_timeout=self._shutdown_s,
                 )
+            except OSError:  # the context has reported why
+                protocol.connection_lost(None)  # aiohttp's protocol and its parser refer to each other until then
         finally:
             self._pending.pop(connection, None)
 

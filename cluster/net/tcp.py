@@ -39,6 +39,7 @@ from cluster.net.interfaces import (
     Response,
     UpgradeHandler,
 )
+from cluster.runtime.collector import drop_traceback
 from skerry.base.errors import ProtocolViolation
 
 BODY_STEP_BYTES = 1 << 20
@@ -206,6 +207,11 @@ class Connection(web.RequestHandler):
         """Keep the transport. aiohttp forgets it on closing, which never ends if the peer does not read."""
         super().connection_made(transport)
         self._own_transport = self.transport
+
+    def connection_lost(self, exc: BaseException | None) -> None:
+        """Release the transport with its TLS buffers, and the last body, which refers back to this connection."""
+        super().connection_lost(exc)
+        self._own_transport, self._last_body = None, aiohttp.EMPTY_PAYLOAD
 
     def data_received(self, data: bytes) -> None:
         """Parse received bytes, with two checks that aiohttp lacks."""
@@ -486,6 +492,8 @@ class SocketChannel:
             await self._ws.close(message=reason.encode()[:100])
         except (aiohttp.ClientError, OSError, RuntimeError):
             self._cut()
+        finally:
+            drop_traceback(self._ws.exception())
 
     def cut(self) -> None:
         """Abort the connection, discarding buffered data."""
@@ -690,8 +698,7 @@ def make_handler(sockets: Mapping[str, UpgradeHandler], api: Application | None 
 async def _finish(ws: web.WebSocketResponse) -> web.WebSocketResponse:
     """Close a WebSocket without leaving a reference cycle; see `cluster.runtime.collector`."""
     await ws.close()
-    if (error := ws.exception()) is not None:  # its traceback refers to `ws`, and to the frames of the handler
-        error.__traceback__ = error.__context__ = error.__cause__ = None
+    drop_traceback(ws.exception())
     return ws
 
 
@@ -699,7 +706,8 @@ async def _run_application(request: SocketRequest, api: Application) -> web.Stre
     """Run the application and return the aiohttp response. Abort the connection if a streamed response fails."""
     try:
         response = await api.respond(request)
-    except ConnectionError:
+    except ConnectionError as error:
+        drop_traceback(error)  # the request keeps the error, whose frames keep the request and the body read so far
         response = Response(500)
         request.abort()
     if request.response is None:

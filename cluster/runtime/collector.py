@@ -3,8 +3,11 @@
 A full collection scans every tracked object, which takes seconds with thousands of agent sessions. So objects that
 survive a collection are frozen in batches (`gc.freeze`), and no later collection scans them. Reference counting still
 frees frozen objects. Only objects that end up in an unreachable cycle stay, so code must not leave cycles behind when a
-connection ends. Python cannot unfreeze a part of the heap, so the only remedy for such a leak is a full scan. That is a
-last resort against running out of memory, far beyond the size of the largest cluster.
+connection ends. Python cannot unfreeze a part of the heap, so the only remedy for such a leak is a full scan.
+
+Some cycles cannot be avoided: asyncio, aiohttp and uvloop leave them when a dial or a future fails. A small heap is
+therefore scanned every hour. In a large heap, a scan would outlast an election timeout, so it is a last resort against
+running out of memory, far beyond the size of the largest cluster.
 
 Collections are as rare as short pauses allow, because most objects are then freed before anything has scanned them.
 
@@ -39,6 +42,9 @@ FULL_SCAN_BLOCKS_MIN: Final = 50_000_000
 
 That takes seconds. A replica with 500,000 allocations and thousands of reconnecting agents has reached a fifth of it.
 """
+SMALL_HEAP_BLOCKS_MAX: Final = 1_000_000
+SMALL_HEAP_SCAN_INTERVAL_S: Final = 3600.0
+"""A replica of a small cluster has about 460,000 blocks, and scans them in 50 to 90 ms."""
 STEPS_PER_HEAP_CHECK: Final = 100
 """Counting the blocks visits every arena of the heap."""
 _OLDEST_GENERATION: Final = 2
@@ -48,6 +54,12 @@ def tune_gc() -> None:
     """Exclude all existing objects from garbage collection, and collect less often."""
     gc.freeze()
     gc.set_threshold(FIRST_GENERATION, 10, 10)
+
+
+def drop_traceback(error: BaseException | None) -> None:
+    """Detach a handled exception from its frames, which form a cycle if any of their variables leads back to it."""
+    if error is not None:
+        error.__traceback__ = error.__context__ = error.__cause__ = None
 
 
 class Collector:
@@ -66,6 +78,7 @@ class Collector:
         self.pauses = Durations()
         self.interval_s = INTERVAL_S_MIN
         self._steps = 0
+        self._since_full_scan_s = 0.0
         self._blocks_max = FULL_SCAN_BLOCKS_MIN
         self._started_s = self._started_cpu_s = 0.0
         self._scan_s = 0.0
@@ -89,10 +102,18 @@ class Collector:
         growth = PAUSE_S / max(took_s, PAUSE_S / 2)
         self.interval_s = min(max(self.interval_s * growth, INTERVAL_S_MIN), INTERVAL_S_MAX)
         self._steps += 1
-        if self._steps % STEPS_PER_HEAP_CHECK == 0 and sys.getallocatedblocks() > self._blocks_max:
+        self._since_full_scan_s += self.interval_s
+        if self._steps % STEPS_PER_HEAP_CHECK == 0 and self._is_full_scan_due():
+            self._since_full_scan_s = 0.0
             gc.unfreeze()
             gc.collect()
             self._blocks_max = max(FULL_SCAN_BLOCKS_MIN, 2 * sys.getallocatedblocks())
+
+    def _is_full_scan_due(self) -> bool:
+        blocks = sys.getallocatedblocks()
+        if blocks <= SMALL_HEAP_BLOCKS_MAX:
+            return self._since_full_scan_s >= SMALL_HEAP_SCAN_INTERVAL_S
+        return blocks > self._blocks_max
 
     def on_collection(self, phase: str, info: dict[str, int]) -> None:
         """Measure a collection, and freeze the survivors if there are many. This is a `gc.callbacks` function.

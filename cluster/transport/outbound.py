@@ -613,6 +613,7 @@ class PeerLink:
         for task in session.tasks:
             if task is not current:
                 task.cancel()
+        session.tasks.clear()  # a cancelled task keeps its frames, which refer to the session
         self._hang_up(session.channel)
 
     def _hang_up(self, channel: Channel) -> None:

@@ -12,6 +12,7 @@ from collections.abc import Callable, Coroutine, Sequence
 from typing import Any
 
 from cluster.runtime.clock import Wakeup
+from cluster.runtime.collector import drop_traceback
 from cluster.telemetry.log import Logger
 from raft.core.events import Role, RoleChanged
 from scheduler.errors import JobError
@@ -56,7 +57,7 @@ class LeaderLoop:
         while True:
             await self._won.wait()
             self._lost.clear()
-            leading = asyncio.ensure_future(self._lead())
+            leading = asyncio.ensure_future(_run_for_term(self._lead))
             lost = asyncio.ensure_future(self._lost.wait())
             try:
                 await asyncio.wait({leading, lost}, return_when=asyncio.FIRST_COMPLETED)
@@ -71,7 +72,7 @@ class LeaderLoop:
         await self._catch_up()
         async with asyncio.TaskGroup() as group:
             for task in self._tasks:
-                group.create_task(task())
+                group.create_task(_run_for_term(task))
 
     async def _catch_up(self) -> None:
         """Wait until all entries committed before this term are applied locally."""
@@ -82,6 +83,15 @@ class LeaderLoop:
                 await asyncio.sleep(RETRY_S)
             else:
                 return
+
+
+async def _run_for_term(task: LeaderTask) -> None:
+    """Run a task, and free its variables when it is cancelled. Python 3.11's `TaskGroup` keeps them in a cycle."""
+    try:
+        await task()
+    except asyncio.CancelledError as error:
+        drop_traceback(error)
+        raise
 
 
 class Controller(ABC):

@@ -15,6 +15,8 @@ from cluster.runtime.collector import (
     FULL_SCAN_BLOCKS_MIN,
     INTERVAL_S_MAX,
     INTERVAL_S_MIN,
+    SMALL_HEAP_BLOCKS_MAX,
+    SMALL_HEAP_SCAN_INTERVAL_S,
     STEPS_PER_HEAP_CHECK,
     Collector,
 )
@@ -72,7 +74,7 @@ def test_old_garbage_is_collected_instead_of_frozen() -> None:
     assert alive() is None
 
 
-def test_frozen_garbage_is_freed_only_once_the_heap_is_huge(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_frozen_garbage_is_freed_as_soon_as_the_heap_is_huge(monkeypatch: pytest.MonkeyPatch) -> None:
     collector, cycle, kept = counting_collector(), Cycle(), [[] for _ in range(UNFROZEN_MAX + 1)]
     alive = weakref.ref(cycle)
     collector.step()
@@ -80,6 +82,25 @@ def test_frozen_garbage_is_freed_only_once_the_heap_is_huge(monkeypatch: pytest.
     for blocks, is_freed in ((FULL_SCAN_BLOCKS_MIN, False), (FULL_SCAN_BLOCKS_MIN + 1, True)):
         monkeypatch.setattr("sys.getallocatedblocks", lambda blocks=blocks: blocks)
         for _ in range(STEPS_PER_HEAP_CHECK):
+            collector.step()
+        assert (alive() is None) == is_freed
+
+
+@pytest.mark.parametrize(("blocks", "is_freed"), [(SMALL_HEAP_BLOCKS_MAX, True), (SMALL_HEAP_BLOCKS_MAX + 1, False)])
+def test_frozen_garbage_is_freed_hourly_in_a_small_heap(
+    monkeypatch: pytest.MonkeyPatch, blocks: int, is_freed: bool
+) -> None:
+    monkeypatch.setattr("sys.getallocatedblocks", lambda: blocks)
+    collector = counting_collector()
+    for _ in range(2):
+        cycle = Cycle()
+        alive = weakref.ref(cycle)
+        gc.freeze()
+        del cycle
+        for _ in range(int(SMALL_HEAP_SCAN_INTERVAL_S / INTERVAL_S_MAX) - STEPS_PER_HEAP_CHECK):
+            collector.step()
+        assert alive() is not None
+        for _ in range(2 * STEPS_PER_HEAP_CHECK):
             collector.step()
         assert (alive() is None) == is_freed
 
