@@ -23,6 +23,7 @@ from scheduler.engine.profiles import BUILT_IN, profile_name
 from scheduler.engine.rules.domain_counts import DomainFilter
 from scheduler.engine.rules.resources import Amounts
 from scheduler.engine.rules.selectors import Int64s, Mask
+from scheduler.engine.rules.topology_spread import hard, selects
 from scheduler.engine.score_table import ScoreTable
 from scheduler.engine.selection import NodePicker
 from scheduler.engine.usage import total_capacity
@@ -408,11 +409,11 @@ class SchedulingCycle:
             movable and self._repacker.can_repack(request),
             self.table.view.node_count <= _SMALL_CLUSTER_NODES,
         )
-        excluded, with_network = self._state.excluded_nodes(job), self._with_network(job)
-        movable = movable and not with_network
+        excluded, open_nodes = self._state.excluded_nodes(job), self._open_nodes(job)
+        movable = movable and not open_nodes
         for key, ordinal in self._unplaced(job):
             if picker is None:
-                picker = NodePicker(self.table, job.id, request, with_network, self._withheld)
+                picker = NodePicker(self.table, job.id, request, open_nodes, self._withheld)
                 self.budget -= picker.setup_cost
             penalties = self._state.store.failures.penalties(job, ordinal)
             movable = movable and not penalties  # repacking ignores penalties
@@ -420,7 +421,7 @@ class SchedulingCycle:
             self.budget -= picker.cost
             victims = None
             if slot is None:
-                preempted = self._preempt(job, request, within=[*with_network, *gang.excluding(self.table, excluded)])
+                preempted = self._preempt(job, request, within=[*open_nodes, *gang.excluding(self.table, excluded)])
                 if preempted is None:
                     self._mark_unschedulable(job, request)
                     if movable:
@@ -436,17 +437,43 @@ class SchedulingCycle:
                 self._repacker.placed[key] = entry
             self._add(key, entry, victims, spares)
             if self._addresses.is_exhausted(job, slot):
-                picker, with_network, movable = None, self._with_network(job), False
+                picker, open_nodes, movable = None, self._open_nodes(job), False
             limit -= 1
             if limit == 0 or self.budget <= 0:
                 return
 
-    def _with_network(self, job: JobRecord) -> list[DomainFilter]:
-        """Return filters that reject the nodes with too few addresses or host ports. Normally there are none."""
-        return gang.excluding(self.table, self._without_network(job))
+    def _open_nodes(self, job: JobRecord) -> list[DomainFilter]:
+        """Return filters that reject the `_closed_nodes`. Normally there are none."""
+        return gang.excluding(self.table, self._closed_nodes(job))
 
-    def _without_network(self, job: JobRecord) -> list[int]:
-        return [*self._addresses.exhausted(job), *self._without_ports(job)]
+    def _closed_nodes(self, job: JobRecord) -> list[int]:
+        """Return the nodes that have too few addresses or host ports for the job, or are held for a spread."""
+        return [*self._addresses.exhausted(job), *self._without_ports(job), *self._held_for_spread(job)]
+
+    def _held_for_spread(self, job: JobRecord) -> list[int]:
+        """Return the nodes on which the job would count against a nominated, higher priority's spread constraint.
+
+        Unlike anti-affinity, spread does not repel the workloads that it counts. The first victims to exit would return
+        to the domain before the last has left, and be preempted again for ever.
+        """
+        held: list[int] = []
+        for holder, slots in self._nominated_with_spread:
+            if holder.namespace != job.namespace or holder.spec.priority <= job.spec.priority:
+                continue
+            for constraint in hard(holder.spec.rules.spread):
+                if selects(constraint, self._request_for(job).incoming.labels):
+                    domain_of = filters.node_metadata(self.table.view).topology.domains(constraint.topology_key)
+                    held += np.flatnonzero(np.isin(domain_of, domain_of[slots])).tolist()
+        return held
+
+    @cached_property
+    def _nominated_with_spread(self) -> list[tuple[JobRecord, list[int]]]:
+        """The jobs with spread constraints that wait for victims, and their nominated nodes."""
+        store, slots = self._state.store, dict[int, list[int]]()
+        for job, hold in store.holds.nominations() if store.jobs.with_workload_rules else ():
+            if hold.kind is HoldKind.NOMINATION and job.spec.rules.spread:
+                slots.setdefault(job.number, []).append(hold.slot)
+        return [(store.jobs.by_number[number], nominated) for number, nominated in slots.items()]
 
     def _without_ports(self, job: JobRecord) -> list[int]:
         return self._state.store.dynamic_ports.exhausted(job.namespace, job.free_ports_needed)
@@ -457,7 +484,7 @@ class SchedulingCycle:
         # Ruling out nodes in one step keeps those that are full from using up the budget of every cycle.
         priority = PRIORITY_LOWEST if job.spec.preemption == "Never" else job.spec.priority
         usable = within_reach(self._state, self.table, priority, request).copy()
-        usable[self._without_network(job)] = False
+        usable[self._closed_nodes(job)] = False
         any_usable = usable.any()
         for key, ordinal in self._unplaced(job):
             if not any_usable or (job.is_system and not usable[job.system_slots[ordinal]]):
@@ -554,7 +581,7 @@ class SchedulingCycle:
     ) -> bool:
         """Place these allocations on nodes that pass `within`. Place none and return False unless all fit."""
         addresses = addresses.copy()
-        addresses[self._without_ports(job)] = 0
+        addresses[[*self._without_ports(job), *self._held_for_spread(job)]] = 0
         domains, cache, picker = within, self.table.cache, None
         found, victims = list[InFlightPlacement](), list[Victims]()
         stopping, slot, freed_for = dict(self._stopping), None, 0
@@ -690,7 +717,7 @@ class SchedulingCycle:
         """Return whether only freed capacity can help the job, whatever happens to affinity and spread."""
         if request.ports or self.table.needs_hardware(request) or self._state.store.failures.repeated(job):
             return False
-        if job.is_pinned or self._without_network(job):
+        if job.is_pinned or self._closed_nodes(job):
             return False
         return not self.table.has_workload_rules(request) or lacks_capacity(
             self._state, self.table, job.spec.priority, request

@@ -390,7 +390,8 @@ def check_rollouts_end(state: FSM) -> str:
             continue
         rows = [row for row in record.newest[: record.wanted].tolist() if row != NONE]
         is_down = record.admitted < record.replicas or any(
-            store.attempts.effective_state(row) is not AllocationState.RUNNING for row in rows
+            store.attempts.effective_state(row) is not AllocationState.RUNNING or _has_lost_container(state, row)
+            for row in rows
         )
         waits = record.spec.update.canary or len(record.pending) or record.status.awaited or is_down
         if not waits and not _has_failed_attempt(state, record):
@@ -655,6 +656,15 @@ def _job_of(key: AttemptKey) -> str:
 
 def _file_of(key: AttemptKey, files: JobFiles) -> Mapping[str, Any] | None:
     return files.get(plan_name(_job_of(key)))
+
+
+def _has_lost_container(state: FSM, row: int) -> bool:
+    """Return whether a container has failed under `restartPolicy: Never`, which keeps its pod unready for good."""
+    store = state.store
+    exits = [each.last_exit for each in store.attempts.containers.get(row, ()) if each.state == "exited"]
+    return store.job_of(row).spec.restart_policy == "Never" and any(
+        each is not None and each.code != 0 for each in exits
+    )
 
 
 def _has_failed_attempt(state: FSM, record: JobRecord) -> bool:

@@ -65,7 +65,7 @@ def spread_filters(
         if counter is None:
             counter = workloads.get_counter(_query("hard", each, namespace), domain_of, counted)
         sums = workloads.sums(counter)
-        limit = _min_count(each, sums, counter.present) + each.max_skew - int(_selects(each, labels))
+        limit = _min_count(each, sums, counter.present) + each.max_skew - int(selects(each, labels))
         passes = sums <= limit
         passes[-1] = False
         found.append(DomainFilter(domain_of, passes, counter, limit))
@@ -143,7 +143,8 @@ def _eligible(constraint: SpreadConstraint, nodes: SpreadNodes) -> Mask:
     return counted
 
 
-def _selects(constraint: SpreadConstraint, labels: Mapping[str, str]) -> bool:
+def selects(constraint: SpreadConstraint, labels: Mapping[str, str]) -> bool:
+    """Return whether the constraint counts a workload of its namespace that has these labels."""
     selector = constraint.label_selector
     return selector is not None and matches(selector.requirements(), labels)
 
@@ -157,6 +158,6 @@ def _query(kind: str, constraint: SpreadConstraint, namespace: str) -> CountQuer
     return CountQuery(
         _query_name(kind, constraint, namespace),
         constraint,
-        lambda group: int(group.namespace == namespace and _selects(constraint, group.labels)),
+        lambda group: int(group.namespace == namespace and selects(constraint, group.labels)),
         [namespace_key(namespace) if label is None else label],
     )

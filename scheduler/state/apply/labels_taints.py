@@ -67,6 +67,7 @@ def _stop(store: StateStore, slot: int, rows: list[int], index: int) -> list[str
     for row in rows:
         if out_of_service and not store.attempts.fence[row]:
             store.attempts.fence[row] = 1  # it ended when its machine was switched off
+            store.jobs.touch(store.job_of(row))
         store.update_pending(store.job_of(row), store.attempts.ordinal[row])
     return evicted
 

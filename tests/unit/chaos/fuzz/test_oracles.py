@@ -20,7 +20,9 @@ from scheduler.model.catalog import Catalog, CatalogUpdate, Endpoint, Service
 from scheduler.model.network import ClusterNetwork
 from scheduler.model.types import (
     OUT_OF_SERVICE,
+    ContainerStatus,
     CronSchedule,
+    Exit,
     Gpus,
     PlacementRules,
     Taint,
@@ -99,6 +101,26 @@ def test_rollout_that_waits_for_nothing_must_end():
     world.schedule()
     world.runs("default/web.0")
     assert convergence.check_rollouts_end(world.state) == "the rollout of default/web has not ended"
+
+
+@pytest.mark.parametrize(
+    ("policy", "code", "may_wait"), [("Never", 1, True), ("Never", 0, False), ("Always", 1, False)]
+)
+def test_rollout_may_wait_for_a_failed_container_that_is_never_restarted(policy, code, may_wait):
+    world = World("a1")
+    common = {"rules": PlacementRules(labels=tuple(LABELS.items())), "update": UpdatePolicy(unavailable_max=1)}
+    world.submit(job(restart_policy=policy, **common))
+    world.schedule()
+    world.runs("default/web.0")
+    world.submit(job(restart_policy=policy, env={"V": "2"}, **common))
+    world.ends("default/web.0", STOPPED)
+    world.schedule()
+    world.report("default/web.0", "running", ready=False)
+    store = world.state.store
+    row = store.find("default/web.0", world.formatted("default/web.0").epoch)
+    ended = Exit(code, None, "exited", True)
+    store.attempts.containers[row] = (ContainerStatus("other", "exited", False, 0, 0, 0, 0, ended),)
+    assert (convergence.check_rollouts_end(world.state) == "") == may_wait
 
 
 def test_required_node_affinity_and_real_time_exclude_nodes():

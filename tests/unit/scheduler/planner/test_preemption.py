@@ -12,7 +12,15 @@ from hypothesis import strategies as st
 from scheduler.explain.placement import explain
 from scheduler.fsm import FSM
 from scheduler.model.commands import Placement, Plan, SetNodeLabels, encode
-from scheduler.model.types import Gpus, LabelSelector, PlacementRules, PodAffinityRules, PodAffinityTerm, UpdatePolicy
+from scheduler.model.types import (
+    Gpus,
+    LabelSelector,
+    PlacementRules,
+    PodAffinityRules,
+    PodAffinityTerm,
+    SpreadConstraint,
+    UpdatePolicy,
+)
 from scheduler.planner.planner import Planner, make_plan
 from scheduler.planner.preemption import JOB_LABEL
 from tests.support.budget import examples
@@ -163,6 +171,36 @@ def test_two_jobs_do_not_preempt_each_others_affinity_targets() -> None:
     world.ends(*stopping(world), STOPPED)
     world.schedule()
     assert world.state_of(made.allocation) == "placed"
+
+
+@pytest.mark.parametrize("is_gang", [False, True])
+@pytest.mark.parametrize("has_neighbour", [False, True])
+def test_victims_of_a_spread_constraint_return_only_after_the_preemptor(is_gang: bool, has_neighbour: bool) -> None:
+    """Nothing repels them, so they would fill the domain and be preempted again, for ever."""
+    world, labels = World("a1"), (("tier", "web"),)
+    planner = Planner(world.state)
+
+    def schedule() -> None:
+        while placements := planner.plan(world.now_ms).placements:
+            assert world.plan(*placements).refused == ()
+
+    world.apply(SetNodeLabels("a1", {"zone": "x"}, (), world.now_ms))
+    for name in ("low", "other"):
+        world.submit(job(name, gang=is_gang, rules=PlacementRules(labels=labels)))
+    schedule()
+    if has_neighbour:
+        world.register("a2")
+        world.apply(SetNodeLabels("a2", {"zone": "x"}, (), world.now_ms))
+    spread = SpreadConstraint("zone", label_selector=LabelSelector(dict(labels)), min_domains=2)
+    world.submit(job("high", priority=9, rules=PlacementRules(labels=labels, spread=(spread,))))
+    schedule()
+    world.ends("default/low.0", STOPPED)
+    world.submit(job("unrelated"))
+    schedule()
+    assert world.state_of("default/unrelated.0") == "placed"
+    world.ends("default/other.0", STOPPED)
+    schedule()
+    assert [world.state_of(f"default/{name}.0") for name in ("high", "low", "other")] == ["placed"] * 3
 
 
 def test_equal_priority_cannot_be_preempted() -> None:

@@ -19,7 +19,7 @@ from scheduler.fsm import FSM
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.model import commands
 from scheduler.model.proportions import scaled
-from scheduler.model.types import ContainerStatus, Exit
+from scheduler.model.types import OUT_OF_SERVICE, ContainerStatus, Exit, Taint, TaintEffect
 from scheduler.state.apply import progress
 from scheduler.state.apply.deployment import REVISIONS_KEPT, rollout_due
 from tests.support.scheduler_world import BAD, LOST, NODE_FAULT, OK, OOM, STOPPED, World
@@ -372,6 +372,18 @@ def test_recreate_waits_for_a_surplus_attempt_on_a_lost_node_only_with_keep(poli
     assert cluster.start() == running
     cluster.register(node)
     cluster.end(LOST, 1)
+    assert cluster.start() == [0]
+
+
+def test_recreate_stops_waiting_for_a_lost_node_that_is_out_of_service() -> None:
+    cluster = Cluster(replicas=2, on_disconnect="keep", **RECREATE | APART)
+    cluster.start()
+    cluster.change(env={"VERSION": "2"}, replicas=1)
+    cluster.end(STOPPED, 0)
+    cluster.lose(node := cluster.formatted(f"{JOB}.1").node)
+    assert cluster.start() == []
+    taint = Taint(OUT_OF_SERVICE, "", TaintEffect.NO_EXECUTE)
+    cluster.apply(commands.SetNodeTaints(node, (taint,), (), cluster.now_ms))
     assert cluster.start() == [0]
 
 
