@@ -55,6 +55,7 @@ from cluster.config.loader import LoadedConfig
 from cluster.errors import ConfigError
 from cluster.identity.certificates import Credentials
 from cluster.identity.principal import Role
+from cluster.runtime.collector import collect_regularly
 from cluster.runtime.host import Host, SystemHost
 from cluster.telemetry import span_export
 from cluster.telemetry.trace import Tracer, lease_sample
@@ -561,6 +562,7 @@ async def run_agent(loaded: LoadedConfig) -> int:
     loop = asyncio.get_running_loop()
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, stop.set)
+    collect_regularly()
     try:
         return await _run(settings_from(loaded), stop)
     except ConfigError as error:

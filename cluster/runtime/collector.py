@@ -47,6 +47,7 @@ SMALL_HEAP_SCAN_INTERVAL_S: Final = 3600.0
 """A replica of a small cluster has about 460,000 blocks, and scans them in 50 to 90 ms."""
 STEPS_PER_HEAP_CHECK: Final = 100
 """Counting the blocks visits every arena of the heap."""
+REGULAR_INTERVAL_S: Final = 10.0
 _OLDEST_GENERATION: Final = 2
 
 
@@ -54,6 +55,22 @@ def tune_gc() -> None:
     """Exclude all existing objects from garbage collection, and collect less often."""
     gc.freeze()
     gc.set_threshold(FIRST_GENERATION, 10, 10)
+
+
+def collect_regularly(interval_s: float = REGULAR_INTERVAL_S) -> None:
+    """Collect all objects that are created from now on at an interval, for as long as the running event loop runs.
+
+    This suits a process with few objects. Python collects old ones only once their number has grown by a quarter,
+    however much memory they hold, so the buffers of ended connections pile up.
+    """
+    loop = asyncio.get_running_loop()
+
+    def collect() -> None:
+        gc.collect()
+        loop.call_later(interval_s, collect)
+
+    gc.freeze()
+    collect()
 
 
 def drop_traceback(error: BaseException | None) -> None:

@@ -19,6 +19,7 @@ from cluster.runtime.collector import (
     SMALL_HEAP_SCAN_INTERVAL_S,
     STEPS_PER_HEAP_CHECK,
     Collector,
+    collect_regularly,
 )
 
 UNFROZEN_MAX = 20_000
@@ -145,3 +146,16 @@ async def test_collections_run_on_a_timer_and_are_measured() -> None:
         while alive() is not None:  # noqa: ASYNC110
             await asyncio.sleep(0.02)
     assert collector.pauses.longest_s(time.time()) > 0
+
+
+async def test_regular_collections_free_old_garbage() -> None:
+    gc.disable()
+    collect_regularly(0.01)
+    for _ in range(2):
+        cycle = Cycle()
+        alive = weakref.ref(cycle)
+        gc.collect()  # moves it to the oldest generation
+        del cycle
+        async with asyncio.timeout(30):
+            while alive() is not None:  # noqa: ASYNC110
+                await asyncio.sleep(0.02)
