@@ -44,7 +44,7 @@ That takes seconds. A replica with 500,000 allocations and thousands of reconnec
 """
 SMALL_HEAP_BLOCKS_MAX: Final = 1_000_000
 SMALL_HEAP_SCAN_INTERVAL_S: Final = 3600.0
-"""A replica of a small cluster has about 460,000 blocks, and scans them in 50 to 90 ms."""
+"""A replica of a small cluster has about 460,000 blocks, and scans them in 50 to 115 ms."""
 STEPS_PER_HEAP_CHECK: Final = 100
 """Counting the blocks visits every arena of the heap."""
 REGULAR_INTERVAL_S: Final = 10.0

@@ -176,7 +176,7 @@ def test_two_jobs_do_not_preempt_each_others_affinity_targets() -> None:
 @pytest.mark.parametrize("is_gang", [False, True])
 @pytest.mark.parametrize("has_neighbour", [False, True])
 def test_victims_of_a_spread_constraint_return_only_after_the_preemptor(is_gang: bool, has_neighbour: bool) -> None:
-    """Nothing repels them, so they would fill the domain and be preempted again, for ever."""
+    """Victims that returned earlier would fill the domain again, and be preempted in a loop."""
     world, labels = World("a1"), (("tier", "web"),)
     planner = Planner(world.state)
 
