@@ -11,6 +11,7 @@ This is a pure state machine: methods take an input and return an ordered tuple 
    restored cluster) gets every report again, because it may have lost committed ones.
 7. A provisional attempt, which `agents.provisional` admits, is *undecided* until a set lists it. It is not unknown
    meanwhile. Its epoch is not ordered with any other.
+8. The exit of a provisional attempt is reported again for every set that lists the attempt.
 """
 
 from __future__ import annotations
@@ -230,7 +231,6 @@ class Reconciler:
         earlier = self._assignments if self._partial and version == self._seen else {}
         live = self.live()
         known = {key: item for key in live if (item := self.assignment(key))}
-        unlisted_exits = [key for key in self._retained if is_provisional(key[1]) and not self._is_listed(key)]
         self._seen, self._partial = version, desired.more
         self._assignments = {**earlier, **{(item.allocation, item.epoch): item for item in desired.assignments}}
         self._unlisted = {key: item for key, item in known.items() if key not in self._assignments}
@@ -241,10 +241,27 @@ class Reconciler:
         decided = [key for key in self._undecided if self._is_listed(key)]
         for key in decided:
             del self._undecided[key]
-        reports = [Report(self._records[key]) for key in (*decided, *desired.unsure) if self._is_reportable(key)]
-        # An agent that lost its journal reports a provisional exit at once. Before the merge, that has no effect.
-        reports += [Report(self._retained[key]) for key in unlisted_exits if self._is_listed(key)]
-        return (*resent, *reports, *self._resume_initializing(), *self.plan())
+        reports = {key: self._records[key] for key in (*decided, *desired.unsure) if self._is_reportable(key)}
+        reports |= self._listed_provisional_exits()
+        return (*resent, *map(Report, reports.values()), *self._resume_initializing(), *self.plan())
+
+    def _listed_provisional_exits(self) -> dict[Key, AllocationStatus]:
+        """Return the exits of the provisional attempts that the set still lists (rule 8).
+
+        An agent that lost its journal reports such an exit at once. If that is committed before the merge, it has no
+        effect, and the merge adopts the attempt as running. The agent cannot tell which came first: it may miss the
+        sets in between, and a set may overtake the report's acknowledgement.
+        """
+        exits = {}
+        for key in (*self._assignments, *self._stops):
+            if not is_provisional(key[1]):
+                continue
+            record = self.record(key)
+            if record is not None and record.state == EXITED:
+                exits[key] = record
+            elif key in self._exit_committed:  # its record is no longer retained
+                exits[key] = self.exit_report(key, ExitReason.LOST, NOT_FOUND)
+        return exits
 
     def _is_listed(self, key: Key) -> bool:
         return key in self._assignments or key in self._stops

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -425,12 +426,28 @@ def test_adopted_init_containers_are_resumed_reported_or_forgotten() -> None:
     assert StartWorkload(assignment(orphan[0], 15)) in reconciler.never_started(*orphan)
 
 
-def test_provisional_exit_that_was_committed_before_the_merge_is_reported_again() -> None:
+@pytest.mark.parametrize("is_assigned", [True, False])
+@pytest.mark.parametrize("was_stopped_as_unknown", [True, False])
+@pytest.mark.parametrize("report_is", ["unacknowledged", "retained", "forgotten"])
+def test_provisional_exit_that_was_committed_before_the_merge_is_reported_again(
+    report_is: str, was_stopped_as_unknown: bool, is_assigned: bool
+) -> None:
     epoch = 1 << 52
     assert is_provisional(epoch)
-    for merged in (desired(30, assignment(epoch=epoch)), desired(30, stops=(stop(epoch=epoch),))):
-        reconciler, report = Reconciler(), exited(epoch=epoch)
-        reconciler.adopt([report], 2)
-        reconciler.committed([report], 20)
-        assert reconciler.apply_desired(merged) == (Report(report),)
-        assert reconciler.apply_desired(merged) == ()
+    reconciler = Reconciler(retained_max=0 if report_is == "forgotten" else 1)
+    report, stops = exited(epoch=epoch), (stop(epoch=epoch),)
+    reconciler.adopt([running(epoch=epoch)], 1)
+    if was_stopped_as_unknown:
+        reconciler.apply_desired(desired(20, stops=stops))
+    reconciler.observe(report)
+    if report_is != "unacknowledged":
+        reconciler.committed([report], 25)
+
+    merged = desired(30, assignment(epoch=epoch)) if is_assigned else desired(30, stops=stops)
+    actions = reconciler.apply_desired(merged)
+
+    [repeated] = reports(actions)
+    assert (repeated.epoch, repeated.state, started(actions)) == (epoch, EXITED, [])
+    assert repeated == report or report_is == "forgotten"
+    reconciler.committed([repeated], 35)
+    assert reconciler.apply_desired(desired(35)) == ()
