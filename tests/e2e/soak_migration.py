@@ -15,6 +15,7 @@ from scheduler.model.responses.migrations import MigrationSummary
 from skerry.client.sync import SyncClient
 from skerry.lab.dev.control import DevControl
 from tests.e2e.test_migration import cluster_with_counter, served
+from tests.support.cgroups import find_cgroups
 from tests.support.isolated_cluster import IsolatedCluster
 from tests.support.polling import until
 
@@ -48,7 +49,7 @@ def sandboxes(trees: list[Path]) -> int:
 @pytest.mark.parametrize("fault", ["kill", "partition"])
 @pytest.mark.parametrize("step", STEPS)
 def test_fault_never_leaves_two_running_copies(cluster: IsolatedCluster, step: str, fault: str, role: str) -> None:
-    trees, counts, done = list(Path("/sys/fs/cgroup").glob(f"**/skerry-{cluster.name}-a?")), set(), threading.Event()
+    trees, counts, done = find_cgroups(f"skerry-{cluster.name}-a?"), set(), threading.Event()
 
     def watch() -> None:
         while not done.wait(0.03):

@@ -9,6 +9,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
+from tests.support.cgroups import find_cgroups
 from tests.support.traces.emits import file_mismatches
 
 EXAMPLES = Path(__file__).resolve().parents[2] / "examples"
@@ -54,7 +55,4 @@ class Cluster:
 
     def cgroups(self) -> list[str]:
         """Cgroup directories that carry the cluster's name."""
-        found = subprocess.run(
-            ["find", "/sys/fs/cgroup", "-type", "d", "-name", f"*{self.name}*"], capture_output=True, text=True
-        )
-        return found.stdout.split()
+        return [str(path) for path in find_cgroups(f"*{self.name}*")]

@@ -15,6 +15,7 @@ from scheduler.model.agent_protocol import Assignment, StopOrder
 from scheduler.model.task import ExecAction, Lifecycle, LifecycleHandler, Probe, Task
 from scheduler.model.types import Capacity, Limits, Workload
 from tests.support.agent_process import AgentProcess
+from tests.support.cgroups import find_cgroups
 from tests.support.fakes.replica import FakeReplica
 
 pytestmark = pytest.mark.root
@@ -63,7 +64,7 @@ async def order(replica: FakeReplica, *assignments: Assignment) -> None:
 
 def trees(cluster: str) -> list[Path]:
     """Control groups of the node a1 of this cluster."""
-    return list(Path("/sys/fs/cgroup").glob(f"**/skerry-{cluster}-a1"))
+    return find_cgroups(f"skerry-{cluster}-a1")
 
 
 def alive(pid: int) -> bool:

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from benchmarks.scale.report import describe
 from benchmarks.scale.runs import Options, run_bench
+from benchmarks.submit.nodes import HEARTBEAT_S
 
 
 async def test_small_cluster_finishes_a_job_update_a_load_and_a_leader_kill() -> None:
-    options = Options(seconds=0.5, hold_seconds=1, rate=200, owners_rate=200, per_node=2, copies=8)
+    # Placements need no read round. A phase is sure to have one only if the nodes renew their leases during it.
+    options = Options(seconds=2 * HEARTBEAT_S, hold_seconds=1, rate=200, owners_rate=200, per_node=2, copies=8)
     phases = await run_bench([4], ["big-job", "mixed", "fill", "restart", "kill"], options, None, lambda _: None)
     found = {phase["phase"]: phase for phase in phases}
     # A busy machine can cause an election, which fails the verdict of big-job.
@@ -18,7 +20,7 @@ async def test_small_cluster_finishes_a_job_update_a_load_and_a_leader_kill() ->
     assert found["filled idle"]["allocations"] == 8
     assert found["filled offered"]["placements"] > found["filled offered"]["unplaced"] == 0
     for count in ("log_entries", "append_rounds", "read_rounds", "log_writes", "socket_writes", "task_switches"):
-        assert found["filled offered"][f"{count}_per_placement"] > 0
+        assert found["filled offered"][f"{count}_per_placement"] > 0, count
     assert all(
         found["filled offered"][f"{name}_ms"] > 0 for name in ("commit_mean", "acknowledged_p50", "assigned_p99")
     )

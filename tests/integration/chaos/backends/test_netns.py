@@ -20,6 +20,7 @@ from chaos.backends.netns.namespaces import SUBNET, check_requirements
 from chaos.errors import FaultUnsupported, NetnsUnavailable
 from chaos.faults.links import LinkFault
 from chaos.trace.reader import read_trace
+from tests.support.cgroups import find_cgroups
 from tests.support.dev_cluster import Cluster
 from tests.support.faults.live_networks import NamespacedNetwork, namespaced_network
 from tests.support.faults.network_effects import is_cut
@@ -234,4 +235,4 @@ def test_a_killed_harness_leaves_nothing_behind(tmp_path: Path) -> None:
     finally:
         for descriptor in held:
             os.close(descriptor)
-    assert output_of("find", "/sys/fs/cgroup", "-type", "d", "-name", f"*{info['cluster']}*") == ""
+    assert find_cgroups(f"*{info['cluster']}*") == []
