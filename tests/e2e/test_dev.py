@@ -106,6 +106,17 @@ def test_logs_are_rotated_while_their_processes_run(tmp_path):
         assert "\0" not in log.read_text()
 
 
+def test_trace_limit_applies_to_the_chaos_proxy(tmp_path):
+    cluster = Cluster(tmp_path / "c")
+    cluster.start("--replicas", "3", "--agents", "0", "--set", "trace.roll_bytes=4096")
+    try:
+        for _ in range(3):
+            cluster.json("chaos", "inject", "isolate", "--target", "replica:n3", "--for", "200ms")
+        until(lambda: any(cluster.directory.glob("trace/proxy-*.1.jsonl")), "the proxy starts a second trace file")
+    finally:
+        cluster.json("dev", "stop")
+
+
 def test_acknowledged_writes_survive_sigkill_of_all_processes(tmp_path):
     cluster = Cluster(tmp_path / "c")
     facts = cluster.start("--replicas", "3", "--agents", "1")

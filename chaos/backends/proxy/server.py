@@ -29,7 +29,7 @@ from chaos.backends.proxy.toxics import STREAMS, BadRequest, parse_address
 from chaos.errors import ProxyConfigInvalid
 from cluster.runtime.clock import SystemClock
 from cluster.runtime.rng import SystemRng
-from cluster.telemetry.trace import file_tracer, new_incarnation
+from cluster.telemetry.trace import ROLL_BYTES_DEFAULT, file_tracer, new_incarnation
 
 VERSION = "2.12.0+skerry"
 BODY_BYTES_MAX = 1 << 20
@@ -246,12 +246,14 @@ class ProxyConfig(Struct, frozen=True, kw_only=True):
         listen: ``host:port`` of the API.
         proxies: JSON or TOML file with a list of ``{name, listen, upstream}`` (in TOML, ``[[proxies]]``).
         trace: Directory for the trace.
+        trace_roll_bytes: Size at which trace files rotate.
         token: Bearer token required from API clients. May be None only on a loopback address.
     """
 
     listen: str = "127.0.0.1:8474"
     proxies: Path | None = None
     trace: Path | None = None
+    trace_roll_bytes: int = ROLL_BYTES_DEFAULT
     seed: int = 0
     token: str | None = None
     node: str = "proxy"
@@ -291,6 +293,7 @@ async def run_proxy(config: ProxyConfig, *, stop: asyncio.Event | None = None) -
         config.trace,
         SystemClock(),
         incarnation=incarnation,
+        roll_bytes=config.trace_roll_bytes,
         meta={"backend": "proxy", "seed": config.seed},
     )
     registry = Registry(tracer, seed=config.seed, run_id=incarnation)

@@ -13,6 +13,7 @@ import click
 
 from chaos.backends.proxy.server import ProxyConfig, main_proxy
 from cluster.telemetry.log import configure
+from cluster.telemetry.trace import FILES_MAX, ROLL_BYTES_DEFAULT
 from skerry.cli.admin.daemons import die_with, die_with_option, raise_open_file_limit
 from skerry.cli.common import check_listener
 
@@ -27,6 +28,13 @@ TOKEN_LENGTH_MAX = 4096
 @click.option(
     "--trace", "trace_directory", type=click.Path(path_type=Path, file_okay=False), help="Directory for the trace."
 )
+@click.option(
+    "--trace-roll-bytes",
+    type=click.IntRange(1 << 12, 1 << 34),
+    default=ROLL_BYTES_DEFAULT,
+    show_default=True,
+    help=f"Size at which trace files rotate; {FILES_MAX} are kept.",
+)
 @click.option("--seed", type=int, default=0, show_default=True, help="Random seed for jitter and toxicity.")
 @click.option(
     "--token", envvar="TOXIPROXY_AUTH_TOKEN", help="Bearer token required by the API.  [env: TOXIPROXY_AUTH_TOKEN]"
@@ -40,6 +48,7 @@ def proxy(
     listen: str,
     proxies: Path | None,
     trace_directory: Path | None,
+    trace_roll_bytes: int,
     seed: int,
     token: str | None,
     token_file: TextIO | None,
@@ -63,4 +72,7 @@ def proxy(
     die_with(parent_pid)
     configure()
     raise_open_file_limit()
-    return main_proxy(ProxyConfig(listen=listen, proxies=proxies, trace=trace_directory, seed=seed, token=token))
+    config = ProxyConfig(
+        listen=listen, proxies=proxies, trace=trace_directory, trace_roll_bytes=trace_roll_bytes, seed=seed, token=token
+    )
+    return main_proxy(config)

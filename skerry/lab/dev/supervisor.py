@@ -44,6 +44,8 @@ AGENT_GRACE_S = 15.0
 GRACE_S = 5.0
 SERVER_GRACE_S = 15.0
 SERVER_RESTART_S = 1.0
+OWN_SETTINGS = ("log.rotate_bytes", "trace.roll_bytes", "agent.open_firewall")
+"""The settings that also apply to the supervisor or the chaos proxy, which have no configuration file."""
 ROTATE_INTERVAL_S = 1.0
 GATEWAY_CREDENTIAL = "gateway-token"
 
@@ -147,6 +149,7 @@ class Supervisor:
         self._directory = directory
         self._layout = layout
         self._settings = settings
+        self._config = load(None, {}, {key: settings.get(key) for key in OWN_SETTINGS}).config
         self._on_progress = on_progress
         self._breaks = breaks or {}
         self._network = PrivateNetwork(layout.addresses) if layout.addresses else None
@@ -171,6 +174,8 @@ class Supervisor:
                 str(self._directory / "chaos-token"),
                 "--trace",
                 str(self._directory / "trace"),
+                "--trace-roll-bytes",
+                str(self._config.trace.roll_bytes),
                 *common,
             ]
         else:
@@ -231,11 +236,9 @@ class Supervisor:
             os.close(lock)
 
     async def _rotate_logs_until_stopped(self) -> None:
-        key = "log.rotate_bytes"
-        bytes_max = load(None, {}, {key: self._settings.get(key)}).config.log.rotate_bytes
         while not self._stopping.is_set():
             for file in (*self._directory.glob("logs/*.log"), supervisor_log(self._directory)):
-                rotate_log(file, bytes_max)
+                rotate_log(file, self._config.log.rotate_bytes)
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self._stopping.wait(), ROTATE_INTERVAL_S)
 
@@ -316,8 +319,7 @@ class Supervisor:
             dict.fromkeys(each for each in reasons if re.search("bridge|forward|firewall|workload network", each))
         )
         if self._nodes:
-            key = "agent.open_firewall"
-            open_it = load(None, {}, {key: self._settings.get(key)}).config.agent.open_firewall
+            open_it = self._config.agent.open_firewall
             self._warnings += filter(None, [await self._nodes.check_firewall(open_it=open_it)])
 
     async def _wait_for_chaos_api(self) -> None:
