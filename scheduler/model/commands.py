@@ -60,13 +60,15 @@ from scheduler.model.types import (
 from scheduler.model.volumes import Entries
 from skerry.base.decoding import DECODE_ERRORS
 
-VERSION = 5
+VERSION = 6
 """The newest command version that this build supports."""
-RULES = 1
+RULES = 6
 """The newest version that changed the behaviour of an existing command.
 
 The leader stamps it on every entry once all replicas support it. Entries with a lower version keep the old behaviour.
 """
+VERSION_0_2 = 6
+"""The command version of everything that release 0.2.0 added or changed."""
 OVERLAP_VERSION = 5
 """The command version that introduced overlapping runs, `CronSchedule.suspend` and `Workload.naming`."""
 ON_DELETE_VERSION = 5

@@ -119,7 +119,7 @@ class StateStore:
         self.moves = MoveQueue(self.migrations)
         self.shards = ShardTable()
         self.command_version = 0
-        """The version of the command being applied. A future change of behaviour must branch on it."""
+        """The version of the command being applied. A change of behaviour must branch on it."""
         self.command_time_ms = 0
         """The Unix time of the command being applied, or 0 if it has none."""
         self.clients = SessionTable()
