@@ -41,6 +41,7 @@ from agents.network.manager import NodeNetwork
 from agents.provisional import ProvisionalSession, ProvisionalWork
 from agents.reconcile import Action, Reconciler
 from agents.reporter import Reporter
+from agents.restart_inputs import InputFiles, RestartInputs
 from agents.runner import AllocRunner
 from agents.sandboxer_client import SandboxClient, SandboxerGone, SandboxerOptions, SandboxerUnavailable
 from agents.secret_files import SecretFiles
@@ -89,6 +90,7 @@ LEAVING_TIMEOUT_S = 2.0
 FINAL_REPORTS_TIMEOUT_S = 3.0
 OVERLAY_KEPT_S = 15.0
 """How long after the quorum's return a fork's catalog may still fill gaps, which a merge normally closes sooner."""
+SESSION_CHECK_S = 0.1
 SANDBOXER_RETRY_S = 1.0
 SANDBOXER_RECONNECT_DELAY_S = 0.1
 """Delay before reconnecting, so that a crash-looping sandboxer does not make the agent spin."""
@@ -120,7 +122,10 @@ class Agent:
         run_action: actions.RunAction = actions.run_action,
         pulls: Operations | None = None,
         new_endpoint: Callable[[], Endpoint] = TlsEndpoint,
+        input_files: InputFiles | None = None,
     ) -> None:
+        self._inputs = RestartInputs(input_files)
+        self._next_confirmation = asyncio.Event()
         self._volumes = volumes
         self._local_volumes = local_volumes
         self._new_endpoint = new_endpoint
@@ -251,6 +256,8 @@ class Agent:
             new_endpoint=self._new_endpoint,
             memory_bytes=self._capacity.memory_bytes,
             pids=self._capacity.pids,
+            inputs=self._inputs,
+            reaches_quorum=self._reaches_quorum,
         )
         addresses = await runner.adopt()
         if self._network is not None:
@@ -288,6 +295,15 @@ class Agent:
     def _submit(self, actions: Iterable[Action]) -> None:
         if self._runner is not None:
             self._runner.submit(actions)
+
+    async def _reaches_quorum(self) -> bool:
+        """Wait for the next confirmed heartbeat. Return False if the session ends first, as it does without them."""
+        confirmation = self._next_confirmation
+        while self._dialer.connected and not confirmation.is_set():
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(SESSION_CHECK_S):
+                    await confirmation.wait()
+        return confirmation.is_set()
 
     async def fetch_values(self, request: PinnedRequest) -> ValuesReply:
         """Ask a replica for an object or a digest. Only provisional attempts may ask a fork. Raises SessionLost."""
@@ -444,6 +460,8 @@ class Agent:
     def on_heartbeat_confirmed(self, message: HeartbeatConfirmed, sent_ns: int) -> None:
         """Renew the lease, counting from when the confirmed heartbeat was sent."""
         self._dialer.confirmed()
+        self._next_confirmation.set()
+        self._next_confirmation = asyncio.Event()
         quorum_s = (sent_ns - self._accepted_ns) / 1e9
         self._work.evict(quorum_s)
         if self._network is not None and quorum_s > OVERLAY_KEPT_S and not self._work.undecided():
@@ -479,6 +497,8 @@ class Agent:
             self._local_volumes.remove(desired.removed_volumes)
         if self._runner is not None:
             actions = self._reconciler.apply_desired(desired)
+            if desired.index == self._reconciler.known_index:
+                self._inputs.update(desired.assignments)
             self._work.note_decisions()
             self._runner.follow_migrations()
             self._runner.submit(actions)
@@ -626,6 +646,7 @@ async def _run(settings: AgentSettings, stop: asyncio.Event) -> int:
                     hooks=hooks,
                     volumes=volumes,
                     secret_files=secret_files,
+                    input_files=secret_files,
                     network=network,
                     cached_images=images.store.names,
                     pulls=images.store.pulls,

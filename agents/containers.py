@@ -35,7 +35,13 @@ class InitFailed(Exception):
         output = "see its logs, which may contain secrets" if confidential else _last_output(record)
         parts = (f"init container {split_name(record.allocation)[1]}", status, end.detail, output)
         super().__init__(": ".join(filter(None, parts)))
-        interrupted = end.reason in (ExitReason.STOPPED, ExitReason.LEASE, ExitReason.LOST, ExitReason.NODE_FAULT)
+        interrupted = end.reason in (
+            ExitReason.STOPPED,
+            ExitReason.LEASE,
+            ExitReason.LOST,
+            ExitReason.NODE_FAULT,
+            ExitReason.KILLED,
+        )
         self.reason = ExitReason(end.reason) if interrupted else ExitReason.START_FAILED
 
 

@@ -76,6 +76,10 @@ class Launch:
     """The values of the task's secrets and config maps, by (kind, name). An optional one that is missing is empty."""
     object_indexes: dict[tuple[Kind, str], int] = field(default_factory=dict)
     """The `ValuesReply.index` of each of `objects`."""
+    earlier_objects: dict[tuple[Kind, str], tuple[int, Values]] = field(default_factory=dict, repr=False)
+    """The (index, values) at the attempt's last start. They are used if no replica responds."""
+    image_ids: dict[str, str] = field(default_factory=dict)
+    """The cached image that each image name stands for in this attempt. A restart asks no registry about these."""
     downward: Callable[[EnvSource | DownwardFile], str] | None = None
     """Return the value of a `fieldRef` or `resourceFieldRef`."""
     registry_auth: bytes = field(default=b"", repr=False)

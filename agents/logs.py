@@ -24,7 +24,7 @@ from pathlib import Path
 from msgspec import Struct
 
 from agents.sandboxer import output_times
-from agents.sandboxer.output import STREAMS
+from agents.sandboxer.output import STREAMS, run_starts
 from agents.sandboxer.protocol import MAIN, OUTPUT_DIRECTORY, directory_name, join_name, split_name
 from scheduler.model.agent_protocol import LogLine, LogsReply, LogsRequest
 from scheduler.model.provisional import is_provisional
@@ -41,6 +41,7 @@ _ALLOCATION = re.compile(r"[a-z0-9-]{1,63}/[a-z0-9-]{1,63}\.[0-9]{1,9}(/[a-z0-9-
 """An allocation, or one of its containers."""
 _CURSOR = re.compile(r"[0-9]{1,20}(\.[0-9]{1,20}){4}")
 
+WHOLE_FILE = range(1 << 62)
 CHUNK_BYTES = 256 << 10
 """Maximum bytes read per stream and request, to keep a response well below the frame limit."""
 
@@ -156,7 +157,7 @@ class LogService:
             if found is None and not live:
                 return LogsReply(request.id, (), request.cursor, True, "no-logs")
             text = encode_cursor(found.cursor) if found else request.cursor
-            ended = found is not None and found.exhausted and not live
+            ended = found is not None and found.exhausted and (not live or request.run is not None)
             if ended or (found is not None and found.lines) or loop.time() >= deadline:
                 current = found is None or found.exhausted
                 return LogsReply(request.id, found.lines if found else (), text, ended, "", current)
@@ -218,12 +219,14 @@ class LogFiles:
         lines: list[LogLine] = []
         positions: list[StreamPosition] = []
         exhausted = True
-        for stream, position in zip(STREAMS, cursor.positions, strict=True):
+        final = final or request.run is not None
+        spans = _spans_of(directory, request.run)
+        for stream, position, span in zip(STREAMS, cursor.positions, spans, strict=True):
             line_budget = lines_max - len(lines)
             if stream == STREAMS[0] and lines_max > 1 and self._has_unread(directory, STREAMS[1], cursor.positions[1]):
                 line_budget = lines_max - lines_max // 2
             new_lines, position, at_end = _read_stream(
-                directory, stream, position, line_budget, final=final, raw=request.raw
+                directory, stream, position, line_budget, final=final, raw=request.raw, span=span
             )
             lines.extend(new_lines)
             positions.append(position)
@@ -235,8 +238,24 @@ class LogFiles:
         return not at_end
 
 
+def _spans_of(directory: Path, run: int | None) -> list[range]:
+    """Return the offsets in each stream that one run wrote, or with None, that any run wrote."""
+    if run is None:
+        return [WHOLE_FILE] * len(STREAMS)
+    starts, ends_of_files = run_starts(str(directory)), [WHOLE_FILE.stop] * len(STREAMS)
+    # A sandboxer of 0.1.0 records no starts. Too much output is better than none.
+    return list(map(range, starts.get(run, [0] * len(STREAMS)), starts.get(run + 1, ends_of_files)))
+
+
 def _read_stream(
-    directory: Path, stream: str, position: StreamPosition, lines_max: int, *, final: bool, raw: bool = False
+    directory: Path,
+    stream: str,
+    position: StreamPosition,
+    lines_max: int,
+    *,
+    final: bool,
+    raw: bool = False,
+    span: range = WHOLE_FILE,
 ) -> tuple[list[LogLine], StreamPosition, bool]:
     """Return (lines from `position` on, new position, whether the end was reached)."""
     try:
@@ -248,8 +267,9 @@ def _read_stream(
         if not stat.S_ISREG(info.st_mode):
             return [], position, True
         requested = position.offset if position.inode == info.st_ino and position.offset <= info.st_size else 0
+        requested, size = max(requested, span.start), min(info.st_size, span.stop)
         offset = _next_data(fd, requested, info.st_size)
-        data = os.pread(fd, CHUNK_BYTES, offset)
+        data = os.pread(fd, max(0, min(CHUNK_BYTES, span.stop - offset)), offset)
         if data and (kept := _next_data(fd, offset, info.st_size)) > offset:  # trimmed meanwhile, so it read as zeros
             data, offset = data[kept - offset :], kept
     finally:
@@ -257,11 +277,11 @@ def _read_stream(
     if raw:
         end = offset + len(data)
         lines = [LogLine(info.st_ctime, stream, "", data, offset - requested)] if end > requested else []
-        return lines, StreamPosition(info.st_ino, end), end >= info.st_size
+        return lines, StreamPosition(info.st_ino, end), end >= size
     if offset > requested:
         cut = _partial_line_length(data)
         offset, data = offset + cut, data[cut:]
-    whole = offset + len(data) >= info.st_size
+    whole = offset + len(data) >= size
     pieces, consumed = split_lines(data, final=final and whole, lines_max=lines_max)
     at_end = whole and (consumed == len(data) or (lines_max > len(pieces) and not final))
     marks = _marks(directory / stream, [offset + piece.end for piece in pieces], info.st_ctime) if pieces else []

@@ -13,43 +13,34 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from functools import partial
-from typing import Any, Final
 
 import msgspec
-import structlog
 from msgspec.structs import replace
 
 from agents import pod_rules
 from agents.containers import ContainerRecords, InitFailed
 from agents.health.monitor import HealthMonitor
 from agents.health.probes import decode_checks
-from agents.hooks import NodeFault, PrestartFailed
 from agents.pod_rules import Member, Start
+from agents.restarts import SupervisedAttempt, start_container
 from agents.sandboxer import events
 from agents.sandboxer.protocol import join_name
 from agents.sandboxer.records import ExitFields
-from agents.sandboxer_client import SandboxClient, SandboxerRefused
+from agents.sandboxer_client import SandboxClient
 from cluster.runtime.clock import WallClock
 from scheduler.model.agent_protocol import Assignment, Key
-from scheduler.model.lifecycle import BACKOFF_MAX_MS
+from scheduler.model.lifecycle import is_node_fault
 from scheduler.model.secrets import sees_secrets
-from scheduler.model.task import Container
 from scheduler.model.types import Exit, ExitReason, RestartPolicy
-
-log = structlog.get_logger(__name__)
-
-RETRY_S: Final = 0.5
-REFUSALS_MAX: Final = 20
-"""How often in a row the sandboxer may reject a container's start, such as for a full disk, before the pod fails."""
-
-StartContainer = Callable[[Container, dict[str, Any]], Awaitable[object]]
-"""Run the hooks and start a container with further fields in its spec. Raises PrestartFailed or SandboxerRefused."""
 
 
 class PodSupervisor:
-    """Carry out `pod_rules` for one running pod. `progress` tells the user what the pod is waiting for."""
+    """Carry out `pod_rules` for one running pod. `progress` tells the user what the pod is waiting for.
+
+    `handed_back` is the container for which an earlier agent has begun to hand the pod back, if any.
+    """
 
     def __init__(
         self,
@@ -59,8 +50,9 @@ class PodSupervisor:
         *,
         tasks: asyncio.TaskGroup,
         clock: WallClock,
-        start: StartContainer,
+        attempt: SupervisedAttempt,
         progress: Callable[[str], None],
+        handed_back: str = "",
     ) -> None:
         self._assignment = assignment
         self._key = (assignment.allocation, assignment.epoch)
@@ -68,11 +60,12 @@ class PodSupervisor:
         self._records = records
         self._tasks = tasks
         self._clock = clock
-        self._start_container = start
+        self._attempt = attempt
         self._progress = progress
         self._starts: dict[str, tuple[int, asyncio.Task[None]]] = {}
         """The number and the task of each container's newest start."""
         self._start_failure: Exit | None = None
+        self._handed_back = handed_back
 
     async def run(self) -> Exit:
         """Start and restart the containers until the pod should end, and return its exit. Some may still be running."""
@@ -96,10 +89,14 @@ class PodSupervisor:
 
     async def report(self, outcome: ExitFields | None = None) -> list[Member]:
         """Store the pod's health and its final exit, if any, in the sandboxer. Return the containers."""
-        now_unix_ms = self._clock.wall_ns() // 1_000_000
-        members = pod_rules.members_of(self._assignment, self._records.of(self._key), now_unix_ms)
-        await self._client.set_health(*self._key, dataclasses.replace(pod_rules.pod_health(members), outcome=outcome))
+        members = self._members()
+        health = pod_rules.pod_health(members, self._handed_back if outcome else "")
+        await self._client.set_health(*self._key, dataclasses.replace(health, outcome=outcome))
         return members
+
+    def _members(self) -> list[Member]:
+        now_unix_ms = self._clock.wall_ns() // 1_000_000
+        return pod_rules.members_of(self._assignment, self._records.of(self._key), now_unix_ms)
 
     def _exit_of(self, member: Member) -> Exit:
         record = member.record
@@ -127,30 +124,21 @@ class PodSupervisor:
             "restarts": start.restarts,
             "history": msgspec.json.encode(member.history).decode(),
         }
-        delay_s, refusals = start.delay_ms / 1000, 0
-        while True:
-            await asyncio.sleep(delay_s)
-            try:
-                await self._start_container(member.container, fields)
-                return
-            except SandboxerRefused as error:
-                if error.reason == events.NOT_RUNNING:  # the pod is stopping
-                    return
-                delay_s, refusals = RETRY_S, refusals + 1
-                if not error.retry_may_help or refusals > REFUSALS_MAX:
-                    self._fail(member, f"{error.reason}: {error.message}", node_fault=error.retry_may_help)
-                    return
-            except PrestartFailed as error:
-                if isinstance(error, NodeFault) or not start.restarts:
-                    self._fail(member, str(error), node_fault=isinstance(error, NodeFault))
-                    return
-                # It has started before, so the cause may pass, and the other containers need not suffer meanwhile.
-                log.warning("cannot restart a container", allocation=allocation, container=member.name, why=str(error))
-                delay_s = BACKOFF_MAX_MS / 1000
 
-    def _fail(self, member: Member, why: str, *, node_fault: bool) -> None:
-        reason = ExitReason.NODE_FAULT if node_fault else ExitReason.START_FAILED
-        self._start_failure = Exit(None, None, reason, False, f"container {member.name}: {why}")
+        def hands_back() -> bool:
+            return pod_rules.hands_back(self._assignment, self._members(), member)
+
+        async def may_give_up(failure: Exit) -> bool:
+            # If it has started before, the cause may pass, and the other containers need not suffer meanwhile.
+            return not start.restarts or (is_node_fault(failure) and await self._attempt.is_replaceable())
+
+        await asyncio.sleep(start.delay_ms / 1000)
+        if hands_back() and await self._attempt.is_replaceable() and hands_back():  # another may have started meanwhile
+            self._handed_back, self._start_failure = member.name, self._exit_of(member)
+        elif failure := await start_container(partial(self._attempt.start, member.container, fields), may_give_up):
+            self._start_failure = replace(failure, detail=f"container {member.name}: {failure.detail}")
+        else:
+            return
         self._records.wake(self._key)
 
 

@@ -4,50 +4,38 @@ Everything follows from the sandboxer's records, so a restarted agent continues 
 
 1. Containers start in order. An init container holds back the next one until it has succeeded, a sidecar until it has
    passed its startup probe, and any other container until its `postStart` hook has finished.
-2. A sidecar is always restarted. The other containers follow the job's restart policy, with the cluster's backoff.
+2. Each container is restarted as `restart_rules` says.
 3. The pod ends when its regular containers have exited for good. It has failed if any of them has.
 4. The pod fails early if a container's first start fails, or if the failures exceed the job's `backoffLimit`. A restart
    that fails counts as a run that failed.
-5. A crash loop ends the pod if no regular container is running or has exited for good. The node may be the cause, and
-   only the cluster can try another one, where all containers run again.
+5. The pod is handed back only if no regular container is running or has exited for good, because all containers run
+   again on the next node.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Final
 
 import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
 from agents.health.monitor import health_of
+from agents.restart_rules import History, end_state, history_after, history_before, should_hand_back
 from agents.sandboxer import events
 from agents.sandboxer.protocol import MAIN
 from agents.sandboxer_client import WorkloadRecord
 from scheduler.model.agent_protocol import Assignment
 from scheduler.model.lifecycle import (
     CRASH_LOOP_EXITS,
-    STABLE_AFTER_MS,
-    TRANSITIONS,
     backoff_ms,
-    exit_event,
+    is_node_fault,
     should_restart,
 )
 from scheduler.model.task import Container, InitContainer, runs_to_completion
-from scheduler.model.types import AllocationState, ContainerStatus, Exit, ExitReason
+from scheduler.model.types import AllocationState, ContainerStatus, ExitReason, RestartPolicy
 
-_FATAL: Final = (ExitReason.NODE_FAULT, ExitReason.EVICTED)
-"""The exits that another run in this pod would not help with."""
-
-
-class History(Struct, frozen=True, omit_defaults=True):
-    """A container's finished runs. The sandboxer stores it with the next run."""
-
-    failures: int = 0
-    streak: int = 0
-    """How many runs in a row ended by themselves within `STABLE_AFTER_MS`."""
-    last_exit: Exit | None = None
+_START_FAILURES = (ExitReason.START_FAILED, ExitReason.NODE_FAULT)
 
 
 class Member(Struct, frozen=True):
@@ -107,22 +95,27 @@ def members_of(assignment: Assignment, records: Mapping[str, WorkloadRecord], no
     members = []
     for name, record_name, container in listed:
         record = records.get(record_name)
-        history = msgspec.json.decode(record.history, type=History) if record and record.history else History()
+        history = history_before(record) if record else History(streak=assignment.streak)
         ended, wants_restart = None, False
         if record is not None and record.exit is not None:
-            ended = TRANSITIONS[AllocationState.RUNNING, exit_event(record.exit)]
+            ended = end_state(record.exit)
             if isinstance(container, InitContainer):
                 wants_restart = not runs_to_completion(container)
             else:
                 wants_restart = should_restart(assignment.restart_policy, ended, 0, -1)
             if wants_restart:
-                counts = ended is AllocationState.FAILED and not isinstance(container, InitContainer)
-                has_run = record.exit.reason != ExitReason.START_FAILED  # otherwise it may have no start time
-                is_stable = has_run and now_unix_ms - record.started_unix_ms >= STABLE_AFTER_MS
-                streak = 1 if is_stable or record.exit.reason == ExitReason.KILLED else history.streak + 1
-                history = History(history.failures + counts, streak, replace(record.exit, detail=""))
+                is_sidecar = isinstance(container, InitContainer)
+                history = history_after(record, _ran_ms(record, now_unix_ms), is_sidecar=is_sidecar)
         members.append(Member(name, record_name, container, record, ended, wants_restart, history))
     return members
+
+
+def _ran_ms(record: WorkloadRecord, now_unix_ms: int) -> int:
+    """Return how long an exited container ran. Under a sandboxer of 0.1.0, assume that it has just exited."""
+    if record.ran_ms is not None:
+        return record.ran_ms
+    never_ran = record.exit is not None and record.exit.reason in _START_FAILURES
+    return 0 if never_ran else now_unix_ms - record.started_unix_ms
 
 
 def deciding_member(members: list[Member], retries: int) -> Member | None:
@@ -133,20 +126,33 @@ def deciding_member(members: list[Member], retries: int) -> Member | None:
         if member.record is None or member.record.exit is None:
             continue
         reason = member.record.exit.reason
-        if reason in _FATAL or (reason == ExitReason.START_FAILED and not member.record.restarts):
+        if reason == ExitReason.EVICTED or (reason in _START_FAILURES and not member.record.restarts):
             return member
         if runs_to_completion(member.container) and member.ended is not AllocationState.COMPLETE:
             return member
         if member.is_regular and member.ended is AllocationState.FAILED and is_over_limit:
             return member
-        # A sidecar that was needed only for a while must not end the pod between two runs of the main container.
-        others = (each.is_running or each.is_done if member.is_regular else each.has_begun for each in regular)
-        if member.wants_restart and member.history.streak >= CRASH_LOOP_EXITS and not any(others):
-            return member
     if all(each.is_done for each in regular):
         by_severity = (AllocationState.FAILED, AllocationState.LOST, AllocationState.STOPPED, AllocationState.COMPLETE)
         return next(each for state in by_severity for each in regular if each.ended is state)
     return None
+
+
+def hands_back(assignment: Assignment, members: list[Member], member: Member) -> bool:
+    """Return whether the pod should be handed back instead of restarting `member`."""
+    if member.record is None or not member.wants_restart:
+        return False
+    regular = [other for other in members if other.is_regular]
+    runs = member.record.restarts + 1
+    if not any(other.has_begun for other in regular):
+        # A pod that has not started sends no status, so only its end shows the user that a sidecar keeps exiting.
+        return min(member.history.streak, runs) >= CRASH_LOOP_EXITS
+    if is_node_fault(member.record.exit):
+        return assignment.restart_policy is not RestartPolicy.NEVER
+    # A sidecar that was needed only for a while must not end the pod between two runs of the main container.
+    if not member.is_regular or any(other.is_running or other.is_done for other in regular):
+        return False
+    return should_hand_back(assignment, member.history, runs)
 
 
 def starts_of(members: list[Member]) -> list[Start]:
@@ -188,14 +194,17 @@ def waiting_for(members: list[Member]) -> str:
     return failure or f"container {member.name} is starting"
 
 
-def pod_health(members: list[Member]) -> events.Health:
-    """Return the pod's health. It has `started` once every regular container has been started."""
+def pod_health(members: list[Member], handed_back: str = "") -> events.Health:
+    """Return the pod's health. It has `started` once every regular container has been started.
+
+    `handed_back` names the container for which the pod is handed back, if any.
+    """
     lasting = [each for each in members if not runs_to_completion(each.container)]
     started = all(each.has_begun for each in members if each.is_regular)
     needed = [each for each in lasting if each.ended is not AllocationState.COMPLETE or each.wants_restart]
     ready = started and any(each.is_regular for each in needed) and all(each.is_ready for each in needed)
     failure = next(filter(None, (_probe_failure(each) for each in lasting if not each.is_ready)), "")
-    statuses = msgspec.json.encode([_status(each) for each in lasting]).decode()
+    statuses = msgspec.json.encode([_status(member, handed_back) for member in lasting]).decode()
     return events.Health(started, ready, failure, containers=statuses)
 
 
@@ -204,17 +213,22 @@ def _probe_failure(member: Member) -> str:
     return failure and f"container {member.name}: {failure}"
 
 
-def _status(member: Member) -> ContainerStatus:
+def _status(member: Member, handed_back: str) -> ContainerStatus:
     record, history = member.record, member.history
+    last_exit = record.exit if record and record.exit else history.last_exit
     return ContainerStatus(
         name=member.name,
-        state="running" if member.is_running else "exited" if member.is_done else "waiting",
+        state="running"
+        if member.is_running
+        else "exited"
+        if member.is_done or member.name == handed_back
+        else "waiting",
         ready=member.is_ready,
         pid=record.pid if record and member.is_running else 0,
         restarts=record.restarts if record else 0,
         failures=history.failures,
         streak=history.streak if member.wants_restart else 0,
-        last_exit=replace(record.exit, detail="") if record and record.exit else history.last_exit,
+        last_exit=last_exit and replace(last_exit, detail=""),
     )
 
 

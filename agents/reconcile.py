@@ -4,7 +4,8 @@ This is a pure state machine: methods take an input and return an ordered tuple 
 
 1. A `Desired` older than the highest (generation, index) seen is ignored.
 2. Absence from the set never stops a workload. Only a `StopOrder` for that exact (allocation, epoch) does.
-3. An epoch runs at most once, however often or late its assignment is repeated.
+3. An epoch begins at most once, however often or late its assignment is repeated. Between two runs of its container,
+   an attempt counts as running.
 4. An allocation runs one attempt at a time. A newer epoch waits for the older one to exit.
 5. A running attempt that is in no set is reported as unknown, and left alone until the cluster responds.
 6. Attempts that the cluster lists as `unsure`, after it lost this node, are reported again. A newer generation (a
@@ -180,6 +181,11 @@ class Reconciler:
         """Return whether an attempt was told to stop."""
         return key in self._stops or key in self._local_stops or key in self._fenced
 
+    def may_restart(self, key: Key) -> bool:
+        """Return whether an attempt has begun, has not ended and was not told to stop."""
+        record = self._records.get(key)
+        return record is not None and record.state != EXITED and not self.is_stopping(key)
+
     def hold(self, key: Key, assignment: Assignment | None = None) -> None:
         """Add an undecided attempt. With an assignment, the next `plan` starts it unless it has started before."""
         self._undecided[key] = assignment
@@ -321,7 +327,13 @@ class Reconciler:
         self._fenced = {key: None for key in self._fenced if key not in self._stops and key not in self._local_stops}
         actions: list[Action] = []
         for status in sorted(records, key=lambda record: record.sequence):
-            actions.extend(self._observe(_keep_known_exit(status, before.get((status.allocation, status.epoch)))))
+            key = (status.allocation, status.epoch)
+            seen = before.get(key) or self._retained.get(key)
+            if seen is not None and seen.state == EXITED and any(c.state == "waiting" for c in status.containers):
+                # The last sandboxer ended it but did not get to journal that. The cluster may have replaced it.
+                actions += [StopWorkload(*key), *self._observe(structs.replace(seen, sequence=status.sequence))]
+            else:
+                actions.extend(self._observe(_keep_known_exit(status, before.get(key))))
         for key, status in before.items():
             if key not in self._records:
                 gone = status if status.state == EXITED else self.exit_report(key, ExitReason.LOST, NOT_FOUND, status)

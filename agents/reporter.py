@@ -20,6 +20,7 @@ from msgspec.structs import replace
 from scheduler.model import migration
 from scheduler.model.agent_protocol import Key, Status
 from scheduler.model.commands import AllocationStatus
+from scheduler.model.types import restarts_of
 
 REPORTS_MAX = 512
 """Maximum reports per status message. This keeps it far below the 1 MiB limit of a Raft command."""
@@ -31,11 +32,16 @@ DEFERRED_RESEND_S = 60.0
 """Only a safeguard, well above the heartbeat interval: the replica itself retries the commit of a deferred message."""
 
 
+def _supersedes(newer: AllocationStatus, older: AllocationStatus) -> bool:
+    is_same_attempt = (newer.allocation, newer.epoch) == (older.allocation, older.epoch)
+    return is_same_attempt and restarts_of(newer.containers) > restarts_of(older.containers) > 0
+
+
 class Reporter:
     """Queue status reports and send them in batches, with at most one status message in flight.
 
-    A message keeps its number and contents until it is committed or replaced. Reports are removed only by `committed`
-    and `sandboxer_changed`, so losing a session loses none.
+    A message keeps its number and contents until it is committed or replaced. Reports are removed only by `committed`,
+    `sandboxer_changed` and the report of a later restart, so losing a session loses none.
     """
 
     def __init__(self) -> None:
@@ -59,6 +65,8 @@ class Reporter:
 
     def add(self, status: AllocationStatus) -> None:
         """Append a report to the queue, unless it is already waiting there. Copies would delay newer reports."""
+        if status.containers:  # the counts are cumulative, and a node that is cut off would queue every restart
+            self._queue = deque(queued for queued in self._queue if not _supersedes(status, queued))
         if status not in self._queue:
             self._queue.append(status)
 

@@ -7,7 +7,7 @@ rejects the late start.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from operator import add
@@ -39,6 +39,9 @@ from agents.reconcile import (
     StopWorkload,
 )
 from agents.reporter import Reporter
+from agents.restart_inputs import RestartInputs
+from agents.restart_rules import DETAIL_CHARS_MAX, single_run_fields, single_status
+from agents.restarts import SupervisedAttempt, restart_single
 from agents.sandboxer import events
 from agents.sandboxer.protocol import join_name, split_name
 from agents.sandboxer.start_errors import is_node_error
@@ -72,7 +75,6 @@ JOURNAL_RETRY_TIMEOUT_S = 10.0
 """How long starts are retried while the sandboxer's journal is unwritable. After that they fail, so that the scheduler
 can place them elsewhere.
 """
-DETAIL_CHARS_MAX = 512
 RESTART_WAIT_S = 120.0
 """How long the `emptyDir` volumes of an exited attempt wait for its restart. The backoff is at most 30 s."""
 TRACED_RETRIES_MAX = 3
@@ -88,19 +90,25 @@ def to_status(record: WorkloadRecord) -> AllocationStatus:
     if exit_info is not None and len(exit_info.detail) > DETAIL_CHARS_MAX:
         exit_info = replace(exit_info, detail=exit_info.detail[:DETAIL_CHARS_MAX])
     health = health_of(record)
-    is_starting = record.is_pod and not health.started and exit_info is None
+    state, containers = _STATES[record.state], statuses_of(health)
+    if record.awaits_restart:
+        state, exit_info, containers = RUNNING, None, ()
+    elif record.is_pod and not health.started and exit_info is None:
+        state = STARTING
+    if not containers and (single := single_status(record)):
+        containers = (single,)
     return AllocationStatus(
         record.allocation,
         record.epoch,
         record.sequence,
-        STARTING if is_starting else _STATES[record.state],
+        state,
         record.pid,
         record.cgroup,
         exit_info,
         ready=health.ready and record.state == events.RUNNING,
         probe_failure=health.failure,
         address=record.address,
-        containers=statuses_of(health),
+        containers=containers,
     )
 
 
@@ -114,12 +122,17 @@ def _by_allocation(samples: Mapping[str, _Sample]) -> dict[str, _Sample]:
     return totals
 
 
+async def _no_quorum() -> bool:
+    return False
+
+
 class AllocRunner:
     """Drive one sandboxer connection until it ends.
 
     `emit` records a trace event. `on_report` is called after reports are queued. `withhold` sees every report first,
     and returns True to keep it from the quorum. `new_endpoint` is for the `Migrator`. `memory_bytes` and `pids` are
-    the node's capacity. With a `pids` of 0, no workload is evicted for its PIDs.
+    the node's capacity. With a `pids` of 0, no workload is evicted for its PIDs. `reaches_quorum` finds out whether a
+    quorum responds now.
     """
 
     def __init__(
@@ -140,7 +153,11 @@ class AllocRunner:
         new_endpoint: Callable[[], Endpoint] = TlsEndpoint,
         memory_bytes: int = 0,
         pids: int = 0,
+        inputs: RestartInputs | None = None,
+        reaches_quorum: Callable[[], Awaitable[bool]] = _no_quorum,
     ) -> None:
+        self._inputs = inputs or RestartInputs()
+        self._reaches_quorum = reaches_quorum
         self._pids = pids
         self._memory_bytes = memory_bytes
         self._start_pacer, self._event_pacer = Pacer(STEPS_PER_ITERATION), Pacer(STEPS_PER_ITERATION)
@@ -155,8 +172,8 @@ class AllocRunner:
         self._preparing: dict[Key, asyncio.Task[Any]] = {}
         """The start tasks that are still running hooks or init containers."""
         self._containers = ContainerRecords()
-        self._pods: dict[Key, asyncio.Task[None]] = {}
-        """The supervisor of each running pod."""
+        self._supervisors: dict[Key, tuple[int, asyncio.Task[None]]] = {}
+        """The restart count and the task of each running pod, and of each single container that awaits its restart."""
         self._initializing: dict[Key, Assignment] = {}
         self._restartable: dict[Key, float] = {}
         """The exited attempts that the cluster may restart in place, each with the loop time of its exit."""
@@ -186,6 +203,7 @@ class AllocRunner:
         listed = await self._client.list()
         records = [record for record in listed if not self._containers.observe(record)]
         self._adopted = listed
+        self._inputs.adopt((record.allocation, record.epoch) for record in records)
         for record in records:
             self._expect_restart(record)
             if record.state in ("running", "stopping"):
@@ -223,7 +241,7 @@ class AllocRunner:
                     if not split_name(record.allocation)[1]:
                         self._note_readiness(record)
                         self._migrator.observe(record)
-                        self._follow_pod(record)
+                        self._supervise(record)
                 self.follow_migrations()
                 self.submit(self._pending)
                 tasks.create_task(self._watch_events())
@@ -245,6 +263,8 @@ class AllocRunner:
         reported = False
         for action in actions:
             if isinstance(action, Report):
+                if action.status.state == EXITED:
+                    self._inputs.discard((action.status.allocation, action.status.epoch))
                 if not self._withhold(action.status):
                     self._reporter.add(action.status)
                 reported = True
@@ -317,6 +337,7 @@ class AllocRunner:
                     self._volumes.mark_initialized(assignment)
                 launch = await prepare()
                 launch.spec |= {"incoming": True} if incoming else {}
+                launch.spec |= {} if is_pod(task) else single_run_fields(assignment)
             finally:
                 self._preparing.pop(key, None)
                 self._progress.pop(key, None)
@@ -352,7 +373,9 @@ class AllocRunner:
         key = (record.allocation, record.epoch)
         assignment = self._reconciler.assignment(key)
         policy = RestartPolicy.ALWAYS if assignment is None else assignment.restart_policy
-        if self._volumes is None or record.exit is None or not keeps_its_place(record.exit, policy):
+        if record.exit is None or record.awaits_restart:
+            return
+        if self._volumes is None or not keeps_its_place(record.exit, policy):
             return
         ended = TRANSITIONS[AllocationState.RUNNING, exit_event(record.exit)]
         if should_restart(policy, ended, 1, -1 if assignment is None else assignment.retries):
@@ -360,6 +383,8 @@ class AllocRunner:
 
     async def _request_start(self, order: StartWorkload, launch: Launch) -> WorkloadRecord | None:
         """Start a prepared process. Return None if the agent is shutting down. Raises SandboxerRefused."""
+        if is_pod(order.assignment.workload.task) or order.assignment.restart_policy is not RestartPolicy.NEVER:
+            self._inputs.keep(launch, order.generation)
         async with self._start_slots:
             if not self.starts_allowed:
                 return None
@@ -400,34 +425,58 @@ class AllocRunner:
             raise InitFailed(record, confidential=sees_secrets(assignment.workload.task))
         return True
 
-    def _follow_pod(self, record: WorkloadRecord) -> None:
-        """Supervise a pod for as long as it runs. Call this for each adopted record, and then for each event."""
+    def _supervise(self, record: WorkloadRecord) -> None:
+        """Begin or end the task that restarts an attempt's containers. Call this for each adopted record and event."""
         key = (record.allocation, record.epoch)
-        if not record.is_pod or record.state != events.RUNNING:
-            self._leave_pod(key)
-        elif key not in self._pods and not self._reconciler.is_stopping(key) and self._tasks is not None:
-            self._pods[key] = self._tasks.create_task(self._run_pod(record, self._tasks))
+        is_needed = record.awaits_restart or (record.is_pod and record.state == events.RUNNING)
+        if is_needed and key in self._supervisors and self._supervisors[key][0] == record.restarts:
+            return
+        self._end_supervision(key)
+        if is_needed and self._reconciler.may_restart(key) and self._tasks is not None:
+            self._supervisors[key] = record.restarts, self._tasks.create_task(self._run_supervisor(record, self._tasks))
 
-    def _leave_pod(self, key: Key) -> None:
-        if supervisor := self._pods.pop(key, None):
-            supervisor.cancel()
+    def _end_supervision(self, key: Key) -> None:
+        if key in self._supervisors:
+            _, task = self._supervisors.pop(key)
+            task.cancel()
             self._progress.pop(key, None)
 
-    async def _run_pod(self, record: WorkloadRecord, tasks: asyncio.TaskGroup) -> None:
+    def _restart_order(self, key: Key) -> StartWorkload | None:
+        """Return the order under which an attempt's containers start, or None while its assignment is unknown."""
+        assignment, inputs = self._reconciler.assignment(key), self._inputs.get(key)
+        if inputs is None:
+            return None if assignment is None else self._reconciler.start_order(assignment)
+        return replace(self._reconciler.start_order(assignment or inputs.assignment), generation=inputs.generation)
+
+    async def _run_supervisor(self, record: WorkloadRecord, tasks: asyncio.TaskGroup) -> None:
         key = (record.allocation, record.epoch)
-        while (assignment := self._reconciler.assignment(key)) is None:  # noqa: ASYNC110 - only after an agent restart
+        while (first_order := self._restart_order(key)) is None:  # noqa: ASYNC110 - only after an agent restart
             await asyncio.sleep(RETRY_S)
-        if record.address and not health_of(record).started:  # see `_run_init`
-            self.submit([Report(AllocationStatus(*key, 0, STARTING, 0, "", None, address=record.address))])
+
+        def order() -> StartWorkload:
+            return self._restart_order(key) or first_order
 
         async def start(container: Container, fields: dict[str, Any]) -> None:
-            current = self._reconciler.assignment(key) or assignment
             if self._volumes is not None and isinstance(container, Task):
-                self._volumes.mark_initialized(current)
-            launch = await self._prepare(current, container, spans.NO_SPAN)
+                self._volumes.mark_initialized(order().assignment)
+            launch = await self._prepare(order().assignment, container, spans.NO_SPAN)
             launch.spec |= fields
-            await self._request_start(self._reconciler.start_order(current), launch)
+            await self._request_start(order(), launch)
 
+        async def is_replaceable() -> bool:
+            return self._reconciler.is_assigned(key) and await self._reaches_quorum()
+
+        attempt = SupervisedAttempt(lambda: order().assignment, start, is_replaceable)
+        with structlog.contextvars.bound_contextvars(allocation=record.allocation):
+            if record.is_pod:
+                await self._run_pod(record, attempt, tasks)
+            else:
+                await restart_single(record, attempt, self._client)
+
+    async def _run_pod(self, record: WorkloadRecord, attempt: SupervisedAttempt, tasks: asyncio.TaskGroup) -> None:
+        key, assignment = (record.allocation, record.epoch), attempt.assignment()
+        if record.address and not health_of(record).started:  # see `_run_init`
+            self.submit([Report(AllocationStatus(*key, 0, STARTING, 0, "", None, address=record.address))])
         supervised = assignment
         with suppress(NodeFault):  # the pod's start has already taken the volumes over, so this only asks
             if self._take_over(assignment):
@@ -441,7 +490,8 @@ class AllocRunner:
             self._containers,
             tasks=tasks,
             clock=self._clock,
-            start=start,
+            attempt=attempt,
+            handed_back=next((status.name for status in statuses_of(health_of(record)) if status.is_handed_back), ""),
             progress=partial(self._progress.__setitem__, key),
         )
         outcome = health_of(record).outcome  # an earlier agent may have decided it
@@ -460,6 +510,7 @@ class AllocRunner:
         launch = Launch.of(assignment, container)
         launch.progress = partial(self._progress.__setitem__, (assignment.allocation, assignment.epoch))
         launch.span = span
+        self._inputs.fill(launch)
         launch.drivers = self._client.hello.drivers
         launch.uid_base = self._client.hello.uid_base
         for hook in self._hooks:
@@ -530,7 +581,8 @@ class AllocRunner:
         self._retries.pop((allocation, epoch), None)
         if preparing := self._preparing.pop((allocation, epoch), None):
             preparing.cancel()
-        self._leave_pod((allocation, epoch))
+        self._end_supervision((allocation, epoch))
+        self._inputs.discard((allocation, epoch))
         assert self._tasks is not None, "actions run only while connected"
         await stop_containers((allocation, epoch), self._containers, self._health, self._tasks)
         await self._health.stop((allocation, epoch))
@@ -569,9 +621,9 @@ class AllocRunner:
                 self._metrics.oom_killed(split_name(event.record.allocation)[0])
             if not self._containers.observe(event.record):
                 self._note_readiness(event.record)
-                self._follow_pod(event.record)
                 self._expect_restart(event.record)
                 self.submit(self._reconciler.observe(to_status(event.record)))
+                self._supervise(event.record)
 
     def _note_readiness(self, record: WorkloadRecord) -> None:
         """Tell the metrics whether an attempt's usage shows demand. Saving or restoring it for a migration does not."""
@@ -628,7 +680,7 @@ class AllocRunner:
         limits = {
             (each.allocation, each.epoch): each.workload.limits.memory_bytes
             for each in assignments
-            if each.restarts_epoch and each.workload.limits.memory_bytes
+            if each.workload.limits.memory_bytes and (each.restarts_epoch or self._was_restarted(each))
         }
         exceeded = {}
         for key, files_bytes in (await volumes.in_memory(limits)).items():
@@ -638,6 +690,11 @@ class AllocRunner:
                 if files_bytes > room_bytes and (await volumes.in_memory([key])).get(key, 0) > room_bytes:
                     exceeded[key] = f"it exceeded its memory limit of {format_memory(limits[key])} with its volumes"
         return exceeded
+
+    def _was_restarted(self, assignment: Assignment) -> bool:
+        """Return whether the node has restarted an attempt's only container."""
+        status = self._reconciler.record((assignment.allocation, assignment.epoch))
+        return status is not None and bool(status.containers) and not is_pod(assignment.workload.task)
 
     async def _collect_for(self, hook: Hook) -> None:
         while True:

@@ -348,15 +348,22 @@ class WorkloadRecord(Struct, frozen=True):
     is_pod: bool = False
     """Whether it only holds the network of its containers, which have records of their own."""
     restarts: int = 0
-    """For a container of a pod, how many runs came before."""
+    """How many runs of the container came before."""
     history: str = ""
-    """The encoded `pod_rules.History` of those runs."""
+    """The encoded `restart_rules.History` of those runs."""
     paused: bool = False
     """Whether `SandboxClient.pause` has frozen it."""
+    awaits_restart: bool = False
+    """Whether the attempt goes on although its only container has exited. It keeps its `address` meanwhile."""
+    ran_ms: int | None = None
+    """After the exit, how long the run lasted. A sandboxer of 0.1.0 does not say."""
 
 
 class WorkloadEvent(Struct, frozen=True):
-    """A change to an attempt. `kind` is started, health, stopping, oom, exited or adopted."""
+    """A change to an attempt. `kind` is started, health, stopping, oom, exited, adopted or finished.
+
+    An attempt is *finished* when it ends while it awaits a restart.
+    """
 
     kind: str
     sequence: int

@@ -38,6 +38,8 @@ ENTRIES_MAX: Final = 2048
 """The files and directories of one attempt. A task can repeat a key under many paths, in many volumes."""
 DEPTH_MAX: Final = 32
 DATA_LINK: Final = "..data"
+INPUTS: Final = ".inputs"
+"""The file of `agents.restart_inputs`, beside the directories of an attempt's containers."""
 
 
 class _File(NamedTuple):
@@ -117,6 +119,24 @@ class SecretFiles:
             with contextlib.suppress(FileNotFoundError):  # the attempt has ended
                 status = (directory / DATA_LINK).stat()
                 _publish(directory, volume, launch, (status.st_uid, status.st_gid))
+
+    def read_inputs(self, key: Key) -> bytes | None:
+        """See `InputFiles.read_inputs`."""
+        paths = (root / directory_name(*key) / INPUTS for root in filter(_is_private, self._roots))
+        return next((path.read_bytes() for path in paths if path.exists()), None)
+
+    def write_inputs(self, key: Key, data: bytes | None) -> None:
+        """See `InputFiles.write_inputs`."""
+        for root in filter(_is_private, self._roots):  # first, so that a failed write leaves no outdated copy
+            (root / directory_name(*key) / INPUTS).unlink(missing_ok=True)
+        if data is None:
+            return
+        directory = self._root() / directory_name(*key)
+        usage = shutil.disk_usage(self._parent)
+        if usage.free - len(data) < usage.total // 2:
+            raise OSError(f"half of {self._parent} is in use, and the rest is kept for volumes")
+        directory.mkdir(exist_ok=True)
+        (directory / INPUTS).write_bytes(data)
 
     async def collect(self, live: frozenset[Key]) -> None:
         """See `Hook.collect`."""
@@ -221,6 +241,8 @@ def _check_size(volume: Volume, launch: Launch, attempt: Path, directory: Path) 
         if parent == str(directory):
             subdirectories.clear()
             continue
+        if parent == str(attempt):
+            names.clear()  # only `INPUTS`
         sizes = [each.st_size for each in (Path(parent, name).lstat() for name in names) if stat.S_ISREG(each.st_mode)]
         size_bytes += sum(sizes)
         entries += 1 + len(sizes)

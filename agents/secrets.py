@@ -97,7 +97,10 @@ class SecretsHook:
             async with self._slots:
                 reply = await self._fetch(ValuesRequest(assignment.allocation, assignment.epoch, kind, name))
         except SessionLost as error:
-            return f"cannot fetch {describe(kind, namespace, name)}: {error.message}"
+            reply = ValuesReply(0, error=error.message)
+        if reply.error and (earlier := launch.earlier_objects.get((kind, name))):
+            launch.object_indexes[kind, name], launch.objects[kind, name] = earlier
+            return ""
         if reply.error:
             return f"cannot fetch {describe(kind, namespace, name)}: {reply.error}"
         launch.objects[kind, name], launch.object_indexes[kind, name] = reply.values or {}, reply.index

@@ -34,7 +34,7 @@ from agents.faults.table import FaultTable
 from agents.network.addresses import AddressPool
 from agents.reconcile import RUNNING, Reconciler
 from agents.sandboxer import events
-from agents.sandboxer.protocol import split_name
+from agents.sandboxer.protocol import MAIN, join_name, split_name
 from cluster.errors import BadRequest, BodyTooLarge, ListenFailed, NotFound, TooManyRequests, Unauthorized
 from cluster.http.problems import problem_of, problem_response, refusal_response
 from cluster.net.interfaces import ListenLimits
@@ -106,19 +106,23 @@ class ChaosEndpoint:
     async def _allocations(self) -> NodeReport:
         newest: dict[str, LocalAllocation] = {}
         records = await self._table.sandboxer().list()
-        for record in sorted(records, key=lambda record: (record.state != events.EXITED, record.epoch)):
-            if split_name(record.allocation)[1]:
-                continue
-            found = LocalAllocation(record.allocation, record.epoch, record.attempt, record.address, "running")
+        by_key = {(record.allocation, record.epoch): record for record in records}
+        own = [record for record in records if not split_name(record.allocation)[1]]
+        for attempt in sorted(own, key=lambda record: (record.exit is None or record.awaits_restart, record.epoch)):
+            # Probes and clients run in a pod's main container, so its state is the allocation's.
+            main = by_key.get((join_name(attempt.allocation, MAIN), attempt.epoch), attempt)
+            record = main if attempt.exit is None else attempt
+            found = LocalAllocation(
+                attempt.allocation, attempt.epoch, attempt.attempt, attempt.address, "running", restarts=main.restarts
+            )
             if record.exit is not None:
                 state = "stopped" if record.exit.reason == events.STOPPED else "exited"
                 found = msgspec.structs.replace(found, state=state)
             elif record.paused or record.state == events.STARTING:
                 found = msgspec.structs.replace(found, state="paused" if record.paused else "starting")
-            newest[record.allocation] = found
-        known = {(record.allocation, record.epoch) for record in records}
+            newest[attempt.allocation] = found
         for each in self._reconciler.running():  # the sandboxer does not know attempts that are being prepared
-            if (each.allocation, each.epoch) not in known:
+            if (each.allocation, each.epoch) not in by_key:
                 # The other nodes must know the address before the first packet, or that packet escapes their faults.
                 address = self._addresses.address_of((each.allocation, each.epoch))
                 newest[each.allocation] = LocalAllocation(

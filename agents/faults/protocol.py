@@ -88,6 +88,8 @@ class LocalAllocation(Struct, frozen=True):
     attempt: int
     address: str
     state: Literal["starting", "running", "paused", "exited", "stopped"]
+    restarts: int = 0
+    """How often the node has restarted its main container within the attempt."""
 
 
 class NodeReport(Struct, frozen=True):

@@ -175,6 +175,8 @@ class FaultTable:
         count = len(processes(record.cgroup)) or 1  # without cgroups, only the main process is known
         kills = [entry for entry in holding if entry.fault.processes and entry.fault.processes.kind == "kill"]
         if kills:
+            if record.is_pod:  # only its containers are killed, so that the node can restart them without a replica
+                return
             await client.stop(*key, grace_s=0, reason=events.KILLED)
         else:
             left_s = max(entry.deadline_s for entry in holding) - time.monotonic()

@@ -75,15 +75,19 @@ class ImageHook:
         return Mount(str(source), wanted.mount_path, read_only=True)
 
     async def _pull(self, launch: Launch, name: str, policy: str | None) -> Image:
+        if image := self.store.get(launch.image_ids.get(name, "")):  # the attempt's lease has kept it
+            return image
         if packages := missing_packages():
             raise NodeFault(f"this node cannot pull images: install {' and '.join(packages)}")
         reference = parse_image(name)
         try:
             self._check_allowed(reference)
             with launch.span.child("pull image", {"image": name}):
-                return await self._acquire_pinned(launch, name, reference, policy)
+                image = await self._acquire_pinned(launch, name, reference, policy)
         except PullFailed as error:
             raise _pull_failure(name, reference, error) from None
+        launch.image_ids[name] = image.id
+        return image
 
     async def _acquire_pinned(self, launch: Launch, name: str, reference: ImageReference, policy: str | None) -> Image:
         """Get the image that the revision has pinned. If it has none yet, resolve the tag and offer the result."""

@@ -124,6 +124,10 @@ class ImageStore:
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         self._slots = asyncio.Semaphore(CONCURRENT_PULLS_MAX)
 
+    def get(self, image_id: str) -> Image | None:
+        """Return a cached image by its ID."""
+        return self._images.get(image_id)
+
     def rootfs(self, image: Image) -> Path:
         """Return the directory of an unpacked image."""
         return self._cache / image.id / ROOTFS

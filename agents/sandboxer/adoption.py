@@ -125,6 +125,8 @@ def meta_from_record(record: Record) -> AttemptMeta:
         pod=str(record.get("pod", "")),
         restarts=int(record.get("restarts", 0)),
         history=str(record.get("history", "")),
+        restart_on=tuple(record.get("restart_on", ())),
+        address=str(record.get("address", "")),
     )
 
 
@@ -182,6 +184,8 @@ def rebuild(
         if descriptors is not None:
             processes[meta.key] = descriptors
     for key, attempt in journal.attempts.items():
+        if attempt.exited is not None and attempt.boot != boot_id:  # a reboot ends every attempt
+            attempt.exited = {name: value for name, value in attempt.exited.items() if name != "awaits_restart"}
         if key not in seen:
             survivors.append(_from_journal(attempt, boot_id))
     state = RecoveredState(journal.floors, tuple(survivors), lease)
@@ -258,6 +262,7 @@ def _from_cgroup(
         stop_reason=stop_reason,
         started_ns=ticks * TICK_NS,
         health=None if entry is None else entry.health,
+        may_restart=True,
     )
     init_pid = init_pid if init_pidfd >= 0 else 0
     return survivor, AdoptedProcesses(name, pid, pidfd, init_pid, init_pidfd, identity.get("net"))
@@ -310,6 +315,8 @@ def _from_exit_record(meta: AttemptMeta, record: Record) -> RecoveredAttempt:
         int(record.get("o", 0)),
         str(ended.get("reason", "lost")),
         recorded=True,
+        may_restart=bool(record.get("awaits_restart")),
+        ran_ms=int(record.get("ran_ms", 0)),
     )
 
 

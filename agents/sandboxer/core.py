@@ -6,9 +6,10 @@
        │ stop / journal failed      │ failed           │ main exits      │ main exits,
        v                            v                  v                 v grace over: kill
     EXITED <────────────── cgroup empty ──────────── DRAINING <──────────┘
+       ├─restart─> PENDING
        └─forget─> gone
 
-1. A start needs an epoch above the allocation's *floor*. Starts and stops both raise the floor, so an attempt runs at
+1. A start needs an epoch above the allocation's *floor*. Starts and stops both raise the floor, so an attempt begins at
    most once, and never after its stop. A provisional epoch has a floor of its own, so it fences only itself.
    Old floors are merged into one that all allocations share, so that their number is bounded.
 2. Nothing is spawned until its intent record is durable. Stops and fences never wait for the disk.
@@ -21,6 +22,8 @@
 7. A container of a pod starts only while the pod runs, and is stopped with it. The pod's exit is announced after the
    exits of all its containers. The pod is thus their fence, and a container that has exited may be started again.
 8. A pod whose containers have finished reports their exit, also if it is lost before an agent has seen them finish.
+9. After an exit that its `restart_on` lists, an attempt with one container *awaits a restart*. Only then may it be
+   started again. A stop, the end of the lease that it needs and a reboot all make its exit final.
 """
 
 from __future__ import annotations
@@ -43,6 +46,8 @@ EXITED_MAX: Final = 4096
 """Maximum exited records kept if the agent never forgets them. The oldest are dropped first."""
 OWN_EXITS: Final = ("exited", "signaled", "oom", events.UNHEALTHY)
 """The exit reasons of a container that its pod's stop did not cause."""
+RUN_STOPS: Final = (events.UNHEALTHY, events.KILLED)
+"""The reasons for a stop that end only the current run, and not the attempt."""
 
 
 class AttemptState(Enum):
@@ -95,6 +100,17 @@ class Attempt:
     """Whether to drop it as soon as its exit is durable."""
     health: events.Health | None = None
     waiters: list[events.Caller] = field(default_factory=list)
+    may_restart: bool = True
+    """False once its current run is known to be its last."""
+    started_ns: int | None = None
+    ran_ms: int = 0
+    last_run: Attempt | None = None
+    """While a restart is pending, the record that it replaced. It comes back if the start is rolled back."""
+
+    @property
+    def awaits_restart(self) -> bool:
+        """Whether its container has exited, but the attempt goes on (rule 9)."""
+        return self.state is AttemptState.EXITED and self.may_restart
 
     @property
     def migration(self) -> str:
@@ -121,6 +137,8 @@ def client_record(attempt: Attempt) -> ClientRecord:
         "is_pod": meta.is_pod,
         "restarts": meta.restarts,
         "history": meta.history,
+        "awaits_restart": attempt.awaits_restart,
+        "ran_ms": attempt.ran_ms,
         "stop_reason": attempt.stop_reason,
         "health": _health_fields(attempt.health) if attempt.health else None,
         "exit": exit_fields(attempt) if attempt.state is AttemptState.EXITED else None,
@@ -147,9 +165,20 @@ def exit_reason(attempt: Attempt) -> str:
     return "signaled" if status.signal is not None else "exited"
 
 
+def is_restartable(attempt: Attempt) -> bool:
+    """Return whether the exit of an attempt's run is one that its `restart_on` lists."""
+    never_ran = bool(attempt.failure) and not attempt.meta.restarts
+    if never_ran or attempt.migration or attempt.stop_reason not in ("", *RUN_STOPS):
+        return False
+    if attempt.reason in ("lost", events.KILLED, events.NODE_FAULT):
+        return events.INTERRUPTION in attempt.meta.restart_on
+    succeeded = attempt.reason == "exited" and attempt.status is not None and attempt.status.code == 0
+    return (events.SUCCESS if succeeded else events.FAILURE) in attempt.meta.restart_on
+
+
 def exit_fields(attempt: Attempt) -> ExitFields:
     """Describe an attempt's exit, using the fields of the scheduler's `Exit`."""
-    if attempt.health is not None and attempt.health.outcome is not None:
+    if attempt.health is not None and attempt.health.outcome is not None and not attempt.awaits_restart:
         return attempt.health.outcome
     status = attempt.status or events.ExitStatus(None, None)
     failed = attempt.reason in (events.START_FAILED, events.NODE_FAULT)
@@ -195,6 +224,9 @@ def meta_to_record(meta: AttemptMeta) -> MetaRecord:
         record["is_pod"], record["awaited"], record["retries"] = True, list(meta.awaited), meta.retries
     if meta.pod:
         record["pod"], record["restarts"], record["history"] = meta.pod, meta.restarts, meta.history
+    if meta.restart_on:
+        record["restart_on"], record["address"] = list(meta.restart_on), meta.address
+        record["restarts"], record["history"] = meta.restarts, meta.history
     return record
 
 
@@ -258,7 +290,13 @@ class SandboxCore:
 
     def records(self) -> list[ClientRecord]:
         """Return the client record of every attempt. The runtime adds the cgroup and output paths."""
-        return [client_record(attempt) for attempt in (*self._released.values(), *self._attempts.values())]
+        # A pending restart may be rolled back without an event, so a new client must see the run before it.
+        return [client_record(attempt.last_run or attempt) for attempt in self._all()]
+
+    def kept_address(self, key: Key) -> str:
+        """Return the address of an attempt that is between two runs, or ""."""
+        attempt = self._find(key)
+        return attempt.meta.address if attempt is not None and attempt.may_restart else ""
 
     def live(self) -> list[Key]:
         """Return the attempts that have not exited."""
@@ -332,7 +370,7 @@ class SandboxCore:
             return []
         match event:
             case events.Spawned():
-                attempt.pid, attempt.unix_ms = event.pid, event.unix_ms
+                attempt.pid, attempt.unix_ms, attempt.started_ns = event.pid, event.unix_ms, now_ns
                 attempt.timeout_at_ns = _timeout_at_ns(attempt.meta, now_ns)
                 return []
             case events.Executed():
@@ -355,7 +393,7 @@ class SandboxCore:
     def _start(self, event: events.StartRequested, now_ns: int) -> list[events.Effect]:
         meta = event.spec.meta
         existing = self._find(meta.key)
-        if existing is not None and not (meta.pod and meta.restarts > existing.meta.restarts):
+        if existing is not None and meta.restarts <= existing.meta.restarts:
             return self._repeated_start(event, existing)
         rejection = self._check_start(event, now_ns)
         if rejection is not None:
@@ -366,7 +404,8 @@ class SandboxCore:
         self._attempts[meta.key] = attempt
         self._floors[scope] = max(self.floor(scope), meta.epoch)
         effects: list[events.Effect] = []
-        if self._released.pop(meta.key, None) is not None:  # its output stays, and the new run appends to it
+        attempt.last_run = self._released.pop(meta.key, None)
+        if attempt.last_run is not None:  # its output stays, and the new run appends to it
             effects.append(self._journal({"k": "forget", "a": meta.allocation, "e": meta.epoch}))
         effects.append(self._journal({"k": "intent", **meta_to_record(meta)}))
         if event.spec.incoming:
@@ -395,12 +434,16 @@ class SandboxCore:
             pod = self._attempts.get(meta.pod_key)
             if pod is None or not pod.meta.is_pod or pod.state is not AttemptState.RUNNING:
                 return events.Reject(caller, events.NOT_RUNNING, f"the pod {meta.pod} is not running", "", False)
-            if meta.key in self._attempts:
-                message = f"the last run of {meta.allocation} has not been cleaned up"
-                return events.Reject(caller, events.EPOCH_BUSY, message, "start after its exit", True)
+        elif meta.restarts:
+            last_run = self._find(meta.key)
+            if last_run is None or not last_run.may_restart or meta.epoch < self.floor(fence_scope(*meta.key)):
+                return events.Reject(caller, events.NOT_RUNNING, f"{meta.allocation} has ended", "", False)
         elif meta.epoch <= floor:
             message = f"epoch {meta.epoch} of {meta.allocation} is fenced by epoch {floor}"
             return events.Reject(caller, events.STALE_EPOCH, message, "fetch the current desired state", False)
+        if meta.key in self._attempts:
+            message = f"the last run of {meta.allocation} has not been cleaned up"
+            return events.Reject(caller, events.EPOCH_BUSY, message, "start after its exit", True)
         if any(
             a.meta.allocation == meta.allocation and a.state is not AttemptState.EXITED for a in self._attempts.values()
         ):
@@ -420,7 +463,7 @@ class SandboxCore:
         for attempt in self._attempts.values():
             if attempt.state is AttemptState.PENDING and attempt.intent_sequence <= self._durable_sequence:
                 assert attempt.spec is not None, "a pending attempt has its specification"
-                attempt.state = AttemptState.SPAWNED
+                attempt.state, attempt.last_run = AttemptState.SPAWNED, None
                 effects.append(events.Spawn(attempt.spec))
         return effects + self._release_durable_exits()
 
@@ -431,6 +474,8 @@ class SandboxCore:
             if attempt.state is not AttemptState.PENDING:
                 continue
             del self._attempts[key]
+            if attempt.last_run is not None:
+                self._released[key] = attempt.last_run
             if self._floors.get(fence_scope(*key)) == attempt.meta.epoch:
                 self._floors[fence_scope(*key)] = attempt.floor_before
             message = f"the journal cannot be written: {reason}"
@@ -456,7 +501,9 @@ class SandboxCore:
         return [events.Reply(caller, {"record": client_record(attempt)}) for caller in callers]
 
     def _set_health(self, event: events.HealthReported) -> list[events.Effect]:
-        attempt, reply = self._attempts.get(event.key), events.Reply(event.caller, {})
+        attempt, reply = self._find(event.key), events.Reply(event.caller, {})
+        if attempt is not None and attempt.awaits_restart and event.health.containers:
+            attempt.health = event.health  # the stop that follows announces it
         if attempt is None or attempt.state is not AttemptState.RUNNING or attempt.health == event.health:
             return [reply]
         if attempt.migration:
@@ -478,7 +525,7 @@ class SandboxCore:
         effects = self._fence(event.allocation, event.epoch)
         scope = fence_scope(event.allocation, event.epoch)
         newest: Attempt | None = None
-        for attempt in (*self._released.values(), *self._attempts.values()):
+        for attempt in self._all():
             if fence_scope(*attempt.meta.key) == scope and attempt.meta.epoch <= event.epoch:
                 grace_ms = attempt.meta.grace_ms if event.grace_ms is None else event.grace_ms
                 attempt.eviction = attempt.eviction or event.eviction
@@ -503,8 +550,9 @@ class SandboxCore:
     def _order_stop(
         self, attempt: Attempt, grace_ms: int, now_ns: int, reason: str = events.STOPPED
     ) -> list[events.Effect]:
+        ended = [] if reason in RUN_STOPS else self._forbid_restart(attempt)
         if attempt.state is AttemptState.EXITED:
-            return []
+            return ended
         if attempt.state is AttemptState.DRAINING:
             return self._stop_containers(attempt, grace_ms, now_ns)
         first, attempt.stop_reason = not attempt.stop_reason, attempt.stop_reason or reason
@@ -526,6 +574,11 @@ class SandboxCore:
             elif first:
                 effects.append(events.Terminate(attempt.meta.key, attempt.meta.stop_signal))
         return effects + self._stop_containers(attempt, grace_ms, now_ns)
+
+    def _forbid_restart(self, attempt: Attempt) -> list[events.Effect]:
+        """Make an attempt's current run its last. If that has already exited, this ends the attempt."""
+        was_waiting, attempt.may_restart = attempt.awaits_restart, False
+        return [self._journal_exit(attempt), self._announce("finished", attempt)] if was_waiting else []
 
     def _containers(self, pod: Attempt) -> list[Attempt]:
         """Return the containers of a pod that have not exited."""
@@ -584,8 +637,11 @@ class SandboxCore:
         self._lease_expired = True
         effects: list[events.Effect] = []
         fenced = 0
-        for attempt in list(self._attempts.values()):
-            if attempt.meta.on_disconnect == STOP and attempt.state not in (AttemptState.EXITED, AttemptState.DRAINING):
+        for attempt in self._all():
+            if attempt.meta.on_disconnect != STOP:
+                continue
+            effects += self._forbid_restart(attempt)  # it may have been replaced by the time of the next lease
+            if attempt.state not in (AttemptState.EXITED, AttemptState.DRAINING):
                 fenced += 1
                 effects += self._fence_by_lease(attempt, now_ns)
         if fenced or self._lease.deadline_ns:
@@ -620,6 +676,8 @@ class SandboxCore:
         if attempt.state is AttemptState.DRAINING:
             return []
         attempt.state = AttemptState.DRAINING
+        if attempt.started_ns is not None:
+            attempt.ran_ms = (now_ns - attempt.started_ns) // MS_NS
         attempt.kill_at_ns = now_ns + KILL_REPEAT_NS
         attempt.reason = exit_reason(attempt)
         return [events.Kill(attempt.meta.key), *self._stop_containers(attempt, attempt.meta.grace_ms, now_ns)]
@@ -648,9 +706,20 @@ class SandboxCore:
             attempt.reason = exit_reason(attempt)
         attempt.state = AttemptState.EXITED
         attempt.kill_at_ns = None
-        attempt.spec = None
+        attempt.spec = attempt.last_run = None
+        attempt.may_restart = attempt.may_restart and is_restartable(attempt)
         announced = self._announce("exited", attempt)
-        exited = self._journal(
+        exited = self._journal_exit(attempt)
+        attempt.exit_sequence = exited.sequence
+        effects = [exited, announced, *self._reply_to_waiters(attempt)]
+        pod = self._attempts.get(attempt.meta.pod_key)
+        if pod is not None and pod.state is AttemptState.DRAINING:
+            effects.append(events.Kill(pod.meta.key))  # its `CgroupEmpty` was ignored, and this repeats it
+        return effects + (self._release_durable_exits() if self._journal_error else [])
+
+    def _journal_exit(self, attempt: Attempt) -> events.AppendJournal:
+        waiting = {"awaits_restart": True} if attempt.awaits_restart else {}
+        return self._journal(
             {
                 "k": "exited",
                 **meta_to_record(attempt.meta),
@@ -658,14 +727,10 @@ class SandboxCore:
                 "t": attempt.unix_ms,
                 "o": attempt.oom_kills,
                 "x": exit_fields(attempt),
+                "ran_ms": attempt.ran_ms,
+                **waiting,
             }
         )
-        attempt.exit_sequence = exited.sequence
-        effects = [exited, announced, *self._reply_to_waiters(attempt)]
-        pod = self._attempts.get(attempt.meta.pod_key)
-        if pod is not None and pod.state is AttemptState.DRAINING:
-            effects.append(events.Kill(pod.meta.key))  # its `CgroupEmpty` was ignored, and this repeats it
-        return effects + (self._release_durable_exits() if self._journal_error else [])
 
     def _release_durable_exits(self) -> list[events.Effect]:
         effects: list[events.Effect] = []
@@ -698,7 +763,10 @@ class SandboxCore:
     def _trim(self) -> list[events.Effect]:
         surplus = list(self._released.values())[: max(0, len(self._released) - EXITED_MAX)]
         surplus = [each for each in surplus if each.meta.pod_key not in self._attempts]  # or it would run again
-        return [effect for attempt in surplus for effect in self._drop(attempt)]
+        return [effect for attempt in surplus if not attempt.awaits_restart for effect in self._drop(attempt)]
+
+    def _all(self) -> tuple[Attempt, ...]:
+        return (*self._released.values(), *self._attempts.values())
 
     def _find(self, key: Key) -> Attempt | None:
         return self._attempts.get(key) or self._released.get(key)
@@ -712,7 +780,7 @@ class SandboxCore:
             return [events.Finish(False, tuple(callers))]
         effects: list[events.Effect] = []
         self._shutdown_callers = [*(self._shutdown_callers or []), *callers]
-        for attempt in list(self._attempts.values()):
+        for attempt in self._all():
             effects += self._order_stop(attempt, attempt.meta.grace_ms, now_ns)
         return effects
 
@@ -731,6 +799,9 @@ class SandboxCore:
         attempt = Attempt(meta, AttemptState.RUNNING, pid=survivor.pid, unix_ms=survivor.unix_ms, adopted=True)
         attempt.oom_kills, attempt.health = survivor.oom_kills, survivor.health
         attempt.timeout_at_ns = _timeout_at_ns(meta, survivor.started_ns)
+        attempt.started_ns, attempt.ran_ms = survivor.started_ns or None, survivor.ran_ms
+        # The last sandboxer may have seen the lease expire without getting to journal the consequences.
+        attempt.may_restart = survivor.may_restart and meta.on_disconnect != STOP
         self._attempts[meta.key] = attempt
         scope = fence_scope(*meta.key)
         self._floors[scope] = max(self.floor(scope), meta.epoch)

@@ -34,6 +34,12 @@ START_FAILED: Final = "start-failed"
 NODE_FAULT: Final = "node-fault"
 """The node is to blame, so the cluster repeats the attempt under every restart policy."""
 
+# The kinds of exit that `AttemptMeta.restart_on` can list.
+SUCCESS: Final = "success"
+FAILURE: Final = "failure"
+INTERRUPTION: Final = "interruption"
+"""The exit was not the program's doing, or its status is unknown."""
+
 # The states of a running attempt that takes part in a live migration.
 SENDING: Final = "sending"
 """It may be running or paused."""
@@ -88,7 +94,7 @@ class Health:
     post_start_pending: bool = False
     """Whether the `postStart` hook has yet to succeed."""
     containers: str = ""
-    """For a pod, the agent's description of its containers."""
+    """For a pod, or an attempt that is handed back, the agent's description of its containers."""
     outcome: ExitFields | None = None
     """For a pod whose containers have ended it: the exit to report, whatever then ends its own process."""
 
@@ -426,6 +432,9 @@ class RecoveredAttempt:
     started_ns: int = 0
     """When its main process started, on the clock of `SandboxCore.step`."""
     health: Health | None = None
+    may_restart: bool = False
+    """Whether it ran in this boot, and nothing is known to have ended it for good."""
+    ran_ms: int = 0
 
 
 @dataclass(frozen=True, slots=True)

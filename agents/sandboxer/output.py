@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import contextlib
 import fcntl
+import json
 import os
 import time
 from typing import Final
@@ -25,10 +26,22 @@ VAR_TEMPORARY: Final = ".var-tmp"
 """With `TEMPORARY`, the parts of the working directory that appear as /var/tmp and /tmp."""
 OOM_KILLS: Final = "oom-kills"
 """A file beside the output. A runtime that enforces the memory limit itself appends a byte to it for each kill."""
+RUNS: Final = "runs"
+"""A file beside the output of a restarted container. See `run_starts`."""
+RUNS_KEPT: Final = 8
 BLOCK_BYTES: Final = 4096
 CLOCK_TICK_S: Final = 0.02
 """File times come from a coarse clock, which advances at least this often."""
 SIZE_ON_DISK_UNIT: Final = 512
+
+
+def run_starts(directory: str) -> dict[int, list[int]]:
+    """Return the offsets in `STREAMS` at which a container's latest runs began, by the number of earlier runs."""
+    try:
+        with open(os.path.join(directory, RUNS)) as file:
+            return dict(json.load(file))
+    except (OSError, ValueError):
+        return {0: [0] * len(STREAMS)}
 
 
 class Outputs:
@@ -142,8 +155,17 @@ class Outputs:
             with contextlib.suppress(OSError):
                 os.posix_spawnp("rm", ["rm", "-rf", "--", path], os.environ)
 
-    def discard_work_dir(self, name: str) -> None:
-        """Delete the files of a container's last run in the background, but keep its output. Raises OSError."""
+    def begin_run(self, name: str, restarts: int) -> None:
+        """Note where a restart's output begins, and delete the last run's files in the background. Raises OSError."""
+        path = self.path(name)
+        with contextlib.suppress(OSError):  # only `logs --previous` needs it
+            starts = {run: offsets for run, offsets in run_starts(path).items() if run > restarts - RUNS_KEPT}
+            starts[restarts] = [os.stat(os.path.join(path, stream)).st_size for stream in STREAMS]
+            with open(os.path.join(path, f"{RUNS}.new"), "w") as file:
+                json.dump(list(starts.items()), file)
+            os.rename(file.name, os.path.join(path, RUNS))
+        with contextlib.suppress(FileNotFoundError):
+            os.unlink(os.path.join(path, OOM_KILLS))
         trash = f"{self.work_dir(name)}.{time.time_ns()}"
         with contextlib.suppress(FileNotFoundError):
             os.rename(self.work_dir(name), trash)

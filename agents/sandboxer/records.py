@@ -49,6 +49,8 @@ class ClientRecord(TypedDict):
     is_pod: bool
     restarts: int
     history: str
+    awaits_restart: bool
+    ran_ms: int
     stop_reason: str
     health: HealthFields | None
     exit: ExitFields | None
@@ -86,6 +88,8 @@ class MetaRecord(TypedDict):
     pod: NotRequired[str]
     restarts: NotRequired[int]
     history: NotRequired[str]
+    restart_on: NotRequired[list[str]]
+    address: NotRequired[str]
 
 
 class HealthRecord(TypedDict):

@@ -48,6 +48,7 @@ RUN_EVENTS: Final = {
     "started": "start",
     "stopping": "stop",
     "exited": "exit",
+    "finished": "finish",
     "adopted": "adopt",
     "oom": "oom",
     "health": "health",
@@ -141,7 +142,7 @@ class Launcher:
         try:
             attachment = self._network.connect(name, spec)
             if spec.meta.restarts:
-                self._outputs.discard_work_dir(name)
+                self._outputs.begin_run(name, spec.meta.restarts)
             opened += self._outputs.open(name, self._uid_base + spec.user.uid, self._uid_base + spec.user.gid)
             cgroup_fds = self._backend.join_fds(name)
             opened += cgroup_fds
@@ -330,8 +331,8 @@ class Runtime:
 
     def describe(self, record: ClientRecord) -> DescribedRecord:
         """Add the cgroup and output paths and the IP address to a client record."""
-        name = protocol.directory_name(record["allocation"], record["epoch"])
-        meta = self._core.running((record["allocation"], record["epoch"]))
+        key = (record["allocation"], record["epoch"])
+        name, meta = protocol.directory_name(*key), self._core.running(key)
         driver = meta and self._drivers.get(meta.driver)
         able = getattr(driver, "can_migrate", lambda _: True)(record["pid"])
         method = getattr(driver, "migration_method", "") if able else ""
@@ -339,7 +340,7 @@ class Runtime:
             **record,  # type: ignore[typeddict-item]  # mypy expects the optional `paused` here
             "cgroup": self._backend.path(name),
             "output": self._outputs.path(name),
-            "address": self._network.address(name),
+            "address": self._network.address(name) or self._core.kept_address(key),
             "migration_method": method,
         }
         if name in self._pauses:
@@ -502,6 +503,10 @@ class Runtime:
         details: dict[str, object] = {}
         if effect.kind == "exited":
             details["exit"] = record["exit"]
+        if record["awaits_restart"]:
+            details["awaits_restart"] = True
+        if record["restarts"]:
+            details["restarts"] = record["restarts"]
         if health and effect.kind == "health":
             details["ready"] = health["ready"]
         if health and health["migration"]:
@@ -721,7 +726,7 @@ class Runtime:
             if handle.checking:
                 return
             handle.checking = True
-        self._loop.call_later(delay_s, lambda: self._check_again(key, delay_s))
+        self._loop.call_later(delay_s, lambda: self._check_again(key, handle, delay_s))
 
     def _output_complete(self, handle: AttemptHandle | None) -> bool:
         """Return whether the last output has reached the files, or has taken too long."""
@@ -740,8 +745,9 @@ class Runtime:
             handle.init_gone or handle.init_pidfd < 0 or (handle.adopted and self._backend.enforces_limits)
         )
 
-    def _check_again(self, key: Key, delay_s: float) -> None:
-        handle = self._handles.get(key)
+    def _check_again(self, key: Key, handle: AttemptHandle | None, delay_s: float) -> None:
+        if self._handles.get(key) is not handle:  # that run has ended, and the next one may be starting
+            return
         if handle is not None:
             handle.checking = False
         if key in self._core.live():

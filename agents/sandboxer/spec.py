@@ -85,7 +85,7 @@ def merge_old_fences(floors: dict[str, int]) -> dict[str, int]:
     return merged
 
 
-_MAY_CHANGE: Final = ("priority", "retries")
+_MAY_CHANGE: Final = ("priority", "retries", "restart_on", "history")
 """The fields that may differ when a start is repeated."""
 
 
@@ -127,6 +127,10 @@ class AttemptMeta:
     """How many runs of this container came before."""
     history: str = ""
     """The agent's summary of those runs. It is only stored and handed back."""
+    restart_on: tuple[str, ...] = ()
+    """For an attempt with one container: the kinds of exit, such as `events.FAILURE`, that do not end the attempt."""
+    address: str = ""
+    """With `restart_on`, the address that the attempt keeps between two runs."""
 
     @property
     def key(self) -> Key:
@@ -265,6 +269,7 @@ def parse(fields: Any) -> Spec:
     defaults = {"cpu_request_millicores": 0, "memory_request_bytes": 0, "priority": 0}
     memory_bytes = parse_integer(fields, "memory_bytes", 0, AMOUNT_MAX)
     memory_request_bytes = parse_integer({**defaults, **fields}, "memory_request_bytes", 0, AMOUNT_MAX)
+    restart_on = tuple(parse_stored(fields, "restart_on").split())
     meta = AttemptMeta(
         allocation=allocation,
         epoch=parse_integer(fields, "epoch", 1, EPOCH_MAX),
@@ -283,6 +288,8 @@ def parse(fields: Any) -> Spec:
         pod=_text({"pod": "", **fields}, "pod"),
         restarts=parse_integer({"restarts": 0, **fields}, "restarts", 0, EPOCH_MAX),
         history=parse_stored(fields, "history"),
+        restart_on=restart_on,
+        address=_text({"address": "", **fields}, "address") if restart_on else "",
         stop_signal=parse_integer({"stop_signal": SIGTERM, **fields}, "stop_signal", 1, SIGNAL_MAX),
         driver=_text({"driver": PROCESS, **fields}, "driver"),
     )

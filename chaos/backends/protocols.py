@@ -53,7 +53,8 @@ class Allocation(Struct, frozen=True):
 
     Attributes:
         id: For example ``default/etcd.0``.
-        attempt: Changes with each restart.
+        attempt: Changes with each placement.
+        restarts: How often its node has restarted it within the attempt.
         address: The workload's IP address, or "" if it uses the host's network or has no address yet.
     """
 
@@ -62,6 +63,12 @@ class Allocation(Struct, frozen=True):
     attempt: int
     address: str
     state: AllocationState
+    restarts: int = 0
+
+    @property
+    def incarnation(self) -> tuple[int, int]:
+        """A value that changes with each restart, whether by the node or as a new attempt."""
+        return self.attempt, self.restarts
 
 
 class Evidence(Struct, frozen=True):

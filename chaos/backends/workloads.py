@@ -167,7 +167,7 @@ class AgentWorkloads:
         attempts.sort(key=lambda pair: (pair[1].state not in ("exited", "stopped"), pair[1].epoch))
         newest = {each.id: (node, each) for node, each in attempts}
         return {
-            each.id: Allocation(each.id, node, each.attempt, each.address, each.state)
+            each.id: Allocation(each.id, node, each.attempt, each.address, each.state, each.restarts)
             for node, each in newest.values()
             if each.state != "stopped"
         }

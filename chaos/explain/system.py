@@ -9,7 +9,7 @@ from itertools import pairwise
 from chaos.explain.faults import DescribedFault, described_faults
 from chaos.explain.sentence import TimedSentence, duration, join_names, join_some, pluralise, sentence_at
 from chaos.trace.events import Event, Trace
-from chaos.trace.members import member_histories, member_name, member_roles
+from chaos.trace.members import has_restarted, member_histories, member_name, member_roles
 from chaos.trace.operations import ClientOperation, ClientOutage, client_operations, measured_outages
 
 ITEMS_MAX = 5
@@ -35,6 +35,8 @@ def _changes(before: Event | None, after: Event) -> list[str]:
     changes = []
     if before is not None and after.number("attempt") != before.number("attempt"):
         changes.append(f"restarted on {after.text('node')} (attempt {after.number('attempt')})")
+    elif before is not None and has_restarted(before, after):
+        changes.append(f"restarted on {after.text('node')}")
     if after.text("state") == "exited" and (before is None or before.text("state") != "exited"):
         changes.append("exited")
     # A probe that times out looks the same as a lost role, so the sentence claims only what was seen.
@@ -53,7 +55,7 @@ def describe_roles(trace: Trace, run: str) -> str:
         for role in member_roles(event):
             if before is None or role not in member_roles(before):
                 holders.setdefault(role, []).append(name)
-        if before is not None and before.number("attempt") != event.number("attempt"):
+        if before is not None and has_restarted(before, event):
             restarted[name] = None
     told = []
     for role, names in holders.items():

@@ -135,7 +135,7 @@ def workloads(trace: Trace) -> list[TimedSentence]:
     for event in trace.kind("run"):
         if event.get("do") == "start":
             starts.setdefault((event.text("allocation"), event.number("epoch")), event)
-    narration += _ooms(trace, starts)
+    narration += _ooms(trace)
     adoptions: dict[tuple[str, str, str], list[Event]] = {}
     for event in trace.kind("run"):
         if event.get("do") == "adopt":
@@ -154,16 +154,21 @@ def workloads(trace: Trace) -> list[TimedSentence]:
     return narration + _exits(trace)
 
 
+def _run_of(event: Event) -> tuple[str, int, int]:
+    return event.text("allocation"), event.number("epoch"), event.number("restarts")
+
+
 def _is_oom(event: Event) -> bool:
     return event.get("do") == "oom" or event.mapping("exit").get("reason") == "oom"
 
 
-def _ooms(trace: Trace, starts: dict[tuple[str, int], Event]) -> list[TimedSentence]:
+def _ooms(trace: Trace) -> list[TimedSentence]:
     """Describe the OOM kills of each allocation, and whether it was restarted."""
-    kills: dict[str, dict[int, Event]] = {}
+    kills: dict[str, dict[tuple[str, int, int], Event]] = {}
+    starts = [event for event in trace.kind("run") if event.get("do") == "start"]
     for event in trace.kind("run"):
         if _is_oom(event):
-            kills.setdefault(event.text("allocation"), {}).setdefault(event.number("epoch"), event)
+            kills.setdefault(event.text("allocation"), {}).setdefault(_run_of(event), event)
     narration: list[TimedSentence] = []
     for allocation, found in kills.items():
         events = list(found.values())
@@ -171,16 +176,17 @@ def _ooms(trace: Trace, starts: dict[tuple[str, int], Event]) -> list[TimedSente
         times = f" {len(events)} times" if len(events) > 1 else ""
         where = join_names(sorted({event.n for event in events}))
         text = f"{allocation} was killed{times} on {where} for exceeding its memory limit"
-        again = [e for (name, _), e in starts.items() if name == allocation and e.hlc > first.hlc]
+        again = [start for start in starts if start.text("allocation") == allocation and start.hlc > first.hlc]
         if again:
-            text += f"; attempt {again[0].number('attempt')} started {elapsed(first, again[0])} after the first kill"
+            what = "it restarted" if again[0].has("restarts") else f"attempt {again[0].number('attempt')} started"
+            text += f"; {what} {elapsed(first, again[0])} after the first kill"
         narration.append(sentence_at(first, text + ".", [*events, *again[:1]]))
     return narration
 
 
 def _exits(trace: Trace) -> list[TimedSentence]:
     """Describe exits, with one sentence per job and reason."""
-    ends: dict[tuple[str, str], dict[tuple[str, int], Event]] = {}
+    ends: dict[tuple[str, str], dict[tuple[str, int, int], Event]] = {}
     for event in trace.kind("run"):
         if event.get("do") != "exit" or _is_oom(event):
             continue
@@ -192,11 +198,12 @@ def _exits(trace: Trace) -> list[TimedSentence]:
         if result.get("status_known") is False:
             reason += ", exit status unknown"
         job = _job_label_of(trace, event.text("allocation"))
-        ends.setdefault((job, reason), {}).setdefault((event.text("allocation"), event.number("epoch")), event)
+        ends.setdefault((job, reason), {}).setdefault(_run_of(event), event)
     narration = []
     for (job, reason), found in ends.items():
         events = list(found.values())
-        text = f"{pluralise(len(events), 'attempt')} of {job} ended: {reason}."
+        unit = "run" if any(event.has("awaits_restart") for event in events) else "attempt"
+        text = f"{pluralise(len(events), unit)} of {job} ended: {reason}."
         narration.append(sentence_at(events[-1], text, events))
     return narration
 

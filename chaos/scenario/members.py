@@ -52,8 +52,8 @@ class MemberWatcher:
         self._run = run
         self._watched = set(self.jobs)
         self._allocations: list[Allocation] = []
-        self._roles: dict[str, tuple[int, int, tuple[str, ...]]] = {}
-        """The latest probes of each allocation: their round, the attempt that they ran in, and the roles found."""
+        self._roles: dict[str, tuple[int, tuple[int, int], tuple[str, ...]]] = {}
+        """The latest probes of each allocation: their round, the incarnation that they ran in, and the roles found."""
         self._failures: dict[str, dict[str, str]] = {role: {} for role in probes}
         """Why the latest probe failed, by role and allocation."""
         self._traced: dict[str, Member] = {}
@@ -136,7 +136,7 @@ class MemberWatcher:
         if allocation.id not in self._roles or self._roles[allocation.id][0] < number:
             roles = tuple(role for role, answer in zip(self._probes, answers, strict=True) if answer)
             *_, before = self._roles.get(allocation.id, (roles,))
-            self._roles[allocation.id] = (number, allocation.attempt, roles)
+            self._roles[allocation.id] = (number, allocation.incarnation, roles)
             gained = [role for role in roles if role not in before]
             self._trace((each for each in self._allocations if each.id == allocation.id), gained)
 
@@ -154,8 +154,8 @@ class MemberWatcher:
         return completed.code == 0
 
     def _member(self, allocation: Allocation) -> Member:
-        _, attempt, roles = self._roles.get(allocation.id, (0, 0, ()))
-        current = allocation.state == "running" and attempt == allocation.attempt
+        _, incarnation, roles = self._roles.get(allocation.id, (0, None, ()))
+        current = allocation.state == "running" and incarnation == allocation.incarnation
         return Member(
             allocation.id,
             allocation.node,
@@ -163,6 +163,7 @@ class MemberWatcher:
             allocation.address,
             allocation.state,
             roles if current else (),
+            allocation.restarts,
         )
 
     def _trace(self, allocations: Iterable[Allocation], gained: Sequence[str] = ()) -> None:

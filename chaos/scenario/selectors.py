@@ -44,6 +44,7 @@ class Member(Struct, frozen=True):
     address: str
     state: str
     roles: tuple[str, ...] = ()
+    restarts: int = 0
 
     @property
     def on_host_network(self) -> bool:

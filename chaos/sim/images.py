@@ -36,10 +36,11 @@ class SimImages:
         if name not in self._cached:
             await asyncio.sleep(self._rng.uniform(0, PULL_S_MAX))
             self._cached[name] = None
-        digest = dict(launch.assignment.images).get(name)
+        digest = launch.image_ids.get(name) or dict(launch.assignment.images).get(name)
         if digest == "":
             assert launch.pin_image is not None, "the pinning hook runs first"
             digest = await launch.pin_image(name, f"sha256:{self._rng.randbytes(32).hex()}")
+        launch.image_ids[name] = digest or ""
         launch.env[DIGEST_VARIABLE] = f"{name}@{digest}"
         launch.spec |= {"driver": launch.driver, "rootfs": "/image"}
 

@@ -173,6 +173,7 @@ class SimNode:
             hooks=[Snooper(self._overheard, fetch), self._images, volumes],
             cached_images=self._images.names,
             local_volumes=volumes,
+            input_files=_InputFiles(self.kernel),
             network=SimNodeNetwork(self.name, self._network_files, tracer),
             run_action=self._probe,
             new_endpoint=lambda: SimEndpoint(self.name, machine.network, machine.rng.token(4)),
@@ -280,6 +281,19 @@ class SimNode:
         context.run(INCARNATION.set, process.incarnation)
         rng = world.stream(f"kernel:{host.boot_id}")
         return Kernel(self.name, host.boot_id, _Timers(host, context), rng, tracer, self.features, self.store.write)
+
+
+class _InputFiles:
+    """Implements `InputFiles` on a kernel's tmpfs."""
+
+    def __init__(self, kernel: Kernel) -> None:
+        self._files = kernel.tmpfs
+
+    def read_inputs(self, key: tuple[str, int]) -> bytes | None:
+        return self._files.get(key)
+
+    def write_inputs(self, key: tuple[str, int], data: bytes | None) -> None:
+        self._files[key] = data
 
 
 class _Timers:

@@ -314,7 +314,7 @@ class NullOutputs:
     def discard(self, name: str) -> None:
         """Do nothing."""
 
-    def discard_work_dir(self, name: str) -> None:
+    def begin_run(self, name: str, restarts: int) -> None:
         """Do nothing."""
 
     def check(self) -> None:

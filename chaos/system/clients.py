@@ -77,8 +77,8 @@ class ClientPool:
         self._size = 0
         self._problems: dict[str, str] = {}
         """The first problem of each kind."""
-        self._crashes: dict[tuple[str, int | None], str] = {}
-        """The first exit of a program in each attempt of each allocation."""
+        self._crashes: dict[tuple[str, tuple[int, int] | None], str] = {}
+        """The first exit of a program in each incarnation of each allocation."""
         self.history: list[Op] = []
 
     async def run(self, allocations: Sequence[str], stop: asyncio.Event, stop_polling: asyncio.Event) -> None:
@@ -99,7 +99,7 @@ class ClientPool:
         due_s = clock() + self._rng.random() * self._period_s
         crashed_in = None
         while not stop.is_set():
-            attempt = await self._attempt(allocation) if self._clients.program else None
+            incarnation = await self._incarnation(allocation) if self._clients.program else None
             connection = self._connect(allocation)
             try:
                 while not await is_set_within(stop, due_s - clock()):
@@ -110,8 +110,8 @@ class ClientPool:
                     request = self._generator.request(self._rng.choice(functions))
                     outcome = await self._perform(connection, allocation, request)
                     if outcome.crashed:
-                        self._crashes.setdefault((allocation, attempt), outcome.defect)
-                        crashed_in = attempt
+                        self._crashes.setdefault((allocation, incarnation), outcome.defect)
+                        crashed_in = incarnation
                     elif crashed_in is not None and outcome.type == "ok":
                         # A later kill would hide that the allocation has outlived the program.
                         await self._judge_crash(allocation, crashed_in)
@@ -151,10 +151,10 @@ class ClientPool:
     def _connect(self, allocation: str) -> Connection:
         return Connection(self._clients, self._workloads, allocation, next(self._processes))
 
-    async def _attempt(self, allocation: str) -> int | None:
-        """Return the allocation's running attempt, if it has one."""
+    async def _incarnation(self, allocation: str) -> tuple[int, int] | None:
+        """Return the allocation's running incarnation, if it has one."""
         allocations = await self._workloads.allocations()
-        return next((each.attempt for each in allocations if each.id == allocation and each.state == "running"), None)
+        return next((each.incarnation for each in allocations if each.id == allocation and each.state == "running"), None)
 
     async def _perform(self, connection: Connection, allocation: str, request: Request) -> Outcome:
         def record(type: Literal["invoke", "ok", "fail", "info"], value: Any, error: str = "") -> None:
@@ -178,16 +178,16 @@ class ClientPool:
             self._problems.setdefault("defect", f"the client in {allocation} {outcome.defect}")
         return outcome
 
-    async def _judge_crash(self, allocation: str, attempt: int | None) -> None:
-        """Blame a program for its exit if the attempt in which it ran is still running."""
-        if attempt is not None and attempt == await self._attempt(allocation):
-            defect = self._crashes[allocation, attempt]
+    async def _judge_crash(self, allocation: str, incarnation: tuple[int, int] | None) -> None:
+        """Blame a program for its exit if the incarnation in which it ran is still running."""
+        if incarnation is not None and incarnation == await self._incarnation(allocation):
+            defect = self._crashes[allocation, incarnation]
             self._problems.setdefault("crash", f"the client program in {allocation} {defect}")
 
     async def problems(self) -> list[str]:
         """Return the reasons why the history cannot show that the system is correct."""
-        for allocation, attempt in self._crashes:
-            await self._judge_crash(allocation, attempt)
+        for allocation, incarnation in self._crashes:
+            await self._judge_crash(allocation, incarnation)
         for function in self._clients.functions:
             completions = [op for op in self.history if op.f == function and op.type != "invoke"]
             if completions and not any(op.type == "ok" for op in completions):

@@ -164,7 +164,7 @@ class Deployment:
         id, lines = allocation["id"], deque[OutputLine](maxlen=lines_max)
         earlier = [] if allocation["waiting"] else allocation["previous"][:1]
         for attempt in (*earlier, allocation):
-            query = path = f"/v1/logs/{id}?previous={'false' if attempt is allocation else 'true'}"
+            query = path = f"/v1/logs/{id}?epoch={attempt['epoch']}"
             while page := await self._status.get(query):
                 lines.extend(
                     OutputLine(id, attempt["attempt"], line["stream"], line["text"][:LOG_LINE_LENGTH_MAX], line["t"])

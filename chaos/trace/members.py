@@ -24,6 +24,11 @@ def member_name(allocation: str) -> str:
     return allocation.rpartition("/")[2]
 
 
+def has_restarted(before: Event, after: Event) -> bool:
+    """Return whether an allocation restarted between two of its `member` events."""
+    return any(before.get(name, 0) != after.get(name, 0) for name in ("attempt", "restarts"))
+
+
 def member_roles(member: Event) -> list[str]:
     """Return the roles in a `member` event."""
     return [str(role) for role in member.sequence("roles")]

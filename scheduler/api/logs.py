@@ -22,8 +22,9 @@ from scheduler.errors import AllocationNotFound
 from scheduler.model.lifecycle import LIVE
 from scheduler.model.responses.allocations import Allocation, Attempt
 from scheduler.model.responses.logs import LogPage
-from scheduler.model.task import Name, Task, is_pod
-from scheduler.model.types import NO_CRON, AllocationState, job_id
+from scheduler.model.commands import Epoch
+from scheduler.model.task import Name, Task
+from scheduler.model.types import NO_CRON, AllocationState, ContainerStatus, job_id
 from scheduler.sessions.logs import ALLOCATIONS_MAX, LINES_MAX, WAIT_MS_MAX
 from scheduler.state.tables.allocations import IS_LIVE, NONE
 
@@ -42,7 +43,9 @@ class LogsQuery(JobReadQuery, frozen=True):
     container: Name | None = None
     """Read the output of this container instead of the main one."""
     previous: bool = False
-    """Read the last attempt that was replaced, or that has exited and is waiting to be."""
+    """Read the run before the container's last restart, or the run that has exited and awaits one."""
+    epoch: Epoch = 0
+    """Read all runs of the attempt with this epoch."""
     raw: bool = False
     """Return base64 `data` and the number of `skipped` (trimmed) bytes before it, instead of lines of text."""
 
@@ -79,23 +82,27 @@ class LogsHandler:
         suffix = container_suffix(job.id, job.spec.workload.task, query.container)
         cursors = {f"{job.id}.{index}{suffix}": cursor for index, cursor in by_index.items()}
         nodes = {entry.id + suffix: entry.node for entry in placed if entry.node}
-        epochs = None
+        runs = None
         if query.previous:
-            earlier = {entry.id + suffix: attempt for entry in placed if (attempt := _previous(entry))}
+            container = query.container or job.spec.workload.task.container_name
+            earlier = {entry.id + suffix: found for entry in placed if (found := _previous(entry, container))}
             if not earlier:
-                hint = "it was never restarted"
-                if is_pod(job.spec.workload.task):
-                    hint = "a container that restarts within an attempt appends to its log, so leave out --previous"
-                raise AllocationNotFound(f"{call.path['name']} has no previous attempt", hint=hint)
-            nodes = {name: attempt.node for name, attempt in earlier.items() if attempt.node}
-            epochs = {name: attempt.epoch for name, attempt in earlier.items()}
+                raise AllocationNotFound(f"{call.path['name']} has no previous run", hint="it was never restarted")
+            nodes = {name: attempt.node for name, (attempt, _) in earlier.items() if attempt.node}
+            runs = {name: (attempt.epoch, run) for name, (attempt, run) in earlier.items()}
+        elif query.epoch:
+            attempts = (attempt for entry in placed for attempt in (entry, *entry.previous))
+            nodes = {attempt.id + suffix: attempt.node for attempt in attempts if attempt.node and attempt.epoch == query.epoch}
+            if not nodes:
+                raise AllocationNotFound(f"{call.path['name']} has no attempt with epoch {query.epoch}", hint="see `skerry job show`")
+            runs = dict.fromkeys(nodes, (query.epoch, None))
         if query.raw and not is_single:
             raise BadRequest("raw output needs a single allocation", hint=f"name one, such as {placed[0].id}")
         output = await self._services.log_reader.read(
-            nodes, cursors, lines_max=query.lines_max, wait_ms=query.wait_ms, epochs=epochs, raw=query.raw
+            nodes, cursors, lines_max=query.lines_max, wait_ms=query.wait_ms, runs=runs, raw=query.raw
         )
         # An agent knows only that its attempt has ended. The cluster state says whether another will follow.
-        finished = not (scheduled or is_active) or query.previous
+        finished = not (scheduled or is_active) or runs is not None
         if output.ended and not finished and not output.lines:
             await asyncio.sleep(min(query.wait_ms, RESTART_POLL_MS) / 1000)
         starting = {entry.id + suffix for entry in placed if entry.state == AllocationState.PLACED}
@@ -140,9 +147,22 @@ class LogsHandler:
         return list(filter(None, found)), count == 1, bool(len(job.pending) or is_live.any())
 
 
-def _previous(allocation: Allocation) -> Attempt | None:
-    """Return the attempt that `LogsQuery.previous` selects, if any."""
-    return allocation if allocation.waiting else next(iter(allocation.previous), None)
+def _previous(allocation: Allocation, container: str) -> tuple[Attempt, int | None] | None:
+    """Return the attempt and the `LogsRequest.run` that `LogsQuery.previous` selects, if any."""
+
+    def status_in(attempt: Attempt) -> ContainerStatus | None:
+        return next((status for status in attempt.containers if status.name == container), None)
+
+    if not allocation.waiting and (status := status_in(allocation)):
+        if status.state == "waiting" and status.last_exit:
+            return allocation, status.restarts
+        if status.restarts:
+            return allocation, status.restarts - 1
+    attempt = allocation if allocation.waiting else next(iter(allocation.previous), None)
+    if attempt is None:
+        return None
+    status = status_in(attempt)
+    return attempt, status.restarts if status else None
 
 
 def encode_cursor(cursors: dict[str, str]) -> str:

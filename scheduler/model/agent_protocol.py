@@ -189,11 +189,13 @@ class Assignment(Struct, frozen=True, gc=False, array_like=True):
     is_update: bool = False
     """Whether its revision replaces an earlier one. A tag is then resolved by the registry, and not by the cache."""
     restart_policy: RestartPolicy = RestartPolicy.NEVER
-    """The job's policy, by which the node restarts the containers of a pod."""
+    """The job's policy, by which the node restarts the attempt's containers."""
     retries: int = 0
     """How many failures of those containers the job's ``backoffLimit`` still allows, or -1 for any number."""
     restarts_epoch: int = 0
     """The attempt that it restarts in place, and whose `emptyDir` volumes it takes over, or 0."""
+    streak: int = 0
+    """How many short runs in a row the earlier attempts ended with. The node's backoff continues from there."""
 
 
 class StopOrder(Struct, frozen=True, gc=False, array_like=True):
@@ -270,6 +272,8 @@ class LogsRequest(Struct, frozen=True, gc=False, array_like=True, tag=9):
     """Read only this attempt. With 0, start at the newest and continue with later ones."""
     raw: bool = False
     """Return the bytes as they were written, instead of lines."""
+    run: int | None = None
+    """With `epoch`, read only one finished run of a container: the run that followed this many restarts."""
 
 
 class LogLine(Struct, frozen=True, gc=False, array_like=True):

@@ -1,7 +1,8 @@
 """The attempt state machine, the restart policy and the derived state of a job.
 
-An *allocation* is one slot of a job (``namespace/name.index``). An *attempt* is one run of it on one node. An attempt
-holds its node's capacity from placement until the node reports its exit or a reboot.
+An *allocation* is one slot of a job (``namespace/name.index``). An *attempt* is one placement of it on a node, which
+restarts its containers (`agents.restart_rules`). An attempt holds the node's capacity until the node reports its end or
+a reboot.
 """
 
 from __future__ import annotations
@@ -210,8 +211,10 @@ def job_state(
         return JobState.CRASH_LOOPING
     if broken or unknown:
         return JobState.DEGRADED
+    if exit_streak:
+        return JobState.RESTARTING
     if waiting:
-        return JobState.RESTARTING if exit_streak else JobState.PENDING
+        return JobState.PENDING
     if running + complete == replicas:
         return JobState.RUNNING
     return JobState.STARTING

@@ -767,7 +767,7 @@ class ExitReason(StrEnum):
     UNHEALTHY = "unhealthy"
     """The node stopped it because its liveness or startup probe failed."""
     KILLED = "killed"
-    """A chaos fault killed it. This uses up no retry, and the next attempt has no backoff."""
+    """A chaos fault killed it. This uses up no retry, and its restart has no backoff."""
 
 
 class Exit(Struct, frozen=True, gc=False):
@@ -781,7 +781,7 @@ class Exit(Struct, frozen=True, gc=False):
 
 
 class ContainerStatus(Struct, frozen=True, gc=False):
-    """One container of an attempt that has several."""
+    """One container of an attempt. An only container is listed from its first restart on."""
 
     name: Name
     state: Literal["waiting", "running", "exited"]
@@ -794,8 +794,18 @@ class ContainerStatus(Struct, frozen=True, gc=False):
     failures: Annotated[int, Meta(ge=0, le=1 << 31)]
     """How many of its exits count against `backoffLimit`."""
     streak: Annotated[int, Meta(ge=0, le=1 << 31)]
-    """While it waits for a restart: how many of its runs in a row were short."""
+    """If it is due for a restart: how many of its runs in a row were short."""
     last_exit: Exit | None
+
+    @property
+    def is_handed_back(self) -> bool:
+        """Whether its node waited for the backoff and then ended the attempt, so that it can restart elsewhere."""
+        return self.state == "exited" and self.streak > 0
+
+
+def restarts_of(containers: tuple[ContainerStatus, ...]) -> int:
+    """Return how often the node has restarted the containers of an attempt."""
+    return sum(container.restarts for container in containers)
 
 
 class NodeState(StrEnum):

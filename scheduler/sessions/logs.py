@@ -53,12 +53,13 @@ class LogReader:
         *,
         lines_max: int,
         wait_ms: int,
-        epochs: Mapping[str, int] | None = None,
+        runs: Mapping[str, tuple[int, int | None]] | None = None,
         raw: bool = False,
     ) -> MergedLogs:
         """Read the logs of the allocations in `nodes` (allocation to node), merged by time.
 
-        If there are no new lines, wait up to `wait_ms` for some. `epochs` selects single attempts, by allocation.
+        If there are no new lines, wait up to `wait_ms` for some. `runs` selects an (epoch, run) for each allocation,
+        as in `LogsRequest`.
 
         Raises:
             NodeUnreachable: A single allocation was requested and its node does not respond.
@@ -66,11 +67,12 @@ class LogReader:
         """
         if self._readers >= READERS_MAX:
             raise Overloaded("too many concurrent log readers", hint="retry later")
-        lines_each, epochs = max(1, lines_max // max(1, len(nodes))), epochs or {}
-        requests = [
-            (node, LogsRequest(0, name, cursors.get(name, ""), lines_each, 0, epoch=epochs.get(name, 0), raw=raw))
-            for name, node in nodes.items()
-        ]
+        lines_each = max(1, lines_max // max(1, len(nodes)))
+        requests = []
+        for name, node in nodes.items():
+            epoch, run = runs[name] if runs else (0, None)
+            request = LogsRequest(0, name, cursors.get(name, ""), lines_each, 0, epoch=epoch, raw=raw, run=run)
+            requests.append((node, request))
         self._readers += 1
         try:
             output = await self._read_all(requests, 0, cursors)

@@ -99,6 +99,8 @@ def _undelayed_ms(job: JobRecord, attempts: AttemptTable, ordinal: int) -> int |
         return 0 if replaceable and (superseded or job.policy is not RestartPolicy.NEVER) else None
     if superseded:
         return 0
+    if attempts.handed_back_streak(row):  # its node has checked the retries and waited for the backoff
+        return 0
     restarts = should_restart(job.policy, state, attempts.failures[row], job.spec.retries_per_allocation)
     if not restarts and not is_node_fault(attempts.exits.get(row)):
         return None

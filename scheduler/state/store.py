@@ -18,6 +18,7 @@ from msgspec.structs import replace
 from scheduler.engine.rules.resources import Amounts, port_key
 from scheduler.engine.usage import allocation_usage
 from scheduler.model.applications import Member
+from scheduler.model.commands import VERSION_0_2
 from scheduler.model.drivers import AUTO, PROCESS, choose, driver_of
 from scheduler.model.lifecycle import (
     HOLDING,
@@ -564,18 +565,26 @@ class StateStore:
         if attempts.stop_index[row]:
             return
         end = attempts.exits.get(row)
-        if end is not None and end.reason == ExitReason.KILLED:  # the fault's heal decides when it runs again
+        is_killed = end is not None and end.reason == ExitReason.KILLED
+        if is_killed and self.command_version < VERSION_0_2:
             attempts.streak[row] = 0
             return
-        # The failure that ended a pod is among those of its containers.
+        handed_back_streak = attempts.handed_back_streak(row)
+        # The failure that ended the attempt is among those of its containers.
         if in_place := sum(each.failures for each in attempts.containers.get(row, ())):
             self._count_for_job(row, in_place - self._retried_in_place(row))
             attempts.failures[row] = attempts.failures[row] + in_place
-        elif ended is AllocationState.FAILED and not is_node_fault(end):
+        elif ended is AllocationState.FAILED and not is_node_fault(end) and not handed_back_streak:
             self._count_failure(row)
         started_ms = attempts.started_ms[row]
-        stable = started_ms > 0 and time_ms - started_ms >= STABLE_AFTER_MS
-        attempts.streak[row] = 1 if stable else attempts.streak[row] + 1
+        if is_killed:  # the fault's heal decides when it runs again
+            attempts.streak[row] = 0
+        elif handed_back_streak:
+            attempts.streak[row] = handed_back_streak
+        elif started_ms > 0 and time_ms - started_ms >= STABLE_AFTER_MS:
+            attempts.streak[row] = 1
+        else:
+            attempts.streak[row] = attempts.streak[row] + 1
 
     def _count_failure(self, row: int) -> None:
         """Count a failed attempt for its allocation and its job, as `podFailurePolicy` says."""
@@ -588,14 +597,14 @@ class StateStore:
             self._count_for_job(row, 1, fatal=action == "FailJob")
 
     def note_containers(self, row: int, containers: tuple[ContainerStatus, ...]) -> None:
-        """Record the reported containers of a pod. Their failures count for a batch job while the pod still runs."""
+        """Record the reported containers. Their failures count for a batch job while the attempt still runs."""
         before = self._retried_in_place(row)
         self.attempts.containers[row] = containers
         if (now := self._retried_in_place(row)) > before and not self.attempts.stop_index[row]:
             self._count_for_job(row, now - before)
 
     def _retried_in_place(self, row: int) -> int:
-        """Count the failures of a pod's containers, up to the one for which its node ends the pod with their exit."""
+        """Count the failures of an attempt's containers, up to the one for which its node ends the attempt."""
         failures = sum(each.failures for each in self.attempts.containers.get(row, ()))
         limit = self.job_of(row).spec.backoff_limit
         return failures if limit < 0 else min(failures, max(0, limit - self.attempts.failures[row]))

@@ -50,12 +50,12 @@ from scheduler.model.types import (
     NO_RULES,
     POOL_LABEL,
     AllocationState,
-    ContainerStatus,
     Limits,
     PlacementRules,
     ResolvedJob,
     allocation_id,
     format_taint,
+    restarts_of,
 )
 from scheduler.state.moves import LIVE_DRAIN
 from scheduler.state.pages import Int64s
@@ -260,6 +260,8 @@ def describe_attempts(
     described = []
     for row, code, ordinal, slot, epoch, attempt, pid in values:
         address, gpu_share = attempts.address[row], attempts.gpus.get(row)
+        containers = attempts.containers.get(row, ())
+        is_between_runs = len(containers) == 1 and containers[0].state == "waiting"
         described.append(
             Attempt(
                 id=allocation_id(*job, ordinal),
@@ -267,7 +269,7 @@ def describe_attempts(
                 epoch=epoch,
                 attempt=attempt,
                 state=_STATE_NAMES[code],
-                pid=pid or None,
+                pid=None if is_between_runs else pid or None,
                 cgroup=attempts.cgroups.get(row),
                 exit=attempts.exits.get(row),
                 ready=attempts.is_ready(row),
@@ -279,7 +281,7 @@ def describe_attempts(
                 driver=attempts.drivers.get(row, ""),
                 gpus=() if gpu_share is None else gpu_share.devices,
                 cpus=attempts.cpus.get(row, ()),
-                containers=attempts.containers.get(row, ()),
+                containers=containers,
                 version=attempts.version[row],
             )
         )
@@ -421,15 +423,39 @@ def _exit_streak(store: StateStore, job: JobRecord, state_counts: AllocationCoun
 
 def _container_streak(store: StateStore, job: JobRecord) -> int:
     """Return the most consecutive exits of any container that its node is about to restart."""
-    return max((each.streak for each in _containers(store, job)), default=0)
-
-
-def _containers(store: StateStore, job: JobRecord) -> list[ContainerStatus]:
-    """Return the containers of each allocation's newest attempt, unless that is being replaced."""
     attempts = store.attempts
-    rows = job.replica_rows.tolist() if is_pod(job.spec.workload.task) else ()
-    current = (row for row in rows if row != NONE and job.is_current(attempts.version[row], attempts.epoch[row]))
-    return [each for row in current for each in attempts.containers.get(row, ())]
+    live = [row for row in _rows_with_containers(store, job) if attempts.is_live(row)]
+    streaks = [container.streak for row in live for container in attempts.containers[row]]
+    if is_pod(job.spec.workload.task):  # a pod whose sidecar keeps exiting never gets to report its containers
+        placed = [
+            row for row in job.replica_rows.tolist() if row != NONE and attempts.state(row) is AllocationState.PLACED
+        ]
+        streaks += [attempts.handed_back_streak(attempts.previous(row)) for row in placed if attempts.streak[row]]
+    return max(streaks, default=0)
+
+
+def _rows_with_containers(store: StateStore, job: JobRecord) -> list[int]:
+    """Return each allocation's newest attempt, if it has reported its containers and is not being replaced."""
+    attempts, rows = store.attempts, job.replica_rows
+    if len(rows) > _FEW + len(attempts.containers):  # a large job, of which few allocations can have restarted
+        rows = rows[np.isin(rows, [row for row, _ in attempts.containers.items()])]
+    reported = (row for row in rows.tolist() if row in attempts.containers)
+    return [row for row in reported if job.is_current(attempts.version[row], attempts.epoch[row])]
+
+
+def _restarts(store: StateStore, job: JobRecord) -> int:
+    """Count the restarts of a job's allocations, both as new attempts and by their nodes."""
+    by_nodes = sum(restarts_of(store.attempts.containers[row]) for row in _rows_with_containers(store, job))
+    return _total(store, job, "restarts") + by_nodes
+
+
+def _failures(store: StateStore, job: JobRecord) -> int:
+    """Count the failures of a job's allocations. The attempt table counts an attempt's own only when it ends."""
+    if job.spec.workload.kind == "batch":
+        return job.progress.failures
+    live = [row for row in _rows_with_containers(store, job) if store.is_live(row)]
+    in_place = sum(container.failures for row in live for container in store.attempts.containers[row])
+    return _total(store, job, "failures") + in_place
 
 
 def _total(store: StateStore, job: JobRecord, column: str) -> int:
@@ -485,8 +511,8 @@ def job_summary(store: StateStore, job: JobRecord) -> JobSummary:
         priority=job.spec.priority,
         pool=job.spec.pool,
         counts=state_counts,
-        failures=job.progress.failures if job.spec.workload.kind == "batch" else _total(store, job, "failures"),
-        restarts=_total(store, job, "restarts") + sum(each.restarts for each in _containers(store, job)),
+        failures=_failures(store, job),
+        restarts=_restarts(store, job),
         created_ms=job.status.created_ms,
         index=job.submitted_index,
         consistency="available" if job.spec.is_available else None,
@@ -798,6 +824,7 @@ def instruction_for(store: StateStore, row: int) -> Assignment | StopOrder:
         restart_policy=spec.restart_policy,
         retries=-1 if spec.backoff_limit < 0 else max(0, spec.backoff_limit - attempts.failures[row]),
         restarts_epoch=_restarted_epoch(store, row, spec) if attempts.restarts[row] else 0,
+        streak=attempts.streak[row],
         traceparent=traceparent_of(store, row) if job.traceparent else "",
     )
 

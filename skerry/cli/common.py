@@ -325,13 +325,13 @@ def format_exit(end: Exit | None) -> str:
 
 
 def format_container_exit(container: ContainerStatus) -> str:
-    """Format a container's last exit, of which the cluster keeps no detail."""
+    """Format a container's last exit. The cluster keeps its detail only for an attempt's only container."""
     end = container.last_exit
-    return end.reason if end and end.reason in _WITH_DETAIL else format_exit(end)
+    return end.reason if end and end.reason in _WITH_DETAIL and not end.detail else format_exit(end)
 
 
 def failing_container(attempt: Attempt) -> ContainerStatus | None:
-    """Return the container of a pod that has exited most often in a row, if any has exited."""
+    """Return the container that has exited most often in a row, if any has exited."""
     exited = [each for each in attempt.containers if each.last_exit]
     return max(exited, key=lambda each: (each.streak, each.restarts), default=None)
 
@@ -339,7 +339,8 @@ def failing_container(attempt: Attempt) -> ContainerStatus | None:
 def last_exit(newest: Attempt) -> str:
     """Describe an allocation's most recent exit, even if it has been restarted since."""
     if newest.exit is None and (container := failing_container(newest)):
-        return f"{container.name}: {format_container_exit(container)}"
+        prefix = f"{container.name}: " if len(newest.containers) > 1 else ""
+        return prefix + format_container_exit(container)
     attempts = (newest, *newest.previous) if isinstance(newest, Allocation) else (newest,)
     return format_exit(next((attempt.exit for attempt in attempts if attempt.exit), None))
 
@@ -397,6 +398,7 @@ def print_containers(attempts: Sequence[Attempt]) -> None:
     rows = [
         [attempt.id, each.name, each.state, "yes" if each.ready else "no", each.restarts, format_container_exit(each)]
         for attempt in attempts
+        if len(attempt.containers) > 1
         for each in attempt.containers
     ]
     if rows:

@@ -422,13 +422,16 @@ async def _wait_for(
 def _failure(current: JobDetail, response: JobWriteResponse) -> JobFailed:
     """Describe a job that failed or is crash-looping. `current` lists all its allocations."""
     unfinished = (a for a in current.allocations if a.state != "complete" or a.waiting)
-    broken = [a for a in unfinished if a.state == "failed" or a.waiting or (a.containers and not a.ready)]
+    broken = [
+        a for a in unfinished if a.state == "failed" or a.waiting or (not a.ready and (a.containers or a.restarts))
+    ]
     exits = sorted(set(map(last_exit, broken)) - {"-"})
+    pods = [attempt for attempt in broken if len(attempt.containers) > 1]
     what = "failed" if response.state == "failed" else "is crash-looping"
     command = f"logs {response.job}"
     if all(text.startswith(("start-failed", "node-fault")) for text in exits):
         command = f"job show {response.job}"
-    elif container := next(filter(None, map(failing_container, broken)), None):
+    elif container := next(filter(None, map(failing_container, pods)), None):
         command += f" -c {container.name}"
     why = "; ".join(filter(None, (", ".join(exits), current.outcome)))
     return JobFailed(f"job {response.job} {what}: {why}", hint=f"see `skerry {command}`")

@@ -15,7 +15,7 @@ from typing import Any
 
 from msgspec import Struct, inspect
 
-from agents import data_dir, pod_rules, provisional, sandboxer_client
+from agents import data_dir, provisional, restart_inputs, restart_rules, sandboxer_client
 from agents.images.store import Image
 from agents.network.policy import LocalWorkload
 from cluster.transport import framing
@@ -62,7 +62,8 @@ ROOTS: dict[str, tuple[Any, ...]] = {
     "results": results._RESULT_TYPES,
     "provisional journals": (journal.Checkpoint, fork.Entry),
     "agent files": (
-        data_dir.Identity, provisional.Entry, sandboxer_client.SandboxerOptions, pod_rules.History, LocalWorkload,
+        data_dir.Identity, provisional.Entry, sandboxer_client.SandboxerOptions, restart_rules.History,
+        restart_inputs.Inputs, LocalWorkload,
         Image,
     ),
 }  # fmt: skip

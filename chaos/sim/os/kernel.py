@@ -295,6 +295,8 @@ class Kernel:
         self.groups = SimCgroups(self)
         self.started: list[Workload] = []
         """Every workload of this boot, in start order."""
+        self.tmpfs: dict[object, bytes | None] = {}
+        """Files that outlive their process, but not this boot."""
         self._write = write
         self._processes: dict[int, Process] = {}
         self._last_tick: dict[int, int] = {}
@@ -358,6 +360,7 @@ class Kernel:
         if workload.pod is None:
             self._emit("began", workload, ticks=process.ticks, token=workload.token, address=address, **paused)
         else:
+            self._emit("joined", workload)
             workload.pod.live_count += 1
         program = workload.program
         for _ in range(program.helpers):
@@ -509,4 +512,5 @@ class Kernel:
 
     def _emit(self, do: str, workload: Workload, **fields: Any) -> None:
         pid = workload.main.pid if workload.main is not None else 0
+        fields |= {"container": workload.container} if workload.container else {}
         self.tracer.emit("run", do=do, allocation=workload.allocation, epoch=workload.epoch, pid=pid, **fields)

@@ -6,7 +6,7 @@ unless an option fixes it:
 - ``obeys``, ``dies``, ``ignores``: the reaction to SIGTERM.
 - ``forks``, ``alone``: whether it leaves a child process behind.
 - ``oom``, ``lean``: whether it runs out of memory.
-- ``recovers``: as a container of a pod, it runs for ever once it has been restarted.
+- ``recovers``: it runs for ever once its node has restarted it.
 - ``quiet``: it does not write to the external store.
 - ``unhealthy=FROM-TO``: its probes fail between these ages in milliseconds. Repeatable. Otherwise they succeed.
 

@@ -349,10 +349,12 @@ class Syscalls:
         env = child.plan.env
         key = f"{env['SKERRY_ALLOCATION']}:{env['SKERRY_EPOCH']}"
         container = _group_of(child.plan).rpartition("@")[0].rpartition("_")[2] if child.pod else ""
-        rng = self._rng(f"work:{key}:{container}:{child.pid}" if container else f"work:{key}")
-        is_restart = bool(container) and any(
-            each.pod is child.pod and each.container == container for each in self._kernel.started
+        is_restart = any(
+            f"{run.allocation}:{run.epoch}" == key
+            and (run.container, run.command) == (container, child.plan.task.command)
+            for run in self._kernel.started
         )
+        rng = self._rng(f"work:{key}:{container}:{child.pid}" if container or is_restart else f"work:{key}")
         program = program_of(child.plan.task.command, rng, is_restart=is_restart)
         token = env.get("SKERRY_FENCING_TOKEN", "")
 

@@ -22,7 +22,16 @@ from numpy.typing import NDArray
 from scheduler.model.lifecycle import CRASH_LOOP_EXITS, HOLDING, LIVE, TRANSITIONS, AttemptEvent, keeps_its_place
 from scheduler.model.resources import EXTENDED_FROM
 from scheduler.model.task import is_pod
-from scheduler.model.types import AllocationState, Capacity, ContainerStatus, Exit, ExitReason, GpuShare, PortMapping
+from scheduler.model.types import (
+    AllocationState,
+    Capacity,
+    ContainerStatus,
+    Exit,
+    ExitReason,
+    GpuShare,
+    PortMapping,
+    restarts_of,
+)
 from scheduler.state.pages import Int64s, Objects, Section, Table, fill
 from scheduler.state.tables.jobs import JobRecord, JobTable
 
@@ -380,7 +389,14 @@ class AttemptTable:
 
     def restart_count(self, row: int) -> int:
         """Return the restarts of the allocation up to this attempt, including those of single containers."""
-        return self.restarts[row] + sum(each.restarts for each in self.containers.get(row, ()))
+        return self.restarts[row] + restarts_of(self.containers.get(row, ()))
+
+    def handed_back_streak(self, row: int) -> int:
+        """Return after how many short runs its node handed an ended attempt back, or 0 if it ended in another way."""
+        end = self.exits.get(row)
+        if end is None or end.reason == ExitReason.LOST:  # then its containers may be those of an earlier report
+            return 0
+        return max((status.streak for status in self.containers.get(row, ()) if status.is_handed_back), default=0)
 
     def exit_codes(self, row: int) -> list[int]:
         """Return the nonzero exit codes of an ended attempt and of the containers that failed. A signal adds 128."""
@@ -468,9 +484,17 @@ class Failures:
         attempts = self._attempts
         failed = attempts.state(row) is AllocationState.FAILED
         clears = job.number in self._rows and attempts.state(row) is AllocationState.COMPLETE
-        if not (failed or clears) or attempts.version[row] < job.revision_start:
+        if failed or clears:
+            self._record(job, row, attempts.ended_ms[row], failed=failed)
+
+    def record_crash(self, job: JobRecord, row: int, time_ms: int) -> None:
+        """Count a failure after which the node restarts the container."""
+        self._record(job, row, time_ms, failed=True)
+
+    def _record(self, job: JobRecord, row: int, ended_ms: int, *, failed: bool) -> None:
+        attempts, slot = self._attempts, self._attempts.node[row]
+        if attempts.version[row] < job.revision_start:
             return
-        slot, ended_ms = attempts.node[row], attempts.ended_ms[row]
         records = {each.slot: each for each in self.of(job)}
         old = records.pop(slot, NodeFailures(slot, job.revision_start))
         if failed:
@@ -511,8 +535,9 @@ class Failures:
         attempts = self._attempts
         if row == NONE or attempts.stop_index[row] or not job.is_current(attempts.version[row], attempts.epoch[row]):
             return None
-        # A pod's node has already restarted its containers, and has given up.
-        if not keeps_its_place(attempts.exits.get(row), job.spec.restart_policy) or is_pod(job.spec.workload.task):
+        # Otherwise the node may run 0.1.0, which leaves the restart of a single container to the replicas.
+        has_given_up = is_pod(job.spec.workload.task) or attempts.handed_back_streak(row)
+        if has_given_up or not keeps_its_place(attempts.exits.get(row), job.spec.restart_policy):
             return None
         slot = attempts.node[row]
         in_a_row = takewhile(

@@ -53,11 +53,17 @@ class Run(Declaration, frozen=True, tag="run"):
     reason: str = ""
     """Why the attempt is being stopped."""
     exit: dict[str, Any] = {}
+    awaits_restart: bool = False
+    """The attempt goes on after this `exit`, until its next `start` or a `finish`."""
+    restarts: int = 0
+    """How many runs of the attempt's container came before this one."""
     deadline_ns: int = 0
     active_deadline_ms: int = 0
     ticks: int = 0
     """The start time of a simulated process. This field and the following ones come from the simulated kernel."""
     token: str = ""
+    container: str = ""
+    """The container of a pod that has `joined` it or `ended`."""
     counter: int = 0
     code: int | None = None
     signal: int | None = None

@@ -95,6 +95,8 @@ class Member(Declaration, frozen=True, tag="member"):
     roles: list[str]
     gained: list[str] = []
     """The roles that the allocation's previous probes did not find. Its first probes gain none."""
+    restarts: int = 0
+    """How often its node has restarted it within the attempt."""
 
 
 class Operation(Declaration, frozen=True, tag="operation"):

@@ -78,6 +78,8 @@ class Job(Applied, frozen=True, tag="job"):
     rules: dict[str, int] = {}
     """The rules for a job as a whole, such as `parallelism`, `ordered`, or `recreates` with the revision's version."""
     system: bool = False
+    restart_policy: str = "Always"
+    backoff_limit: int = -1
     rows: int = 0
     """The attempt rows that remain after a collection."""
 
