@@ -78,6 +78,7 @@ from chaos.checkers.raft.log import (
 )
 from chaos.checkers.raft.membership import ConfigurationAgreement, PromotedLearnerCaughtUp
 from chaos.checkers.raft.reads import LeaderLeaseWait, no_stale_read
+from chaos.checkers.restarts import restarted_by_node
 from chaos.checkers.scheduler.autoscaling import no_scale_down_without_metrics, scaling_decision_current
 from chaos.checkers.scheduler.isolation import minimum_isolation
 from chaos.checkers.scheduler.limits import namespace_share
@@ -216,6 +217,7 @@ CHECKERS: dict[str, Checker] = {
     "surplus-copy-stops": surplus_copy_stops,
     "no-unrequested-stop": no_unrequested_stop,
     "no-orphan": no_orphan,
+    "restarted-by-node": restarted_by_node,
     "lease-by-quorum": lease_by_quorum,
     "no-early-node-loss": no_early_node_loss,
     "no-start-after-lease-expiry": no_start_after_lease_expiry,

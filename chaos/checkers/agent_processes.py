@@ -172,13 +172,11 @@ def no_unrequested_stop(trace: Trace) -> Finding:
     A migration that fails is no reason to stop its source, unless the source could not be resumed.
     """
     verdict = Verdict("no-unrequested-stop")
-    causes = _stop_causes(trace)
     expired: dict[str, Event] = {}
     timed_out: set[tuple[str, str, int]] = set()
     unready: set[tuple[str, str, int]] = set()
     ran = (each for found in attempts(trace).values() for each in found)
     leaseless = {(each.node, each.allocation, each.epoch) for each in ran if each.keeps or each.replaceable}
-    shutdowns = [event for event in trace.kind("note") if event.text("text") == SHUTDOWN_NOTE]
     reached = max((event.number("index") for event in trace.kind("apply")), default=0)
     for event in trace.kind("run", "lease"):
         if event.k == "lease":
@@ -192,10 +190,7 @@ def no_unrequested_stop(trace: Trace) -> Finding:
         if event.get("do") not in ("stop", "fenced"):
             continue
         requested = event.get("do") == "stop" and (
-            _was_requested(trace, event, causes)
-            or _was_requested_by_fork(trace, event)
-            or _was_not_adopted(trace, event)
-            or _is_shutting_down(event, shutdowns)
+            is_stop_ordered(trace, event)
             or (event.get("reason") in ("unhealthy", "finished") and attempt in unready)
             or event.get("reason") == "killed"  # by a fault
             or event.get("reason") == "evicted"
@@ -213,6 +208,20 @@ def no_unrequested_stop(trace: Trace) -> Finding:
             event,
         )
     return verdict.finding("nothing was stopped")
+
+
+def is_stop_ordered(trace: Trace, stop: Event) -> bool:
+    """Return whether a committed change, a fork, a merge or a shutdown explains why an attempt stops at this event."""
+    return (
+        _was_requested(trace, stop, trace.derive(_stop_causes))
+        or _was_requested_by_fork(trace, stop)
+        or _was_not_adopted(trace, stop)
+        or _is_shutting_down(stop, trace.derive(_shutdowns))
+    )
+
+
+def _shutdowns(trace: Trace) -> list[Event]:
+    return [event for event in trace.kind("note") if event.text("text") == SHUTDOWN_NOTE]
 
 
 def _note_lease(event: Event, expired: dict[str, Event]) -> None:

@@ -21,7 +21,7 @@ TRACE_DELAY_S = 0.005
 SPAWN_DELAY_S = 0.25
 """Time allowed between the last lease check and the start of the process."""
 
-KERNEL_ACTIONS = ("began", "ended", "emptied", "harmed")
+KERNEL_ACTIONS = ("began", "joined", "ended", "emptied", "harmed")
 """Actions of `run` events that come from the simulated kernel rather than the node."""
 
 PERSIST_DELAY_S = 1.0
@@ -164,7 +164,7 @@ def _ahead_s(event: Event) -> float:
 
 
 def no_start_after_lease_expiry(trace: Trace) -> Finding:
-    """Check that an `on_disconnect: stop` workload starts only while its node's lease is valid."""
+    """Check that an `on_disconnect: stop` workload starts or restarts only while its node's lease is valid."""
     verdict = Verdict("no-start-after-lease-expiry")
     begin, _ = trace.derive(lifecycle_actions)
     needs_lease = {attempt_of(event) for event in trace.kind("run") if event.get("on_disconnect") == "stop"}
@@ -178,7 +178,7 @@ def no_start_after_lease_expiry(trace: Trace) -> Finding:
                 )
             continue
         attempt = attempt_of(event)
-        if event.get("do") != begin or attempt not in needs_lease or event.n not in valid_until:
+        if event.get("do") not in (begin, "joined") or attempt not in needs_lease or event.n not in valid_until:
             continue
         until_s, renewal = valid_until[event.n]
         late_s = event.t - until_s
@@ -348,6 +348,13 @@ class Fencing(Rule):
     def _check_token(self, key: tuple[str, str, int], event: Event) -> None:
         before = self._highest.get(key)
         if before is None or before.number("epoch") < event.number("epoch") or _is_terminating(before, event):
+            return
+        # The container of the current attempt may restart. The event before that can be lost with its sandboxer.
+        has_ended = before.get("do") in ("exit", "finish") and not before.has("awaits_restart")
+        is_next_run = before.number("epoch") == event.number("epoch") and event.number("restarts") > max(
+            0, before.number("restarts")
+        )
+        if is_next_run and not has_ended:
             return
         self.verdict.violated(
             f"{event.n} started {key[1]} under token {event.number('epoch')} after it had seen "

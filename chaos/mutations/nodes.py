@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
 import time
 from collections.abc import Callable, Mapping
+from typing import Any
 
 from agents.agent import Agent
 from agents.network.addresses import AddressPool
+from agents.restart_rules import History, single_run_fields
+from agents.restarts import RETRY_S, SupervisedAttempt, restart_single
 from agents.sandboxer.adoption import Verdict
 from agents.sandboxer.core import Attempt, SandboxCore, exit_fields
 from agents.sandboxer.events import STOPPED, Effect
@@ -14,11 +18,12 @@ from agents.sandboxer.fence import Lease
 from agents.sandboxer.linux.syscalls import ProcessStat
 from agents.sandboxer.records import ExitFields
 from agents.sandboxer.spec import STOP
+from agents.sandboxer_client import SandboxClient, WorkloadRecord
 from raft.protocols import Clock
 from scheduler.leases.nodes import NodeLeaseManager
 from scheduler.leases.renewals import RenewRequest, RenewResponse
 from scheduler.leases.table import LeaseHolder, LeaseTable, LeaseTiming, _Entry
-from scheduler.model.agent_protocol import Desired, HeartbeatConfirmed, Key, StopOrder, ValuesRequest
+from scheduler.model.agent_protocol import Assignment, Desired, HeartbeatConfirmed, Key, StopOrder, ValuesRequest
 from scheduler.model.pins import ObjectPin
 from scheduler.model.secrets import Need, Values
 from scheduler.model.types import Workload
@@ -145,6 +150,21 @@ def current_version(
 ) -> ObjectRow | None:
     """`pin-ignored`: send the current version of a secret instead of the one that the revision has pinned."""
     return store.objects.get(request.kind, namespace, request.name)
+
+
+_single_run_fields = single_run_fields
+
+
+async def restart_after_quorum(record: WorkloadRecord, attempt: SupervisedAttempt, client: SandboxClient) -> None:
+    """`restart-needs-quorum`: restart a container only after a quorum has responded."""
+    while not await attempt.is_replaceable():  # noqa: ASYNC110
+        await asyncio.sleep(RETRY_S)
+    await restart_single(record, attempt, client)
+
+
+def unfenced_run_fields(assignment: Assignment, restarts: int, history: History) -> dict[str, Any]:
+    """`restart-without-lease`: let only the first run of a container depend on the lease."""
+    return _single_run_fields(assignment, restarts, history) | {"on_disconnect": "keep"}
 
 
 def no_containers(self: object, pod: object) -> list[object]:

@@ -601,6 +601,16 @@ ALL = (
         _SANDBOXER, "agents.sandboxer.fence", "may_run", nodes.may_run_past_deadline, "fencing",
     ),
     Mutation(
+        "restart-needs-quorum",
+        "a program that exits during a partition stays down until the heal, unless its node restarts it",
+        _AGENT, "agents.runner", "restart_single", nodes.restart_after_quorum, "restarted-by-node",
+    ),
+    Mutation(
+        "restart-without-lease",
+        "a fenced workload may have been replaced, so its node must not restart it after the lease expires",
+        _AGENT, "agents.restart_rules", "single_run_fields", nodes.unfenced_run_fields, "no-start-after-lease-expiry",
+    ),
+    Mutation(
         "pid-reuse",
         "after a process exits, its PID can be reused by an unrelated process",
         _SANDBOXER, "agents.sandboxer.adoption", "classify_process", nodes.identify_by_pid, "no-stray-signals",

@@ -154,7 +154,9 @@ class ClientPool:
     async def _incarnation(self, allocation: str) -> tuple[int, int] | None:
         """Return the allocation's running incarnation, if it has one."""
         allocations = await self._workloads.allocations()
-        return next((each.incarnation for each in allocations if each.id == allocation and each.state == "running"), None)
+        return next(
+            (each.incarnation for each in allocations if each.id == allocation and each.state == "running"), None
+        )
 
     async def _perform(self, connection: Connection, allocation: str, request: Request) -> Outcome:
         def record(type: Literal["invoke", "ok", "fail", "info"], value: Any, error: str = "") -> None:

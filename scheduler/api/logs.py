@@ -19,10 +19,10 @@ from cluster.errors import BadRequest
 from cluster.http.server import Call
 from scheduler.api.common import JobReadQuery, Services
 from scheduler.errors import AllocationNotFound
+from scheduler.model.commands import Epoch
 from scheduler.model.lifecycle import LIVE
 from scheduler.model.responses.allocations import Allocation, Attempt
 from scheduler.model.responses.logs import LogPage
-from scheduler.model.commands import Epoch
 from scheduler.model.task import Name, Task
 from scheduler.model.types import NO_CRON, AllocationState, ContainerStatus, job_id
 from scheduler.sessions.logs import ALLOCATIONS_MAX, LINES_MAX, WAIT_MS_MAX
@@ -92,9 +92,15 @@ class LogsHandler:
             runs = {name: (attempt.epoch, run) for name, (attempt, run) in earlier.items()}
         elif query.epoch:
             attempts = (attempt for entry in placed for attempt in (entry, *entry.previous))
-            nodes = {attempt.id + suffix: attempt.node for attempt in attempts if attempt.node and attempt.epoch == query.epoch}
+            nodes = {
+                attempt.id + suffix: attempt.node
+                for attempt in attempts
+                if attempt.node and attempt.epoch == query.epoch
+            }
             if not nodes:
-                raise AllocationNotFound(f"{call.path['name']} has no attempt with epoch {query.epoch}", hint="see `skerry job show`")
+                raise AllocationNotFound(
+                    f"{call.path['name']} has no attempt with epoch {query.epoch}", hint="see `skerry job show`"
+                )
             runs = dict.fromkeys(nodes, (query.epoch, None))
         if query.raw and not is_single:
             raise BadRequest("raw output needs a single allocation", hint=f"name one, such as {placed[0].id}")

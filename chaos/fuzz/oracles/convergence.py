@@ -311,7 +311,9 @@ def check_processes(state: FSM, processes: Mapping[str, Collection[AttemptKey]])
             if key not in allocated:
                 return f"{key[0]} of epoch {key[1]} runs on {node}, but the state has no such attempt there"
         for key, attempt_state in sorted(allocated.items()):
-            if attempt_state is AllocationState.RUNNING and key not in running:
+            containers = state.store.attempts.containers.get(state.store.find(*key), ())
+            is_in_backoff = [container.state for container in containers] == ["waiting"]  # see `restarted-by-node`
+            if attempt_state is AllocationState.RUNNING and key not in running and not is_in_backoff:
                 return f"{key[0]} of epoch {key[1]} is marked running on {node}, but has no process there"
     return ""
 

@@ -37,9 +37,11 @@ class AttemptRecord(Struct, frozen=True):
     node_fault: bool = False
     """Whether its node kept it from running. It is then repeated, and is not counted as a failure."""
     container_failures: int = 0
-    """For a pod, the failures of its containers, including the one that ended it."""
+    """The failures that its node counted, including the one that ended it."""
     weight: int = 1
     """How many failures it counts as if it failed. `podFailurePolicy` may ignore it, or let it use up all retries."""
+    handed_back: bool = False
+    """Whether its node ended it after a backoff. That is no further failure, and it is repeated at once."""
 
 
 class RestartCounters(Struct, frozen=True):
@@ -104,6 +106,7 @@ def _history(state: FSM, record: JobRecord, ordinal: int) -> tuple[list[AttemptR
             row in faults,
             0 if row == adopted else sum(each.failures for each in attempts.containers.get(row, ())),
             _weight(record, attempts.exit_codes(row)),
+            any(container.is_handed_back for container in attempts.containers.get(row, ())),
         )
         for row in reversed(rows)
     ]
@@ -131,6 +134,8 @@ def _check_history(
             count = RestartCounters(count.failures if record.spec.workload.kind == "batch" else 0)
             continue
         count = _update_counters(count, before)
+        if before.handed_back and not 0 <= limit < count.failures:
+            continue
         if not before.node_fault and not _should_restart(policy, before.state, count.failures, limit):
             return f"was restarted after {count.failures} failures (limit {limit}, last state {before.state.value})"
         # A negative delay is valid: the replacement was planned for a lost node, which then came back.
@@ -141,7 +146,12 @@ def _check_history(
     if last.state in LIVE:
         return ""
     count = _update_counters(count, last)
-    expected = last.stopped_index > 0 or last.node_fault or _should_restart(policy, last.state, count.failures, limit)
+    expected = (
+        last.stopped_index > 0
+        or last.node_fault
+        or last.handed_back
+        or _should_restart(policy, last.state, count.failures, limit)
+    )
     if pending == expected or not complete:
         return ""
     verdict = "is pending a restart" if pending else "was not restarted"
@@ -149,7 +159,7 @@ def _check_history(
 
 
 def _update_counters(count: RestartCounters, ended: AttemptRecord) -> RestartCounters:
-    failed = ended.state is AllocationState.FAILED and not ended.node_fault
+    failed = ended.state is AllocationState.FAILED and not ended.node_fault and not ended.handed_back
     long_run = ended.started_ms > 0 and ended.ended_ms - ended.started_ms >= LONG_RUN_MS
     failures = max(failed * ended.weight, ended.container_failures)
     return RestartCounters(count.failures + failures, 1 if long_run else count.short_runs + 1)

@@ -33,7 +33,7 @@ from scheduler.model.commands import (
 from scheduler.model.lifecycle import BACKOFF_MAX_MS
 from scheduler.model.proportions import scaled
 from scheduler.model.resources import requests_of
-from scheduler.model.types import CONCURRENT_RUNS_MAX, JOB_LABEL, NO_CRON, ResolvedJob, job_id, run_names
+from scheduler.model.types import CONCURRENT_RUNS_MAX, JOB_LABEL, NO_CRON, ResolvedJob, RestartPolicy, job_id, run_names
 from scheduler.state.apply import admission, deployment, gc, isolation, pinning, services
 from scheduler.state.apply.dependencies import check_cycle
 from scheduler.state.evaluations import due_ms
@@ -345,6 +345,7 @@ def _accept(
     if digest and outcome != "unchanged":  # nor do its decisions beat a user's provisional edit
         store.merges.note_edit(job.id, index, available=job.spec.is_available)
     store.note_finished(job, command.time_ms)
+    policy = job.spec.restart_policy
     change: Change = (
         "job",
         {
@@ -366,6 +367,8 @@ def _accept(
             **({"priority": job.spec.priority} if job.spec.priority else {}),
             **({"estimate_ms": job.spec.estimate_ms} if job.spec.estimate_ms else {}),
             **({"rules": rules} if (rules := _traced_rules(job)) and not job.stopped else {}),
+            **({"restart_policy": policy.value} if policy is not RestartPolicy.ALWAYS else {}),
+            **({"backoff_limit": job.spec.backoff_limit} if job.spec.backoff_limit >= 0 else {}),
             **({"system": True} if job.is_system else {}),
             **({"surge": deployment.rollout_limits(job)} if job.spec.update.surge_max else {}),
         },

@@ -9,7 +9,8 @@ import pytest
 from msgspec.structs import replace
 
 from agents.hooks import POD, Launch
-from agents.pod_rules import History, Member, deciding_member, members_of, pod_health, starts_of
+from agents.pod_rules import Member, deciding_member, hands_back, members_of, pod_health, starts_of
+from agents.restart_rules import History
 from agents.sandboxer.events import Health
 from agents.sandboxer.protocol import MAIN
 from agents.sandboxer_client import WorkloadRecord, spec_of
@@ -64,7 +65,7 @@ def test_containers_start_in_order_and_restart_with_a_backoff(records: Any, expe
         ("OnFailure", 6, record(0), record(1, streak=2), None),
         ("Always", -1, record(0), record(0), None),
         ("Always", -1, record(1, streak=2), record(), None),
-        ("Always", -1, record(1, streak=2), record(1), "main"),
+        ("Always", -1, record(1, streak=2), record(1), None),
     ],
 )
 def test_only_regular_containers_end_a_started_pod(
@@ -72,6 +73,28 @@ def test_only_regular_containers_end_a_started_pod(
 ) -> None:
     found = deciding_member(members(policy, proxy=record(1, streak=9), main=main, helper=helper), retries)
     assert (found and found.name) == deciding
+
+
+@pytest.mark.parametrize(
+    ("records", "expected"),
+    [
+        ({"proxy": record(), "main": record(1, streak=2), "helper": record(1)}, ["main"]),
+        ({"proxy": record(), "main": record(1, streak=2), "helper": record()}, []),
+        ({"proxy": record(), "main": record(0, streak=2), "helper": record(1)}, []),
+        ({"proxy": record(1, streak=9), "main": record(1), "helper": record(1)}, []),
+        ({"proxy": record(1, streak=2)}, ["proxy"]),
+    ],
+)
+def test_crash_loop_hands_a_pod_back_only_if_no_work_would_be_lost(records: Any, expected: list[str]) -> None:
+    assignment, containers = Assignment("default/web.0", 1, 1, JOB.workload, retries=-1), members(**records)
+    assert [member.name for member in containers if hands_back(assignment, containers, member)] == expected
+
+
+@pytest.mark.parametrize(("reason", "failures"), [("oom", 1), ("node-fault", 0), ("killed", 0), ("lost", 0)])
+def test_only_a_failure_of_the_jobs_own_work_uses_a_retry(reason: str, failures: int) -> None:
+    ended = replace(record(1), exit=Exit(None, None, reason, False))
+    counted = {member.name: member.history.failures for member in members(proxy=ended, main=ended)}
+    assert (counted["proxy"], counted["main"]) == (0, failures)
 
 
 @pytest.mark.parametrize("name", ["proxy", "helper"])
