@@ -11,6 +11,7 @@ from typing import Any
 import msgspec
 import structlog
 
+from chaos.sim.configs import HEARTBEAT_SAMPLE
 from chaos.sim.effects import EffectStore
 from chaos.sim.net.links import CUT
 from chaos.sim.node import SimNode
@@ -52,7 +53,7 @@ class SimCluster:
         self.nodes = {
             name: SimNode(
                 world.host(name),
-                settings_for(name, *replicas, heartbeat_s=0.3, usage_s=5.0),
+                settings_for(name, *replicas, heartbeat_s=0.3, usage_s=5.0, heartbeat_sample=HEARTBEAT_SAMPLE),
                 self.store,
                 features=traits,
             )

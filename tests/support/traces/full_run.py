@@ -43,6 +43,7 @@ def full_run() -> TraceBuilder:
     timed_out(made)
     evicted(made)
     killed(made)
+    restarted(made)
     periodic_run(made)
     paced(made)
     autoscaled(made)
@@ -261,6 +262,22 @@ def timed_out(made: TraceBuilder) -> None:
     told = {"code": None, "signal": 15, "reason": "timeout", "status_known": True}
     made.emit("a1", "run", do="exit", exit=told, **common)
     made.release(ALL, allocation, "a1", 0, epoch)
+
+
+def restarted(made: TraceBuilder) -> None:
+    """A service exits, and its node restarts it."""
+    fields = {"do": "submit", "job": "default/flaky", "version": 1, "request_id": "flaky", "outcome": "created"}
+    made.append_and_commit(ALL, [("job", fields)])
+    attempt = {"allocation": "default/flaky.0", "attempt": 1, "epoch": made.bind(ALL, "default/flaky.0", "a1", 0)}
+    made.emit("a1", "run", do="began", pid=93, **attempt)
+    made.emit("a1", "run", do="start", on_disconnect="keep", pid=93, **attempt)
+    made.emit("a1", "run", do="ended", code=1, signal=None, why="exit", pid=93, **attempt)
+    made.emit("a1", "run", do="emptied", pid=93, **attempt)
+    end = {"code": 1, "signal": None, "reason": "exited", "status_known": True}
+    made.emit("a1", "run", do="exit", exit=end, awaits_restart=True, pid=93, **attempt)
+    made.ms += 1_000
+    made.emit("a1", "run", do="began", pid=94, **attempt)
+    made.emit("a1", "run", do="start", on_disconnect="keep", restarts=1, pid=94, **attempt)
 
 
 def killed(made: TraceBuilder) -> None:

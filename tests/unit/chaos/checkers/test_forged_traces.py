@@ -431,6 +431,14 @@ def begun_without_a_lease(made: TraceBuilder) -> None:
     begin(made, "default/late.0", made.bind(ALL, "default/late.0", "a1", 0))
 
 
+def never_restarted(made: TraceBuilder) -> None:
+    made.remove(lambda line: line.get("allocation") == "default/flaky.0" and line.get("pid") == 94)
+
+
+def restarted_after_its_final_exit(made: TraceBuilder) -> None:
+    del first(made, "run", "a1", awaits_restart=True)["awaits_restart"]
+
+
 def renewed_though_lost(made: TraceBuilder) -> None:
     lease(made, 12)
 
@@ -971,6 +979,8 @@ FORGERIES: list[tuple[Forge, str]] = [
     (counted_by_another_clock, "lease-starts-at-send"),
     (lost_early, "no-early-node-loss"),
     (lost_after_election, "no-early-node-loss"),
+    (never_restarted, "restarted-by-node"),
+    (restarted_after_its_final_exit, "fencing"),
     (begun_without_a_lease, "no-start-after-lease-expiry"),
     (renewed_though_lost, "no-renewal-after-loss"),
     (too_much_runs, "capacity-on-nodes"),
@@ -1340,6 +1350,7 @@ EVIDENCE: dict[str, Callable[[Line], bool]] = {
     "no-orphan": lambda line: line["k"] in ("run", "place"),
     "fencing": lambda line: line["k"] == "run",
     "lease-by-quorum": lambda line: line["k"] == "note",
+    "restarted-by-node": lambda line: line["k"] == "run",
     "no-start-after-lease-expiry": lambda line: line["k"] == "lease",
     "no-early-node-loss": lambda line: line["k"] == "lease" and line["do"] == "lost",
     "edit-decided-once": lambda line: line["k"] in ("merge", "provisional"),
