@@ -177,7 +177,9 @@ def _check_attempts(
         if processes[0].is_pod:
             yield from (f"{attempt} {problem}" for problem in _check_pod(processes[1:], revision))
             continue
-        containers = (*revision.file.get("initContainers", ()), revision.file)
+        inits = revision.file.get("initContainers", ())
+        main_runs_max = 1 if revision.file.get("restartPolicy") == "Never" else len(processes)
+        containers = (*inits, *[revision.file] * main_runs_max)
         if len(processes) > len(containers):
             yield f"{attempt} started {len(processes)} processes for {len(containers)} containers"
         for process, container in zip(processes, containers, strict=False):
@@ -186,7 +188,7 @@ def _check_attempts(
             image, _, digest = process.env.get(DIGEST_VARIABLE, "").partition("@")
             if digests.setdefault((revision.index, image), digest) != digest:
                 yield f"{attempt} has another digest of {image} than an earlier attempt of its revision"
-        for before, after in pairwise(processes):
+        for before, after in pairwise(processes[: len(inits) + 1]):
             if before.succeeded_ns is None or before.succeeded_ns > after.began_ns:
                 yield f"{attempt} began {after.command} before its init container {before.command} had succeeded"
 

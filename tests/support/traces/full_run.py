@@ -278,6 +278,8 @@ def restarted(made: TraceBuilder) -> None:
     made.ms += 1_000
     made.emit("a1", "run", do="began", pid=94, **attempt)
     made.emit("a1", "run", do="start", on_disconnect="keep", restarts=1, pid=94, **attempt)
+    made.emit("a1", "run", do="emptied", pid=94, **attempt)
+    made.release(ALL, "default/flaky.0", "a1", 0, attempt["epoch"])
 
 
 def killed(made: TraceBuilder) -> None:

@@ -45,7 +45,7 @@ class Cluster:
     async def request(self, replica, path, *, body=None, timeout_s, method=""):
         if method:
             self.writes.append(path)
-        allocation = {"node": "a1", "ready": True, "attempt": 0, "waiting": False, "previous": []}
+        allocation = {"node": "a1", "ready": True, "attempt": 0, "epoch": 1, "waiting": False, "previous": []}
         line = {"stream": "stdout", "text": "hello", "t": 1.0}
         document = {"available": True, "leader": "n1", "term": 1, "nodes": [{"id": "a1"}], "jobs": []}
         document |= {"allocations": [allocation | {"id": id} for id in IDS], "volumes": [{"name": "data"}]}
