@@ -21,7 +21,7 @@ import msgspec
 import structlog
 from msgspec import Struct
 
-from cluster.auth import Access, Admission, Authorizer, Caller, Scope
+from cluster.auth import ANONYMOUS, Access, Admission, Authorizer, Caller, Scope
 from cluster.errors import (
     BadRequest,
     BodyTooLarge,
@@ -213,6 +213,8 @@ class Api:
         self._streams = 0
         self._log = structlog.get_logger("http")
         self._openapi_json: bytes | None = None
+        self._routes = routes
+        self._openapi_turn = asyncio.Lock()
         self._build_openapi = partial(openapi_document, routes, title=title, version=version, statuses=self.statuses)
         openapi_route = Route(
             method="GET",
@@ -249,6 +251,8 @@ class Api:
             async with self.authorizer.admit(
                 request, action, route.access, namespace, lasting=route.stream
             ) as admitted:
+                if admitted.caller is not ANONYMOUS:
+                    request.mark_authenticated()
                 if self.tenants is None or not admitted.caller.namespaces:
                     return await self._serve(compiled, request, parameters, admitted)
                 with self._tenant_slot(self.tenants, admitted.caller, route):
@@ -341,8 +345,12 @@ class Api:
         return bytes(data)
 
     async def _openapi(self, call: Call) -> bytes:
-        if self._openapi_json is None:
-            self._openapi_json = msgspec.json.encode(self._build_openapi())
+        async with self._openapi_turn:
+            if self._openapi_json is None:  # anyone may ask, and building it can outlast an election timeout
+                for kind in _types(self._routes):
+                    msgspec.json.Decoder(kind)  # msgspec can crash if two threads are the first to inspect a type
+                    await asyncio.sleep(0)
+                self._openapi_json = msgspec.json.encode(await asyncio.to_thread(self._build_openapi))
         return self._openapi_json
 
     def _problem(self, error: SkerryError) -> Problem:

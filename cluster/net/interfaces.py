@@ -145,6 +145,10 @@ class Request(Protocol):
         """Return a header, or "" if it is absent."""
         ...
 
+    def mark_authenticated(self) -> None:
+        """Report that the client has valid credentials; see `ListenLimits.pace_anonymous`."""
+        ...
+
     def buffered_body(self) -> bytes | None:
         """Return the whole body if it has already arrived. Otherwise return None: read it from `body`."""
         ...
@@ -189,6 +193,10 @@ class UpgradeRequest(Protocol):
 
     def header(self, name: str) -> str:
         """Return a request header, or "" if it is absent."""
+        ...
+
+    def mark_authenticated(self) -> None:
+        """Report that the client has valid credentials; see `ListenLimits.pace_anonymous`."""
         ...
 
     async def accept(self, *, frame_bytes_max: int, close_s: float) -> Channel:
@@ -251,6 +259,8 @@ class ListenLimits(Struct, frozen=True):
     """The connections that the kernel holds until the process accepts them."""
     cancel_on_disconnect: bool = False
     """Cancel a request's handler when its client disconnects."""
+    pace_anonymous: bool = False
+    """Connections share a small part of each event loop iteration until a handler calls `mark_authenticated`."""
 
 
 class Listening(Protocol):

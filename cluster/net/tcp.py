@@ -25,8 +25,8 @@ from yarl import URL
 from cluster.errors import BadRequest, ConfigError, ListenFailed, NotFound, PortInUse
 from cluster.http.problems import problem_of, problem_response
 from cluster.identity.tls import certificate_uri, describe_tls_error, handshake_failure
+from cluster.net.accepted import Accepted, Acceptor
 from cluster.net.connector import tcp_connector
-from cluster.net.handshakes import Handshakes
 from cluster.net.interfaces import (
     BROKEN,
     NORMAL,
@@ -113,6 +113,10 @@ class SocketRequest:
         """Return a request header, or "" if it is absent."""
         return self._request.headers.get(name, "")
 
+    def mark_authenticated(self) -> None:
+        """Report that the client has valid credentials; see `ListenLimits.pace_anonymous`."""
+        cast(Connection, self._request.protocol).mark_authenticated()
+
     def buffered_body(self) -> bytes | None:
         """Return the whole body if it has already arrived, otherwise None."""
         content = self._request.content
@@ -181,6 +185,7 @@ class Connection(web.RequestHandler):
     Attributes:
         served: Whether any request has arrived.
         idle_since: Loop time at which the listener first saw the connection idle, or None.
+        authenticated: Whether the current request has shown valid credentials.
     """
 
     def __init__(self, server: _Server, limits: ListenLimits, on_unparsed: OnUnparsed | None = None) -> None:
@@ -195,6 +200,7 @@ class Connection(web.RequestHandler):
             max_headers=limits.headers_max,
         )
         self.served = False
+        self.authenticated = False
         self.idle_since: float | None = None
         self._own_transport: asyncio.Transport | None = None
         self._limits = limits
@@ -254,6 +260,12 @@ class Connection(web.RequestHandler):
             return HTTPStatus.REQUEST_HEADER_FIELDS_TOO_LARGE
         return HTTPStatus.BAD_REQUEST
 
+    def mark_authenticated(self) -> None:
+        """Stop pacing the connection."""
+        self.authenticated = True
+        if isinstance(self.transport, Accepted):
+            self.transport.set_authenticated(True)
+
     def cut(self) -> None:
         """Abort the connection, discarding unsent data."""
         if self._own_transport is not None:
@@ -309,7 +321,7 @@ class Listener:
         self._limits = limits
         self._server: asyncio.Server | None = None
         self._sweeper: asyncio.Task[None] | None = None
-        self._handshakes: Handshakes | None = None
+        self._acceptor: Acceptor | None = None
         self._handler = handler
         self._on_unparsed = on_unparsed
         self._web = _Server(self._handle, handler_cancellation=limits.cancel_on_disconnect)
@@ -317,10 +329,8 @@ class Listener:
     async def start(self, address: str | socket.socket, key: str, tls: ssl.SSLContext | None = None) -> None:
         """Bind, or take over a listening socket; raises PortInUse, ListenFailed or ConfigError."""
         loop = asyncio.get_running_loop()
-        protocol: Callable[[], asyncio.Protocol] = self._protocol
-        if tls is not None:
-            self._handshakes = handshakes = Handshakes(self._protocol, tls, self._limits, shutdown_s=SHUTDOWN_S)
-            protocol = lambda: handshakes  # noqa: E731  it keeps no state per connection
+        self._acceptor = Acceptor(self._protocol, tls, self._limits, shutdown_s=SHUTDOWN_S)
+        protocol = self._acceptor.accept
         if isinstance(address, str):
             host, port = split_address(address, key)
             try:
@@ -345,8 +355,8 @@ class Listener:
         if self._sweeper is not None:
             self._sweeper.cancel()
         self.stop_accepting()
-        if self._handshakes is not None:
-            await self._handshakes.close()
+        if self._acceptor is not None:
+            self._acceptor.close()
         self._web.pre_shutdown()
         await self._web.shutdown(SHUTDOWN_S)
         self._sweeper = self._server = None
@@ -382,11 +392,16 @@ class Listener:
         """Run the handler, marking the connection as busy meanwhile."""
         connection = request.protocol
         assert isinstance(connection, Connection), "all connections are created by `_protocol`"
+        transport = request.transport
+        if isinstance(transport, Accepted):
+            await transport.wait_for_turn()  # it counts as idle meanwhile, so that anonymous requests lock nobody out
         self._web.idle.pop(connection, None)
-        connection.served = True
+        connection.served, connection.authenticated = True, False
         try:
             return await self._handler(request)
         finally:
+            if isinstance(transport, Accepted):  # the token of an earlier request may have been revoked
+                transport.set_authenticated(connection.authenticated)
             connection.idle_since = None
             if connection in self._web.open:
                 self._web.idle[connection] = None
@@ -401,8 +416,9 @@ class Listener:
                 if connection.idle_since is None:
                     connection.idle_since = now
                 timeout_s = limits.idle_timeout_s if connection.served else limits.header_timeout_s
-                if now - connection.idle_since > timeout_s:
+                if now - connection.idle_since > timeout_s and connection in self._web.idle:
                     connection.cut()
+                    await asyncio.sleep(0)  # many can expire together
 
 
 async def listen(
@@ -624,6 +640,10 @@ class SocketUpgradeRequest:
     def header(self, name: str) -> str:
         """Return a request header, or "" if it is absent."""
         return self._request.headers.get(name, "")
+
+    def mark_authenticated(self) -> None:
+        """Report that the client has valid credentials; see `ListenLimits.pace_anonymous`."""
+        cast(Connection, self._request.protocol).mark_authenticated()
 
     async def accept(self, *, frame_bytes_max: int, close_s: float) -> SocketChannel:
         """Accept the upgrade; raises NotAnUpgrade or another ConnectionError."""

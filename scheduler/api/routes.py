@@ -911,4 +911,6 @@ def make_api(
 def api_limits(config: Config) -> ListenLimits:
     """Return the connection limits of the API port."""
     http = config.http
-    return ListenLimits(connections_max=http.connections_max, header_timeout_s=http.header_timeout_ms / 1000)
+    return ListenLimits(
+        connections_max=http.connections_max, header_timeout_s=http.header_timeout_ms / 1000, pace_anonymous=True
+    )

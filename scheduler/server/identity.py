@@ -94,6 +94,7 @@ class LinkGuard:
         try:
             if roles != PUBLIC:
                 self._gate.admit(request, roles)
+                request.mark_authenticated()
         except SkerryError as error:
             self._audit(
                 AuditRecord(address=request.remote or "", action=f"link {path}", result=error.code, refused=True)
@@ -206,10 +207,12 @@ class CertificateIssuer:
         if not request.name.strip() or request.name != request.name.strip():
             raise BadRequest("the request has no valid name", hint="pass --id")
         digest = hashlib.sha256(request.secret.encode()).hexdigest()
-        key = key_id(request.signing_request)
-        command = Enrol(digest, request.role.value, request.name, request.pool or "", key, self._wall_ms())
         await self._proposer.barrier(timeout_s=BARRIER_S)
         store = self._state.store
+        # A crafted key can be slow to parse, so a caller without a token is rejected without that.
+        token = store.identities.tokens.get(digest[:12])
+        key = key_id(request.signing_request) if token is not None and token.digest == digest else ""
+        command = Enrol(digest, request.role.value, request.name, request.pool or "", key, self._wall_ms())
         # Check first, so that callers without a token cannot write to the log. Only this check sees the members.
         in_use = request.name in self._members() or request.name in store.nodes.slot_of
         Applied(0, 0, check_enrolment(store.identities, 0, command, in_use=in_use)).checked_result()

@@ -697,7 +697,7 @@ class Replica:
             self.tracer.close()
 
     async def _listen(self) -> None:
-        limits = ListenLimits(connections_max=self.config.links.connections_max)
+        limits = ListenLimits(connections_max=self.config.links.connections_max, pace_anonymous=True)
         settings = self.config.replica
         sockets = {**self.links.sockets(), **self.sessions.sockets()}
         sockets[PROVISIONAL_PATH] = self.provisional_sessions.sockets()[SESSION_PATH]

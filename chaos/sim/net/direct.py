@@ -362,6 +362,9 @@ class DirectUpgradeRequest:
         """Return a request header, or "" if it is missing."""
         return self._request.headers.get(name.lower(), "")
 
+    def mark_authenticated(self) -> None:
+        """Do nothing: there is no socket to pace."""
+
     async def accept(self, *, frame_bytes_max: int, close_s: float) -> DirectChannel:
         """Accept the upgrade. Raises ConnectionError if the client has disconnected."""
         self._end.send(UPGRADED, HEAD_BYTES)

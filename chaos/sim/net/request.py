@@ -34,6 +34,9 @@ class BufferedRequest:
         """Return a header, or "" if it is absent."""
         return self._headers.get(name.lower(), "")
 
+    def mark_authenticated(self) -> None:
+        """Do nothing: there is no socket to pace."""
+
     def buffered_body(self) -> bytes | None:
         """Return the body."""
         return self._body
