@@ -77,7 +77,8 @@ class SecretFiles:
                 if sub_path and not (directory / sub_path).exists():
                     if _is_optional(source):
                         continue
-                    raise PrestartFailed(f"volume {mount.name} has no file {sub_path} for subPath")
+                    written = mount.sub_path_expr or sub_path  # the expansion has hidden values
+                    raise PrestartFailed(f"volume {mount.name} has no file {written} for subPath")
                 launch.mounts.append(Mount(str(directory), mount.mount_path, read_only=True, sub_path=sub_path))
 
     def _provide(self, volume: Volume, mount: VolumeMount, launch: Launch, *, is_part: bool) -> Path:

@@ -109,6 +109,7 @@ async def _get(action: HttpGetAction, host: str, port: int, own_ports: Collectio
 
 
 async def _execute(client: SandboxClient, record: WorkloadRecord, command: Sequence[str], confidential: bool) -> str:
+    """Run a command and return why it failed, or "". Read tokens see that text, so it must not quote the command."""
     loop, output = asyncio.get_running_loop(), bytearray()
 
     def read() -> None:
@@ -127,13 +128,15 @@ async def _execute(client: SandboxClient, record: WorkloadRecord, command: Seque
             code = await client.exec(record.allocation, record.epoch, command, (null, writer, writer))
             read()
     except SandboxerRefused as error:
+        if error.message.startswith("executing "):
+            return f"cannot run the command: {error.message.rpartition(': ')[2]}"
         return error.message
     except OSError as error:
-        return f"cannot run {command[0]}: {error.strerror}"
+        return f"cannot run the command: {error.strerror}"
     text = _printable(output.decode(errors="replace"))
     if text and confidential:
         text = "output withheld, because the job uses secrets"
-    return f"{command[0]} exited with code {code}{f': {text}' if text else ''}" if code else ""
+    return f"the command exited with code {code}{f': {text}' if text else ''}" if code else ""
 
 
 def _printable(text: str) -> str:

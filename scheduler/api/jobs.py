@@ -59,6 +59,7 @@ from scheduler.jobspec.export import export_job
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.model.commands import PromoteJob, RestartJob, ScaleJob, StopJob, SubmitJob
 from scheduler.model.lifecycle import JobState
+from scheduler.model.redaction import redacted
 from scheduler.model.responses.allocations import Allocation, AllocationCounts
 from scheduler.model.responses.explain import Explanation
 from scheduler.model.responses.jobs import (
@@ -238,7 +239,9 @@ class JobHandlers:
             for stop in plan.stops
         ]
         plan = hide_others(call.caller, services.state.store, replace(plan, stops=stops))
-        return replace(plan, warnings=await object_warnings(services, job))
+        # These warnings depend on whether the job is unchanged, which would confirm a guess of its hidden values.
+        compared = job if sees_values(call.caller) else redacted(job)
+        return replace(plan, warnings=(*plan.warnings, *await object_warnings(services, compared)))
 
     def _admit(self, call: Call) -> ResolvedJob:
         """Resolve the job in the body, and check that the caller may run it."""
@@ -344,7 +347,7 @@ class JobHandlers:
         await self._services.read_barrier(call.query)
         key, state = job_id(*job_path(call)), self._services.state
         revisions = state.history(key, reveal=sees_values(call.caller))
-        merges = hide_others(call.caller, state.store, merge_history(state.store, key))
+        merges = hide_others(call.caller, state.store, merge_history(state.store, key, exact=sees_values(call.caller)))
         if revisions is None and not merges:
             raise self._services.job_not_found(key)
         history = JobHistory(index=state.index, job=key, revisions=revisions or [], merges=merges)
@@ -415,7 +418,7 @@ class JobHandlers:
         if detail is None or listing is None:
             raise self._services.job_not_found(key)
         job, now_ms, failure = state.store.jobs.by_id[key], self._services.wall_ms(), None
-        detail = replace(detail, lost_edit=lost_edit(state.store, key))
+        detail = replace(detail, lost_edit=lost_edit(state.store, key, exact=sees_values(call.caller)))
         try:
             with state.store.jobs.guard(job, "explaining"):
                 detail = replace(

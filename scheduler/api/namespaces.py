@@ -12,9 +12,15 @@ from cluster.config.quantities import UnitError
 from cluster.errors import BadRequest
 from cluster.http.server import Call
 from scheduler.api.common import Services, read_page
+from scheduler.api.security.access import shown_namespace
 from scheduler.model.commands import QUOTAS_MAX, WEIGHT_MAX, QuotaName, SetNamespace
 from scheduler.model.drivers import Isolation
-from scheduler.model.responses.namespaces import NamespaceList, NamespaceResponse, NamespaceWriteResponse
+from scheduler.model.responses.namespaces import (
+    NamespaceList,
+    NamespaceResponse,
+    NamespaceSummary,
+    NamespaceWriteResponse,
+)
 from scheduler.model.types import NAME_PATTERN
 from scheduler.state.tables.namespaces import parse_amount
 from scheduler.state.views import cluster_capacity, namespace, namespace_names
@@ -46,7 +52,11 @@ class NamespaceHandlers:
         state = self._services.state
         index, total = state.index, cluster_capacity(state.store)
         names = filter(call.caller.sees, namespace_names(state.store))
-        page = await read_page(call.query, "namespaces", names, lambda name: namespace(state.store, name, total))
+
+        def describe(name: str) -> NamespaceSummary:
+            return shown_namespace(call.caller, namespace(state.store, name, total))
+
+        page = await read_page(call.query, "namespaces", names, describe)
         return NamespaceList(index=index, namespaces=page.items, next_token=page.next_token)
 
     async def show(self, call: Call) -> NamespaceResponse:
@@ -54,7 +64,7 @@ class NamespaceHandlers:
         name = _name(call)
         await self._services.read_barrier(call.query)
         state = self._services.state
-        summary = namespace(state.store, name, cluster_capacity(state.store))
+        summary = shown_namespace(call.caller, namespace(state.store, name, cluster_capacity(state.store)))
         return NamespaceResponse(**asdict(summary), index=state.index)
 
     async def set(self, call: Call) -> NamespaceWriteResponse:

@@ -844,6 +844,7 @@ def _table(services: Services, events: EventStreamHandler, metrics: Metrics, tra
             "/v1/trace/{file}",
             trace.stream,
             "Download a trace file from ?offset= to its last complete line.",
+            scope=Scope.SUBMIT,  # hidden values can be computed from the checksums of log entries
             query=TraceQuery,
             media=TRACE_MEDIA_TYPE,
             errors=(TraceNotFound,),

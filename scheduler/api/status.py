@@ -18,6 +18,7 @@ from cluster.http.server import Call
 from raft.node.telemetry import LEARNER, ConsistencyStatus
 from scheduler.api.common import Limit, ListQuery, Services, read_page, session_holders
 from scheduler.api.nodes import node_cost, node_summary
+from scheduler.api.security.access import sees_values
 from scheduler.errors import NotReady
 from scheduler.explain.placement import quarantine_reason
 from scheduler.model.responses.nodes import NodeSummary
@@ -37,7 +38,7 @@ class StatusQuery(ListQuery, frozen=True):
 
     limit: Limit = 100
     digest: bool = True
-    """Hash each replica's state. Clients that poll can turn this off."""
+    """Hash each replica's state. Clients that poll can turn this off. The scope `read` gets no digests."""
 
 
 class StatusHandler:
@@ -51,7 +52,7 @@ class StatusHandler:
 
         Nodes come from this replica's applied state.
         """
-        rows = await self._services.replica_statuses(digest=call.query.digest)
+        rows = await self._services.replica_statuses(digest=call.query.digest and sees_values(call.caller))
         quorum = quorum_health(rows)
         state, sessions = self._services.state, session_holders(rows)
         provisional = {node: row.id for row in rows for node in row.provisional_sessions}

@@ -18,6 +18,7 @@ from scheduler.jobspec.cron import next_ms
 from scheduler.jobspec.diff import diff_jobs
 from scheduler.model import commands
 from scheduler.model.commands import AllocationStatus, Command, Plan, ReportStatus, Run, StartRuns, SubmitJob
+from scheduler.model.redaction import redacted
 from scheduler.model.responses.plan import AllocationOnNode, JobPlan
 from scheduler.model.types import NO_CRON, AllocationState, Exit, ExitReason, job_id
 from scheduler.planner.planner import Planner
@@ -32,6 +33,7 @@ ROUNDS_MAX: Final = 1_000
 """Enough to replace this many allocations one at a time."""
 REPORTS_MAX: Final = 10_000
 """No further round begins once this many starts and exits have been simulated."""
+_NOT_COMPARED: Final = "hidden values count as changed; a token with scope submit gets an exact plan"
 _STOPPED: Final = Exit(code=None, signal=15, reason=ExitReason.STOPPED, status_known=True)
 
 
@@ -51,7 +53,8 @@ def dry_run(
         frozen: A snapshot of the state. It may be read from any thread.
         command: The submission. Its time is the start of the dry run.
         absent: The nodes without a session, which get no allocations.
-        reveal: Show sensitive values in the changes.
+        reveal: The caller may see sensitive values. Otherwise all of them count as changed, so that no part of the plan
+            confirms a guess.
         checkpoint: Called between steps. It may raise an exception to abandon the dry run.
         is_late: Called between rounds. If it returns True, the dry run is reported as far as it got.
 
@@ -60,7 +63,11 @@ def dry_run(
     """
     state = source.empty()
     state.thaw(frozen, checkpoint)
-    return _DryRun(state, absent, checkpoint, is_late).run(command, reveal=reveal)
+    job, workload = command.job, command.job.workload
+    if not reveal and job_id(workload.namespace, workload.job) in state.store.jobs.by_id:
+        job = redacted(job)
+    plan = _DryRun(state, absent, checkpoint, is_late).run(replace(command, job=job), reveal=reveal)
+    return plan if job == command.job else replace(plan, warnings=(_NOT_COMPARED,))
 
 
 class _DryRun:

@@ -8,19 +8,20 @@ from msgspec.structs import replace
 
 from scheduler.jobspec.diff import diff_jobs
 from scheduler.model.provisional import MergeDecision
+from scheduler.model.redaction import redacted
 from scheduler.model.responses.jobs import MergeRecord
 from scheduler.model.types import ResolvedJob
 from scheduler.state.apply.pinning import without_pins
 from scheduler.state.store import StateStore
 
 
-def merge_history(store: StateStore, job: str) -> list[MergeRecord]:
-    """Describe a job's merge decisions, newest first."""
+def merge_history(store: StateStore, job: str, *, exact: bool = True) -> list[MergeRecord]:
+    """Describe a job's merge decisions, newest first. Unless `exact`, every hidden value counts as changed."""
     vector = store.merges.vectors.get(job)
-    return [_describe(store, job, each) for each in reversed(vector.decisions)] if vector else []
+    return [_describe(store, job, decision, exact) for decision in reversed(vector.decisions)] if vector else []
 
 
-def lost_edit(store: StateStore, job: str) -> MergeRecord | None:
+def lost_edit(store: StateStore, job: str, *, exact: bool = True) -> MergeRecord | None:
     """Describe the newest edit that a merge did not apply, unless the job has been edited since or already matches."""
     vector = store.merges.vectors.get(job)
     if vector is None:
@@ -31,7 +32,7 @@ def lost_edit(store: StateStore, job: str) -> MergeRecord | None:
             is_moot = (each.spec and without_pins(each.spec)) == _running_spec(store, job) and (
                 each.spec is not None or job in store.jobs.by_id
             )
-            return None if is_moot else _describe(store, job, each)
+            return None if is_moot else _describe(store, job, each, exact)
     return None
 
 
@@ -51,12 +52,13 @@ def _running_spec(store: StateStore, job: str) -> ResolvedJob | None:
     return None if record is None or record.stopped else without_pins(record.spec)
 
 
-def _describe(store: StateStore, job: str, decision: MergeDecision) -> MergeRecord:
+def _describe(store: StateStore, job: str, decision: MergeDecision, exact: bool) -> MergeRecord:
     described = MergeRecord(
         decision.index, decision.time_ms, decision.replica, decision.subject, decision.decision, decision.reason
     )
     if decision.spec is None or without_pins(decision.spec) == _running_spec(store, job):
         return described
     record = store.jobs.get(job)
-    changes = diff_jobs(record.spec, without_pins(decision.spec)) if record else []
+    lost = without_pins(decision.spec)
+    changes = diff_jobs(record.spec, lost if exact else redacted(lost)) if record else []
     return replace(described, edit=_edit_id(decision), changes=changes)

@@ -97,7 +97,7 @@ def test_failed_liveness_probe_fails_the_attempt_even_if_the_hook_hangs(cluster:
     submit(cluster, job)
     (allocation,) = wait_for(cluster, "stuck", lambda job: job["state"] == "failed")["allocations"]
     assert allocation["exit"]["reason"] == "unhealthy"
-    assert allocation["exit"]["detail"] == "liveness probe failed: /bin/sh exited with code 3: deadlock"
+    assert allocation["exit"]["detail"] == "liveness probe failed: the command exited with code 3: deadlock"
 
 
 def test_failed_post_start_hook_fails_the_attempt(cluster: Cluster) -> None:
@@ -105,7 +105,7 @@ def test_failed_post_start_hook_fails_the_attempt(cluster: Cluster) -> None:
     job = {"name": "hook", "command": ["/bin/sleep", "600"], "restartPolicy": "Never", "lifecycle": {"postStart": hook}}
     submit(cluster, job)
     (allocation,) = wait_for(cluster, "hook", lambda job: job["state"] == "failed")["allocations"]
-    assert allocation["exit"]["detail"] == "postStart hook failed: /bin/sh exited with code 4: no schema"
+    assert allocation["exit"]["detail"] == "postStart hook failed: the command exited with code 4: no schema"
 
 
 def test_grpc_probe_asks_a_real_server(cluster: Cluster) -> None:

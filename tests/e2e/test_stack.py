@@ -276,7 +276,7 @@ def test_probe_hook_and_storage_limit_apply_inside_an_image(cluster: IsolatedClu
         job: until(lambda job=job: [each["exit"] for each in allocations(cluster, job) if each.get("exit")])[0]
         for job in ("unhealthy", "big")
     }
-    assert ends["unhealthy"]["detail"].endswith("sh exited with code 3: output withheld, because the job uses secrets")
+    assert ends["unhealthy"]["detail"].endswith("exited with code 3: output withheld, because the job uses secrets")
     assert "preStop ran" in succeed(cluster, "logs", "unhealthy")
     assert "it exceeded its ephemeral-storage of 1Mi" in ends["big"]["detail"]
     assert (

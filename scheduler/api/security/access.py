@@ -18,6 +18,7 @@ from cluster.http.server import Call, Handler
 from scheduler.errors import JobNotFound
 from scheduler.model.images import LAYOUT
 from scheduler.model.redaction import redacted
+from scheduler.model.responses.namespaces import NamespaceSummary
 from scheduler.model.routes import RouteSpec
 from scheduler.model.secrets import SECRET, needs_of
 from scheduler.model.task import images_of
@@ -149,6 +150,16 @@ def sees_route_values(caller: Caller) -> bool:
 def shown_route(caller: Caller, route: RouteSpec) -> RouteSpec:
     """Return the route as the caller may see it."""
     return route if sees_route_values(caller) else redacted(route)
+
+
+def shown_namespace(caller: Caller, summary: NamespaceSummary) -> NamespaceSummary:
+    """Leave out the usage in bytes from which the caller could work out the length of a hidden value or a secret."""
+    hidden = [] if sees_values(caller) else ["job-bytes", "history-bytes", "merge-bytes", "provisional-bytes"]
+    if not sees_route_values(caller):
+        hidden += ["route-bytes"]
+    if Permission.SECRETS not in caller.permissions:
+        hidden += ["object-bytes", "old-object-bytes"]
+    return replace(summary, limits={name: limit for name, limit in summary.limits.items() if name not in hidden})
 
 
 def check_serves_routes(caller: Caller, routes: Iterable[RouteSpec]) -> None:

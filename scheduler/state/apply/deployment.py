@@ -22,6 +22,7 @@ from scheduler.model.commands import PromoteJob, RollOut, RolloutTarget
 from scheduler.model.lifecycle import Phase
 from scheduler.model.proportions import scaled
 from scheduler.model.provisional import AVAILABLE_REPLICAS_MAX
+from scheduler.model.redaction import redacted
 from scheduler.model.responses.jobs import RevisionSummary, RolloutStatus
 from scheduler.model.rollout import NO_STEP, Fleet, Step, next_step
 from scheduler.model.task import has_local_volumes
@@ -214,6 +215,7 @@ def mark_stable(store: StateStore, job: JobRecord, index: int, time_ms: int) -> 
 
 
 def _describe_revision(revision: Revision, before: Revision | None, *, reveal: bool) -> RevisionSummary:
+    compared = revision.spec if reveal else redacted(revision.spec)  # every hidden value then counts as changed
     return RevisionSummary(
         version=revision.version,
         time_ms=revision.time_ms,
@@ -221,7 +223,7 @@ def _describe_revision(revision: Revision, before: Revision | None, *, reveal: b
         rolled_back_from=revision.rolled_back_from or None,
         restarted=revision.restarted,
         images=dict(revision.spec.pins.images),
-        changes=[] if before is None else diff_jobs(before.spec, revision.spec, reveal=reveal),
+        changes=[] if before is None else diff_jobs(before.spec, compared, reveal=reveal),
     )
 
 

@@ -17,6 +17,7 @@ from typing import Any
 import aiohttp
 import pytest
 import pytest_asyncio
+from msgspec.structs import replace
 
 from cluster.http.server import Route
 from scheduler.model.responses.tokens import TokenCreatedResponse, TokenSummary
@@ -45,7 +46,7 @@ GET    /v1/whoami                                    read                   any
 GET    /v1/status                                    read                   none
 GET    /v1/events                                    read                   any
 GET    /v1/trace                                     read                   none
-GET    /v1/trace/{file}                              read                   none
+GET    /v1/trace/{file}                              submit                 none
 GET    /v1/backup                                    operate+secrets        none
 GET    /v1/audit                                     operate                none
 POST   /v1/jobs                                      submit                 own
@@ -322,6 +323,26 @@ async def test_a_read_token_sees_no_env_values(cluster: ReplicaCluster) -> None:
             assert ("second-value" in str(await caller.jobs.plan(job))) == sees
             assert ("second-value" in str(await caller.jobs.history("default/with-env"))) == sees
             assert ("second-value" in str(await caller.jobs.specification("default/with-env"))) == sees
+
+
+async def test_a_read_token_cannot_test_a_guess_or_measure_a_hidden_value(cluster: ReplicaCluster) -> None:
+    def job(pin: str, key: str = "new") -> dict[str, Any]:
+        probe = {"exec": {"command": ["check", pin]}}
+        hidden = {"env": {"PIN": pin, "KEY": key}, "livenessProbe": probe, "annotations": {"pin": pin}}
+        return {"name": "till", "replicas": 0, "command": ["true"], **hidden}
+
+    async with client(cluster) as admin, client(cluster, (await issue(cluster, "read")).token) as reader:
+        await admin.jobs.submit(job("0173", "old"))
+        await admin.jobs.submit(job("0173"))
+        for caller, sees in ((admin, True), (reader, False)):
+            guesses = job("0173"), job("0173", "?"), job("17")
+            plans = {str(replace(await caller.jobs.plan(guess), index=0)) for guess in guesses}
+            assert len(plans) == (3 if sees else 1)
+            assert ("count as changed" in plans.pop()) != sees
+            assert ("env.PIN" in str(await caller.jobs.history("default/till"))) != sees
+            limits = (await caller.namespaces.get("default")).limits
+            assert ("job-bytes" in limits, "object-bytes" in limits) == (sees, sees)
+            assert any(replica.digest for replica in (await caller.cluster.status()).replicas) == sees
 
 
 async def test_a_namespace_cannot_take_or_see_the_routes_of_another(cluster: ReplicaCluster) -> None:
