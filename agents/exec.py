@@ -19,8 +19,9 @@ from agents.sandboxer.protocol import join_name
 from agents.sandboxer_client import SandboxClient, SandboxerRefused
 from scheduler.model.agent_protocol import EXEC_CHUNK_BYTES, EXEC_IDLE_S, ExecReply, ExecRequest, ExecStart, ExecStep
 from skerry.base.errors import SkerryError
+from skerry.base.shares import is_within_share, namespace_of
 
-SESSIONS_MAX: Final = 16
+SESSIONS_MAX: Final = 32
 SESSIONS_PER_ALLOCATION_MAX: Final = 8
 """Half of the sandboxer's limit, which leaves room for probes."""
 ENDED_KEPT: Final = 1024
@@ -230,8 +231,10 @@ class ExecService:
         key, action = (request.allocation, request.session), request.action
         if isinstance(action, ExecStart) and key not in self._sessions and key not in self._ended:
             own = sum(allocation == request.allocation for allocation, _ in self._sessions)
-            if own >= SESSIONS_PER_ALLOCATION_MAX or len(self._sessions) >= SESSIONS_MAX:
-                counts = f"{own} in this allocation, {len(self._sessions)} on its node"
+            namespace = namespace_of(request.allocation)
+            holders = [namespace_of(allocation) for allocation, _ in self._sessions]
+            if own >= SESSIONS_PER_ALLOCATION_MAX or not is_within_share(namespace, holders, SESSIONS_MAX):
+                counts = f"{own} in this allocation, {holders.count(namespace)} of its namespace on its node"
                 return ExecReply(request.id, error=f"too many exec sessions: {counts}")
             try:
                 self._sessions[key] = ExecSession(client, request.allocation, request.epoch, action)

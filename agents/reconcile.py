@@ -17,6 +17,7 @@ This is a pure state machine: methods take an input and return an ordered tuple 
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 
 from msgspec import Struct, structs
@@ -25,6 +26,7 @@ from scheduler.model.agent_protocol import Assignment, Desired, Key, StopOrder
 from scheduler.model.commands import AllocationStatus
 from scheduler.model.provisional import is_provisional
 from scheduler.model.types import Exit, ExitReason
+from skerry.base.shares import namespace_of
 
 STARTING = "starting"
 RUNNING = "running"
@@ -378,8 +380,12 @@ class Reconciler:
             self._records.pop(key, None)
             self._exit_committed[key] = index
             self._retained[key] = status
+        counts = Counter(namespace_of(allocation) for allocation, _ in self._retained)
         while len(self._retained) > self._retained_max:
-            oldest = next(iter(self._retained))
+            # Forgetting an attempt deletes its logs, so the namespace with the most gives way.
+            ((namespace, _),) = counts.most_common(1)
+            counts[namespace] -= 1
+            oldest = next(key for key in self._retained if namespace_of(key[0]) == namespace)
             del self._retained[oldest]
             actions.append(ForgetWorkload(*oldest))
         return tuple(actions)

@@ -47,6 +47,7 @@ from agents.sandboxer.protocol import join_name, split_name
 from agents.sandboxer.start_errors import is_node_error
 from agents.sandboxer_client import SandboxClient, SandboxerRefused, WorkloadRecord
 from agents.security_context import apply_security_context
+from agents.slots import SharedSlots
 from agents.storage.disk_pressure import DiskCollector
 from agents.storage.volume_mounts import Volumes
 from cluster.runtime.clock import Pacer, WallClock
@@ -64,7 +65,7 @@ log = structlog.get_logger(__name__)
 
 _Sample = TypeVar("_Sample", bound=tuple[int, ...])
 
-CONCURRENT_STARTS_MAX = 64
+CONCURRENT_STARTS_MAX = 128
 STEPS_PER_ITERATION = 8
 """How many starts, and how many events, one iteration of the event loop begins. Heartbeats run between iterations."""
 RETRY_S = 0.5
@@ -188,7 +189,7 @@ class AllocRunner:
         self._on_report = on_report
         self._pending: tuple[Action, ...] = ()
         self._tasks: asyncio.TaskGroup | None = None
-        self._start_slots = asyncio.Semaphore(CONCURRENT_STARTS_MAX)
+        self._start_slots = SharedSlots(CONCURRENT_STARTS_MAX)
         self._retry: asyncio.TimerHandle | None = None
         self._waiting_for_lease = False
         self._journal_failed_since_s: float | None = None
@@ -385,7 +386,7 @@ class AllocRunner:
         """Start a prepared process. Return None if the agent is shutting down. Raises SandboxerRefused."""
         if is_pod(order.assignment.workload.task) or order.assignment.restart_policy is not RestartPolicy.NEVER:
             self._inputs.keep(launch, order.generation)
-        async with self._start_slots:
+        async with self._start_slots.hold(order.assignment.allocation):
             if not self.starts_allowed:
                 return None
             with launch.span.child("start process"):

@@ -15,6 +15,7 @@ from agents.downward import DownwardApi
 from agents.errors import SessionLost
 from agents.hooks import Launch, PrestartFailed, expand
 from agents.sandboxer.spec import ENVIRONMENT_MAX, STRING_BYTES_MAX
+from agents.slots import SharedSlots
 from scheduler.model.agent_protocol import Key, PinnedRequest, ValuesReply, ValuesRequest
 from scheduler.model.batch import INDEX_VARIABLE
 from scheduler.model.secrets import (
@@ -34,7 +35,7 @@ from scheduler.model.task import EnvSource
 Fetch = Callable[[PinnedRequest], Awaitable[ValuesReply]]
 """Sends a request to a replica. Raises SessionLost."""
 
-REQUESTS_MAX: Final = 16
+REQUESTS_MAX: Final = 32
 RETRY_INITIAL_S: Final = 0.2
 RETRY_MAX_S: Final = 2.0
 ENVIRONMENT_BYTES_MAX: Final = 256 << 10
@@ -57,7 +58,7 @@ class SecretsHook:
         self._downward = downward
         self._fetch = fetch
         self._emit = emit
-        self._slots = asyncio.Semaphore(REQUESTS_MAX)
+        self._slots = SharedSlots(REQUESTS_MAX)
 
     async def prestart(self, launch: Launch) -> None:
         """See `Hook.prestart`."""
@@ -94,7 +95,7 @@ class SecretsHook:
         """Fetch one object into `launch`. Return what the attempt must wait for, or ""."""
         assignment, namespace = launch.assignment, launch.assignment.workload.namespace
         try:
-            async with self._slots:
+            async with self._slots.hold(assignment.allocation):
                 reply = await self._fetch(ValuesRequest(assignment.allocation, assignment.epoch, kind, name))
         except SessionLost as error:
             reply = ValuesReply(0, error=error.message)

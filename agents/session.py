@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections import Counter
 from collections.abc import Coroutine
 from typing import Any, Protocol
 
@@ -17,6 +16,7 @@ from msgspec.structs import replace
 
 from agents import lease
 from agents.errors import BadFrame, NotAdmitted, SessionLost, SessionRejected, run_in_task, unwrap_group
+from agents.slots import SharedSlots
 from cluster.http.problems import refusal_of
 from cluster.identity.certificates import Credentials
 from cluster.identity.enrolment import Renewer
@@ -61,9 +61,9 @@ from skerry.base.rng import Rng
 
 log = structlog.get_logger(__name__)
 
-EXEC_REQUESTS_MAX = 64
+EXEC_REQUESTS_MAX = 128
 PROBE_REQUESTS_MAX = 4
-LOG_REQUESTS_MAX, NAMESPACE_LOG_REQUESTS_MAX = 64, 32
+LOG_REQUESTS_MAX = 64
 """Maximum concurrent log requests. Further ones get the error ``overloaded``."""
 REFUSALS_MAX = 1024
 """Maximum unsent ``overloaded`` replies. Further requests time out."""
@@ -183,12 +183,11 @@ class Session:
         """The heartbeat interval that a large cluster requires, or 0. It overrides the agent's own."""
         self._timing_changed = Wakeup()
         self._heartbeats_sent = 0
-        self._open_log_requests: Counter[str] = Counter()
-        """By namespace."""
+        self._log_slots = SharedSlots(LOG_REQUESTS_MAX)
         self._open_refusals = 0
         self._reply_turn = asyncio.Lock()
         """Large replies enter the connection's buffer one at a time, so that a heartbeat never follows many."""
-        self._open_exec_requests = 0
+        self._exec_slots = SharedSlots(EXEC_REQUESTS_MAX)
         self._open_probe_requests = 0
         self._value_requests: dict[int, asyncio.Future[ValuesReply]] = {}
         self._value_requests_sent = 0
@@ -361,19 +360,17 @@ class Session:
         self._handler.on_heartbeat_confirmed(message, sent_ns)
 
     def _on_logs_request(self, request: LogsRequest, tasks: asyncio.TaskGroup) -> None:
-        namespace, counts = request.allocation.partition("/")[0], self._open_log_requests
-        if counts.total() < LOG_REQUESTS_MAX and counts[namespace] < NAMESPACE_LOG_REQUESTS_MAX:
-            counts[namespace] += 1
-            tasks.create_task(self._send_logs(request, namespace))
+        if self._log_slots.try_take(request.allocation):
+            tasks.create_task(self._send_logs(request))
         elif self._open_refusals < REFUSALS_MAX:  # in a task, because confirmations must be read meanwhile
             self._open_refusals += 1
             tasks.create_task(self._refuse_logs(request))
 
-    async def _send_logs(self, request: LogsRequest, namespace: str) -> None:
+    async def _send_logs(self, request: LogsRequest) -> None:
         try:
             await self._send_reply(await self._handler.logs(request))
         finally:
-            self._open_log_requests -= Counter([namespace])
+            self._log_slots.release(request.allocation)
 
     async def _refuse_logs(self, request: LogsRequest) -> None:
         try:
@@ -386,15 +383,14 @@ class Session:
             await self._send(reply)
 
     def _on_exec_request(self, request: ExecRequest, tasks: asyncio.TaskGroup) -> None:
-        if self._open_exec_requests < EXEC_REQUESTS_MAX:  # otherwise it times out, and the client repeats it
-            self._open_exec_requests += 1
+        if self._exec_slots.try_take(request.allocation):  # otherwise it times out, and the client repeats it
             tasks.create_task(self._send_exec(request))
 
     async def _send_exec(self, request: ExecRequest) -> None:
         try:
             await self._send_reply(await self._handler.exec(request))
         finally:
-            self._open_exec_requests -= 1
+            self._exec_slots.release(request.allocation)
 
     def _on_probe_request(self, request: ProbeRequest, tasks: asyncio.TaskGroup) -> None:
         if self._open_probe_requests < PROBE_REQUESTS_MAX:  # otherwise it times out

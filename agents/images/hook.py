@@ -53,7 +53,7 @@ class ImageHook:
         if launch.driver == "microvm":
             launch.progress(f"building the disk of {name}")
             try:
-                await self.store.build_disk(image)
+                await self.store.build_disk(image, launch.assignment.allocation)
             except (PullFailed, OSError) as error:
                 failure = NodeFault if isinstance(error, DiskFault | OSError) else PrestartFailed
                 raise failure(f"cannot build the disk of {name}: {str(error) or 'it took too long'}") from None

@@ -9,6 +9,7 @@ from functools import partial
 from agents.errors import SessionLost
 from agents.hooks import Launch
 from agents.secrets import REQUESTS_MAX, RETRY_INITIAL_S, RETRY_MAX_S, Fetch
+from agents.slots import SharedSlots
 from scheduler.model.agent_protocol import DigestRequest, Key
 
 
@@ -17,7 +18,7 @@ class PinningHook:
 
     def __init__(self, fetch: Fetch) -> None:
         self._fetch = fetch
-        self._slots = asyncio.Semaphore(REQUESTS_MAX)
+        self._slots = SharedSlots(REQUESTS_MAX)
 
     async def prestart(self, launch: Launch) -> None:
         """See `Hook.prestart`."""
@@ -33,7 +34,7 @@ class PinningHook:
         delay_s = RETRY_INITIAL_S
         while True:
             try:
-                async with self._slots:
+                async with self._slots.hold(key[0]):
                     reply = await self._fetch(DigestRequest(*key, image, digest))
             except SessionLost as error:
                 problem = error.message

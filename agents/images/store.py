@@ -26,8 +26,8 @@ import shutil
 import sys
 import tempfile
 import time
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from weakref import WeakValueDictionary
@@ -53,14 +53,16 @@ from agents.images.pull import (
 from agents.metrics import Operations
 from agents.sandboxer.drivers.microvm import disk as microvm_disk
 from agents.sandboxer.protocol import directory_name
+from agents.slots import SharedSlots
 from agents.storage.disk_pressure import HEADROOM_PERCENT, is_full
 from cluster.config.settings import ImagesSection
 from scheduler.model.agent_protocol import Key
 from scheduler.model.images import NODE_IMAGES_MAX, ImageReference
+from skerry.base.shares import namespace_of
 
 log = structlog.get_logger(__name__)
 
-CONCURRENT_PULLS_MAX = 3
+CONCURRENT_PULLS_MAX = 6
 RESOLVE_TIMEOUT_S = 60.0
 RECHECK_TIMEOUT_S = 5.0
 """How long a start waits for the registry if the image is cached."""
@@ -93,8 +95,9 @@ class Image(Struct):
 
 @dataclass(slots=True)
 class _Pull:
-    """A pull, shared by the attempts that wait for it."""
+    """A pull, shared by the attempts of one namespace that wait for it. `allocation` began it."""
 
+    allocation: str
     reference: ImageReference
     auths: dict[str, RegistryAuth] = field(repr=False)
     scope: str
@@ -120,9 +123,9 @@ class ImageStore:
         self._used_s = {path.name: path.stat().st_mtime for path in paths}
         self._staging: set[Path] = set()
         self.pulls = Operations()
-        self._pulls: dict[tuple[str, str, int], _Pull] = {}
+        self._pulls: dict[tuple[str, str, str, int], _Pull] = {}
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
-        self._slots = asyncio.Semaphore(CONCURRENT_PULLS_MAX)
+        self._slots = SharedSlots(CONCURRENT_PULLS_MAX)
 
     def get(self, image_id: str) -> Image | None:
         """Return a cached image by its ID."""
@@ -168,22 +171,39 @@ class ImageStore:
         image = None if policy == "Always" else self._find(reference, scope, uid_base)
         if image is None and policy == "Never":
             raise PullFailed("it is not on this node, and imagePullPolicy is Never")
-        image = image or await self._join(_Pull(reference, auths, scope, uid_base, local), progress)
+        image = image or await self._join(_Pull(key[0], reference, auths, scope, uid_base, local), progress)
         (self._leases / f"{directory_name(*key)}+{image.id}").touch()
         return image
 
-    async def build_disk(self, image: Image) -> None:
+    async def build_disk(self, image: Image, allocation: str) -> None:
         """Give an acquired image the disk that microVMs need, unless it has one. Raises PullFailed."""
         rootfs = self.rootfs(image)
         path = Path(microvm_disk.path_of(str(rootfs)))
-        async with self._locks.setdefault(image.id, asyncio.Lock()):
-            if await asyncio.to_thread(path.exists):
+        async with self._turn_to_build(image.id, allocation, is_built=path.exists) as must_build:
+            if not must_build:
                 return
             self._check_size(image.size_bytes)
-            async with self._slots, asyncio.timeout(self._settings.pull_timeout_s):
+            async with asyncio.timeout(self._settings.pull_timeout_s):
                 await run_tool(sys.executable, "-I", "-S", microvm_disk.__file__, rootfs, str(image.uid_base))
             image.size_bytes += (await asyncio.to_thread(path.stat)).st_size
             _save(rootfs.parent, image)
+
+    @asynccontextmanager
+    async def _turn_to_build(self, image_id: str, allocation: str, is_built: Callable[[], bool]) -> AsyncIterator[bool]:
+        """Yield whether the caller must build something of an image. If so, it holds a slot and the image's lock.
+
+        The image's lock is not held while waiting for a slot, or one namespace's queue would hold up the others.
+        """
+        image_lock = self._locks.setdefault(image_id, asyncio.Lock())
+        # Many attempts need the same image, and must not take a slot each.
+        async with self._locks.setdefault(f"{namespace_of(allocation)}/{image_id}", asyncio.Lock()):
+            async with image_lock:
+                was_built = is_built()
+            if was_built:
+                yield False
+            else:
+                async with self._slots.hold(allocation), image_lock:
+                    yield not is_built()
 
     def _find(self, reference: ImageReference, scope: str, uid_base: int) -> Image | None:
         images = [image for image in self._images.values() if image.uid_base == uid_base and image.digest_of(reference)]
@@ -191,7 +211,7 @@ class ImageStore:
 
     async def _join(self, new: _Pull, progress: Callable[[str], None]) -> Image:
         """Wait for an equal pull, or start `new`. The last waiter to leave cancels it."""
-        key = (str(new.reference), new.scope, new.uid_base)
+        key = (namespace_of(new.allocation), str(new.reference), new.scope, new.uid_base)
         pull = self._pulls.setdefault(key, new)
         if pull is new:
             pull.task = asyncio.create_task(self._pull(pull))
@@ -250,10 +270,14 @@ class ImageStore:
         repository = f"{reference.registry}/{reference.path}"
         pull.image_id = hashlib.sha256(f"{repository}@{digest}+{pull.uid_base}".encode()).hexdigest()[:32]
         pull.status = "waiting for other pulls"
-        async with self._locks.setdefault(pull.image_id, asyncio.Lock()):
-            if pull.image_id not in self._images or self._images[pull.image_id].uid_base != pull.uid_base:  # damaged
-                async with self._slots:
-                    image = await self._build(pull, puller, staging, Image(pull.image_id, repository), digest, manifest)
+
+        def is_cached() -> bool:
+            cached = self._images.get(pull.image_id)
+            return cached is not None and cached.uid_base == pull.uid_base  # otherwise it is damaged
+
+        async with self._turn_to_build(pull.image_id, pull.allocation, is_cached) as must_build:
+            if must_build:
+                image = await self._build(pull, puller, staging, Image(pull.image_id, repository), digest, manifest)
                 self._add(staging, image)
                 log.info("image pulled", image=str(reference), digest=digest, size_bytes=image.size_bytes)
         for each in (reference, replace(reference, digest=source_digest)):

@@ -12,7 +12,7 @@ from agents.sandboxer.spec import Key
 if TYPE_CHECKING:
     from agents.sandboxer.interfaces import EventLoop, Kernel
 
-EXECS_MAX: Final = 256
+EXECS_MAX: Final = 512
 EXECS_PER_ATTEMPT_MAX: Final = 16
 RESULT_BYTES_MAX: Final = 8192
 
@@ -34,8 +34,12 @@ class Execs:
         `launch` behaves like `Driver.exec`. Unless it raises, `ended` learns whether it ran, before the response.
         """
         own = sum(other == key for other, _ in self._running.values())
-        if own >= EXECS_PER_ATTEMPT_MAX or len(self._running) >= EXECS_MAX or caller in self._running:
-            message = f"{own} commands already run in {key[0]}, and {len(self._running)} on this node"
+        # The rule of `skerry.base.shares`, which the sandboxer cannot import.
+        prefix = key[0].partition("/")[0] + "/"
+        in_namespace = sum(other[0].startswith(prefix) for other, _ in self._running.values())
+        is_within_share = in_namespace < EXECS_MAX - len(self._running)
+        if own >= EXECS_PER_ATTEMPT_MAX or not is_within_share or caller in self._running:
+            message = f"{own} commands already run in {key[0]}, and {in_namespace} of its namespace on this node"
             self._notify(events.Reject(caller, events.TOO_MANY_EXECS, message, "wait for one to finish", True))
             return
         try:

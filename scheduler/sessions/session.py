@@ -71,6 +71,7 @@ from scheduler.state.catalog import CatalogFeed, Cursor
 from scheduler.state.results import StatusResult
 from skerry.base.decoding import DECODE_ERRORS
 from skerry.base.errors import ProtocolViolation, SkerryError
+from skerry.base.shares import is_within_share, namespace_of
 
 SEND_S = 5.0
 """The session is closed if a send blocks for this long."""
@@ -84,8 +85,8 @@ RENEWALS_MAX = 16
 """Maximum number of concurrent lease renewals per session."""
 STATUSES_MAX = 16
 STATUS_RETRY_S = 2.0
-VALUE_REQUESTS_MAX = 64
-REQUESTS_MAX = 64
+VALUE_REQUESTS_MAX = 96
+REQUESTS_MAX = 128
 """Maximum number of concurrent requests of each kind per session."""
 Page = CatalogUpdate | Desired
 """A part of the ordered stream that tells an agent what to run."""
@@ -281,7 +282,7 @@ class AgentSession:
         """The agent's latest status, if it has `may_defer` and is not committed yet. The agent does not resend it."""
         self._is_committing_deferred = False
         self._unsent_acknowledgement = 0
-        self._requests: dict[tuple[type[AgentReply], int], asyncio.Future[AgentReply]] = {}
+        self._requests: dict[tuple[type[AgentReply], int], tuple[str, asyncio.Future[AgentReply]]] = {}
         self._request_number = 0
 
     async def serve(self) -> str:
@@ -289,7 +290,7 @@ class AgentSession:
         try:
             return await self._tasks.run(self._read)
         finally:
-            for future in self._requests.values():
+            for _, future in self._requests.values():
                 if not future.done():
                     future.set_exception(NodeUnreachable(f"the session of {self.node} ended", node=self.node))
 
@@ -310,12 +311,14 @@ class AgentSession:
             Overloaded: Too many requests of this kind are pending.
         """
         kind = _REPLY_TO[type(request)]
-        if sum(pending is kind for pending, _ in self._requests) >= REQUESTS_MAX:
-            raise Overloaded(f"node {self.node} already has {REQUESTS_MAX} pending requests", hint="retry later")
+        namespace = "" if isinstance(request, ProbeRequest) else namespace_of(request.allocation)
+        holders = [holder for (pending, _), (holder, _) in self._requests.items() if pending is kind]
+        if not is_within_share(namespace, holders, REQUESTS_MAX):
+            raise Overloaded(f"node {self.node} has too many pending requests", hint="retry later")
         self._request_number += 1
         number = self._request_number
         future: asyncio.Future[AgentReply] = asyncio.get_running_loop().create_future()
-        self._requests[kind, number] = future
+        self._requests[kind, number] = namespace, future
         try:
             await self._connection.send(replace(request, id=number))
             async with asyncio.timeout(timeout_s + request.wait_ms / 1000):
@@ -372,7 +375,7 @@ class AgentSession:
                     self._value_requests.append(body)
                     self._tasks.request(self._send_values)
             case LogsReply() | ExecReply() | ProbeReply():
-                future = self._requests.get((type(body), body.id))
+                _, future = self._requests.get((type(body), body.id), ("", None))
                 if future is not None and not future.done():
                     future.set_result(body)
             case Goodbye():

@@ -13,12 +13,13 @@ budgets and restarts therefore see only the source, and need no rules for migrat
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Final
 
 import numpy as np
 from msgspec.structs import replace
 
-from scheduler.model.commands import AbortMigration, Migrate, Placement, Plan, ReportMigration
+from scheduler.model.commands import VERSION_0_2, AbortMigration, Migrate, Placement, Plan, ReportMigration
 from scheduler.model.drivers import AVAILABLE, CRIU, DRIVERS, OCI, PROCESS, driver_label
 from scheduler.model.migration import RESTART, STOP_START, WHY_CHARS_MAX, Migration, MigrationReport, Phase, Step
 from scheduler.model.task import is_pod
@@ -30,9 +31,10 @@ from scheduler.state.results import Change, MigrationResult, Result
 from scheduler.state.store import StateStore
 from scheduler.state.tables.allocations import NONE
 from scheduler.state.tables.jobs import JobRecord
+from skerry.base.shares import is_within_share, namespace_of
 
-ACTIVE_MAX: Final = 64
-PER_NODE_MAX: Final = 4
+ACTIVE_MAX: Final = 128
+PER_NODE_MAX: Final = 8
 """Migrations in progress from or to one node. A job has at most one."""
 HINTS: Final = {
     "no-such-allocation": "see `skerry job show`",
@@ -92,9 +94,9 @@ def check_source(store: StateStore, allocation: str, epoch: int) -> Rejection | 
         return "migration-busy", f"{job.id} is being updated"
     if any(each.allocation.rpartition(".")[0] == job.id for each in store.migrations.active):
         return "migration-busy", f"an allocation of {job.id} is being migrated"
-    if len(store.migrations.active) >= ACTIVE_MAX:
-        return "migration-busy", f"{ACTIVE_MAX} migrations are in progress"
-    return _check_node_limit(store, store.nodes.names[attempts.node[row]])
+    if not _has_room(store, job, store.migrations.active, ACTIVE_MAX):
+        return "migration-busy", f"{len(store.migrations.active)} migrations are in progress"
+    return _check_node_limit(store, job, store.nodes.names[attempts.node[row]])
 
 
 def _immovable(job: JobRecord) -> str:
@@ -108,10 +110,18 @@ def _immovable(job: JobRecord) -> str:
     return next((why for applies, why in reasons if applies), "")
 
 
-def _check_node_limit(store: StateStore, node: str) -> Rejection | None:
-    if sum(node in (each.source, each.destination) for each in store.migrations.active) >= PER_NODE_MAX:
-        return "migration-busy", f"{node} takes part in {PER_NODE_MAX} migrations"
+def _check_node_limit(store: StateStore, job: JobRecord, node: str) -> Rejection | None:
+    active = [migration for migration in store.migrations.active if node in (migration.source, migration.destination)]
+    if not _has_room(store, job, active, PER_NODE_MAX):
+        return "migration-busy", f"{node} takes part in {len(active)} migrations"
     return None
+
+
+def _has_room(store: StateStore, job: JobRecord, active: Iterable[Migration], total: int) -> bool:
+    holders = [namespace_of(migration.allocation) for migration in active]
+    if store.command_version < VERSION_0_2:  # all namespaces together had the share of one
+        return len(holders) < total // 2
+    return is_within_share(job.namespace, holders, total)
 
 
 def _check_destination(store: StateStore, command: Migrate) -> Rejection | None:
@@ -127,7 +137,7 @@ def _check_destination(store: StateStore, command: Migrate) -> Rejection | None:
         found = check_rules(store, job, ordinal, _placement(store, job, ordinal, command.node))
     if found is not None:
         return "destination-refused", f"{command.allocation} cannot go to {command.node}: {found[1]}"
-    return _check_node_limit(store, command.node)
+    return _check_node_limit(store, job, command.node)
 
 
 def _placement(store: StateStore, job: JobRecord, ordinal: int, node: str) -> Placement:

@@ -6,7 +6,7 @@ import asyncio
 import os
 from typing import Any
 
-from agents.exec import SESSIONS_PER_ALLOCATION_MAX, ExecService
+from agents.exec import SESSIONS_MAX, SESSIONS_PER_ALLOCATION_MAX, ExecService
 from scheduler.model.agent_protocol import EXEC_CHUNK_BYTES, ExecReply, ExecRequest, ExecStart, ExecStep
 
 
@@ -25,9 +25,11 @@ class Node:
         finally:
             self.killed.set()
 
-    async def send(self, action: ExecStart | ExecStep, session: str = "s") -> ExecReply:
+    async def send(
+        self, action: ExecStart | ExecStep, session: str = "s", allocation: str = "default/web.0"
+    ) -> ExecReply:
         client: Any = self
-        reply = await self.service.handle(client, ExecRequest(1, "default/web.0", 1, session, action))
+        reply = await self.service.handle(client, ExecRequest(1, allocation, 1, session, action))
         await asyncio.sleep(0)
         return reply
 
@@ -67,6 +69,14 @@ async def test_sessions_are_limited() -> None:
     assert "too many" in (await node.send(START)).error
     for name in names:
         await node.send(ExecStep(close=True), name)
+
+
+async def test_one_namespace_cannot_take_all_sessions() -> None:
+    node, allocations = Node(), [*(f"greedy/web.{number}" for number in range(SESSIONS_MAX)), "other/web.0"]
+    errors = [(await node.send(START, allocation=allocation)).error for allocation in allocations]
+    for allocation in allocations:
+        await node.send(ExecStep(close=True), allocation=allocation)
+    assert (errors[:-1].count(""), errors[-1]) == (SESSIONS_MAX // 2, "")
 
 
 async def test_command_of_a_silent_client_is_killed() -> None:

@@ -451,3 +451,10 @@ def test_provisional_exit_that_was_committed_before_the_merge_is_reported_again(
     assert repeated == report or report_is == "forgotten"
     reconciler.committed([repeated], 35)
     assert reconciler.apply_desired(desired(35)) == ()
+
+
+def test_exits_in_one_namespace_do_not_delete_the_logs_of_another() -> None:
+    reconciler = Reconciler(retained_max=3)
+    allocations = ["quiet/web.0", *(f"busy/web.{number}" for number in range(4))]
+    forgotten = reconciler.committed([exited(allocation, epoch=1) for allocation in allocations], 25)
+    assert forgotten == (ForgetWorkload("busy/web.0", 1), ForgetWorkload("busy/web.1", 1))

@@ -34,6 +34,7 @@ PURE_ELSEWHERE = (
     "cluster.transport.topology",
     "skerry.base.decoding",
     "skerry.base.errors",
+    "skerry.base.shares",
 )
 """Pure modules of lower layers, which the scheduler's pure modules may import."""
 

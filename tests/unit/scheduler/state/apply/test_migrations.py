@@ -139,3 +139,16 @@ def test_refused_migration_changes_nothing() -> None:
     assert [migrate(world, node).code for node in ("a1", "a2", "a9")] == ["destination-refused"] * 3
     assert not world.state.store.migrations.all()
     assert migrate(running(gang=True, replicas=1)).code == "cannot-migrate"
+
+
+@pytest.mark.parametrize("version", [commands.VERSION_0_2 - 1, commands.VERSION_0_2])
+def test_one_namespace_cannot_take_all_migrations_of_a_node(version: int) -> None:
+    world, codes = World("a1", "a2"), []
+    for number, namespace in enumerate(["greedy"] * 5 + ["other"]):
+        allocation = f"{namespace}/web{number}.0"
+        world.submit(job(f"web{number}", namespace=namespace, cpu_millicores=1))
+        world.plan(world.at(allocation, "a1"))
+        world.runs(allocation)
+        command = commands.Migrate(allocation, world.formatted(allocation).epoch, "a2", "test", world.now_ms)
+        codes.append(world.state.apply(world.state.index + 1, world.state.term, commands.encode(command, version)).code)
+    assert codes == [""] * 4 + ["migration-busy", "" if version == commands.VERSION_0_2 else "migration-busy"]
