@@ -38,6 +38,8 @@ Fetch = Callable[[PinnedRequest], Awaitable[ValuesReply]]
 REQUESTS_MAX: Final = 32
 RETRY_INITIAL_S: Final = 0.2
 RETRY_MAX_S: Final = 2.0
+RESTART_WAIT_S: Final = 1.0
+"""How long a restart waits for a replica before it uses the values of the last start."""
 ENVIRONMENT_BYTES_MAX: Final = 256 << 10
 ATTEMPT_BYTES_MAX: Final = 8 << 20
 """Limit on the values of one attempt. They take the node's memory, outside the attempt's own limit."""
@@ -94,16 +96,20 @@ class SecretsHook:
     async def _try(self, launch: Launch, kind: Kind, name: str, needs: list[Need]) -> str:
         """Fetch one object into `launch`. Return what the attempt must wait for, or ""."""
         assignment, namespace = launch.assignment, launch.assignment.workload.namespace
+        earlier = launch.earlier_objects.get((kind, name))
         try:
-            async with self._slots.hold(assignment.allocation):
+            async with asyncio.timeout(RESTART_WAIT_S if earlier else None), self._slots.hold(assignment.allocation):
                 reply = await self._fetch(ValuesRequest(assignment.allocation, assignment.epoch, kind, name))
         except SessionLost as error:
             reply = ValuesReply(0, error=error.message)
-        if reply.error and (earlier := launch.earlier_objects.get((kind, name))):
+        except TimeoutError:
+            reply = ValuesReply(0, error="the replica did not respond")
+        if reply.error and earlier:
             launch.object_indexes[kind, name], launch.objects[kind, name] = earlier
             return ""
         if reply.error:
             return f"cannot fetch {describe(kind, namespace, name)}: {reply.error}"
+        launch.earlier_objects.pop((kind, name), None)  # they may have been removed because they leaked
         launch.objects[kind, name], launch.object_indexes[kind, name] = reply.values or {}, reply.index
         return unmet(namespace, needs, reply.values)
 
