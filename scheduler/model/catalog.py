@@ -257,6 +257,9 @@ class CatalogUpdate(Struct, frozen=True, tag=20, array_like=True):
     """Whether another page follows."""
     network: ClusterNetwork | None = None
     """The cluster's network settings. Only an update with `nodes` needs to have them."""
+    gateways: tuple[str, ...] = ()
+    """The addresses of HTTP gateways, which may connect to dynamic host ports."""
+    gone_gateways: tuple[str, ...] = ()
 
 
 class CatalogGap(Exception):
@@ -280,6 +283,8 @@ class Catalog(Struct, eq=False):
     jobs: dict[str, JobEntry] = {}
     routes: dict[str, RouteSpec] = {}
     """By ``namespace/name``. Only `/v1/catalog` carries them; agents do not need them."""
+    gateways: dict[str, None] = {}
+    """The addresses of the HTTP gateways."""
     _pages: list[CatalogUpdate] = field(default_factory=list)
     _shared: dict[str, None] = {}
     """The jobs whose endpoints a copy of this catalog also refers to."""
@@ -298,6 +303,7 @@ class Catalog(Struct, eq=False):
             return None
         if not update.since:
             self.services, self.endpoints, self.policies, self.nodes, self.jobs = {}, {}, {}, {}, {}
+            self.gateways = {}
         elif (update.generation, update.since) != (self.generation, self.index):
             raise CatalogGap(f"a catalog delta starts at {update.since}, but the catalog is at {self.index}")
         whole = join_pages(pages)
@@ -315,6 +321,8 @@ class Catalog(Struct, eq=False):
             self.nodes.pop(node, None)
         for job in update.gone_jobs:
             self.jobs.pop(job, None)
+        for address in update.gone_gateways:
+            self.gateways.pop(address, None)
         for key in update.gone_endpoints:
             job = key[0].rpartition(".")[0]
             self._writable(job).pop(key, None)
@@ -324,6 +332,7 @@ class Catalog(Struct, eq=False):
         self.policies.update((each.id, each) for each in update.policies)
         self.nodes.update((each.node, each) for each in update.nodes)
         self.jobs.update((each.id, each) for each in update.jobs)
+        self.gateways.update(dict.fromkeys(update.gateways))
         for each in update.endpoints:
             self._writable(each.job)[each.allocation, each.epoch] = each
 
@@ -354,6 +363,7 @@ class Catalog(Struct, eq=False):
             dict(self.nodes),
             dict(self.jobs),
             self.routes,
+            dict(self.gateways),
             _shared=dict(self._shared),
         )
 
@@ -389,6 +399,7 @@ class Catalog(Struct, eq=False):
             tuple(self.nodes.values()),
             tuple(self.jobs.values()),
             network=self.network,
+            gateways=tuple(self.gateways),
         )
 
     def members(self, service: Service) -> list[Endpoint]:
@@ -421,7 +432,7 @@ class Catalog(Struct, eq=False):
         return [(each, port) for each, port in backends if backend.revision is None or each.canary == canary]
 
 
-_KINDS: Final = ("services", "endpoints", "policies", "nodes", "jobs")
+_KINDS: Final = ("services", "endpoints", "policies", "nodes", "jobs", "gateways")
 LISTS: Final = (*_KINDS, *(f"gone_{kind}" for kind in _KINDS))
 """The fields of `CatalogUpdate` that hold entries."""
 
@@ -434,6 +445,7 @@ class CatalogChanges(Struct):
     policies: dict[str, Policy | None] = {}
     nodes: dict[str, NodeSubnet | None] = {}
     jobs: dict[str, JobEntry | None] = {}
+    gateways: dict[str, str | None] = {}
     network: ClusterNetwork | None = None
 
     def __len__(self) -> int:
@@ -446,6 +458,7 @@ class CatalogChanges(Struct):
         self.policies |= dict.fromkeys(delta.gone_policies) | {each.id: each for each in delta.policies}
         self.nodes |= dict.fromkeys(delta.gone_nodes) | {each.node: each for each in delta.nodes}
         self.jobs |= dict.fromkeys(delta.gone_jobs) | {each.id: each for each in delta.jobs}
+        self.gateways |= dict.fromkeys(delta.gone_gateways) | {address: address for address in delta.gateways}
         self.network = delta.network or self.network
 
     @classmethod

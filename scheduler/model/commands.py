@@ -222,9 +222,10 @@ class AutoscaleJob(Struct, frozen=True, gc=False, array_like=True, tag=140):
 
 
 class AddGateway(Struct, frozen=True, gc=False, array_like=True, tag=141):
-    """Make the autoscaler wait for a gateway's traffic reports."""
+    """Make the autoscaler wait for a gateway's traffic reports, and the nodes accept its connections."""
 
     name: Identity
+    address: Ipv4Address = ""
 
 
 class RemoveGateway(Struct, frozen=True, gc=False, array_like=True, tag=142):

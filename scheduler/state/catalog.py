@@ -153,7 +153,8 @@ class CatalogFeed:
         store = self._state.store
         pending = store.nodes.endpoints_changed or store.jobs.networked_changed or store.services.changed
         pending = pending or store.jobs.selections.changed or store.network_policies.changed
-        return store is not self._store or bool(pending or self._slots or self._names) or store.routes.changed
+        routing_changed = store.routes.changed or store.routes.gateways_changed
+        return store is not self._store or bool(pending or self._slots or self._names) or routing_changed
 
     def updates(self, generation: int, cursor: Cursor, *, sealed: bool = False) -> Iterator[CatalogUpdate]:
         """Return the pages of one update that brings a reader up to date, and move its cursor there.
@@ -263,6 +264,7 @@ class CatalogFeed:
         self._names |= store.network_policies.changed
         store.nodes.endpoints_changed, store.jobs.networked_changed = {}, {}
         store.services.changed, store.jobs.selections.changed, store.network_policies.changed = {}, {}, {}
+        store.routes.gateways_changed = False
         is_new = store is not self._store
         if is_new:
             self._store, self.catalog, self._changes, self._has_changed = store, Catalog(), None, True
@@ -320,6 +322,7 @@ class CatalogFeed:
         nodes, gone_nodes = _compare(now.nodes, {name: _node(store, name) for name in on_slots})
         touched = {key[0].rpartition(".")[0]: None for key in (*endpoints, *gone_endpoints)}
         jobs, gone_jobs = _compare(now.jobs, {name: self._job(store, name) for name in (*names, *touched)})
+        gateways = {address: None for feature in store.features for address in feature.gateway_addresses()}
         return CatalogUpdate(
             0,
             self._state.index,
@@ -334,6 +337,8 @@ class CatalogFeed:
             gone_nodes=gone_nodes,
             gone_jobs=gone_jobs,
             network=store.nodes.subnets.network if nodes else None,
+            gateways=tuple(address for address in gateways if address not in now.gateways),
+            gone_gateways=tuple(address for address in now.gateways if address not in gateways),
         )
 
     def _endpoint(self, store: StateStore, slot: int, row: int) -> Endpoint | None:
@@ -436,8 +441,8 @@ class CatalogFeed:
         )
 
     def warnings(self, service: Service) -> list[str]:
-        """Warn about the jobs that a service selects but cannot reach."""
-        return _warnings(self._state.store, service)
+        """Warn about the jobs that a service selects but cannot reach, and about ports that no node protects."""
+        return _warnings(self._state.store, service) + _unprotected_ports(self._state.store, service)
 
 
 def describe_endpoint(service: Service, endpoint: Endpoint) -> ServiceEndpoint | None:
@@ -516,6 +521,15 @@ def _warnings(store: StateStore, service: Service) -> list[str]:
     if not jobs:
         return [f"no job in namespace {spec.namespace} has the selector's labels"]
     return [warning for job in jobs[:JOBS_LISTED_MAX] for warning in _missing_ports(service, job)][:JOBS_LISTED_MAX]
+
+
+def _unprotected_ports(store: StateStore, service: Service) -> list[str]:
+    for job in filter(None, map(store.jobs.get, service.jobs[:JOBS_LISTED_MAX])):
+        for slot in job.per_node:
+            node = store.nodes.entries[slot]
+            if not node.bridge:
+                return [f"node {node.node} has no bridge network, so job {job.id} may listen on all of its addresses"]
+    return []
 
 
 def _missing_ports(service: Service, job: JobRecord) -> list[str]:

@@ -99,6 +99,10 @@ class FeatureState:
         """
         return None
 
+    def gateway_addresses(self) -> Iterable[str]:
+        """Return the addresses of HTTP gateways for the catalog. Set `store.routes.gateways_changed` on a change."""
+        return ()
+
     def describe_job(self, job: JobRecord) -> Mapping[str, Any]:
         """Return the feature's fields of a job's summary in the API, and of a dry run."""
         return {}

@@ -175,7 +175,7 @@ def _count_holding(store: StateStore) -> dict[int, int]:
     return dict(zip(numbers.tolist(), counts.tolist(), strict=True))
 
 
-FORMAT: Final = 14
+FORMAT: Final = 15
 """The version of the stream and the digest. Raise it whenever the bytes of a page change."""
 FORMAT_MIN: Final = 14
 """The oldest format that is read: that of 0.1.0. An upgraded replica starts from the snapshot of its predecessor.

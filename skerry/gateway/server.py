@@ -267,11 +267,11 @@ class Gateway:
                 self._note("saving the catalog", None)
 
     async def _report(self) -> None:
-        while True:
-            await self.proxy.report_now.wait(REPORT_INTERVAL_S - REPORT_GAP_S)
+        while True:  # the first report goes out at once, because the nodes learn this gateway's address from it
             async with self._reporting:
                 await self._send_report()
             await asyncio.sleep(REPORT_GAP_S)
+            await self.proxy.report_now.wait(REPORT_INTERVAL_S - REPORT_GAP_S)
 
     async def _send_report(self, *, final: bool = False) -> None:
         report = self.proxy.traffic.report(self._options.name, monotonic(), final=final)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from ipaddress import IPv4Address
+
 from cluster.auth import Permission
 from cluster.errors import NotFound
 from cluster.http.server import Call, Route
@@ -10,7 +12,7 @@ from scheduler.api.jobs import job_path
 from scheduler.api.route_templates import WRITE_ERRORS, get, read_job, write
 from scheduler.features.autoscaling.controller import Autoscaler
 from scheduler.features.autoscaling.table import ScalingTable
-from scheduler.model.commands import AddGateway, RemoveGateway
+from scheduler.model.commands import VERSION_0_2, AddGateway, RemoveGateway
 from scheduler.model.features.autoscaling import AutoscalingStatus
 from scheduler.model.features.traffic import TrafficReport
 from scheduler.model.responses.base import Response
@@ -57,12 +59,22 @@ class AutoscalingHandlers:
         """Accept a gateway's report. Its first report registers the gateway, and its final one removes it."""
         services, report = self._services, call.body
         assert isinstance(report, TrafficReport), "the route declares its body"
-        if not report.final and report.gateway not in services.state.store.feature(ScalingTable).gateways:
-            (await services.proposer.propose(AddGateway(report.gateway), timeout_s=WRITE_S)).checked_result()
+        registration = AddGateway(report.gateway, _usable_address(call.request.remote))
+        if not report.final and self._has_effect(registration):
+            (await services.proposer.propose(registration, timeout_s=WRITE_S)).checked_result()
         await self._autoscaler.report(report)
         if report.final:
             await self._remove(report.gateway)
         return Response()
+
+    def _has_effect(self, registration: AddGateway) -> bool:
+        store = self._services.state.store
+        known = store.feature(ScalingTable).gateways.get(registration.name)
+        if known is None:
+            return True
+        # Until all replicas are upgraded, apply drops the address, and every report would add a log entry.
+        has_old_rules = 0 < store.command_version < VERSION_0_2
+        return not has_old_rules and registration.address not in ("", known.address)
 
     async def forget(self, call: Call) -> GatewayRemovedResponse:
         """Stop waiting for the reports of a gateway that is gone."""
@@ -86,3 +98,12 @@ class AutoscalingHandlers:
         if (job := self._services.state.store.jobs.get(key)) is None:
             raise self._services.job_not_found(key)
         return await self._autoscaler.status(job)
+
+
+def _usable_address(remote: str | None) -> str:
+    """Return a client's address if it means the same machine to a node, or else ""."""
+    try:
+        address = IPv4Address(remote)
+    except ValueError:
+        return ""
+    return "" if address.is_loopback else str(address)

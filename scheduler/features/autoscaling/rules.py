@@ -5,7 +5,7 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from scheduler.features.autoscaling.table import GatewayRow, ScalingTable
-from scheduler.model.commands import AddGateway, AutoscaleJob, RemoveGateway, SubmitJob
+from scheduler.model.commands import VERSION_0_2, AddGateway, AutoscaleJob, RemoveGateway, SubmitJob
 from scheduler.model.features.autoscaling import DECISIONS_KEPT, Decision
 from scheduler.model.limits import GATEWAYS_MAX
 from scheduler.model.proportions import scaled
@@ -49,9 +49,13 @@ def is_outdated(job: JobRecord, command: AutoscaleJob) -> bool:
 
 
 def add_gateway(store: StateStore, index: int, command: AddGateway) -> Result:
-    """Begin to wait for a gateway's reports."""
+    """Begin to wait for a gateway's reports, or record its new address."""
     gateways = store.feature(ScalingTable).gateways
-    if command.name in gateways:
+    address = command.address if store.command_version >= VERSION_0_2 else ""  # an older replica ignores the field
+    if (known := gateways.get(command.name)) is not None:
+        if address and address != known.address:
+            gateways.put(GatewayRow(known.name, index, address))
+            store.routes.gateways_changed = True
         return Result(index=index)
     if len(gateways) >= GATEWAYS_MAX:
         return Result(
@@ -60,14 +64,17 @@ def add_gateway(store: StateStore, index: int, command: AddGateway) -> Result:
             message=f"the cluster knows {GATEWAYS_MAX} gateways already",
             hint="remove the gateways that are gone with `skerry service forget-gateway`",
         )
-    gateways.put(GatewayRow(command.name, index))
+    gateways.put(GatewayRow(command.name, index, address))
+    store.routes.gateways_changed = True
     return Result(index=index, changes=(("gateway", {"do": "add", "index": index, "gateway": command.name}),))
 
 
 def remove_gateway(store: StateStore, index: int, command: RemoveGateway) -> Result:
     """Stop waiting for a gateway, unless it has been added again since the command was made."""
     gateways = store.feature(ScalingTable).gateways
-    if gateways.get(command.name) != GatewayRow(command.name, command.added_index):
+    known = gateways.get(command.name)
+    if known is None or known.index != command.added_index:
         return Result(index=index)
     gateways.remove(command.name)
+    store.routes.gateways_changed = True
     return Result(index=index, changes=(("gateway", {"do": "remove", "index": index, "gateway": command.name}),))

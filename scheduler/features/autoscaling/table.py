@@ -18,6 +18,8 @@ class GatewayRow(Struct, frozen=True, gc=False, array_like=True):
 
     name: str
     index: int
+    address: str = ""
+    """The IPv4 address that its reports come from, if nodes can use it."""
 
 
 class ScalingTable(FeatureState):
@@ -54,6 +56,10 @@ class ScalingTable(FeatureState):
         """Forget the job and its decisions."""
         self.autoscaled.pop(job.number, None)
         self.decisions.discard(job.number)
+
+    def gateway_addresses(self) -> list[str]:
+        """Return the known addresses of the gateways."""
+        return [row.address for row in self.gateways if row.address]
 
     def complete_history(self, job: JobRecord, history: JobHistory) -> JobHistory:
         """Add the job's decisions, newest first."""

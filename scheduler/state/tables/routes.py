@@ -26,6 +26,8 @@ class RouteTable:
         self.named: ChargedRows[RouteSpec] = ChargedRows(RouteSpec, lambda route: route.id, usage, _charge)
         self.changed = False
         """Whether a route changed since the catalog was last updated."""
+        self.gateways_changed = False
+        """The same for the addresses of the gateways, which a feature stores."""
 
     def sections(self) -> dict[str, Section]:
         """Return the replicated sections by name."""

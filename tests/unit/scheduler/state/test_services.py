@@ -102,6 +102,9 @@ def test_node_without_a_bridge_publishes_the_container_port() -> None:
     world.submit(job())
     world.schedule()
     assert host_ports(world, "a1") == [80]
+    reader = Reader(CatalogFeed(world.state))
+    (warning,) = reader.feed.warnings(reader.read().services["default/web"])
+    assert "may listen on all of its addresses" in warning
     world.ends("default/web.0")
     assert not world.state.store.nodes.port_holders
 

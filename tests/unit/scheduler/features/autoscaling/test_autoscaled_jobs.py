@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 
 from scheduler.errors import JobFileError
+from scheduler.features.autoscaling.rules import add_gateway
 from scheduler.features.autoscaling.table import ScalingTable
 from scheduler.fsm import FSM
 from scheduler.jobspec.kubernetes.convert import convert
@@ -14,6 +15,7 @@ from scheduler.jobspec.resolve import resolve_object
 from scheduler.model import commands
 from scheduler.model.features.autoscaling import DECISIONS_KEPT
 from scheduler.model.types import ResolvedJob
+from scheduler.state.catalog import CatalogFeed
 from scheduler.state.tables.jobs import REQUESTS_KEPT, JobRecord
 from tests.support.scheduler_world import World
 
@@ -149,6 +151,31 @@ def test_delayed_removal_keeps_a_gateway_that_has_returned() -> None:
     for command in (removal, commands.AddGateway("edge"), removal):
         world.apply(command)
     assert "edge" in world.state.store.feature(ScalingTable).gateways
+
+
+def test_catalog_follows_the_addresses_of_gateways() -> None:
+    world = World()
+    feed = CatalogFeed(world.state)
+
+    def listed_after(command: commands.Command) -> list[str]:
+        world.apply(command)
+        feed.refresh()
+        return sorted(feed.catalog.gateways)
+
+    assert listed_after(commands.AddGateway("edge")) == []
+    assert listed_after(commands.AddGateway("edge", "192.0.2.1")) == ["192.0.2.1"]
+    assert listed_after(commands.AddGateway("edge", "192.0.2.2")) == ["192.0.2.2"]
+    assert listed_after(commands.AddGateway("twin", "192.0.2.2")) == ["192.0.2.2"]
+    first, second = world.state.store.feature(ScalingTable).gateways
+    assert listed_after(commands.RemoveGateway(first.name, first.index)) == ["192.0.2.2"]
+    assert listed_after(commands.RemoveGateway(second.name, second.index)) == []
+
+
+def test_old_rules_store_no_address_of_a_gateway() -> None:
+    store = World().state.store
+    store.command_version = commands.VERSION_0_2 - 1
+    add_gateway(store, 9, commands.AddGateway("edge", "192.0.2.1"))
+    assert store.feature(ScalingTable).gateway_addresses() == []
 
 
 def test_only_active_jobs_are_autoscaled_and_a_removed_job_leaves_no_decisions() -> None:
