@@ -494,6 +494,7 @@ def _function_of(launch: Launch) -> dict[str, int] | None:
         "memory_bytes": function.memory_bytes,
         "body_bytes_max": function.body_bytes_max,
         "instances": function.instances(assignment.requests.memory_bytes),
+        "loopback_only": launch.is_loopback_only,
     }
 
 

@@ -26,7 +26,7 @@ from agents.network.policy import LocalWorkload, policies_of
 from agents.network.probe import probe_peers
 from agents.network.resolv_conf import DOMAIN, resolv_conf
 from agents.network.resolver_launcher import ResolverOptions, ensure_resolver, host_resolvers
-from agents.network.ruleset import STALE_FLOWS_MAX, ConntrackFilter, Node, Ruleset, flows_of
+from agents.network.ruleset import STALE_FLOWS_MAX, ConntrackFilter, Node, Ruleset, flows_of, is_ipv4
 from agents.network.table import Table
 from agents.sandboxer.linux import firewall
 from agents.sandboxer.linux.network import BRIDGE, GATEWAY_OFFSET, HOST, HOST_FALLBACK, NONE, Bridge, tunnel_name
@@ -231,6 +231,7 @@ class NodeNetwork:
         if self._bridge_error:
             self._check_host_fallback(assignment)
             launch.spec["network"] = HOST
+            launch.is_loopback_only = self._settings.address == "127.0.0.1"
             if _has_own_resolv_conf(workload.task):
                 self._mount_resolv_conf(launch, "")
             launch.env.update(port_variables(assignment.ports, on_host=True))
@@ -385,6 +386,7 @@ class NodeNetwork:
 
     def _node(self, network: ClusterNetwork, subnet: IPv4Network, dns_port: int) -> Node:
         settings = self._settings
+        replica_hosts = dict.fromkeys(address.rpartition(":")[0] for address in settings.replicas)
         return Node(
             cluster=settings.cluster,
             name=settings.node,
@@ -393,6 +395,7 @@ class NodeNetwork:
             subnet=subnet,
             dns_port=dns_port,
             http_gateways=settings.gateway_addresses,
+            replicas=tuple(filter(is_ipv4, replica_hosts)),
             namespace_entries=settings.namespace_entries,
         )
 

@@ -6,6 +6,9 @@ every packet of its network namespace, so the rules match only this node's inter
 Traffic within the cluster's range keeps its source address. A policy can rely on it, because each way in is checked: a
 veth may only send from its workload's address, the tunnel only from another node's subnet, and no other interface from
 the range at all. Only nodes may send to the tunnel.
+
+Ports are published only at the node's address. A dynamic host port exists for the gateways' sake, without the job
+asking for it, so it is *internal*: only the cluster's own machines may connect.
 """
 
 from __future__ import annotations
@@ -24,7 +27,15 @@ from agents.network.policy import EGRESS, INGRESS, Enforcer, LocalWorkload
 from agents.network.table import Table
 from agents.sandboxer.linux.network import FIRST_OFFSET, GATEWAY_OFFSET, bridge_name, tunnel_name
 from scheduler.model.agent_protocol import Key
-from scheduler.model.catalog import SERVICE_RANGE, Catalog, CatalogChanges, CatalogUpdate, Endpoint, ServicePort
+from scheduler.model.catalog import (
+    DYNAMIC_PORTS,
+    SERVICE_RANGE,
+    Catalog,
+    CatalogChanges,
+    CatalogUpdate,
+    Endpoint,
+    ServicePort,
+)
 from scheduler.model.network import ClusterNetwork
 
 ANY_NODE: Final = '"sk*"'
@@ -36,6 +47,7 @@ MASQUERADED_PORTS: Final = range(1024, 30_000)
 Policies accept a node's own connections, which come from the ephemeral ports above these. A workload could otherwise
 pass for its node by calling a host port, at any address of another node.
 """
+FIRST_UNPRIVILEGED_PORT: Final = 1024
 STALE_FLOWS_MAX: Final = 1024
 """For each namespace."""
 TUNNEL_PRIORITY: Final = 0x534B << 16
@@ -62,6 +74,8 @@ class Node(Struct, frozen=True, kw_only=True):
     dns_port: int
     http_gateways: tuple[str, ...] = ()
     """The IPv4 addresses or networks of HTTP gateways. Ingress rules do not apply to them."""
+    replicas: tuple[str, ...] = ()
+    """The IPv4 addresses of replicas. A gateway there may report through loopback, so the catalog does not list it."""
     namespace_entries: int = 65_536
     """The budget of each namespace for its services, and for its policies."""
 
@@ -74,6 +88,11 @@ class Node(Struct, frozen=True, kw_only=True):
     def vni(self) -> int:
         """The VXLAN network identifier. It differs between clusters, so that they can share machines."""
         return zlib.crc32(self.cluster.encode()) % 0xFF_FFFF + 1
+
+    @property
+    def is_on_loopback(self) -> bool:
+        """Whether only its own machine can reach it."""
+        return self.address.startswith("127.")
 
     def is_remote(self, address: str) -> bool:
         """Return whether a node with this address is on another machine."""
@@ -102,6 +121,9 @@ class Ruleset:
         self.enforcer = Enforcer(table, self.catalog, any_workload, node.namespace_entries)
         table.put_set("nodes", "type ipv4_addr")
         table.put_set("host_ports", "type inet_proto . inet_service : ipv4_addr . inet_service")
+        table.put_set("gateways", "type ipv4_addr")
+        table.put_set("bound_ports", "type inet_proto . inet_service")
+        table.put_set("internal_ports", "type inet_proto . inet_service")
         # nft cannot compare two fields, so this lists every address twice.
         table.put_set("hairpin", "type ipv4_addr . ipv4_addr")
         for offset in range(FIRST_OFFSET, node.subnet.num_addresses - 1):
@@ -109,6 +131,7 @@ class Ruleset:
         self._add_source_checks()
         self._add_translations()
         self._add_filters()
+        self._add_port_filters()
         self.set_uplinks(())
 
     def delta_to(self, update: CatalogUpdate) -> CatalogUpdate:
@@ -122,6 +145,10 @@ class Ruleset:
             By namespace, the conntrack filters for the flows that would otherwise keep going to the wrong place.
         """
         self._update_nodes(delta)
+        for address in delta.gone_gateways:
+            self.table.drop("gateways", address)
+        for address in filter(is_ipv4, delta.gateways):
+            self.table.put("gateways", address)
         stale: defaultdict[str, list[ConntrackFilter]] = defaultdict(list)
         for key in filter(self.enforcer.is_peer, delta.gone_endpoints):
             # The address's next owner could continue these flows. TCP connections end with their process.
@@ -135,6 +162,8 @@ class Ruleset:
             changed[key[0].rpartition(".")[0]].append(key)
         if started_or_ended:
             self._publish_host_ports(stale)
+        if started_or_ended or delta.policies or delta.gone_policies:
+            self._classify_host_ports()
         for flow, change in self._balancer.update(delta, changed).items():
             if change and len(stale[flow.namespace]) < STALE_FLOWS_MAX:
                 stale[flow.namespace] += _removed_flows(flow) if change < 0 else self._missed_flows(flow)
@@ -162,10 +191,28 @@ class Ruleset:
                 wanted[key] = f"{workload.address} . {port.container_port}"
                 if port.protocol == "UDP" and published.get(key) != wanted[key]:
                     stale[workload.namespace].append(("-p", "udp", "--dport", str(port.host_port)))
-        for key in published.keys() - wanted.keys():
-            self.table.drop("host_ports", key)
-        for key, target in wanted.items():
-            self.table.put("host_ports", key, target)
+        self.table.set_elements("host_ports", wanted)
+
+    def _classify_host_ports(self) -> None:
+        bound, internal = {}, {}
+        for workload in self._workloads.values():
+            for port in workload.ports:
+                key = f"{port.protocol.lower()} . {port.host_port}"
+                # A job on the host network cannot bind a low port. Declaring 22 must not cut off the machine's sshd.
+                if workload.address or port.host_port >= FIRST_UNPRIVILEGED_PORT:
+                    bound[key] = ""
+                if port.host_port in DYNAMIC_PORTS and not self._admits_other_machines(workload):
+                    internal[key] = ""
+        self.table.set_elements("bound_ports", bound)
+        self.table.set_elements("internal_ports", internal)
+
+    def _admits_other_machines(self, workload: LocalWorkload) -> bool:
+        """Return whether the job's own ingress rules name an address range. They then decide who may connect.
+
+        A NetworkPolicy does not count, because in Kubernetes it never publishes a port.
+        """
+        own = self.catalog.policies.get(workload.job)
+        return own is not None and any(rule.cidr for rule in own.ingress or ())
 
     def _missed_flows(self, flow: Flow) -> list[ConntrackFilter]:
         """Return the filter for UDP flows that reached a node port before it had a backend."""
@@ -242,8 +289,12 @@ class Ruleset:
             f"{_TCP_OR_UDP} dnat ip addr . port to {_TO_PORT} map @host_ports",
             f"{_TO_PORT} vmap @node_ports",
         )
-        published = "meta nfproto ipv4 fib daddr type local jump published"
-        table.put_chain("nat_in", f"iifname {ours} jump virtual", published, hook="nat hook prerouting priority -100")
+        published = arriving = f"ip daddr {node.address} jump published"
+        if node.is_on_loopback:
+            # A neighbour can send packets for 127.0.0.1, and they would be translated before routing rejects them.
+            # Workloads have a loopback of their own, so they use the node's address in its subnet instead.
+            arriving = f"iifname {ANY_NODE} ip daddr {node.network.range} fib daddr type local jump published"
+        table.put_chain("nat_in", f"iifname {ours} jump virtual", arriving, hook="nat hook prerouting priority -100")
         table.put_chain("nat_out", "jump virtual", published, hook="nat hook output priority -100")
         low_ports = f"{MASQUERADED_PORTS[0]}-{MASQUERADED_PORTS[-1]}"
         table.put_chain("outbound", f"{_TCP_OR_UDP} masquerade to :{low_ports}", "masquerade")
@@ -272,11 +323,13 @@ class Ruleset:
             f"ip saddr {cluster_range} ip saddr & {node.subnet.hostmask} == 0.0.0.{GATEWAY_OFFSET} accept",
             f"ip saddr @nodes {_TCP_OR_UDP} th sport >= {MASQUERADED_PORTS.stop} accept",
             *(f"{outside} ip saddr {IPv4Network(each, strict=False)} accept" for each in node.http_gateways),
+            f"{outside} {_TCP_OR_UDP} meta l4proto . ct original proto-dst @internal_ports jump to_internal_port",
             f"ip daddr vmap @{INGRESS}",
         )
         table.put_chain(
             "input",
             f"iifname {ANY_NODE} {self._is_vxlan} drop",
+            f"iifname != {ANY_NODE} iifname != lo goto from_outside",
             f"iifname != {self._ours} accept",
             _ESTABLISHED,
             f"ip daddr {node.gateway} {_TCP_OR_UDP} th dport {node.dns_port} accept",
@@ -284,6 +337,24 @@ class Ruleset:
             hook="filter hook input priority 0",
         )
         table.put_chain("output", f"ip daddr {SERVICE_RANGE} goto refuse", hook="filter hook output priority 0")
+
+    def _add_port_filters(self) -> None:
+        table, node = self.table, self.node
+        table.put_chain(
+            "to_internal_port",
+            "ip saddr @gateways return",
+            *(f"ip saddr {address} return" for address in node.replicas),
+            # A new gateway may connect before the catalog lists it. TCP's retransmission then succeeds.
+            "meta l4proto tcp drop",
+            "reject",
+        )
+        table.put_chain(
+            "from_outside",
+            "ct direction reply accept",
+            # The agent's placeholder sockets, and most programs on the host network, are bound to all addresses.
+            *(() if node.is_on_loopback else (f"ip daddr {node.address} accept",)),
+            f"{_TO_PORT} @bound_ports goto refuse",
+        )
 
     def set_uplinks(self, uplinks: Iterable[str]) -> None:
         """Name the interfaces that forward only because an agent has turned forwarding on."""

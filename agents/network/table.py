@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
 
@@ -59,6 +59,13 @@ class Table:
     def drop(self, name: str, key: str) -> None:
         """Remove an element, if it is there."""
         self._old_elements[name].setdefault(key, self._elements[name].pop(key, None))
+
+    def set_elements(self, name: str, wanted: Mapping[str, str]) -> None:
+        """Replace all elements of a set or map. In a set, the values are empty."""
+        for key in self._elements[name].keys() - wanted.keys():
+            self.drop(name, key)
+        for key, value in wanted.items():
+            self.put(name, key, value)
 
     def elements(self, name: str) -> dict[str, str]:
         """Return the elements of a set or map. Do not change them."""

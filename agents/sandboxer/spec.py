@@ -163,6 +163,7 @@ class Function:
     body_bytes_max: int
     instances: int
     """The most instances, whether they run or wait in the warm pool."""
+    loopback_only: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -446,7 +447,10 @@ def _realtime(value: Any, name: str) -> Realtime:
 def _function(value: Any, name: str) -> Function:
     if not isinstance(value, dict):
         raise BadSpec(f"{name} is not an object")
-    return Function(*(parse_integer(value, each, 1, AMOUNT_MAX) for each in Function.__match_args__))
+    numbers = {
+        key: parse_integer(value, key, 1, AMOUNT_MAX) for key in Function.__match_args__ if key != "loopback_only"
+    }
+    return Function(**numbers, loopback_only=value.get("loopback_only") is True)
 
 
 TASK_FIELDS: Final[dict[str, Callable[[Any, str], Any]]] = {

@@ -180,7 +180,7 @@ class FunctionServer(socketserver.ThreadingTCPServer):
         self._env = env
         self._connections = threading.BoundedSemaphore(CONNECTIONS_MAX)
         self._reported = 0.0, 0
-        super().__init__(("", function.port), _Handler)
+        super().__init__(("127.0.0.1" if function.loopback_only else "", function.port), _Handler)
 
     def invoke(self, request: Mapping[str, str], body: bytes) -> cgi.Response:
         """Run an instance. The job's variables take precedence over the variables of `request`."""

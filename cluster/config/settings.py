@@ -186,7 +186,7 @@ class AgentSection(_Section, frozen=True):
     ] = True
     gateway_addresses: Annotated[
         tuple[Ipv4Network, ...],
-        Meta(description="addresses or networks of gateways that may reach jobs with ingress rules", max_length=64),
+        Meta(description="addresses or networks that may reach all host ports, despite ingress rules", max_length=64),
     ] = ()
     namespace_entries: Annotated[
         int,

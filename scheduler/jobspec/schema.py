@@ -106,7 +106,7 @@ class Port(Struct, frozen=True, forbid_unknown_fields=True, rename="camel"):
     name: Name | None = None
     """The port's name, such as `http`."""
     host_port: Annotated[int, Meta(ge=1, le=DYNAMIC_PORTS.start - 1)] | None = None
-    """The port on the node, below 61000. Only one allocation per node can hold it. Default: a dynamic port."""
+    """The port on the node, below 61000. One allocation per node can hold it. Default: a dynamic, internal port."""
     container_port: PortNumber | None = None
     """The port that the program listens on. Default: the host port."""
     protocol: Literal["TCP", "UDP"] = "TCP"

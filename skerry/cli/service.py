@@ -57,6 +57,8 @@ def list_services(target: Target, namespace: str) -> int:
 def show_service(target: Target, name: str) -> int:
     """Show SERVICE (name, or namespace/name) with the addresses and host ports of its endpoints.
 
+    Host ports from 61000 on are dynamic, and by default accept only the cluster's nodes and gateways.
+
     \b
     Examples:
       skerry service show web

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import http.client
 import json
 import os
 import signal
 import socket
+import ssl
 import subprocess
 import sys
 import threading
@@ -30,6 +32,7 @@ from tests.support.polling import until
 pytestmark = [pytest.mark.root, pytest.mark.netns]
 
 INTERNET = "203.0.113.2"
+LAN_ADDRESS = "192.0.2.1"
 SERVER = """
 import os, socket, sys
 server = socket.create_server(("", int(sys.argv[1])))
@@ -133,6 +136,37 @@ def allocation(cluster: IsolatedCluster, job: str) -> dict[str, Any]:
     return dict(cluster.json("job", "show", job)["allocations"][0])
 
 
+def is_open(address: str, port: int, source: str = "") -> bool:
+    with contextlib.suppress(OSError), socket.create_connection((address, port), 0.5, (source, 0)):
+        return True
+    return False
+
+
+@contextlib.contextmanager
+def on_neighbour() -> Iterator[None]:
+    """Move the thread to a machine on the local network, which routes everything through `LAN_ADDRESS`."""
+    with contextlib.closing(Namespace.create()) as neighbour:
+        shell(f"ip link add lan0 up type veth peer name lan0 netns {neighbour.path}")
+        shell(f"ip address add {LAN_ADDRESS}/24 dev lan0 && echo 1 >/proc/sys/net/ipv4/conf/lan0/forwarding")
+        with socket.create_server((LAN_ADDRESS, 0)) as witness, neighbour.entered():
+            shell("ip link set lan0 up && ip address add 192.0.2.2/24 dev lan0")
+            shell(f"ip route add default via {LAN_ADDRESS}")
+            until(lambda: is_open(*witness.getsockname()))
+            yield
+        shell("ip link delete lan0")
+
+
+def report_as_gateway(cluster: IsolatedCluster, source: str) -> None:
+    tls = ssl.create_default_context(cafile=cluster.info["ca_file"])
+    api = cluster.info["apis"]["n1"].removeprefix("https://")
+    token = (cluster.directory / "token").read_text().strip()
+    headers = {"Authorization": f"Bearer {token}", "Content-Type": "application/json"}
+    connection = http.client.HTTPSConnection(api, timeout=30, source_address=(source, 0), context=tls)
+    with contextlib.closing(connection):
+        connection.request("POST", "/v1/traffic", json.dumps({"gateway": "edge", "interval_ms": 1000}), headers)
+        assert connection.getresponse().status == 200
+
+
 def machine_state() -> str:
     return shell("ip -br link; ip route show table all type unreachable; ip -4 route; iptables -S; nft list tables")
 
@@ -151,6 +185,10 @@ def test_plain_cluster_works_behind_dockers_firewall_and_leaves_nothing(
             run(cluster, "redis", "a1", SERVER, "6379", ports=[{"containerPort": 6379}])
             answers = ask(cluster, "lookup", "a2", "db.test", "redis", "redis-0.redis")
             assert answers == {"db.test": "internet", "redis": "a1", "redis-0.redis": "a1"}
+            dynamic_port = allocation(cluster, "redis")["ports"][0]["hostPort"]
+            assert is_open("127.0.0.1", dynamic_port)
+            with on_neighbour():
+                assert not is_open(LAN_ADDRESS, dynamic_port)
             resolver = firewall.resolver_pid(bridge_name(cluster.name, "a1"))
         finally:
             cluster.json("dev", "stop")
@@ -224,7 +262,8 @@ def test_workloads_connect_by_name_across_nodes(tmp_path: Path, sockets: list[so
         assert cluster.info["warnings"] == []
         serve_internet(sockets)
         port = {"name": "main", "containerPort": 6379}
-        run(cluster, "redis", "a1", SERVER, "$(SKERRY_PORT_MAIN)", ports=[port | {"hostPort": 7000}])
+        ports = [port | {"hostPort": 7000}, port | {"name": "dynamic"}]
+        run(cluster, "redis", "a1", SERVER, "$(SKERRY_PORT_MAIN)", ports=ports)
         run(cluster, "vault", "a2", SERVER, "6379", ports=[port], ingress=[{"labels": {"role": "api"}}])
 
         names = ("redis", "redis.default", "redis-0.redis", "redis.default.svc.cluster.local")
@@ -235,6 +274,16 @@ def test_workloads_connect_by_name_across_nodes(tmp_path: Path, sockets: list[so
         assert ask(cluster, "host", "a2", "redis", network="host") == {"redis": "a1"}
         with socket.create_connection((cluster.address_of("a1"), 7000), 10) as connection:
             assert connection.recv(9) == b"a1"
+
+        # A dynamic port accepts this machine, and another address only once a gateway has reported from it.
+        dynamic = cluster.address_of("a1"), allocation(cluster, "redis")["ports"][1]["hostPort"]
+        edge = cluster.gateway.removesuffix("254") + "100"
+        shell(f"ip address add {edge}/32 dev lo")
+        assert (is_open(*dynamic), is_open(*dynamic, edge)) == (True, False)
+        report_as_gateway(cluster, edge)
+        until(lambda: is_open(*dynamic, edge))
+        with socket.create_server((cluster.gateway, 0)) as for_nodes, on_neighbour():
+            assert not is_open(*for_nodes.getsockname())
 
         # Without a control plane, a restarted agent still has the catalog.
         for command in (("kill", "n1"), ("kill", "a3"), ("start", "a3")):
@@ -247,6 +296,7 @@ def test_workloads_connect_by_name_across_nodes(tmp_path: Path, sockets: list[so
             "print(socket.create_connection((str(response.answer[0][0]), 6379), 5).recv(9).decode())"
         )
         until(lambda: cluster.on_node("a3", sys.executable, "-c", program).stdout == "a1\n")
+        assert is_open(*dynamic, edge)
 
         os.kill(cluster.info["supervisor"], signal.SIGKILL)
         until(lambda: not any(alive(pid) for pid in (cluster.info["supervisor"], *cluster.info["pids"].values())))

@@ -26,7 +26,10 @@ from agents.sandboxer.spec import Spec
 WORKLOAD_INTERFACE: Final = "eth0"
 OWNER_PREFIX: Final = "skerry "
 HOST, NONE, BRIDGE = "host", "none", "bridge"
-HOST_FALLBACK: Final = "jobs use the host network, without addresses of their own, service names or network policies"
+HOST_FALLBACK: Final = (
+    "jobs use the host network, without addresses of their own, service names or network policies, "
+    "and other machines can reach their ports"
+)
 GATEWAY_OFFSET: Final = 1
 FIRST_OFFSET: Final = 2
 _HOST_BITS: Final = 0xFFF

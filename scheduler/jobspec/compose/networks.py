@@ -105,6 +105,7 @@ def _is_internal(network: Fields) -> bool:
 def _publish(service: Service) -> None:
     ports: list[Json] = []
     public: list[str] = []
+    local: list[tuple[Fields, str]] = []
     for port in service.fields.children("ports"):
         port.take("mode", "name", "app_protocol")
         target, protocol = port.get("target", int, 0), port.get("protocol", str, "tcp").upper()
@@ -117,6 +118,7 @@ def _publish(service: Service) -> None:
         if address in _ALL_ADDRESSES:
             public.append(f"{target}/{protocol}")
         elif address in _LOOPBACK:
+            local.append((port, f"{target}/{protocol}"))
             port.warn("host_ip", "the port is published at the node's address, and only the cluster may connect to it")
         else:
             port.refuse("host_ip", "not supported; a port is published at the address of its node")
@@ -125,6 +127,9 @@ def _publish(service: Service) -> None:
         )
         if entry not in ports:  # it can be listed for both IPv4 and IPv6
             ports.append(entry)
+    for port, container_port in local:
+        if container_port in public:  # ingress rules see only the container's port, so they would open both
+            port.refuse("host_ip", f"port {container_port} is also published on all addresses; remove one of the two")
     if ports:
         service.job["ports"] = ports
     if public:

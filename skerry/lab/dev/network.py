@@ -131,6 +131,9 @@ class NodeNamespaces(PrivateNetwork):
         masquerade = f"ip saddr {subnet} oifname != {name} masquerade"
         unsolicited = f"oifname {name} ct state != {{ established, related }} drop"
         table = Table(name)
+        # Linux accepts packets for a local address on any interface, and the chaos proxy and DNS listen on `gateway`.
+        from_neighbour = f"iifname != {name} iifname != lo ip daddr {subnet} drop"
+        table.put_chain("sources", from_neighbour, hook="filter hook prerouting priority -300")
         table.put_chain("nat_in", redirect_dns(gateway, dns_port), hook="nat hook prerouting priority -100")
         table.put_chain("nat_source", masquerade, hook="nat hook postrouting priority 100")
         table.put_chain("forward", *uplink_guard(uplinks), unsolicited, hook="filter hook forward priority 0")

@@ -22,9 +22,9 @@ ENGINE = Engine()
 
 
 @contextlib.contextmanager
-def serving(*steps, more="", timeout_ms=20_000, instances=4):
+def serving(*steps, more="", timeout_ms=20_000, instances=4, **options):
     program = ENGINE.compile(wasm.module(*steps, more=more).encode())
-    function = Function(0, timeout_ms, memory_bytes=4 << 20, body_bytes_max=100_000, instances=instances)
+    function = Function(0, timeout_ms, memory_bytes=4 << 20, body_bytes_max=100_000, instances=instances, **options)
     with FunctionServer(program, function, ("f",), {"MODE": "job", "HTTP_KEY": "job"}, ()) as server:
         threading.Thread(target=server.serve_forever, args=(0.01,)).start()
         try:
@@ -51,6 +51,11 @@ def test_request_reaches_the_module_as_variables_and_standard_input():
     expected = "REQUEST_METHOD=PUT", "PATH_INFO=/a b", "QUERY_STRING=q=1", "CONTENT_LENGTH=9", "HTTP_X_NAME=ada"
     assert {*expected, "MODE=job", "HTTP_KEY=job"} <= {*variables}
     assert not any("evil" in each for each in variables)
+
+
+def test_function_can_be_limited_to_loopback():
+    with serving(HEAD, loopback_only=True) as server:
+        assert (server.server_address[0], call(server)[0]) == ("127.0.0.1", 200)
 
 
 def test_function_accepts_whatever_a_gateway_forwards():

@@ -81,6 +81,14 @@ class Place:
         results = {0: "open", errno.ECONNREFUSED: "refused", errno.EAGAIN: "dropped", errno.EHOSTUNREACH: "no route"}
         return results[client.connect_ex((address, port))]
 
+    def is_udp_refused(self, address: str, port: int, source: str = "") -> bool:
+        client = self.socket(socket.SOCK_DGRAM, address=source)
+        client.connect((address, port))
+        client.send(b"scan")
+        with pytest.raises((ConnectionRefusedError, TimeoutError)) as raised:
+            client.recv(9)
+        return raised.type is ConnectionRefusedError
+
 
 class Node:
     def __init__(self, rig: Rig, number: int, cleanup: contextlib.ExitStack) -> None:
@@ -88,12 +96,10 @@ class Node:
         self.subnet, self.gateway = NETWORK.subnet(number), f"10.200.{number}.1"
 
     async def start_agent(self, **settings: Any) -> None:
+        settings = {"replicas": (), "address": HERE} | settings
         self.network = NodeNetwork(
-            AgentSettings(
-                node=self.rig.node, directory=self.rig.directory, cluster=CLUSTER, replicas=(), token="", address=HERE,
-                **settings,
-            )
-        )  # fmt: skip
+            AgentSettings(node=self.rig.node, directory=self.rig.directory, cluster=CLUSTER, token="", **settings)
+        )
         await self.network.attach(self.rig.client.hello.bridge_error)
         self._task = asyncio.create_task(self.network.run())
 
@@ -196,7 +202,7 @@ async def test_every_caller_reaches_addresses_ports_and_virtual_ips(world: World
         for destination in ((web.address, 80), (VIP, 80), (HERE, 61000), (HERE, 30080)):
             assert caller.connect(*destination) == "open", (caller.address, destination)
         assert caller.connect(VIP, 81) == "refused"
-    for caller, address in ((world.machine, "127.0.0.1"), (world.outside, HERE)):
+    for caller, address in ((world.machine, HERE), (world.outside, HERE)):
         assert caller.connect(address, 61000) == caller.connect(address, 30080) == "open"
         client = caller.socket(socket.SOCK_DGRAM)
         client.sendto(b"ping", (address, 61001))
@@ -209,11 +215,89 @@ async def test_every_caller_reaches_addresses_ports_and_virtual_ips(world: World
     await world.publish(REMOTE)
     for destination in ((REMOTE.address, 80), (VIP, 80)):
         assert source_seen(near, remote, *destination) == near.address
-    for destination in ((REMOTE.address, 80), (VIP, 80), ("127.0.0.1", 30080)):
+    for destination in ((REMOTE.address, 80), (VIP, 80), (HERE, 30080)):
         assert source_seen(world.machine, remote, *destination) in (first.gateway, second.gateway)
     assert source_seen(world.outside, remote, HERE, 30080, source=STRANGER).endswith(".0"), "not the node's own"
     with near.namespace.entered():
         assert "mtu 1450" in shell("ip link show eth0")
+
+
+async def test_ports_are_open_only_at_the_address_of_the_node(world: World) -> None:
+    await world.publish()
+    node, outside, second_address = world.nodes[0], world.outside, "198.18.0.9"
+    web = await node.run("n/web.0", (*PORTS, PortMapping("", "TCP", 80, 8080)))
+    on_host = PortMapping("", "TCP", 9090, 9090), PortMapping("", "TCP", 22, 22)
+    await node.network.prestart(Launch.of(replace(assignment("n/host.0", "true"), ports=on_host)))
+    await world.publish(web.endpoint)
+    web.socket(port=80)
+    web.socket(socket.SOCK_DGRAM, 7)
+    world.machine.socket(port=22)
+    shell(f"ip address add {second_address}/24 dev eth0 && ip address add fd00::1/64 dev eth0 nodad")
+    with socket.create_server(("", 9090), family=socket.AF_INET6, dualstack_ipv6=True):
+        for port in (61000, 8080, 30080, 9090):
+            assert (outside.connect(HERE, port), outside.connect(second_address, port)) == ("open", "refused"), port
+        with outside.namespace.entered():
+            shell("ip address add fd00::2/64 dev eth0 nodad")
+            with pytest.raises(ConnectionRefusedError):
+                socket.create_connection(("fd00::1", 9090), TIMEOUT_S)
+    assert outside.is_udp_refused(second_address, 61001)
+    assert world.machine.connect("127.0.0.1", 8080) == "refused"
+    assert outside.connect(second_address, 22) == "open", "a job cannot have bound it"
+
+
+async def test_node_on_loopback_opens_nothing_to_a_neighbour(world: World) -> None:
+    for node in world.nodes:
+        await node.stop_agent()
+        await node.start_agent(address="127.0.0.1")
+    nodes = tuple(NodeSubnet(node.rig.node, "127.0.0.1", node.subnet) for node in world.nodes)
+    await world.publish(nodes=nodes)
+    first, second = world.nodes
+    web, peer = await first.run("n/web.0", (*PORTS, PortMapping("", "TCP", 80, 8080))), await second.run("n/peer.0")
+    await world.publish(web.endpoint, nodes=nodes)
+    web.socket(port=80)
+    outside = world.outside
+    with outside.namespace.entered():  # it now sends packets for loopback and for workloads to this machine
+        shell("ip link delete vx && ip address del 127.0.0.1/8 dev lo")
+        shell("echo 1 >/proc/sys/net/ipv4/conf/eth0/route_localnet")
+    for port in (61000, 8080, 30080):
+        assert world.machine.connect("127.0.0.1", port) == peer.connect(second.gateway, port) == "open"
+        assert outside.connect(HERE, port) == "refused"
+    assert outside.is_udp_refused(HERE, 61001)
+    for destination in (("127.0.0.1", 8080), (first.gateway, 8080), (web.address, 80), (VIP, 80)):
+        assert outside.connect(*destination, timeout_s=SILENCE_S) == "dropped", destination
+
+
+async def test_dynamic_ports_accept_only_the_cluster_unless_the_job_names_other_machines(world: World) -> None:
+    def is_open_to_stranger() -> bool:
+        return world.outside.connect(HERE, 61000, STRANGER, SILENCE_S) == "open"
+
+    await world.publish()
+    node, outside = world.nodes[0], world.outside
+    web = await node.run("n/web.0", (*PORTS, PortMapping("", "TCP", 80, 8080)))
+    web.socket(port=80)
+    web.socket(socket.SOCK_DGRAM, 7)
+    await world.publish(web.endpoint)
+    assert not is_open_to_stranger()
+    assert outside.is_udp_refused(HERE, 61001, STRANGER)
+    assert outside.connect(HERE, 8080, STRANGER) == outside.connect(HERE, 30080, STRANGER) == "open"
+    assert outside.connect(HERE, 61000, THERE) == "open"
+
+    everyone = (NetworkRule(cidr="0.0.0.0/0"),)
+    await world.publish(policies=(Policy("n/web", everyone),))
+    assert is_open_to_stranger()
+    await world.publish(policies=(Policy("n/policy:all", everyone, selector=()),))
+    assert not is_open_to_stranger()
+
+    await world.publish(gateways=(STRANGER,))
+    await node.stop_agent()
+    await node.start_agent()
+    assert is_open_to_stranger(), "the saved catalog has the gateways"
+    await world.publish()
+    assert not is_open_to_stranger()
+    for settings in ({"gateway_addresses": (STRANGER,)}, {"replicas": (f"{STRANGER}:7100", "n2:7100")}):
+        await node.stop_agent()
+        await node.start_agent(**settings)
+        assert is_open_to_stranger(), settings
 
 
 async def test_no_packet_for_the_range_leaves_by_the_default_route(world: World) -> None:

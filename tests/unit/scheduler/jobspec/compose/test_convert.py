@@ -219,6 +219,7 @@ def test_volume_may_have_a_second_writer_only_after_the_first_has_completed() ->
         ({"networks": {"default": {"ipv4_address": "10.0.0.2"}}}, "networks.default.ipv4_address"),
         ({"ports": [{"target": 1, "published": "1-2"}]}, "ports[0].published"),
         ({"ports": [{"target": 1, "host_ip": "10.0.0.1"}]}, "ports[0].host_ip"),
+        ({"ports": [{"target": 1, "published": "2", "host_ip": "127.0.0.1"}, {"target": 1}]}, "ports[0].host_ip"),
         ({"volumes": [bind("/var/run/docker.sock")]}, "volumes[0].source"),
         ({"volumes": [{"type": "bind", "source": "/nowhere/a", "target": "/a"}]}, "volumes[0].source"),
         ({"volumes": [{"type": "bind", "target": "/a"}]}, "volumes[0].source"),
