@@ -32,6 +32,7 @@ from agents.sandboxer.events import STOPPED, Health
 from scheduler.model.agent_protocol import Assignment
 from scheduler.model.drivers import PROCESS, WASM
 from scheduler.model.provisional import is_provisional
+from scheduler.model.secrets import VARIABLE_REFERENCE
 from scheduler.model.task import Task, is_pod, runs_to_completion
 from scheduler.model.types import Exit, RestartPolicy
 from skerry.base.errors import SkerryError
@@ -441,11 +442,19 @@ def spec_of(assignment: Assignment, generation: int = 0, launch: Launch | None =
         **({} if launch.driver == PROCESS else {"driver": launch.driver}),
         "mounts": [dataclasses.asdict(mount) for mount in launch.mounts],
         **({"confidential": True} if launch.secret_variables else {}),
+        **({"has_hidden_paths": True} if _has_hidden_paths(launch) else {}),
         "checks": "" if container is POD else encode_checks(workload, container),
         **(_pod_fields(assignment) if container is POD else {}),
         **launch.spec,
         **_stop_signal_of(launch),
     }
+
+
+def _has_hidden_paths(launch: Launch) -> bool:
+    """Return whether the program's name or a `subPathExpr` uses a literal variable, which a read token may not see."""
+    paths = (*launch.argv[:1], *(mount.sub_path_expr or "" for mount in launch.container.volume_mounts))
+    names = [name for path in paths for escaped, name in VARIABLE_REFERENCE.findall(path) if not escaped]
+    return any(isinstance(launch.container.env.get(name), str) for name in names)
 
 
 def _pod_fields(assignment: Assignment) -> dict[str, Any]:

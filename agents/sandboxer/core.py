@@ -46,6 +46,7 @@ EXITED_MAX: Final = 4096
 """Maximum exited records kept if the agent never forgets them. The oldest are dropped first."""
 OWN_EXITS: Final = ("exited", "signaled", "oom", events.UNHEALTHY)
 """The exit reasons of a container that its pod's stop did not cause."""
+_PATH_ERRORS: Final = ("no such file", "not found", "permission denied", "not a directory", "no space left")
 RUN_STOPS: Final = (events.UNHEALTHY, events.KILLED)
 """The reasons for a stop that end only the current run, and not the attempt."""
 
@@ -493,7 +494,7 @@ class SandboxCore:
 
     def _start_failed(self, attempt: Attempt, event: events.StartFailed, now_ns: int) -> list[events.Effect]:
         if not attempt.failure:
-            attempt.failure, attempt.node_fault = event.reason, event.node_fault
+            attempt.failure, attempt.node_fault = _shown(attempt, event.reason), event.node_fault
         return self._drain(attempt, now_ns)
 
     def _reply_to_waiters(self, attempt: Attempt) -> list[events.Effect]:
@@ -668,7 +669,7 @@ class SandboxCore:
 
     def _main_exited(self, attempt: Attempt, status: events.ExitStatus, now_ns: int) -> list[events.Effect]:
         if attempt.status is None:
-            attempt.status = status
+            attempt.status = replace(status, detail=_shown(attempt, status.detail))
         return self._drain(attempt, now_ns)
 
     def _drain(self, attempt: Attempt, now_ns: int) -> list[events.Effect]:
@@ -832,6 +833,14 @@ class SandboxCore:
         self._sequence += 1
         attempt.sequence = self._sequence
         return events.Announce(kind, self._sequence, client_record(attempt))
+
+
+def _shown(attempt: Attempt, message: str) -> str:
+    """Return a driver's message as every reader of the job may see it. Drivers quote paths in many ways."""
+    if not message or attempt.spec is None or not attempt.spec.has_hidden_paths:
+        return message
+    cause = next((cause for cause in _PATH_ERRORS if cause in message.lower()), "it could not run")
+    return f"{cause}; the details are hidden because its program's name or a subPathExpr uses a value from env"
 
 
 def _timeout_at_ns(meta: AttemptMeta, started_ns: int) -> int | None:

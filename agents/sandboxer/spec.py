@@ -85,7 +85,7 @@ def merge_old_fences(floors: dict[str, int]) -> dict[str, int]:
     return merged
 
 
-_MAY_CHANGE: Final = ("priority", "retries", "restart_on", "history")
+_MAY_CHANGE: Final = ("priority", "retries", "restart_on", "history", "has_hidden_paths")
 """The fields that may differ when a start is repeated."""
 
 
@@ -222,6 +222,8 @@ class Spec:
     """The memory request, which sets its OOM priority. 0 means none."""
     incoming: bool = False
     """Whether it is the destination of a live migration, which does not run before it is resumed."""
+    has_hidden_paths: bool = False
+    """Whether its program's name or a mount contains the value of a variable, which an error must not show."""
     network: str = ""
     address: str = ""
     """The bridge address that the agent has chosen."""
@@ -310,6 +312,7 @@ def parse(fields: Any) -> Spec:
         pids=parse_integer(fields, "pids", 0, AMOUNT_MAX),
         cpu_request_millicores=parse_integer({**defaults, **fields}, "cpu_request_millicores", 0, AMOUNT_MAX),
         incoming=bool(fields.get("incoming")),
+        has_hidden_paths=bool(fields.get("has_hidden_paths")),
         memory_request_bytes=memory_request_bytes,
         cpus=_numbers(fields, "cpus", range(CPUS_MAX), CPUS_MAX - 1),
         io=_numbers(fields, "io", (0, 4), AMOUNT_MAX),

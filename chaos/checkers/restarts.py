@@ -55,7 +55,9 @@ def _due_restarts(trace: Trace) -> Iterator[tuple[Event, float]]:
     for edit in fork_events(trace, "edit"):  # the trace does not have the policy of a provisional version
         submissions.pop(edit.text("job"), None)
     # The sandboxer traces no `start` for an init container.
-    starts = {(attempt_of(start), start.number("pid")): start for start in trace.kind("run") if start.get("do") == "start"}
+    starts = {
+        (attempt_of(start), start.number("pid")): start for start in trace.kind("run") if start.get("do") == "start"
+    }
     attempt_numbers = {attempt: start.number("attempt") for (attempt, _), start in starts.items()}
     exits = Counter[str]()
     for event in trace.kind("run"):

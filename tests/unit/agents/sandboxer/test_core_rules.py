@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import json
 from typing import Any
 
 import pytest
 
 from agents.sandboxer import events
 from agents.sandboxer.core import EXITED_MAX
-from agents.sandboxer.spec import PROVISIONAL_BASE
+from agents.sandboxer.spec import PROVISIONAL_BASE, parse
+from agents.sandboxer_client import spec_of
+from scheduler.jobspec.resolve import resolve_object
+from scheduler.model.agent_protocol import Assignment
 from tests.support.sandboxer_driver import CALLER, MS, Driver, of, refusal, spec
 
 
@@ -28,6 +32,16 @@ def test_a_start_is_answered_once_the_program_runs() -> None:
     [reply] = of(driver.step(events.Executed(spec().meta.key)), events.Reply)
     assert reply.caller == CALLER
     assert (reply.fields["record"]["state"], reply.fields["record"]["pid"]) == ("running", 100)
+
+
+def test_failed_start_does_not_show_a_variable_in_the_name_of_the_program() -> None:
+    job = resolve_object({"name": "web", "command": ["/opt/$(PIN)/run"], "env": {"PIN": "7391"}})
+    started, driver = parse(json.loads(json.dumps(spec_of(Assignment("default/web.0", 5, 1, job.workload))))), Driver()
+    driver.step(events.StartRequested(CALLER, started))
+    driver.step(events.StartFailed(started.meta.key, "executing '/opt/7391/run': No such file or directory"))
+    [reply] = of(driver.step(events.CgroupEmpty(started.meta.key)), events.Reply)
+    assert reply.fields["record"]["exit"]["detail"].startswith("no such file")
+    assert "7391" not in reply.fields["record"]["exit"]["detail"]
 
 
 def test_the_same_start_twice_is_one_workload() -> None:
