@@ -33,8 +33,12 @@ async def run(tool: str, *arguments: str, script: str = "") -> str:
         path, *arguments, stdin=pipe if script else asyncio.subprocess.DEVNULL, stdout=pipe, stderr=pipe
     )
     try:
+        # Not through `communicate`: with uvloop, that raises RuntimeError if the tool has already exited.
+        if process.stdin is not None and not process.stdin.is_closing():
+            process.stdin.write(script.encode())
+            process.stdin.close()
         async with asyncio.timeout(firewall.TOOL_TIMEOUT_S):
-            output, errors = await process.communicate(script.encode() or None)
+            output, errors = await process.communicate()
     except TimeoutError:
         raise OSError(f"{tool} did not finish within {firewall.TOOL_TIMEOUT_S:g} s") from None
     finally:
@@ -43,7 +47,8 @@ async def run(tool: str, *arguments: str, script: str = "") -> str:
                 process.kill()
             await process.wait()
     if process.returncode:
-        raise OSError(f"{tool} failed: {' '.join(errors.decode(errors='replace').split())[:500]}")
+        reason = " ".join(errors.decode(errors="replace").split())[:500] or f"exit status {process.returncode}"
+        raise OSError(f"{tool} failed: {reason}")
     return output.decode(errors="replace")
 
 
