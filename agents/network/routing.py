@@ -126,7 +126,8 @@ class Tunnel:
         return has_range and has_subnet
 
     def _is_peer(self, node: NodeSubnet) -> bool:
-        return is_ipv4(node.address) and self._node.is_remote(node.address)
+        # After a change of address, the catalog lists this node at its old one for a while.
+        return node.node != self._node.name and is_ipv4(node.address) and self._node.is_remote(node.address)
 
     def _write_all(self, netlink: Netlink, peers: list[NodeSubnet]) -> int:
         self._peers, self._nodes_at = {}, Counter()
@@ -144,7 +145,8 @@ class Tunnel:
         index = self._create_device(netlink, identity)
         routed = {str(route.destination) for route in netlink.routes() if route.index == index and not route.is_local}
         for subnet in routed - {peer.subnet for peer in peers}:
-            netlink.remove_route(index, subnet)
+            with contextlib.suppress(ProcessLookupError):  # it is gone already, or another program has added it
+                netlink.remove_route(index, subnet)
         for peer in peers:
             self._add_peer(netlink, index, peer)
         return index

@@ -29,6 +29,7 @@ _ADDRESS, _LOCAL = 1, 2
 _DESTINATION, _OUTPUT, _GATEWAY = 1, 4, 5
 _MAIN_TABLE, _STATIC, _UNICAST = 254, 4, 1
 _UP: Final = 1
+_CLONED: Final = 0x200
 _UNIVERSE, _LINK_SCOPE = 0, 253
 _HEADER: Final = struct.Struct("=IHHII")
 _INTERFACE: Final = struct.Struct("=BxHiII")
@@ -184,14 +185,17 @@ class Netlink:
         return found
 
     def routes(self) -> list[Route]:
-        """Return the IPv4 routes of all tables, except default routes."""
+        """Return the IPv4 routes of all tables, except default routes and the kernel's cache."""
         found = []
         request = _ROUTE.pack(socket.AF_INET, 0, 0, 0, 0, 0, 0, 0, 0)
         for body in self._dump(_GET_ROUTE, request):
+            *_, kind, flags = _ROUTE.unpack_from(body)
+            if flags & _CLONED:  # a path MTU or a redirect that the kernel has learned
+                continue
             fields = dict(attributes(body[_ROUTE.size :]))
             if _DESTINATION in fields and body[1]:
                 network = IPv4Network((fields[_DESTINATION], body[1]), strict=False)
-                index, metric, kind = _integer(fields, _OUTPUT), _integer(fields, _METRIC), _ROUTE.unpack_from(body)[7]
+                index, metric = _integer(fields, _OUTPUT), _integer(fields, _METRIC)
                 is_unreachable = kind in (_BLACKHOLE, _UNREACHABLE, _PROHIBIT)
                 found.append(Route(network, index, metric, kind in (_LOCAL_ROUTE, _BROADCAST), is_unreachable))
         return found
