@@ -31,6 +31,7 @@ from agents.sandboxer.linux.syscalls import LINUX
 from agents.sandboxer.loop import Loop
 from agents.sandboxer.output import Outputs
 from agents.sandboxer.runtime import Runtime
+from agents.sandboxer.self_test import SelfTest
 from agents.sandboxer.server import RequestHandler, Server
 from agents.sandboxer.spec import OCI
 from agents.sandboxer.trace import ROLL_BYTES, TraceFiles, Tracer, meta_fields
@@ -147,7 +148,8 @@ class Sandboxer:
             bridge_error=self._isolation.bridge_error,
         )
         self._server = Server(self._loop, self._directory, self._tracer)
-        self._handler = RequestHandler(self._loop, core, hello, self._server.send)
+        self_test = SelfTest(self._loop, self._isolation, self._journal)
+        self._handler = RequestHandler(self._loop, core, hello, self._server.send, self_test.run)
         self._runtime = Runtime(
             loop=self._loop,
             core=core,

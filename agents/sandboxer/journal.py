@@ -45,6 +45,8 @@ COMPACT_BYTES: Final = 128 << 10
 
 QUEUED_RECORDS_MAX: Final = 100_000
 QUEUED_TRACE_LINES_MAX: Final = 10_000
+STALLED_S: Final = 20
+"""A journal that makes no record durable for this long counts as hung. A busy disk can take several seconds."""
 RESTART_S: Final = 0.5
 
 
@@ -276,14 +278,27 @@ class Journal:
         self._pid = 0
         self._broken = False
         self._closing = False
+        self._last_error = ""
+        """The last failure since a record became durable. A restarted writer may fail again at its first write."""
+        self._progress_ns = 0
 
     @property
     def pid(self) -> int:
         """PID of the writer process, or 0 if it is not running."""
         return self._pid
 
+    @property
+    def problem(self) -> str:
+        """Why records do not become durable, or ""."""
+        if not (self._unsent or self._unacknowledged):
+            return self._last_error if self._broken else ""
+        is_stalled = self._loop.now_ns() - self._progress_ns > STALLED_S * 1e9
+        return self._last_error or (f"a write takes more than {STALLED_S} s" if is_stalled else "")
+
     def append(self, sequence: int, record: Record) -> None:
         """Queue a record to be made durable. `sequence` must increase by one per record."""
+        if not (self._unsent or self._unacknowledged):
+            self._progress_ns = self._loop.now_ns()
         self._unsent.append((sequence, b"%s%d %s" % (RECORD, sequence, encode_record(record))))
         if len(self._unacknowledged) + len(self._unsent) > QUEUED_RECORDS_MAX and not self._broken:
             self._fail(f"{QUEUED_RECORDS_MAX} records are waiting to be written")
@@ -364,6 +379,7 @@ class Journal:
             sequence = int(body)
             while self._unacknowledged and self._unacknowledged[0][0] <= sequence:
                 self._unacknowledged.popleft()
+            self._last_error, self._progress_ns = "", self._loop.now_ns()
             self._on_durable(sequence)
         elif kind == FAILED:
             self._fail(body.decode(errors="replace"))
@@ -374,6 +390,7 @@ class Journal:
     def _fail(self, reason: str) -> None:
         if not self._broken:
             self._broken = True
+            self._last_error = reason
             self._on_failed(reason)
 
     def _writer_exited(self) -> None:

@@ -17,6 +17,7 @@ a message appear in its field ``fds``.
 | pause | allocation, epoch, duration_ms | empty; freezes the attempt for that long, and 0 thaws it |
 | cancel | request | empty; cancels that exec or migrate request, as disconnecting does |
 | limit | pids | empty; limits the PIDs of all workloads together |
+| test | thorough | problem: why workloads cannot start, or "" |
 | list | | records |
 | usage | | workloads {allocation: [cpu_ns, memory_bytes, pids]}, node [cpu_ns, memory_bytes], throttling |
 | anonymous | allocation, epoch | bytes: its memory without files |

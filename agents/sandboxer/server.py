@@ -61,11 +61,17 @@ class RequestHandler:
     """
 
     def __init__(
-        self, loop: EventLoop, core: SandboxCore, hello: protocol.Json, send: Callable[[int, protocol.Json], None]
+        self,
+        loop: EventLoop,
+        core: SandboxCore,
+        hello: protocol.Json,
+        send: Callable[[int, protocol.Json], None],
+        self_test: Callable[[bool], str] = lambda _: "",
     ) -> None:
         self._loop = loop
         self._core = core
         self._hello = hello
+        self._self_test = self_test
         self._send = send
         self._greeted: dict[int, None] = {}
         self._runtime: Runtime
@@ -132,6 +138,7 @@ class RequestHandler:
             "cancel": self._cancel,
             "health": self._health,
             "limit": self._limit,
+            "test": self._test,
             "list": self._list,
             "usage": self._usage,
             "anonymous": self._anonymous,
@@ -222,6 +229,9 @@ class RequestHandler:
         except OSError as error:
             raise BadSpec(f"cannot limit the PIDs of the node's cgroup: {error}") from None
         self.respond(caller, {})
+
+    def _test(self, caller: events.Caller, message: protocol.Json) -> None:
+        self.respond(caller, {"problem": self._self_test(message.get("thorough") is True)})
 
     def _list(self, caller: events.Caller, message: protocol.Json) -> None:
         self.respond(caller, {"records": [self._runtime.describe(record) for record in self._core.records()]})

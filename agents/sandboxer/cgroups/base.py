@@ -173,6 +173,9 @@ class CgroupBackend(ABC):
     def tree_path(self) -> str:
         """Return the tree's directory, which stores the node's lease."""
 
+    def verify(self) -> None:  # noqa: B027
+        """Check that cgroups can still be created. Raises OSError or CgroupError."""
+
     def limit_pids(self, pids: int) -> None:  # noqa: B027
         """Limit the processes and threads of all workloads together. Raises OSError."""
 
@@ -305,6 +308,14 @@ def subdirectories(path: str) -> list[str]:
         return []
 
 
+def create_probe(backend: CgroupBackend) -> None:
+    """Create a cgroup with limits, and remove it again. Raises OSError."""
+    if os.path.isdir(backend.path(PROBE)):  # left by a crash
+        backend.remove(PROBE)
+    backend.create(PROBE, Limits(500, 64 << 20, 16), b"{}")
+    backend.remove(PROBE)
+
+
 @contextlib.contextmanager
 def probing(backend: CgroupBackend) -> Iterator[None]:
     """Check the tree that the block prepares by creating a cgroup with limits. On failure, remove the tree.
@@ -314,9 +325,7 @@ def probing(backend: CgroupBackend) -> Iterator[None]:
     """
     try:
         yield
-        remove_directories(backend.path(PROBE))
-        backend.create(PROBE, Limits(500, 64 << 20, 16), b"{}")
-        backend.remove(PROBE)
+        create_probe(backend)
     except OSError as error:
         with contextlib.suppress(OSError):
             backend.remove(PROBE)

@@ -98,6 +98,7 @@ class KernelBackend(CgroupBackend):
     """A backend whose cgroups are real."""
 
     def __init__(self) -> None:
+        self._pids_max = 0
         self._has_cpusets = False
         self._ranked: dict[str, tuple[int, int]] = {}
         """The (step of usage, processes) for which each cgroup's kill order was last set."""
@@ -163,6 +164,17 @@ class KernelBackend(CgroupBackend):
     def limit_pids(self, pids: int) -> None:
         """See `CgroupBackend.limit_pids`. On v1, the tree's main directory is the one of the ``pids`` hierarchy."""
         syscalls.write_kernel_file(f"{self.tree_path()}/pids.max", str(pids))
+        self._pids_max = pids
+
+    def verify(self) -> None:
+        """See `CgroupBackend.verify`. Restores the tree if another program has removed it while it was empty."""
+        try:
+            base.create_probe(self)
+        except FileNotFoundError:
+            self._has_cpusets = False  # `prepare` finds them again if they are still there
+            self.prepare()
+            if self._pids_max:
+                self.limit_pids(self._pids_max)
 
     def _require(self, controller: str, purpose: str) -> None:
         if controller not in self.controllers():
