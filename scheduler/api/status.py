@@ -23,7 +23,7 @@ from scheduler.errors import NotReady
 from scheduler.explain.placement import quarantine_reason
 from scheduler.model.responses.nodes import NodeSummary
 from scheduler.model.responses.status import Health, NodeCounts, ReadinessResponse, ReplicaSummary, StatusResponse
-from scheduler.model.types import DISK_PRESSURE, TaintEffect
+from scheduler.model.types import DISK_PRESSURE, NodeState, TaintEffect
 from scheduler.replication.health import UNREACHABLE, QuorumHealth, ReplicaStatus, quorum_health
 from scheduler.state import ClusterState
 from scheduler.state.tables.nodes import Registration
@@ -146,10 +146,13 @@ def _condition(node: Registration, is_connected: bool, provisional: str | None) 
         return "lost", "lost (if gone for good, use `skerry node rm`)"
     if not is_connected:
         return "disconnected", "disconnected"
+    word = "unhealthy" if node.failing_check and node.state is NodeState.READY else node.state
     for taint in node.all_taints():
         if taint.key == DISK_PRESSURE and taint.effect is TaintEffect.NO_SCHEDULE:
-            return node.state, "disk pressure, not accepting new allocations"
-    return node.state, ""
+            return word, "disk pressure, not accepting new allocations"
+    if node.failing_check:
+        return word, f"unhealthy ({node.failing_check} check fails), not accepting new allocations"
+    return word, ""
 
 
 def replica_alerts(rows: Sequence[ReplicaStatus], quorum: QuorumHealth) -> Iterator[str]:

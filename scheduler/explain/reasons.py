@@ -14,7 +14,7 @@ from scheduler.engine.inputs import ClusterView, PlacementRequest
 from scheduler.model.lifecycle import Phase
 from scheduler.model.resources import RESOURCES
 from scheduler.model.responses.explain import BlockingQuota, NearestNode, Replacement
-from scheduler.model.types import DISK_PRESSURE, LEAVING, NO_CRON, Exit, ExitReason, RestartPolicy
+from scheduler.model.types import DISK_PRESSURE, LEAVING, NO_CRON, UNHEALTHY, Exit, ExitReason, RestartPolicy
 from scheduler.model.units import format_duration, format_time
 from scheduler.planner.preemption import passing_without
 from scheduler.state import views
@@ -31,7 +31,11 @@ from scheduler.state.tables.namespaces import over_quota
 from scheduler.state.views import count_unfinished, describe_drain
 
 NODES_NAMED: Final = 4
-TAINT_REMEDIES: Final = {DISK_PRESSURE: "free disk space on {}", LEAVING: "start the agent of {} again"}
+TAINT_REMEDIES: Final = {
+    DISK_PRESSURE: "free disk space on {}",
+    LEAVING: "start the agent of {} again",
+    UNHEALTHY: "fix the problem that `skerry node show {}` reports",
+}
 """How to clear each taint that an agent sets automatically, by key."""
 
 REPLACEMENTS_SHOWN: Final = 10

@@ -112,6 +112,8 @@ LEAVING = "skerry/leaving"
 """The taint of a node whose agent is shutting down and stopping its workloads."""
 DISK_PRESSURE = "skerry/disk-pressure"
 """A taint of a node whose disk is full."""
+UNHEALTHY = "skerry/unhealthy"
+"""The taint of a node that cannot start or connect workloads. Its value names the agent's check that fails."""
 
 
 AMOUNT_MAX = 1 << 60

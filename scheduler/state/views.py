@@ -626,6 +626,7 @@ def node(store: StateStore, slot: int) -> NodeSummary:
         id=entry.node,
         state=entry.display_state,
         waits_for=drain_blockers(store, slot) if slot in store.nodes.draining else None,
+        failing_check=entry.failing_check or None,
         settled=entry.settled,
         owner=store.shards.owner(entry.node),
         labels=entry.all_labels(),

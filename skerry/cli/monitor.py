@@ -135,10 +135,10 @@ def _print_routes(replicas: list[ReplicaSummary], *, wide: bool) -> None:
 
 
 def node_state(node: NodeSummary) -> str:
-    """Return a node's state, ``provisional``, or ``disconnected`` if it has no session and is not lost yet."""
+    """Return a node's state, ``provisional``, ``unhealthy``, or ``disconnected`` until it counts as lost."""
     if node.provisional_session:
         return "provisional"
-    state = node.state
+    state = "unhealthy" if node.failing_check and node.state == "ready" else node.state
     return state if node.connected or state == "lost" else "disconnected"
 
 

@@ -138,7 +138,8 @@ def show_node(target: Target, name: str) -> int:
     if target.output == "json":
         print_json(response)
         return 0
-    echo(f"node {response.id}: {response.state}, isolation {response.isolation.level}")
+    state = "unhealthy" if response.failing_check and response.state == "ready" else response.state
+    echo(f"node {response.id}: {state}, isolation {response.isolation.level}")
     for line in (*_drain_details(response), *_tied_details(response)):
         echo(f"  {line}")
     if (drain := response.live_drain) and drain.state != BatchState.DONE:

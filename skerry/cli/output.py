@@ -45,7 +45,7 @@ _COLOURS = {
         ("pending", "placed", "restarting", "stopping", "cordoned", "draining", "provisional", "warning"), "yellow"
     ),
     **dict.fromkeys(
-        ("failed", "crash-looping", "quarantined", "lost", "unknown", "disconnected", "unreachable"), "red"
+        ("failed", "crash-looping", "quarantined", "lost", "unknown", "unhealthy", "disconnected", "unreachable"), "red"
     ),
 }
 _spinner_text: ContextVar[Callable[[str], None] | None] = ContextVar("spinner_text", default=None)

@@ -76,6 +76,7 @@ class NodeFields(Struct, frozen=True, kw_only=True, omit_defaults=True):
     id: str
     state: str
     waits_for: list[DrainBlocker] | None = None
+    failing_check: str | None = None
     settled: bool
     owner: str | None
     labels: dict[str, str]
@@ -110,6 +111,8 @@ class NodeSummary(NodeFields, frozen=True, kw_only=True, omit_defaults=True):
     Attributes:
         state: ``ready``, ``cordoned``, ``draining`` or ``lost``.
         waits_for: The reason why a draining node is not empty yet.
+        failing_check: Set while the node is unhealthy: ``address``, ``disk``, ``sandboxer`` or ``network``. The details
+            are in ``isolation.why``.
         owner: The replica that places allocations on the node.
         capacity: The node's size by resource: ``cpu_millicores``, ``memory_bytes``, ``pids``, ``storage_bytes`` and any
             extended resources.

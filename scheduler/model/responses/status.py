@@ -45,6 +45,7 @@ class NodeCounts(Struct, frozen=True, kw_only=True):
     """The number of nodes. Each node counts in one of the states from `ready` to `lost`.
 
     Attributes:
+        unhealthy: The nodes that would be ready, but cannot start or connect workloads.
         disconnected: The nodes that have no session and are not lost yet.
         allocations: The live attempts on all nodes.
     """
@@ -52,6 +53,7 @@ class NodeCounts(Struct, frozen=True, kw_only=True):
     total: int = 0
     connected: int = 0
     ready: int = 0
+    unhealthy: int = 0
     cordoned: int = 0
     draining: int = 0
     provisional: int = 0

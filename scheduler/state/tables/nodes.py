@@ -36,6 +36,7 @@ from scheduler.model.types import (
     NODE_LABEL,
     POOL_LABEL,
     TOPOLOGY_POLICY_LABEL,
+    UNHEALTHY,
     Capacity,
     Cpus,
     Gpus,
@@ -285,6 +286,11 @@ class Registration(Struct, frozen=True):
     def display_state(self) -> str:
         """The state to display."""
         return "lost" if self.lost_index else self.state.value
+
+    @property
+    def failing_check(self) -> str:
+        """The check by which the agent has found that it cannot start or connect workloads, or ""."""
+        return next((taint.value for taint in self.taints if taint.key == UNHEALTHY), "")
 
     def all_labels(self) -> dict[str, str]:
         """Return the labels that selectors see, including the node's name, pool, GPU model and CPU policies."""

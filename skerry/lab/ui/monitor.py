@@ -212,6 +212,7 @@ class Monitor(StatusReader):
         id = node["id"]
         kept = {key: node[key] for key in ("id", "state", "connected", "owner", "pool", "allocations")}
         return kept | {
+            "failing_check": node.get("failing_check"),
             "offered": node["offered"],
             "allocated": node["allocated"],
             "session": provisional.get(id) or node["session"] or sessions.get(id),

@@ -38,6 +38,7 @@ export const nodePage = {
   },
   view: (state, { node, usage, events }) => [
     heading(crumb('#/nodes', 'Nodes', node.id), node.isolation?.level, buttons(state, node)), staleNotice(state),
+    node.failing_check && h('p.notice.warn', `This node gets no new allocations, because its ${node.failing_check} check fails. ${capital(node.isolation.why)}`),
     card('Node', badge(nodeState({ ...node, process: state.nodes.find(({ id }) => id === node.id)?.process })), facts({
       CPU: cpuMeter(node), Memory: memoryMeter(node), Pool: node.pool, Address: node.address, 'Session with': node.session, 'Shard owner': node.owner,
       Labels: Object.entries(node.labels).map(([key, value]) => h('code', `${key}=${value}`)),

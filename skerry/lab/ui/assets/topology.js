@@ -19,7 +19,8 @@ const effectTone = (effect) => (effect in MARKS ? 'warn' : 'bad');
 const effectText = (effect) => `${MARKS[effect] ?? '✕'} ${effect}`;
 export const effectTag = (effect) => effect && h('span.tag', { class: effectTone(effect) }, effectText(effect));
 export const replicaState = (replica) => halted(replica.process) ?? (replica.responding ? replica.role : 'no response');
-export const reportedState = (node) => (node.provisional ? 'provisional' : node.connected || node.state === 'lost' ? node.state : 'disconnected');
+const ownState = (node) => (node.failing_check && node.state === 'ready' ? 'unhealthy' : node.state);
+export const reportedState = (node) => (node.provisional ? 'provisional' : node.connected || node.state === 'lost' ? ownState(node) : 'disconnected');
 export const nodeState = (node) => halted(node.process) ?? reportedState(node);
 
 /** Describe how one replica reaches another, as it reports it. */

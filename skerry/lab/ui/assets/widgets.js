@@ -8,7 +8,7 @@ const TONES = {
   warn: ['degraded', 'pending', 'waiting', 'placed', 'stopping', 'unknown', 'paused', 'cordoned', 'draining', 'candidate',
     'pre-candidate', 'unready', 'disconnected', 'provisional', 'evicted', 'inconclusive', 'canary'],
   bad: ['unavailable', 'lost', 'failed', 'fail', 'crash-looping', 'quarantined', 'killed', 'unreachable', 'no response', 'error', 'conflict', 'rejected',
-    'found', 'fails-without-faults', 'stalled'],
+    'found', 'fails-without-faults', 'stalled', 'unhealthy'],
   accent: ['leader', 'baseline', 'searching', 'confirming', 'shrinking', 'repeating', 'rolling'],
 };
 export const ROWS_MAX = 200;
