@@ -38,6 +38,8 @@ from agents.metrics import MetricsTracker, Operations
 from agents.migration.transfer import Endpoint, TlsEndpoint
 from agents.network.interfaces import WorkloadNetwork
 from agents.network.manager import NodeNetwork
+from agents.node_address import NodeAddress
+from agents.node_health import NodeHealth
 from agents.provisional import ProvisionalSession, ProvisionalWork
 from agents.reconcile import Action, Reconciler
 from agents.reporter import Reporter
@@ -46,7 +48,7 @@ from agents.runner import AllocRunner
 from agents.sandboxer_client import SandboxClient, SandboxerGone, SandboxerOptions, SandboxerUnavailable
 from agents.secret_files import SecretFiles
 from agents.secrets import SecretsHook
-from agents.session import Dialer
+from agents.session import Conditions, Dialer
 from agents.settings import AgentSettings, settings_from
 from agents.storage.disk_pressure import DiskCollector, DiskPressure, is_full
 from agents.storage.file_updates import FileUpdater
@@ -95,7 +97,12 @@ SANDBOXER_RETRY_S = 1.0
 SANDBOXER_RECONNECT_DELAY_S = 0.1
 """Delay before reconnecting, so that a crash-looping sandboxer does not make the agent spin."""
 SANDBOXER_ATTEMPTS = 5
-"""Consecutive failures to start or reach the sandboxer before the agent exits."""
+"""Consecutive failures to start or reach the sandboxer before a new agent exits. One that has had a sandboxer is
+configured correctly, and keeps trying every `SANDBOXER_SLOW_RETRY_S`.
+"""
+SANDBOXER_SLOW_RETRY_S = 5.0
+PROBLEMS_CHARS_MAX = 4096
+"""The limit of a registration's text."""
 
 
 class Agent:
@@ -118,6 +125,7 @@ class Agent:
         secret_files: SecretFiles | None = None,
         local_volumes: LocalVolumes | None = None,
         network: WorkloadNetwork | None = None,
+        health: NodeHealth | None = None,
         cached_images: Callable[[], tuple[str, ...]] = tuple,
         run_action: actions.RunAction = actions.run_action,
         pulls: Operations | None = None,
@@ -161,12 +169,14 @@ class Agent:
         self._work = ProvisionalWork(self._reconciler, self._capacity, data_dir, self._submit, tracer.emit, addresses)
         self._provisional = ProvisionalSession(self, self._work, self._dialer, settings, tracer, host)
         self._accepted_ns = 0
-        downward = DownwardApi(settings.node, settings.address, self._capacity)
+        downward = self._downward = DownwardApi(settings.node, settings.address, self._capacity)
         secrets = SecretsHook(downward, self.fetch_values, tracer.emit)
         self._hooks: tuple[Hook, ...] = (secrets, PinningHook(self.fetch_values), *hooks)
         if network is not None:
             self._hooks = (network.addresses, *self._hooks, network, *fault_hooks)
         self._network = network
+        self._health = health
+        self._address = settings.address
         self._file_updater = None
         if secret_files is not None and addresses is not None:
             running = self._reconciler.running
@@ -191,6 +201,13 @@ class Agent:
         if self._client is None:
             raise SandboxerGone("the agent is not connected to its sandboxer", hint="try again")
         return self._client
+
+    def set_address(self, address: str) -> None:
+        """Use another address from now on. The session notices it, and registers the node again."""
+        self._address = self._downward.address = address
+        if self._network is not None:
+            self._network.set_address(address)
+        self.wakeup.set()
 
     async def run(self, stop: asyncio.Event, credentials: Credentials | None = None) -> None:
         """Run until `stop` is set, renewing the certificate in `credentials` if there is one.
@@ -225,9 +242,9 @@ class Agent:
             except (SandboxerUnavailable, SandboxerGone) as error:  # SandboxerGone: it runs but does not respond yet
                 failures += 1
                 log.error("cannot connect to the sandboxer", why=error.message, hint=error.hint, attempt=failures)
-                if failures >= SANDBOXER_ATTEMPTS:
+                if failures >= SANDBOXER_ATTEMPTS and not self._sandboxer_incarnation:
                     raise
-                await asyncio.sleep(SANDBOXER_RETRY_S)
+                await asyncio.sleep(SANDBOXER_RETRY_S if failures < SANDBOXER_ATTEMPTS else SANDBOXER_SLOW_RETRY_S)
                 continue
             failures = 0
             try:
@@ -279,6 +296,8 @@ class Agent:
                     self._dialer.run(heartbeat_s=settings.heartbeat_s, confirm_timeout_s=settings.confirm_timeout_s)
                 )
                 tasks.create_task(self._provisional.run())
+                if self._health is not None:
+                    tasks.create_task(self._health.run(client, self._metrics.starts))
                 if self._file_updater is not None:
                     tasks.create_task(self._file_updater.run())
         except BaseExceptionGroup as group:
@@ -361,23 +380,29 @@ class Agent:
         """Return the current time on the lease clock."""
         return lease.now_ns(self._clock)
 
-    def conditions(self) -> tuple[tuple[Taint, ...], str]:
-        """Return the taints and problems that a hello would carry now."""
+    def conditions(self) -> Conditions:
+        """Return the taints, problems and address that a hello would carry now."""
         assert self._client is not None, "sessions exist only with a sandboxer"
         info = self._client.hello
         leaving = (Taint(LEAVING, "", TaintEffect.NO_SCHEDULE),) if self._shutting_down else ()
         pressure = self._pressure.taints(self.now_ns() / 1e9)
         lacking = self._lacking_controllers(info.controllers)
-        problems = "; ".join(
-            filter(None, (info.isolation_why, *lacking.values(), *(self._network.problems if self._network else ())))
+        unhealthy = self._health.taints if self._health else ()
+        taints = (*leaving, *pressure, *unhealthy, *self._settings.taints)
+        problems = (
+            *(self._health.problems if self._health else ()),
+            info.isolation_why,
+            *lacking.values(),
+            *(self._network.problems if self._network else ()),
         )
-        return (*leaving, *pressure, *self._settings.taints)[:TAINTS_MAX], problems
+        text = "; ".join(dict.fromkeys(filter(None, problems)))
+        return taints[:TAINTS_MAX], text[:PROBLEMS_CHARS_MAX], self._address
 
     def hello(self) -> AgentHello:
         """Build the node's registration message. The incarnation in it is the sandboxer's."""
         assert self._client is not None, "sessions exist only with a sandboxer"
         info = self._client.hello
-        taints, problems = self.conditions()
+        taints, problems, address = self.conditions()
         lacking = self._lacking_controllers(info.controllers)
         detected = driver_labels(info.drivers, info.driver_costs, missing_packages())
         if len(info.drivers) > 1:  # a simulated node must not depend on the machine that simulates it
@@ -392,7 +417,7 @@ class Agent:
             self._capacity,
             info.isolation,
             problems,
-            self._settings.address,
+            address,
             labels=labels,
             taints=taints,
             installation=self._data_dir.installation,
@@ -636,6 +661,7 @@ async def _run(settings: AgentSettings, stop: asyncio.Event) -> int:
                 network = await stack.enter_async_context(contextlib.aclosing(NodeNetwork(settings)))
                 packets = await stack.enter_async_context(contextlib.aclosing(PacketFaults(network)))
                 faults = FaultTable(packets, lambda: agent.sandboxer(), tracer.emit)
+                address = NodeAddress(settings, lambda changed: agent.set_address(changed))
                 agent: Agent = Agent(
                     settings,
                     data_dir,
@@ -648,6 +674,7 @@ async def _run(settings: AgentSettings, stop: asyncio.Event) -> int:
                     secret_files=secret_files,
                     input_files=secret_files,
                     network=network,
+                    health=NodeHealth(data_dir.directory, address, network.fault),
                     cached_images=images.store.names,
                     pulls=images.store.pulls,
                     local_volumes=local,

@@ -12,9 +12,9 @@ from scheduler.model.task import DownwardFile, EnvSource, ResourceFieldReference
 from scheduler.model.types import COMPLETION_INDEX_LABEL, POD_INDEX_LABEL, POD_NAME_LABEL, Capacity
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class DownwardApi:
-    """The facts of one node: its ID, its address and what it offers to workloads."""
+    """The facts of one node: its ID, its current address and what it offers to workloads."""
 
     node: str
     address: str

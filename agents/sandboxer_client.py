@@ -519,6 +519,7 @@ class SandboxClient:
         self._events: asyncio.Queue[WorkloadEvent | None] = asyncio.Queue(EVENTS_MAX)
         self._close_reason: str | None = None
         self.hello: SandboxerHello
+        self.messages_received = 0
         channel.open(self._on_message, self._disconnect)
 
     @classmethod
@@ -688,6 +689,10 @@ class SandboxClient:
         response = await self._request("usage")
         return msgspec.convert(response, Usage)
 
+    async def self_test(self, *, thorough: bool) -> str:
+        """Return why workloads cannot start, or "". See `SelfTest.run`. Version 0.1.0 raises SandboxerRefused."""
+        return str((await self._request("test", thorough=thorough))["problem"])
+
     async def anonymous_bytes(self, allocation: str, epoch: int) -> int:
         """Return an attempt's memory without files, or 0 if it is not running or the node has no cgroups."""
         return int((await self._request("anonymous", allocation=allocation, epoch=epoch))["bytes"])
@@ -757,6 +762,7 @@ class SandboxClient:
             self._disconnect(f"receiving failed: {error!r}")
 
     def _dispatch(self, message: dict[str, Any]) -> None:
+        self.messages_received += 1
         if self._clocks is not None and "hlc" in message:
             self._clocks.observe(*msgspec.convert((message.get("lc", 0), message["hlc"]), tuple[int, int]))
         if "ev" in message:

@@ -102,6 +102,10 @@ REJECTED_ROUNDS_MAX = 2
 CONNECTIONS_MAX = 4
 
 
+Conditions = tuple[tuple[Taint, ...], str, str]
+"""The parts of a hello that can change during a session: the node's taints, problems and address."""
+
+
 class SessionHandler(Protocol):
     """The agent, as seen by its session: supplies outgoing messages and handles incoming ones."""
 
@@ -112,8 +116,8 @@ class SessionHandler(Protocol):
         """Return the lease clock (CLOCK_BOOTTIME) in nanoseconds."""
         ...
 
-    def conditions(self) -> tuple[tuple[Taint, ...], str]:
-        """Return the taints and problems that a hello would carry now. Called for every heartbeat and status."""
+    def conditions(self) -> Conditions:
+        """Return the conditions that a hello would carry now. Called for every heartbeat and status."""
         ...
 
     def hello(self) -> AgentHello:
@@ -192,8 +196,8 @@ class Session:
         self._value_requests: dict[int, asyncio.Future[ValuesReply]] = {}
         self._value_requests_sent = 0
         self._replica = ""
-        self._announced: tuple[tuple[Taint, ...], str] = (), ""
-        """The taints and problems sent in this session's hello."""
+        self._announced: Conditions = (), "", ""
+        """The conditions sent in this session's hello."""
 
     @property
     def replica(self) -> str:
@@ -208,7 +212,7 @@ class Session:
             SessionLost: The replica disconnected or violated the protocol.
         """
         hello = self._handler.hello()
-        self._announced = hello.taints, hello.isolation_why
+        self._announced = hello.taints, hello.isolation_why, hello.address
         sent_ns = self._handler.now_ns()
         await self._send(hello)
         response = await self._receive()
@@ -311,7 +315,7 @@ class Session:
             silent_s = (self._handler.now_ns() - self._confirmed_ns) / 1e9
             if silent_s > confirm_timeout_s + self._latency_ns / 1e9:
                 raise SessionLost(f"{self._replica} confirmed no heartbeat for {silent_s:.1f} s")
-            self._check_taints()
+            self._check_conditions()
             heartbeat = self._handler.next_heartbeat()
             now_ns = self._sent_ns[heartbeat.number] = self._handler.now_ns()
             if required_s and now_ns < usage_due_ns:
@@ -330,7 +334,7 @@ class Session:
         loop = asyncio.get_running_loop()
         while True:
             self._handler.wakeup.clear()
-            self._check_taints()
+            self._check_conditions()
             status = self._handler.next_status(loop.time())
             if status is not None:
                 await self._send(status)
@@ -341,10 +345,10 @@ class Session:
             except TimeoutError:
                 continue
 
-    def _check_taints(self) -> None:
-        """Reconnect to the same replica if the node's taints or problems changed, because only a hello carries them."""
+    def _check_conditions(self) -> None:
+        """Reconnect to the same replica if the node's conditions changed, because only a hello carries them."""
         if self._handler.conditions() != self._announced:
-            raise SessionLost("the taints or problems of this node have changed", owner=self._replica)
+            raise SessionLost("the taints, problems or address of this node have changed", owner=self._replica)
 
     def _confirm(self, message: HeartbeatConfirmed) -> None:
         sent_ns = self._sent_ns.get(message.number)

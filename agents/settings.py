@@ -49,6 +49,9 @@ class AgentSettings(Struct, frozen=True, kw_only=True):
     """The node token in clear text, or "" with TLS."""
     tls_directory: Path | None = None
     address: str = "127.0.0.1"
+    """The node's IPv4 address when the agent started."""
+    address_name: str = ""
+    """The name that `address` was resolved from, or "" if it was given literally."""
     pool: str = DEFAULT_POOL
     cpu_millicores: int = 0
     memory_bytes: int = 0
@@ -110,6 +113,7 @@ def settings_from(loaded: LoadedConfig) -> AgentSettings:
         hint = f"choose from {', '.join((*DRIVERS, CRIU))}"
         raise loaded.invalid(key, f"{unknown[0]!r} is not a driver", hint=hint)
     exclusive, topology = _cpus(loaded), _gpu_topology(loaded)
+    address = _address(loaded)
     return AgentSettings(
         node=agent.id,
         directory=Path(agent.data_dir).absolute(),
@@ -117,7 +121,8 @@ def settings_from(loaded: LoadedConfig) -> AgentSettings:
         replicas=agent.replicas,
         token=config.security.node_token,
         tls_directory=Path(config.security.tls_dir).absolute() if config.security.tls_dir else None,
-        address=_address(loaded),
+        address=address,
+        address_name="" if agent.address == address else agent.address,
         pool=agent.pool,
         cpu_millicores=agent.cpu_millicores or 1000 * sum(len(threads) for _, threads in exclusive.cores),
         memory_bytes=agent.memory_bytes,

@@ -70,6 +70,7 @@ class NodeNetwork:
 
     def __init__(self, settings: AgentSettings) -> None:
         self._settings = settings
+        self._address = settings.address
         self._directory = settings.directory.absolute() / "network"
         self._bridge = Bridge(settings.cluster, settings.node)
         self._state_file = Path(firewall.state_path(self._bridge.name))
@@ -98,6 +99,7 @@ class NodeNetwork:
         """How many checks in a row have found the DNS server dead."""
         self._generation = 0
         self._firewall_changed = True
+        self._blocking_chain = ""
         self._uplinks: tuple[str, ...] = ()
         self._stale_flows: dict[str, deque[ConntrackFilter]] = {}
         """By namespace. The namespaces take turns."""
@@ -138,8 +140,22 @@ class NodeNetwork:
         if self._bridge_error and self.catalog.policies:
             problems.append("network policies do not restrict the workloads that already run on this node")
         if self._failure:
-            problems.append(f"the workload network does not work ({self._failure})")
+            problems.append(self.fault())
         return problems
+
+    def fault(self) -> str:
+        """Return the one of `problems` that keeps the node from connecting any workload, or ""."""
+        if self._failure:
+            return f"the workload network does not work ({self._failure})"
+        if self._blocking_chain:
+            return self._warnings["firewall"]
+        # The other warnings, such as one namespace's oversized policies, leave the node usable.
+        return self._warnings.get("forwarding") or self._warnings.get("dns", "")
+
+    def set_address(self, address: str) -> None:
+        """Move the tunnel and the rules to the node's new address."""
+        self._address = address
+        self._changed.set()
 
     async def attach(self, bridge_error: str) -> None:
         """Set the network up as far as it is known, unless the sandboxer has no bridge because of `bridge_error`."""
@@ -364,7 +380,7 @@ class NodeNetwork:
         """Create the bridge and the DNS server if necessary. Start with new rules if the node has changed."""
         self._follow_subnet()
         known = self._rules and self._rules.node
-        if self._is_set_up and known and (known.network, known.subnet) == (network, subnet):
+        if self._is_set_up and known and known == self._node(network, subnet, known.dns_port):
             return
         settings = self._settings
         await self._in_thread(routing.claim_range, self._bridge, network.range, subnet)
@@ -378,7 +394,7 @@ class NodeNetwork:
         )
         node = self._node(network, subnet, await self._in_thread(ensure_resolver, self._bridge.name, options))
         if node != known:
-            self._mtu = await self._in_thread(routing.workload_mtu, settings.address, settings.network_mtu)
+            self._mtu = await self._in_thread(routing.workload_mtu, node.address, settings.network_mtu)
             self._rules, self._tunnel = Ruleset(node), routing.Tunnel(node, self._mtu)
             self._is_table_current = False
             self._catalogs.start_over()
@@ -390,7 +406,7 @@ class NodeNetwork:
         return Node(
             cluster=settings.cluster,
             name=settings.node,
-            address=settings.address,
+            address=self._address,
             network=network,
             subnet=subnet,
             dns_port=dns_port,
@@ -546,6 +562,8 @@ class NodeNetwork:
         except (OSError, ValueError) as error:
             self._firewall_changed = True
             self._warn("firewall", f"cannot check or open the host's firewall: {error}")
+            with contextlib.suppress(OSError, ValueError):  # a firewall that cannot be listed may well be open
+                self._blocking_chain = await host.blocking_chain(self._bridge.name)
             return
         remedy = "accept the interfaces sk* in it" if settings.open_firewall else "set agent.open_firewall=true"
         problem = (
@@ -553,6 +571,7 @@ class NodeNetwork:
             f"other machines: {remedy}"
         )
         self._warn("firewall", chain and problem)
+        self._blocking_chain = chain
 
     async def _delete_stale_flows(self) -> None:
         while True:

@@ -19,6 +19,7 @@ import ssl
 import sys
 import time
 from collections import Counter
+from functools import cached_property
 from ipaddress import IPv4Address, IPv4Network
 from itertools import islice
 from pathlib import Path
@@ -30,7 +31,7 @@ import uvloop
 from msgspec import Struct
 from msgspec.structs import replace
 
-from agents import lease
+from agents import lease, session
 from agents.reporter import Reporter
 from agents.session import Dialer
 from benchmarks.submit.websocket import BareNetwork
@@ -258,20 +259,33 @@ class Node:
         """Return the time used for lease renewals."""
         return self._clock.now_ns()
 
-    def conditions(self) -> tuple[tuple[()], str]:
+    def conditions(self) -> Any:
         """Report no taints and no problems."""
-        return (), ""
+        return ((), "", self._address) if hasattr(session, "Conditions") else ((), "")  # as in older commits
+
+    @cached_property
+    def _address(self) -> str:
+        """Nodes with the same address would share their host ports."""
+        return str(IPv4Address("127.1.0.1") + int(self._name.rpartition("-")[2]))
 
     def hello(self) -> AgentHello:
         """Identify this node."""
         capacity = REALISTIC_CAPACITY if self._realistic else HUGE_CAPACITY
         number = int(self._name.rpartition("-")[2])
-        address = str(IPv4Address("127.1.0.1") + number)  # nodes with the same address share their host ports
         labels = {"zone": f"zone-{number % ZONES}", "disk": "hdd" if number % 2 else "ssd"}
         return AgentHello(
-            PROTOCOL_VERSION, self._name, "bench", "boot", self._cluster_id, capacity, "none", "", address, labels,
+            PROTOCOL_VERSION,
+            self._name,
+            "bench",
+            "boot",
+            self._cluster_id,
+            capacity,
+            "none",
+            "",
+            self._address,
+            labels,
             bridge=self._realistic,  # a subnet would limit the number of allocations
-        )  # fmt: skip
+        )
 
     def on_accepted(self, response: SessionAccepted) -> None:
         """Record the cluster ID and start reporting."""

@@ -79,6 +79,9 @@ class SimNodeNetwork:
     async def freeze(self) -> None:
         """Do nothing."""
 
+    def set_address(self, address: str) -> None:
+        """Do nothing: there is no tunnel."""
+
     def on_catalog(self, update: CatalogUpdate) -> None:
         """Take a page of a catalog update. Raises CatalogGap."""
         if self._catalogs.on_committed(update):

@@ -26,7 +26,7 @@ import pytest
 from msgspec.structs import replace
 
 from agents.hooks import Launch, PrestartFailed
-from agents.network import files, manager, resolver_launcher
+from agents.network import files, manager, resolver_launcher, routing
 from agents.network.manager import NodeNetwork
 from agents.network.ruleset import Ruleset
 from agents.sandboxer.linux import firewall
@@ -584,6 +584,46 @@ async def test_rules_routes_and_names_survive_updates_restarts_and_flushes(world
     assert shell(f"ip route show dev {tunnel}; ip neighbour show dev {tunnel}; bridge fdb show dev {tunnel}") == ""
 
 
+async def test_restarted_agent_ignores_a_cached_path_mtu(world: World) -> None:
+    await world.publish()
+    shell(f"ip route add {THERE} dev eth0 mtu 1300")
+    receiver = world.outside.socket(socket.SOCK_DGRAM, 7)
+    world.machine.socket(socket.SOCK_DGRAM).sendto(bytes(1400), (REMOTE.address, 7))
+    receiver.recv(1400)
+    shell(f"ip route get {REMOTE.address}")  # the kernel lists an entry only once it has been used
+    assert REMOTE.address in shell("ip route show cache")
+    node = world.nodes[0]
+    await node.stop_agent()
+    await node.start_agent()
+    assert node.network.problems == []
+    assert REMOTE.address not in str(routing.list_routes())
+    await node.run("n/web.0")
+
+
+async def test_tunnel_and_published_ports_follow_a_new_address(world: World) -> None:
+    await world.publish()
+    web = await world.nodes[0].run("n/web.0", PORTS)
+    web.socket(port=80)
+    moved = "198.18.0.9"
+    shell(f"ip address flush eth0 && ip address add {moved}/24 dev eth0")
+    for node in world.nodes:
+        node.network.set_address(moved)
+    await world.publish(web.endpoint)  # the catalog still has the old address
+    assert f"local {moved} " in shell(f"ip -d link show {tunnel_name(CLUSTER)}")
+    assert world.outside.connect(moved, 61000, STRANGER) == world.outside.connect(moved, 30080, STRANGER) == "open"
+
+
+async def test_deleted_bridge_and_tunnel_are_restored(world: World) -> None:
+    await world.publish()
+    node = world.nodes[0]
+    workload = await node.run("n/web.0")
+    world.outside.socket(port=80)
+    for device in (bridge_name(CLUSTER, node.rig.node), tunnel_name(CLUSTER)):
+        shell(f"ip link delete {device}")
+        await eventually(lambda device=device: f"dev {device} " in shell("ip route"), f"{device} has routes again")
+        assert workload.connect(REMOTE.address, 80) == "open"
+
+
 async def test_node_reports_why_names_do_not_resolve(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     def disk_full(*_: object) -> None:
         raise OSError(errno.ENOSPC, "No space left on device")
@@ -612,6 +652,7 @@ async def test_firewall_that_drops_forwarded_traffic_is_opened_unless_forbidden(
     world.outside.socket(port=80)
     shell("iptables -P FORWARD DROP")
     await eventually(lambda: "agent.open_firewall" in "".join(node.network.problems), "the remedy is reported")
+    assert "drops forwarded traffic" in node.network.fault()
     assert workload.connect(THERE, 80, timeout_s=SILENCE_S) == "dropped"
     assert "drops forwarded traffic" in (await node.network.probe(ProbeRequest(1, ("remote",)))).failure
     await node.stop_agent()
@@ -635,6 +676,7 @@ async def test_overlapping_range_and_missing_vxlan_are_clear_errors(
     ):
         await node.run("n/web.0")
     assert "10.200." not in shell("ip route")
+    assert "overlaps" in node.network.fault()
     with monkeypatch.context() as patched:
         patched.setattr(Netlink, "add_vxlan", unsupported)
         shell("ip route delete 10.0.0.0/8")
@@ -647,6 +689,7 @@ async def test_overlapping_range_and_missing_vxlan_are_clear_errors(
     await eventually(
         lambda: "route to 10.200.9.0/25" in "".join(node.network.problems), "a later route is reported too"
     )
+    assert not node.network.fault()
     shell("ip route delete 10.200.9.0/25")
 
 

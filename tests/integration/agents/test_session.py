@@ -550,6 +550,26 @@ async def test_agent_exits_if_the_sandboxer_cannot_start(tmp_path, replica, monk
     assert replica.hellos == []
 
 
+async def test_agent_that_has_had_a_sandboxer_keeps_trying_to_restart_it(tmp_path, replica, monkeypatch):
+    monkeypatch.setattr("agents.agent.SANDBOXER_RETRY_S", 0.01)
+    monkeypatch.setattr("agents.agent.SANDBOXER_SLOW_RETRY_S", 0.01)
+
+    class Unstartable(MemorySandboxer):
+        asked = 0
+
+        def connect(self):
+            self.asked += 1
+            if 1 < self.asked < 10:
+                raise SandboxerUnavailable("Read-only file system")
+            return super().connect()
+
+    box = Unstartable()
+    async with agent(settings_for(tmp_path, replica), box):
+        await replica.until(lambda: replica.beats)
+        box.crash()
+        await replica.until(lambda: box.asked == 10 and replica.connected)
+
+
 async def test_unresponsive_sandboxer_is_retried(tmp_path, replica, monkeypatch):
     monkeypatch.setattr("agents.agent.SANDBOXER_RETRY_S", 0.01)
 
