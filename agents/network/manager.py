@@ -147,10 +147,12 @@ class NodeNetwork:
         """Return the one of `problems` that keeps the node from connecting any workload, or ""."""
         if self._failure:
             return f"the workload network does not work ({self._failure})"
-        if self._blocking_chain:
-            return self._warnings["firewall"]
+        not_forwarded = self._warnings["firewall"] if self._blocking_chain else self._warnings.get("forwarding")
+        # A node on loopback serves only its own machine, which reaches the workloads without forwarding.
+        if not_forwarded and not self._address.startswith("127."):
+            return not_forwarded
         # The other warnings, such as one namespace's oversized policies, leave the node usable.
-        return self._warnings.get("forwarding") or self._warnings.get("dns", "")
+        return self._warnings.get("dns", "")
 
     def set_address(self, address: str) -> None:
         """Move the tunnel and the rules to the node's new address."""

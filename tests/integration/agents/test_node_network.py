@@ -653,6 +653,9 @@ async def test_firewall_that_drops_forwarded_traffic_is_opened_unless_forbidden(
     shell("iptables -P FORWARD DROP")
     await eventually(lambda: "agent.open_firewall" in "".join(node.network.problems), "the remedy is reported")
     assert "drops forwarded traffic" in node.network.fault()
+    node.network.set_address("127.0.0.1")
+    assert not node.network.fault(), "a development cluster stays usable"
+    node.network.set_address(HERE)
     assert workload.connect(THERE, 80, timeout_s=SILENCE_S) == "dropped"
     assert "drops forwarded traffic" in (await node.network.probe(ProbeRequest(1, ("remote",)))).failure
     await node.stop_agent()
