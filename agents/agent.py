@@ -661,7 +661,7 @@ async def _run(settings: AgentSettings, stop: asyncio.Event) -> int:
                 network = await stack.enter_async_context(contextlib.aclosing(NodeNetwork(settings)))
                 packets = await stack.enter_async_context(contextlib.aclosing(PacketFaults(network)))
                 faults = FaultTable(packets, lambda: agent.sandboxer(), tracer.emit)
-                address = NodeAddress(settings, lambda changed: agent.set_address(changed))
+                address = NodeAddress(settings, lambda changed: agent.set_address(changed), network.set_private_address)
                 agent: Agent = Agent(
                     settings,
                     data_dir,

@@ -42,6 +42,12 @@ def is_on_link(address: str) -> bool:
         return probe.connect_ex((address, _ANY_PORT)) == 0
 
 
+def private_address(public: str) -> str:
+    """Return the address from which this machine reaches its `public` one, or "" if it has no route. Raises OSError."""
+    with socket.socket(type=socket.SOCK_DGRAM) as probe:
+        return "" if probe.connect_ex((public, _ANY_PORT)) else str(probe.getsockname()[0])
+
+
 def choose(current: str, resolved: Sequence[str], local: Sequence[str], *, was_local: bool) -> str:
     """Return the address to advertise, given those that the name has now, and which of them the machine has.
 
@@ -58,11 +64,16 @@ def choose(current: str, resolved: Sequence[str], local: Sequence[str], *, was_l
 class NodeAddress:
     """The node's address. `on_change` is called with each new one.
 
+    `on_nat` is called at each check, with the machine's own address if it is behind one-to-one NAT, and else with "".
+
     Attributes:
         warning: Set for an address that the machine has never had, but that a router may translate.
     """
 
-    def __init__(self, settings: AgentSettings, on_change: Callable[[str], None]) -> None:
+    def __init__(
+        self, settings: AgentSettings, on_change: Callable[[str], None], on_nat: Callable[[str], None] = lambda _: None
+    ) -> None:
+        self._on_nat = on_nat
         self.warning = ""
         self._current = settings.address
         self._name = settings.address_name
@@ -79,6 +90,8 @@ class NodeAddress:
         if self._name and time.monotonic() >= self._resolve_at_s:
             await self._follow_name()
         address, self.warning = self._current, ""
+        is_behind_nat = address != self._last_local and not is_local(address) and not is_on_link(address)
+        self._on_nat(private_address(address) if is_behind_nat else "")
         if is_local(address):
             if address != self._last_local:
                 self._last_local = address
@@ -86,7 +99,7 @@ class NodeAddress:
                     await asyncio.to_thread(replace_file, self._file, address.encode())
             return ""
         missing = f"this machine does not have the address {address}"
-        if address != self._last_local and not is_on_link(address):
+        if is_behind_nat:
             self.warning = f"{missing}, so other nodes may not reach it: check agent.address"
             return ""
         self._resolve_at_s = 0.0

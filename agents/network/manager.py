@@ -71,6 +71,7 @@ class NodeNetwork:
     def __init__(self, settings: AgentSettings) -> None:
         self._settings = settings
         self._address = settings.address
+        self._private_address = ""
         self._directory = settings.directory.absolute() / "network"
         self._bridge = Bridge(settings.cluster, settings.node)
         self._state_file = Path(firewall.state_path(self._bridge.name))
@@ -158,6 +159,12 @@ class NodeNetwork:
         """Move the tunnel and the rules to the node's new address."""
         self._address = address
         self._changed.set()
+
+    def set_private_address(self, address: str) -> None:
+        """See `Node.private_address`."""
+        if address != self._private_address:
+            self._private_address = address
+            self._changed.set()
 
     async def attach(self, bridge_error: str) -> None:
         """Set the network up as far as it is known, unless the sandboxer has no bridge because of `bridge_error`."""
@@ -249,7 +256,7 @@ class NodeNetwork:
         if self._bridge_error:
             self._check_host_fallback(assignment)
             launch.spec["network"] = HOST
-            launch.is_loopback_only = self._settings.address == "127.0.0.1"
+            launch.is_loopback_only = self._address == "127.0.0.1"
             if _has_own_resolv_conf(workload.task):
                 self._mount_resolv_conf(launch, "")
             launch.env.update(port_variables(assignment.ports, on_host=True))
@@ -409,6 +416,7 @@ class NodeNetwork:
             cluster=settings.cluster,
             name=settings.node,
             address=self._address,
+            private_address=self._private_address,
             network=network,
             subnet=subnet,
             dns_port=dns_port,

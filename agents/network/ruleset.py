@@ -72,6 +72,8 @@ class Node(Struct, frozen=True, kw_only=True):
     network: ClusterNetwork
     subnet: IPv4Network
     dns_port: int
+    private_address: str = ""
+    """Behind one-to-one NAT, as in many clouds: the address at which packets for `address` arrive."""
     http_gateways: tuple[str, ...] = ()
     """The IPv4 addresses or networks of HTTP gateways. Ingress rules do not apply to them."""
     replicas: tuple[str, ...] = ()
@@ -88,6 +90,11 @@ class Node(Struct, frozen=True, kw_only=True):
     def vni(self) -> int:
         """The VXLAN network identifier. It differs between clusters, so that they can share machines."""
         return zlib.crc32(self.cluster.encode()) % 0xFF_FFFF + 1
+
+    @property
+    def published_at(self) -> str:
+        """The destination addresses at which its ports respond, in the syntax of nftables."""
+        return f"{{ {self.address}, {self.private_address} }}" if self.private_address else self.address
 
     @property
     def is_on_loopback(self) -> bool:
@@ -289,7 +296,7 @@ class Ruleset:
             f"{_TCP_OR_UDP} dnat ip addr . port to {_TO_PORT} map @host_ports",
             f"{_TO_PORT} vmap @node_ports",
         )
-        published = arriving = f"ip daddr {node.address} jump published"
+        published = arriving = f"ip daddr {node.published_at} jump published"
         if node.is_on_loopback:
             # A neighbour can send packets for 127.0.0.1, and they would be translated before routing rejects them.
             # Workloads have a loopback of their own, so they use the node's address in its subnet instead.
@@ -352,7 +359,7 @@ class Ruleset:
             "from_outside",
             "ct direction reply accept",
             # The agent's placeholder sockets, and most programs on the host network, are bound to all addresses.
-            *(() if node.is_on_loopback else (f"ip daddr {node.address} accept",)),
+            *(() if node.is_on_loopback else (f"ip daddr {node.published_at} accept",)),
             f"{_TO_PORT} @bound_ports goto refuse",
         )
 
