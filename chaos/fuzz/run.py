@@ -37,7 +37,7 @@ from chaos.fuzz.workloads.resources import ResourceWorkload
 from chaos.fuzz.workloads.transactions import TransactionWorkload
 from chaos.fuzz.workloads.watch import EventRange, EventWatcher, OpenStream, check_watch
 from chaos.mutations import apply_mutations
-from chaos.sim.cluster import SimApi, SimCluster, UnexpectedExit
+from chaos.sim.cluster import SimApi, SimCluster, UnexpectedExit, describe_error
 from chaos.sim.configs import API_TOKEN, TRACE, api_address
 from chaos.sim.injector import Injector, Membership
 from chaos.sim.logs import quiet_log
@@ -196,11 +196,11 @@ def _simulate(world: World, plan: Plan) -> Observations:
     except (Deadlock, Livelock) as error:
         failures.append(Failure("no-deadlock", str(error)))
     except Exception as error:
-        failures.append(Failure("harness", f"{type(error).__name__}: {error}"))  # one seed must not end a campaign
+        failures.append(Failure("harness", describe_error(error)))  # one seed must not end a campaign
     # Listed first, as the likely root cause.
     failures[:0] = [Failure("no-unexpected-exit", str(each)) for each in unexpected_exits]
     failures += [
-        Failure("no-uncaught-exception", f"{incarnation}: {message}: {error!r}")
+        Failure("no-uncaught-exception", f"{incarnation}: {message}: {describe_error(error)}")
         for _, incarnation, message, error in world.loop.failures
     ]
     observations.steps, observations.virtual_ms = world.loop.steps, world.now_ns // 1_000_000

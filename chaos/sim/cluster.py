@@ -50,7 +50,7 @@ class UnexpectedExit:
         self.error = error
 
     def __str__(self) -> str:
-        return f"{self.machine} exited unexpectedly: {', '.join(map(_format_error, _leaves(self.error))) or 'no error'}"
+        return f"{self.machine} exited unexpectedly: {describe_error(self.error) or 'no error'}"
 
 
 class SimCluster:
@@ -397,6 +397,11 @@ def corrupt_log(disk: FaultyDisk, rng: Random) -> bool:
 
 def _is_disk_error(error: BaseException) -> bool:
     return all(isinstance(leaf, OSError | StoreError | DiskFull) for leaf in _leaves(error))
+
+
+def describe_error(error: BaseException | None) -> str:
+    """Describe an error and where it was raised. A group is described by its members: its own text names no cause."""
+    return ", ".join(dict.fromkeys(map(_format_error, _leaves(error))))
 
 
 def _format_error(error: BaseException) -> str:

@@ -11,7 +11,7 @@ from chaos.scenario.results import RunResult
 from chaos.scenario.runner import Progress, Run, evaluate_run, no_progress
 from chaos.scenario.schema import Scenario
 from chaos.sim.backend import sim_backend
-from chaos.sim.cluster import SimApi, SimCluster, UnexpectedExit
+from chaos.sim.cluster import SimApi, SimCluster, UnexpectedExit, describe_error
 from chaos.sim.configs import API_TOKEN, TRACE, api_address
 from chaos.sim.logs import quiet_log
 from chaos.sim.net.links import US
@@ -88,7 +88,7 @@ def run_scenario(
 
         world.run(harness())
         crashes = [f"no-unexpected-exit: {crash}" for crash in unexpected_exits]
-        crashes += [f"no-uncaught-exception: {name}: {text}: {error!r}" for _, name, text, error in world.loop.failures]
+        crashes += [f"no-uncaught-exception: {name}: {text}: {describe_error(error)}" for _, name, text, error in world.loop.failures]
         runs[0].failures[:0] = crashes  # first, as the likely cause of any other failure
     recording.write(out)
     return evaluate_run(scenario, trace_of(recording.records_by_process), runs[0], str(out))

@@ -50,6 +50,11 @@ class MajorityClock:
         return local_ns - self._error_ns(local_ns)
 
     @property
+    def is_compared(self) -> bool:
+        """Whether a peer's clock is known. Until then, as just after a start, nothing can overrule the local one."""
+        return bool(self._offsets_ns)
+
+    @property
     def problem(self) -> str:
         """How the local clock differs from the others, as a predicate, or "" if it is not overruled."""
         error_ns = self._error_ns(self._clock.wall_ns())

@@ -138,6 +138,7 @@ class Services(Struct, frozen=True, kw_only=True):
         submit: Proposes a job's submission, with its placements if possible. The fork has None, because all its edits
             must go through `proposer`, which records the caller's token for the merge.
         wall_ms: Returns Unix time in milliseconds.
+        is_clock_checked: Whether `wall_ms` has been compared with the clocks of other replicas, if there are any.
         explainers: Each adds a feature's fields to a job's explanation.
         commit_wait: With commit wait, returns once a timestamp has passed. `proposer` does this for its results.
         check_usable: Raises StateDiverged while the local state must not be used.
@@ -167,6 +168,7 @@ class Services(Struct, frozen=True, kw_only=True):
     event_broker: EventBroker
     trace: Trace
     wall_ms: Callable[[], int]
+    is_clock_checked: Callable[[], bool]
     commit_wait: Callable[[int], Awaitable[None]]
     check_usable: Callable[[], None]
     clients: ClientSessions
@@ -188,6 +190,15 @@ class Services(Struct, frozen=True, kw_only=True):
         """
         if not query.stale:
             await self.proposer.barrier(timeout_s=READ_S)
+
+    async def checked_wall_ms(self) -> int:
+        """Return the Unix time by which to validate a request or compute an expiry. Raises like `read_barrier`.
+
+        The leader corrects a command's `time_ms`, but not what a handler has derived from a wrong clock.
+        """
+        if not self.is_clock_checked():
+            await self.proposer.barrier(timeout_s=READ_S)  # it needs links, whose handshakes carry the peers' clocks
+        return self.wall_ms()
 
     def job_not_found(self, key: str) -> JobNotFound:
         """Build the error for a missing job. The hint lists other namespaces that have a job of that name."""

@@ -56,7 +56,7 @@ class IdentityHandlers:
         self._require_tls()
         if body.pools and body.role != "node":
             raise BadRequest("only nodes belong to pools", hint="leave out the pools")
-        secret, now_ms = secrets.token_hex(16), self._services.wall_ms()
+        secret, now_ms = secrets.token_hex(16), await self._services.checked_wall_ms()
         digest = hashlib.sha256(secret.encode()).hexdigest()
         expires_ms = call.caller.limit_expiry(now_ms + body.ttl_s * 1000)
         token = JoinToken(digest, body.role, body.name, body.pools, body.uses, expires_ms)

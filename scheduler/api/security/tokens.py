@@ -69,15 +69,25 @@ class StoredTokens:
             finally:
                 self._lookups -= 1
         row = self._stored(digest[:12])
-        return _holder(row) if row is not None and tokens_equal(digest, row.digest) and row.index == index else None
+        if row is None or not tokens_equal(digest, row.digest) or row.index != index:
+            return None
+        if row.has_expired(self._services.wall_ms()) and not self._services.is_clock_checked():
+            await self.catch_up()  # the local clock may be wrong, and clients do not retry with an expired token
+        return _holder(row)
 
     def check(self, caller: Caller) -> None:
         """Raise Unauthorized if the token has expired or is no longer stored."""
         hint = "ask for a new one, which `skerry token create` makes"
-        if caller.expires_ms is not None and caller.expires_ms <= self._services.wall_ms():
+        if caller.expires_ms is not None and caller.expires_ms <= self._now_ms():
             raise Unauthorized(f"the token {caller.name} has expired", hint=hint)
         if self._stored(caller.id) is None:
             raise Unauthorized(f"the token {caller.name} was revoked", hint=hint)
+
+    def _now_ms(self) -> int:
+        """Return the Unix time. A clock that nothing has checked must not revive a token that had expired."""
+        services = self._services
+        earliest_ms = 0 if services.is_clock_checked() else services.state.store.jobs.history.now_us // 1000
+        return max(earliest_ms, services.wall_ms())
 
     def _stored(self, token_id: str) -> ApiToken | None:
         """Look a token up. After a restart without a quorum, the fork knows newer ones than the applied state does."""
@@ -103,7 +113,7 @@ class TokenHandlers:
     async def create(self, call: Call) -> TokenCreatedResponse:
         """Create a token. Only this response contains it."""
         body: CreateTokenRequest = call.body
-        caller, secret, now_ms = call.caller, secrets.token_hex(24), self._services.wall_ms()
+        caller, secret, now_ms = call.caller, secrets.token_hex(24), await self._services.checked_wall_ms()
         token = ApiToken(
             digest=_digest(secret),
             name=body.name,

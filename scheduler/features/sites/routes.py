@@ -63,7 +63,7 @@ class SiteHandlers:
     async def set(self, call: Call) -> model.SiteWriteResponse:
         """Create or update a site. Values outside the retained periods never reach the log."""
         body: SetSiteRequest = call.body
-        name, now_ms = _name(call), self._services.wall_ms()
+        name, now_ms = _name(call), await self._services.checked_wall_ms()
         carbon = body.carbon and body.carbon.history(now_ms)
         forecast = body.forecast and body.forecast.outlook(now_ms)
         if body.carbon and body.carbon.times_ms and carbon == model.CarbonSeries():
