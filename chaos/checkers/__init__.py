@@ -106,6 +106,7 @@ from chaos.checkers.scheduler.policies import (
     surge_limits,
 )
 from chaos.checkers.scheduler.progress import batch_limits, start_order
+from chaos.checkers.scheduler.restart_holds import place_kept
 from chaos.checkers.scheduler.shards import MinimalShardMovement, NoStaleOwner, OneOwnerPerShard, shard_move_rate
 from chaos.checkers.scheduler.volumes import local_volumes
 from chaos.checkers.secrets import revision_keeps_its_values, secrets_only_where_needed
@@ -185,6 +186,7 @@ CHECKERS: dict[str, Checker] = {
     "quota": quota,
     "namespace-share": namespace_share,
     "local-volumes": local_volumes,
+    "place-kept": place_kept,
     "minimum-isolation": minimum_isolation,
     "one-copy-per-node": one_copy_per_node,
     "placeable": placeable,

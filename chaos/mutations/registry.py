@@ -236,6 +236,11 @@ ALL = (
         _REPLICA, "scheduler.state.apply.system_jobs", "_ordinal_of_live_copy", state.no_live_copy, "one-copy-per-node",
     ),
     Mutation(
+        "restart-holds-ignored",
+        "capacity looks free between two attempts; a job that takes it keeps a database from its volume for good",
+        _REPLICA, "scheduler.state.restart_holds", "RestartHolds.on", state.nothing_held, "place-kept",
+    ),
+    Mutation(
         "bookings-ignored",
         "capacity that is booked for a deadline looks free; work that takes it and does not end makes that job late",
         _REPLICA, "scheduler.state.holds", "Holds.booked_against", state.nothing_booked,

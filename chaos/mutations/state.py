@@ -24,8 +24,9 @@ from scheduler.state.apply.labels_taints import _eviction_deadlines
 from scheduler.state.apply.plan_apply import check_job
 from scheduler.state.apply.preemption import Rejection
 from scheduler.state.claims import Claim
-from scheduler.state.holds import Holds
+from scheduler.state.holds import Holds, RestartHold
 from scheduler.state.pages import Int64s
+from scheduler.state.restart_holds import RestartHolds
 from scheduler.state.results import JobResult, LockResult, Result
 from scheduler.state.store import StateStore
 from scheduler.state.tables.allocations import IS_STOPPABLE, NONE, RUNNING_CODE, AttemptTable
@@ -58,6 +59,11 @@ def any_submission_places(result: JobResult) -> bool:
 
 def nothing_booked(self: Holds, job: JobRecord, slot: int, now_ms: int, select: object) -> list[Claim]:
     """`bookings-ignored`: let any job take booked capacity."""
+    return []
+
+
+def nothing_held(self: RestartHolds, slot: int) -> list[RestartHold]:
+    """`restart-holds-ignored`: let any job take an allocation's capacity between two of its attempts."""
     return []
 
 

@@ -88,7 +88,10 @@ def run_scenario(
 
         world.run(harness())
         crashes = [f"no-unexpected-exit: {crash}" for crash in unexpected_exits]
-        crashes += [f"no-uncaught-exception: {name}: {text}: {describe_error(error)}" for _, name, text, error in world.loop.failures]
+        crashes += [
+            f"no-uncaught-exception: {name}: {text}: {describe_error(error)}"
+            for _, name, text, error in world.loop.failures
+        ]
         runs[0].failures[:0] = crashes  # first, as the likely cause of any other failure
     recording.write(out)
     return evaluate_run(scenario, trace_of(recording.records_by_process), runs[0], str(out))

@@ -23,7 +23,7 @@ from scheduler.state.apply.deployment import step_of
 from scheduler.state.apply.labels_taints import describe_evictions
 from scheduler.state.cluster_state import ClusterState
 from scheduler.state.estimates import NEVER
-from scheduler.state.holds import HoldKind
+from scheduler.state.holds import HoldKind, respected_by
 from scheduler.state.store import StateStore
 from scheduler.state.tables.allocations import NONE, UNKNOWN_CODE
 from scheduler.state.tables.jobs import JobRecord
@@ -107,7 +107,7 @@ def reason(
         return f"{backoff_note}{_last_exit(state, row)}{removed}"
     fitting = nodes["fit"]
     reserved = _reservation_note(state, job, now_ms) + _booking_note(store, job, now_ms)
-    others = f"{_priority_note(state, job)}{reserved}{_held_for_gang(state, job)}{eviction_note}"
+    others = f"{_priority_note(state, job)}{reserved}{_held_for_restart(state, job)}{eviction_note}"
     waiting = f"{job.pending.ready_count() or len(job.pending)} of {wanted} allocations wait{others}"
     held = f"; {blocking_budgets}" if blocking_budgets else ""
     if leaving := _preemption_note(state, job):
@@ -159,7 +159,10 @@ def reason(
 def blocking_quota(state: ClusterState, job: JobRecord) -> BlockingQuota | None:
     """Return the quota that blocks the next allocation, or all pending members of a gang, if any."""
     count = job.pending.ready_count() if job.spec.gang else min(1, job.pending.ready_count())
-    return over_quota(state.store.namespaces, job.namespace, job.usage, count) if count else None
+    if not count or not state.store.namespaces.has_quota(job.namespace):
+        return None
+    held = state.store.restart_holds.quota_held_against(job, next(iter(job.pending.ready())))
+    return over_quota(state.store.namespaces, job.namespace, job.usage, count, held)
 
 
 def _describe_rollout(store: StateStore, job: JobRecord, now_ms: int) -> str:
@@ -232,11 +235,16 @@ def feature_notes(store: StateStore, job: JobRecord) -> str:
     return "".join(f"; {note}" for note in notes if note)
 
 
-def _held_for_gang(state: ClusterState, job: JobRecord) -> str:
-    """Describe capacity that looks free but is held for another job's gang member."""
+def _held_for_restart(state: ClusterState, job: JobRecord) -> str:
+    """Describe capacity that looks free but is held for another allocation's next attempt."""
     for holder, hold in state.store.holds.nominations():
         if hold.kind is HoldKind.GANG and holder is not job:
             return f"; capacity on {state.store.nodes.names[hold.slot]} is held for {holder.allocation(hold.ordinal)}"
+    for slot, restarts in state.store.restart_holds.active().items():
+        for restart in respected_by(job, next(iter(job.pending.ready()), NONE), restarts):
+            return (
+                f"; capacity on {state.store.nodes.names[slot]} is held for {restart.job.allocation(restart.ordinal)}"
+            )
     return ""
 
 

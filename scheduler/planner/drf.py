@@ -7,6 +7,7 @@ not computed while only one namespace has pending jobs.
 from __future__ import annotations
 
 import heapq
+from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
@@ -51,9 +52,15 @@ class NamespaceShares:
         if self._in_flight is not None:
             self._in_flight.add(job.namespace, job.usage, count)
 
-    def quota_left(self, job: JobRecord) -> int | None:
-        """Return how many more allocations of the job its quota allows, or None if no quota applies."""
-        return self._namespaces.quota_left(job.namespace, job.usage, self._usage_of) if self._limited else None
+    def quota_left(self, job: JobRecord, held: Amounts | None = None) -> int | None:
+        """Return how many more allocations of the job its quota allows besides `held`, or None if no quota applies."""
+        if not self._limited:
+            return None
+
+        def used(namespace: str) -> Amounts:
+            return Counter(self._usage_of(namespace)) + Counter(held) if held else self._usage_of(namespace)
+
+        return self._namespaces.quota_left(job.namespace, job.usage, used)
 
     def charge_nominated(self, job: JobRecord, count: int) -> bool:
         """Charge `count` nominated allocations to the quota. Return False if they do not fit.

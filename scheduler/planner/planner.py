@@ -36,10 +36,11 @@ from scheduler.planner.drf import NamespaceShares, namespace_turns
 from scheduler.planner.inflight import AttemptKey, InFlightPlacement, InFlightTracker
 from scheduler.planner.preemption import PRIORITY_LOWEST, Preemption, find_preemption, lacks_capacity, within_reach
 from scheduler.planner.repack import Repacker
+from scheduler.planner.restart_holds import WithheldRestarts
 from scheduler.state.apply.preemption import available_for
 from scheduler.state.cluster_state import ClusterState
 from scheduler.state.evaluations import next_attempt
-from scheduler.state.holds import Hold, HoldKind, Reservation
+from scheduler.state.holds import Hold, HoldKind, Reservation, RestartHold
 from scheduler.state.tables.budgets import ProtectedAttempts
 from scheduler.state.tables.jobs import JobRecord
 from scheduler.state.tables.volumes import claims_of
@@ -118,6 +119,7 @@ class SchedulingCycle:
         self._booked_slots = planner.state.store.holds.slots((HoldKind.BOOKING,))
         self._gang_holds: dict[str, dict[AttemptKey, InFlightPlacement]] = {}
         """By job, the capacity that is held for gang members between two attempts."""
+        self.restarts = WithheldRestarts(planner.state.store, table.cache, planner.tracker, planner.restart_holds())
         self._ownership: Hashable = None
         """Identifies the current assignment of jobs to planners. None unless the queue is long."""
         self._blocked_count = 0
@@ -165,6 +167,7 @@ class SchedulingCycle:
         if (
             spec.gang
             or job.is_pinned
+            or self.restarts.of(job)
             or job.number in self._state.store.holds.due_ms
             or cause == "foreign"
             or view.workloads is not None
@@ -196,6 +199,7 @@ class SchedulingCycle:
                 job.pending.is_ready(ordinal)  # its lost node may have returned, and the attempt there may have failed
                 and self._victims_have_exited(job, placement)
                 and self._has_cpus(job, [placement])
+                and not self._waits_beside_holds(job, [placement])
                 and self._shares.charge_nominated(job, 1)
             ):
                 self.placements.append(placement)
@@ -209,6 +213,7 @@ class SchedulingCycle:
             if partial or (
                 all(self._victims_have_exited(job, each) for each in members)
                 and self._has_cpus(job, members)
+                and not self._waits_beside_holds(job, members)
                 and self._shares.charge_nominated(job, len(members))
             ):
                 self.placements += members
@@ -234,6 +239,19 @@ class SchedulingCycle:
                 return False
         return True
 
+    def _waits_beside_holds(self, job: JobRecord, nominated: Sequence[Placement]) -> bool:
+        """Return whether restart holds, which are not assumed yet, leave too little until more victims have exited."""
+        store, members = self._state.store, Counter(placement.node for placement in nominated)
+        for placement in nominated:
+            slot = store.nodes.slot_of[placement.node]
+            if slot not in self._planner.restart_holds():
+                continue
+            is_clearing = any(store.attempts.stop_index[row] for row in store.nodes.rows[slot])
+            free = available_for(store, job, store.locate(placement.allocation)[1], placement)
+            if (is_clearing or store.is_being_vacated(slot)) and free.check(job, members[placement.node]):
+                return True
+        return False
+
     def _violates_constraints(self, job: JobRecord, slot: int) -> bool:
         """Return whether a workload that is still stopping keeps the job off a node by affinity or spread rules."""
         store, view = self._state.store, self.table.view
@@ -247,6 +265,7 @@ class SchedulingCycle:
     ) -> None:
         """Let the namespaces of one priority, and their jobs, take turns until nothing more can be placed."""
         jobs, shares = self._state.store.jobs, self._shares
+        self.restarts.reach(priority)
         counts = {name: count for name, count in jobs.queue.counts(priority).items() if name not in left_out}
         longest = self.budget if sum(counts.values()) == 1 else FAIR_SHARE
         for namespace, share_limit in namespace_turns(counts, shares, self.placements):
@@ -285,6 +304,7 @@ class SchedulingCycle:
     def hold_reservation(self, reservation: Reservation, is_local: Callable[[str], bool] | None) -> None:
         """Try the job with the reservation first. If it does not fit yet, withhold its capacity from later jobs."""
         job = reservation.job
+        self.restarts.reach(job.spec.priority)
         if self._planner.tracker.of(job.id):
             return
         if (is_local is None or is_local(job.id)) and not self._is_unschedulable(job):
@@ -307,7 +327,9 @@ class SchedulingCycle:
 
     def _schedule_job(self, job: JobRecord, limit: int, share_limit: int | None, *, movable: bool) -> None:
         """Place up to `limit` allocations of a job, within its quota and fair share. A gang is placed as a whole."""
-        quota_left, before = self._shares.quota_left(job), len(self.placements)
+        if self.restarts.of(job) and self._place_holders(job, limit):
+            return
+        quota_left, before = self._shares.quota_left(job, self.restarts.quota_held_against(job)), len(self.placements)
         held = len(self._gang_holds.get(job.id, ()))  # these already count against the quota
         if quota_left is not None and quota_left + held < (job.pending.ready_count() if job.spec.gang else 1):
             self.blocked[job.id] = None
@@ -323,6 +345,53 @@ class SchedulingCycle:
             self._place(job, limit, movable=movable and quota_left is None)
         self._shares.charge(job, max(0, len(self.placements) - before - held))
 
+    def _place_holders(self, job: JobRecord, limit: int) -> bool:
+        """Place up to `limit` ready allocations that have a restart hold. Return whether any was placed."""
+        before = len(self.placements)
+        for ordinal, hold in list(self.restarts.of(job).items()):
+            key = job.allocation(ordinal), next_attempt(job, self._state.store.attempts, ordinal)
+            if not job.pending.is_ready(ordinal) or key in self._skip:
+                continue
+            if self._shares.quota_left(job, self.restarts.quota_held_against(job, hold)) == 0:
+                continue
+            budget = self.budget
+            if not self._place_holder(key, hold):
+                self.budget = budget  # the ordinary attempt that follows must get far enough to block the job
+            elif len(self.placements) - before >= limit or self.budget <= 0:
+                break
+        return len(self.placements) > before
+
+    def _place_holder(self, key: AttemptKey, hold: RestartHold) -> bool:
+        """Place an allocation, for which its held capacity is free. Return whether it fitted."""
+        job, request, victims = hold.job, self._request_for(hold.job), None
+        # A reservation for a higher priority takes over the capacity, unless the holder can run nowhere else.
+        is_outranked = self._reservation is not None and self._reservation.job.spec.priority > job.spec.priority
+        yields = is_outranked and not job.is_pinned
+        usable = np.full(self.table.view.node_count, not (hold.is_tied or job.is_system))
+        if usable.any():
+            usable[self.restarts.closed_to(job)] = False
+        usable[hold.slot] = True
+        usable[[*self._addresses.exhausted(job), *self._without_ports(job), *self._held_for_spread(job)]] = False
+        within, excluded = [gang.only(self.table, usable)], self._state.excluded_nodes(job)
+        with self._backfilling(job, hold.slot):
+            reserved = [assumption for assumption in self._reserved if assumption.slot == hold.slot and not yields]
+            with self.restarts.lent_to(hold, reserved):
+                picker = NodePicker(self.table, job.id, request, within, self._withheld)
+                slot = picker.least_penalized(key[0], self._penalties(job, hold.ordinal), excluded)
+                self.budget -= picker.setup_cost + picker.cost
+                if slot is None and hold.is_tied and (preempted := self._preempt(job, request, within=within)):
+                    slot, victims = preempted.slot, self._victim_ids(preempted)
+        if slot is None:
+            return False
+        entry = InFlightPlacement(job.id, request, slot, job, hold.ordinal, job.version)
+        self.table.cache.assume(entry)
+        self._add(key, entry, victims)
+        self._shares.charge(job, 1)
+        return True
+
+    def _penalties(self, job: JobRecord, ordinal: int) -> Mapping[int, int]:
+        return self.restarts.with_penalties(self._state.store.failures.penalties(job, ordinal))
+
     def _place(self, job: JobRecord, limit: int, *, movable: bool) -> None:
         if job.spec.gang:
             self._place_gang(job)
@@ -332,9 +401,10 @@ class SchedulingCycle:
             self._place_allocations(job, limit, movable=movable)
 
     @contextmanager
-    def _backfilling(self, job: JobRecord) -> Iterator[None]:
+    def _backfilling(self, job: JobRecord, held_slot: int | None = None) -> Iterator[None]:
         """Withhold from a job the booked capacity that it would use for too long, and lend it what is reserved."""
-        cache, booked = self.table.cache, self._booked_against(job)
+        cache = self.table.cache
+        booked = [assumption for assumption in self._booked_against(job) if assumption.slot != held_slot]
         lent: list[Assumption] = []
         if self._reservation is not None and self._state.store.holds.may_backfill(job, self._reservation, self._now_ms):
             lent, self._reserved = self._reserved, []
@@ -410,12 +480,12 @@ class SchedulingCycle:
             self.table.view.node_count <= _SMALL_CLUSTER_NODES,
         )
         excluded, open_nodes = self._state.excluded_nodes(job), self._open_nodes(job)
-        movable = movable and not open_nodes
+        movable = movable and not open_nodes and not self.restarts.of(job)
         for key, ordinal in self._unplaced(job):
             if picker is None:
                 picker = NodePicker(self.table, job.id, request, open_nodes, self._withheld)
                 self.budget -= picker.setup_cost
-            penalties = self._state.store.failures.penalties(job, ordinal)
+            penalties = self._penalties(job, ordinal)
             movable = movable and not penalties  # repacking ignores penalties
             slot = picker.least_penalized(key[0], penalties, excluded)
             self.budget -= picker.cost
@@ -447,8 +517,9 @@ class SchedulingCycle:
         return gang.excluding(self.table, self._closed_nodes(job))
 
     def _closed_nodes(self, job: JobRecord) -> list[int]:
-        """Return the nodes that have too few addresses or host ports for the job, or are held for a spread."""
-        return [*self._addresses.exhausted(job), *self._without_ports(job), *self._held_for_spread(job)]
+        """Return the nodes that have too few addresses or host ports for the job, or that a hold keeps it from."""
+        held = [*self._held_for_spread(job), *self.restarts.closed_to(job)]
+        return [*self._addresses.exhausted(job), *self._without_ports(job), *held]
 
     def _held_for_spread(self, job: JobRecord) -> list[int]:
         """Return the nodes on which the job would count against a nominated, higher priority's spread constraint.
@@ -503,7 +574,7 @@ class SchedulingCycle:
                 continue
             within = [gang.only(self.table, allowed)]
             picker = NodePicker(self.table, job.id, request, within, self._withheld)
-            slot, victims = picker.least_penalized(key[0], store.failures.penalties(job, ordinal)), None
+            slot, victims = picker.least_penalized(key[0], self._penalties(job, ordinal)), None
             self.budget -= picker.setup_cost + picker.cost
             if slot is None:
                 if (preempted := self._preempt(job, request, within=within)) is None:
@@ -561,7 +632,7 @@ class SchedulingCycle:
         """Try to place a gang within one preferred domain, smallest topology first. Return whether it worked."""
         for domain_of, with_capacity in gang.preferred(self.table, request, len(keys), addresses):
             picker = NodePicker(self.table, job.id, request, [with_capacity], self._withheld)
-            slot = picker.least_penalized(job.id, self._state.store.failures.penalties(job, min(keys, default=0)))
+            slot = picker.least_penalized(job.id, self._penalties(job, min(keys, default=0)))
             self.budget -= picker.cost
             if slot is not None and self._place_all(
                 job, request, keys, addresses, [with_capacity, gang.same_domain(domain_of, slot)]
@@ -581,7 +652,7 @@ class SchedulingCycle:
     ) -> bool:
         """Place these allocations on nodes that pass `within`. Place none and return False unless all fit."""
         addresses = addresses.copy()
-        addresses[[*self._without_ports(job), *self._held_for_spread(job)]] = 0
+        addresses[[*self._without_ports(job), *self._held_for_spread(job), *self.restarts.closed_to(job)]] = 0
         domains, cache, picker = within, self.table.cache, None
         found, victims = list[InFlightPlacement](), list[Victims]()
         stopping, slot, freed_for = dict(self._stopping), None, 0
@@ -593,7 +664,7 @@ class SchedulingCycle:
             if freed_for:  # the last preemption freed capacity for this member too
                 freed_for -= 1
             else:
-                slot = picker.least_penalized(key[0], self._state.store.failures.penalties(job, ordinal))
+                slot = picker.least_penalized(key[0], self._penalties(job, ordinal))
                 self.budget -= picker.cost
             if slot is None:
                 preempted = self._preempt(job, request, len(keys) - len(found), within) if preempts else None
@@ -622,6 +693,7 @@ class SchedulingCycle:
         """Add a placement that is already assumed to the plan."""
         self._planner.tracker.add(key, entry)
         self._addresses.note_placed(entry.slot)
+        self.restarts.note_placed(entry.record, entry.ordinal)
         if victims is not None:
             self._withheld.append(entry)
         view = self.table.view
@@ -717,7 +789,7 @@ class SchedulingCycle:
         """Return whether only freed capacity can help the job, whatever happens to affinity and spread."""
         if request.ports or self.table.needs_hardware(request) or self._state.store.failures.repeated(job):
             return False
-        if job.is_pinned or self._closed_nodes(job):
+        if job.is_pinned or self.restarts.of(job) or self._closed_nodes(job):
             return False
         return not self.table.has_workload_rules(request) or lacks_capacity(
             self._state, self.table, job.spec.priority, request
@@ -772,6 +844,8 @@ class Planner:
         self._reserved: tuple[Hold, ...] = ()
         self._nominated: tuple[int, Mapping[AttemptKey, Placement]] = (-1, NO_PLACEMENTS)
         """(log index, the nominations at that index)."""
+        self._restart_holds: tuple[int, dict[int, list[RestartHold]]] = (-1, {})
+        """(log index, the restart holds in force at that index)."""
         self._victims: tuple[int, dict[tuple[str, int], int | None]] = (-1, {})
         """(log index, the rows of in-flight victims by allocation and epoch at that index)."""
         self._present: tuple[object, Mask] = (None, np.zeros(0, dtype=bool))
@@ -839,6 +913,7 @@ class Planner:
                     cycle.schedule_priority(priority, is_local, left_out)
             cycle.repack_if_needed(now_ms)
             cycle.release_reservation()
+            cycle.restarts.release()
         if left_out or cycle.budget > 0:
             self._failed_cycles, self._failed_namespaces = 0, {}
         elif not cycle.placements:
@@ -913,6 +988,15 @@ class Planner:
             self._retry_all()
         return reservation
 
+    def restart_holds(self) -> dict[int, list[RestartHold]]:
+        """Return the restart holds by slot. If they have changed, unschedulable jobs are retried."""
+        index, before = self._restart_holds
+        if index != self.state.index:
+            self._restart_holds = self.state.index, self.state.store.restart_holds.active()
+            if _summary(self._restart_holds[1]) != _summary(before):
+                self._retry_all()
+        return self._restart_holds[1]
+
     def _stopping_rows(self, in_flight: Mapping[AttemptKey, Placement]) -> dict[int, None]:
         """Return the rows of the live attempts whose preemption is in flight.
 
@@ -982,6 +1066,11 @@ class Planner:
             self._present = presence_key, nodes.present(absent)
             self.generation = object()
         return same and table.cache.sync(nodes.capacities, self._present[1], nodes.gpus.free(len(nodes)), retired)
+
+
+def _summary(by_slot: Mapping[int, list[RestartHold]]) -> list[tuple[int, ...]]:
+    holds = (hold for holds in by_slot.values() for hold in holds)
+    return [(hold.job.number, hold.version, hold.ordinal, hold.fits, hold.sized_as is hold.job) for hold in holds]
 
 
 def make_plan(state: ClusterState, now_ms: int, *, in_flight: Sequence[Placement] = (), **options: Any) -> ProposedPlan:

@@ -87,6 +87,19 @@ def _is_admitted(job: JobRecord, attempts: AttemptTable, ordinal: int) -> bool:
 def _undelayed_ms(job: JobRecord, attempts: AttemptTable, ordinal: int) -> int | None:
     if _places_nothing(job) or not _is_admitted(job, attempts, ordinal) or not job.wants(ordinal):
         return None
+    return _after_newest_ms(job, attempts, ordinal)
+
+
+def expects_attempt(job: JobRecord, attempts: AttemptTable, ordinal: int) -> bool:
+    """Return whether an allocation is pending, or only waits for its turn in an ordered or `Recreate` update."""
+    if ordinal in job.pending:
+        return True
+    if job.spec.workload.kind == "batch" or _places_nothing(job) or not job.wants(ordinal):
+        return False
+    return _after_newest_ms(job, attempts, ordinal) is not None
+
+
+def _after_newest_ms(job: JobRecord, attempts: AttemptTable, ordinal: int) -> int | None:
     row = job.newest_row(ordinal)
     if row < 0:
         return 0

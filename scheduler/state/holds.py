@@ -5,11 +5,13 @@ A *hold* keeps capacity on one node for a job. Policies elsewhere decide when to
     Kind         Created when                               Who may still use the capacity
     nomination   victims or moves are freeing a node        higher priorities
     gang         a gang member exits and will be retried    higher priorities
+    restart      another attempt follows one that ended     higher priorities
     reservation  a job starves (one job at a time)          higher priorities, and work that ends before it starts
     booking      a feature promises a start time            the same, with the exceptions in `Holds.outranking`
 
 A reservation is EASY backfilling (Lifka, JSSPP 1995). Bookings are conservative backfilling (Mu'alem and Feitelson,
 IEEE TPDS 2001). A gang hold behaves as a nomination, except that the member may be placed on another node.
+`scheduler.state.restart_holds` has the rules for restart holds.
 
 `Holds.available_to` turns the holds that a job must respect into claims, and subtracts the claims from the node's free
 capacity. Every kind thus protects amounts, GPUs, exclusive CPUs and ports alike. Planners subtract the same claims from
@@ -49,6 +51,7 @@ class HoldKind(StrEnum):
     GANG = "gang"
     RESERVATION = "reservation"
     BOOKING = "booking"
+    RESTART = "restart"
 
 
 ALL_KINDS: Final = tuple(HoldKind)
@@ -89,11 +92,37 @@ class Reservation(Struct, frozen=True):
     holds: tuple[Hold, ...]
 
 
+class RestartHold(Struct, frozen=True, eq=False):
+    """A restart hold that is in force."""
+
+    job: JobRecord
+    version: int
+    """The job's version when the hold was evaluated."""
+    ordinal: int
+    slot: int
+    sized_as: JobRecord
+    """The job, or its previous revision if the current one cannot run on the node and will be rolled back."""
+    is_tied: bool
+    grows: bool
+    """Whether it claims something that the ended attempt did not have."""
+    fits: bool = False
+    """Whether it fits now, besides the earlier holds that fit."""
+
+
+def respected_by(job: JobRecord, ordinal: int, holds: Sequence[RestartHold]) -> list[RestartHold]:
+    """Return those of a node's restart holds, given in order of precedence, that an allocation must leave alone."""
+    for position, own in enumerate(holds):
+        if own.job is job and own.ordinal == ordinal:
+            return [hold for hold in holds[:position] if hold.fits]
+    return [hold for hold in holds if hold.job.spec.priority >= job.spec.priority]
+
+
 class Holds:
     """All holds, by job and by node.
 
     Args:
         is_being_vacated: Whether allocations are moving off the node in a slot, to make room for a nomination.
+        restarts_on: Returns the restart holds that are in force on the node in a slot.
     """
 
     def __init__(
@@ -103,6 +132,7 @@ class Holds:
         attempts: AttemptTable,
         namespaces: NamespaceTable,
         is_being_vacated: Callable[[int], bool],
+        restarts_on: Callable[[int], list[RestartHold]],
     ) -> None:
         self._rows: Objects[tuple[Hold, ...]] = Objects(tuple[Hold, ...])
         """By job number."""
@@ -118,6 +148,7 @@ class Holds:
         self._namespaces = namespaces
         self._estimates = Estimates(jobs, nodes, attempts)
         self._is_being_vacated = is_being_vacated
+        self._restarts_on = restarts_on
 
     # Creating and releasing holds
 
@@ -125,7 +156,14 @@ class Holds:
         """Keep a node for one allocation. The job has then stopped starving, so its reservation ends."""
         self.release(job, NOMINATED, ordinals=(ordinal,))
         self.release(job, (HoldKind.RESERVATION,))
+        if any(hold.ordinal == ordinal and hold.slot != slot for hold in self.of(job.number, HoldKind.RESTART)):
+            self.release(job, (HoldKind.RESTART,), ordinals=(ordinal,))
         self._add(job, [Hold(kind, slot, ordinal, job.version, self._nodes.entries[slot].generation)])
+
+    def keep_for_restart(self, job: JobRecord, ordinal: int, slot: int) -> None:
+        """Keep a node for an allocation's next attempt, whatever the version and the generation are by then."""
+        self.release(job, (*NOMINATED, HoldKind.RESTART), ordinals=(ordinal,))
+        self._add(job, [Hold(HoldKind.RESTART, slot, ordinal)])
 
     def reserve(self, reservation: Reservation | None) -> None:
         """Replace the reservation, or end it."""
@@ -168,7 +206,7 @@ class Holds:
 
     def note_placed(self, job: JobRecord, ordinal: int, slot: int) -> None:
         """Release what was held for an allocation that has been placed."""
-        self.release(job, NOMINATED, ordinals=(ordinal,))
+        self.release(job, (*NOMINATED, HoldKind.RESTART), ordinals=(ordinal,))
         self.release(job, (HoldKind.RESERVATION,))
         if self.has_bookings():
             self._jobs.unblock_events += 1  # planners count a placement in flight as if it never ended
@@ -217,6 +255,13 @@ class Holds:
         """Return the holds of one kind, valid or not, of the job with this number."""
         return [hold for hold in self._rows[number] if hold.kind is kind] if number in self._counts[kind] else []
 
+    def restarting(self, namespace: str | None = None) -> list[tuple[JobRecord, int]]:
+        """Return the jobs with restart holds, valid or not, and how many each has. None means all namespaces."""
+        counts = (
+            (self._jobs.by_number[number], count) for number, count in sorted(self._counts[HoldKind.RESTART].items())
+        )
+        return [(job, count) for job, count in counts if namespace in (None, job.namespace)]
+
     def booked(self, number: int) -> tuple[BookedNode, ...]:
         """Return the bookings of the job with this number, earliest first."""
         return tuple(BookedNode(hold.slot, hold.start_ms, hold.count) for hold in self.of(number, HoldKind.BOOKING))
@@ -227,7 +272,7 @@ class Holds:
         slots = (hold.slot for number in numbers for hold in self._rows[number] if hold.kind in kinds)
         return sorted(dict.fromkeys(slots))
 
-    def _on_node(self, slot: int, kinds: Collection[HoldKind]) -> Iterator[tuple[JobRecord, Hold]]:
+    def on_node(self, slot: int, kinds: Collection[HoldKind]) -> Iterator[tuple[JobRecord, Hold]]:
         """Yield the holds of these kinds on a node, in the same order on every replica."""
         for number, holds in sorted(self.on.get(slot, {}).items()):
             for hold in holds:
@@ -252,7 +297,7 @@ class Holds:
         """
         current = [
             (job, hold)
-            for job, hold in self._on_node(slot, NOMINATED)
+            for job, hold in self.on_node(slot, NOMINATED)
             if self._is_current(job, hold) and self._namespaces.quota_left(job.namespace, job.usage) != 0
         ]
         current.sort(key=lambda nomination: -nomination[0].spec.priority)
@@ -262,7 +307,7 @@ class Holds:
         free, fitting = FreeCapacity(self._nodes, self._attempts, slot), []
         for job, hold in current:
             if free.check(job) is None:
-                free.take([self._claim_of(job)])
+                free.take([self.claim_of(job)])
                 fitting.append((job, hold))
         return fitting
 
@@ -276,7 +321,7 @@ class Holds:
 
     def bookings_on(self, slot: int, end_ms: int, select: Callable[[int], bool]) -> list[tuple[JobRecord, Hold]]:
         """Return the bookings on a node that start before `end_ms`, of the jobs whose numbers are selected."""
-        bookings = self._on_node(slot, (HoldKind.BOOKING,))
+        bookings = self.on_node(slot, (HoldKind.BOOKING,))
         return [(job, hold) for job, hold in bookings if hold.start_ms < end_ms and select(job.number)]
 
     # Who must respect which hold
@@ -340,17 +385,22 @@ class Holds:
         free = FreeCapacity(self._nodes, self._attempts, slot, victims or ())
         if slot not in self.on:
             return free
-        is_nominated = False
-        for holder, hold in self.nominations_on(slot):
+        is_nominated, nominations = False, self.nominations_on(slot)
+        for holder, hold in nominations:
             if holder is job and (job.spec.gang or hold.ordinal == ordinal):
                 is_nominated = True
             elif holder.spec.priority >= job.spec.priority or not overrides_nominations:
-                claim = self._claim_of(holder)
+                claim = self.claim_of(holder)
                 # Nominations were found to fit in this order. In another order, their CPUs might not fit the NUMA
                 # nodes. A placement that fulfils a nomination therefore chooses its CPUs before the later ones.
                 chooses_first = is_nominated and victims is None
                 free.take([replace(claim, exclusive_cpus=0) if chooses_first else claim])
-        if not is_nominated:  # the victims were stopped for this allocation, so no later hold may keep it out
+        restarts = self._restarts_on(slot)
+        for restart in respected_by(job, ordinal, restarts):
+            if not any(holder is restart.job and hold.ordinal == restart.ordinal for holder, hold in nominations):
+                free.take([self.claim_of(restart.sized_as)])
+        # The capacity was freed for this allocation, or by it, so no later hold may keep it out.
+        if not is_nominated and not any(restart.job is job and restart.ordinal == ordinal for restart in restarts):
             free.take(self._reserved_against(job, slot, now_ms))
             free.take(self.booked_against(job, slot, now_ms, self.outranking(job)))
         return free
@@ -358,22 +408,26 @@ class Holds:
     def eventually_available_to(self, job: JobRecord, slot: int, leaving: Sequence[int]) -> FreeCapacity:
         """Return what a node could offer a job once the attempts in `leaving` have ended, in order to reserve it.
 
-        Only nominations count. Bookings pass, and the new reservation would replace the current one.
+        Only nominations and the restart holds of services count. Bookings and batch work pass, and the new reservation
+        would replace the current one.
         """
         free = FreeCapacity(self._nodes, self._attempts, slot, leaving)
-        free.take(self._claim_of(holder) for holder, _ in self.nominations_on(slot) if holder is not job)
+        free.take(self.claim_of(holder) for holder, _ in self.nominations_on(slot) if holder is not job)
+        for restart in respected_by(job, NONE, self._restarts_on(slot)):
+            if restart.job is not job and restart.job.spec.workload.kind != "batch":
+                free.take([self.claim_of(restart.sized_as)])
         return free
 
-    def _claim_of(self, job: JobRecord) -> Claim:
+    def claim_of(self, job: JobRecord) -> Claim:
         """Return the claim for one allocation."""
         return Claim(job.id, self._nodes.vector(job.need), job.spec.gpu_thousandths, job.exclusive_cpus, job.ports)
 
     def _reserved_against(self, job: JobRecord, slot: int, now_ms: int) -> list[Claim]:
-        count = sum(1 for _ in self._on_node(slot, (HoldKind.RESERVATION,)))
+        count = sum(1 for _ in self.on_node(slot, (HoldKind.RESERVATION,)))
         reservation = self.reservation() if count else None
         if reservation is None or reservation.job is job or reservation.job.spec.priority < job.spec.priority:
             return []
-        return [] if self.may_backfill(job, reservation, now_ms) else [self._claim_of(reservation.job)] * count
+        return [] if self.may_backfill(job, reservation, now_ms) else [self.claim_of(reservation.job)] * count
 
     def booked_against(self, job: JobRecord, slot: int, now_ms: int, select: Callable[[int], bool]) -> list[Claim]:
         """Return the claims of the bookings on a node that would start while the job runs.

@@ -40,6 +40,7 @@ from scheduler.state.holds import HoldKind, Holds
 from scheduler.state.hooks import FeatureState
 from scheduler.state.moves import MoveQueue
 from scheduler.state.pages import Int64s, Section
+from scheduler.state.restart_holds import RestartHolds
 from scheduler.state.results import Change
 from scheduler.state.tables.allocations import (
     IS_LIVE,
@@ -130,9 +131,17 @@ class StateStore:
         self.estimates = Estimates(self.jobs, self.nodes, self.attempts)
         self.failures = Failures(self.jobs, self.attempts)
         self.holds = Holds(
-            self.jobs, self.nodes, self.attempts, self.namespaces, lambda slot: store.is_being_vacated(slot)
+            self.jobs,
+            self.nodes,
+            self.attempts,
+            self.namespaces,
+            lambda slot: store.is_being_vacated(slot),
+            lambda slot: store.restart_holds.on(slot),
         )
         self.volumes = VolumeTable(self.usage, lambda allocation, epoch: store.is_live(store.find(allocation, epoch)))
+        self.restart_holds: RestartHolds = RestartHolds(
+            self.holds, self.jobs, self.nodes, self.attempts, self.namespaces, self.volumes, self.dynamic_ports
+        )
         self.budgets = Budgets(self.jobs, self.attempts)
         self.features = tuple(create(store) for create in features)
         self._features_by_type = {kind: feature for feature in self.features for kind in type(feature).__mro__}
@@ -538,6 +547,8 @@ class StateStore:
         self._after_end(job, ordinal, time_ms)
         if job.spec.gang and ordinal in job.pending and job.newest_row(ordinal) == row:
             self._hold_capacity(job, row)
+        elif self.command_version >= VERSION_0_2 and self.restart_holds.keep(job, row):
+            return change[0], {**change[1], "held": job.resource_fields["requests"]}
         return change
 
     def _hold_capacity(self, job: JobRecord, row: int) -> None:

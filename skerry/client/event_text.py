@@ -11,7 +11,7 @@ from scheduler.model.provisional import Decision
 Event = dict[str, Any]
 NAMES_SHOWN = 3
 
-INTERNAL_KINDS = ("session", "address", "shard", "reserve", "booking")
+INTERNAL_KINDS = ("session", "address", "shard", "reserve", "hold-released", "booking")
 _SUBJECTS = (
     "allocation",
     "job",

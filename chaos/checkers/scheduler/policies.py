@@ -519,6 +519,7 @@ def booking_respected(trace: Trace) -> Finding:
         jobs: dict[str, Event] = {}
         bookings: dict[str, Event] = {}
         nominated: set[str] = set()
+        ended_on: dict[str, str] = {}
         for event in events:
             if event.k in ("node", "pool"):  # a node's capacity may have changed
                 bookings.clear()
@@ -532,8 +533,12 @@ def booking_respected(trace: Trace) -> Finding:
                 verdict.checked += 1
             elif event.k == "preempt":
                 nominated |= {name, *(str(each).rpartition(".")[0] for each in event.sequence("victims"))}
+            elif event.get("do") == "release":
+                ended_on[event.text("allocation")] = event.text("node")
             elif event.get("do") == "bind" and name in jobs:
                 bookings.pop(name, None)
+                if ended_on.get(event.text("allocation")) == event.text("node"):
+                    continue  # it may have kept its place
                 if name not in nominated and not any(map(jobs[name].has, ("estimate_ms", "available", "together"))):
                     for booking in _bookings_in_the_way(event, jobs, bookings):
                         verdict.violated(

@@ -25,7 +25,7 @@ from scheduler.model.resources import capacity_fields
 from scheduler.model.task import has_local_volumes
 from scheduler.model.types import NO_CRON, OUT_OF_SERVICE, AllocationState, NodeState, RestartPolicy, format_taint
 from scheduler.state.estimates import NEVER
-from scheduler.state.holds import HoldKind
+from scheduler.state.holds import HoldKind, respected_by
 from scheduler.state.moves import LIVE_DRAIN
 from scheduler.state.snapshot import restore_store
 from scheduler.state.tables.allocations import NONE
@@ -198,7 +198,8 @@ def check_placement(state: FSM, reachable: Collection[str], now_ms: int, affinit
         if not record.pending.ready_count() and (due is None or due > now_ms):
             continue  # all its pending allocations are in backoff
         needed = len(record.pending) if record.spec.gang else 1
-        if state.store.namespaces.shortfalls(record.namespace, record.usage, needed):
+        held = store.restart_holds.quota_held_against(record, next(iter(record.pending.ready()), NONE))
+        if state.store.namespaces.shortfalls(record.namespace, record.usage, needed, held=held):
             continue
         entries = {node: state.registration(node) for node in sorted(reachable)}
         feasible: list[str] = []
@@ -270,6 +271,10 @@ def _is_held(state: FSM, record: JobRecord, slot: int) -> bool:
         if holder is not record and holder.spec.priority >= record.spec.priority:
             return True
     if holds.bookings_on(slot, NEVER, holds.outranking(record)):
+        return True
+    restarts, ordinal = state.store.restart_holds, next(iter(record.pending.ready()), NONE)
+    respected = [hold for on_node in restarts.active().values() for hold in respected_by(record, ordinal, on_node)]
+    if any(hold.slot == slot for hold in respected) or slot in restarts.repelled(record, respected):
         return True
     return any(hold.kind is HoldKind.GANG and job is not record for job, hold in holds.nominations_on(slot))
 

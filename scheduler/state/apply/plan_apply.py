@@ -34,7 +34,7 @@ from scheduler.state.apply.preemption import (
 )
 from scheduler.state.apply.services import check_placement_network
 from scheduler.state.evaluations import next_attempt
-from scheduler.state.holds import NOMINATED, HoldKind
+from scheduler.state.holds import NOMINATED, HoldKind, respected_by
 from scheduler.state.results import Change, JobResult, PlannedJobResult, PlanResult, RejectedPlacement
 from scheduler.state.store import StateStore
 from scheduler.state.tables.jobs import JobRecord, resource_fields_of
@@ -322,7 +322,26 @@ def check_rules(
         or check_volumes(store, job, ordinal, placement.node)
         or check_constraints(store, job, placement.node)
         or check_placement_network(store, job, placement.node, others or 0)
+        or check_restart_holds(store, job, ordinal, placement.node, others or 0)
     )
+
+
+def check_restart_holds(
+    store: StateStore, job: JobRecord, ordinal: int, node: str, others: int = 0
+) -> Rejection | None:
+    """Check that restart holds keep their quota, addresses and dynamic ports. `check_capacity` covers the rest."""
+    if not store.holds.on:
+        return None
+    restarts, slot = store.restart_holds, store.nodes.slot_of[node]
+    if not restarts.is_quota_ample(job):
+        held = restarts.quota_held_against(job, ordinal)
+        if held and store.namespaces.shortfalls(job.namespace, job.usage, held=held):
+            return "over-quota", f"the rest of the quota of namespace {job.namespace} is held for a restart"
+    holds = restarts.on(slot)
+    is_holder = any(hold.job is job and hold.ordinal == ordinal for hold in holds)
+    if not is_holder and not restarts.leaves_network(job, slot, respected_by(job, ordinal, holds), others + 1):
+        return "no-free-address", "the node's remaining addresses or dynamic host ports are held for a restart"
+    return None
 
 
 def _check_shard_owner(store: StateStore, placement: Placement, ring_epoch: int) -> Rejection | None:

@@ -24,7 +24,7 @@ from scheduler.engine.profiles import BUILT_IN, profile_name
 from scheduler.errors import JobError
 from scheduler.model.commands import Reserve
 from scheduler.model.types import RestartPolicy
-from scheduler.state.apply import gang_lifecycle
+from scheduler.state.apply import gang_lifecycle, plan_apply
 from scheduler.state.claims import FreeCapacity
 from scheduler.state.estimates import NEVER
 from scheduler.state.evaluations import due_ms
@@ -38,6 +38,8 @@ from scheduler.state.views import cluster_view, request_for
 WAITED_MS: Final = 10_000
 RESERVATION_TTL_MS: Final = 300_000
 """After this long, another starving job may take over the reservation."""
+RULES_WAIT_MS: Final = 300_000
+"""How long a restart hold waits for affinity and spread to admit it. The workloads it needs may be restarting too."""
 JOBS_MAX: Final = 256
 CLASSES_MAX: Final = 4
 """Equivalence classes examined per pass. The next ones get their turn `TURN_MS` later."""
@@ -47,12 +49,15 @@ NODES_MAX: Final = 64
 
 
 def reserve(store: StateStore, index: int, command: Reserve) -> Result:
-    """Refresh failure records, release incomplete gangs, and reserve capacity for a starving job."""
+    """Refresh failure records, release incomplete gangs and useless holds, and reserve capacity for a starving job."""
     store.failures.refresh(command.time_ms)
     changes: list[Change] = []
     try:
         for gang, action in _gang_actions(store, command.time_ms):
             changes += gang_lifecycle.apply_gang_action(store, gang, action, index, command.time_ms)
+        for job, ordinals in _useless_restart_holds(store, command.time_ms):
+            store.holds.release(job, (HoldKind.RESTART,), ordinals=ordinals)
+            changes.append(("hold-released", {"index": index, "job": job.id}))
         for feature in store.features:
             changes.extend(feature.refresh(index, command.time_ms))
         reservation = choose_reservation(store, command.time_ms)
@@ -72,7 +77,33 @@ def reservation_due(store: StateStore, now_ms: int) -> Reserve | None:
     actions, reservation = list(_gang_actions(store, now_ms)), choose_reservation(store, now_ms)
     is_due = bool(actions) or reservation is not None or store.failures.is_outdated(now_ms)
     is_due = is_due or any(feature.needs_refresh(now_ms) for feature in store.features)
-    return Reserve(now_ms) if is_due else None
+    return Reserve(now_ms) if _useless_restart_holds(store, now_ms) or is_due else None
+
+
+def _useless_restart_holds(store: StateStore, now_ms: int) -> list[tuple[JobRecord, list[int]]]:
+    """Return, by job, the ordinals whose holds are obsolete or fail a rule too costly to check on each read."""
+    useless = []
+    for job, _ in store.holds.restarting():
+        with store.jobs.guard(job, "checking its holds"):
+            excluded = excluded_nodes(store, job)
+            holds = store.holds.of(job.number, HoldKind.RESTART)
+            ordinals = [hold.ordinal for hold in holds if _is_useless(store, job, hold, excluded, now_ms)]
+        if ordinals:
+            useless.append((job, ordinals))
+    return useless
+
+
+def _is_useless(store: StateStore, job: JobRecord, hold: Hold, excluded: list[int], now_ms: int) -> bool:
+    if not store.restart_holds.is_awaited(job, hold.ordinal, hold.slot):
+        return True
+    if (due_ms(job, store.attempts, hold.ordinal) or 0) > now_ms:
+        return False
+    if hold.slot in excluded and store.failures.penalties(job, hold.ordinal).get(hold.slot, 0) >= 0:
+        return True
+    may_roll_back = job.rollout.is_active and job.spec.update.auto_rollback
+    if may_roll_back or now_ms - store.attempts.ended_ms[job.newest_row(hold.ordinal)] < RULES_WAIT_MS:
+        return False
+    return plan_apply.check_constraints(store, job, store.nodes.names[hold.slot]) is not None
 
 
 def bookings_in_the_way(store: StateStore, now_ms: int, select: Callable[[JobRecord], bool]) -> list[JobRecord]:

@@ -142,13 +142,18 @@ class NamespaceTable:
         row = self.named.get(namespace)
         return row is not None and bool(row.quota)
 
-    def shortfalls(self, namespace: str, each: Amounts, count: int = 1, *, empty: bool = False) -> list[QuotaShortfall]:
-        """Return the quotas that `count` more allocations would exceed. With `empty`, ignore the current usage."""
+    def shortfalls(
+        self, namespace: str, each: Amounts, count: int = 1, *, empty: bool = False, held: Amounts | None = None
+    ) -> list[QuotaShortfall]:
+        """Return the quotas that `count` more allocations would exceed.
+
+        With `empty`, ignore the current usage. `held` counts as used.
+        """
         if not self.has_quota(namespace):
             return []
         taken = {} if empty else self.usage.of(namespace)
         candidates = [
-            QuotaShortfall(name, limit, taken.get(name, 0), each[name] * count)
+            QuotaShortfall(name, limit, taken.get(name, 0) + (held or {}).get(name, 0), each[name] * count)
             for name, limit in in_order(self.get(namespace).quota).items()
             if name in each
         ]
@@ -159,9 +164,11 @@ class NamespaceTable:
         return {"namespaces/rows": self.named.rows}
 
 
-def over_quota(table: NamespaceTable, namespace: str, each: Amounts, count: int = 1) -> BlockingQuota | None:
+def over_quota(
+    table: NamespaceTable, namespace: str, each: Amounts, count: int = 1, held: Amounts | None = None
+) -> BlockingQuota | None:
     """Describe the quotas that block `count` more allocations, and the smallest change that would help."""
-    shortfalls = table.shortfalls(namespace, each, count)
+    shortfalls = table.shortfalls(namespace, each, count, held=held)
     if not shortfalls:
         return None
     raised = " ".join(

@@ -131,6 +131,8 @@ class Place(Applied, frozen=True, tag="place"):
     """The exclusive CPUs."""
     volumes: dict[str, bool] = {}
     driver: str = ""
+    held: dict[str, int] = {}
+    """After a release, the requests that stay held for the allocation's next attempt, if that fits on the node."""
     migrates: int = 0
     """The epoch of the source, if the attempt is the destination of a migration."""
     state: str = ""
@@ -167,6 +169,12 @@ class Reserve(Applied, frozen=True, tag="reserve"):
 
     job: str
     nodes: list[str]
+
+
+class HoldReleased(Applied, frozen=True, tag="hold-released"):
+    """Capacity that was held for a job's next attempts was released, because they cannot use it."""
+
+    job: str
 
 
 class Migrate(Applied, frozen=True, tag="migrate"):

@@ -218,7 +218,7 @@ def system_job(made: TraceBuilder) -> None:
     fields = {"do": "submit", "job": "default/daemon", "version": 1, "request_id": "r-daemon", "outcome": "created"}
     made.append_and_commit(ALL, [("job", {**fields, "system": True})])
     planned(made, "bind", "default/daemon.0")
-    planned(made, "release", "default/daemon.0")
+    planned(made, "release", "default/daemon.0", held={"cpu_millicores": 0})
 
 
 def displaced(made: TraceBuilder) -> None:

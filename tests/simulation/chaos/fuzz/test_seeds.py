@@ -62,6 +62,15 @@ def test_saved_regression_plan_passes(kept):
         assert run_plan(plan).failures == ()
 
 
+def test_failure_inside_a_task_group_shows_its_cause(monkeypatch):
+    async def fail(self):
+        raise ExceptionGroup("outer", [ExceptionGroup("inner", [ValueError("the cause")])])
+
+    monkeypatch.setattr("chaos.fuzz.phases.Phases.run", fail)
+    with runner():
+        assert run_plan(draw_plan(FIRST)).failures[0].detail.startswith("ValueError: the cause")
+
+
 SCRIPT = """
 import json, sys
 from chaos.fuzz.run import runner

@@ -486,6 +486,12 @@ def volume_created_again(made: TraceBuilder) -> None:
         made.emit("a1", "mount", do=do, volume="default/data", index=7, allocation="default/ring.0")
 
 
+def held_capacity_taken(made: TraceBuilder) -> None:
+    for line in made.lines("place"):
+        if "held" in line:
+            line["held"] = {"cpu_millicores": 1_000_000}
+
+
 def volume_removed_in_use(made: TraceBuilder) -> None:
     bind = first(made, "place", "n2", do="bind", allocation="default/ring.0")
     made.insert("n2", "volume", bind, do="remove", index=bind["index"], volume="default/data")
@@ -1024,6 +1030,7 @@ FORGERIES: list[tuple[Forge, str]] = [
     (done_again, "session-request-once"),
     (volume_removed_in_use, "local-volumes"),
     (volume_created_again, "local-volumes"),
+    (held_capacity_taken, "place-kept"),
     (isolation_raised_over_a_process, "minimum-isolation"),
     (both_displaced, "disruption-budget"),
     (all_replaced, "rollout-limits"),
@@ -1322,6 +1329,7 @@ EVIDENCE: dict[str, Callable[[Line], bool]] = {
     "one-copy-per-node": lambda line: "system" in line,
     "minimum-isolation": lambda line: line["k"] == "namespace",
     "local-volumes": lambda line: "volumes" in line,
+    "place-kept": lambda line: "held" in line,
     "placeable": lambda line: line["k"] == "place",
     "capacity-on-nodes": lambda line: line["k"] == "run",
     "disruption-budget": lambda line: line["k"] == "preempt",

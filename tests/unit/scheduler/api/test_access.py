@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from cluster.auth import Access, Authorizer, Caller, Scope
 from cluster.errors import Forbidden, TooManyRequests, Unauthorized
+from scheduler.api.common import Services
 from scheduler.api.security import tokens
 from scheduler.api.security.access import HIDDEN, admitted_job, check_existing_job, hide_others
 from scheduler.api.security.tokens import CreateTokenRequest, StoredTokens, TokenHandlers
@@ -36,6 +37,8 @@ class LaggingReplica:
             state=self.world.state,
             proposer=self,
             wall_ms=lambda: 1_000,
+            is_clock_checked=lambda: True,
+            checked_wall_ms=lambda: Services.checked_wall_ms(self.services),
             provisional=SimpleNamespace(is_active=False, fork=None),
         )
         self.authorizer = Authorizer({}, StoredTokens(self.services))
@@ -56,6 +59,19 @@ class LaggingReplica:
     def admit(self, token: str, *, audited: bool = False) -> Any:
         origin: Any = SimpleNamespace(remote=None, header=lambda _: f"Bearer {token}")
         return self.authorizer.admit(origin, "test", Access(Scope.READ, audited=audited))
+
+
+async def test_clock_that_no_peer_has_checked_neither_extends_a_token_nor_expires_it() -> None:
+    replica = LaggingReplica()
+    replica.services.is_clock_checked = lambda: not replica.unapplied
+    replica.services.wall_ms = lambda: 10**12 if replica.unapplied else 1_000
+    replica.unapplied.append(stored("first"))
+    made = await TokenHandlers(replica.services).create(api_call(body=CreateTokenRequest("ci", "submit", ttl_s=60)))
+    assert made.expires_ms == 61_000
+    await replica.barrier(timeout_s=1)
+    replica.unapplied.append(stored("second"))
+    tokens = StoredTokens(replica.services)
+    tokens.check(await tokens.find(made.token))
 
 
 @pytest.mark.parametrize("change", [True, False])

@@ -1,0 +1,279 @@
+"""An allocation keeps its capacity between two attempts, and no longer than it can use it."""
+
+from __future__ import annotations
+
+from random import Random
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from chaos.mutations import apply_mutations
+from scheduler.explain.placement import explain
+from scheduler.model import commands
+from scheduler.model.network import ClusterNetwork
+from scheduler.model.types import Cpus, Gpus, Limits, ResolvedJob
+from scheduler.planner.planner import Planner
+from scheduler.state import restart_holds
+from scheduler.state.apply.deployment import rollout_due
+from scheduler.state.apply.reservation import RULES_WAIT_MS, reservation_due
+from tests.support.budget import seeds
+from tests.support.scheduler_world import BAD, MIB, NODE_FAULT, STOPPED, job
+from tests.unit.chaos.checkers.test_against_fsm import Told
+from tests.unit.scheduler.state.test_large_jobs import restored
+from tests.unit.scheduler.state.test_local_volumes import user
+
+DB = "default/db.0"
+
+
+def database(cpu: int = 600, name: str = "db", **fields: Any) -> ResolvedJob:
+    volumes = [{"name": "v", "local": {"name": name, "per_allocation": True}}]
+    return user(name, volumes=volumes, resources={"requests": {"cpu": f"{cpu}m"}}, **fields)
+
+
+class Cluster(Told):
+    """One node of 1000m, and a planner that keeps its caches."""
+
+    def __init__(self, *specs: ResolvedJob, **node: Any) -> None:
+        super().__init__(network=node.pop("network", None))
+        self.register("a1", **{"cpu": 1000, **node})
+        self.planner = Planner(self.state)
+        for spec in specs:
+            assert not self.submit(spec).code
+            self.settle()
+
+    def settle(self, after_ms: int = 0) -> list[str]:
+        """Run the controllers and the planner, and return the names of the allocations that started."""
+        self.now_ms += after_ms
+        for command in (rollout_due(self.state.store, self.now_ms)[0], reservation_due(self.state.store, self.now_ms)):
+            if command is not None:
+                self.apply(command)
+        started, refused = [], ()
+        for _ in range(20):
+            if not (placements := self.planner.plan(self.now_ms).placements):
+                return started
+            result = self.plan(*placements)
+            refused = result.refused or refused
+            for allocation, _, _ in result.placed:
+                self.runs(allocation)
+                started.append(allocation.partition("/")[2])
+        raise AssertionError(f"apply keeps rejecting {refused}")
+
+
+def contested(**fields: Any) -> Cluster:
+    return Cluster(database(**fields), job("web", cpu_millicores=600))
+
+
+@pytest.mark.parametrize("end", [BAD, NODE_FAULT])
+@pytest.mark.parametrize("spec", [database(), job("db", cpu_millicores=600)])
+@pytest.mark.parametrize("long_queue_jobs", [0, 512])
+def test_capacity_is_held_through_a_crash_loop_and_snapshots(spec, end, long_queue_jobs, monkeypatch) -> None:
+    monkeypatch.setattr("scheduler.planner.planner.LONG_QUEUE_JOBS", long_queue_jobs)
+    world = Cluster(spec, job("web", cpu_millicores=600))
+    for crash in range(10):
+        world.ends(DB, end)
+        if crash % 3 == 2:
+            world.state = restored(world.state)
+            world.planner = Planner(world.state)
+        assert world.plan(world.at("default/web.0", "a1")).refused
+        assert "held for default/db.0" in explain(world.state, "default/web", world.now_ms).reason
+        assert world.settle() + world.settle(600_000) == ["db.0"]
+
+
+@pytest.mark.parametrize("cpu", [600, 900])
+def test_capacity_is_held_through_updates_and_a_restart(cpu: int) -> None:
+    world = contested()
+    world.submit(database(cpu, env={"V": "2"}))
+    world.ends(DB, STOPPED)
+    world.apply(commands.RestartJob("default", "db", "again", world.now_ms))
+    assert world.settle() == ["db.0"]
+
+
+def test_allocation_that_waits_for_its_turn_in_a_recreate_update_keeps_its_capacity() -> None:
+    fields = {"cpu": 400, "replicas": 2, "strategy": {"type": "Recreate"}}
+    world = contested(**fields)
+    world.submit(database(**fields, env={"V": "2"}))
+    world.ends(DB, STOPPED)
+    assert world.settle() == []
+    world.ends("default/db.1", STOPPED)
+    assert sorted(world.settle()) == ["db.0", "db.1"]
+
+
+def test_larger_revision_waits_for_capacity_but_does_not_take_a_neighbours() -> None:
+    world = Cluster(database(), database(300, "other"), job("web", cpu_millicores=200))
+    world.submit(database(900))
+    world.ends(DB, STOPPED)
+    world.ends("default/other.0", BAD)
+    assert world.settle() + world.settle(60_000) == ["other.0"]
+    world.stop("other")
+    world.ends("default/other.0", STOPPED)
+    assert world.settle() == ["db.0"]
+
+
+def test_larger_revision_preempts() -> None:
+    world = Cluster(database(), job("low", cpu_millicores=300, priority=-1), job("web", cpu_millicores=600))
+    world.submit(database(900))
+    world.ends(DB, STOPPED)
+    assert world.settle() == []
+    world.ends("default/low.0", STOPPED)
+    assert world.settle() == ["db.0"]
+
+
+def test_job_that_was_nominated_for_the_stopping_attempts_capacity_does_not_get_it() -> None:
+    world = Cluster(database(), job("low", priority=-1), job("web", cpu_millicores=600))
+    world.submit(database(env={"V": "2"}))
+    world.settle()
+    world.ends(DB, STOPPED)
+    assert world.settle() == ["db.0"]
+
+
+@pytest.mark.parametrize("auto_rollback", [False, True])
+def test_revision_that_cannot_run_there_keeps_the_capacity_only_for_an_automatic_rollback(auto_rollback: bool) -> None:
+    world, spec = contested(), database(6000)
+    world.settle(60_000)
+    world.submit(replace(spec, update=replace(spec.update, auto_rollback=auto_rollback)))
+    world.ends(DB, STOPPED)
+    assert world.settle() + world.settle(3_600_000) == ["db.0" if auto_rollback else "web.0"]
+
+
+@pytest.mark.parametrize("is_lost", [False, True])
+def test_capacity_is_held_through_a_reboot(is_lost: bool) -> None:
+    world = contested()
+    if is_lost:
+        world.lose("a1")
+    world.register("a1", cpu=1000, boot="b2")
+    assert world.settle() + world.settle(60_000) == ["db.0"]
+
+
+@pytest.mark.parametrize(
+    "needs",
+    [{"ports": [80]}, {"gpu_thousandths": 600}, {"cpu_millicores": 2000, "limits": Limits(2000, 64 * MIB, 0)}],
+)
+def test_ports_and_hardware_are_held(needs: dict[str, Any]) -> None:
+    cpus = Cpus(((0, (0,)), (0, (1,))), "none")
+    world = Cluster(job("db", **needs), job("web", **needs), cpu=8000, gpus=Gpus(1, "t4"), cpus=cpus)
+    world.ends(DB, BAD)
+    assert world.plan(world.at("default/web.0", "a1")).refused
+    assert world.settle() + world.settle(60_000) == ["db.0"]
+
+
+def test_address_is_held() -> None:
+    world = Cluster(database(1), job("web", cpu_millicores=1, replicas=20), network=ClusterNetwork("10.8.0.0/16", 28))
+    world.ends(DB, BAD)
+    assert world.plan(world.at("default/web.19", "a1")).refused
+    assert world.settle() + world.settle(60_000) == ["db.0"]
+
+
+def test_quota_is_held() -> None:
+    world = contested()
+    world.apply(commands.SetNamespace("default", {"cpu": 1000}, (), 1, world.now_ms))
+    world.register("a2")
+    world.ends(DB, BAD)
+    assert [refusal.code for refusal in world.plan(world.at("default/web.0", "a2")).refused] == ["over-quota"]
+    assert world.settle() + world.settle(60_000) == ["db.0"]
+
+
+def near(kind: str, name: str) -> dict[str, Any]:
+    term = {"topologyKey": "skerry/node", "labelSelector": {"matchLabels": {"skerry/job": name}}}
+    return {kind: {"requiredDuringSchedulingIgnoredDuringExecution": [term]}}
+
+
+def test_waiting_replica_does_not_displace_the_holder_by_anti_affinity() -> None:
+    world = Cluster(database(100, replicas=2, affinity=near("podAntiAffinity", "db")))
+    world.ends(DB, BAD)
+    assert world.settle() + world.settle(60_000) == ["db.0"]
+
+
+def test_higher_priority_takes_the_capacity_last_and_the_holder_is_next() -> None:
+    world = contested()
+    world.register("a2", cpu=500)
+    world.ends(DB, BAD)
+    world.submit(job("first", cpu_millicores=500, priority=1))
+    assert world.settle() == ["first.0"]
+    assert world.formatted("default/first.0").node == "a2"
+    world.submit(job("second", cpu_millicores=500, priority=1))
+    world.submit(job("small"))
+    assert world.settle() == ["second.0", "small.0"]
+    world.stop("second")
+    world.ends("default/second.0", STOPPED)
+    assert world.settle(60_000) == ["db.0"]
+
+
+@pytest.mark.parametrize("change", [None, {"replicas": 0}, {"nodeSelector": {"zone": "other"}}])
+def test_hold_ends_when_the_allocation_is_not_wanted_there(change: dict[str, Any] | None) -> None:
+    world = contested()
+    world.ends(DB, BAD)
+    assert world.settle() == []
+    if change is None:
+        world.stop("db")
+    else:
+        world.submit(database(**change))
+    assert world.settle() == ["web.0"]
+
+
+def test_hold_ends_when_affinity_stays_unmet() -> None:
+    world = contested()
+    world.submit(database(affinity=near("podAffinity", "absent")))
+    world.ends(DB, STOPPED)
+    assert world.settle() == []
+    assert world.settle(RULES_WAIT_MS) == ["web.0"]
+
+
+def test_job_that_failed_for_good_holds_nothing() -> None:
+    world = contested(kind="batch", backoffLimit=0)
+    world.ends(DB, BAD)
+    assert not world.state.store.holds.on
+
+
+def test_untied_allocation_may_move_and_then_frees_its_node() -> None:
+    world = Cluster(job("db", cpu_millicores=600), job("web", cpu_millicores=700))
+    world.register("a2", cpu=600)
+    world.ends(DB, NODE_FAULT)
+    assert world.settle() + world.settle(60_000) == ["db.0", "web.0"]
+    assert world.formatted(DB).node == "a2"
+
+
+def test_only_untied_holds_are_limited(monkeypatch) -> None:
+    monkeypatch.setattr(restart_holds, "UNTIED_MAX", 1)
+    world = Cluster(job("web", replicas=2), database())
+    for allocation in ("default/web.0", "default/web.1", DB):
+        world.ends(allocation, BAD)
+    assert [count for _, count in world.state.store.holds.restarting()] == [1, 1]
+
+
+def test_entries_of_an_earlier_release_hold_nothing(monkeypatch) -> None:
+    monkeypatch.setattr(commands, "RULES", commands.VERSION_0_2 - 1)
+    world = contested()
+    world.ends(DB, BAD)
+    assert world.settle() == ["web.0"]
+
+
+@pytest.mark.parametrize("mutations", [(), ("restart-holds-ignored",)])
+def test_checker_notices_when_held_capacity_is_taken(mutations: tuple[str, ...]) -> None:
+    with apply_mutations(mutations):
+        world = contested()
+        world.ends(DB, BAD)
+        world.settle()
+    assert world.finding("place-kept").ok is (not mutations)
+
+
+@pytest.mark.parametrize("seed", seeds(150, in_ci=4))
+def test_planner_and_apply_agree_and_holders_never_wait_for_each_other(seed: int) -> None:
+    rng, world = Random(seed), Cluster(gpus=Gpus(2, "t4"))
+    world.register("a2", cpu=1000, gpus=Gpus(2, "t4"))
+    world.apply(commands.SetNamespace("default", {"cpu": rng.choice([1500, 9000])}, (), 1, world.now_ms))
+    store = world.state.store
+    for _ in range(60):
+        name, cpu = f"j{rng.randrange(6)}", rng.choice([100, 300, 500])
+        spec = database(cpu, name) if name < "j3" else job(name, cpu_millicores=cpu)
+        if rng.random() < 0.4:
+            gpu = rng.choice([0, 0, 300, 700])
+            world.submit(replace(spec, replicas=rng.randint(0, 3), priority=rng.choice([0, 0, 1]), gpu_thousandths=gpu))
+        for row in [row for rows in store.nodes.rows for row in rows if rng.random() < 0.3]:
+            world.ends(store.allocation_of(row), STOPPED if store.attempts.stop_index[row] else BAD)
+        world.settle(rng.choice([0, 1000, 60_000]))
+        assert not Planner(world.state).plan(world.now_ms).placements, "the planner missed a change"
+        if not store.holds.nominations() and not store.holds.reservation():
+            for first, *_ in store.restart_holds.active().values():
+                assert first.grows or not (first.fits and first.job.pending.is_ready(first.ordinal))
+    assert world.finding("place-kept").ok is not False
