@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import os
 import re
-import stat
 import tomllib
 from collections.abc import Callable, Iterable, Mapping
 from importlib import resources
@@ -31,6 +30,7 @@ from chaos.scenario.settings import check_settings, flatten
 from chaos.scenario.triggers import SUBJECT, TRIGGERS
 from chaos.system.schema import PROPERTIES, Clients, Command, System
 from scheduler.errors import RouteInvalid
+from scheduler.jobspec.local_files import FileRefused, check_path
 from scheduler.jobspec.resolve import parse_job, resolve
 from scheduler.jobspec.routes import parse_route
 from scheduler.jobspec.schema import JobSpec
@@ -222,14 +222,11 @@ class Load(Struct, frozen=True, forbid_unknown_fields=True):
         specs = []
         for file in map(Path, self.files):
             try:
-                if not stat.S_ISREG(file.stat().st_mode):  # opening a pipe would block
-                    raise ScenarioInvalid("it is not a regular file")
-                with file.open("rb") as stream:
-                    specs.append(parse_job(stream.read(JOB_FILE_BYTES_MAX + 1), name=file.name))
+                specs.append(parse_job(check_path(file, file.parent).read(JOB_FILE_BYTES_MAX), name=file.name))
                 resolve(specs[-1])
-            except OSError as error:
+            except FileRefused as error:
                 hint = "the paths of job files are relative to the scenario file"
-                raise ScenarioInvalid(f"cannot read the job file {file}: {error.strerror}", hint=hint) from None
+                raise ScenarioInvalid(f"cannot read the job file {file.name}: {error}", hint=hint) from None
             except SkerryError as error:
                 raise ScenarioInvalid(f"{file}: {error.message}", hint=error.hint or "") from None
         return specs
@@ -543,7 +540,19 @@ def _job_file(name: str, source: str, confined: bool) -> str:
         raise ScenarioInvalid(f"{source}: load.files has the invalid path {name!r}")
     if confined and not Path(os.path.realpath(home / name)).is_relative_to(os.path.realpath(home)):
         raise ScenarioInvalid(f"{source}: the job file {name} is outside {home}", hint="copy it into that directory")
+    try:
+        check_path(home / name, home)
+    except FileRefused as error:
+        raise ScenarioInvalid(f"{source}: {error}", hint="use regular files in the scenario's directory") from None
     return str(home / name)
+
+
+def file_warnings(scenario: Scenario, home: Path) -> list[str]:
+    """Return a warning for each file that a parsed scenario takes from outside its directory."""
+    load, system = scenario.load, scenario.system
+    names = [*load.files, load.http.file if load.http else "", *((*system.files, *system.scripts) if system else ())]
+    files = (check_path(Path(name), home) for name in names if name)
+    return [file.warning for file in files if file.warning]
 
 
 def _check_load(load: Load, source: str) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import stat
 from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
@@ -21,6 +20,7 @@ from scheduler.jobspec.compose.convert import convert_compose
 from scheduler.jobspec.compose.normalise import Compose, is_compose
 from scheduler.jobspec.kubernetes.convert import convert
 from scheduler.jobspec.kubernetes.hooks import as_installation
+from scheduler.jobspec.local_files import FileRefused, check_path
 from scheduler.jobspec.manifest import Bundle
 from scheduler.jobspec.parse import parse_documents
 from scheduler.model.limits import JOB_FILE_BYTES_MAX
@@ -89,33 +89,32 @@ class System(Struct, frozen=True, forbid_unknown_fields=True):
         return bundle
 
     def _with_scripts(self, bundle: Bundle, namespace: str) -> Bundle:
-        """Mount the scripts from a config map, so that they need no image and survive restarts."""
+        """Mount the scripts from a config map or a secret, so that they need no image and survive restarts."""
         data = {}
         for file in map(Path, self.scripts):
             if file.name in data:
                 raise ScenarioInvalid(f"two scripts are named {file.name}")
             data[file.name] = msgspec.to_builtins(_read(file, SCRIPTS_BYTES_MAX))
         metadata = {"name": _SCRIPTS, "namespace": namespace}
-        config_map = {"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata, "binaryData": data}
+        stored = {"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata, "binaryData": data}
         volume = {"name": _SCRIPTS, "configMap": {"name": _SCRIPTS, "defaultMode": 0o755}}
+        if any(check_path(file, file.parent).is_private for file in map(Path, self.scripts)):
+            stored = {"apiVersion": "v1", "kind": "Secret", "metadata": metadata, "data": data}
+            volume = {"name": _SCRIPTS, "secret": {"secretName": _SCRIPTS, "defaultMode": 0o755}}
         mount = {"name": _SCRIPTS, "mountPath": SCRIPTS_DIRECTORY}
         jobs = [
             job | {"volumes": [*job.get("volumes", ()), volume], "volumeMounts": [*job.get("volumeMounts", ()), mount]}
             for job in bundle.jobs
         ]
-        mounted = convert([config_map, *jobs])
+        mounted = convert([stored, *jobs])
         return replace(bundle, jobs=mounted.jobs, resources=[*bundle.resources, *mounted.resources])
 
 
 def _read(file: Path, bytes_max: int) -> bytes:
     try:
-        if not stat.S_ISREG(file.stat().st_mode):  # opening a pipe would block
-            raise ScenarioInvalid(f"{file.name} is not a regular file")
-        with file.open("rb") as stream:
-            data = stream.read(bytes_max + 1)
-    except OSError as error:
-        hint = "paths are relative to the scenario file"
-        raise ScenarioInvalid(f"cannot read {file.name}: {error.strerror}", hint=hint) from None
+        data = check_path(file, file.parent).read(bytes_max)
+    except FileRefused as error:
+        raise ScenarioInvalid(str(error), hint="paths are relative to the scenario file") from None
     if len(data) > bytes_max:
         raise ScenarioInvalid(f"{file.name} is larger than {bytes_max} bytes")
     return data

@@ -14,6 +14,7 @@ from typing import Any
 import click
 
 from scheduler.encryption import KEY_BYTES
+from scheduler.jobspec.local_files import FileRefused, check_path
 from scheduler.model.limits import OBJECT_BYTES_MAX
 from scheduler.model.responses.secrets import ObjectPutResponse, ObjectSummary
 from scheduler.model.secrets import CONFIG_MAP, REGISTRY_AUTH_KEY, SECRET, Kind, Values, describe
@@ -227,13 +228,27 @@ def _pairs(
         if not key and path == STDIN:
             raise UsageError("standard input needs a key", hint="write --from-file KEY=-")
         if not key and os.path.isdir(path):
-            yield from ((file.name, _read(str(file))) for file in sorted(Path(path).glob("*")) if file.is_file())
+            yield from _directory_pairs(Path(path))
         else:
             yield key or Path(path).name, _read(path)
     for path in env_files:
         for number, line in enumerate(_read(path).removeprefix(b"\xef\xbb\xbf").splitlines(), start=1):
             if line.strip() and not line.lstrip().startswith(b"#"):
                 yield _pair(line.lstrip(), f"line {number} of {path}")
+
+
+def _directory_pairs(directory: Path) -> Iterator[tuple[str, bytes]]:
+    """Read the files in a directory. The user has named the directory, but not the targets of its links."""
+    for file in filter(Path.is_file, sorted(directory.glob("*"))):
+        try:
+            checked = check_path(file, directory)
+        except FileRefused as error:
+            raise UsageError(f"{file}: {error}", hint="pass each file with its own --from-file") from None
+        if checked.is_outside:
+            output.progress(
+                output.escape_controls(f"warning: {file} is a link to {checked.path}, which is outside {directory}")
+            )
+        yield file.name, _read(str(file))
 
 
 def _pair(text: bytes, where: str) -> tuple[str, bytes]:

@@ -11,14 +11,14 @@ import hashlib
 import os
 import posixpath
 import re
-import stat
 from itertools import combinations
 from pathlib import Path
 from typing import Final
 
-from scheduler.jobspec.compose.bind_files import File, NotCopyable, read_file, read_files
+from scheduler.jobspec.compose.bind_files import File, read_file, read_files
 from scheduler.jobspec.compose.project import Project, Service, refuse, size_bytes
 from scheduler.jobspec.compose.services import COMPLETED
+from scheduler.jobspec.local_files import FileRefused, check_path
 from scheduler.jobspec.manifest import Fields, Json
 
 CHECKSUM: Final = "checksum/files"
@@ -119,14 +119,16 @@ class _Mounts:
         may_create = settings.get("create_host_path", bool, "bind" in mount.value)
         covered = self._mount_points_below(target)
         try:
-            files = read_files(source, covered)
-        except NotCopyable as error:
+            checked = check_path(source, self._project.compose.directory)
+            files = read_files(checked, self._project.compose.directory, covered)
+        except FileRefused as error:
             mount.refuse("source", str(error))
             return
         relative = os.path.relpath(source, self._project.compose.directory)
         shown = str(source) if relative.startswith("..") else f"./{relative}".removesuffix("/.")
         if files:
-            if not options.get("readOnly") or shown == str(source):
+            if not options.get("readOnly") or checked.is_outside:
+                shown = str(checked.path) if checked.is_outside else shown
                 mount.warn("source", f"{shown} is copied from this machine, and is read-only in the container")
             self._add_files([*files, *covered.values()], target)
         elif may_create or source.exists():
@@ -152,7 +154,7 @@ class _Mounts:
 
     def _add_files(self, files: list[File], target: str) -> None:
         name = _derived_name(self._job["name"], target)
-        is_secret = any(not file.mode & stat.S_IROTH for file in files)
+        is_secret = any(file.is_private for file in files)
         values = {f"f{number}": file.content for number, file in enumerate(files)}
         items = [
             {"key": key, "path": file.path or _KEY, "mode": file.mode} for key, file in zip(values, files, strict=True)
@@ -195,6 +197,8 @@ class _Mounts:
             name = self._project.claim(kind, key, key, definition, "name")
             file = self._read_object(definition)
             mode |= file.mode & 0o111
+            if file.is_private and not is_secret:
+                is_secret, name = True, _derived_name("config", key)  # a secret may have the config's name
             self._store(name, {_KEY: file.content}, is_secret=is_secret)
         items = [{"key": _KEY, "path": _KEY, "mode": mode & 0o777}]
         self._mount_files(name, items, _object_path(kind, reference.value), is_secret=is_secret, is_directory=False)
@@ -204,12 +208,15 @@ class _Mounts:
         content: str | None = definition.get("content", str, "")
         try:
             if path:
-                return read_file(self._project.compose.directory / path)
-        except NotCopyable as error:
+                checked = check_path(self._project.compose.directory / path, self._project.compose.directory)
+                if checked.warning:
+                    definition.warn("file", checked.warning)
+                return read_file(checked)
+        except FileRefused as error:
             definition.refuse("file", str(error))
         if variable and (content := self._project.compose.look_up(variable)[variable]) is None:
             definition.refuse("environment", f"the variable {variable} is not set")
-        return File("", (content or "").encode(errors="surrogateescape"), 0)
+        return File("", (content or "").encode(errors="surrogateescape"), 0, is_private=bool(variable))
 
     def _store(self, name: str, values: dict[str, bytes], *, is_secret: bool) -> None:
         self._project.add_data(name, values, is_secret=is_secret)

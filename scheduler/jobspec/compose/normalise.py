@@ -24,7 +24,9 @@ from typing import Any, Final
 import yaml
 
 from scheduler.errors import JobFileError
+from scheduler.jobspec.compose.inputs import Inputs
 from scheduler.jobspec.compose.messages import summarize
+from scheduler.jobspec.local_files import FileRefused
 from scheduler.jobspec.manifest import Json, value_at
 
 TIMEOUT_S: Final = 30
@@ -81,9 +83,30 @@ class Compose:
         """Return the project in Compose's long syntax, with its ``name`` and only the active services.
 
         Raises:
-            JobFileError: Compose is not installed, or rejects the files.
+            JobFileError: Compose is not installed, or rejects the files, or they name a file that may not be read.
         """
         files = [os.path.abspath(file) for file in self.files]
+        inputs = Inputs(self.directory, self._interpolate)
+        try:
+            inputs.check([Path(file) for file in files])
+        except FileRefused as error:
+            hint = "use regular files in the project's directory"
+            raise JobFileError(f"{self.label}: {error}", hint=hint, field="") from None
+        self.warnings += [f"{self.label}: {warning}" for warning in inputs.warnings]
+        model = self._model(files)
+        if inputs.unparsed:  # only now, because Compose explains a syntax error better
+            message = f"{inputs.unparsed[0]} is not valid YAML 1.1, so the files that it names cannot be checked"
+            raise JobFileError(message, hint="look for tabs, and for anchors that are defined twice", field="")
+        return model
+
+    def _interpolate(self, text: str, env_files: Sequence[Path]) -> str:
+        """Expand variables as Compose does. `env_files` supply those that the project itself does not set."""
+        own = [self.directory / ".env"] if env_files and (self.directory / ".env").is_file() else []
+        options = [f"--env-file={file}" for file in (*env_files, *own)]
+        probe = {"services": {"probe": {"image": "probe", "environment": {"TEXT": text}}}}
+        return str(self._config(["-"], json.dumps(probe), options)["services"]["probe"]["environment"]["TEXT"])
+
+    def _model(self, files: Sequence[str]) -> Json:
         if not _find_program()[1]:
             model = self._config(files)
             try:
@@ -129,11 +152,11 @@ class Compose:
         values = self._config(["-"], json.dumps(probe))["services"]["probe"].get("environment", {})
         return {name: values.get(name) for name in names}
 
-    def _config(self, files: Sequence[str], stdin: str = "") -> Json:
+    def _config(self, files: Sequence[str], stdin: str = "", options: Sequence[str] = ()) -> Json:
         if _find_program()[1]:
             model: Json = _unescape(yaml.safe_load(self._run(files, ["config"], stdin)))
         else:
-            model = _unescape(json.loads(self._run(files, ["config", "--format=json"], stdin)))
+            model = _unescape(json.loads(self._run(files, [*options, "config", "--format=json"], stdin)))
         return model
 
     def _run(self, files: Sequence[str], arguments: Sequence[str], stdin: str = "") -> bytes:

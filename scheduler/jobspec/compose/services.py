@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import os
 import re
+from pathlib import Path
 from typing import Final, get_args
 
 from scheduler.jobspec.compose.project import Project, Service, ignore, refuse, seconds, size_bytes
+from scheduler.jobspec.local_files import FileRefused, check_path
 from scheduler.jobspec.manifest import Build, Fields, Json
 from scheduler.jobspec.resolve import DEFAULT_CPU_MILLICORES, DEFAULT_MEMORY_BYTES
 from scheduler.jobspec.storage import DEFAULT_CAPABILITIES
@@ -59,7 +61,7 @@ def _image(project: Project, service: Service) -> Json:
         fields.refuse("platform", "not supported; use linux/amd64 or linux/arm64")
     if fields.value.get("build"):
         options = [f"--platform={platform}"] if platform else []
-        build = Build(image, (*options, *_build_arguments(fields.child("build"))))
+        build = Build(image, (*options, *_build_arguments(fields.child("build"), project.compose.directory)))
         if any(other.image == image and other != build for other in project.bundle.builds):
             fields.refuse("image", "another service builds a different image of this name; give each its own name")
         project.bundle.builds.append(build)
@@ -84,17 +86,34 @@ def _is_built(project: Project, image: str) -> bool:
     return any(image == (each.fields.value.get("image") or _default_image(project, each)) for each in builders)
 
 
-def _build_arguments(build: Fields) -> list[str]:
+def _build_arguments(build: Fields, directory: Path) -> list[str]:
     """Return the arguments of ``docker build``."""
     ignore(build, {"cache_to": _BUILD_CACHE, "cache_from": _BUILD_CACHE})
     context, dockerfile = build.get("context", str, "."), build.get("dockerfile", str, "Dockerfile")
-    arguments = [f"--file={os.path.join(context, dockerfile) if os.path.isabs(context) else dockerfile}"]
+    dockerfile = os.path.join(context, dockerfile) if os.path.isabs(context) else dockerfile
+    _check_build_path(build, "context", context, directory)
+    if os.path.isabs(dockerfile):  # otherwise it is in a remote context
+        _check_build_path(build, "dockerfile", dockerfile, directory)
+    for other in build.get("additional_contexts", dict, {}).values():
+        _check_build_path(build, "additional_contexts", str(other), directory)
+    arguments = [f"--file={dockerfile}"]
     for key, option in (("args", "build-arg"), ("labels", "label"), ("additional_contexts", "build-context")):
         values = build.get(key, dict, {})
         arguments += [f"--{option}={name}={value}" for name, value in values.items() if value is not None]
     arguments += [f"--{key}={value}" for key, value in build.take("target", "network").items()]
     arguments += [f"--{key.replace('_', '-')}" for key in ("no_cache", "pull") if build.get(key, bool, False)]
     return [*arguments, "--", context]
+
+
+def _check_build_path(build: Fields, key: str, path: str, directory: Path) -> None:
+    """Check a path that Docker will read. A URL names no local file, and Docker follows no link inside a context."""
+    if path.startswith("oci-layout://"):
+        path = path.removeprefix("oci-layout://").partition("@")[0].partition(":")[0]
+    try:
+        if warning := check_path(directory / path, directory).warning:
+            build.warn(key, warning)
+    except FileRefused as error:
+        build.refuse(key, str(error))
 
 
 def _process(fields: Fields) -> Json:

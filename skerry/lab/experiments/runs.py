@@ -22,7 +22,7 @@ from chaos.errors import RunDirectoryError, TraceUnreadable
 from chaos.mutations import LIVE_ROLES, find_mutations
 from chaos.scenario.results import JUNIT_FILE, REPORT_FILE, SCENARIO_FILE, TRACE_DIRECTORY, RunResult, write_result
 from chaos.scenario.runner import Progress
-from chaos.scenario.schema import Scenario, parse_scenario, scenario_directory, scenario_text
+from chaos.scenario.schema import Scenario, file_warnings, parse_scenario, scenario_directory, scenario_text
 from chaos.scenario.settings import as_text, check_settings
 from chaos.sim.scenarios import run_scenario
 from chaos.system.check_command import apply_check
@@ -56,6 +56,7 @@ class Experiment(Struct, frozen=True):
     text: str
     home: Path
     """The directory of the scenario's file."""
+    warnings: tuple[str, ...] = ()
 
     @property
     def needs_own_cluster(self) -> bool:
@@ -71,6 +72,7 @@ def prepare(name_or_path: str, overrides: Overrides, backend: str, *, without_fa
     """
     text = scenario_text(name_or_path)
     scenario = parse_scenario(text, name_or_path, overrides.params)
+    warnings = tuple(file_warnings(scenario, scenario_directory(name_or_path)))
     if without_faults:
         scenario = replace(scenario, at=())
     check_settings(overrides.settings, scenario.cluster.names, "--set")
@@ -88,7 +90,7 @@ def prepare(name_or_path: str, overrides: Overrides, backend: str, *, without_fa
     for mutation in find_mutations(breaks):
         if backend != "sim" and mutation.role not in LIVE_ROLES:
             raise UsageError(f"the mutation {mutation.name} needs a simulated node", hint="pass --backend sim")
-    return Experiment(scenario, text, scenario_directory(name_or_path))
+    return Experiment(scenario, text, scenario_directory(name_or_path), warnings)
 
 
 class Runner:
@@ -125,6 +127,8 @@ class Runner:
         copy = directory / SCENARIO_FILE
         if copy.exists() and copy.read_text(encoding="utf-8", errors="replace") != experiment.text:
             raise RunDirectoryError(f"{copy} would be overwritten", hint="pass another --out")
+        for warning in experiment.warnings:
+            self._say(f"warning: {warning}")
         if self._backend == "sim":
             result = run_scenario(scenario, seed=seed, out=traces, say=self._say)
         elif self._connect is not None:

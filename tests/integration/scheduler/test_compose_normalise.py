@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 from functools import cache
 from pathlib import Path
@@ -14,6 +15,7 @@ from scheduler.jobspec.compose import normalise
 from scheduler.jobspec.compose.convert import convert_compose
 from scheduler.jobspec.compose.normalise import Compose
 from scheduler.model.secrets import escape_references
+from tests.support.budget import sample
 from tests.support.dev_cluster import EXAMPLES
 
 FILES = {
@@ -125,3 +127,44 @@ def test_invalid_inactive_service_only_prevents_pruning(tmp_path: Path) -> None:
     (tmp_path / "compose.yaml").write_text("services: {web: {image: a}, b: {image: a, profiles: [x], secrets: [none]}}")
     bundle = convert_compose(Compose([tmp_path / "compose.yaml"], {}))
     assert bool(bundle.prune_refusal) != bool(bundle.inactive_jobs)
+
+
+WEB = "services: {web: {image: app, %s}}"
+REFERENCES = {
+    "config": WEB % "configs: [c]" + "\nconfigs: {c: {file: link}}",
+    "secret": WEB % "secrets: [c]" + "\nsecrets: {c: {file: link}}",
+    "bind": WEB % "volumes: ['./link:/x:ro']",
+    "dockerfile": WEB % "build: {context: ., dockerfile: link}",
+    "env_file": "x-a: &a {env_file: ['${UNSET_VARIABLE:-link}']}\n" + WEB % "<<: *a",
+    ".env": WEB % "init: true",
+    "extends": WEB % "extends: {file: sub/base.yaml, service: web}",
+    "include": "include: [sub/part.yaml]",
+}
+
+
+@pytest.mark.parametrize("field", REFERENCES)
+@pytest.mark.parametrize(
+    "program", sample(["docker-compose", "docker-compose-latest"], ["docker-compose-latest"]), indirect=True
+)
+def test_every_local_file_is_checked_after_its_links_are_resolved(tmp_path: Path, field: str) -> None:
+    if field == "include" and normalise._find_program()[1]:
+        return  # version 1 has no such field
+    project = tmp_path / "project"
+    (project / "sub").mkdir(parents=True)
+    (project / "compose.yaml").write_text(REFERENCES[field])
+    (project / "sub/base.yaml").write_text(WEB % "env_file: ../link")
+    (project / "sub/part.yaml").write_text(WEB % "env_file: [{path: $FILE}]")
+    (project / "sub/.env").write_text("FILE=../link")
+    (tmp_path / "home").mkdir(mode=0o700)
+    (tmp_path / "home/key").write_text("KEY=value")
+    os.mkfifo(project / "pipe")
+    link = project / (".env" if field == ".env" else "link")
+    for target, why in (("/proc/self/environ", "belongs to the node"), ("pipe", "not a regular file")):
+        link.symlink_to(target)
+        with pytest.raises(JobFileError, match=why):
+            convert_compose(Compose([project / "compose.yaml"], {}))
+        link.unlink()
+    link.symlink_to("../home/key")
+    bundle = convert_compose(Compose([project / "compose.yaml"], {}))
+    assert any("home/key" in warning for warning in bundle.warnings)
+    assert "ConfigMap" not in [resource.kind for resource in bundle.resources]
