@@ -77,7 +77,7 @@ class WithheldRestarts:
         return quota_of(self._assumed, job, own) if self._store.namespaces.has_quota(job.namespace) else {}
 
     def closed_to(self, job: JobRecord) -> list[int]:
-        """Return the nodes where the job would displace a holder by anti-affinity, or take its address or ports."""
+        """Return the nodes where the job would shut out a holder, or take its address or ports."""
         if not self._assumed:
             return []
         rules, count = self._store.restart_holds, len(job.pending) if job.spec.gang else 1

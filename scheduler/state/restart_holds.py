@@ -14,7 +14,7 @@ fit.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from typing import Final
 
 from msgspec import Struct
@@ -165,9 +165,12 @@ class RestartHolds(Struct, frozen=True):
             return True
         return self.dynamic_ports.has_room(slot, job.namespace, job.free_ports_needed + ports)
 
-    def repelled(self, job: JobRecord, holds: Iterable[RestartHold]) -> list[int]:
-        """Return the nodes on which the job would keep a tied holder from its node, by anti-affinity."""
+    def repelled(self, job: JobRecord, holds: Collection[RestartHold]) -> list[int]:
+        """Return the nodes on which the job would shut out a tied holder, by anti-affinity or as a writer."""
         slots: list[int] = []
+        for volume, writes in claims_of(job.spec.workload, 0).items():
+            others = (hold for hold in holds if writes and hold.job is not job)
+            slots += [hold.slot for hold in others if claims_of(hold.job.spec.workload, hold.ordinal).get(volume)]
         for hold in holds if self.jobs.with_workload_rules else ():
             for owner, other in ((job, hold.job), (hold.job, job)) if hold.is_tied else ():
                 for term in owner.spec.rules.pod_affinity.required_anti:

@@ -28,6 +28,7 @@ from skerry.cli.common import (
     target_options,
     watch_option,
 )
+from skerry.cli.output import escape_controls, progress
 from skerry.client.client import Client
 from skerry.client.resources.config_maps import ConfigMaps
 from skerry.client.resources.secrets import Secrets
@@ -245,9 +246,7 @@ def _directory_pairs(directory: Path) -> Iterator[tuple[str, bytes]]:
         except FileRefused as error:
             raise UsageError(f"{file}: {error}", hint="pass each file with its own --from-file") from None
         if checked.is_outside:
-            output.progress(
-                output.escape_controls(f"warning: {file} is a link to {checked.path}, which is outside {directory}")
-            )
+            progress(escape_controls(f"warning: {file} is a link to {checked.path}, which is outside {directory}"))
         yield file.name, _read(str(file))
 
 

@@ -98,3 +98,17 @@ def test_drain_names_a_tied_allocation_which_then_waits_for_its_missing_volume(n
     nodes.json("volume", "adopt", "stray")
     until(lambda: states() == [("store", "ready"), ("stray", "ready")])
     nodes.json("stop", "store")
+
+
+def test_waiting_job_does_not_take_the_place_of_an_updated_database(nodes: Cluster, tmp_path: Path) -> None:
+    def run(name: str, *options: str, **fields: Any) -> None:
+        job = {"name": name, "command": ["/bin/sleep", "600"], "resources": {"requests": {"cpu": "600m"}}}
+        (tmp_path / "job.json").write_text(json.dumps(job | {"minReadySeconds": 0} | fields))
+        nodes.json("run", str(tmp_path / "job.json"), *options)
+
+    volume = {"volumes": [{"name": "v", "local": {"name": "kept"}}], "volumeMounts": [{"name": "v", "mountPath": "/v"}]}
+    run("kept", "--wait", **volume)
+    run("rival", replicas=20)
+    run("kept", "--wait", env={"RELEASE": "2"}, **volume)
+    nodes.json("stop", "rival")
+    nodes.json("stop", "kept")

@@ -35,6 +35,7 @@ class _Holds:
         self._verdict = verdict
         self._allocatable = Allocatable()
         self._jobs: dict[str, Event] = {}
+        self._registered: dict[str, Event] = {}
         self._used: dict[str, Counter[str]] = {}
         self._limited: set[str] = set()
         """The namespaces that may have a quota."""
@@ -53,12 +54,22 @@ class _Holds:
             self._limited.add(event.text("namespace"))
         if event.k in _OF_JOB:
             self._forget(lambda hold: hold.text("job") == event.text("job"))
-        elif event.k in _OF_CLUSTER:
-            self._forget(lambda hold: event.k != "node" or hold.text("node") == event.text("node"))
+        elif event.k == "node" and not self._is_plain_reboot(event):
+            self._forget(lambda hold: hold.text("node") == event.text("node"))
+        elif event.k in ("pool", "namespace", "volume"):
+            self._held.clear()
         elif event.get("do") == "release":
             self._release(event)
         elif event.get("do") == "bind":
             self._bind(event)
+
+    def _is_plain_reboot(self, event: Event) -> bool:
+        """Record a node's event, and return whether it is a registration that offers the same as the last one."""
+        if event.get("do") != "register":
+            return False
+        before = self._registered.get(event.text("node"), event)
+        self._registered[event.text("node")] = event
+        return all(event.get(field) == before.get(field) for field in ("capacity", "pool", "installation"))
 
     def _forget(self, select: Callable[[Event], bool]) -> None:
         self._held = {allocation: hold for allocation, hold in self._held.items() if not select(hold)}

@@ -340,7 +340,7 @@ def check_restart_holds(
     holds = restarts.on(slot)
     is_holder = any(hold.job is job and hold.ordinal == ordinal for hold in holds)
     if not is_holder and not restarts.leaves_network(job, slot, respected_by(job, ordinal, holds), others + 1):
-        return "no-free-address", "the node's remaining addresses or dynamic host ports are held for a restart"
+        return "held-for-restart", "the node's remaining addresses or dynamic host ports are held for a restart"
     return None
 
 

@@ -22,6 +22,7 @@ from chaos.fuzz.knobs import KNOBS, draw_knobs, override_knobs
 from chaos.fuzz.mutation_score import Detection, MutationScore, markdown, run_until_caught
 from chaos.fuzz.plan import Plan, draw_applications, draw_plan
 from chaos.fuzz.run import runner
+from chaos.fuzz.workloads.generator import Call
 from chaos.fuzz.workloads.job_fields import CONFIG_VARIABLE
 from chaos.mutations import MUTATIONS
 from chaos.scenario.schema import parse_scenario
@@ -181,6 +182,28 @@ def test_forgotten_lease_bound_is_caught_when_a_node_is_cut_off_as_the_leader_di
     for breaks, expected in (((), set()), (("lease-bound-forgotten",), {"no-early-node-loss"})):
         with runner(breaks) as run:
             assert {each.checker for each in run(replace(plan, faults=faults), False).failures} == expected
+
+
+@pytest.mark.soak
+def test_waiting_job_that_takes_the_place_of_a_rebooted_database_is_caught() -> None:
+    plan = draw_plan(5, "direct", available=False)
+    job = {
+        "kind": "service",
+        "command": ["/bin/sim-run", "forever", "0"],
+        "resources": {"requests": {"cpu": "500m"}},
+        "nodeSelector": {"skerry/node": "a1"},
+        "tolerations": [{"operator": "Exists"}],
+        "pool": "all",
+    }
+    volume = {"volumes": [{"name": "v", "local": {"name": "db"}}], "volumeMounts": [{"name": "v", "mountPath": "/v"}]}
+    load = (
+        Call(3_000, "submit", "db", "db.1", "n1", job=job | volume | {"name": "db"}),
+        Call(5_000, "submit", "web", "web.1", "n1", job=job | {"name": "web", "replicas": 20}),
+    )
+    plan = replace(plan, load=load, faults=(Fault("power-agent", 8_000, 1_000, ("a1",)),))
+    for breaks, expected in (((), set()), (("restart-holds-ignored",), {"place-kept"})):
+        with runner(breaks) as run:
+            assert {failure.checker for failure in run(plan, False).failures} == expected
 
 
 def test_recreated_volume_is_caught_when_its_node_is_wiped() -> None:

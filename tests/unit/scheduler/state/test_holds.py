@@ -17,7 +17,7 @@ from scheduler.planner.planner import Planner
 from scheduler.state.holds import BookedNode, Hold, HoldKind, Reservation
 from scheduler.state.tables.jobs import JobRecord
 from tests.support.budget import sample, seeds
-from tests.support.scheduler_world import GIB, MIB, World, job
+from tests.support.scheduler_world import BAD, GIB, MIB, World, job
 
 MINUTE_MS = 60_000
 NODES = ("a1", "a2")
@@ -70,6 +70,9 @@ def hold(world: World, holder: JobRecord, kind: HoldKind, node: str, start_ms: i
         generation = store.nodes.entries[slot].generation
         reserved = Hold(kind, slot, 0, holder.version, generation, start_ms=start_ms)
         store.holds.reserve(Reservation(holder, (reserved,)))
+    elif kind is HoldKind.RESTART:
+        if world.plan(world.at(holder.allocation(0), node)).placed:
+            world.ends(holder.allocation(0), BAD)
     else:
         store.holds.nominate(holder, 0, slot, kind)
     world.plan()  # planners read nominations once per log index

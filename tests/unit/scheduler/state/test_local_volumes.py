@@ -49,7 +49,7 @@ def test_planner_rests_while_one_allocation_cannot_fit_and_another_backs_off(lon
     world.submit(user("db", each=True, replicas=2, ports=[{"hostPort": 80}]))
     assert world.plan(world.at("default/db.0", "a1"), world.at("default/db.1", "a2")).placed
     world.submit(job("filler", priority=-1))  # makes preemption worth a try
-    world.submit(job("rival", ports=(80,)))
+    world.submit(job("rival", ports=(80,), priority=1))
     assert world.plan(world.at("default/filler.0", "a3")).placed
     world.ends("default/db.0", BAD)
     assert world.plan(world.at("default/rival.0", "a1")).placed

@@ -184,6 +184,12 @@ def test_waiting_replica_does_not_displace_the_holder_by_anti_affinity() -> None
     assert world.settle() + world.settle(60_000) == ["db.0"]
 
 
+def test_waiting_writer_does_not_take_the_holders_volume() -> None:
+    world = Cluster(user("db"), user("other"))
+    world.ends(DB, BAD)
+    assert world.settle() + world.settle(60_000) == ["db.0"]
+
+
 def test_higher_priority_takes_the_capacity_last_and_the_holder_is_next() -> None:
     world = contested()
     world.register("a2", cpu=500)
