@@ -36,7 +36,7 @@ from skerry.cli.common import (
     tls_options,
     verbose_option,
 )
-from skerry.cli.output import print_json, print_table, progress
+from skerry.cli.output import escape_controls, print_json, print_table, progress
 from skerry.cli.testing.proxy import proxy
 from skerry.client.discovery import DEV_DIRECTORY, read_cluster_info, token_from_environment
 from skerry.errors import FAILED, OK, UNKNOWN, NoProcessControl, UsageError
@@ -208,6 +208,8 @@ class ExperimentOptions(msgspec.Struct, frozen=True):
 
     def runner(self, experiment: Experiment, say: Callable[[str], None]) -> Runner:
         """Choose the cluster for an experiment. Raise UsageError if the one that the user named cannot run it."""
+        for warning in experiment.warnings:
+            progress(f"warning: {escape_controls(warning)}")
         if self.images and self.backend == "sim":
             raise UsageError("the simulator does not run images", hint="pass --backend proxy, or leave --image out")
         if "-" in self.images:

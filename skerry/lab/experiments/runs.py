@@ -127,8 +127,6 @@ class Runner:
         copy = directory / SCENARIO_FILE
         if copy.exists() and copy.read_text(encoding="utf-8", errors="replace") != experiment.text:
             raise RunDirectoryError(f"{copy} would be overwritten", hint="pass another --out")
-        for warning in experiment.warnings:
-            self._say(f"warning: {warning}")
         if self._backend == "sim":
             result = run_scenario(scenario, seed=seed, out=traces, say=self._say)
         elif self._connect is not None:

@@ -239,6 +239,7 @@ def test_blocked_job_is_not_retried_per_placement_when_other_jobs_have_affinity(
     world.submit(job("small"))
     assert (placed(), placed()) == (["default/small.0"], [])
     assert planner.unschedulable["default/large"] is tried
+    world.stop("web")
     world.ends("default/web.0", BAD)
     assert placed() == ["default/large.0"]
 
