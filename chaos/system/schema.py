@@ -114,7 +114,8 @@ def _read(file: Path, bytes_max: int) -> bytes:
     try:
         data = check_path(file, file.parent).read(bytes_max)
     except FileRefused as error:
-        raise ScenarioInvalid(str(error), hint="paths are relative to the scenario file") from None
+        message = str(error).replace(str(file), file.name)
+        raise ScenarioInvalid(message, hint="paths are relative to the scenario file") from None
     if len(data) > bytes_max:
         raise ScenarioInvalid(f"{file.name} is larger than {bytes_max} bytes")
     return data

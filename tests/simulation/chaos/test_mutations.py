@@ -194,6 +194,10 @@ def test_waiting_job_that_takes_the_place_of_a_rebooted_database_is_caught() -> 
         "nodeSelector": {"skerry/node": "a1"},
         "tolerations": [{"operator": "Exists"}],
         "pool": "all",
+        "replicas": 1,
+        "priority": 0,
+        "on_disconnect": "keep",
+        "terminationGracePeriodSeconds": 0,
     }
     volume = {"volumes": [{"name": "v", "local": {"name": "db"}}], "volumeMounts": [{"name": "v", "mountPath": "/v"}]}
     load = (
@@ -203,7 +207,8 @@ def test_waiting_job_that_takes_the_place_of_a_rebooted_database_is_caught() -> 
     plan = replace(plan, load=load, faults=(Fault("power-agent", 8_000, 1_000, ("a1",)),))
     for breaks, expected in (((), set()), (("restart-holds-ignored",), {"place-kept"})):
         with runner(breaks) as run:
-            assert {failure.checker for failure in run(plan, False).failures} == expected
+            failures = run(plan, False).failures
+        assert {failure.checker for failure in failures} == expected, failures
 
 
 def test_recreated_volume_is_caught_when_its_node_is_wiped() -> None:
