@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 
 from chaos.checkers.base import Finding, Verdict
 from chaos.checkers.scheduler.placement import applied_from_start
@@ -54,8 +54,9 @@ class _Holds:
             self._limited.add(event.text("namespace"))
         if event.k in _OF_JOB:
             self._forget(lambda hold: hold.text("job") == event.text("job"))
-        elif event.k == "node" and not self._is_plain_reboot(event):
-            self._forget(lambda hold: hold.text("node") == event.text("node"))
+        elif event.k == "node":
+            if not self._is_plain_reboot(event):
+                self._forget(lambda hold: hold.text("node") == event.text("node"))
         elif event.k in ("pool", "namespace", "volume"):
             self._held.clear()
         elif event.get("do") == "release":
@@ -76,7 +77,7 @@ class _Holds:
 
     def _release(self, event: Event) -> None:
         allocation, job = event.text("allocation"), self._jobs.get(event.text("job"))
-        self._used.setdefault(event.text("node"), Counter()).subtract(event.mapping("requests"))
+        self._used.setdefault(event.text("node"), Counter()).subtract(_amounts(event.mapping("requests")))
         self._ended_on[allocation] = event.text("node")
         if not event.has("held"):  # a success may close a work queue
             self._forget(lambda hold: hold.text("job") == event.text("job"))
@@ -87,11 +88,11 @@ class _Holds:
     def _bind(self, event: Event) -> None:
         allocation, node = event.text("allocation"), event.text("node")
         used = self._used.setdefault(node, Counter())
-        used.update(event.mapping("requests"))
+        used.update(_amounts(event.mapping("requests")))
         self._volumes[allocation] = set(event.mapping("volumes"))
         self._forget(lambda hold: self._may_displace(event, hold))
         for holder, hold in self._held.items():
-            for resource, amount in hold.mapping("held").items() if hold.text("node") == node else ():
+            for resource, amount in _amounts(hold.mapping("held")).items() if hold.text("node") == node else ():
                 if used[resource] + amount > self._allocatable.of(node).get(resource, 0):
                     self._verdict.violated(f"{allocation} took the {resource} held for {holder} on {node}", hold, event)
 
@@ -110,3 +111,7 @@ class _Holds:
             return True
         node = bind.text("node")
         return node == hold.text("node") and (outranks or self._ended_on.get(allocation) == node)
+
+
+def _amounts(fields: Mapping[str, object]) -> dict[str, int]:
+    return {resource: amount for resource, amount in fields.items() if isinstance(amount, int)}
