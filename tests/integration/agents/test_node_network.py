@@ -245,6 +245,17 @@ async def test_ports_are_open_only_at_the_address_of_the_node(world: World) -> N
     assert outside.connect(second_address, 22) == "open", "a job cannot have bound it"
 
 
+async def test_node_behind_nat_publishes_where_its_packets_arrive(world: World) -> None:
+    node = world.nodes[0]
+    await node.stop_agent()
+    await node.start_agent(address="203.0.113.7")
+    node.network.set_private_address(HERE)
+    await world.publish()
+    web = await node.run("n/web.0", (PortMapping("", "TCP", 80, 8080),))
+    web.socket(port=80)
+    assert world.outside.connect(HERE, 8080) == "open"
+
+
 async def test_node_on_loopback_opens_nothing_to_a_neighbour(world: World) -> None:
     for node in world.nodes:
         await node.stop_agent()
