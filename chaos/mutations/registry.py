@@ -322,6 +322,12 @@ ALL = (
         _REPLICA, "scheduler.state.apply.status_reports", "is_news", state.accept_any_status, "status-in-order",
     ),
     Mutation(
+        "rules-fall-back",
+        "a disconnected replica may be an old one, but must not bring back old rules after an upgrade",
+        _REPLICA, "scheduler.replication.versions", "VersionGate._floor", state.forget_log_version,
+        "internal-assertions",
+    ),
+    Mutation(
         "modulo-sharding",
         "with consistent hashing, adding or removing an owner moves only that owner's keys",
         _REPLICA, "cluster.sharding", "Ring.owner", state.owner_by_remainder, "minimal-shard-movement",

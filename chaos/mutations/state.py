@@ -20,6 +20,7 @@ from scheduler.model.network import ClusterNetwork
 from scheduler.model.rollout import Fleet, Step, _surge, next_step
 from scheduler.model.types import UpdatePolicy
 from scheduler.model.volumes import AssignedVolume, VolumeState
+from scheduler.replication.versions import VersionGate
 from scheduler.state.apply.labels_taints import _eviction_deadlines
 from scheduler.state.apply.plan_apply import check_job
 from scheduler.state.apply.preemption import Rejection
@@ -263,3 +264,8 @@ def previous_revision(store: StateStore, job: JobRecord) -> Revision | None:
 def nothing_is_foreign(store: StateStore, member: Member) -> bool:
     """`foreign-object-taken-over`: let an application treat an existing object without an owner as a new one."""
     return False
+
+
+def forget_log_version(self: VersionGate) -> int | None:
+    """`rules-fall-back`: choose each entry's rules only from the replicas that are connected now."""
+    return 0

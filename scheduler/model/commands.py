@@ -7,6 +7,7 @@ Apply replaces one that is far from the leader's time.
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Annotated
 
 import msgspec
@@ -67,6 +68,8 @@ RULES = 6
 
 The leader stamps it on every entry once all replicas support it. Entries with a lower version keep the old behaviour.
 """
+VERSION_0_1 = 5
+"""The command version of the first release, which every replica supports."""
 VERSION_0_2 = 6
 """The command version of everything that release 0.2.0 added or changed."""
 OVERLAP_VERSION = 5
@@ -1061,25 +1064,43 @@ def encode(command: Command, rules: int = 1, stamp_us: int = 0) -> bytes:
 
 def version_of(command: Command) -> int:
     """Return the lowest version that supports a command. Only commands that use a newer feature need more than 1."""
-    if isinstance(command, ChangeMember):
-        inner_version = 1 if isinstance(command.command, KeepObject) else version_of(command.command)
-        return max(APPLICATIONS_VERSION, inner_version)
-    inner = command.command if isinstance(command, Once) else command
-    if isinstance(inner, PutObject) and inner.immutable:
-        return IMMUTABLE_VERSION
-    if isinstance(inner, SubmitJobs):
-        return max((version_of(SubmitJob(job, "", -1, 0)) for job, _ in inner.jobs), default=1)
-    if isinstance(inner, SubmitJob):
-        if inner.job.cron.overlap == "Allow" or inner.job.cron.suspend or inner.job.workload.naming:
-            return OVERLAP_VERSION
-        if inner.job.update.on_delete or inner.job.keep_replicas:
-            return ON_DELETE_VERSION
-        if inner.plan is not None:
-            return max(SUBMIT_PLAN_VERSION, version_of(SubmitJob(inner.job, "", -1, 0)))
-        return max((TASK_FIELD_VERSIONS[name] for name in task_fields(inner.job.workload.task)), default=1)
-    if isinstance(inner, PutRoute) and inner.spec.ingress:
-        return INGRESS_VERSION
-    return 1
+    return max(_feature_versions(command), default=1)
+
+
+def _feature_versions(command: Struct) -> Iterator[int]:
+    """Yield the version of every newer feature that a command uses, including those of the commands inside it."""
+    match command:
+        case Once():
+            yield from _feature_versions(command.command)
+        case ChangeMember():
+            yield APPLICATIONS_VERSION
+            yield from _feature_versions(command.command)
+        case SubmitJob():
+            yield from _job_versions(command.job)
+            if command.plan is not None:
+                yield SUBMIT_PLAN_VERSION
+        case SubmitJobs():
+            for job, _ in command.jobs:
+                yield from _job_versions(job)
+        case MergeProvisional():
+            for part in command.jobs:
+                for edit in part.edits:
+                    yield from _job_versions(edit.spec)
+        case PutObject():
+            if command.immutable:
+                yield IMMUTABLE_VERSION
+        case PutRoute():
+            if command.spec.ingress:
+                yield INGRESS_VERSION
+
+
+def _job_versions(job: ResolvedJob) -> Iterator[int]:
+    if job.cron.overlap == "Allow" or job.cron.suspend or job.workload.naming:
+        yield OVERLAP_VERSION
+    if job.update.on_delete or job.keep_replicas:
+        yield ON_DELETE_VERSION
+    for name in task_fields(job.workload.task):
+        yield TASK_FIELD_VERSIONS[name]
 
 
 def decode(data: bytes) -> Command:
@@ -1097,14 +1118,14 @@ def decode_envelope(data: bytes) -> Envelope:
     try:
         envelope = _decoder.decode(data)
     except DECODE_ERRORS:
-        _check_version(_version_in(data))
+        _check_version(version_in(data))
         raise
     _check_version(envelope.version)
     return envelope
 
 
-def _version_in(data: bytes) -> int:
-    """Return the version of an undecodable command, or 0 if the data is not a command."""
+def version_in(data: bytes) -> int:
+    """Return the version of a command without decoding it, or 0 if the data is not a command."""
     try:
         return _version_decoder.decode(data).version
     except DECODE_ERRORS:

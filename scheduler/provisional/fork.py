@@ -97,6 +97,7 @@ def drop_outdated(state: ClusterState, unapplied: Sequence[messages.Entry]) -> N
         if entry.kind == messages.COMMAND:
             ahead.apply(entry.index, entry.term, entry.data)
     store.identities, store.objects = ahead.store.identities, ahead.store.objects
+    store.log_version = ahead.store.log_version
     for job in [store.jobs.by_number[number] for number in store.jobs.available]:
         later = ahead.store.jobs.get(job.id)
         if later is None or later.stopped or later.spec != job.spec or job.spec.workload.kind == "batch":
@@ -182,7 +183,8 @@ class Fork:
         if isinstance(command, commands.RegisterNode):
             # Only the quorum assigns subnets. It may have given the next one to another node since the base.
             command = replace(command, network=None)
-        return self.state.apply(entry.index, self.state.term, commands.encode(command, commands.RULES))
+        # The rules are those of the base, so that a journal replays to the same state after an upgrade.
+        return self.state.apply(entry.index, self.state.term, commands.encode(command, self.state.store.log_version))
 
     def _apply_edit(self, entry: Entry, command: SubmitJob | ScaleJob | StopJob) -> tuple[Result, list[Change]]:
         action: Action

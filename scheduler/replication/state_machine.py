@@ -128,12 +128,19 @@ class RaftStateMachine:
             if self._is_tracing:
                 for kind, fields in (*result.changes, *result.traced):
                     self._observer.emit(kind, **fields)
+                self._check_version(entry.index)
             if step_ms := self.state.step_ms:
                 text = f"the time in the log steps by {step_ms / 1000:+,.0f} s"
                 self._log.warning(text, index=entry.index, hint="a clock was set, or there was no leader meanwhile")
                 self._observer.emit("note", text=text, step_ms=step_ms, step_index=entry.index)
             self.event_broker.add(entry.index, result.changes, self.state.command_time_ms)
         return result
+
+    def _check_version(self, index: int) -> None:
+        store = self.state.store
+        if 0 < store.command_version < store.log_version:
+            why = f"entry {index} has the rules of version {store.command_version}, after those of {store.log_version}"
+            self._observer.emit("inv", name="rules-never-fall", ok=False, index=index, why=why)
 
     def _apply_command(self, entry: Entry) -> Result:
         try:

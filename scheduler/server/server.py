@@ -81,7 +81,7 @@ from scheduler.replication.proposals import Proposals
 from scheduler.replication.rpc import Replicas
 from scheduler.replication.state_machine import RaftStateMachine
 from scheduler.replication.timestamps import CommitClock, last_stamp_us
-from scheduler.replication.versions import VersionGate
+from scheduler.replication.versions import VersionGate, log_version
 from scheduler.server.identity import CertificateIssuer, LinkGuard, load_credentials
 from scheduler.server.metrics import add_metrics
 from scheduler.sessions import relay
@@ -273,7 +273,12 @@ class Replica:
             threads=host.threads,
             off_cpu_ns=host.off_cpu_ns,
             admit=VersionGate(
-                settings.id, self.links.command_versions, check=self._check_command, stamp=self.commit_clock.stamp
+                settings.id,
+                self._member_versions,
+                reached=self._log_version,
+                term=lambda: self.driver.core.term,
+                check=self._check_command,
+                stamp=self.commit_clock.stamp,
             ).admit,
         )
         self.replicas = Replicas(
@@ -757,6 +762,15 @@ class Replica:
         """Return the newest command version that all replicas support, or 0 while one is disconnected."""
         versions = self.links.command_versions()
         return min([VERSION, *(versions.get(peer, 0) for peer in self._peer_ids())])
+
+    def _member_versions(self) -> dict[str, int | None]:
+        """Return the command version of each other replica, or None for a member that is disconnected."""
+        members = [member for member in self._joined_replicas() if member != self.node]
+        return {**dict.fromkeys(members), **self.links.command_versions()}
+
+    def _log_version(self) -> int | None:
+        core = self.driver.core
+        return log_version(core.log, self.state) if core.role is Role.LEADER else None  # Raft rejects the proposal
 
     def _check_command(self, command: Command) -> None:
         if isinstance(command, RegisterNode):

@@ -110,6 +110,8 @@ class ClusterState(ABC):
             )
         else:
             self.store.command_version = envelope.version
+            if envelope.version > commands.VERSION_0_1:
+                self.store.log_version = max(self.store.log_version, envelope.version)
             self.step_ms = clock_steps.follow(self.store, envelope.stamp_us)
             self.store.jobs.history.advance(envelope.stamp_us)
             if (command := clock_steps.with_leader_time(envelope.command, envelope.stamp_us)) is not envelope.command:

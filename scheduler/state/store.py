@@ -39,7 +39,7 @@ from scheduler.state.evaluations import due_ms, next_attempt, split_due
 from scheduler.state.holds import HoldKind, Holds
 from scheduler.state.hooks import FeatureState
 from scheduler.state.moves import MoveQueue
-from scheduler.state.pages import Int64s, Section
+from scheduler.state.pages import Int64s, Section, Value
 from scheduler.state.restart_holds import RestartHolds
 from scheduler.state.results import Change
 from scheduler.state.tables.allocations import (
@@ -84,6 +84,9 @@ class Table(Protocol):
         """Return its sections by name."""
 
 
+VERSION_SECTION: Final = "log/version"
+
+
 def _holdings(spec: ResolvedJob) -> tuple[object, ...]:
     """Return what `StateStore.place` takes from a specification."""
     workload, task = spec.workload, spec.workload.task
@@ -122,6 +125,8 @@ class StateStore:
         self.shards = ShardTable()
         self.command_version = 0
         """The version of the command being applied. A change of behaviour must branch on it."""
+        self.log_version = 0
+        """The highest version of any applied command, or 0 while release 0.1.0 could have applied them all."""
         self.command_time_ms = 0
         """The Unix time of the command being applied, or 0 if it has none."""
         self.clients = SessionTable()
@@ -704,6 +709,7 @@ class StateStore:
             *self.features,
         )
         sections = {name: section for table in tables for name, section in table.sections().items()}
+        sections[VERSION_SECTION] = Value(int, lambda: self.log_version, partial(setattr, self, "log_version"))
         # Sorted, so that the digest does not depend on which table or feature owns a section.
         return dict(sorted(sections.items()))
 

@@ -17,8 +17,9 @@ from chaos.sim.injector import Membership
 from chaos.sim.net.links import CUT, Impairment
 from chaos.sim.profile import Profile, Transport, draw_profile
 from chaos.sim.world import ProcessHost, World
+from cluster.transport.transport import PeerTransport
 from scheduler.errors import NotUpgraded
-from scheduler.model.commands import VERSION
+from scheduler.model.commands import RULES, VERSION, VERSION_0_1
 from tests.support.sim.cluster import quiet
 
 NAMES = ("n1", "n2", "n3")
@@ -153,6 +154,34 @@ def test_leader_rejects_commands_from_a_newer_version() -> None:
             await replicas[leader].driver.propose(newer, timeout_s=1.0)
         assert await bed.submit("after", leader)
         await bed.alike()
+
+    run(3, story)
+
+
+def test_rules_rise_only_when_every_member_is_seen_upgraded(monkeypatch: pytest.MonkeyPatch) -> None:
+    old = {"n1": VERSION_0_1, "n2": VERSION_0_1, "n3": VERSION_0_1}
+    announced = PeerTransport.command_versions
+    monkeypatch.setattr(
+        PeerTransport, "command_versions", lambda links: {peer: old.get(peer, VERSION) for peer in announced(links)}
+    )
+
+    async def rules(bed: Bed, job: str, among: tuple[str, ...] = NAMES) -> int:
+        await asyncio.sleep(5)
+        leader = await bed.leader(among)
+        assert await bed.submit(job, leader)
+        return bed.cluster.views([leader])[0].state.store.command_version
+
+    async def story(bed: Bed) -> None:
+        assert await rules(bed, "old") == VERSION_0_1
+        del old["n1"], old["n2"]
+        bed.cluster.crash("n3")
+        assert await rules(bed, "old-is-down", ("n1", "n2")) == VERSION_0_1
+        old.clear()
+        bed.cluster.boot("n3")
+        assert await rules(bed, "upgraded") == RULES
+        leader = await bed.leader()
+        bed.cluster.crash(leader)
+        assert await rules(bed, "new-leader", tuple(name for name in NAMES if name != leader)) == RULES
 
     run(3, story)
 

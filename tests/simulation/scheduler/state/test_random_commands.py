@@ -346,7 +346,7 @@ class RandomCommands(RuleBasedStateMachine):
     def wait(self, by_ms: int) -> None:
         self.now_ms += by_ms
 
-    @rule(data=st.binary(max_size=30).filter(lambda data: commands._version_in(data) <= commands.VERSION))
+    @rule(data=st.binary(max_size=30).filter(lambda data: commands.version_in(data) <= commands.VERSION))
     def garbage(self, data: bytes) -> None:
         """Random bytes that look like a newer version's command are left out, because those stop a replica."""
         index = self.state.index + 1

@@ -4,11 +4,16 @@ from __future__ import annotations
 
 import pytest
 
+from raft.core.log import Log
+from raft.errors import Overloaded
+from raft.messages import COMMAND, Entry
 from scheduler.errors import BadCommand, NotUpgraded
 from scheduler.fsm import FSM
 from scheduler.model import commands
 from scheduler.model.commands import SetNodeState, decode_envelope, encode
-from scheduler.replication.versions import VersionGate
+from scheduler.model.provisional import Edit, JobMerge
+from scheduler.replication.versions import VersionGate, log_version
+from tests.support.scheduler_world import job
 
 VERSION = 7
 """A future version, which these tests pretend to run."""
@@ -21,7 +26,7 @@ def future_version(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(commands, "VERSION", VERSION)
 
 
-def agreement(rules: int = 1, **others: int) -> VersionGate:
+def agreement(rules: int = 1, **others: int | None) -> VersionGate:
     return VersionGate("n1", lambda: others, rules=rules)
 
 
@@ -52,7 +57,56 @@ def test_new_rules_hold_for_all_replicas_from_the_same_entry_on() -> None:
     new = VERSION
     assert agreement(new, n2=new, n3=new - 1).admit(CORDON)[1] == new - 1
     assert agreement(new, n2=new, n3=new).admit(CORDON) == NEWER
-    assert agreement(new, n2=new).admit(CORDON) == NEWER, "a disconnected replica does not count"
+
+
+def test_disconnected_member_may_be_old() -> None:
+    gate = agreement(VERSION, n2=VERSION, n3=None)
+    assert gate.admit(CORDON)[1] == commands.VERSION_0_1
+    with pytest.raises(NotUpgraded, match="cannot reach n3"):
+        gate.admit(NEWER)
+
+
+@pytest.mark.parametrize("later", [None, VERSION - 1])
+def test_rules_do_not_fall_while_the_first_new_entry_is_queued(later: int | None) -> None:
+    others: dict[str, int | None] = {"n2": VERSION}
+    gate = VersionGate("n1", lambda: others, rules=VERSION)
+    assert gate.admit(CORDON) == NEWER
+    others["n2"] = later
+    assert gate.admit(CORDON) == gate.admit(NEWER) == NEWER
+
+
+def gate_of(log: Log, state: FSM) -> VersionGate:
+    return VersionGate("n1", lambda: {"n2": None}, reached=lambda: log_version(log, state), rules=VERSION)
+
+
+def test_new_cluster_has_the_new_rules_although_a_member_is_down() -> None:
+    assert gate_of(Log(), FSM()).admit(CORDON) == NEWER
+
+
+@pytest.mark.parametrize(("last", "expected"), [(CORDON, commands.VERSION_0_1), (NEWER, VERSION)])
+def test_new_leader_takes_the_rules_from_unapplied_entries_or_its_snapshot(last: bytes, expected: int) -> None:
+    log, applied, restored = Log([Entry(1, 1, COMMAND, last)]), FSM(), FSM()
+    assert gate_of(log, FSM()).admit(CORDON)[1] == expected
+    log.compact(1)
+    with pytest.raises(Overloaded):
+        gate_of(log, restored).admit(CORDON)
+    applied.apply(1, 1, last)
+    restored.restore(1, 1, applied.freeze().chunks())
+    assert gate_of(log, restored).admit(CORDON)[1] == expected
+
+
+def test_command_needs_the_highest_version_of_its_features(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(commands.TASK_FIELD_VERSIONS, "env", VERSION)
+    spec = job(env={"A": "b"}, keep_replicas=True)
+    submit = commands.SubmitJob(spec, "r", -1, 0)
+    merged = JobMerge("default/web", False, edits=(Edit(1, 1, 1, "submit", spec, "r", b"", ()),))
+    for command in (
+        submit,
+        commands.Once("session", 1, submit),
+        commands.SubmitJobs(((job("plain"), -1), (spec, -1)), "r", 0),
+        commands.MergeProvisional("n1/s", 1, 1, (merged,), True, 0),
+    ):
+        assert commands.version_of(command) == VERSION
 
 
 def test_apply_knows_by_which_rules_an_entry_was_written() -> None:
