@@ -43,6 +43,7 @@ from cluster.net.connector import tcp_connector
 from cluster.runtime.clock import SystemClock
 from cluster.runtime.rng import SystemRng
 from cluster.telemetry.trace import file_tracer, new_incarnation
+from skerry.base.encoding import without_defaults
 from skerry.base.errors import SkerryError
 
 FOLLOW_INTERVAL_S = 0.05
@@ -136,7 +137,7 @@ class HttpGateway:
 
     async def write(self, replica: str, method: str, path: str, body: Any, timeout_s: float) -> ApiResponse:
         """Send an API request with any method."""
-        body = msgspec.to_builtins(body)
+        body = without_defaults(body)
         return await self._api.request(replica, path, body=body, timeout_s=timeout_s, method=method)
 
 

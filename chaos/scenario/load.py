@@ -13,14 +13,14 @@ import time
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from typing import Any
 
-import msgspec
-
 from chaos.backends.protocols import Api, Emitter, NoResponse, NotSent
 from chaos.history.recorder import Recorder
 from chaos.scenario.clients import LockClient
 from chaos.scenario.schema import Load, parse_seconds
 from chaos.trace.writes import LOAD_STARTED, LOAD_STOPPED
 from scheduler.model.provisional import is_provisional
+from scheduler.model.task import GRACE_DEFAULT_S
+from skerry.base.encoding import without_defaults
 
 RESOLVE_TIMEOUT_S = 10.0
 """Time allowed for resolving unknown outcomes after the last heal."""
@@ -76,7 +76,7 @@ class LoadGenerator:
     @property
     def grace_s(self) -> float:
         """The longest time that an allocation may take to stop."""
-        return float(max(job["terminationGracePeriodSeconds"] for job in self._jobs.values()))
+        return float(max(job.get("terminationGracePeriodSeconds", GRACE_DEFAULT_S) for job in self._jobs.values()))
 
     async def run(self, stop: asyncio.Event, sides: Mapping[str, Sequence[str]] | None = None) -> None:
         """Send requests until `stop` is set, then wait for the requests in flight.
@@ -233,7 +233,7 @@ class LoadGenerator:
 
 def _jobs(load: Load, run: str) -> dict[str, dict[str, Any]]:
     """Return the load's jobs by ID. Their names start with the run's ID, so they never replace a user's job."""
-    templates: list[dict[str, Any]] = [msgspec.to_builtins(spec) for spec in load.read_files()]
+    templates: list[dict[str, Any]] = [without_defaults(spec) for spec in load.read_files()]
     generated = {
         "kind": load.kind,
         "replicas": load.replicas,

@@ -36,6 +36,7 @@ from scheduler.jobspec.routes import parse_route
 from scheduler.jobspec.schema import JobSpec
 from scheduler.model.limits import JOB_FILE_BYTES_MAX
 from scheduler.model.routes import RouteSpec
+from skerry.base.encoding import without_defaults
 from skerry.base.errors import SkerryError
 
 FILE_BYTES_MAX = 256 << 10
@@ -160,7 +161,7 @@ class HttpLoad(Struct, frozen=True, forbid_unknown_fields=True):
             "readinessProbe": {"tcpSocket": {"port": _HTTP_PORT}, "periodSeconds": 1},
         }
         if self.file:
-            job = msgspec.to_builtins(Load(files=(self.file,)).read_files()[0])
+            job = without_defaults(Load(files=(self.file,)).read_files()[0])
         if not job.get("ports"):
             raise ScenarioInvalid(f"{self.file}: the job of load.http has no ports", hint="declare its HTTP port")
         return job | ({"replicas": self.replicas} if self.replicas else {})

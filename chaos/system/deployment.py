@@ -18,7 +18,9 @@ from chaos.system.schema import System
 from scheduler.explain.reasons import describe_exit
 from scheduler.jobspec.manifest import Bundle
 from scheduler.jobspec.resolve import job_from_object
+from scheduler.model.task import GRACE_DEFAULT_S
 from scheduler.model.types import Exit
+from skerry.base.encoding import without_defaults
 
 WRITE_TIMEOUT_S: Final = 10.0
 READY_COMMAND_TIMEOUT_S: Final = 10.0
@@ -72,7 +74,7 @@ class Deployment:
         self._namespace = namespace
         self._resources = bundle.resources
         self.jobs: dict[str, Json] = {
-            f"{namespace}/{job['name']}": msgspec.to_builtins(job_from_object(job)) for job in bundle.jobs
+            f"{namespace}/{job['name']}": without_defaults(job_from_object(job)) for job in bundle.jobs
         }
 
     async def create(self) -> str:
@@ -83,7 +85,7 @@ class Deployment:
             if resource.kind in _DATA_KINDS:
                 writes.append(("POST", path, {"data": msgspec.to_builtins(resource.body)}))
             else:
-                writes.append(("PUT", path, resource.body | {"namespace": self._namespace, "name": resource.name}))
+                writes.append(("PUT", path, resource.specification() | {"namespace": self._namespace}))
         for number, job in enumerate(self.jobs.values()):
             writes.append(("POST", "/v1/jobs", {"job": job, "request_id": f"{self._namespace}-system-{number}"}))
         return await self._write_all(writes)
@@ -113,7 +115,7 @@ class Deployment:
                 return f"no replica returned the job {spec['name']}"
             if job["state"] == "complete":  # Compose does not tell a one-off task from a server, so both are services
                 continue
-            if spec["kind"] == "batch":
+            if spec.get("kind") == "batch":
                 if job["state"] != "scheduled":
                     return f"the batch job {spec['name']} is {job['state']}, not complete"
                 continue
@@ -177,7 +179,7 @@ class Deployment:
 
     async def remove(self) -> bool:
         """Stop the jobs, and remove the volumes and all other objects. Return whether everything is gone."""
-        grace_s = max(job["terminationGracePeriodSeconds"] for job in self.jobs.values())
+        grace_s = max(job.get("terminationGracePeriodSeconds", GRACE_DEFAULT_S) for job in self.jobs.values())
         return bool(await until(self._try_to_remove, REMOVE_TIMEOUT_S + grace_s))
 
     async def _try_to_remove(self) -> bool:

@@ -7,12 +7,9 @@ Resolving the exported file gives the same job again, apart from its pins. A tes
 from __future__ import annotations
 
 import contextlib
-from functools import cache
 from typing import Any
 
-import msgspec
-from msgspec import Struct
-from msgspec.structs import FieldInfo, replace
+from msgspec.structs import replace
 
 from scheduler.errors import JobFileError
 from scheduler.jobspec.containers import expects_exclusive_cpus
@@ -22,6 +19,7 @@ from scheduler.model.drivers import AUTO, PROCESS, driver_label, drivers_of
 from scheduler.model.redaction import redacted
 from scheduler.model.types import JOB_LABEL, NO_CRON, ContainerAmounts, NodeTerm, ResolvedJob
 from scheduler.model.units import format_cpu, format_duration, format_gpu, format_memory, format_time
+from skerry.base.encoding import without_defaults
 
 Fields = dict[str, Any]
 
@@ -36,7 +34,7 @@ def _job_file(job: ResolvedJob, inherited: tuple[str, ...]) -> Fields:
     fields: Fields = {"name": workload.job, "namespace": workload.namespace, "kind": workload.kind}
     if workload.kind != "system":
         fields["replicas"] = job.replicas
-    fields |= _plain(workload.task)
+    fields |= without_defaults(workload.task)
     fields |= _non_empty(
         resources=_resources(job, inherited),
         ports=ports_as_written(workload),
@@ -56,7 +54,7 @@ def _job_file(job: ResolvedJob, inherited: tuple[str, ...]) -> Fields:
     )
     backoff_limit = job.backoff_limit if job.backoff_limit >= 0 else None
     fields |= _not_none(ingress=job.ingress, egress=job.egress, backoffLimit=backoff_limit)
-    fields |= _plain(job.batch)
+    fields |= without_defaults(job.batch)
     return fields | _timing(job) | _strategy(job) | _placement(job)
 
 
@@ -190,32 +188,9 @@ def _time(time_ms: int) -> str:
 
 
 def _non_empty(**fields: object) -> Fields:
-    return {name: _plain(value) for name, value in fields.items() if value}
+    return {name: without_defaults(value) for name, value in fields.items() if value}
 
 
 def _not_none(**fields: object) -> Fields:
     """Like `_non_empty`, for fields in which 0 or an empty list differs from the default."""
-    return {name: _plain(value) for name, value in fields.items() if value is not None}
-
-
-def _plain(value: object) -> Any:
-    """Convert to JSON types, and leave out the fields of structs that have their default."""
-    if isinstance(value, Struct):
-        return {
-            field.encode_name: _plain(getattr(value, field.name))
-            for field, default in _defaults(type(value))
-            if getattr(value, field.name) != default
-        }
-    if isinstance(value, dict):
-        return {key: _plain(item) for key, item in value.items()}
-    if isinstance(value, list | tuple):
-        return [_plain(item) for item in value]
-    return msgspec.to_builtins(value)
-
-
-@cache
-def _defaults(kind: type[Struct]) -> list[tuple[FieldInfo, object]]:
-    return [
-        (field, field.default if field.default_factory is msgspec.NODEFAULT else field.default_factory())
-        for field in msgspec.structs.fields(kind)
-    ]
+    return {name: without_defaults(value) for name, value in fields.items() if value is not None}

@@ -8,9 +8,14 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import Any, Final, TypeVar
 
+import msgspec
+
 from scheduler.errors import JobFileError
 from scheduler.jobspec.parse import HINTS
+from scheduler.model.catalog import NetworkPolicySpec, ServiceSpec
+from scheduler.model.routes import RouteSpec
 from scheduler.model.types import JOB_LABEL
+from skerry.base.encoding import without_defaults
 
 T = TypeVar("T")
 Json = dict[str, Any]
@@ -30,6 +35,16 @@ class Resource:
     """The spec of a service, network policy or route, or bytes by key."""
     manifest: Json
     """The document that it came from. The routes of an Ingress share one."""
+
+    def specification(self) -> Json:
+        """Return a service, network policy or route for the API, without the defaults that the importer filled in."""
+        names = {"namespace": self.namespace, "name": self.name}
+        spec_type = {"Service": ServiceSpec, "NetworkPolicy": NetworkPolicySpec, "Route": RouteSpec}[self.kind]
+        try:
+            fields: Json = without_defaults(msgspec.convert(self.body | names, spec_type))
+        except msgspec.ValidationError:
+            fields = self.body  # the replica's rejection names the object and the field
+        return fields | names
 
 
 @dataclass(frozen=True, slots=True)

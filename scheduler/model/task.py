@@ -89,6 +89,8 @@ FieldPath = Annotated[
 Seconds = Annotated[int, Meta(ge=0, le=GRACE_S_MAX)]
 StopSignal = Literal["SIGTERM", "SIGINT", "SIGQUIT", "SIGHUP", "SIGABRT", "SIGKILL", "SIGUSR1", "SIGUSR2", "SIGWINCH"]
 
+GRACE_DEFAULT_S = 5
+
 
 class _Fields(Struct, frozen=True, kw_only=True, omit_defaults=True, forbid_unknown_fields=True, rename="camel"):
     """Options shared by the parts of a task."""
@@ -658,7 +660,7 @@ class Task(Container, frozen=True, kw_only=True, omit_defaults=True):
     """The driver that runs the job's containers. Default: `oci` for containers with an image, otherwise `process`."""
     security_weight: Annotated[float, Meta(ge=0, le=1)] | None = None
     """With `runtimeClassName: auto`, the weight of security against performance, from 0 to 1. Default: 0.5."""
-    termination_grace_period_seconds: Seconds = field(default=5, name="terminationGracePeriodSeconds")
+    termination_grace_period_seconds: Seconds = field(default=GRACE_DEFAULT_S, name="terminationGracePeriodSeconds")
     """The time between SIGTERM and SIGKILL."""
     active_deadline_seconds: Annotated[int, Meta(ge=1, le=ACTIVE_DEADLINE_S_MAX)] | None = field(
         default=None, name="activeDeadlineSeconds"

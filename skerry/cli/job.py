@@ -39,6 +39,7 @@ from scheduler.model.responses.plan import JobPlan
 from scheduler.model.task import containers_of, runs_to_completion
 from scheduler.model.types import REPLICAS_MAX, AllocationState
 from scheduler.model.units import format_cpu, format_memory
+from skerry.base.encoding import without_defaults
 from skerry.base.errors import OutcomeUnknown, SkerryError
 from skerry.cli.app import format_member_change
 from skerry.cli.common import (
@@ -122,7 +123,12 @@ class _WaitRules(Struct, frozen=True):
         strategy, ready_s = body.get("strategy") or {}, body.get("minReadySeconds")
         if ready_s is None and body.get("readinessProbe"):
             ready_s = 0
-        return cls(body["kind"], bool(strategy.get("auto_rollback")), strategy.get("type") == "Recreate", ready_s)
+        return cls(
+            body.get("kind", "service"),
+            bool(strategy.get("auto_rollback")),
+            strategy.get("type") == "Recreate",
+            ready_s,
+        )
 
     @classmethod
     def of_job(cls, job: JobDetail) -> _WaitRules:
@@ -190,8 +196,8 @@ def run_job(
     """
     bundle = read_bundle(files)
     request = request_id or new_request_id()
-    bodies = [msgspec.to_builtins(resolve.job_from_object(job)) for job in bundle.jobs]
-    by_name = {f"{body['namespace']}/{body['name']}": body for body in bodies}
+    bodies = [without_defaults(resolve.job_from_object(job)) for job in bundle.jobs]
+    by_name = {_id_of(body): body for body in bodies}
     versions = _expected_versions(conditions, list(by_name))
     application = application_of(bundle, app_name)
     if atomic and (bundle.resources or bundle.hooks or not bodies or application or dry_run):
@@ -512,6 +518,10 @@ def _format_rollout(current: JobDetail, rollout: RolloutStatus) -> str:
     return f"{summary}, {rollout.ready} ready"
 
 
+def _id_of(body: dict[str, Any]) -> str:
+    return f"{body.get('namespace', 'default')}/{body['name']}"
+
+
 def read_job_file(file: Path) -> JobSpec:
     """Read and validate a file that holds exactly one job. See `read_bundle`."""
     bundle = read_bundle([file])
@@ -745,7 +755,7 @@ def plan_job(target: Target, file: Path) -> int:
     Examples:
       skerry job plan web.yaml
     """
-    response = call(target, lambda client: client.jobs.plan(msgspec.to_builtins(read_job_file(file))))
+    response = call(target, lambda client: client.jobs.plan(without_defaults(read_job_file(file))))
     if target.output == "json":
         print_json(response)
     else:
@@ -817,11 +827,11 @@ def update_job(target: Target, file: Path, request_id: str | None, wait: bool, w
     Examples:
       skerry job update web.yaml --wait
     """
-    body: dict[str, Any] = msgspec.to_builtins(read_job_file(file))
+    body: dict[str, Any] = without_defaults(read_job_file(file))
     request = request_id or new_request_id()
 
     async def update(client: Client) -> JobWriteResponse:
-        current = await client.jobs.get(f"{body['namespace']}/{body['name']}", limit=1)
+        current = await client.jobs.get(_id_of(body), limit=1)
         return await submit_and_wait(client, body, request, wait, wait_s, expected_version=current.version)
 
     with spinner("waiting", shown=wait):

@@ -154,7 +154,7 @@ def documents_of(resources: Sequence[Resource]) -> dict[str, Any]:
             immutable = {"immutable": True} if resource.manifest.get("immutable") else {}
             documents.setdefault("objects", []).append(names | {"kind": kind, "data": resource.body} | immutable)
         else:
-            documents.setdefault(_ARGUMENTS[resource.kind], []).append(resource.body | names)
+            documents.setdefault(_ARGUMENTS[resource.kind], []).append(resource.specification())
     return documents
 
 

@@ -26,6 +26,7 @@ from scheduler.model.responses.nodes import (
 )
 from scheduler.model.types import TaintEffect, parse_label, parse_taint
 from scheduler.model.units import format_gpu
+from skerry.base.encoding import if_set
 from skerry.cli.common import (
     POLL_S,
     Target,
@@ -491,7 +492,7 @@ def taint_node(target: Target, name: str, taints: tuple[str, ...]) -> int:
       skerry node taint a1 dedicated=batch:NoSchedule
     """
     parsed = [_parse_argument(parse_taint, text) for text in taints]
-    put = [{"key": taint.key, "value": taint.value, "effect": taint.effect.value} for taint in parsed]
+    put = [{"key": taint.key, "effect": taint.effect.value, **if_set(value=taint.value)} for taint in parsed]
     response = call(target, lambda client: client.nodes.taint(name, put=put))
     return _print_node_result(target, name, response)
 
@@ -512,7 +513,7 @@ def untaint_node(target: Target, name: str, taints: tuple[str, ...]) -> int:
         key, _, effect = text.partition(":")
         if effect and effect not in tuple(TaintEffect):
             raise UsageError(f"{effect!r} is not an effect", hint=f"use one of {', '.join(TaintEffect)}, or omit it")
-        remove.append({"key": key.partition("=")[0], "effect": effect})
+        remove.append({"key": key.partition("=")[0], **if_set(effect=effect)})
     response = call(target, lambda client: client.nodes.taint(name, remove=remove))
     return _print_node_result(target, name, response)
 

@@ -9,6 +9,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from typing import Any
 
 from scheduler.model.responses.logs import ExecOutput
+from skerry.base.encoding import if_set
 from skerry.base.errors import SkerryError
 
 CHUNK_BYTES = 64 << 10
@@ -38,7 +39,7 @@ class ExecSession:
         self, argv: Sequence[str], size: tuple[int, int] | None, container: str | None = None
     ) -> AsyncIterator[None]:
         """Start the command and keep its session open. Leaving the context kills the command."""
-        body = {"argv": list(argv), "size": size, "container": container}
+        body = {"argv": list(argv), **if_set(size=size, container=container)}
         await self._call("POST", self._path, body, returns=ExecOutput)
         keepalive = asyncio.create_task(self._keep_alive())
         try:

@@ -14,6 +14,7 @@ import click
 import msgspec
 
 from scheduler.model.features.learning import PolicyModel
+from skerry.base.encoding import without_defaults
 from skerry.cli.common import Target, call, output_option, print_result, target_options
 from skerry.cli.output import echo, print_json, print_note, print_table, progress
 from skerry.errors import UsageError
@@ -177,7 +178,7 @@ def deploy(target: Target, file: Path, pool: str, interval: int | None) -> int:
     Examples:
       skerry policy deploy policy.json
     """
-    model = msgspec.to_builtins(read_model(file, PolicyModel))
+    model = without_defaults(read_model(file, PolicyModel))
     response = call(target, lambda client: client.scheduler.deploy_policy(model, pool=pool, interval_seconds=interval))
     return print_result(target, response, "deployed in shadow mode; see `skerry policy show`")
 

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import time
-from typing import Any
 
 import click
 
 from scheduler.model.migration import Move
 from scheduler.model.responses.pools import PoolSummary
+from skerry.base.encoding import if_set, unless
 from skerry.cli.common import Target, call, print_result, target_options
 from skerry.cli.output import echo, print_json, print_table
 from skerry.errors import UsageError
@@ -128,8 +128,8 @@ def set_rebalancing(
         raise UsageError(
             "give either --strategy or --score-load, or --off", hint="see `skerry pool rebalancing --help`"
         )
-    policy: dict[str, Any] = {"strategies": list(dict.fromkeys(strategies)), "score_load": score_load}
-    policy |= {"automatic": not manual} | {key: value for key, value in limits.items() if value is not None}
+    policy = if_set(strategies=list(dict.fromkeys(strategies)), score_load=score_load)
+    policy |= unless(True, automatic=not manual) | if_set(**limits)
     if lead_seconds is not None:
         policy["forecast"] = {"leadSeconds": lead_seconds}
     response = call(target, lambda client: client.pools.set_rebalancing(name, policy))

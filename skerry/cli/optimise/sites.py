@@ -9,6 +9,7 @@ import msgspec
 
 from scheduler.model.features.sites import NodeFacts, SiteWriteResponse
 from scheduler.model.units import format_time
+from skerry.base.encoding import without_defaults
 from skerry.cli.common import Target, call, print_result, target_options
 from skerry.cli.output import echo, print_json, print_table
 from skerry.client.client import Client
@@ -94,7 +95,7 @@ def assign(
         "power": {"watts": watts.replace(" ", "").split(",")} if watts else None,
     }
     try:
-        facts = msgspec.to_builtins(msgspec.convert(given, NodeFacts, strict=False))
+        facts = without_defaults(msgspec.convert(given, NodeFacts, strict=False))
     except msgspec.ValidationError as error:
         raise UsageError(f"invalid option: {error}", hint="see `skerry site assign --help`") from None
     response = call(target, lambda client: client.nodes.set_facts(nodes, facts, clear=clear))
@@ -143,7 +144,7 @@ def load_carbon(target: Target, name: str, file: Path, column: str | None, forec
       skerry site carbon west grid.csv --column CISO
       skerry site carbon west tomorrow.csv --forecast
     """
-    series = msgspec.to_builtins(read_carbon(file, column or name))
+    series = without_defaults(read_carbon(file, column or name))
     if not series["times_ms"]:
         raise UsageError(f"{file}: the column {column or name} is empty", hint="choose another with --column")
     response = call(target, lambda client: client.sites.set(name, **{"forecast" if forecast else "carbon": series}))

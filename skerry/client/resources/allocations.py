@@ -6,8 +6,10 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from urllib.parse import quote
 
+from scheduler.model.migration import TIMEOUT_MS
 from scheduler.model.responses.logs import LogPage
 from scheduler.model.responses.migrations import MigrationBegunResponse, MigrationList
+from skerry.base.encoding import if_set, unless
 from skerry.client.exec import ExecSession
 from skerry.client.failover import PREFER_QUORUM
 from skerry.client.resources.jobs import Jobs
@@ -35,8 +37,8 @@ class Allocations(Resource):
         `container` selects an init container, and `previous` the attempt before the last restart. With `raw`, each
         line is a piece of a stream: `data`, and the number of trimmed bytes before it as `skipped`.
         """
-        query = {"cursor": cursor, "lines_max": str(lines_max), "wait_ms": str(wait_ms), **PREFER_QUORUM}
-        query |= {"container": container} if container else {}
+        query = {"lines_max": str(lines_max), **unless("0", wait_ms=str(wait_ms)), **PREFER_QUORUM}
+        query |= if_set(cursor=cursor, container=container)
         query |= {name: "true" for name, is_set in (("previous", previous), ("raw", raw)) if is_set}
         path = "/v1/logs/" + quote(target if "/" in target else f"default/{target}", safe="/.")
         return await self._transport.call("GET", path, returns=LogPage, query=query, extra_s=wait_ms / 1000)
@@ -75,11 +77,12 @@ class Allocations(Resource):
 
         The cluster aborts the migration after `timeout_s`, or with `live_only` if the workload would be restarted.
         """
-        body = {"node": node, "live_only": live_only, "timeout_ms": round(timeout_s * 1000)}
+        body = if_set(node=node, reason=reason, live_only=live_only)
+        body |= unless(TIMEOUT_MS, timeout_ms=round(timeout_s * 1000))
         return await self._transport.call(
             "POST",
             _migration_path(allocation),
-            body | ({"reason": reason} if reason else {}),
+            body,
             returns=MigrationBegunResponse,
         )
 

@@ -8,6 +8,7 @@ from typing import Any
 
 from scheduler.model.applications import Member
 from scheduler.model.responses.applications import ApplicationList, ApplicationResponse, ApplyResponse
+from skerry.base.encoding import if_set, unless, without_defaults
 from skerry.client.resources.jobs import with_versions
 from skerry.client.resources.resource import Resource, object_path
 from skerry.client.transport import new_request_id
@@ -65,14 +66,10 @@ class Applications(Resource):
             "objects": [dict(each) for each in objects],
         }
         body = {
-            **lists,
-            "application": application,
-            "prune": prune,
-            "keep": list(keep),
-            "adopt": adopt,
-            "dry_run": dry_run,
             "request_id": request_id or new_request_id(),
-            "traceparent": os.environ.get("TRACEPARENT", "")[:512],
+            **if_set(**lists, prune=prune, keep=without_defaults(list(keep)), adopt=adopt, dry_run=dry_run),
+            **if_set(traceparent=os.environ.get("TRACEPARENT", "")[:512]),
+            **unless(None, application=application),
         }
         extra_s = OBJECT_S * sum(map(len, lists.values()))
         return await self._write("/v1/apply", body, extra_s)
@@ -102,7 +99,8 @@ class Applications(Resource):
         With `volumes`, also remove its volumes. They are ``waiting`` until their allocations have exited. Call again
         then, with the response's ``application_index`` as `expected_index`, so that a newer run is not removed.
         """
-        body = {"volumes": volumes, "only": only, "expected_index": expected_index}
+        body = if_set(volumes=volumes, expected_index=expected_index)
+        body |= unless(None, only=without_defaults(only))  # an empty list removes nothing
         path = f"{object_path('applications', namespace, name)}/remove"
         return await self._write(path, body, REMOVAL_S)
 

@@ -11,6 +11,7 @@ from scheduler.model.responses.secrets import (
     ObjectResponse,
     ObjectValuesResponse,
 )
+from skerry.base.encoding import if_set
 from skerry.client.resources.resource import Resource, object_path
 
 
@@ -43,6 +44,6 @@ class ConfigMaps(Resource):
         return await self._transport.call(
             "POST",
             f"{object_path('config-maps', namespace, name)}/remove",
-            {"force": force},
+            if_set(force=force),
             returns=ObjectRemovedResponse,
         )

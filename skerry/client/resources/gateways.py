@@ -4,11 +4,10 @@ from __future__ import annotations
 
 from urllib.parse import quote
 
-import msgspec
-
 from scheduler.model.features.traffic import TrafficReport
 from scheduler.model.responses.base import Response
 from scheduler.model.responses.services import GatewayRemovedResponse
+from skerry.base.encoding import without_defaults
 from skerry.client.resources.resource import Resource
 from skerry.errors import ApiError
 
@@ -19,7 +18,7 @@ class Gateways(Resource):
     async def report_traffic(self, report: TrafficReport, *, timeout_s: float = 3.0) -> Response:
         """Send a gateway's report to the autoscaler. Needs the scope ``read`` and the permission ``traffic``."""
         return await self._transport.call(
-            "POST", "/v1/traffic", msgspec.to_builtins(report), timeout_s=timeout_s, returns=Response
+            "POST", "/v1/traffic", without_defaults(report), timeout_s=timeout_s, returns=Response
         )
 
     async def forget(self, name: str) -> GatewayRemovedResponse:

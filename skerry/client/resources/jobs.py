@@ -18,6 +18,7 @@ from scheduler.model.responses.jobs import (
     JobWriteResponse,
 )
 from scheduler.model.responses.plan import JobPlan
+from skerry.base.encoding import if_set
 from skerry.client.failover import PREFER_QUORUM
 from skerry.client.resources.resource import Resource, job_path, split_job
 from skerry.client.transport import new_request_id
@@ -108,7 +109,7 @@ class Jobs(Resource):
         self, job: str, version: int | None = None, *, request_id: str | None = None
     ) -> JobWriteResponse:
         """Roll back to `version` (default: the previous revision), keeping the current replica count."""
-        body = {"request_id": request_id or new_request_id(), "version": version}
+        body = {"request_id": request_id or new_request_id(), **if_set(version=version)}
         return await self._transport.call("POST", f"{job_path(job)}/rollback", body, returns=JobWriteResponse)
 
     async def recover(self, job: str, edit: str, *, request_id: str | None = None) -> JobWriteResponse:
@@ -169,5 +170,5 @@ def with_versions(
     if unknown := [name for name in expected if name not in names]:
         raise ClientMisused(f"{unknown[0]} has an expected version, but is not submitted", hint="check its name")
     return [
-        {"job": dict(job), "expected_version": expected.get(name, -1)} for name, job in zip(names, jobs, strict=True)
+        {"job": dict(job), **if_set(expected_version=expected.get(name))} for name, job in zip(names, jobs, strict=True)
     ]

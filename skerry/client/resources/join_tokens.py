@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from urllib.parse import quote
 
 from scheduler.model.responses.tokens import JoinTokenCreatedResponse, JoinTokenList, TokenRevokedResponse
+from skerry.base.encoding import if_set, unless
 from skerry.client.resources.resource import Resource
 
 
@@ -16,7 +17,8 @@ class JoinTokens(Resource):
         self, role: str = "node", *, pools: Sequence[str] = (), name: str = "", uses: int = 1, ttl_s: int = 3600
     ) -> JoinTokenCreatedResponse:
         """Create a token with which up to `uses` machines can enrol. The response's ``token`` is not stored."""
-        body = {"role": role, "pools": list(pools), "name": name, "uses": uses, "ttl_s": ttl_s}
+        body = if_set(pools=list(pools), name=name)
+        body |= unless("node", role=role) | unless(1, uses=uses) | unless(3600, ttl_s=ttl_s)
         return await self._transport.call("POST", "/v1/join-tokens", body, returns=JoinTokenCreatedResponse)
 
     async def list(self) -> JoinTokenList:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from urllib.parse import quote
 
 from scheduler.model.responses.members import MemberChangeResponse, MemberList, TransferResponse
+from skerry.base.encoding import if_set
 from skerry.client.resources.resource import Resource
 from skerry.errors import ApiError
 
@@ -19,7 +20,10 @@ class Members(Resource):
     async def add(self, member: str, address: str, *, learner: bool = False) -> MemberChangeResponse:
         """Add a replica whose link port is at `address`. A `learner` does not vote until it is promoted."""
         return await self._transport.call(
-            "POST", "/v1/members", {"id": member, "address": address, "learner": learner}, returns=MemberChangeResponse
+            "POST",
+            "/v1/members",
+            {"id": member, "address": address, **if_set(learner=learner)},
+            returns=MemberChangeResponse,
         )
 
     async def remove(self, member: str) -> MemberChangeResponse:
@@ -43,4 +47,4 @@ class Members(Resource):
 
     async def transfer(self, to: str = "") -> TransferResponse:
         """Transfer leadership to the voter `to` (default: the most up-to-date one), and return the new leader."""
-        return await self._transport.call("POST", "/v1/members/transfer", {"to": to}, returns=TransferResponse)
+        return await self._transport.call("POST", "/v1/members/transfer", if_set(to=to), returns=TransferResponse)

@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from urllib.parse import quote
 
 from scheduler.model.responses.namespaces import NamespaceList, NamespaceResponse, NamespaceWriteResponse
+from skerry.base.encoding import if_set, unless
 from skerry.client.resources.resource import Resource
 
 
@@ -31,7 +32,8 @@ class Namespaces(Resource):
         minimum_isolation: str | None = None,
     ) -> NamespaceWriteResponse:
         """Set or remove quotas and shares, such as ``{"cpu": "8", "jobs": "20000"}``, or change other settings."""
-        body = {"put": dict(put), "remove": list(remove), "weight": weight, "minimum_isolation": minimum_isolation}
+        body = if_set(put=dict(put), remove=list(remove))
+        body |= unless(None, weight=weight, minimum_isolation=minimum_isolation)
         return await self._transport.call(
             "POST", f"/v1/namespaces/{quote(namespace, safe='')}", body, returns=NamespaceWriteResponse
         )

@@ -8,6 +8,7 @@ from urllib.parse import quote
 
 from scheduler.model.features.sites import NodeFactsResponse
 from scheduler.model.responses.nodes import NodeList, NodeProbeResponse, NodeResponse, NodeWriteResponse
+from skerry.base.encoding import if_set
 from skerry.client.resources.resource import Resource
 
 PROBE_S = 10.0
@@ -56,14 +57,14 @@ class Nodes(Resource):
     ) -> NodeWriteResponse:
         """Add labels to a node, and remove labels by key."""
         return await self._transport.write(
-            f"{_node_path(node)}/labels", {"put": dict(put or {}), "remove": list(remove)}, returns=NodeWriteResponse
+            f"{_node_path(node)}/labels", if_set(put=dict(put or {}), remove=list(remove)), returns=NodeWriteResponse
         )
 
     async def taint(
         self, node: str, *, put: Sequence[Mapping[str, str]] = (), remove: Sequence[Mapping[str, str]] = ()
     ) -> NodeWriteResponse:
         """Add taints ``{key, value, effect}`` to a node, and remove taints by ``{key, effect}``."""
-        body = {"put": [dict(taint) for taint in put], "remove": [dict(taint) for taint in remove]}
+        body = if_set(put=[dict(taint) for taint in put], remove=[dict(taint) for taint in remove])
         return await self._transport.write(f"{_node_path(node)}/taints", body, returns=NodeWriteResponse)
 
     async def set_facts(
@@ -73,7 +74,7 @@ class Nodes(Resource):
         return await self._transport.call(
             "POST",
             "/v1/node-facts",
-            {"nodes": list(nodes), "facts": dict(facts), "clear": clear},
+            {"nodes": list(nodes), **if_set(facts=dict(facts), clear=clear)},
             returns=NodeFactsResponse,
         )
 

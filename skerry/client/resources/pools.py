@@ -7,6 +7,7 @@ from typing import Any
 from urllib.parse import quote
 
 from scheduler.model.responses.pools import PoolList, PoolResponse, PoolWriteResponse, RoundResponse
+from skerry.base.encoding import if_set
 from skerry.client.resources.resource import Resource
 
 
@@ -26,7 +27,7 @@ class Pools(Resource):
         return await self._transport.call(
             "POST",
             f"/v1/pools/{quote(pool, safe='')}",
-            {"overcommit": dict(overcommit or {})},
+            if_set(overcommit=dict(overcommit or {})),
             returns=PoolWriteResponse,
         )
 

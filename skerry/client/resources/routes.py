@@ -5,10 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-import msgspec
-
 from scheduler.model.responses.services import RouteList, RouteResponse, RouteWriteResponse
 from scheduler.model.routes import RouteSpec
+from skerry.base.encoding import without_defaults
 from skerry.client.resources.resource import Resource, object_path
 
 
@@ -17,7 +16,7 @@ class Routes(Resource):
 
     async def put(self, route: RouteSpec | Mapping[str, Any]) -> RouteWriteResponse:
         """Create or replace an HTTP route. A mapping has the fields of `RouteSpec`."""
-        body = dict(route) if isinstance(route, Mapping) else msgspec.to_builtins(route)
+        body = dict(route) if isinstance(route, Mapping) else without_defaults(route)
         path = object_path("routes", body.get("namespace", "default"), body.get("name", ""))
         return await self._transport.call("PUT", path, body, returns=RouteWriteResponse)
 

@@ -7,6 +7,7 @@ from typing import Any
 
 from scheduler.model.responses.base import WriteResponse
 from scheduler.model.responses.profiles import ProfileWriteResponse, SchedulerResponse
+from skerry.base.encoding import if_set, unless
 from skerry.client.resources.resource import Resource
 
 
@@ -20,14 +21,14 @@ class Scheduler(Resource):
     async def set_profile(self, profile: str | None, namespace: str | None = None) -> ProfileWriteResponse:
         """Set the scheduling profile of a namespace, or of the cluster. A `profile` of None resets it."""
         return await self._transport.call(
-            "POST", "/v1/scheduler", {"profile": profile, "namespace": namespace}, returns=ProfileWriteResponse
+            "POST", "/v1/scheduler", unless(None, profile=profile, namespace=namespace), returns=ProfileWriteResponse
         )
 
     async def deploy_policy(
         self, model: Mapping[str, Any], *, pool: str = "default", interval_seconds: int | None = None
     ) -> WriteResponse:
         """Run a model from ``skerry policy train`` in shadow mode. `get` returns its decisions."""
-        body = {"model": dict(model), "pool": pool, "interval_seconds": interval_seconds}
+        body = {"model": dict(model), **unless("default", pool=pool), **if_set(interval_seconds=interval_seconds)}
         return await self._transport.call("POST", "/v1/scheduler/policy", body, returns=WriteResponse)
 
     async def set_policy_mode(self, mode: str) -> WriteResponse:

@@ -11,6 +11,7 @@ from scheduler.model.responses.secrets import (
     ObjectResponse,
     ObjectValuesResponse,
 )
+from skerry.base.encoding import if_set
 from skerry.client.resources.resource import Resource, object_path
 
 
@@ -41,5 +42,8 @@ class Secrets(Resource):
     async def remove(self, namespace: str, name: str, *, force: bool = False) -> ObjectRemovedResponse:
         """Remove a secret. Without `force`, one that a live job uses is refused with the code ``in-use``."""
         return await self._transport.call(
-            "POST", f"{object_path('secrets', namespace, name)}/remove", {"force": force}, returns=ObjectRemovedResponse
+            "POST",
+            f"{object_path('secrets', namespace, name)}/remove",
+            if_set(force=force),
+            returns=ObjectRemovedResponse,
         )

@@ -8,6 +8,7 @@ from typing import Any
 from scheduler.model.provisional import is_provisional
 from scheduler.model.responses.catalog import CatalogResponse
 from scheduler.model.responses.services import ServiceList, ServiceResponse, ServiceWriteResponse
+from skerry.base.encoding import unless
 from skerry.client.resources.resource import Resource, object_path
 
 
@@ -54,7 +55,7 @@ class Services(Resource):
             committed = await self._transport.find_quorum("/v1/catalog", part, returns=CatalogResponse, strict=True)
             if committed is not None:
                 return committed
-        query = {"index": str(index), "wait_ms": str(int(wait_s * 1000)), **part}
+        query = unless("0", index=str(index), wait_ms=str(int(wait_s * 1000))) | part
         return await self._transport.call(
             "GET", "/v1/catalog", query=query, extra_s=wait_s, returns=CatalogResponse, strict=True
         )

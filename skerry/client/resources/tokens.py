@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from urllib.parse import quote
 
 from scheduler.model.responses.tokens import TokenCreatedResponse, TokenList, TokenRevokedResponse, WhoamiResponse
+from skerry.base.encoding import if_set, unless
 from skerry.client.resources.resource import Resource
 from skerry.errors import ApiError
 
@@ -23,7 +24,8 @@ class Tokens(Resource):
         ttl_s: int | None = 30 * 86_400,
     ) -> TokenCreatedResponse:
         """Create an API token. No `namespaces` means all. The response's ``token`` is not stored."""
-        body = {"name": name, "scope": scope, "namespaces": namespaces, "permissions": permissions, "ttl_s": ttl_s}
+        body = {"name": name, **if_set(namespaces=namespaces, permissions=permissions)}
+        body |= unless("read", scope=scope) | unless(30 * 86_400, ttl_s=ttl_s)
         return await self._transport.call("POST", "/v1/tokens", body, returns=TokenCreatedResponse)
 
     async def list(self) -> TokenList:

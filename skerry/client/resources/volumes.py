@@ -5,6 +5,7 @@ from __future__ import annotations
 from urllib.parse import quote
 
 from scheduler.model.responses.volumes import VolumeList, VolumeWriteResponse
+from skerry.base.encoding import if_set
 from skerry.client.resources.resource import Resource
 
 
@@ -21,7 +22,9 @@ class Volumes(Resource):
         With `unknown_on`, remove the unknown volume on that node instead of the one that the cluster knows.
         """
         path = f"/v1/volumes/{quote(namespace, safe='')}/{quote(name, safe='')}/remove"
-        return await self._transport.call("POST", path, query={"unknown_on": unknown_on}, returns=VolumeWriteResponse)
+        return await self._transport.call(
+            "POST", path, query=if_set(unknown_on=unknown_on), returns=VolumeWriteResponse
+        )
 
     async def adopt(self, name: str, unknown_on: str, *, namespace: str = "default") -> VolumeWriteResponse:
         """Let jobs use the unknown volume on the node `unknown_on`, such as one that a restored backup lacks."""

@@ -30,6 +30,7 @@ from chaos.trace.events import FLUSH_MS
 from cluster.auth import ISSUED_PREFIX
 from cluster.http.problems import PROBLEM_TYPE, problem_of
 from scheduler.jobspec.resolve import parse_job
+from skerry.base.encoding import without_defaults
 from skerry.base.errors import SkerryError
 from skerry.client.transport import new_request_id
 from skerry.errors import ApiError, DashboardConflict, DashboardError, DashboardNotFound, Unreachable, UsageError
@@ -342,7 +343,7 @@ class Dashboard(_Pages):
 
     async def _submit_job(self, request: web.Request) -> Any:
         body = await _body(request, _Job)
-        job = msgspec.to_builtins(parse_job(body.text))
+        job = without_defaults(parse_job(body.text))
         return await self._monitor.request("/v1/jobs", {"job": job, "request_id": body.request_id})
 
     async def _change_job(self, request: web.Request) -> Any:

@@ -31,8 +31,8 @@ NEXT_RELEASE = (
     ),
     (
         "scheduler/model/commands.py",
-        "    if isinstance(command, ChangeMember):\n",
-        "    if isinstance(command, Note):\n        return VERSION\n    if isinstance(command, ChangeMember):\n",
+        "        case Once():\n",
+        "        case Note():\n            yield VERSION\n        case Once():\n",
     ),
     ("scheduler/api/security/identities.py", "commands import Command,", "commands import Note, Command,"),
     ("scheduler/api/security/identities.py", "RevokeJoinToken(call", "Note(call"),
@@ -44,13 +44,22 @@ NEXT_RELEASE = (
         "                return Result(index=index)\n"
         "            case commands.Plan():\n",
     ),
+    # A new job field.
+    (
+        "scheduler/model/task.py",
+        "    termination_grace_period_seconds:",
+        "    note: str = ''\n    termination_grace_period_seconds:",
+    ),
+    ("scheduler/model/commands.py", "TASK_FIELD_VERSIONS = {\n", "TASK_FIELD_VERSIONS = {\n    'note': VERSION,\n"),
     # A new section and a new field of a row, and so a new snapshot format.
     ("scheduler/state/snapshot.py", f"\nFORMAT: Final = {FORMAT}\n", f"\nFORMAT: Final = {FORMAT + 1}\n"),
     ("scheduler/state/store.py", "state.pages import ", "state.pages import Objects, "),
     ("scheduler/state/store.py", "self.is_fork = False\n", "self.is_fork, self.notes = False, Objects(str)\n"),
     ("scheduler/state/store.py", "sorted(sections.items())", "sorted({**sections, 'notes': self.notes}.items())"),
     ("scheduler/state/tables/secrets.py", "immutable: bool = False\n", "immutable: bool = False; owner: str = ''\n"),
-)  # fmt: skip
+)
+NEW_FIELD_JOB = "name: noted\nkind: batch\ncommand: [/bin/true]\nnote: new\n"
+RUN_NEW_FIELD = "BUILD=new skerry run ~/noted.yaml --wait --address 10.0.0.11:7200"
 NEW_COMMAND = "skerry tls token revoke note --address 10.0.0.11:7200"
 FREQUENT_SNAPSHOTS = (
     "SKERRY_RAFT_SNAPSHOT_ENTRIES=32",
@@ -105,13 +114,16 @@ def test_rolling_upgrade_keeps_workloads_and_writes(workstation: Workstation) ->
     sections = guide_sections()
     workstation.deploy(sections, *FREQUENT_SNAPSHOTS)
     (workstation.home / "fenced.yaml").write_text(FENCED_JOB)
-    workstation("skerry run ~/fenced.yaml --wait")
+    (workstation.home / "noted.yaml").write_text(NEW_FIELD_JOB)
+    workstation("BUILD=new skerry run ~/fenced.yaml --wait")
+    assert "note is not a job field" in workstation(f"{RUN_NEW_FIELD} 2>&1 || true")
     servers, fenced, old = workstation.web_servers(), workstation(FENCED_PID), versions(workstation.status())[0]
     assert fenced
     workstation.define(
         "before-n3",  # stay mixed for some snapshots and digests
         "wanted=$(($(wc -l < ~/acknowledged) + 40))\n"
         "until [ $(wc -l < ~/acknowledged) -ge $wanted ]; do sleep 1; done\n"
+        f"{RUN_NEW_FIELD} 2> ~/field-refusal\n"
         f"BUILD=old skerry status -o json > ~/mixed; {NEW_COMMAND} 2> ~/refusal; rm ~/bin/before-n3",
     )
     with workstation.writing():
@@ -122,14 +134,13 @@ def test_rolling_upgrade_keeps_workloads_and_writes(workstation: Workstation) ->
         assert (mixed["health"], versions(mixed)) == ("healthy", [new, new, old])
         assert new != old
         assert "n3 cannot apply this command" in (workstation.home / "refusal").read_text()
+        assert "n3 cannot apply this command" in (workstation.home / "field-refusal").read_text()
 
         workstation("for i in 0 1; do until skerry exec shop/web.$i -- /bin/true; do sleep 1; done; done")
         assert versions(workstation.wait_until_healthy()) == [new, new, new]
         assert (workstation.web_servers(), workstation(FENCED_PID)) == (servers, fenced)
         workstation(NEW_COMMAND)
-        workstation(
-            "echo 'name: after\nkind: batch\ncommand: [/bin/true]' > ~/after.yaml; skerry run ~/after.yaml --wait"
-        )
+        workstation(RUN_NEW_FIELD)
 
         workstation.define("upgrade-sandboxer", "kill -KILL $(pgrep -f 'agents.sandboxer .*--node a1 ')")
         workstation("ssh a1 upgrade-sandboxer")
