@@ -16,6 +16,7 @@ from raft.messages import COMMAND, Entry
 from raft.protocols import Observer
 from scheduler.errors import CommandTooNew
 from scheduler.replication.events import EventBroker
+from scheduler.replication.failed_entries import describe_failure
 from scheduler.state import ClusterState
 from scheduler.state.results import Result
 from scheduler.state.snapshot import FrozenState
@@ -149,7 +150,9 @@ class RaftStateMachine:
             error.details["index"] = entry.index
             raise
         except Exception as error:
-            hint = f"if every replica fails here, see `skerry recover --until-index {entry.index - 1}`"
-            self._log.error("cannot apply a log entry", index=entry.index, error=repr(error), hint=hint, exc_info=True)
-            self._observer.emit("inv", name="apply", ok=False, index=entry.index, why=repr(error))
+            failure = describe_failure(entry, error)
+            hint = f"if every replica fails here, {failure.hint}"
+            self._log.error(failure.message, index=entry.index, hint=hint)
+            error.add_note(f"{failure.message}; {hint}")  # the traceback is the last thing that the replica logs
+            self._observer.emit("inv", name="apply", ok=False, index=entry.index, why=failure.message)
             raise

@@ -7,7 +7,7 @@ per-record checksums, a file checksum and the state's digest.
 from __future__ import annotations
 
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from msgspec import Struct
@@ -23,6 +23,8 @@ from raft.storage.log_store import LogStore, PreviousGeneration, force_new_clust
 from raft.storage.salvage import Salvage
 from raft.storage.snapshot_files import Reader
 from scheduler.fsm import FSM
+from scheduler.replication.failed_entries import FailedEntry, describe_failure
+from scheduler.state.apply.job_lifecycle import set_aside
 from skerry.base.errors import SkerryError
 from skerry.base.rng import Rng
 
@@ -164,10 +166,16 @@ def _open_or_salvage(directory: Path, owner: DirectoryOwner, rng: Rng) -> LogSto
 
 
 def recover_damaged(
-    salvage: Salvage, previous: PreviousGeneration, directory: Path, owner: DirectoryOwner, rng: Rng, wall_us: int
+    salvage: Salvage,
+    previous: PreviousGeneration,
+    directory: Path,
+    owner: DirectoryOwner,
+    rng: Rng,
+    wall_us: int,
+    quarantine: Sequence[str] = (),
 ) -> RestoreResult:
     """Like `recover`, into a new store. The corrupt one's files are kept in a subdirectory, so this can be repeated."""
-    state = _replay(salvage, previous.end.index)
+    state = _replay(salvage, previous.end.index, quarantine)
     salvage.close()
     store = _open(directory, owner, rng, accept_copy=True, retire_damaged=True)
     try:
@@ -176,17 +184,32 @@ def recover_damaged(
         store.close()
 
 
-def recover(store: LogStore, previous: PreviousGeneration, owner: DirectoryOwner, wall_us: int) -> RestoreResult:
+def recover(
+    store: LogStore, previous: PreviousGeneration, owner: DirectoryOwner, wall_us: int, quarantine: Sequence[str] = ()
+) -> RestoreResult:
     """Make a survivor the only replica of a new generation.
 
     All entries up to the end of `ancestry` are applied, including unacknowledged ones. Later entries are discarded.
+    The jobs in `quarantine` are set aside.
 
     Raises:
-        RestoreError: an entry cannot be applied; nothing was changed.
+        RestoreError: an entry cannot be applied, or a job cannot be set aside; nothing was changed.
     """
-    state = _replay(store, previous.end.index)
+    state = _replay(store, previous.end.index, quarantine)
     configuration = force_new_cluster(store, owner.node, previous, _freezer(state), wall_us)
     return _result(previous, configuration)
+
+
+def rehearse(store: LogStore | Salvage, until_index: int, quarantine: Sequence[str]) -> FailedEntry | None:
+    """Return the first discarded entry that would still fail if it was proposed again. Raises like `recover`."""
+    state = _replay(store, until_index, quarantine)
+    for entry in store.recovered.entries:
+        if entry.index > until_index and entry.kind == COMMAND:
+            try:
+                state.apply(entry.index, entry.term, entry.data)
+            except Exception as error:
+                return describe_failure(entry, error)
+    return None
 
 
 def _previous_generation(store: LogStore | Salvage, directory: Path, until_index: int | None) -> PreviousGeneration:
@@ -212,8 +235,8 @@ def _previous_generation(store: LogStore | Salvage, directory: Path, until_index
     return PreviousGeneration(configurations.current, Base(end, log.term_at(end), log.hash_at(end)))
 
 
-def _replay(store: LogStore | Salvage, until_index: int) -> FSM:
-    """Return the state after applying the log up to and including `until_index`."""
+def _replay(store: LogStore | Salvage, until_index: int, quarantine: Sequence[str]) -> FSM:
+    """Return the state after applying the log up to and including `until_index`, and setting these jobs aside."""
     recovered, state = store.recovered, FSM()
     if recovered.snapshot is not None:
         state.restore(recovered.snapshot.index, recovered.snapshot.term, store.snapshots.chunks(recovered.snapshot))
@@ -226,11 +249,26 @@ def _replay(store: LogStore | Salvage, until_index: int) -> FSM:
         try:
             state.apply(entry.index, entry.term, entry.data)
         except Exception as error:
-            raise RestoreError(
-                f"log entry {entry.index} cannot be applied: {error!r}",
-                hint=f"pass --until-index {entry.index - 1} to discard it and all later entries",
-            ) from error
+            failure = describe_failure(entry, error)
+            raise RestoreError(failure.message, hint=failure.hint) from error
+    for name in quarantine:
+        _set_aside(state, name if "/" in name else f"default/{name}")
     return state
+
+
+def _set_aside(state: FSM, name: str) -> None:
+    job = state.store.jobs.get(name)
+    if job is None:
+        raise RestoreError(
+            f"there is no job {name} at index {state.index}",
+            hint="give its name as NAMESPACE/NAME; a job that a discarded entry created needs no --quarantine",
+        )
+    try:
+        set_aside(state.store, job, state.index, state.store.jobs.history.now_us // 1000)
+    except Exception as error:
+        raise RestoreError(
+            f"{name} cannot be set aside: {error!r}", hint="pass an --until-index from before the job was placed"
+        ) from error
 
 
 def _freezer(state: FSM) -> Callable[[int, int], Frozen]:

@@ -17,6 +17,7 @@ from itertools import chain
 from typing import Final
 
 import msgspec
+import numpy as np
 from msgspec.structs import replace
 
 from scheduler.engine.usage import allocation_usage
@@ -28,14 +29,26 @@ from scheduler.model.commands import (
     ScaleJob,
     StartRuns,
     StopJob,
+    StopUnknown,
     SubmitJob,
 )
 from scheduler.model.lifecycle import BACKOFF_MAX_MS
 from scheduler.model.proportions import scaled
 from scheduler.model.resources import requests_of
-from scheduler.model.types import CONCURRENT_RUNS_MAX, JOB_LABEL, NO_CRON, ResolvedJob, RestartPolicy, job_id, run_names
+from scheduler.model.types import (
+    CONCURRENT_RUNS_MAX,
+    JOB_LABEL,
+    NO_CRON,
+    Exit,
+    ExitReason,
+    ResolvedJob,
+    RestartPolicy,
+    job_id,
+    run_names,
+)
 from scheduler.state.apply import admission, deployment, gc, isolation, pinning, services
 from scheduler.state.apply.dependencies import check_cycle
+from scheduler.state.apply.status_reports import stop_unknown
 from scheduler.state.evaluations import due_ms
 from scheduler.state.hooks import FollowUp
 from scheduler.state.results import Change, JobResult, Result
@@ -46,6 +59,7 @@ from scheduler.state.tables.namespaces import format_amount
 CLOCK_SKEW_MS: Final = 60_000
 """A schedule waits for a clock that is up to this far behind it. Beyond that, the schedule is rewound."""
 RECENT_RUNS_KEPT: Final = 4
+SET_ASIDE: Final = "set aside by `skerry recover`"
 
 
 def submit(store: StateStore, index: int, command: SubmitJob) -> JobResult:
@@ -254,11 +268,11 @@ def _stop_overlapping_runs(store: StateStore, job: JobRecord, index: int, reques
 def _stop(store: StateStore, job: JobRecord, index: int, command: StopJob, digest: bytes) -> JobResult:
     outcome = "unchanged" if job.stopped else "stopped"
     stable_events = deployment.mark_stable(store, job, index, command.time_ms)
+    if job.quarantine:
+        store.jobs.set_quarantine(job, "")
     if not job.stopped:
         job.stopped = True
         store.applications.leave(Member("job", job.namespace, job.name))
-        if job.quarantine:
-            store.jobs.set_quarantine(job, "")
         store.holds.release(job)
         # otherwise the leader would propose rollout steps forever
         job.rollout = replace(job.rollout, is_active=False, surge=0)
@@ -274,12 +288,35 @@ def quarantine(store: StateStore, index: int, command: QuarantineJob) -> JobResu
     job = store.jobs.get(command.job)
     if job is None or job.version != command.version or not can_quarantine(store, job):
         return JobResult(index=index, job=command.job, outcome="unchanged")
-    store.jobs.set_quarantine(job, command.reason)
+    _quarantine(store, job, command.reason)
+    change: Change = ("quarantine", {"index": index, "job": job.id, "version": job.version, "why": command.reason})
+    return JobResult(index=index, job=job.id, version=job.version, outcome="quarantined", changes=(change,))
+
+
+def _quarantine(store: StateStore, job: JobRecord, reason: str) -> None:
+    store.jobs.set_quarantine(job, reason)
     store.holds.release(job)
     job.pending.clear()
     store.jobs.update_queue(job)
-    change: Change = ("quarantine", {"index": index, "job": job.id, "version": job.version, "why": command.reason})
-    return JobResult(index=index, job=job.id, version=job.version, outcome="quarantined", changes=(change,))
+
+
+def set_aside(store: StateStore, job: JobRecord, index: int, time_ms: int) -> None:
+    """Quarantine a job, even a stopped or finished one, and give up its live attempts. Only recovery does this.
+
+    A quarantine alone would still apply the reports that agents send again, among them the one that failed. Reports
+    about an ended attempt change nothing, also after the job is resubmitted. Stop records end what still runs.
+    """
+    _quarantine(store, job, SET_ASIDE)
+    end = Exit(code=None, signal=None, reason=ExitReason.LOST, status_known=False, detail=SET_ASIDE)
+    for slot in sorted(job.per_node):
+        rows = [row for row in store.nodes.rows[slot] if store.attempts.job[row] == job.number]
+        keys = tuple((store.allocation_of(row), store.attempts.epoch[row]) for row in rows)
+        store.order_stop_rows(np.array(rows, dtype=np.int64), index)  # so that they use up no retry
+        for row in rows:
+            store.end(row, end, index=index, time_ms=time_ms)
+        stop_unknown(store, index, StopUnknown(store.nodes.names[slot], keys, time_ms))
+    store.holds.release(job)
+    store.note_finished(job, time_ms)
 
 
 def can_quarantine(store: StateStore, job: JobRecord) -> bool:

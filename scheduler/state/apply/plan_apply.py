@@ -146,8 +146,9 @@ class _Run:
     def commit(self) -> None:
         """Commit the placements that were added."""
         if self._slots:
-            assert self._job is not None, "a checked placement names a job"
-            self._store.place_many(self._job, self._slots, index=self._index, time_ms=self._plan.time_ms)
+            job = self._job  # a failure is attributed to the innermost local job, and the callers hold the next one
+            assert job is not None, "a checked placement names a job"
+            self._store.place_many(job, self._slots, index=self._index, time_ms=self._plan.time_ms)
             self._slots, self._nodes = {}, {}
 
 

@@ -21,7 +21,7 @@ from scheduler.server.restore import DirectoryOwner, RestoreResult, inspect
 from skerry.cli.admin.config import load_settings, settings_options
 from skerry.cli.admin.tls_token_audit import with_identity
 from skerry.cli.common import Target, call, output_option, print_result, target_options, watch_option
-from skerry.cli.output import echo, print_json, print_table, progress, spinner, update_spinner
+from skerry.cli.output import echo, escape_controls, print_json, print_table, progress, spinner, update_spinner
 from skerry.client.client import Client
 from skerry.errors import UsageError
 
@@ -113,6 +113,12 @@ def restore(
     metavar="INDEX",
     help="Keep the log up to and including this index, and discard later entries.  [default: the whole log]",
 )
+@click.option(
+    "--quarantine",
+    multiple=True,
+    metavar="JOB",
+    help="Stop this job's allocations, ignore their reports and place no more, until it is resubmitted. Repeatable.",
+)
 @data_dir_options
 def recover(
     config: Path | None,
@@ -124,6 +130,7 @@ def recover(
     *,
     accept_data_loss: bool,
     until_index: int | None,
+    quarantine: tuple[str, ...],
 ) -> int:
     """Rebuild the cluster from one surviving replica after permanently losing quorum.
 
@@ -133,7 +140,7 @@ def recover(
     If the replica's files are damaged, a snapshot replaces the part of the log that it covers. The log is cut off at
     any later damage, and the damaged files are kept in a subdirectory.
 
-    If a log entry crashes every replica, pass the index before it as --until-index.
+    If a log entry crashes every replica, pass the index before it as --until-index, and its job as --quarantine.
 
     \b
     Examples:
@@ -151,6 +158,13 @@ def recover(
             progress(f"warning: {store.damage}; everything up to index {store.last_index} is intact, and {lost}")
         elif store.torn_bytes:
             progress(f"warning: the record after index {store.last_index} was incomplete, and has been discarded")
+        if until_index or quarantine:
+            failure = recovery.rehearse(store, previous.end.index, quarantine)
+            if failure is not None:
+                progress(f"warning: {escape_controls(failure.message)}")
+                progress("warning: the replicas will crash again if it is repeated; --quarantine sets a job aside")
+        for job in quarantine:
+            progress(f"warning: recovery quarantines {job} and stops its allocations")
         if not accept_data_loss:
             others = ", ".join(each for each in sorted(previous.configuration.voters) if each != owner.node) or "others"
             kept, last = previous.end.index, store.last_index
@@ -162,9 +176,9 @@ def recover(
                 "then index, and repeat with --accept-data-loss",
             )
         if isinstance(store, Salvage):
-            result = recovery.recover_damaged(store, previous, directory, owner, SystemRng(), _wall_us())
+            result = recovery.recover_damaged(store, previous, directory, owner, SystemRng(), _wall_us(), quarantine)
         else:
-            result = recovery.recover(store, previous, owner, _wall_us())
+            result = recovery.recover(store, previous, owner, _wall_us(), quarantine)
         return _print_restored(owner, result, output)
     finally:
         store.close()

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
+import re
 import sys
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -182,3 +184,46 @@ async def test_recover_until_index_repairs_a_log_that_crashes_the_replica(tmp_pa
         await cluster.formed(60.0)
         await cluster.submit("new", via="n1")
         assert sorted(await cluster.jobs("n1")) == ["default/kept", "default/new"]
+
+
+PLANTED_BUG = """
+from scheduler.state.store import StateStore
+end = StateStore.end
+StateStore.end = lambda store, row, exit, **more: 1 / 0 if exit.code == 42 else end(store, row, exit, **more)
+"""
+
+
+async def test_job_whose_report_crashes_apply_is_set_aside(tmp_path: Path, other_cgroups: object) -> None:
+    async with ReplicaCluster(tmp_path, 1) as cluster, contextlib.AsyncExitStack() as stack:
+        replica = cluster.replicas["n1"]
+        replica.before = PLANTED_BUG
+        addresses = [f"127.0.0.1:{cluster.link_ports['n1']}"]
+        agent = AgentProcess(tmp_path / "a1", NODE, "test", addresses, token=cluster.link_token)
+        agent.start()
+        stack.push_async_callback(agent.clean_up)
+        await cluster.start()
+        await cluster.formed(60.0)
+        await cluster.submit("kept", via="n1", command=["/bin/sleep", "600"])
+        kept = await running(cluster, "kept", via="n1")
+        command = ["/bin/sh", "-c", "case $SKERRY_ALLOCATION in *.0) exec sleep 600; esac; exit 42"]
+        await cluster.submit("bad", via="n1", kind="batch", restartPolicy="Never", command=command)
+        sibling = await running(cluster, "bad", via="n1")
+        await cluster.call("POST", "/v1/jobs/default/bad/scale", {"replicas": 2, "request_id": "more"}, via="n1")
+        assert await replica.exited(60.0) == 70
+        assert f"(ReportStatuses, job default/bad, node {NODE})" in replica.said()
+
+        options = re.findall(r"--until-index \d+ --quarantine default/bad", replica.said())[0].split()
+        code, response = await skerry(cluster, "n1", "recover", *options, "--quarantine=typo", "--accept-data-loss")
+        assert (code, response["error"]["code"]) == (1, "restore-refused")
+        assert (await skerry(cluster, "n1", "recover", *options, "--accept-data-loss"))[0] == 0
+        await cluster.start()
+        await cluster.formed(60.0)
+        assert (await cluster.jobs("n1"))["default/bad"]["state"] == "quarantined"
+
+        async def sibling_stopped() -> bool:
+            return not alive(sibling["pid"])
+
+        await cluster.until(sibling_stopped, 30.0)
+        await cluster.submit("bad", via="n1", request_id="corrected", kind="batch", command=["/bin/sleep", "600"])
+        await running(cluster, "bad", via="n1")
+        assert (await running(cluster, "kept", via="n1"))["pid"] == kept["pid"]
