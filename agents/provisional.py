@@ -7,15 +7,17 @@ a second session open while the agent has none with a quorum.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import itertools
+import json
 import sys
 from collections import Counter
 from collections.abc import Callable, Iterable
-from typing import Annotated, Any, Final, Protocol
+from typing import Any, Final, Protocol
 
 import msgspec
 import structlog
-from msgspec import Meta, Struct
+from msgspec import Struct
 
 from agents.data_dir import DataDir
 from agents.errors import BadFrame, SessionLost, SessionRejected, run_in_task
@@ -392,13 +394,29 @@ class ProvisionalWork:
 
 
 def _load(data_dir: DataDir) -> list[Entry]:
-    """Read the journal. If it is corrupt, its attempts become unknown ones, which the quorum adopts or stops."""
+    """Read the journal. The attempts of damaged entries become unknown ones, which the quorum adopts or stops."""
     try:
         data = data_dir.read_journal() or b"[]"
-        entries: list[Entry] = msgspec.json.decode(data, type=Annotated[list[Entry], Meta(max_length=UNDECIDED_MAX)])
-    except (OSError, *DECODE_ERRORS) as error:
+    except OSError as error:
         log.error("ignoring the unreadable journal of provisional attempts", why=str(error))
         return []
+    try:
+        entries = msgspec.json.decode(data, type=list[Entry])
+    except DECODE_ERRORS as error:
+        entries = _intact_entries(data)
+        log.error("the journal of provisional attempts is damaged", why=str(error), intact=len(entries))
+    return entries[:UNDECIDED_MAX]
+
+
+def _intact_entries(data: bytes) -> list[Entry]:
+    """Decode each entry of a damaged journal on its own. They do not depend on each other."""
+    start = '{"allocation":'  # inside a JSON string, the quotes would be escaped
+    entries = []
+    for rest in data.decode(errors="replace").split(start)[1:]:
+        with contextlib.suppress(ValueError, *DECODE_ERRORS):
+            fields, length = json.JSONDecoder().raw_decode(start + rest)
+            if "\N{REPLACEMENT CHARACTER}" not in rest[: length - len(start)]:
+                entries.append(msgspec.convert(fields, Entry))
     return entries
 
 

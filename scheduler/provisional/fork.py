@@ -79,6 +79,11 @@ def next_index(origin: str, previous: int, now_ms: int) -> int:
     return step * INDEX_STEP + crc32(origin.encode()) % INDEX_STEP
 
 
+def index_time_ms(index: int) -> int:
+    """Return the Unix time that a provisional index holds."""
+    return (index - PROVISIONAL_BASE) // INDEX_STEP
+
+
 def drop_outdated(state: ClusterState, unapplied: Sequence[messages.Entry]) -> None:
     """Keep a private copy of the state from acting on what the rest of the log has superseded.
 
@@ -159,7 +164,7 @@ class Fork:
             return self._apply_edit(entry, command)
         # A rollout step that changes a job's version is an automatic rollback, which must be merged like an edit.
         versions = {step.job: step.version for step in command.jobs} if isinstance(command, RollOut) else {}
-        versions = {name: version for name, version in versions.items() if jobs.by_id[name].version == version}
+        versions = {name: version for name, version in versions.items() if self.state.job_version(name) == version}
         result = self._apply(entry)
         events = [
             self._add_edit(entry, jobs.by_id[name], "submit", f"auto-rollback-{entry.index}", b"")

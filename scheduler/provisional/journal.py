@@ -9,7 +9,7 @@ from __future__ import annotations
 import struct
 from collections.abc import Iterator, Sequence
 from contextlib import closing, suppress
-from typing import Final
+from typing import Final, TypeVar
 from zlib import crc32
 
 import msgspec
@@ -26,9 +26,11 @@ COMPACT_BYTES: Final = 4 << 20
 """The file is compacted when its commands take up this much more than its checkpoint."""
 _TEMPORARY_NAME: Final = "provisional.new"
 _DAMAGED_DIRECTORY: Final = "damaged"
+COPY_NAME: Final = "provisional.damaged"
 _HEADER: Final = struct.Struct("<QI")
 _BATCH_BYTES_MAX: Final = 1 << 32
 """No batch of commands is this long, so a header that says so is damaged."""
+_T = TypeVar("_T")
 
 
 class Checkpoint(Struct, frozen=True, array_like=True):
@@ -40,6 +42,13 @@ class Checkpoint(Struct, frozen=True, array_like=True):
     snapshot: bytes = b""
     has_orphans: bool = False
     """Whether agents may still run the work of a journal that was damaged."""
+
+
+class Contents(Struct, frozen=True):
+    """What could be read from a journal. None stands for a damaged checkpoint, or for a gap among the commands."""
+
+    checkpoint: Checkpoint | None
+    entries: list[Entry | None]
 
 
 class Journal:
@@ -61,24 +70,25 @@ class Journal:
         """Whether `rewrite` must be called before the next `append`."""
         return self._end is None or self._end > 2 * self._checkpoint_bytes + COMPACT_BYTES
 
-    def load(self) -> tuple[Checkpoint, list[Entry]]:
-        """Return the checkpoint and the commands after it. A last write that a crash interrupted is ignored.
+    def load(self) -> Contents:
+        """Return the intact records. A last write that a crash interrupted is ignored. Raises OSError."""
+        head, *rest = _records(self._read())
+        entries: list[Entry | None] = []
+        for record in rest:
+            batch = _decode(record, list[Entry])
+            entries += [None] if batch is None else batch
+        return Contents(_decode(head, Checkpoint), entries)
 
-        Raises:
-            ValueError: Something that had been synced is damaged.
-            OSError: The file cannot be read.
-        """
+    def _read(self) -> bytes:
         with closing(self._disk.open(FILE_NAME)) as file:
-            data = file.read_at(0, file.size())
-        try:
-            head, *rest = _records(data)
-            batches = [msgspec.msgpack.decode(record, type=list[Entry]) for record in rest]
-            return msgspec.msgpack.decode(head, type=Checkpoint), [entry for batch in batches for entry in batch]
-        except DECODE_ERRORS as error:
-            raise ValueError(str(error)) from None
+            return file.read_at(0, file.size())
+
+    def keep_copy(self) -> None:
+        """Copy a damaged journal to `COPY_NAME`. It stays in use until the next checkpoint. Raises OSError."""
+        self._replace(COPY_NAME, self._read())
 
     def set_aside(self) -> str:
-        """Move a damaged journal out of the way, and return where it is now."""
+        """Move an unreadable journal out of the way, and return where it is now."""
         self._disk.set_aside(FILE_NAME, _DAMAGED_DIRECTORY)
         self._disk.sync_directory()
         return f"{_DAMAGED_DIRECTORY}/ in the data directory"
@@ -87,19 +97,22 @@ class Journal:
         """Durably replace the journal. Raises OSError."""
         self._end = None
         record = _record(checkpoint)
+        self._replace(FILE_NAME, record)
+        self._end = self._checkpoint_bytes = len(record)
+
+    def _replace(self, name: str, data: bytes) -> None:
         if _TEMPORARY_NAME in self._disk.names():
             self._disk.remove(_TEMPORARY_NAME)
         try:
             with closing(self._disk.open(_TEMPORARY_NAME, create=True)) as file:
-                file.write_at(0, record)
+                file.write_at(0, data)
                 file.sync()
         except OSError:
             with suppress(OSError):  # a partial checkpoint would take the space that the Raft log needs
                 self._disk.remove(_TEMPORARY_NAME)
             raise
-        self._disk.rename(_TEMPORARY_NAME, FILE_NAME)
+        self._disk.rename(_TEMPORARY_NAME, name)
         self._disk.sync_directory()
-        self._end = self._checkpoint_bytes = len(record)
 
     def append(self, entries: Sequence[Entry]) -> None:
         """Durably add commands. Raises OSError, after which a restart may or may not find them."""
@@ -127,15 +140,39 @@ def _body_at(data: bytes, offset: int) -> bytes | None:
     return body if body is not None and crc32(body) == checksum else None
 
 
-def _records(data: bytes) -> Iterator[bytes]:
-    """Yield the intact records. Each was synced before the next was written, so only the last can be torn."""
+def _decode(record: bytes | None, kind: type[_T]) -> _T | None:
+    try:
+        return None if record is None else msgspec.msgpack.decode(record, type=kind)
+    except DECODE_ERRORS:
+        return None
+
+
+def _records(data: bytes) -> Iterator[bytes | None]:
+    """Yield the intact records, and None for each damaged stretch. There is at least one item."""
     offset = 0
-    while (body := _body_at(data, offset)) is not None:
-        yield body
-        offset += _HEADER.size + len(body)
-    is_followed = any(_body_at(data, later) for later in range(offset + 1, len(data)))
-    if not offset or is_followed or not _is_partly_unwritten(data, offset):
-        raise ValueError(f"the record at byte {offset} fails its checksum")
+    while True:
+        while (body := _body_at(data, offset)) is not None:
+            yield body
+            offset += _HEADER.size + len(body)
+        following = _next_record(data, offset)
+        # Each record was synced before the next was written, so only the last can be torn.
+        if not offset or following is not None or not _is_partly_unwritten(data, offset):
+            yield None
+        if following is None:
+            return
+        offset = following
+
+
+def _next_record(data: bytes, damaged: int) -> int | None:
+    """Return the offset of the first intact record after a damaged one."""
+    if damaged + _HEADER.size <= len(data):
+        # A search is slow and runs through the text of job files, so it is only for a length that leads nowhere.
+        end: int = damaged + _HEADER.size + _HEADER.unpack_from(data, damaged)[0]
+        if end == len(data):
+            return None
+        if _body_at(data, end):
+            return end
+    return next((later for later in range(damaged + 1, len(data)) if _body_at(data, later)), None)
 
 
 def _is_partly_unwritten(data: bytes, offset: int) -> bool:

@@ -22,8 +22,9 @@ from scheduler.model.commands import Command, Loss, NodesLost, Plan, QuarantineJ
 from scheduler.model.provisional import origin_replica
 from scheduler.planner.planner import Planner
 from scheduler.protocols import Trace
-from scheduler.provisional.fork import Entry, Fork, drop_outdated, next_index, start_fork
-from scheduler.provisional.journal import Checkpoint, Journal
+from scheduler.provisional.fork import Entry, Fork, drop_outdated, index_time_ms, next_index, start_fork
+from scheduler.provisional.journal import COPY_NAME, Checkpoint, Journal
+from scheduler.provisional.replay import replay, replay_without_checkpoint
 from scheduler.replication.proposals import Applied, Proposer
 from scheduler.state import ClusterState
 from scheduler.state.apply.clock_steps import plausible_hlc
@@ -127,12 +128,14 @@ class ProvisionalService:
         """Requests that wait until the fork is active, or until the quorum is confirmed and the fork is gone."""
         self._needed, self._queued, self._changed = Wakeup(), Wakeup(), Wakeup()
         self._damage = ""
+        self._salvaged: list[Entry] = []
+        """The commands after a damaged checkpoint, until there is a new fork to apply them to."""
         self._has_orphans = False
         """Whether agents may run provisional work that this replica has no record of."""
         try:
             if journal.exists:
                 self._load()
-        except Exception as error:  # the replica must still vote, even if a journaled command cannot be applied
+        except Exception as error:  # the replica must still vote, even if the file cannot be read
             self._discard_journal(error)
 
     def _discard_journal(self, error: Exception) -> None:
@@ -144,13 +147,27 @@ class ProvisionalService:
         self._log.error(self._damage, hint="submit the work again; restart the replica to clear this alert")
 
     def _load(self) -> None:
-        checkpoint, entries = self._journal.load()
+        contents = self._journal.load()
+        checkpoint = contents.checkpoint
+        if checkpoint is None:
+            self._salvaged = [entry for entry in contents.entries if entry is not None]
+            self._report_damage(f"its checkpoint is lost, and {len(self._salvaged)} later commands are intact")
+            return
         self._last_index, self._has_orphans = checkpoint.index, checkpoint.has_orphans
         if checkpoint.ledger is not None:
             self.state.restore(checkpoint.index, checkpoint.term, [checkpoint.snapshot])
-            self.fork = Fork(self.state, checkpoint.ledger)
-            for entry in entries:
-                self.fork.apply(entry)
+            self.fork, left_out = replay(self.state, checkpoint.ledger, contents.entries)
+            if left_out:
+                self._report_damage(f"at least {left_out} of its records cannot be used, and the rest is kept")
+
+    def _report_damage(self, loss: str) -> None:
+        self._has_orphans = True
+        self._damage = f"the provisional journal is damaged: {loss}"
+        with contextlib.suppress(OSError):
+            self._journal.keep_copy()
+            self._damage += f"; see {COPY_NAME} in the data directory"
+        hint = "check the available jobs, and repeat missing edits; a restart after the merge clears this alert"
+        self._log.error(self._damage, hint=hint)
 
     @property
     def alert(self) -> str:
@@ -162,7 +179,8 @@ class ProvisionalService:
         doing = "has no quorum and schedules available jobs provisionally" if self.is_active else "is merging"
         replica = origin_replica(self.fork.ledger.origin)
         nodes = f"; nodes with a provisional session: {len(self._connected())}" if self.is_active else ""
-        return f"replica {replica} {doing}; provisional edits: {self.fork.edit_count}{nodes}"
+        damage = self._damage and f"; {self._damage}"
+        return f"replica {replica} {doing}; provisional edits: {self.fork.edit_count}{nodes}{damage}"
 
     def applied(self, index: int) -> None:
         """Start to watch the quorum once the replicated state has an available job."""
@@ -202,6 +220,8 @@ class ProvisionalService:
             try:
                 if not await self._has_quorum():
                     await self._run_fork()
+                if self._salvaged:
+                    self.fork = await self._create_fork()
                 if self.fork is not None:
                     await self._merge(self.fork)
                 if self._has_orphans:
@@ -273,14 +293,16 @@ class ProvisionalService:
         except Exception as error:  # the committed state is untouched, and the replica must still vote
             self._log.error("cannot copy the state for a fork", error=repr(error), exc_info=error)
             raise NoQuorum("this replica could not copy its state to schedule alone") from None
-        return start_fork(
+        salvaged, self._salvaged = self._salvaged, []
+        fork = start_fork(
             self.state,
             member.origin,
             member.cluster_id,
             previous=self._last_index,
             position=member.position,
-            now_ms=self._wall_ms(),
+            now_ms=index_time_ms(salvaged[0].index) - 1 if salvaged else self._wall_ms(),
         )
+        return replay_without_checkpoint(fork, salvaged) if salvaged else fork
 
     async def _merge(self, fork: Fork) -> None:
         """Commit the fork's changes and delete it. Raises SkerryError, after which it can be repeated."""

@@ -150,19 +150,51 @@ def test_failing_disk_acknowledges_nothing_and_leaves_no_partial_file(split: Spl
     assert [job["job"] for job in split.ask("/v1/jobs")["jobs"]] == ["default/second", "default/web"]
 
 
-@pytest.mark.parametrize("damage", ["checksum", "command"])
-def test_work_of_a_damaged_journal_is_stopped_even_after_another_restart(
-    split: Split, damage: str, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("damage", ["checksum", "command", "checkpoint"])
+@pytest.mark.parametrize("has_quorum", [False, True])
+def test_damaged_journal_keeps_its_intact_work_even_after_another_restart(
+    split: Split, damage: str, has_quorum: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     split.cut()
-    split.run("web")
-    split.until(split.running)
-    if damage == "checksum":
-        split.disk.rot(FILE_NAME, 20)
-    with monkeypatch.context() as patch:
-        patch.setattr(Fork, "apply", lambda *_: {}["a bug"])
-        split.restart()
+    for name in ("before", "unlucky", "after"):
+        split.run(name)
+    split.until(lambda: len(split.running()) == 3)
+    kept = [attempt for attempt in split.running() if damage == "checkpoint" or "unlucky" not in attempt[0]]
+    apply = Fork.apply
+
+    def fail_halfway(fork: Fork, entry: Any) -> Any:
+        result = apply(fork, entry)
+        assert not fork.is_available("default/unlucky")
+        return result
+
+    if damage == "command":
+        monkeypatch.setattr(Fork, "apply", fail_halfway)
+    else:
+        split.disk.rot(FILE_NAME, 20 if damage == "checkpoint" else split.disk.durable(FILE_NAME).index(b"unlucky"))
+    split.restart()
     assert "damaged" in split.live["n3"].provisional.alert
     split.restart()
+    if not has_quorum:
+        split.world.run_for(10)
+        assert len(split.running()) == 3
     split.heal()
-    split.until(lambda: not split.running())
+    split.world.run_for(20)
+    assert [attempt[0] for attempt in split.running()] == [attempt[0] for attempt in kept]
+    if has_quorum or damage != "checkpoint":  # otherwise the node's registration is lost too
+        assert split.running() == kept, "nothing restarts"
+    assert [job["state"] for job in split.ask("/v1/jobs", via="n1")["jobs"]] == ["running"] * len(kept)
+
+
+def test_edit_without_its_checkpoint_does_not_overwrite_a_committed_one(split: Split) -> None:
+    split.run("web", replicas=0)
+    split.cut()
+    split.run("web", replicas=2)
+    split.until(
+        lambda: "index" in split.ask("/v1/jobs/default/web/scale", {"replicas": 1, "request_id": "s"}, via="n1")
+    )
+    split.disk.rot(FILE_NAME, 20)
+    split.restart()
+    split.heal()
+    split.world.run_for(20)
+    assert split.ask("/v1/jobs/default/web")["replicas"] == 1
+    assert "conflict" in str(split.ask("/v1/jobs/default/web/history")["merges"])

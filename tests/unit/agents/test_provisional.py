@@ -217,6 +217,17 @@ def test_corrupt_journal_makes_its_attempts_unknown():
     assert node.core.unknown() == (key(web),)
 
 
+@pytest.mark.parametrize("damage", [b"\0\0", b"\xff", b'"'])
+def test_damaged_journal_keeps_the_entries_before_and_after_the_damage(damage):
+    node, items = Node(), [placed(name, cpu=100) for name in ("first.0", "hit.0", "last.0")]
+    node.fork(*items)
+    node.files.data["provisional.json"] = node.files.data["provisional.json"].replace(b"hit", damage)
+    node.restart()
+    node.quorum(20)
+    assert node.work.undecided() == ((*key(items[0]), ORIGIN), (*key(items[2]), ORIGIN))
+    assert node.core.unknown() == (key(items[1]),)
+
+
 def test_full_journal_drops_only_acknowledged_exits(monkeypatch):
     monkeypatch.setattr(provisional, "UNDECIDED_MAX", 1)
     node = Node()

@@ -6,6 +6,7 @@ from contextlib import suppress
 from random import Random
 
 import pytest
+from msgspec.structs import astuple
 
 from chaos.sim.os.disk import SECTOR_BYTES, FaultyDisk, PowerLost, replace_file
 from scheduler.model.commands import StopJob
@@ -31,23 +32,24 @@ def test_power_loss_keeps_everything_that_was_acknowledged(operations: int) -> N
                 journal.rewrite(Checkpoint(acknowledged, 1, LEDGER))
             journal.append([entry(index)])
             acknowledged = index
-    checkpoint, entries = Journal(disk.reopen()).load()
+    checkpoint, entries = astuple(Journal(disk.reopen()).load())
     assert [each.index for each in entries] == list(range(checkpoint.index + 1, checkpoint.index + len(entries) + 1))
     assert checkpoint.index + len(entries) in (acknowledged, acknowledged + 1)
 
 
-@pytest.mark.parametrize("offset", [0, 20, 100])
-def test_damage_before_the_last_record_is_not_taken_for_a_torn_write(offset: int) -> None:
+def test_damage_to_any_byte_loses_only_its_record() -> None:
     disk = FaultyDisk(Random(1))
-    journal = Journal(disk)
+    journal, ends = Journal(disk), []
     journal.rewrite(Checkpoint(0, 1, LEDGER))
-    journal.append([entry(1)])
-    journal.append([entry(2)])
-    disk.open(FILE_NAME).write_at(offset, b"\xff\xfe")
-    with pytest.raises(ValueError, match="checksum"):
-        journal.load()
-    journal.set_aside()
-    assert not journal.exists
+    for index in (1, 2, 3):
+        ends.append(len(disk.durable(FILE_NAME)))
+        journal.append([entry(index)])
+    data = disk.durable(FILE_NAME)
+    for position in range(len(data)):
+        damaged = bytearray(data)
+        damaged[position] ^= 0x10
+        hit = sum(position >= end for end in ends)
+        assert loaded_indexes(bytes(damaged)) == [None if index == hit else index for index in (1, 2, 3)]
 
 
 def two_batches() -> tuple[bytes, int]:
@@ -61,10 +63,10 @@ def two_batches() -> tuple[bytes, int]:
     return disk.durable(FILE_NAME), offset
 
 
-def loaded_indexes(data: bytes) -> list[int]:
+def loaded_indexes(data: bytes) -> list[int | None]:
     disk = FaultyDisk(Random(1))
     replace_file(disk, FILE_NAME, data)
-    return [each.index for each in Journal(disk).load()[1]]
+    return [loaded and loaded.index for loaded in Journal(disk).load().entries]
 
 
 @pytest.mark.parametrize("mask", [0x01, 0x80])
@@ -74,8 +76,7 @@ def test_flipped_bit_anywhere_in_the_last_record_is_reported(mask: int) -> None:
     for position in range(offset, len(data)):
         damaged = bytearray(data)
         damaged[position] ^= mask
-        with pytest.raises(ValueError, match="checksum"):
-            loaded_indexes(bytes(damaged))
+        assert loaded_indexes(bytes(damaged)) == [1, None]
 
 
 def test_last_record_without_its_end_or_a_sector_is_dropped() -> None:
