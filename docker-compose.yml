@@ -257,7 +257,8 @@ services:
     <<: *common
     command: >-
       sh -c "until [ -s /run/skerry/token ]; do sleep 1; done;
-      exec skerry gateway --listen 0.0.0.0:7280 --listen-admin 0.0.0.0:7300 --id compose --drain-timeout 10"
+      exec skerry gateway --listen 0.0.0.0:7280 --listen-admin 0.0.0.0:7300 --id compose --drain-timeout 10
+      --catalog-file /var/lib/skerry/data/catalog.json"
     cap_drop: [ALL]
     read_only: true
     security_opt: ["no-new-privileges:true"]
@@ -267,7 +268,7 @@ services:
       SKERRY_CA_FILE: /run/skerry/ca.pem
     depends_on: [cli]
     ports: ["127.0.0.1:${SKERRY_PORT_GATEWAY-7280}:7280"]
-    volumes: ["gateway-credentials:/run/skerry:ro"]
+    volumes: ["gateway-credentials:/run/skerry:ro", "gateway:/var/lib/skerry/data"]
 
   ui:                             # the dashboard; to do without: docker-compose up --scale ui=0
     <<: *client
@@ -328,6 +329,7 @@ volumes:
   uids:
   client-credentials:
   gateway-credentials:
+  gateway:
   proxy-credentials:
   registry-credentials:
   registry:

@@ -123,6 +123,9 @@ class _Balanced(NamedTuple):
     service: Service
     sample: _Sample
     frontends: list[_Frontend]
+    ready: dict[Key, None]
+    last_known: dict[Key, None]
+    """These are in the sample only while `ready` is empty."""
 
 
 class Balancer:
@@ -193,7 +196,8 @@ class Balancer:
         namespace = service.namespace
         frontends = [_Frontend(namespace, service.address, port.port, port) for port in service.ports]
         frontends += [_Frontend(namespace, "", port.node_port, port) for port in service.ports if port.node_port]
-        balanced = _Balanced(service, _Sample(self._sample_size(namespace), f"{self._node}/{service.id}"), frontends)
+        sample = _Sample(self._sample_size(namespace), f"{self._node}/{service.id}")
+        balanced = _Balanced(service, sample, frontends, ready={}, last_known={})
         self._services[namespace][service.id] = balanced
         for job in service.jobs:
             self._services_of[job][service.id] = balanced
@@ -212,11 +216,19 @@ class Balancer:
         return balanced.service
 
     def _refresh(self, balanced: _Balanced, keys: Iterable[Key]) -> None:
-        service, sample, frontends = balanced
+        service, sample, frontends, ready, last_known = balanced
+        changed, was_fallback = list(keys), not ready
+        for key in changed:
+            self._classify(balanced, key)
+        fallback = not ready
+        if fallback != was_fallback:
+            changed += last_known
         touched: list[Key] = []
-        for key in keys:
+        for key in changed:
             endpoint = self._catalog.endpoint(key)
-            is_member = endpoint is not None and bool(endpoint.address) and service.publishes(endpoint)
+            is_member = (
+                endpoint is not None and bool(endpoint.address) and service.publishes(endpoint, fallback=fallback)
+            )
             touched += sample.add(key) if is_member else sample.remove(key)
         members = {key: self._catalog.endpoint(key) if key in sample.chosen.number_of else None for key in touched}
         for frontend in frontends if members else ():
@@ -224,6 +236,17 @@ class Balancer:
                 key: self._find_target(member, frontend.port) if member else None for key, member in members.items()
             }
             self._set_targets(frontend, targets)
+
+    def _classify(self, balanced: _Balanced, key: Key) -> None:
+        balanced.ready.pop(key, None)
+        balanced.last_known.pop(key, None)
+        endpoint = self._catalog.endpoint(key)
+        if endpoint is None or not endpoint.address or not balanced.service.includes(endpoint):
+            return
+        if endpoint.last_known:
+            balanced.last_known[key] = None
+        elif endpoint.ready:
+            balanced.ready[key] = None
 
     def _set_targets(self, frontend: _Frontend, targets: Mapping[Key, Target | None]) -> None:
         slots, count_before = frontend.slots, len(frontend.slots.keys)

@@ -176,8 +176,12 @@ class Zone:
     def _named(self, full_name: str) -> Records | None:
         """Look up the allocations of the jobs that have this `hostname` and subdomain."""
         jobs = self._jobs_named.get(full_name, ())
-        endpoints = (each for job in jobs for each in self._catalog.endpoints.get(job, {}).values())
-        live = (self._address(each) for each in endpoints if each.address and not each.terminating)
+        fallback = not any(endpoint.ready for endpoint in self._addressed(jobs))
+        live = (
+            self._address(endpoint)
+            for endpoint in self._addressed(jobs)
+            if (fallback if endpoint.last_known else not endpoint.terminating)
+        )
         addresses = sorted(set(islice(live, RECORDS_MAX)))
         return Records(addresses) if addresses else None
 
@@ -186,11 +190,19 @@ class Zone:
 
     def _members(self, service: Service) -> Iterator[Endpoint]:
         """Like `Catalog.members`, but lazy and unsorted, because an answer holds only a few."""
-        if (index := service.allocation_index) is None:
-            endpoints = (each for job in service.jobs for each in self._catalog.endpoints.get(job, {}).values())
+        jobs, index = service.jobs, service.allocation_index
+        fallback = not any(endpoint.ready for endpoint in self._addressed(jobs, index))
+        for endpoint in self._addressed(jobs, index):
+            if service.publishes(endpoint, fallback=fallback):
+                yield endpoint
+
+    def _addressed(self, jobs: Sequence[str], index: int | None = None) -> Iterator[Endpoint]:
+        """Yield the endpoints that have an address, of whole jobs or of the allocation `index` in each."""
+        if index is None:
+            endpoints = (each for job in jobs for each in self._catalog.endpoints.get(job, {}).values())
         else:
-            endpoints = (each for job in service.jobs for each in self._of_allocation.get(f"{job}.{index}", ()))
-        return (each for each in endpoints if each.address and service.publishes(each))
+            endpoints = (each for job in jobs for each in self._of_allocation.get(f"{job}.{index}", ()))
+        return (endpoint for endpoint in endpoints if endpoint.address)
 
     def _srv(self, service: Service, prefix: list[str] | None) -> list[str]:
         """Return the SRV records of the port that `prefix` names, or of all ports."""
@@ -208,9 +220,9 @@ class Zone:
         return sorted(records[:RECORDS_MAX])
 
 
-def _rank(endpoint: Endpoint) -> tuple[bool, bool, int]:
+def _rank(endpoint: Endpoint) -> tuple[bool, bool, bool, int]:
     """Order the attempts of an allocation. The epoch comes last, because even old provisional epochs are high."""
-    return endpoint.ready, not endpoint.terminating, endpoint.epoch
+    return endpoint.ready, not endpoint.terminating, endpoint.last_known, endpoint.epoch
 
 
 def _full_name(job: JobEntry, default_hostname: str = "") -> str:

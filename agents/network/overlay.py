@@ -82,7 +82,7 @@ def _unmerged(overlay: CatalogUpdate, committed: Catalog) -> CatalogUpdate:
         if not any(other.ready for other in known.values()):
             endpoints.append(endpoint)
         elif (endpoint.allocation, endpoint.epoch) not in known:
-            endpoints.append(replace(endpoint, ready=False, terminating=True))
+            endpoints.append(replace(endpoint, ready=False, terminating=True, last_known=False))
     listed = {endpoint.job for endpoint in endpoints}
     serving = {endpoint.job for endpoint in endpoints if endpoint.ready}
     services = tuple(

@@ -19,7 +19,7 @@ from chaos.checkers.agent_processes import (
     surplus_copy_stops,
 )
 from chaos.checkers.base import Checker, Finding, RuleChecker
-from chaos.checkers.catalog import published_endpoints, published_services
+from chaos.checkers.catalog import fenced_never_last_known, published_endpoints, published_services
 from chaos.checkers.client_locks import LockExclusive, LockFifo, NoEarlySessionExpiry, SessionRequestOnce
 from chaos.checkers.client_requests import (
     idempotent_retry,
@@ -182,6 +182,7 @@ CHECKERS: dict[str, Checker] = {
     "unique-subnets": unique_subnets,
     "unique-addresses": unique_addresses,
     "published-endpoints": published_endpoints,
+    "fenced-never-last-known": fenced_never_last_known,
     "published-services": published_services,
     "quota": quota,
     "namespace-share": namespace_share,

@@ -19,7 +19,7 @@ from chaos.trace.events import Event, Incarnation, Trace
 from chaos.trace.migrations import COMMITTED_PHASES
 from scheduler.model.provisional import is_provisional
 
-READY, UNREADY, TERMINATING = "ready", "unready", "terminating"
+READY, UNREADY, TERMINATING, LAST_KNOWN = "ready", "unready", "terminating", "last-known"
 
 
 class _Endpoint(Struct, frozen=True):
@@ -46,19 +46,22 @@ class _Attempt:
         state: The last reported state, or `placed`, `adopted` or `lost`.
         changed: The event that set `state`.
         stopped: An event that ordered it to stop. Not every stop order can be derived from the trace.
+        was_ready: Whether its last report said so. An adopted attempt may have been reported to a fork.
     """
 
     bound: Event
     state: str
     changed: Event
     stopped: Event | None = None
+    was_ready: bool = False
 
 
 def published_endpoints(trace: Trace) -> Finding:
     """Check that a node's catalog lists the committed endpoints at its index, and never goes back to an older index.
 
     An endpoint is ready only if its attempt was reported as ready, has no stop order and is not on a lost node. It has
-    the node and ports of its placement, and the address with which its process started.
+    the node and ports of its placement, and the address with which its process started. It is last known only if it was
+    ready when its node was lost, and has not been reported since.
     """
     verdict = Verdict("published-endpoints")
     addresses: dict[AttemptId, list[str]] = {}
@@ -94,6 +97,8 @@ def _endpoint_problem(endpoint: _Endpoint | None, attempt: _Attempt | None, addr
         return "is missing" if ports else ""
     if (endpoint.node, endpoint.ports) != (attempt.bound.text("node"), ports):
         return f"has the ports [{endpoint.ports}] on {endpoint.node}, unlike its placement"
+    if endpoint.state == LAST_KNOWN:
+        return _last_known_problem(attempt)
     if endpoint.state != TERMINATING and (attempt.stopped is not None or attempt.state == "lost"):
         return f"is {endpoint.state}, although {'its node is lost' if attempt.stopped is None else 'it must stop'}"
     if endpoint.state == UNREADY and attempt.state == "running":
@@ -105,19 +110,41 @@ def _endpoint_problem(endpoint: _Endpoint | None, attempt: _Attempt | None, addr
     return ""
 
 
+def _last_known_problem(attempt: _Attempt) -> str:
+    if attempt.state not in ("lost", "unknown"):
+        return f"is last known, although its state is {attempt.state}"
+    if attempt.stopped is not None and attempt.stopped.k == "job":
+        return "is last known, although its job was stopped"
+    return "" if attempt.was_ready else "is last known, although it was not ready when its node was lost"
+
+
+def fenced_never_last_known(trace: Trace) -> Finding:
+    """Check that no catalog offers an `on_disconnect: stop` attempt as a last known endpoint."""
+    verdict = Verdict("fenced-never-last-known")
+    fenced = {attempt_of(event): event for event in trace.kind("run") if event.get("on_disconnect") == "stop"}
+    for event in trace.kind("catalog"):
+        for allocation, epoch, *_, state in event.rows("endpoints", str, int, str, str, str, str):
+            verdict.checked += 1
+            if state == LAST_KNOWN and (allocation, epoch) in fenced:
+                text = f"the catalog of {event.n} has {allocation} (epoch {epoch}) as last known, although it is fenced"
+                verdict.violated(text, fenced[allocation, epoch], event)
+    return verdict.finding("no catalog had an endpoint")
+
+
 def _apply(live: dict[AttemptId, _Attempt], event: Event) -> None:
     """Apply a committed change to the live attempts."""
     stopped: list[_Attempt] = []
     match event.k:
         case "place" if event.get("do") == "bind":
             state = "adopted" if is_provisional(event.number("epoch")) else "placed"
-            live[attempt_of(event)] = _Attempt(event, state, event)
+            live[attempt_of(event)] = _Attempt(event, state, event, was_ready=state == "adopted")
         case "place" if event.get("do") == "release":
             live.pop(attempt_of(event), None)
         case "status":
             for allocation, epoch, _, state in event.rows("reports", str, int, int, str):
                 if (attempt := live.get((allocation, epoch))) is not None:
                     attempt.state, attempt.changed = state, event
+                    attempt.was_ready = state == "running"
         case "node" if event.get("do") == "lost":
             for attempt in live.values():
                 if attempt.bound.text("node") == event.text("node"):

@@ -21,6 +21,14 @@ def ready_once_started(self: CatalogFeed, store: StateStore, slot: int, row: int
     return replace(endpoint, ready=store.attempts.started_ms[row] > 0)
 
 
+def last_known_despite_fence(self: CatalogFeed, store: StateStore, slot: int, row: int) -> Endpoint | None:
+    """`fenced-endpoint-last-known`: fall back to a lost node's attempts even if they stop with its lease."""
+    endpoint, attempts = _endpoint(self, store, slot, row), store.attempts
+    if endpoint is None or not attempts.lost_index[row] or attempts.stop_index[row]:
+        return endpoint
+    return replace(endpoint, last_known=attempts.ready_ms[row] > 0)
+
+
 def ignore_change(self: NodeTable, slot: int, row: int) -> None:
     """`ended-endpoint-kept`: do not tell the catalog that a single attempt has changed or ended."""
 

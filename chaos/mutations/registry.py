@@ -558,6 +558,12 @@ ALL = (
         _REPLICA, "scheduler.state.catalog", "CatalogFeed._endpoint", catalog.ready_once_started, "published-endpoints",
     ),
     Mutation(
+        "fenced-endpoint-last-known",
+        "a fenced workload must get no traffic once its node's lease has expired",
+        _REPLICA, "scheduler.state.catalog", "CatalogFeed._endpoint", catalog.last_known_despite_fence,
+        "fenced-never-last-known",
+    ),
+    Mutation(
         "ended-endpoint-kept",
         "the address of an attempt that has ended may soon belong to another workload",
         _REPLICA, "scheduler.state.tables.nodes", "NodeTable.touch_endpoint", catalog.ignore_change,

@@ -53,6 +53,8 @@ class CatalogTracer:
 def _row(endpoint: Endpoint) -> tuple[str, int, str, str, str, str]:
     ports = sorted(str(format_port(port_key(port.host_port, port.protocol))) for port in endpoint.ports)
     state = "ready" if endpoint.ready else "terminating" if endpoint.terminating else "unready"
+    if endpoint.last_known:
+        state = "last-known"
     return endpoint.allocation, endpoint.epoch, endpoint.node, endpoint.address, ",".join(ports), state
 
 

@@ -21,7 +21,7 @@ from cluster.http.server import Call
 from scheduler.api.common import Services
 from scheduler.api.heavy_reads import Turns, encode_in_thread
 from scheduler.api.security.access import check_serves_routes
-from scheduler.model.catalog import Catalog, Endpoint
+from scheduler.model.catalog import Catalog, Endpoint, Service, ServicePort
 from scheduler.model.limits import EXPORT_TARGETS_MAX
 from scheduler.model.responses.catalog import (
     CatalogResponse,
@@ -35,7 +35,7 @@ from scheduler.model.responses.catalog import (
     TraefikShare,
     TraefikWeighted,
 )
-from scheduler.model.routes import Match, RouteSpec
+from scheduler.model.routes import Backend, Match, RouteSpec
 from scheduler.model.types import PortMapping, job_id
 
 CHUNK_ENTRIES = 500
@@ -146,7 +146,7 @@ def traefik_config(catalog: Catalog, includes: Includes) -> TraefikConfig:
     Each TCP port of a service also becomes the Traefik service ``NAMESPACE_NAME_PORT``, for hand-written routers.
     """
     services = {
-        f"{service.namespace}_{service.name}_{port.port}": _load_balancer(catalog.backends(service, port))
+        f"{service.namespace}_{service.name}_{port.port}": _load_balancer(_service_targets(catalog, service, port))
         for _, service in sorted(catalog.services.items())
         for port in service.ports
         if includes(service.namespace) and port.protocol == "TCP"
@@ -172,17 +172,35 @@ def _name(route: RouteSpec) -> str:
     return f"{route.namespace}_{route.name}_route"
 
 
+def _service_targets(catalog: Catalog, service: Service, port: ServicePort) -> list[tuple[Endpoint, PortMapping]]:
+    targets = catalog.backends(service, port)
+    has_ready = any(endpoint.ready for endpoint, _ in targets)
+    return targets if has_ready else catalog.backends(service, port, fallback=True)
+
+
+def _route_targets(catalog: Catalog, route: RouteSpec) -> list[list[tuple[Endpoint, PortMapping]]]:
+    """Return the endpoints of each of a route's backends, as Skerry's gateway chooses them."""
+
+    def find(backend: Backend, *, fallback: bool) -> list[tuple[Endpoint, PortMapping]]:
+        targets = catalog.targets(route.namespace, backend, fallback=fallback)
+        if not targets and backend.revision == "canary":
+            targets = catalog.targets(route.namespace, replace(backend, revision="stable"), fallback=fallback)
+        return targets if backend.weight else []
+
+    published = [find(backend, fallback=False) for backend in route.backends]
+    if any(endpoint.ready for targets in published for endpoint, _ in targets):
+        return published
+    return [find(backend, fallback=True) for backend in route.backends]
+
+
 def _route_services(catalog: Catalog, route: RouteSpec) -> dict[str, TraefikService]:
     """Return a route's weighted service and its parts. A backend without endpoints gets no share.
 
     Traefik cannot run a route's filter. Such a route gets no servers, so that its requests cannot bypass the filter.
     """
     services, shares = {}, []
-    for number, backend in enumerate(route.backends):
-        targets = catalog.targets(route.namespace, backend)
-        if not targets and backend.revision == "canary":
-            targets = catalog.targets(route.namespace, replace(backend, revision="stable"))
-        if backend.weight and targets and route.filter is None:
+    for number, (backend, targets) in enumerate(zip(route.backends, _route_targets(catalog, route), strict=True)):
+        if targets and route.filter is None:
             services[f"{_name(route)}_{number}"] = _load_balancer(targets)
             shares.append(TraefikShare(name=f"{_name(route)}_{number}", weight=backend.weight))
     whole = TraefikService(weighted=TraefikWeighted(services=shares)) if shares else _load_balancer([])
@@ -231,6 +249,7 @@ def prometheus_targets(catalog: Catalog, includes: Includes) -> Iterator[Prometh
                 "__meta_skerry_port_name": port.name,
                 "__meta_skerry_port_number": str(port.port),
                 "__meta_skerry_ready": str(endpoint.ready).lower(),
+                "__meta_skerry_last_known": str(endpoint.last_known).lower(),
                 "__meta_skerry_canary": str(endpoint.canary).lower(),
             },
         )

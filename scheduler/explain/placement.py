@@ -401,7 +401,7 @@ def _nodes(state: ClusterState, view: ClusterView, request: PlacementRequest, ve
 
 def _unschedulable_reason(entry: Registration) -> str:
     if not entry.lost_index and not entry.settled:
-        return "waiting for the lease of its previous sandboxer to expire"
+        return "waiting for the lease of its previous sandboxer to expire, or for other lost nodes to return"
     return entry.display_state
 
 
@@ -520,7 +520,7 @@ def _changes(
         if entry.lost_index:
             changes.append(f"bring {node} back, it is lost")
         elif not entry.settled:
-            changes.append(f"wait until the lease of {node}'s previous sandboxer has expired")
+            changes.append(f"wait a few seconds, {node} has just registered again")
         else:
             changes.append(f"uncordon {node}")
     if not view.present[slot]:

@@ -33,6 +33,7 @@ from scheduler.leases.renewals import (
 from scheduler.leases.table import (
     FLAPPING,
     MS_NS,
+    PAUSED_POLL_NS,
     ExpiryCheck,
     FlapDetector,
     LeaseHolder,
@@ -42,7 +43,7 @@ from scheduler.leases.table import (
 )
 from scheduler.model.commands import Loss, NodeSettled, NodesLost, RegisterNode, SetLeaseBound, SetNodeTaints
 from scheduler.protocols import Trace
-from scheduler.state.apply.node_lifecycle import reject_if_in_use
+from scheduler.state.apply.node_lifecycle import awaits_lost_nodes, reject_if_in_use
 from scheduler.state.results import LossResult
 from scheduler.state.tables.nodes import Registration
 
@@ -85,7 +86,8 @@ class NodeLeaseManager(LeaseManager):
         self._resized = Wakeup()
         self._behind_until_ns = 0
         self._table: LeaseTable | None = None
-        self._unsettled: dict[str, None] = {}
+        self._unsettled: dict[str, int] = {}
+        """Since when each node is known to be unsettled."""
         self._settling: dict[str, None] = {}
         self._flaps = FlapDetector(0)
         self._untainting: asyncio.Task[None] | None = None
@@ -272,7 +274,7 @@ class NodeLeaseManager(LeaseManager):
             if registration is not None and not registration.lost_index:
                 table.inherit(LeaseHolder(node, registration.incarnation, registration.registered_index))
                 if not registration.settled:
-                    self._unsettled[node] = None
+                    self._unsettled[node] = now_ns
         self._table, self._granted_ns = table, min(table.timing.lease_ns, self._timing.scaled_ns(len(table)))
         return table
 
@@ -286,7 +288,7 @@ class NodeLeaseManager(LeaseManager):
         if registration.settled:
             self._unsettled.pop(node, None)
         elif node not in self._unsettled:
-            self._unsettled[node] = None
+            self._unsettled[node] = now_ns
             self._woken.set()
 
     def _expire_due(self, table: LeaseTable, group: asyncio.TaskGroup) -> int:
@@ -297,6 +299,7 @@ class NodeLeaseManager(LeaseManager):
         expiry = table.check_expiry(now_ns, self._grace_ns)
         if expiry.lost and now_ns < self._behind_until_ns:  # their renewals may be queued on this replica
             expiry = ExpiryCheck((), "the leader itself is behind", self._behind_until_ns)
+            table.is_outage = False
         self._report_pause(expiry.paused)
         for first in range(0, len(expiry.lost), LOSSES_MAX):
             batch = expiry.lost[first : first + LOSSES_MAX]
@@ -369,11 +372,17 @@ class NodeLeaseManager(LeaseManager):
             )
 
     def _settle(self, table: LeaseTable, group: asyncio.TaskGroup, now_ns: int) -> Iterator[int]:
-        """Make nodes schedulable once their previous incarnation's lease has expired. Yield the pending deadlines."""
-        for node in list(self._unsettled):
+        """Make nodes schedulable once their previous incarnation's lease has expired. Yield the pending deadlines.
+
+        They also wait until the other lost nodes have returned, or have had the time to.
+        """
+        awaits_others = bool(self._unsettled) and awaits_lost_nodes(self._state.store)
+        for node, since_ns in list(self._unsettled.items()):
             due_ns = table.settled_at_ns(node, self._grace_ns(node))
             if due_ns > now_ns:
                 yield due_ns
+            elif awaits_others and now_ns < since_ns + table.timing.reconnect_ns:
+                yield now_ns + PAUSED_POLL_NS
             elif node not in self._settling:
                 self._settling[node] = None
                 group.create_task(self._propose_settled(node), name="settle")

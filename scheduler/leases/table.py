@@ -143,6 +143,9 @@ class LeaseTable:
         """Nodes with a pending loss proposal, mapped to the registration that it names."""
         self._declared: dict[str, int] = {}
         """Nodes proposed as lost within the last minute, mapped to the time, oldest first."""
+        self.is_outage = False
+        """Whether the last check found a storm, or all nodes silent."""
+        self._reconnect_until_ns = elected_ns - timing.reconnect_ns
 
     def __len__(self) -> int:
         return len(self._entries)
@@ -204,9 +207,19 @@ class LeaseTable:
         return self._elected_ns if entry is None else entry.seen_ns
 
     def _touch(self, entry: _Entry, now_ns: int) -> None:
+        if self.is_outage and now_ns - entry.seen_ns >= self.timing.lease_ns // 2:
+            self._await_reconnects(now_ns)
         entry.seen_ns = max(entry.seen_ns, now_ns)
         entry.duration_ns = self.timing.lease_ns
         self._entries.move_to_end(entry.holder.node)
+
+    def _await_reconnects(self, now_ns: int) -> None:
+        """Give the other nodes time to follow the first one that returns from an outage.
+
+        The waits are spaced out, so that a node with a bad link cannot keep a dead one from being declared lost.
+        """
+        if now_ns >= self._reconnect_until_ns + self.timing.reconnect_ns:
+            self._reconnect_until_ns = now_ns + self.timing.reconnect_ns
 
     # -- losses ------------------------------------------------------------------------------------
 
@@ -250,8 +263,17 @@ class LeaseTable:
             else:
                 next_ns = at_ns if next_ns is None else min(next_ns, at_ns)
         paused = self._pause_reason(silent, now_ns) if self._pauses else ""
+        last_heard = next(reversed(self._entries), "")
+        quiet_ns = now_ns - self.last_seen_ns(last_heard)
+        all_silent = self._pauses and len(self) > 1 and quiet_ns > self.timing.lease_ns // 2
+        self.is_outage = bool(paused) or all_silent
         if due and paused:
             return ExpiryCheck((), paused, now_ns + PAUSED_POLL_NS)
+        if due and now_ns < self._reconnect_until_ns:
+            return ExpiryCheck((), "", min(self._reconnect_until_ns, now_ns + PAUSED_POLL_NS))
+        if due and all_silent and now_ns < self.lost_at_ns(last_heard, 0):
+            # Declare them lost together. Otherwise the work of the first would move to one that is just as silent.
+            return ExpiryCheck((), "", next_ns)
         return ExpiryCheck(tuple(due), "", next_ns)
 
     def begin_loss(self, overdue: Overdue, now_ns: int) -> None:

@@ -27,6 +27,14 @@ def wanted_by(port: ServicePort) -> Wanted:
     return port.protocol, port.target_port or port.port
 
 
+class Published(list[tuple[Endpoint, PortMapping]]):
+    """A job's endpoints for one port. Many routes may share the list, so it is searched for a ready one only once."""
+
+    def __init__(self, backends: Backends) -> None:
+        super().__init__(backends)
+        self.has_ready = any(endpoint.ready for endpoint, _ in backends)
+
+
 class PortIndex:
     """Finds a job's endpoints by port. `endpoints_of` is called at most once for each job ID."""
 
@@ -34,9 +42,11 @@ class PortIndex:
         self._endpoints_of = endpoints_of
         self._endpoints: dict[str, list[Endpoint]] = {}
         self._by_port: dict[_Members, dict[Wanted, list[tuple[Endpoint, PortMapping]]]] = {}
-        self._published: dict[tuple[_Members, Wanted, bool, bool | None], Backends] = {}
+        self._published: dict[tuple[_Members, Wanted, bool, bool | None, bool], Published] = {}
 
-    def backends(self, service: Service, port: ServicePort, canary: bool | None = None) -> list[Backends]:
+    def backends(
+        self, service: Service, port: ServicePort, canary: bool | None = None, *, fallback: bool = False
+    ) -> list[Published]:
         """Return `Catalog.backends` as one shared list for each job, in time proportional to the service's jobs.
 
         `canary` keeps only the canaries, or only the others.
@@ -47,10 +57,11 @@ class PortIndex:
             if members not in self._by_port:
                 self._index(job, service)
             if listening := self._by_port[members].get(wanted):
-                key = members, wanted, service.publish_not_ready, canary
+                key = members, wanted, service.publish_not_ready, canary, fallback
                 if key not in self._published:
-                    published = ((each, to) for each, to in listening if service.publishes(each))
-                    self._published[key] = [(each, to) for each, to in published if canary in (None, each.canary)]
+                    published = ((each, to) for each, to in listening if service.publishes(each, fallback=fallback))
+                    chosen = [(each, to) for each, to in published if canary in (None, each.canary)]
+                    self._published[key] = Published(chosen)
                 lists.append(self._published[key])
         return lists
 

@@ -160,8 +160,10 @@ class Service(Struct, frozen=True):
         """Return whether an endpoint of one of its jobs belongs to the service."""
         return self.allocation_index is None or endpoint.allocation.endswith(f".{self.allocation_index}")
 
-    def publishes(self, endpoint: Endpoint) -> bool:
-        """Return whether an endpoint of one of its jobs may get traffic."""
+    def publishes(self, endpoint: Endpoint, *, fallback: bool = False) -> bool:
+        """Return whether an endpoint of one of its jobs may get traffic. Pass `fallback` if none is ready."""
+        if endpoint.last_known:
+            return fallback and self.includes(endpoint)
         return (endpoint.ready or (self.publish_not_ready and not endpoint.terminating)) and self.includes(endpoint)
 
 
@@ -180,6 +182,11 @@ class Endpoint(Struct, frozen=True, gc=False):
     """It has a stop order, or its node is lost. Even `publish_not_ready` excludes it."""
     canary: bool = False
     """It is a canary of a rollout that has not been promoted."""
+    last_known: bool = False
+    """It was ready when its node was lost, and may still run. It gets traffic only while no endpoint is ready.
+
+    This overrides `terminating`, which stays set for the agents and gateways that do not know this field.
+    """
 
     @property
     def job(self) -> str:
@@ -402,9 +409,9 @@ class Catalog(Struct, eq=False):
             gateways=tuple(self.gateways),
         )
 
-    def members(self, service: Service) -> list[Endpoint]:
+    def members(self, service: Service, *, fallback: bool = False) -> list[Endpoint]:
         """Return the endpoints that a service publishes. A headless service resolves to their addresses."""
-        return [each for job in service.jobs for each in self.of_job(job) if service.publishes(each)]
+        return [each for job in service.jobs for each in self.of_job(job) if service.publishes(each, fallback=fallback)]
 
     def of_job(self, job: str) -> Iterator[Endpoint]:
         """Yield a job's endpoints by (allocation, epoch). They are sorted in runs, because a sort holds the GIL."""
@@ -413,9 +420,12 @@ class Catalog(Struct, eq=False):
         runs = [sorted(keys[first : first + _SORT_RUN]) for first in range(0, len(keys), _SORT_RUN)]
         return map(endpoints.__getitem__, runs[0] if len(runs) == 1 else heapq.merge(*runs))
 
-    def backends(self, service: Service, port: ServicePort) -> list[tuple[Endpoint, PortMapping]]:
+    def backends(
+        self, service: Service, port: ServicePort, *, fallback: bool = False
+    ) -> list[tuple[Endpoint, PortMapping]]:
         """Return the endpoints that receive the traffic of a service's port, each with the port that it goes to."""
-        return [(each, target) for each in self.members(service) if (target := port.target(each.ports)) is not None]
+        members = self.members(service, fallback=fallback)
+        return [(member, target) for member in members if (target := port.target(member.ports)) is not None]
 
     def port_of(self, namespace: str, backend: Backend) -> tuple[Service, ServicePort] | None:
         """Return the service and TCP port that a backend of a route in `namespace` names, if they exist."""
@@ -425,10 +435,12 @@ class Catalog(Struct, eq=False):
                 return service, port
         return None
 
-    def targets(self, namespace: str, backend: Backend) -> list[tuple[Endpoint, PortMapping]]:
+    def targets(
+        self, namespace: str, backend: Backend, *, fallback: bool = False
+    ) -> list[tuple[Endpoint, PortMapping]]:
         """Return the endpoints that receive the requests of a route's backend, each with its port."""
         found, canary = self.port_of(namespace, backend), backend.revision == "canary"
-        backends = self.backends(*found) if found else []
+        backends = self.backends(*found, fallback=fallback) if found else []
         return [(each, port) for each, port in backends if backend.revision is None or each.canary == canary]
 
 

@@ -358,6 +358,7 @@ class CatalogFeed:
             attempts.is_ready(row),
             terminating=bool(attempts.stop_index[row] or node.lost_index),
             canary=job.id in self._canaries and attempts.version[row] in self._canaries[job.id],
+            last_known=attempts.is_last_known(row) and not job.stopped,
         )
 
     def _job(self, store: StateStore, name: str) -> JobEntry | None:
@@ -458,6 +459,7 @@ def describe_endpoint(service: Service, endpoint: Endpoint) -> ServiceEndpoint |
         node_address=endpoint.node_address,
         ready=endpoint.ready,
         terminating=endpoint.terminating,
+        last_known=endpoint.last_known,
         ports=[target for target in targets if target is not None],
     )
 
@@ -465,7 +467,9 @@ def describe_endpoint(service: Service, endpoint: Endpoint) -> ServiceEndpoint |
 def _kind(endpoint: Endpoint) -> Endpoint:
     """Return an endpoint without its identity and addresses: the part that decides which traffic it gets."""
     ports = tuple([PortMapping(port.name, port.protocol, port.container_port, 0) for port in endpoint.ports])
-    return Endpoint("", 0, "", "", "", ports, endpoint.ready, endpoint.terminating, endpoint.canary)
+    return Endpoint(
+        "", 0, "", "", "", ports, endpoint.ready, endpoint.terminating, endpoint.canary, endpoint.last_known
+    )
 
 
 def _remove(backlog: dict[K, V], keys: Iterable[K]) -> None:

@@ -431,6 +431,16 @@ class StateStore:
         if first < len(job.newest):
             rows = job.newest[first:]
             self.order_stop_rows(rows[rows != NONE], index)
+            # An update also stops attempts this way, but their allocations are still wanted.
+            unwanted = self.attempts.chains(rows if job.stopped else job.newest[max(first, job.wanted) :])
+            self._end_last_known(unwanted[self.attempts.states(unwanted) == UNKNOWN_CODE].tolist())
+
+    def _end_last_known(self, rows: Sequence[int]) -> None:
+        """Keep traffic away from these attempts for good. A dead node may stay registered for months."""
+        for row in filter(self.attempts.is_last_known, rows):
+            if self.command_version >= VERSION_0_2:
+                self.attempts.ready_ms[row] = 0
+            self.nodes.touch_endpoint(self.attempts.node[row], row)
 
     def order_stop_rows(self, rows: Int64s, index: int) -> None:
         """Order the live attempts among these rows to stop."""
@@ -475,6 +485,8 @@ class StateStore:
         attempts.set_state(row, after)
         if attempts.started_ms[row] == 0:
             attempts.started_ms[row] = time_ms
+        if attempts.previous(row) != NONE and attempts.is_ready(row):
+            self._end_last_known(attempts.chain(attempts.previous(row)))
         if (job := self.job_of(row)).spec.ordered:
             self.jobs.touch(job)
         if self.jobs.budgeted and attempts.job[row] in self.jobs.budgeted:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import click
 
-from scheduler.model.responses.services import ServiceSummary, ServiceWriteResponse
+from scheduler.model.responses.services import ServiceEndpoint, ServiceSummary, ServiceWriteResponse
 from skerry.cli.common import (
     Target,
     call,
@@ -68,6 +68,8 @@ def show_service(target: Target, name: str) -> int:
         print_json(response)
         return 0
     echo(f"service {response.service}: {response.ready} of {response.total} endpoints ready")
+    if not response.ready and any(endpoint.last_known for endpoint in response.endpoints):
+        echo("traffic goes to the last known endpoints, whose nodes were lost")
     echo(f"address   {response.address or 'none (headless)'}")
     echo(f"ports     {_format_ports(response) or '-'}")
     if response.selector:
@@ -80,7 +82,7 @@ def show_service(target: Target, name: str) -> int:
             each.address or None,
             each.node,
             ", ".join(f"{each.node_address}:{port.host_port}" for port in each.ports) or None,
-            "ready" if each.ready else "terminating" if each.terminating else "not ready",
+            _endpoint_state(each),
         ]
         for each in response.endpoints
     ]
@@ -88,6 +90,12 @@ def show_service(target: Target, name: str) -> int:
         print()
         print_table(("endpoint", "address", "node", "published at", "state"), rows)
     return 0
+
+
+def _endpoint_state(endpoint: ServiceEndpoint) -> str:
+    if endpoint.last_known:
+        return "last known"
+    return "ready" if endpoint.ready else "terminating" if endpoint.terminating else "not ready"
 
 
 @service.command("rm")

@@ -35,6 +35,8 @@ FAILURE_LATENCY_S: Final = 1.0
 CLIENT_CLOSED: Final = 499
 """The status that metrics show if the client disconnected before the response, as in nginx."""
 ERROR_HEADER: Final = "Skerry-Error"
+LAST_KNOWN_RETRY_S: Final = 1.0
+"""How often a queued request reconsiders the last known endpoints. No catalog announces that one was restarted."""
 UPDATE_STEP_S: Final = 0.005
 """How long a catalog update may keep requests waiting, plus the time for one route."""
 
@@ -51,6 +53,7 @@ class Call:
         self.key = route.hash_key(incoming)
         self.repeatable = incoming.method in IDEMPOTENT or route.spec.retries.non_idempotent
         self.started_s = monotonic()
+        self.queued_s = 0.0
         self.tried: list[Target] = []
         self.service = ""
         self.tenant = ""
@@ -190,14 +193,14 @@ class Proxy:
             await asyncio.sleep(delay_s)
         route.budget.count_request(monotonic())
         while True:
-            if not route.targets:
+            if route.must_queue(monotonic(), call.tried):
                 await self._wait_for_endpoint(call)
             if backend not in route.backends:  # the route has changed meanwhile
                 backend = route.split(call.key)
             chosen, target = route.choose(backend, call.key, call.tried, monotonic())
             if (response := await self._attempt(call, chosen, target)) is not None:
                 return response
-            if not any(each.available(monotonic(), call.tried) for each in route.backends):
+            if not route.lacks_ready and not any(each.available(monotonic(), call.tried) for each in route.backends):
                 await asyncio.sleep(random.uniform(0.5, 1) * min(BACKOFF_S * 2 ** len(call.tried), BACKOFF_S_MAX))  # noqa: S311
 
     async def _wait_for_endpoint(self, call: Call) -> None:
@@ -210,15 +213,20 @@ class Proxy:
         route.queued += 1
         meter.queued += 1
         self._untraced[route.id, "queued"] += 1
+        tried, since_s = call.tried, monotonic()
         try:
-            async with asyncio.timeout(queue.timeout_ms / 1000):
-                while not route.targets:
+            async with asyncio.timeout(queue.timeout_ms / 1000 - call.queued_s):
+                while route.must_queue(monotonic(), tried):
                     if self.table.routes.get(route.id) is not route:
                         raise Rejected("no-route", "the route was removed")
-                    await self._updated.wait()
+                    try:
+                        await asyncio.wait_for(self._updated.wait(), LAST_KNOWN_RETRY_S if route.targets else None)
+                    except TimeoutError:
+                        tried = []
         except TimeoutError:
             raise Rejected("no-endpoints", f"the service had no ready endpoint for {queue.timeout_ms} ms") from None
         finally:
+            call.queued_s += monotonic() - since_s
             route.queued -= 1
             meter.queued -= 1
 
@@ -281,9 +289,13 @@ class Proxy:
     def _may_retry(self, call: Call, *, sent: bool) -> bool:
         """Decide whether to retry a failed attempt, and spend the budget if so."""
         route, retries, now_s = call.route, call.spec.retries, monotonic()
+        may_wait = now_s - call.started_s < call.spec.queue.timeout_ms / 1000
+        if route.lacks_ready and may_wait and not sent:
+            # The node may really be dead. Trying it must not cost the request its wait for the replacement.
+            return True
         if len(call.tried) > retries.attempts or (sent and not (call.repeatable and call.body.replayable)):
             return False
-        if route.targets and not any(each.available(now_s) for each in route.backends):
+        if not route.lacks_ready and not any(each.available(now_s) for each in route.backends):
             return False
         allowed = route.budget.spend(retries, now_s)
         decision = "retried" if allowed else "over-budget"

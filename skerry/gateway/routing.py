@@ -17,7 +17,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from scheduler.model import routes
-from scheduler.model.backends import Backends, PortIndex, fair_limit, subset
+from scheduler.model.backends import Backends, PortIndex, Published, fair_limit, subset
 from scheduler.model.catalog import Catalog, Endpoint
 from scheduler.model.routes import RouteSpec
 from skerry.base.histogram import Histogram
@@ -62,17 +62,18 @@ class Backend(Weighted):
 
 
 def _endpoints(
-    catalog: Catalog, index: PortIndex, namespace: str, backend: routes.Backend, jobs_max: int
-) -> list[Backends]:
-    """Return a backend's ready endpoints, by job. Without a ready canary, `canary` means the stable ones."""
+    catalog: Catalog, index: PortIndex, namespace: str, backend: routes.Backend, jobs_max: int, *, fallback: bool
+) -> list[Published]:
+    """Return the endpoints that a backend publishes, by job. Without a canary, `canary` means the stable ones."""
     service_port = catalog.port_of(namespace, backend)
     if service_port is None:
         return []
     service, port = service_port
     service = replace(service, jobs=service.jobs[:jobs_max])
-    lists = index.backends(service, port, canary=None if backend.revision is None else backend.revision == "canary")
+    canary = None if backend.revision is None else backend.revision == "canary"
+    lists = index.backends(service, port, canary, fallback=fallback)
     if backend.revision == "canary" and not any(lists):
-        return index.backends(service, port, canary=False)
+        return index.backends(service, port, canary=False, fallback=fallback)
     return lists
 
 
@@ -86,6 +87,8 @@ class Route:
         self.backends: list[Backend] = []
         self.targets: dict[tuple[str, int, str, int], Target] = {}
         """By allocation, epoch, node address and host port."""
+        self.lacks_ready = True
+        """Whether it has no endpoints, or only last known ones."""
         self.admitted = self.websockets = self.queued = 0
         self.responses: Counter[str] = Counter()
         self.function_starts: Counter[str] = Counter()
@@ -110,6 +113,7 @@ class Route:
             self.spec, self._limits = spec, kept + added
             self._headers = {name.lower().encode(): value.encode() for name, value in spec.match.headers.items()}
         before, self.targets = self.targets, {}
+        self.lacks_ready = all(endpoint.last_known for published in endpoints for endpoint, _ in published)
         for backend, ready in zip(self.backends, endpoints, strict=True):
             backend.targets = []
             for endpoint, port in ready:
@@ -120,6 +124,10 @@ class Route:
                     report = partial(self._on_breaker, self.id, target.allocation)
                     target.breaker = CircuitBreaker(spec.breaker, report) if spec.breaker else None
                 backend.targets.append(target)
+
+    def must_queue(self, now_s: float, tried: Sequence[Target] = ()) -> bool:
+        """Return whether a request has to wait: no endpoint is ready, and every last known one has failed."""
+        return self.lacks_ready and not any(backend.available(now_s, tried) for backend in self.backends)
 
     def matches(self, request: Incoming) -> bool:
         """Return whether the request has the route's path and headers."""
@@ -206,9 +214,15 @@ class Table:
         specs = sorted(catalog.routes.values(), key=_precedence)
         backends = Counter(spec.namespace for spec in specs for _ in spec.backends)
 
-        def endpoints_of(spec: RouteSpec) -> list[list[Backends]]:
+        def endpoints_of(spec: RouteSpec) -> list[list[Published]]:
             jobs_max = max(1, NAMESPACE_JOBS_MAX // backends[spec.namespace])
-            return [_endpoints(catalog, index, spec.namespace, each, jobs_max) for each in spec.backends if each.weight]
+            find = partial(_endpoints, catalog, index, spec.namespace, jobs_max=jobs_max)
+            weighted = [backend for backend in spec.backends if backend.weight]
+            published = [find(backend, fallback=False) for backend in weighted]
+            # A backend without endpoints leaves its share to the others, so the route falls back as a whole.
+            if any(of_job.has_ready for lists in published for of_job in lists):
+                return published
+            return [find(backend, fallback=True) for backend in weighted]
 
         sizes: dict[str, list[int]] = {}
         for spec in specs:

@@ -40,6 +40,8 @@ WATCH_S: Final = 5.0
 ENDPOINTS_PER_S = 20_000
 """Each catalog response has all routed endpoints, so a large catalog is read less often."""
 RETRY_S: Final = 0.5
+SAVED_CATALOG_WAIT_S: Final = 1.0
+"""How long a gateway that is started on demand waits for a newer catalog than its saved one."""
 REPORT_TIMEOUT_S: Final = 3.0
 REPORT_GAP_S: Final = 0.05
 """The least time between two traffic reports."""
@@ -145,8 +147,9 @@ class Gateway:
         """Serve until `stop` is set and the requests in progress have ended. Raises PortInUse or ListenFailed."""
         await self._load_catalog()
         if self._options.listen_fd is not None:  # the request that caused this start is waiting; do not reject it
-            with suppress(SkerryError):
-                response = await self._client.services.catalog(routed=True)
+            with suppress(SkerryError, TimeoutError):
+                async with asyncio.timeout(SAVED_CATALOG_WAIT_S if self._known else None):
+                    response = await self._client.services.catalog(routed=True)
                 await self.proxy.update(read_catalog(newest_catalog(self._known, response)))
         async with AsyncExitStack() as stack:
             stack.callback(self.proxy.pool.prune, 0)
@@ -246,6 +249,8 @@ class Gateway:
             except SkerryError as error:
                 self._note("reading the catalog", error)
                 index = 0  # a restored cluster may be at a lower index
+                if self.proxy.catalog is None:
+                    await self._use_stale_catalog()
                 await asyncio.sleep(RETRY_S)
                 continue
             self._note("reading the catalog", None)
@@ -256,6 +261,13 @@ class Gateway:
                 await self.proxy.update(changed)
                 await self._save_catalog(newest)
             await asyncio.sleep(len(newest.endpoints) / ENDPOINTS_PER_S)
+
+    async def _use_stale_catalog(self) -> None:
+        """Start with what a replica without a quorum knows, which is better than rejecting every request."""
+        with suppress(SkerryError):
+            response = await self._client.services.catalog(routed=True, stale=True)
+            if response.routes:  # a replica that has just restarted may not have applied its log
+                await self.proxy.update(read_catalog(response))
 
     async def _save_catalog(self, response: CatalogResponse) -> None:
         if (file := self._options.catalog_file) is not None:

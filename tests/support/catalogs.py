@@ -6,6 +6,8 @@ from collections.abc import Iterator
 from ipaddress import IPv4Network
 from random import Random
 
+from msgspec.structs import replace
+
 from agents.network.policy import LocalWorkload
 from agents.network.ruleset import Node
 from scheduler.model.catalog import CatalogUpdate, Endpoint, JobEntry, Policy, Service, ServicePort
@@ -77,4 +79,6 @@ def _random_entry(rng: Random) -> tuple[object, object]:
     address = f"10.200.{on}.{2 + 4 * JOBS.index(job) + ordinal}" if rng.random() < 0.9 else ""
     node, ports = ("a", "b0", "b1")[on], PORTS[(ordinal + on) % 3]
     endpoint = Endpoint(f"{job}.{ordinal}", on + 1, address, node, f"192.0.2.{on + 1}", ports, rng.random() < 0.7)
+    if not endpoint.ready and ordinal:
+        endpoint = replace(endpoint, terminating=True, last_known=True)
     return (endpoint.allocation, endpoint.epoch), endpoint

@@ -44,7 +44,12 @@ class ServiceSummary(Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class ServiceEndpoint(Struct, frozen=True, kw_only=True):
-    """An allocation that serves a service. `name` is its DNS name within the namespace."""
+    """An allocation that serves a service.
+
+    Attributes:
+        name: Its DNS name within the namespace.
+        last_known: It was ready when its node was lost. It gets traffic while no endpoint is ready.
+    """
 
     allocation: str
     name: str
@@ -53,6 +58,7 @@ class ServiceEndpoint(Struct, frozen=True, kw_only=True):
     node_address: str
     ready: bool
     terminating: bool
+    last_known: bool = False
     ports: list[PortMapping]
 
 

@@ -19,7 +19,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from scheduler.engine.capacity import NAMES_MAX
-from scheduler.model.commands import Loss, NodeSettled, NodesLost, RegisterNode, RemoveNode, SetNodeState
+from scheduler.model.commands import VERSION_0_2, Loss, NodeSettled, NodesLost, RegisterNode, RemoveNode, SetNodeState
 from scheduler.model.lifecycle import AttemptEvent, next_state
 from scheduler.model.limits import NODES_MAX
 from scheduler.model.provisional import is_provisional
@@ -51,7 +51,7 @@ def mark_lost(store: StateStore, index: int, command: NodesLost) -> LossResult:
 
 
 def settle(store: StateStore, index: int, command: NodeSettled) -> NodeResult:
-    """Apply NodeSettled: the previous incarnation's lease has expired, so the node may get work."""
+    """Apply NodeSettled: the wait that `is_settled` began is over, so the node may get work."""
     entry = store.nodes.entry(command.node)
     if entry is None or entry.registered_index != command.registered_index or entry.settled:
         code = "no-such-node" if entry is None else "node-changed"
@@ -95,13 +95,28 @@ def has_returned(old: Registration, command: RegisterNode) -> bool:
 
 
 def is_settled(store: StateStore, slot: int, old: Registration, outcome: str) -> bool:
-    """Return whether the previous incarnation's lease no longer matters.
+    """Return whether a node that registers again may get work at once.
 
-    That is the case if the node was declared lost or has no workload that depends on a lease.
+    The previous incarnation's lease no longer matters if the node was declared lost or has no workload that depends on
+    a lease. But after an outage, the first node to return must not take over the work of the others. They would return
+    a moment later, and stop their servers before the replacements are ready.
     """
+    may_wait = store.command_version >= VERSION_0_2 and not store.is_fork  # only a leader ends the wait
+    if may_wait and old.lost_index and outcome != "rebooted" and awaits_lost_nodes(store, except_slot=slot):
+        return False
     if outcome == "replaced" and not old.lost_index:
         return stop_grace_s(store, slot) is None
     return old.settled or old.lost_index > 0 or outcome == "rebooted"
+
+
+def awaits_lost_nodes(store: StateStore, except_slot: int = NONE) -> bool:
+    """Return whether a lost node has a last known endpoint that will be replaced as soon as a node has room."""
+    attempts = store.attempts
+    (rows,) = attempts.lost_index.dense(attempts.table.rows).nonzero()
+    for column in (attempts.replaceable, attempts.ready_ms, attempts.address):
+        rows = rows[column.gather(rows) != 0]
+    rows = rows[(attempts.stop_index.gather(rows) == 0) & (attempts.node.gather(rows) != except_slot)]
+    return any(attempts.ordinal[row] in store.job_of(row).pending for row in rows.tolist())
 
 
 def reset_attempts(store: StateStore, slot: int) -> None:

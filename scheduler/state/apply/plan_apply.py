@@ -396,7 +396,7 @@ def _unschedulable_reason(node: Registration) -> Rejection:
     if node.lost_index:
         return "node-lost", "the node was declared lost"
     if not node.settled:
-        return "node-not-settled", "the lease of the node's previous sandboxer may still be valid"
+        return "node-not-settled", "the node has just registered again, and gets no work yet"
     return "node-not-ready", f"the node is {node.state}"
 
 

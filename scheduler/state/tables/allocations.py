@@ -219,6 +219,15 @@ class AttemptTable:
         """Return whether the attempt is running, has no stop order, and passes its startup and readiness probes."""
         return self._state[row] == RUNNING_CODE and self.ready_ms[row] > 0
 
+    def is_last_known(self, row: int) -> bool:
+        """Return whether the attempt was ready when its node was lost, and presumably still runs.
+
+        A stop order from after the loss, such as for a replacement, has no effect until the node returns.
+        """
+        if self._state[row] != UNKNOWN_CODE or not self.ready_ms[row] or self.fence[row]:
+            return False
+        return not self.stop_index[row] or 0 < self.lost_index[row] < self.stop_index[row]
+
     def ready_since_ms(self, rows: Int64s) -> Int64s:
         """Return since when each attempt `is_ready`, in Unix milliseconds, or 0 if it is not."""
         return np.where(self.states(rows) == RUNNING_CODE, self.ready_ms.gather(rows), 0)

@@ -260,7 +260,7 @@ class Registration(Struct, frozen=True):
     """The log index at which the node was declared lost, or 0."""
     gpus: Gpus = NO_GPUS
     settled: bool = True
-    """False while the previous incarnation's lease may still be valid. The node gets no work until then."""
+    """False while the previous incarnation's lease may be valid, or lost nodes are awaited. It gets no work then."""
     pool: str = DEFAULT_POOL
     tainted_ms: dict[str, int] | UnsetType = UNSET
     """When each NoExecute taint was added, in Unix milliseconds, keyed by the formatted taint.

@@ -78,7 +78,7 @@ class Catalog(Declaration, frozen=True, tag="catalog"):
     generation: int
     index: int
     endpoints: list[tuple[str, int, str, str, str, str]]
-    """(allocation, epoch, node, address, host ports, `ready`, `unready` or `terminating`) of each endpoint."""
+    """(allocation, epoch, node, address, host ports, `ready`, `unready`, `terminating` or `last-known`) of each."""
     gone_endpoints: list[tuple[str, int]]
     services: list[tuple[str, str]]
     """(service, virtual IP), where the IP is empty if the service is gone or has none."""

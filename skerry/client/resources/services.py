@@ -40,10 +40,13 @@ class Services(Resource):
             "DELETE", object_path("services", namespace, name), returns=ServiceWriteResponse
         )
 
-    async def catalog(self, index: int = 0, wait_s: float = 0.0, *, routed: bool = False) -> CatalogResponse:
+    async def catalog(
+        self, index: int = 0, wait_s: float = 0.0, *, routed: bool = False, stale: bool = False
+    ) -> CatalogResponse:
         """Get the whole catalog, after waiting up to `wait_s` (at most 30) for a change after `index`.
 
-        With `routed`, get only the routes, the services that they name and the endpoints of those.
+        With `routed`, get only the routes, the services that they name and the endpoints of those. With `stale`, a
+        replica answers without a quorum check.
 
         When the index of a provisional catalog is passed back, the client first looks for a replica with a quorum.
         The `committed_index` of a provisional catalog may be older than a catalog that the caller already has.
@@ -51,6 +54,8 @@ class Services(Resource):
         A route with an unknown field is an error, because a gateway must not serve a route without one of its rules.
         """
         part = {"routed": "true"} if routed else {}
+        if stale:
+            part["stale"] = "true"
         if is_provisional(index):
             committed = await self._transport.find_quorum("/v1/catalog", part, returns=CatalogResponse, strict=True)
             if committed is not None:

@@ -5,6 +5,7 @@ DIR/plan.json              names and ports; kept between runs
 DIR/dev.json               how to reach the cluster; exists only while it runs
 DIR/token, DIR/chaos-token credentials, readable only by the owner; without TLS, also DIR/link-token
 DIR/gateway-token          the gateway's own API token, created when it first starts
+DIR/gateway-catalog.json   its last catalog, with which it can restart while the replicas are down
 DIR/ca.pem, DIR/ca-key.pem the CA; DIR/tls/n1/ … hold the key and certificate of each process
 DIR/secrets-key            the key that encrypts secrets; only replicas read it
 DIR/n1.toml … a1.toml, proxy.json

@@ -261,7 +261,8 @@ class Supervisor:
         }
         ca_file = self._ca_file()
         environment |= {CA_VARIABLE: ca_file} if ca_file else {"SKERRY_ALLOW_CLEAR_TEXT": "true"}
-        arguments = ["gateway", "--id=dev", "--drain-timeout=2"]
+        catalog_file = self._directory / "gateway-catalog.json"
+        arguments = ["gateway", "--id=dev", "--drain-timeout=2", f"--catalog-file={catalog_file}"]
         return OnDemandServer(self._directory, port, arguments, environment, self._ensure_gateway_token)
 
     async def _ensure_gateway_token(self) -> bool:
@@ -271,6 +272,8 @@ class Supervisor:
             holder = await self._query(lambda client: client.tokens.whoami(), GATEWAY_CREDENTIAL)
             if holder is not None:
                 return True
+            if await self._query(lambda client: client.tokens.whoami()) is None:
+                return True  # no replica can check it, and the gateway has a saved catalog to serve
         created = await self._query(lambda client: client.tokens.create("gateway", permissions=["traffic"], ttl_s=None))
         if created:
             write_private(file, created.token + "\n")

@@ -17,6 +17,7 @@ import aiohttp
 import pytest
 from aiohttp import web
 from msgspec import to_builtins
+from msgspec.structs import replace
 from prometheus_client.parser import text_string_to_metric_families
 
 from cluster.net.tcp import listen
@@ -61,7 +62,10 @@ class Rig(AsyncExitStack):
             raise ObjectNotFound("there is no such config map")
         return self.config_maps[key]
 
-    async def catalog(self, index, wait_s, routed):
+    read_stale = False
+
+    async def catalog(self, index=0, wait_s=0, *, routed, stale=False):
+        self.read_stale |= stale
         response = await self.catalogs.get()
         if isinstance(response, Exception):
             raise response
@@ -596,6 +600,30 @@ async def test_last_catalog_serves_without_replicas_even_after_a_restart(bare, t
     await bare.shut_down()
     await bare.start(catalog_file=file)
     assert (await bare.status(), await bare.status(ready, "--listen-admin")) == (200, 200)
+
+
+async def test_gateway_that_starts_without_a_quorum_uses_a_stale_catalog(bare):
+    await bare.start()
+    bare.catalogs.put_nowait(Unreachable("no quorum"))
+    await bare.route(await bare.script(OK))
+    assert bare.read_stale
+    assert await bare.status() == 200
+
+
+async def test_request_waits_for_the_replacement_if_the_last_known_endpoint_is_dead(rig):
+    async def lose(port):
+        response, before = catalog_response([{"retries": {"attempts": 0}}], {"web": [port]}), rig.proxy.catalog
+        lost = replace(response.endpoints[0], ready=False, terminating=True, last_known=True)
+        rig.catalogs.put_nowait(replace(response, endpoints=(lost,)))
+        await eventually(lambda: rig.proxy.catalog is not before)
+
+    await lose(await rig.script(OK))
+    assert await rig.status() == 200
+    await lose(rig.dead_port())
+    request = asyncio.create_task(rig.status())
+    await eventually(lambda: rig.proxy.table.routes["default/web"].queued)
+    await rig.route(await rig.script(OK))
+    assert await request == 200
 
 
 async def test_shutdown_finishes_requests_in_progress(bare):

@@ -194,6 +194,17 @@ def test_query_looks_at_a_bounded_part_of_a_large_service(monkeypatch: pytest.Mo
     endpoints = tuple(Endpoint(f"shop/big.{n}", 1, "10.192.1.1", "a", "", mappings, ready=True) for n in range(5000))
     zone, looked_at = Zone(""), []
     zone.update(CatalogUpdate(0, 1, services=(Service("shop", "big", "", ports, ("shop/big",)),), endpoints=endpoints))
-    monkeypatch.setattr(Service, "publishes", lambda _, endpoint: not looked_at.append(endpoint))
+    monkeypatch.setattr(Service, "publishes", lambda _, endpoint, fallback: not looked_at.append(endpoint))
     assert zone.answer(dns.message.make_query("big", "A"), "shop").answer
     assert len(looked_at) < 1100
+
+
+@pytest.mark.parametrize("name", ["db", "primary.db"])
+def test_name_falls_back_to_last_known_endpoints_while_none_is_ready(name: str) -> None:
+    lost = Endpoint("shop/db.0", 1, "10.192.0.2", "a", "", (), ready=False, terminating=True, last_known=True)
+    ready = Endpoint("shop/db.1", 1, "10.192.1.2", "b", "", (), ready=True)
+    zone = Zone("")
+    for endpoints in ((lost,), (lost, ready)):
+        zone.update(CatalogUpdate(0, 1, endpoints=endpoints, jobs=(JobEntry("shop/db", hostname="primary"),)))
+        response = zone.answer(dns.message.make_query(name, "A"), "shop")
+        assert [str(record) for record in response.answer[0]] == [endpoints[-1].address]

@@ -112,6 +112,8 @@ def test_rules_mean_what_the_catalog_says_after_every_change(seed: int) -> None:
         count = 0
         for service in full.services:
             members = [each for each in addressed if each.job in service.jobs and service.publishes(each)]
+            if not any(member.ready for member in members):
+                members += [lost for lost in addressed if lost.job in service.jobs and lost.last_known]
             for port in service.ports:
                 numbers = [
                     (each.address, declared.container_port if (declared := port.target(each.ports)) else port.port)

@@ -165,6 +165,18 @@ def published_on_a_lost_node(made: TraceBuilder) -> None:
             made.insert(line["n"], "node", line, do="lost", node="a5", index=index)
 
 
+def last_known_on_a_live_node(made: TraceBuilder) -> None:
+    _endpoint(made, 1)[5] = "last-known"
+
+
+def fenced_and_last_known(made: TraceBuilder) -> None:
+    endpoint = _endpoint(made, 1)
+    endpoint[5] = "last-known"
+    for line in made.lines("run"):
+        if line.get("allocation") == endpoint[0]:
+            line["on_disconnect"] = "stop"
+
+
 def published_after_its_end(made: TraceBuilder) -> None:
     made.lines("catalog")[3]["gone_endpoints"] = []
 
@@ -941,6 +953,8 @@ FORGERIES: list[tuple[Forge, str]] = [
     (published_at_another_port, "published-endpoints"),
     (published_after_its_stop, "published-endpoints"),
     (published_on_a_lost_node, "published-endpoints"),
+    (last_known_on_a_live_node, "published-endpoints"),
+    (fenced_and_last_known, "fenced-never-last-known"),
     (published_after_its_end, "published-endpoints"),
     (endpoint_with_a_port_missing, "published-endpoints"),
     (catalog_goes_back, "published-endpoints"),
@@ -1263,6 +1277,7 @@ EVIDENCE: dict[str, Callable[[Line], bool]] = {
     "batch-limits": lambda line: line["k"] == "job",
     "start-order": lambda line: line["k"] == "job",
     "preemption-by-priority": lambda line: line["k"] == "job",
+    "fenced-never-last-known": lambda line: line["k"] == "catalog",
     "published-endpoints": lambda line: line["k"] == "apply" and line["first"] == 1,
     "published-services": lambda line: line["k"] == "catalog",
     "atomic-submission": lambda line: line["k"] == "op",

@@ -265,3 +265,21 @@ def test_one_check_examines_a_limited_number_of_expired_leases() -> None:
     for overdue in check.lost:
         made.begin_loss(overdue, now_ns)
     assert len(lost(made, now_ns + STORM_WINDOW_NS)) == 10
+
+
+@pytest.mark.parametrize(("nodes", "healed_s"), [(2, 14), (4, 30)])
+def test_nodes_get_time_to_follow_the_first_that_returns_from_an_outage(nodes: int, healed_s: int) -> None:
+    made = table(nodes)
+    assert lost(made, healed_s * S) == []
+    for second in range(healed_s, healed_s + 15):
+        made.receive("a1", "inc", second, second * S)
+        assert lost(made, second * S) == []
+    assert len(lost(made, (healed_s + 15) * S)) == nodes - 1
+
+
+def test_nodes_that_are_all_silent_are_lost_together() -> None:
+    made = table(2)
+    made.receive("a1", "inc", 1, 0)
+    made.receive("a2", "inc", 1, 3 * S)
+    assert lost(made, 11 * S) == []
+    assert lost(made, 14 * S) == ["a1", "a2"]

@@ -1,0 +1,120 @@
+"""Last known endpoints: where requests go while nodes are lost, and while they return."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from scheduler.api.exports import traefik_config
+from scheduler.jobspec.resolve import resolve_object
+from scheduler.jobspec.routes import parse_route
+from scheduler.model import commands
+from scheduler.model.types import Capacity
+from scheduler.state.apply.node_lifecycle import awaits_lost_nodes
+from scheduler.state.catalog import CatalogFeed
+from skerry.gateway.routing import Table
+from tests.support.scheduler_world import World
+
+WEB = {"name": "web", "command": ["/bin/true"], "ports": [{"containerPort": 80}], "replicas": 2, "network": "host"}
+
+
+class Cluster(World):
+    """A route to web.0 on a1 and web.1 on a2."""
+
+    def __init__(self, **fields: Any) -> None:
+        super().__init__()
+        self.feed = CatalogFeed(self.state)
+        self.apply(commands.PutRoute(parse_route({"name": "web", "backends": [{"service": "web"}]}), ()))
+        self.update(**fields)
+        for ordinal, node in enumerate(("a1", "a2")):
+            self.connect(node)
+            self.plan(self.at(f"default/web.{ordinal}", node))
+            self.runs(f"default/web.{ordinal}")
+        assert self.served() == ["a1", "a2"]
+
+    def connect(self, node: str) -> None:
+        self.apply(commands.RegisterNode(node, "i1", "b1", Capacity(4000, 1 << 32, 1000), "", "", node, 1))
+
+    def update(self, **fields: Any) -> None:
+        self.submit(resolve_object(WEB | fields))
+
+    def served(self) -> list[str]:
+        """Return the nodes that a new gateway uses, after checking that Traefik would use the same."""
+        self.feed.refresh()
+        table = Table(lambda *change: None)
+        list(table.update(self.feed.catalog))
+        nodes = [target.address[0] for target in table.routes["default/web"].targets.values()]
+        exported = traefik_config(self.feed.catalog, lambda _: True).http.services
+        for name in ("default_web_80", "default_web_route_0"):
+            servers = exported[name].load_balancer.servers if name in exported else None
+            assert [server.url for server in servers or ()] == [f"http://{node}:80" for node in nodes]
+        return nodes
+
+
+@pytest.mark.parametrize("on_disconnect", ["replace", "keep"])
+def test_lost_endpoints_serve_only_while_none_is_ready(on_disconnect: str) -> None:
+    cluster = Cluster(on_disconnect=on_disconnect)
+    cluster.lose("a1")
+    assert cluster.served() == ["a2"]
+    cluster.lose("a2")
+    assert cluster.served() == ["a1", "a2"]
+    cluster.connect("a1")
+    assert cluster.served() == ["a1", "a2"], "it has not reported yet"
+    cluster.report("default/web.0", "running", ready=False)
+    assert cluster.served() == ["a2"]
+    cluster.apply(commands.RemoveNode("a2", cluster.now_ms))
+    assert cluster.served() == []
+
+
+def test_fenced_endpoints_are_never_used() -> None:
+    cluster = Cluster(on_disconnect="stop")
+    cluster.lose("a1", "a2")
+    assert cluster.served() == []
+
+
+def test_endpoint_that_was_unready_or_stopping_is_not_used() -> None:
+    cluster = Cluster()
+    cluster.report("default/web.0", "running", ready=False)
+    cluster.update(replicas=1)
+    cluster.lose("a1", "a2")
+    assert cluster.served() == []
+
+
+def test_replaced_endpoint_serves_until_its_replacement_has_been_ready() -> None:
+    cluster = Cluster()
+    cluster.lose("a1", "a2")
+    cluster.connect("a3")
+    assert not cluster.plan(cluster.at("default/web.0", "a3")).refused
+    assert cluster.served() == ["a1", "a2"]
+    cluster.runs("default/web.0")
+    assert cluster.served() == ["a3"]
+    cluster.report("default/web.0", "running", ready=False)
+    assert cluster.served() == ["a2"]
+
+
+def test_scaling_in_and_stopping_end_the_state_but_an_update_does_not() -> None:
+    cluster = Cluster()
+    cluster.lose("a1", "a2")
+    cluster.connect("a3")
+    cluster.plan(cluster.at("default/web.0", "a3"))
+    cluster.update(replicas=1)
+    assert cluster.served() == ["a1"]
+    cluster.update(env={"A": "b"})
+    assert cluster.served() == ["a1"]
+    cluster.stop()
+    cluster.update()
+    assert cluster.served() == []
+
+
+def test_first_node_to_return_does_not_take_over_from_the_others() -> None:
+    cluster = Cluster()
+    cluster.connect("a3")
+    cluster.lose("a1", "a2", "a3")
+    cluster.connect("a3")
+    (refusal,) = cluster.plan(cluster.at("default/web.0", "a3")).refused
+    assert refusal.code == "node-not-settled"
+    cluster.connect("a1")
+    cluster.connect("a2")
+    assert cluster.state.registration("a2").settled
+    assert not awaits_lost_nodes(cluster.state.store)
