@@ -24,7 +24,7 @@ _PERCENT = re.compile(rf"([+-]?){_NUMBER}%")
 _BANDWIDTH = re.compile(rf"{_NUMBER} ?(KB|kB|MB|KiB|MiB)/s")
 _BYTES = {"KB": 1_000, "kB": 1_000, "MB": 1_000_000, "KiB": 1 << 10, "MiB": 1 << 20}
 
-DURATION_SCHEMA: Final = {"type": "string", "pattern": f"^{_DURATION.pattern}$"}
+DURATION_SCHEMA: Final = {"type": "string", "pattern": rf"^{_DURATION.pattern}( \+ {_DURATION.pattern})*$"}
 Duration = Annotated[str, Meta(extra_json_schema=DURATION_SCHEMA)]
 """The pattern is only for editors. `parse_seconds` checks the value, and has a better message."""
 Rate = Annotated[str, Meta(extra_json_schema={"pattern": f"^{_NUMBER}/s$"})]
@@ -48,11 +48,13 @@ class Parameter(Struct, frozen=True):
 
 
 def parse_seconds(text: str, where: str) -> float:
-    """Parse a duration such as ``500ms``, ``5s`` or ``2m``. Raise ScenarioInvalid if it is malformed."""
-    found = _DURATION.fullmatch(text)
-    if found is None:
-        raise ScenarioInvalid(f"{where}: {text!r} is not a duration", hint='write it like "500ms", "5s" or "2m"')
-    value = float(found.group(1)) * _SECONDS[found.group(2)]
+    """Parse a duration such as ``500ms``, ``5s`` or ``2m + 5s``. Raise ScenarioInvalid if it is malformed."""
+    value = 0.0
+    for term in text.split(" + "):
+        found = _DURATION.fullmatch(term)
+        if found is None:
+            raise ScenarioInvalid(f"{where}: {text!r} is not a duration", hint='write it like "500ms", "5s" or "2m"')
+        value += float(found.group(1)) * _SECONDS[found.group(2)]
     if value > DURATION_S_MAX:
         raise ScenarioInvalid(f"{where}: {text} is longer than {DURATION_S_MAX:g} s")
     return value

@@ -3,16 +3,20 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any
 
 from chaos.backends.protocols import Api, Emitter, Gateway
 from chaos.scenario.cluster_status import StatusReader, until
 from chaos.scenario.load import is_set_within
-from chaos.scenario.schema import HttpLoad, parse_seconds
+from chaos.scenario.schema import CRASH_LEAD_S, HttpLoad, ScheduledFault, parse_seconds
 
 READY_TIMEOUT_S = 120.0
 """Includes pulling the service's image."""
 WRITE_TIMEOUT_S = 10.0
+REPORT_TIMEOUT_S = 30.0
+"""How long the nodes may take to report their restarts, once the load has stopped."""
 INFLIGHT_MAX = 512
 """A request beyond this counts as failed."""
 
@@ -24,6 +28,7 @@ class HttpLoadGenerator:
 
     Attributes:
         job: The ID of the service's job.
+        failures: The expectations of ``crash`` that did not hold.
     """
 
     def __init__(self, load: HttpLoad, api: Api, gateway: Gateway, trace: Emitter, run: str) -> None:
@@ -37,6 +42,8 @@ class HttpLoadGenerator:
         self._host = f"{run}.chaos.test"
         self._route = load.route_spec(self._spec["name"], self._spec.get("namespace", "default"), self._host)
         self.job = self._route.id
+        self.failures: list[str] = []
+        self._crashes = 0
 
     async def deploy(self) -> str:
         """Start the service and wait until the gateway reaches it. Return why that failed, or ""."""
@@ -78,6 +85,53 @@ class HttpLoadGenerator:
         sent_s = clock()
         error = await self._gateway.get(self._host, self._load.path, self._timeout_s)
         self._trace.emit("http", run=self._run, error=error, latency_ms=round(1000 * (clock() - sent_s), 2))
+
+    async def crash_servers(
+        self, faults: Sequence[ScheduledFault], stop: asyncio.Event, say: Callable[[str], None]
+    ) -> None:
+        """With ``crash``, make a server exit late in each fault, and expect a new process to answer before the heal."""
+        clock = asyncio.get_running_loop().time
+        origin_s = clock()
+        for fault in faults if self._load.crash else ():
+            heal_s = origin_s + fault.end_s
+            if await is_set_within(stop, heal_s - CRASH_LEAD_S - clock()):
+                return
+            crashed_s = clock()
+            if error := await self._gateway.get(self._host, "/crash", self._timeout_s):
+                self.failures.append(f"server-restarted: no server was reachable during {fault.step.fault}: {error}")
+                continue
+            self._crashes += 1
+            if await until(partial(self._has_started_since, crashed_s), heal_s - clock()):
+                say(
+                    f"{crashed_s - origin_s:.0f} s: a server exited, and served again {clock() - crashed_s:.1f} s later"
+                )
+            else:
+                self.failures.append(f"server-restarted: a server that exited during {fault.step.fault} stayed down")
+
+    async def _has_started_since(self, since_s: float) -> bool:
+        """Ask one of the servers. It compares its age, because its node may have another clock."""
+        age_s = asyncio.get_running_loop().time() - since_s
+        return not await self._gateway.get(self._host, f"/younger-than/{age_s:.3f}", self._timeout_s)
+
+    async def check_restart_count(self, say: Callable[[str], None]) -> None:
+        """Expect all servers to be ready, with one restart for each crash. A needless replacement counts as one too."""
+        if not self._load.crash:
+            return
+        status, last = StatusReader(self._api), "no replica responded"
+
+        async def is_right() -> bool:
+            nonlocal last
+            job = await status.get(f"/v1/jobs/{self.job}")
+            if job is None:
+                return False
+            restarts, ready = job["restarts"], job["counts"]["ready"]
+            last = f"{restarts} restart(s) for {self._crashes} exit(s), and {ready} of {job['replicas']} servers ready"
+            return (restarts, ready) == (self._crashes, job["replicas"])
+
+        if await until(is_right, REPORT_TIMEOUT_S):
+            say(last)
+        else:
+            self.failures.append(f"restart-count: {last}")
 
     async def remove(self) -> bool:
         """Try to remove the route and stop the service. Return whether both are gone."""

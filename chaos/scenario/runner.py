@@ -24,7 +24,7 @@ from chaos.scenario.nemesis import Nemesis
 from chaos.scenario.proof import Proof, idle_cuts
 from chaos.scenario.recovery import Recovery
 from chaos.scenario.results import NOT_HEALED, RunResult
-from chaos.scenario.schema import MINIMUMS, ClusterSize, Expect, Scenario, fault_schedule, parse_seconds
+from chaos.scenario.schema import MINIMUMS, ClusterSize, Scenario, fault_schedule, parse_seconds
 from chaos.scenario.selectors import Roles, needs_leader, resolve_groups
 from chaos.system.experiment import SystemExperiment
 from chaos.system.schema import PROPERTIES
@@ -169,6 +169,7 @@ class Run:
                 tasks.create_task(self._load.run(stop, self._sides))
                 if self._http is not None:
                     tasks.create_task(self._http.run(stop))
+                    tasks.create_task(self._http.crash_servers(fault_schedule(self._scenario), stop, self._say))
                 if await self._faults():
                     if not self._recoveries:
                         self._time_recovery(is_faulty=False)
@@ -255,6 +256,9 @@ class Run:
                 self.failures.append(f"{name} held after the last heal, but not at the end of the run")
             elif name in self._held and name == "all-placed":
                 await self._expect_started(limit_s)
+        if self._http is not None:
+            await self._http.check_restart_count(self._say)
+            self.failures += self._http.failures
 
     async def _expect_started(self, limit_s: float) -> None:
         if jobs := await self._status.never_started(self._load.accepted, limit_s):
@@ -352,11 +356,14 @@ def _expectation_of(failure: str) -> str:
     return NOT_HEALED if failure.startswith(NOT_HEALED) else failure.split()[0].removesuffix(":")
 
 
-def _conditions(expect: Expect, history_property: str | None) -> tuple[str, ...]:
+def _conditions(scenario: Scenario, history_property: str | None) -> tuple[str, ...]:
     """Describe what `evaluate_run` requires for a pass."""
+    expect, http = scenario.expect, scenario.load.http
     conditions = [f"the clients' history satisfies {history_property}"] if history_property else []
     if expect.check is not None:
         conditions.append("the check command succeeds")
+    if http is not None and http.crash:
+        conditions.append("a server that exits during a fault serves again before the heal, and counts one restart")
     conditions.append("none of Skerry's invariants is violated")
     for name, limit in expect.budget.items():
         conditions.append(f"{name} is at {'least' if name.partition('.')[0] in MINIMUMS else 'most'} {limit}")
@@ -420,6 +427,6 @@ def evaluate_run(scenario: Scenario, trace: Trace, run: Run, where: str) -> RunR
         history=history,
         failed=tuple(dict.fromkeys(map(_expectation_of, failed))),
         injected=run.injected,
-        conditions=_conditions(expect, own_property if history_decides else None),
+        conditions=_conditions(scenario, own_property if history_decides else None),
         notes=tuple(dict.fromkeys([*run.notes, *idle_by_design])),
     )

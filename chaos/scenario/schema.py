@@ -11,6 +11,7 @@ import re
 import tomllib
 from collections.abc import Callable, Iterable, Mapping
 from importlib import resources
+from itertools import pairwise
 from pathlib import Path
 from typing import Annotated, Any, Literal
 
@@ -44,6 +45,8 @@ STEPS_MAX = 256
 RATE_MAX = 10_000
 HTTP_RATE_MAX = 1_000
 CLIENT_RATE_MAX = 1_000
+CRASH_LEAD_S = 10
+"""How long before a heal the server of ``load.http.crash`` exits."""
 SYSTEM_AGENTS = 3
 """The default of ``cluster.agents`` in a scenario with a system."""
 
@@ -110,11 +113,15 @@ _SUFFIX = ".toml"
 _BUILTIN_DIRECTORY = Path(str(resources.files("chaos") / "scenarios"))
 _HTTP_PORT = 18_080
 _HTTP_SERVER = f"""
-import http.server
+import http.server, os, sys, time
+started = time.monotonic()
 class Handler(http.server.BaseHTTPRequestHandler):
     def do_GET(self):
-        self.send_response(204)
+        age_max = self.path.partition("/younger-than/")[2]
+        self.send_response(404 if age_max and time.monotonic() - started > float(age_max) else 204)
         self.end_headers()
+        if self.path == "/crash" and "--crash" in sys.argv:
+            os._exit(1)
 class Server(http.server.ThreadingHTTPServer):
     allow_reuse_port = True  # without root, the copies share the host's network
     request_queue_size = 128
@@ -146,6 +153,8 @@ class HttpLoad(Struct, frozen=True, forbid_unknown_fields=True):
     """By default, the file's, or 3."""
     route: dict[str, Any] = field(default_factory=dict)
     """Further fields of the route, such as `retries`."""
+    crash: bool = False
+    """Make one copy of the default server exit during each fault. It must serve again before the heal."""
 
     @property
     def per_second(self) -> float:
@@ -156,7 +165,7 @@ class HttpLoad(Struct, frozen=True, forbid_unknown_fields=True):
         """Return the service's job. Raise ScenarioInvalid if its file is unreadable or invalid, or has no port."""
         job: dict[str, Any] = {
             "replicas": 3,
-            "command": ["python3", "-c", _HTTP_SERVER],
+            "command": ["python3", "-c", _HTTP_SERVER, *(["--crash"] if self.crash else [])],
             "ports": [{"containerPort": _HTTP_PORT}],
             "readinessProbe": {"tcpSocket": {"port": _HTTP_PORT}, "periodSeconds": 1},
         }
@@ -585,6 +594,15 @@ def _check_http(scenario: Scenario, source: str) -> None:
         raise ScenarioInvalid(f"{source}: load.http.timeout must be longer than zero")
     if not scenario.cluster.agents:
         raise ScenarioInvalid(f"{source}: load.http needs nodes for its service", hint="set cluster.agents")
+    if http.crash:
+        faults = fault_schedule(scenario, source)
+        unsuitable = any(fault.step.on or fault.end_s - fault.start_s < CRASH_LEAD_S + 2 for fault in faults)
+        overlap = any(later.start_s < earlier.end_s for earlier, later in pairwise(faults))
+        if http.file or not faults or unsuitable or overlap:
+            raise ScenarioInvalid(
+                f"{source}: load.http.crash needs the default server, and faults of at least {CRASH_LEAD_S + 2} s",
+                hint="remove load.http.file, and use longer faults that do not overlap and have no trigger",
+            )
     http.job_spec()
     http.route_spec("name", "default", "host")
     if not scenario.backends:

@@ -192,7 +192,8 @@ def test_minority_leader_fails_when_every_node_is_cordoned(tmp_path, monkeypatch
 
 def test_shipped_scenarios_require_allocations_during_the_fault():
     on_skerry = [scenario for scenario in builtin_scenarios() if scenario.system is None]
-    assert all("placed-during-fault" in scenario.expect.sometimes for scenario in on_skerry)
+    without = [scenario.name for scenario in on_skerry if "placed-during-fault" not in scenario.expect.sometimes]
+    assert without == ["control-plane-outage"], "only its faults leave no way to place anything"
 
 
 def test_run_leaves_no_allocation_running(tmp_path):
