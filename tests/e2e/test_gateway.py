@@ -126,3 +126,25 @@ def test_no_get_fails_during_an_update_a_crash_and_the_loss_of_all_replicas(tmp_
         assert int(re.findall(r"(\d+) requests in", report)[0]) > 100
         gateway.terminate()
         assert gateway.wait(30) == 0
+
+
+def test_gateway_that_starts_while_all_nodes_are_lost_uses_the_last_known_endpoints(tmp_path: Path) -> None:
+    job = {
+        "name": "web",
+        "command": ["/usr/bin/python3", "-c", SERVER],
+        "env": {"VERSION": "1"},
+        "ports": [{"containerPort": 8080}],
+        "terminationGracePeriodSeconds": 0,
+    }
+    (tmp_path / "web.json").write_text(json.dumps(job))
+    (tmp_path / "route.json").write_text(json.dumps({"name": "web", "backends": [{"service": "web"}]}))
+    settings = ("--set=agent.gateway_addresses=198.19.0.0/16", "--set=lease.duration_ms=3000")
+    with isolated_cluster(tmp_path, *settings, replicas=1, agents=1) as cluster:
+        cluster.json("run", str(tmp_path / "web.json"), "--wait")
+        cluster.json("route", "apply", str(tmp_path / "route.json"))
+        asyncio.run(DevControl(cluster.directory).kill("a1"))
+        until(lambda: "last known" in cluster.run("service", "show", "web").stdout)
+        with running(
+            sys.executable, "-m", "skerry", "gateway", "--listen={}:{}".format(*ADDRESS), env=cluster.environment
+        ):
+            until(lambda: request()[0] == 200, ignoring=(ConnectionRefusedError,))
