@@ -29,7 +29,7 @@ from chaos.checkers.client_requests import (
     one_effect_per_request,
     rejected_without_effect,
 )
-from chaos.checkers.harness import internal_assertions, link_cut_silent, trace_complete, weaknesses
+from chaos.checkers.harness import internal_assertions, link_cut_silent, rules_never_fall, trace_complete, weaknesses
 from chaos.checkers.identity import no_impersonation, relayed_by_members
 from chaos.checkers.migrations import live_drain_keeps_memory, migration_outcome, resumed_by_decision
 from chaos.checkers.node_leases import (
@@ -230,6 +230,7 @@ CHECKERS: dict[str, Checker] = {
     "revoked-edit-rejected": revoked_edit_rejected,
     "fork-only-available": fork_only_available,
     "link-cut-silent": link_cut_silent,
+    "rules-never-fall": rules_never_fall,
     "internal-assertions": internal_assertions,
     "trace-complete": trace_complete,
 }

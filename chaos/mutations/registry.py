@@ -325,7 +325,7 @@ ALL = (
         "rules-fall-back",
         "a disconnected replica may be an old one, but must not bring back old rules after an upgrade",
         _REPLICA, "scheduler.replication.versions", "VersionGate._floor", state.forget_log_version,
-        "internal-assertions",
+        "rules-never-fall",
     ),
     Mutation(
         "modulo-sharding",

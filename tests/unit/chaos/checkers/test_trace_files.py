@@ -200,6 +200,10 @@ def own_report(made: TraceBuilder) -> None:
     made.emit("n1", "inv", name="apply", ok=False, why="it broke")
 
 
+def rules_fell(made: TraceBuilder) -> None:
+    made.emit("n1", "inv", name="rules-never-fall", ok=False, why="entry 9 has the rules of version 5")
+
+
 def job_quarantined(made: TraceBuilder) -> None:
     made.emit("n1", "quarantine", job="default/web", why="internal error")
 
@@ -246,6 +250,7 @@ FORGERIES: list[tuple[Callable[[TraceBuilder], None], str]] = [
     (overwritten, "commit-durability"),
     (forgotten_after_restart, "commit-durability"),
     (own_report, "internal-assertions"),
+    (rules_fell, "rules-never-fall"),
     (job_quarantined, "internal-assertions"),
     (two_at_once, "at-most-one-process"),
     (stopped_by_nobody, "no-unrequested-stop"),
