@@ -184,9 +184,9 @@ def test_secret_reaches_the_workload_and_no_file(small: Cluster, tmp_path: Path)
     assert not has_marker(state)
     assert (small.directory / "secrets-key").read_bytes().strip() not in state
     assert leaks(small) == []
-    assert len(in_memory()) == 3
+    assert len(in_memory()) == 5, "three files in volumes, and the restart inputs of two attempts"
     small.json("stop", "image")
-    until(lambda: len(in_memory()) == 1)
+    until(lambda: len(in_memory()) == 2)
 
     until(lambda: small.run("exec", "live", "--", "cat", "/live/level").stdout == "new")
 

@@ -621,7 +621,7 @@ async def test_tunnel_and_published_ports_follow_a_new_address(world: World) -> 
         node.network.set_address(moved)
     await world.publish(web.endpoint)  # the catalog still has the old address
     assert f"local {moved} " in shell(f"ip -d link show {tunnel_name(CLUSTER)}")
-    assert world.outside.connect(moved, 61000, STRANGER) == world.outside.connect(moved, 30080, STRANGER) == "open"
+    assert world.outside.connect(moved, 61000) == world.outside.connect(moved, 30080, STRANGER) == "open"
 
 
 async def test_deleted_bridge_and_tunnel_are_restored(world: World) -> None:

@@ -106,7 +106,7 @@ async def test_batch_job_exit_is_reported_and_job_stays_complete(small):
 
 async def test_failed_job_is_restarted_according_to_its_policy_and_limit(small):
     await small.submit("fails", "exit 3", kind="batch", restartPolicy="OnFailure", backoffLimit=1)
-    failed = await small.allocation("fails", lambda a: a["state"] == "failed" and a["attempt"] == 2)
+    failed = await small.allocation("fails", lambda a: a["state"] == "failed" and a["restarts"] == 1)
     assert failed["exit"]["code"] == 3
 
 
