@@ -29,6 +29,7 @@ from agents.sandboxer.linux.network import FIRST_OFFSET, GATEWAY_OFFSET, bridge_
 from scheduler.model.agent_protocol import Key
 from scheduler.model.catalog import (
     DYNAMIC_PORTS,
+    LOCAL_GATEWAY,
     SERVICE_RANGE,
     Catalog,
     CatalogChanges,
@@ -169,7 +170,7 @@ class Ruleset:
             changed[key[0].rpartition(".")[0]].append(key)
         if started_or_ended:
             self._publish_host_ports(stale)
-        if started_or_ended or delta.policies or delta.gone_policies:
+        if started_or_ended or delta.policies or delta.gone_policies or delta.gateways or delta.gone_gateways:
             self._classify_host_ports()
         for flow, change in self._balancer.update(delta, changed).items():
             if change and len(stale[flow.namespace]) < STALE_FLOWS_MAX:
@@ -202,13 +203,15 @@ class Ruleset:
 
     def _classify_host_ports(self) -> None:
         bound, internal = {}, {}
+        # Replicas of 0.1.0 list no gateways. Closing the ports before they are all upgraded would cut the gateways off.
+        knows_gateways = LOCAL_GATEWAY in self.catalog.gateways
         for workload in self._workloads.values():
             for port in workload.ports:
                 key = f"{port.protocol.lower()} . {port.host_port}"
                 # A job on the host network cannot bind a low port. Declaring 22 must not cut off the machine's sshd.
                 if workload.address or port.host_port >= FIRST_UNPRIVILEGED_PORT:
                     bound[key] = ""
-                if port.host_port in DYNAMIC_PORTS and not self._admits_other_machines(workload):
+                if knows_gateways and port.host_port in DYNAMIC_PORTS and not self._admits_other_machines(workload):
                     internal[key] = ""
         self.table.set_elements("bound_ports", bound)
         self.table.set_elements("internal_ports", internal)

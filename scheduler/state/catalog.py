@@ -17,6 +17,7 @@ from msgspec.structs import asdict, replace
 from scheduler.model.agent_protocol import FRAME_BYTES_MAX
 from scheduler.model.catalog import (
     LISTS,
+    LOCAL_GATEWAY,
     POLICY_MARK,
     Catalog,
     CatalogChanges,
@@ -323,6 +324,8 @@ class CatalogFeed:
         touched = {key[0].rpartition(".")[0]: None for key in (*endpoints, *gone_endpoints)}
         jobs, gone_jobs = _compare(now.jobs, {name: self._job(store, name) for name in (*names, *touched)})
         gateways = {address: None for feature in store.features for address in feature.gateway_addresses()}
+        if store.log_version:
+            gateways[LOCAL_GATEWAY] = None
         return CatalogUpdate(
             0,
             self._state.index,

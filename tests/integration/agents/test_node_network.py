@@ -35,7 +35,7 @@ from agents.sandboxer.linux.network import bridge_name, tunnel_name
 from agents.settings import AgentSettings
 from chaos.backends.netns.namespaces import Namespace
 from scheduler.model.agent_protocol import ProbeRequest
-from scheduler.model.catalog import CatalogUpdate, Endpoint, JobEntry, Policy, Service, ServicePort
+from scheduler.model.catalog import LOCAL_GATEWAY, CatalogUpdate, Endpoint, JobEntry, Policy, Service, ServicePort
 from scheduler.model.network import ClusterNetwork, NodeSubnet
 from scheduler.model.task import NamedContainer
 from scheduler.model.types import NetworkRule, PortMapping
@@ -145,6 +145,7 @@ class World:
         self._index += 1
         own = [NodeSubnet(node.rig.node, HERE, node.subnet) for node in self.nodes]
         more = {"services": (SERVICE,), "nodes": (*own, NodeSubnet("remote", THERE, REMOTE_SUBNET)), **more}
+        more.setdefault("gateways", (LOCAL_GATEWAY,))
         for node in self.nodes:
             node.network.on_catalog(CatalogUpdate(0, self._index, endpoints=endpoints, network=NETWORK, **more))
             await node.network._update()
@@ -299,7 +300,12 @@ async def test_dynamic_ports_accept_only_the_cluster_unless_the_job_names_other_
     await world.publish(policies=(Policy("n/policy:all", everyone, selector=()),))
     assert not is_open_to_stranger()
 
-    await world.publish(gateways=(STRANGER,))
+    await world.publish(gateways=())
+    assert is_open_to_stranger(), "during an upgrade, it may be a gateway"
+    await world.publish()
+    assert not is_open_to_stranger()
+
+    await world.publish(gateways=(LOCAL_GATEWAY, STRANGER))
     await node.stop_agent()
     await node.start_agent()
     assert is_open_to_stranger(), "the saved catalog has the gateways"

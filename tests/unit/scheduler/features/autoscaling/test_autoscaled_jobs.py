@@ -13,6 +13,7 @@ from scheduler.fsm import FSM
 from scheduler.jobspec.kubernetes.convert import convert
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.model import commands
+from scheduler.model.catalog import LOCAL_GATEWAY
 from scheduler.model.features.autoscaling import DECISIONS_KEPT
 from scheduler.model.types import ResolvedJob
 from scheduler.state.catalog import CatalogFeed
@@ -160,7 +161,7 @@ def test_catalog_follows_the_addresses_of_gateways() -> None:
     def listed_after(command: commands.Command) -> list[str]:
         world.apply(command)
         feed.refresh()
-        return sorted(feed.catalog.gateways)
+        return sorted(feed.catalog.gateways.keys() - {LOCAL_GATEWAY})
 
     assert listed_after(commands.AddGateway("edge")) == []
     assert listed_after(commands.AddGateway("edge", "192.0.2.1")) == ["192.0.2.1"]
@@ -169,6 +170,15 @@ def test_catalog_follows_the_addresses_of_gateways() -> None:
     first, second = world.state.store.feature(ScalingTable).gateways
     assert listed_after(commands.RemoveGateway(first.name, first.index)) == ["192.0.2.2"]
     assert listed_after(commands.RemoveGateway(second.name, second.index)) == []
+
+
+def test_catalog_knows_the_gateways_once_all_replicas_are_upgraded() -> None:
+    state = FSM()
+    feed = CatalogFeed(state)
+    for version, expected in ((commands.VERSION_0_1, []), (commands.VERSION_0_2, [LOCAL_GATEWAY])):
+        state.apply(state.index + 1, 1, commands.encode(commands.AddGateway("edge"), version))
+        feed.refresh()
+        assert list(feed.catalog.gateways) == expected
 
 
 def test_old_rules_store_no_address_of_a_gateway() -> None:
