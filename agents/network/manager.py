@@ -47,6 +47,9 @@ SLOW_CHECK_EVERY: Final = 5
 """The host's own chains and the routes can be many, so only every fifth check lists them."""
 LISTED_ELEMENTS_MAX: Final = 10_000
 """Updates wait while nft lists the table, so the check of a larger table covers only its chains, rules and sets."""
+REPLICA_LOOKUP_INTERVAL_S: Final = 30.0
+FIRST_LOOKUP_TIMEOUT_S: Final = 0.5
+"""A restarted agent must renew its lease soon, even while DNS is down."""
 RESOLVER_EXITS_MAX: Final = 3
 INCOMPLETE_HOLD_S: Final = 300.0
 """The least time between two changes of the warning about incomplete rules. Each change makes the agent reconnect."""
@@ -72,6 +75,8 @@ class NodeNetwork:
         self._settings = settings
         self._address = settings.address
         self._private_address = ""
+        hosts = (address.rpartition(":")[0] for address in settings.replicas)
+        self._replica_addresses = {name: [name] if is_ipv4(name) else [] for name in hosts}
         self._directory = settings.directory.absolute() / "network"
         self._bridge = Bridge(settings.cluster, settings.node)
         self._state_file = Path(firewall.state_path(self._bridge.name))
@@ -179,6 +184,8 @@ class NodeNetwork:
         for key, workload in self._workloads.items():
             with contextlib.suppress(NodeFault):
                 self._reserve(key, workload.ports if workload.address else ())
+        with contextlib.suppress(TimeoutError):
+            await asyncio.wait_for(self._resolve_replicas(), FIRST_LOOKUP_TIMEOUT_S)
         self._invalidate()
         await self._update()
         await self._check_firewall()
@@ -201,9 +208,26 @@ class NodeNetwork:
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._check_periodically())
             tasks.create_task(self._delete_stale_flows())
+            tasks.create_task(self._follow_replicas())
             while True:
                 await self._changed.wait()
                 await self._update()
+
+    async def _follow_replicas(self) -> None:
+        while True:
+            await self._resolve_replicas()
+            await asyncio.sleep(REPLICA_LOOKUP_INTERVAL_S)
+
+    async def _resolve_replicas(self) -> None:
+        """Look up the replicas that are given by name; see `Node.replicas`."""
+        for name in itertools.filterfalse(is_ipv4, self._replica_addresses):
+            try:
+                *_, addresses = await asyncio.to_thread(socket.gethostbyname_ex, name)
+            except (OSError, UnicodeError):  # a DNS outage does not make the last addresses wrong
+                continue
+            if sorted(addresses) != self._replica_addresses[name]:
+                self._replica_addresses[name] = sorted(addresses)
+                self._changed.set()
 
     async def freeze(self) -> None:
         """Stop changing the machine, so that the sandboxer can remove the network."""
@@ -411,7 +435,6 @@ class NodeNetwork:
 
     def _node(self, network: ClusterNetwork, subnet: IPv4Network, dns_port: int) -> Node:
         settings = self._settings
-        replica_hosts = dict.fromkeys(address.rpartition(":")[0] for address in settings.replicas)
         return Node(
             cluster=settings.cluster,
             name=settings.node,
@@ -421,7 +444,7 @@ class NodeNetwork:
             subnet=subnet,
             dns_port=dns_port,
             http_gateways=settings.gateway_addresses,
-            replicas=tuple(filter(is_ipv4, replica_hosts)),
+            replicas=tuple(sorted(set(itertools.chain(*self._replica_addresses.values())))),
             namespace_entries=settings.namespace_entries,
         )
 

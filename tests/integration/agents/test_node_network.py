@@ -279,7 +279,9 @@ async def test_node_on_loopback_opens_nothing_to_a_neighbour(world: World) -> No
         assert outside.connect(*destination, timeout_s=SILENCE_S) == "dropped", destination
 
 
-async def test_dynamic_ports_accept_only_the_cluster_unless_the_job_names_other_machines(world: World) -> None:
+async def test_dynamic_ports_accept_only_the_cluster_unless_the_job_names_other_machines(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def is_open_to_stranger() -> bool:
         return world.outside.connect(HERE, 61000, STRANGER, SILENCE_S) == "open"
 
@@ -311,7 +313,12 @@ async def test_dynamic_ports_accept_only_the_cluster_unless_the_job_names_other_
     assert is_open_to_stranger(), "the saved catalog has the gateways"
     await world.publish()
     assert not is_open_to_stranger()
-    for settings in ({"gateway_addresses": (STRANGER,)}, {"replicas": (f"{STRANGER}:7100", "n2:7100")}):
+    monkeypatch.setattr(socket, "gethostbyname_ex", lambda name: (name, [], [STRANGER]))
+    for settings in (
+        {"gateway_addresses": (STRANGER,)},
+        {"replicas": (f"{STRANGER}:7100",)},
+        {"replicas": ("n2:7100",)},
+    ):
         await node.stop_agent()
         await node.start_agent(**settings)
         assert is_open_to_stranger(), settings
