@@ -9,6 +9,7 @@ import re
 import socket
 import struct
 from collections.abc import Iterable, Sequence
+from ipaddress import IPv4Network
 from pathlib import Path
 from typing import Final
 
@@ -20,6 +21,9 @@ OPENED_WITH: Final = {IPTABLES_FORWARD: "iptables-nft", LEGACY_FORWARD: "iptable
 _NETLINK_NETFILTER, _GET_GENERATION = 12, 10 << 8 | 16
 _GENERATION_ID: Final = slice(24, 28)
 """Follows the netlink header, the nfgenmsg and the attribute's header."""
+_NETWORK: Final = re.compile(r"\b\d+\.\d+\.\d+\.\d+/\d+")
+_NOT_FORWARDING: Final = re.compile(r"hook (?!forward).*?^\t}|^-A (INPUT|OUTPUT) .*?$", re.DOTALL | re.MULTILINE)
+"""The rules of other hooks, as nft and iptables list them."""
 _NOT_UPLINKS: Final = re.compile(r'lo$|sk[0-9a-f]{8}|.*["*\\]')
 """Loopback, the interfaces of nodes, and names that nft cannot match literally."""
 
@@ -106,23 +110,30 @@ async def open_firewall(interfaces: Sequence[str], *, allowed: bool) -> str:
     return await blocking_chain(interfaces[0])
 
 
-async def blocking_chain(bridge: str) -> str:
+async def blocking_chain(bridge: str, subnet: IPv4Network | None = None) -> str:
     """Return the first of `blocking_chains`, or ""."""
-    return next(iter(await blocking_chains(bridge)), "")
+    return next(iter(await blocking_chains(bridge, subnet)), "")
 
 
-async def blocking_chains(bridge: str) -> list[str]:
-    """Return the names of the forward chains that drop by default and do not mention the node's interfaces."""
+async def blocking_chains(bridge: str, subnet: IPv4Network | None = None) -> list[str]:
+    """Return the forward chains that drop by default, and mention neither the node's interfaces nor `subnet`."""
     chains = []
-    mentions = re.compile(rf"\b(sk|{bridge}-?)[*+]")
     for item in json.loads(await run("nft", "--json", "list", "chains"))["nftables"]:
         found = item.get("chain", {})
         drops = found.get("hook") == "forward" and found.get("policy") == "drop" and found["family"] in ("ip", "inet")
-        if drops and not mentions.search(await run("nft", "list", "table", found["family"], found["table"])):
+        if drops and not _mentions(await run("nft", "list", "table", found["family"], found["table"]), bridge, subnet):
             chains.append(f"{found['family']} {found['table']} {found['name']}")
     with contextlib.suppress(OSError):
         if "filter" in (await asyncio.to_thread(Path("/proc/net/ip_tables_names").read_text)).split():
             rules = await run("iptables-legacy", "-w", "-S")
-            if "-P FORWARD DROP" in rules and not mentions.search(rules):
+            if "-P FORWARD DROP" in rules and not _mentions(rules, bridge, subnet):
                 chains.append(LEGACY_FORWARD)
     return chains
+
+
+def _mentions(rules: str, bridge: str, subnet: IPv4Network | None) -> bool:
+    for network in _NETWORK.findall(_NOT_FORWARDING.sub("", rules)):
+        with contextlib.suppress(ValueError):  # it is text in a comment
+            if subnet is not None and subnet.overlaps(IPv4Network(network, strict=False)):
+                return True
+    return bool(re.search(rf"\b(sk|{bridge}-?)[*+]", rules))

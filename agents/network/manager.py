@@ -595,8 +595,7 @@ class NodeNetwork:
         except (OSError, ValueError) as error:
             self._firewall_changed = True
             self._warn("firewall", f"cannot check or open the host's firewall: {error}")
-            with contextlib.suppress(OSError, ValueError):  # a firewall that cannot be listed may well be open
-                self._blocking_chain = await host.blocking_chain(self._bridge.name)
+            self._blocking_chain = await self._find_blocking_chain()
             return
         remedy = "accept the interfaces sk* in it" if settings.open_firewall else "set agent.open_firewall=true"
         problem = (
@@ -604,7 +603,20 @@ class NodeNetwork:
             f"other machines: {remedy}"
         )
         self._warn("firewall", chain and problem)
-        self._blocking_chain = chain
+        self._blocking_chain = chain and await self._find_blocking_chain()
+
+    async def _find_blocking_chain(self) -> str:
+        """Return a chain that makes the node unhealthy, or "". One that may accept the subnet gets only a warning.
+
+        Nodes tend to have the same firewall, so a wrong guess would stop all scheduling.
+        """
+        subnet = self._rules.node.subnet if self._rules else None
+        self._firewall_changed |= subnet is None
+        try:
+            return await host.blocking_chain(self._bridge.name, subnet)
+        except (OSError, ValueError):  # a firewall that cannot be listed may well be open
+            self._firewall_changed = True
+            return ""
 
     async def _delete_stale_flows(self) -> None:
         while True:

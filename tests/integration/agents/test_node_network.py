@@ -676,7 +676,7 @@ async def test_firewall_that_drops_forwarded_traffic_is_opened_unless_forbidden(
     world.outside.socket(port=80)
     shell("iptables -P FORWARD DROP")
     await eventually(lambda: "agent.open_firewall" in "".join(node.network.problems), "the remedy is reported")
-    assert "drops forwarded traffic" in node.network.fault()
+    await eventually(lambda: "drops forwarded traffic" in node.network.fault(), "the node is unhealthy")
     node.network.set_address("127.0.0.1")
     assert not node.network.fault(), "a development cluster stays usable"
     node.network.set_address(HERE)
@@ -687,6 +687,21 @@ async def test_firewall_that_drops_forwarded_traffic_is_opened_unless_forbidden(
     assert node.network.problems == []
     assert workload.connect(THERE, 80) == workload.connect(VIP, 80) == "open"
     assert world.outside.connect(HERE, 30080, STRANGER) == "open"
+
+
+async def test_firewall_that_accepts_the_range_leaves_the_node_healthy(world: World) -> None:
+    await world.publish()
+    node = world.nodes[0]
+    workload = await node.run("n/out.0")
+    world.outside.socket(port=80)
+    shell("nft add table inet own")
+    shell("nft 'add chain inet own local { type filter hook input priority 0; ip saddr 10.0.0.0/8 accept; }'")
+    shell("nft 'add chain inet own routed { type filter hook forward priority 0; policy drop; }'")
+    await eventually(node.network.fault, "an input rule does not count")
+    for side in ("saddr", "daddr"):
+        shell(f"nft add rule inet own routed ip {side} 10.0.0.0/8 accept")
+    assert workload.connect(THERE, 80) == "open"
+    await eventually(lambda: not node.network.fault(), "the node is healthy")
 
 
 async def test_overlapping_range_and_missing_vxlan_are_clear_errors(
