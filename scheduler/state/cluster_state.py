@@ -110,6 +110,7 @@ class ClusterState(ABC):
             )
         else:
             self.store.command_version = envelope.version
+            self.store.usage.has_old_messages = envelope.version < commands.VERSION_0_2
             if envelope.version > commands.VERSION_0_1:
                 if not self.store.log_version:  # see `LOCAL_GATEWAY`
                     self.store.routes.gateways_changed = True

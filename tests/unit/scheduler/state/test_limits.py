@@ -102,14 +102,19 @@ def test_namespace_at_its_share_is_refused_and_others_are_not(limit: str, monkey
     restore(world)
     refused = world.apply(add("noisy", 2))
     assert refused.code == "over-limit"
-    assert (
-        refused.message == f"namespace noisy uses {2 * each} of its share of {2 * each} {limit}, and needs {each} more"
-    )
-    assert refused.hint.endswith(f"skerry namespace set noisy {limit}={3 * each}")
+    with_usage = f"namespace noisy uses {2 * each} of its share of {2 * each} {limit}, and needs {each} more"
+    if limit in ("job-bytes", "route-bytes", "object-bytes"):  # the usage would tell the length of hidden values
+        assert refused.message == f"namespace noisy would exceed its share of {2 * each} {limit}"
+        assert refused.hint.endswith(f"skerry namespace set noisy {limit}={4 * each}")
+        old_entry = commands.encode(add("noisy", 2), commands.VERSION_0_1)
+        assert world.state.apply(world.state.index + 1, world.state.term, old_entry).message == with_usage
+    else:
+        assert refused.message == with_usage
+        assert refused.hint.endswith(f"skerry namespace set noisy {limit}={3 * each}")
     assert world.apply(add("shop", 0)).ok
     set_shares(world, {limit: 4 * each}, "noisy")
     assert world.apply(add("noisy", 2)).ok
-    assert world.apply(add("noisy", 3)).message.startswith("the cluster uses")
+    assert world.apply(add("noisy", 3)).message.startswith("the cluster ")
     assert world.apply(commands.SetNamespace("noisy", {limit: 5 * each}, (), 0, 1)).code == "bad-quota"
 
 
