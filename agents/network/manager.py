@@ -333,7 +333,10 @@ class NodeNetwork:
                 f"this node cannot enforce network policies, because it has no bridge network: {self._bridge_error}"
             )
         if mode == BRIDGE:
-            raise NodeFault(f"this node has no bridge network: {self._bridge_error}")
+            raise NodeFault(
+                f"this node has no bridge network: {self._bridge_error}; run its agent as root with nftables, or open "
+                "the job's ports to other machines with `network: host` (in a manifest, `hostNetwork: true`)"
+            )
 
     def _reserve(self, key: Key, ports: tuple[PortMapping, ...]) -> None:
         """Bind the host ports, because the rules would silently take a port away from another program."""

@@ -42,8 +42,8 @@ def translate_pod(pod: Fields, job: Json) -> None:
     context = pod.child("securityContext").take(
         *_USER_FIELDS, "fsGroup", "supplementalGroups", "supplementalGroupsPolicy"
     )
-    if pod.get("hostNetwork", bool, False):
-        job["network"] = "host"
+    # A job's default would fall back to the host network on a node without a bridge, and expose the pod's ports.
+    job["network"] = "host" if pod.get("hostNetwork", bool, False) else "bridge"
     containers = list(pod.children("containers"))
     if not containers:
         pod.refuse("containers", "a pod needs a container")

@@ -106,6 +106,7 @@ def test_stateful_set_keeps_its_meaning() -> None:
             "podManagementPolicy": "OrderedReady",
             "containerName": "main",
             "replicas": 3,
+            "network": "bridge",
             "labels": {"app": "web"},
             "image": "app:1",
             "env": {
@@ -436,3 +437,9 @@ def test_error_in_a_single_file_says_what_to_correct(
     (tmp_path / "web.yaml").write_text(text)
     assert run(["convert", str(tmp_path / "web.yaml")]) != 0
     assert expected in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(("pod", "network"), [({}, "bridge"), ({"hostNetwork": True}, "host")])
+def test_pod_uses_the_host_network_only_if_it_asks(pod: Any, network: str) -> None:
+    (job,) = convert([manifest("Deployment", pod=pod)]).jobs
+    assert resolve_object(job).workload.network == network
