@@ -245,6 +245,13 @@ async def test_ports_are_open_only_at_the_address_of_the_node(world: World) -> N
     assert world.machine.connect("127.0.0.1", 8080) == "refused"
     assert outside.connect(second_address, 22) == "open", "a job cannot have bound it"
 
+    await world.nodes[1].stop_agent()  # the nodes of one machine share a tunnel, so they move together
+    await world.nodes[1].start_agent(address=second_address)
+    node.network.set_address(second_address)
+    await world.publish(web.endpoint)
+    for port in (61000, 8080, 30080):
+        assert (outside.connect(HERE, port), outside.connect(second_address, port)) == ("refused", "open"), port
+
 
 async def test_node_behind_nat_publishes_where_its_packets_arrive(world: World) -> None:
     node = world.nodes[0]
