@@ -50,9 +50,11 @@ class MajorityClock:
         return local_ns - self._error_ns(local_ns)
 
     @property
-    def is_compared(self) -> bool:
-        """Whether a peer's clock is known. Until then, as just after a start, nothing can overrule the local one."""
-        return bool(self._offsets_ns)
+    def is_confirmed(self) -> bool:
+        """Whether two clocks agree with `wall_ns`. Otherwise it rests on the local clock or on a log that may lag."""
+        now_ns, wall_ns = self._clock.now_ns(), self.wall_ns()
+        times_ns = [self._clock.wall_ns(), *(now_ns + offset_ns for offset_ns in self._offsets_ns.values())]
+        return sum(abs(time_ns - wall_ns) <= SKEW_NS_MAX for time_ns in times_ns) >= 2
 
     @property
     def problem(self) -> str:

@@ -138,7 +138,7 @@ class Services(Struct, frozen=True, kw_only=True):
         submit: Proposes a job's submission, with its placements if possible. The fork has None, because all its edits
             must go through `proposer`, which records the caller's token for the merge.
         wall_ms: Returns Unix time in milliseconds.
-        is_clock_checked: Whether `wall_ms` has been compared with the clocks of other replicas, if there are any.
+        is_clock_checked: Whether a second replica's clock confirms `wall_ms`, or there is no other replica.
         explainers: Each adds a feature's fields to a job's explanation.
         commit_wait: With commit wait, returns once a timestamp has passed. `proposer` does this for its results.
         check_usable: Raises StateDiverged while the local state must not be used.
@@ -197,7 +197,7 @@ class Services(Struct, frozen=True, kw_only=True):
         The leader corrects a command's `time_ms`, but not what a handler has derived from a wrong clock.
         """
         if not self.is_clock_checked():
-            await self.proposer.barrier(timeout_s=READ_S)  # it needs links, whose handshakes carry the peers' clocks
+            await self.proposer.barrier(timeout_s=READ_S)  # this brings the peers' clocks, and the log's time for a tie
         return self.wall_ms()
 
     def job_not_found(self, key: str) -> JobNotFound:

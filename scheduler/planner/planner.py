@@ -367,7 +367,7 @@ class SchedulingCycle:
         # A reservation for a higher priority takes over the capacity, unless the holder can run nowhere else.
         is_outranked = self._reservation is not None and self._reservation.job.spec.priority > job.spec.priority
         yields = is_outranked and not job.is_pinned
-        usable = np.full(self.table.view.node_count, not (hold.is_tied or job.is_system))
+        usable = np.full(len(self.table.view), not (hold.is_tied or job.is_system))
         if usable.any():
             usable[self.restarts.closed_to(job)] = False
         usable[hold.slot] = True

@@ -616,7 +616,7 @@ class Replica:
             event_broker=self.event_broker,
             trace=self.tracer,
             wall_ms=self._wall_ms,
-            is_clock_checked=lambda: self._wall_clock.is_compared or not self._peer_ids(),
+            is_clock_checked=lambda: self._wall_clock.is_confirmed or not self._peer_ids(),
             commit_wait=self.commit_clock.wait_past,
             check_usable=self.consistency_guard.check,
             clients=clients,
