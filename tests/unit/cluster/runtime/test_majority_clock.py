@@ -46,3 +46,10 @@ def test_delayed_readings_and_former_members_do_not_count() -> None:
     assert clock.problem.startswith("is 86,400 s ahead")
     clock.retain(())
     assert not clock.problem
+
+
+@pytest.mark.parametrize(
+    ("errors_s", "expected"), [((0,), False), ((-DAY, 0), False), ((0, 1), True), ((DAY, 0, 0), True)]
+)
+def test_time_is_confirmed_only_by_two_clocks_that_agree(errors_s: tuple[int, ...], expected: bool) -> None:
+    assert clock_of(*errors_s, log_s=-NOW).is_confirmed == expected

@@ -283,3 +283,14 @@ def test_planner_and_apply_agree_and_holders_never_wait_for_each_other(seed: int
             for first, *_ in store.restart_holds.active().values():
                 assert first.grows or not (first.fits and first.job.pending.is_ready(first.ordinal))
     assert world.finding("place-kept").ok is not False
+
+
+def test_holder_is_placed_although_an_earlier_node_was_removed() -> None:
+    world = Cluster()
+    world.register("a2", cpu=1000)
+    world.lose("a1")
+    assert world.apply(commands.RemoveNode("a1", world.now_ms)).ok
+    world.submit(database())
+    world.settle()
+    world.ends(DB, BAD)
+    assert world.settle(60_000) == ["db.0"]
