@@ -70,6 +70,11 @@ class _JournalEntry:
     exited: Record | None = None
     health: events.Health | None = None
 
+    @property
+    def is_restarting(self) -> bool:
+        """Whether a restart was under way. The attempt must survive that, because no replica may be reachable."""
+        return self.meta.restarts > 0 and not self.started_pid and not self.stop_reason
+
 
 @dataclass(slots=True)
 class _JournalState:
@@ -242,7 +247,8 @@ def _from_cgroup(
         return _from_exit_record(meta, entry.exited), None
     if not pid:
         never = ExitStatus(None, None, NOT_STARTED)
-        return RecoveredAttempt(meta, 0, unix_ms, never, oom_kills, NODE_FAULT), None
+        may_restart = entry is not None and entry.is_restarting
+        return RecoveredAttempt(meta, 0, unix_ms, never, oom_kills, NODE_FAULT, may_restart=may_restart), None
     ticks = int(identity.get("ticks", 0))
     init_pid = int(identity.get("init", 0))
     init_pidfd, _ = _open_verified(kernel, init_pid, int(identity.get("init_ticks", 0)), lambda: True)
@@ -296,7 +302,8 @@ def _from_journal(attempt: _JournalEntry, boot_id: str) -> RecoveredAttempt:
         # certain enough for a node fault: restarting the node's container also removes the cgroup.
         detail = NOT_STARTED
     health = attempt.health if attempt.meta.is_pod else None  # it may hold the pod's outcome
-    return RecoveredAttempt(attempt.meta, attempt.started_pid, 0, ExitStatus(None, None, detail), 0, "", health=health)
+    status, may_restart = ExitStatus(None, None, detail), attempt.boot == boot_id and attempt.is_restarting
+    return RecoveredAttempt(attempt.meta, attempt.started_pid, 0, status, 0, "", health=health, may_restart=may_restart)
 
 
 def _from_exit_record(meta: AttemptMeta, record: Record) -> RecoveredAttempt:

@@ -10,6 +10,7 @@ import pytest
 
 from chaos.checkers import CHECKERS
 from chaos.mutations import MUTATIONS, apply_mutations
+from chaos.sim.os.syscalls import CRASH_POINTS
 from chaos.sim.world import World
 from chaos.trace.events import trace_of
 from tests.support.sim.cluster import SimCluster, quiet
@@ -124,6 +125,13 @@ def test_restart_needs_no_replica_after_a_crash_of_the_node_processes(
     first, *_, last = (run for run in node.started() if run.command == CRASHES)
     assert last.env == first.env
     assert last.env["MODE"] == "fast"
+
+
+@pytest.mark.parametrize("step", CRASH_POINTS)
+def test_sandboxer_crash_in_the_middle_of_a_restart_does_not_end_the_attempt(cluster: SimCluster, step: str) -> None:
+    start_and_isolate(cluster)
+    assert cluster.nodes["a1"].crash_sandboxer_at(step)
+    cluster.until(lambda: len(runs(cluster)) == 3, seconds=15)
 
 
 @both_shapes
