@@ -358,7 +358,7 @@ class StateStore:
         """Add a provisional attempt in its last known state, and return its row. The caller has checked every rule."""
         attempts, ordinal = self.attempts, attempt.ordinal
         before = job.newest_row(ordinal)
-        counted = attempts.failures[before] if before != NONE and self._is_current(job, before) else 0
+        counted = self._failures_so_far(before) if before != NONE and self._is_current(job, before) else 0
         if attempt.exit is None:
             row = self.place(job, ordinal, slot, index=index, time_ms=min(attempt.placed_ms, time_ms), adopted=attempt)
             if self.nodes.entries[slot].lost_index:
@@ -412,7 +412,7 @@ class StateStore:
         """Carry failure counts over from the previous attempt, and supersede that attempt if it is still live."""
         attempts = self.attempts
         if self._is_current(job, before) and not attempts.stop_index[before]:
-            attempts.streak[row], attempts.failures[row] = attempts.streak[before], attempts.failures[before]
+            attempts.streak[row], attempts.failures[row] = attempts.streak[before], self._failures_so_far(before)
             attempts.restarts[row] = attempts.restart_count(before) + 1
         if self.is_live(before):
             self._supersede(before, index)
@@ -630,6 +630,11 @@ class StateStore:
         self.attempts.containers[row] = containers
         if (now := self._retried_in_place(row)) > before and not self.attempts.stop_index[row]:
             self._count_for_job(row, now - before)
+
+    def _failures_so_far(self, row: int) -> int:
+        """Count an allocation's failures. The attempt table includes an attempt's own only once it has ended."""
+        has_more = self.command_version >= VERSION_0_2 and self.is_live(row)
+        return self.attempts.failures[row] + (self._retried_in_place(row) if has_more else 0)
 
     def _retried_in_place(self, row: int) -> int:
         """Count the failures of an attempt's containers, up to the one for which its node ends the attempt."""

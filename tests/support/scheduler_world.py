@@ -17,6 +17,7 @@ from scheduler.model.types import (
     NO_CPUS,
     NO_GPUS,
     Capacity,
+    ContainerStatus,
     Cpus,
     Exit,
     Gpus,
@@ -175,6 +176,7 @@ class World:
         incarnation: str = "i1",
         ready: bool = True,
         address: str = "",
+        containers: tuple[ContainerStatus, ...] = (),
     ) -> StatusResult:
         self._sequence += 1
         shown = self.state.allocation(allocation)
@@ -188,11 +190,17 @@ class World:
             end,
             ready=ready,
             address=address,
+            containers=containers,
         )
         return self.apply(commands.ReportStatus(node or shown.node, incarnation, (status,), self.now_ms))
 
     def runs(self, allocation: str) -> StatusResult:
         return self.report(allocation, "running")
+
+    def crashes(self, allocation: str, failures: int = 1) -> StatusResult:
+        """Report that the only container has failed so often, and that its node will restart it."""
+        container = ContainerStatus("main", "waiting", False, 0, failures - 1, failures, failures, BAD)
+        return self.report(allocation, "running", ready=False, containers=(container,))
 
     def ends(self, allocation: str, end: Exit = OK) -> StatusResult:
         return self.report(allocation, "exited", end)

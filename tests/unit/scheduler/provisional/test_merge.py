@@ -443,3 +443,31 @@ def test_later_job_of_another_kind_does_not_replace_a_service_from_another_fork(
     first.merge()
     second.merge()
     assert (decisions(world), spec_of(world)) == (["applied", "rejected"], available())
+
+
+def test_failures_that_a_node_retried_are_not_counted_again_by_a_merge() -> None:
+    world = World("a1")
+    world.submit(available(kind="batch", backoff_limit=3))
+    world.schedule()
+    world.crashes(WEB_0, failures=2)
+    side = Side(world, 1, "a1")
+    side.ends(WEB_0, STOPPED)
+    side.now_ms += 5_000
+    side.start(WEB_0)
+    world.lose("a1")
+    side.merge()
+    assert decisions(world) == ["adopted"]
+    progress = world.state.store.jobs.by_id[WEB].progress
+    assert (progress.failures, progress.outcome) == (2, None)
+
+
+def test_replacement_of_a_lost_attempt_gets_only_the_remaining_retries() -> None:
+    world = World("a1")
+    world.submit(available(backoff_limit=3))
+    world.schedule()
+    world.crashes(WEB_0, failures=2)
+    world.lose("a1")
+    world.register("a2")
+    world.schedule()
+    [replacement], _ = world.state.desired_for("a2")
+    assert replacement.retries == 1
