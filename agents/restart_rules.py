@@ -84,8 +84,10 @@ def should_hand_back(assignment: Assignment, history: History, runs: int) -> boo
     if is_node_fault(end):
         return True
     is_tied_to_node = bool(assignment.volumes) or assignment.workload.kind == "system"
-    if end is None or is_tied_to_node or end_state(end) is not AllocationState.FAILED:
+    if end is None or end_state(end) is not AllocationState.FAILED:
         return False
+    if assignment.hand_back or is_tied_to_node:
+        return assignment.hand_back
     crashes_here = min(history.streak, runs)
     is_last_retry = 0 < history.failures == assignment.retries
     return crashes_here >= CRASH_LOOP_EXITS or (crashes_here > 1 and is_last_retry)

@@ -196,6 +196,8 @@ class Assignment(Struct, frozen=True, gc=False, array_like=True):
     """The attempt that it restarts in place, and whose `emptyDir` volumes it takes over, or 0."""
     streak: int = 0
     """How many short runs in a row the earlier attempts ended with. The node's backoff continues from there."""
+    hand_back: bool = False
+    """Whether the node should end the attempt instead of restarting a failed container. Sent during the backoff."""
 
 
 class StopOrder(Struct, frozen=True, gc=False, array_like=True):

@@ -131,11 +131,13 @@ class DesiredStateTracker:
         return gone, changed
 
     def _is_outdated(self, store: StateStore, row: int) -> bool:
-        """Return whether the migration or the volumes of a sent assignment have changed."""
+        """Return whether the migration, the volumes or `hand_back` of a sent assignment have changed."""
         sent = self._sent[row]
         if not isinstance(sent, Assignment):
             return False
         if sent.volumes and sent.volumes != store.volumes.assigned({each.volume: False for each in sent.volumes}):
+            return True
+        if sent.hand_back != store.failures.wants_back(store.job_of(row), row):
             return True
         return sent.migration != store.migrations.of(sent.allocation, sent.epoch)
 

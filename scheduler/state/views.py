@@ -826,6 +826,7 @@ def instruction_for(store: StateStore, row: int) -> Assignment | StopOrder:
         retries=-1 if spec.backoff_limit < 0 else max(0, spec.backoff_limit - attempts.failures[row]),
         restarts_epoch=_restarted_epoch(store, row, spec) if attempts.restarts[row] else 0,
         streak=attempts.streak[row],
+        hand_back=store.failures.wants_back(job, row),
         traceparent=traceparent_of(store, row) if job.traceparent else "",
     )
 

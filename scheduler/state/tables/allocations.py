@@ -400,6 +400,10 @@ class AttemptTable:
         """Return the restarts of the allocation up to this attempt, including those of single containers."""
         return self.restarts[row] + restarts_of(self.containers.get(row, ()))
 
+    def awaits_restart(self, row: int) -> bool:
+        """Return whether a container of the attempt is in its backoff."""
+        return any(status.state == "waiting" and status.streak for status in self.containers.get(row, ()))
+
     def handed_back_streak(self, row: int) -> int:
         """Return after how many short runs its node handed an ended attempt back, or 0 if it ended in another way."""
         end = self.exits.get(row)
@@ -519,6 +523,25 @@ class Failures:
     def repeated(self, job: JobRecord) -> list[int]:
         """Return the nodes on which the job failed repeatedly. On a suspect node one failure is enough."""
         return [each.slot for each in self.of(job) if each.is_repeated or each.slot in self.suspects]
+
+    def wants_back(self, job: JobRecord, row: int) -> bool:
+        """Return whether a node should hand an attempt back. The node itself sees only that attempt's failures."""
+        if not self._attempts.awaits_restart(row):
+            return False
+        if job.progress.closed:  # a work queue that starts nothing more
+            return True
+        if job.is_pinned:
+            return False
+        slot = self._attempts.node[row]
+        return slot in self.suspects or slot in self.exhausting(job)
+
+    def exhausting(self, job: JobRecord) -> list[int]:
+        """Return the `repeated` nodes, if one more failure of each allocation on them would fail a batch job."""
+        if job.spec.workload.kind != "batch" or job.spec.backoff_limit < 0:
+            return []
+        slots = self.repeated(job)
+        at_risk = sum(job.per_node.get(slot, 0) for slot in slots)
+        return slots if job.progress.failures + at_risk > job.spec.backoff_limit else []
 
     def penalties(self, job: JobRecord, ordinal: int) -> Mapping[int, int]:
         """Return penalties by node slot for the allocation's next attempt. The lowest wins; absent means zero.

@@ -707,7 +707,7 @@ class NodeTable:
             self.endpoints_changed.setdefault(slot, {})[row] = None
 
     def touch_stops(self, slot: int, index: int) -> None:
-        """Record that attempts on the node were ordered to stop at `index`, or their migration or volumes changed."""
+        """Record that attempts on the node were ordered to stop at `index`, or their assignments changed."""
         self.stops_index[slot] = index
         self.touch(slot, index)
 
