@@ -119,6 +119,14 @@ def test_unready_allocation_is_left_to_the_drain_only_if_it_could_not_keep_its_m
     assert (world.node_state, world.state.store.migrations.all()) == (state, ())
 
 
+def test_allocation_in_its_backoff_has_no_memory_to_keep() -> None:
+    world = Drained("gvisor")
+    for ordinal in range(2):
+        world.crashes(f"default/web.{ordinal}")
+    world.advance()
+    assert world.node_state == "draining"
+
+
 def with_criu(*nodes: str) -> Drained:
     """Return a drain of `oci` allocations in a cluster of a1, a2 and a3, in which `nodes` have CRIU."""
     world = Drained(OCI)
