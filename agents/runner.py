@@ -460,9 +460,15 @@ class AllocRunner:
         async def start(container: Container, fields: dict[str, Any]) -> None:
             if self._volumes is not None and isinstance(container, Task):
                 self._volumes.mark_initialized(order().assignment)
-            launch = await self._prepare(order().assignment, container, spans.NO_SPAN)
+            try:
+                launch = await self._prepare(order().assignment, container, spans.NO_SPAN)
+            except PrestartFailed:
+                self._metrics.starts.failures += not record.is_pod  # a pod's failure counts when it ends the attempt
+                raise
             launch.spec |= fields
-            await self._request_start(order(), launch)
+            run = await self._request_start(order(), launch)
+            if run is not None and run.exit is not None and not record.is_pod:
+                self._metrics.starts.failures += run.exit.reason in (ExitReason.START_FAILED, ExitReason.NODE_FAULT)
 
         async def is_replaceable() -> bool:
             return self._reconciler.is_assigned(key) and await self._reaches_quorum()

@@ -115,7 +115,7 @@ def placements(trace: Trace) -> list[TimedSentence]:
             again = sum(1 for e in events if e.number("attempt") > 1)
             low, high = first.number("index"), last.number("index")
             when = f"at index {low}" if low == high else f"between index {low} and {high}"
-            restarted = f"; {pluralise(again, 'restart')} among them" if again else ""
+            restarted = f"; {pluralise(again, 'replacement')} among them" if again else ""
             text = f"{len(events)} attempts of {job} were placed {when}: {spread}{restarted}."
         narration.append(sentence_at(first, text, events))
     for why, found in rejected.items():
@@ -151,7 +151,22 @@ def workloads(trace: Trace) -> list[TimedSentence]:
         since = f", running for {elapsed(start, event)} by then" if start is not None else ""
         text = f"The agent of {event.n} adopted {event.text('allocation')} (pid {event.get('pid')}){since}."
         narration.append(sentence_at(event, text, [start, event] if start is not None else [event]))
-    return narration + _exits(trace)
+    return narration + _exits(trace) + _restarts(trace)
+
+
+def _restarts(trace: Trace) -> list[TimedSentence]:
+    """Describe the restarts within attempts, with one sentence per job."""
+    by_job: dict[str, dict[tuple[str, int, int], Event]] = {}
+    for event in trace.kind("run"):
+        if event.get("do") == "start" and event.number("restarts") > 0:
+            by_job.setdefault(_job_label_of(trace, event.text("allocation")), {}).setdefault(_run_of(event), event)
+    narration = []
+    for job, runs in by_job.items():
+        events = list(runs.values())
+        nodes = join_names(sorted({event.n for event in events}))
+        text = f"{nodes} restarted containers of {job} in place {pluralise(len(events), 'time')}."
+        narration.append(sentence_at(events[-1], text, events))
+    return narration
 
 
 def _run_of(event: Event) -> tuple[str, int, int]:

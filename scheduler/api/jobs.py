@@ -54,6 +54,7 @@ from scheduler.explain.placement import (
     reason_only,
     why_not_placed,
 )
+from scheduler.explain.reasons import describe_restarting
 from scheduler.jobspec.cron import check_fires
 from scheduler.jobspec.export import export_job
 from scheduler.jobspec.resolve import resolve_object
@@ -439,7 +440,8 @@ class JobHandlers:
             failure = error
         if failure is not None:
             reason = self._services.report_bug(failure)
-        progress = await self._progress(key) if _may_be_preparing(job.spec.workload.task, detail.counts) else None
+        may_be_preparing = _may_be_preparing(job.spec.workload.task, detail.counts, detail.state)
+        progress = await self._progress(key) if may_be_preparing else None
         detail = replace(detail, reason=reason, progress=progress, allocations=allocations, next_token=next_token)
         return hide_others(call.caller, state.store, detail)
 
@@ -462,7 +464,7 @@ class JobHandlers:
                 explanation = None if job is None else reason_only(state, job, self._services.report_bug(error))
         if job is None or explanation is None:
             raise self._services.job_not_found(key)
-        if _may_be_preparing(job.spec.workload.task, counts(state.store, job)):
+        if _may_be_preparing(job.spec.workload.task, counts(state.store, job), explanation.state):
             for name, text in sorted((await self._progress(key)).items())[:1]:
                 explanation = replace(explanation, reason=f"{explanation.reason}; {name}: {text}")
         for explain_feature in self._services.explainers:
@@ -470,13 +472,14 @@ class JobHandlers:
         return hide_others(call.caller, state.store, explanation)
 
     async def _reason(self, call: Call, record: JobRecord, state_counts: AllocationCounts) -> str:
-        """Explain in one line why allocations are pending or remain on a draining node. Return "" if none are."""
+        """Explain in one line why allocations are pending, restarting or on a draining node. Return "" if none are."""
         state = self._services.state
         if not state_counts.waiting and not is_held_back(record):
             current = state.store.jobs.get(record.id)  # it may have been collected while its page was encoded
             if current is None:
                 return ""
-            return describe_drain(state.store, current) or describe_progress(state.store, current)
+            held = describe_drain(state.store, current) or describe_progress(state.store, current)
+            return "; ".join(filter(None, (held, describe_restarting(state.store, current))))
         disconnected = await self._services.disconnected_nodes()
         try:
             async with self._services.explanations.take(call):
@@ -565,11 +568,13 @@ def job_path(call: Call) -> tuple[str, str]:
     return namespace, name
 
 
-def _may_be_preparing(task: Task, state_counts: AllocationCounts) -> bool:
+def _may_be_preparing(task: Task, state_counts: AllocationCounts, job_state: str) -> bool:
     """Return whether a node may be preparing an attempt. Other jobs are shown without asking other replicas."""
     if task.config_updates == "live" and task.volumes:  # a node also reports files that it cannot update
         return True
-    if not state_counts.placed and not state_counts.unknown:  # after a node's return, it is unknown until it runs
+    is_restarting = state_counts.running and job_state in (JobState.RESTARTING, JobState.CRASH_LOOPING)
+    # After a node's return, an attempt is unknown until it runs.
+    if not state_counts.placed and not state_counts.unknown and not is_restarting:
         return False
     references = any(not isinstance(value, str) for value in task.env.values())
     return bool(task.image or task.init_containers or task.containers or task.volumes or task.env_from or references)

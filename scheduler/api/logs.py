@@ -160,7 +160,7 @@ def _previous(allocation: Allocation, container: str) -> tuple[Attempt, int | No
         return next((status for status in attempt.containers if status.name == container), None)
 
     if not allocation.waiting and (status := status_in(allocation)):
-        if status.state == "waiting" and status.last_exit:
+        if status.awaits_restart:
             return allocation, status.restarts
         if status.restarts:
             return allocation, status.restarts - 1

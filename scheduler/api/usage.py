@@ -186,8 +186,8 @@ def _allocation_row(sample: Sample) -> AllocationUsageRow:
 _NODE_VALUES: Final[tuple[tuple[str, str, Callable[[NodeMetrics], float]], ...]] = (
     ("node_cpu_seconds_total", "CPU time of the node's workloads", lambda node: node.cpu_ns / 1e9),
     ("node_memory_bytes", "Memory of the node's workloads, with page cache", lambda node: node.memory_bytes),
-    ("node_oom_kills_total", "Attempts in which the OOM killer killed a process", lambda node: node.oom_kills),
-    ("node_start_failures_total", "Attempts that could not be started", lambda node: node.start_failures),
+    ("node_oom_kills_total", "Container runs in which the OOM killer killed a process", lambda node: node.oom_kills),
+    ("node_start_failures_total", "Attempts that could not be started or restarted", lambda node: node.start_failures),
     ("node_image_pull_failures_total", "Image pulls that failed", lambda node: node.pull_failures),
 )
 _NODE_TIMINGS: Final[tuple[tuple[str, str, Callable[[NodeMetrics], Timings]], ...]] = (
@@ -202,7 +202,7 @@ _JOB_VALUES: Final[tuple[tuple[str, str, Callable[[JobMetrics], float]], ...]] =
     ("workload_memory_pressure_seconds_total", "Time spent waiting for memory", lambda job: job.stalled_us[1] / 1e6),
     ("workload_io_pressure_seconds_total", "Time spent waiting for I/O", lambda job: job.stalled_us[2] / 1e6),
     ("workload_memory_bytes", "Memory, with page cache", lambda job: job.memory_bytes),
-    ("workload_oom_kills_total", "Attempts in which the OOM killer killed a process", lambda job: job.oom_kills),
+    ("workload_oom_kills_total", "Container runs in which the OOM killer killed a process", lambda job: job.oom_kills),
     ("workload_probe_failures_total", "Failed checks of all probes", lambda job: job.probe_failures),
 )
 

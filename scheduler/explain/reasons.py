@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from itertools import islice
 from operator import le
 from typing import Final
 
@@ -11,10 +13,20 @@ from scheduler.engine import filters
 from scheduler.engine.constraints import has_workload_rules
 from scheduler.engine.filters import FITS, Verdicts
 from scheduler.engine.inputs import ClusterView, PlacementRequest
-from scheduler.model.lifecycle import Phase
+from scheduler.model.lifecycle import Phase, backoff_ms
 from scheduler.model.resources import RESOURCES
 from scheduler.model.responses.explain import BlockingQuota, NearestNode, Replacement
-from scheduler.model.types import DISK_PRESSURE, LEAVING, NO_CRON, UNHEALTHY, Exit, ExitReason, RestartPolicy
+from scheduler.model.types import (
+    DISK_PRESSURE,
+    LEAVING,
+    NO_CRON,
+    UNHEALTHY,
+    AllocationState,
+    ContainerStatus,
+    Exit,
+    ExitReason,
+    RestartPolicy,
+)
 from scheduler.model.units import format_duration, format_time
 from scheduler.planner.preemption import passing_without
 from scheduler.state import views
@@ -85,15 +97,18 @@ def reason(
     if not len(job.pending):
         attempts = "1 attempt is" if job.live == 1 else f"{job.live} attempts are"
         placed = "" if job.live == counts.running else f", {attempts} placed"
-        unready = f", {counts.ready} ready" if counts.ready < counts.running else ""
+        running = counts.running - sum(len(store.attempts.containers[at]) == 1 for at in _restarting(store, job))
+        unready = f", {counts.ready} ready" if counts.ready < running else ""
         failure = _probe_failure(store, job) if job.live > counts.ready else ""
-        live = f"{counts.running} of {job.desired} allocations run{unready}{placed}{failure}{notes}"
+        live = f"{running} of {job.desired} allocations run{unready}{placed}{failure}{notes}"
         endings = {"complete": counts.complete, "failed": counts.failed, "lost": counts.lost, "stopped": counts.stopped}
         ended = ", ".join(f"{count} {name}" for name, count in endings.items() if count)
         stopping = "; stopping allocations are placed again once their exit is reported" if counts.stopping else ""
         past = f"; ended: {ended}" if ended else ""
         missing = store.objects.missing(job.spec) if counts.placed else ()
         live += "".join(f"; {why}" for why in missing)
+        if restarting := describe_restarting(store, job):
+            live += f"; {restarting}"
         return f"{_schedule_note(state, job)}{live}{past}{stopping}{_last_exit(state, row)}"
     wanted = job.desired + job.rollout.surge
     if job.delay.until_ms > now_ms:
@@ -331,6 +346,33 @@ def _probe_failure(store: StateStore, job: JobRecord) -> str:
     return ""
 
 
+def _restarting(store: StateStore, job: JobRecord) -> dict[int, ContainerStatus]:
+    """Return a container that awaits its restart for each running attempt that has one, by row."""
+    return {
+        row: container
+        for row in views.rows_with_containers(store, job)
+        for container in store.attempts.containers[row]
+        if container.awaits_restart and store.attempts.effective_state(row) is AllocationState.RUNNING
+    }
+
+
+def describe_restarting(store: StateStore, job: JobRecord) -> str:
+    """Say how many allocations wait for their node to restart a container, and why the first does, or return ""."""
+    restarting = _restarting(store, job)
+    if not restarting:
+        return ""
+    row, container = next(iter(restarting.items()))
+    delay = f", the first with a backoff of {backoff_ms(container.streak) / 1000:g} s" if container.streak else ""
+    failures = store.attempts.failures[row] + sum(status.failures for status in store.attempts.containers[row])
+    waiting = f"{len(restarting)} of {job.desired} allocations wait for a restart{delay}"
+    return f"{waiting}; {_container_exit(container)}, {failures} failures so far"
+
+
+def _container_exit(container: ContainerStatus) -> str:
+    how = describe_exit(container.last_exit) if container.last_exit else "unknown"
+    return f"container {container.name} ended: {how}"
+
+
 def _last_exit(state: ClusterState, row: int) -> str:
     end = state.store.attempts.exits.get(row)
     if end is None:
@@ -373,7 +415,18 @@ def replacements(store: StateStore, job: JobRecord) -> list[Replacement]:
         source = store.nodes.names[attempts.node[old]]
         target = None if new == NONE else store.nodes.names[attempts.node[new]]
         items.append(Replacement(store.allocation_of(row), source, target, _replacement_reason(store, old, new)))
-    return items
+    # A restart by the node has no log index, but is newer than its attempt. It must not crowd out the moves.
+    return [*islice(_restarts_by_nodes(store, job), REPLACEMENTS_SHOWN - len(items)), *items]
+
+
+def _restarts_by_nodes(store: StateStore, job: JobRecord) -> Iterator[Replacement]:
+    for row in views.rows_with_containers(store, job):
+        node = store.nodes.names[store.attempts.node[row]]
+        for container in store.attempts.containers[row]:
+            if container.restarts:
+                is_final = container.state == "exited"  # then its last exit is not the cause of a restart
+                why = f"container {container.name} was restarted" if is_final else _container_exit(container)
+                yield Replacement(store.allocation_of(row), node, node, why)
 
 
 def _replacement_reason(store: StateStore, old: int, new: int) -> str:

@@ -800,6 +800,11 @@ class ContainerStatus(Struct, frozen=True, gc=False):
     last_exit: Exit | None
 
     @property
+    def awaits_restart(self) -> bool:
+        """Whether it has exited, and its node will start it again."""
+        return self.state == "waiting" and self.last_exit is not None
+
+    @property
     def is_handed_back(self) -> bool:
         """Whether its node waited for the backoff and then ended the attempt, so that it can restart elsewhere."""
         return self.state == "exited" and self.streak > 0

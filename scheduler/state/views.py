@@ -424,7 +424,7 @@ def _exit_streak(store: StateStore, job: JobRecord, state_counts: AllocationCoun
 def _container_streak(store: StateStore, job: JobRecord) -> int:
     """Return the most consecutive exits of any container that its node is about to restart."""
     attempts = store.attempts
-    live = [row for row in _rows_with_containers(store, job) if attempts.is_live(row)]
+    live = [row for row in rows_with_containers(store, job) if attempts.is_live(row)]
     streaks = [container.streak for row in live for container in attempts.containers[row]]
     if is_pod(job.spec.workload.task):  # a pod whose sidecar keeps exiting never gets to report its containers
         placed = [
@@ -434,7 +434,7 @@ def _container_streak(store: StateStore, job: JobRecord) -> int:
     return max(streaks, default=0)
 
 
-def _rows_with_containers(store: StateStore, job: JobRecord) -> list[int]:
+def rows_with_containers(store: StateStore, job: JobRecord) -> list[int]:
     """Return each allocation's newest attempt, if it has reported its containers and is not being replaced."""
     attempts, rows = store.attempts, job.replica_rows
     if len(rows) > _FEW + len(attempts.containers):  # a large job, of which few allocations can have restarted
@@ -445,7 +445,7 @@ def _rows_with_containers(store: StateStore, job: JobRecord) -> list[int]:
 
 def _restarts(store: StateStore, job: JobRecord) -> int:
     """Count the restarts of a job's allocations, both as new attempts and by their nodes."""
-    by_nodes = sum(restarts_of(store.attempts.containers[row]) for row in _rows_with_containers(store, job))
+    by_nodes = sum(restarts_of(store.attempts.containers[row]) for row in rows_with_containers(store, job))
     return _total(store, job, "restarts") + by_nodes
 
 
@@ -453,7 +453,7 @@ def _failures(store: StateStore, job: JobRecord) -> int:
     """Count the failures of a job's allocations. The attempt table counts an attempt's own only when it ends."""
     if job.spec.workload.kind == "batch":
         return job.progress.failures
-    live = [row for row in _rows_with_containers(store, job) if store.is_live(row)]
+    live = [row for row in rows_with_containers(store, job) if store.is_live(row)]
     in_place = sum(container.failures for row in live for container in store.attempts.containers[row])
     return _total(store, job, "failures") + in_place
 

@@ -349,6 +349,12 @@ def _format_port(port: PortMapping) -> str:
     return f"{port.host_port}->{port.container_port}/{port.protocol}"
 
 
+def shown_state(attempt: Attempt) -> str:
+    """Return an attempt's state, or ``restarting`` if it is between two runs of its only container."""
+    is_between_runs = len(attempt.containers) == 1 and attempt.containers[0].awaits_restart
+    return "restarting" if attempt.state == "running" and is_between_runs else attempt.state
+
+
 def format_state(state: str, *, provisional: bool) -> str:
     """Return the state of a job or allocation, with a mark if no quorum has confirmed it."""
     return f"{state} (provisional)" if provisional else state
@@ -372,7 +378,7 @@ def print_allocations(
             attempt.id,
             attempt.node,
             format_state(
-                attempt.state, provisional=provisional_epoch is not None and attempt.epoch >= provisional_epoch
+                shown_state(attempt), provisional=provisional_epoch is not None and attempt.epoch >= provisional_epoch
             ),
             "yes" if attempt.ready else "no",
             attempt.restarts,

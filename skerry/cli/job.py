@@ -54,6 +54,7 @@ from skerry.cli.common import (
     print_allocations,
     print_containers,
     print_result,
+    shown_state,
     split_name,
     target_options,
     wait_options,
@@ -486,7 +487,7 @@ def _follows_an_exit(allocation: Allocation) -> bool:
 
 
 def _format_progress(current: JobDetail, rollout: RolloutStatus) -> str:
-    counts = Counter(allocation.state for allocation in current.allocations)
+    counts = Counter(map(shown_state, current.allocations))
     if current.next_token:
         counts = Counter({state.value: getattr(current.counts, state) for state in AllocationState})
         counts["pending"] = current.replicas - counts.total()
@@ -568,8 +569,8 @@ def job() -> None:
 def list_jobs(target: Target, namespace: str, state: str | None) -> int:
     """List jobs.
 
-    READY counts ready allocations; for a batch job, it counts completed ones. RESTARTS counts the attempts that
-    were replaced after they exited or were lost, since the job last changed.
+    READY counts ready allocations; for a batch job, it counts completed ones. RESTARTS counts how often a
+    container or an attempt was started again after it exited or was lost, since the job last changed.
 
     \b
     Examples:

@@ -33,6 +33,8 @@ _MESSAGES = {
     ("place", "bind"): "attempt {attempt} placed on {node}",
     ("place", "release"): "attempt {attempt} ended on {node} ({why})",
     ("place", "refuse"): "placement on {node} rejected ({why})",
+    ("restart", "wait"): "container {container} exited on {node} ({why}) and waits for a restart",
+    ("restart", "start"): "container {container} restarted on {node} (restart {restarts}, last exit: {why})",
     **{("migrate", phase.value): "migration from {source} to {destination}: {do} ({why})" for phase in Phase},
     **{("live-drain", do): "live drain {do}" for do in ("began", "done", "cancelled")},
     ("live-drain", "failed"): "live drain failed, and the node stays cordoned: {why}",

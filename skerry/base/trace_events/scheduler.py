@@ -171,6 +171,20 @@ class Reserve(Applied, frozen=True, tag="reserve"):
     nodes: list[str]
 
 
+class Restart(Applied, frozen=True, tag="restart"):
+    """A node reported that a container has exited and awaits its restart (`wait`), or was restarted (`start`)."""
+
+    do: str
+    allocation: str
+    job: str
+    node: str
+    container: str
+    restarts: int
+    """How often the node has restarted it within the attempt."""
+    why: str
+    """The code or the reason of its last exit."""
+
+
 class HoldReleased(Applied, frozen=True, tag="hold-released"):
     """Capacity that was held for a job's next attempts was released, because they cannot use it."""
 

@@ -150,9 +150,9 @@ async def test_logs_are_searched_by_container_allocation_and_stream(browser, dev
             return await is_ready() and (await client.jobs.get("pod")).allocations[1].attempt == 2
 
         await eventually(is_replaced, "pod.1 is replaced", pause_s=0.05)
-        await page.get_by_label("Previous attempt").check()
+        await page.get_by_label("Previous run").check()
         await log_is(page, "pod.1 helps")
-        await page.get_by_label("Previous attempt").uncheck()
+        await page.get_by_label("Previous run").uncheck()
         await shows(page, "No output yet")
     await client.jobs.stop("pod")
 

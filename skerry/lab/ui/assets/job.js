@@ -45,17 +45,30 @@ function migrationsCard({ migrations, progress }) {
     each.reason, outcome(each) || null])));
 }
 
+const onlyContainer = ({ containers = [] }) => (containers.length === 1 ? containers[0] : null);
+
+function shownState(allocation) {
+  if (allocation.state !== 'running' || allocation.ready) return allocation.state;
+  return onlyContainer(allocation)?.state === 'waiting' ? 'restarting' : 'unready';
+}
+
+function exitOrProbe(allocation) {
+  const probeFailure = shownState(allocation) === 'unready' && allocation.probe_failure;
+  return probeFailure || exitText(allocation.exit ?? onlyContainer(allocation)?.last_exit) || allocation.probe_failure;
+}
+
 function containerLines({ containers = [] }) {
+  if (containers.length === 1) return null;
   return containers.map((each) => h('small.container', `${each.name}: ${each.state}`, each.state === 'running' && !each.ready && ', unready',
     each.restarts > 0 && `, ${plural(each.restarts, 'restart')}`, each.last_exit && `, last exit ${exitText(each.last_exit)}`));
 }
 
 function allocations(job, measured = {}) {
   return table(['Allocation', 'State', 'Node', 'Driver', '#Version', '#Attempt', '#Restarts', '#CPU', '#Memory', '#PID', 'Exit or probe'], job.allocations.map((each) => [
-    each.id, h('span', marked(each.state === 'running' && !each.ready ? 'unready' : each.state, each.epoch >= job.provisional_epoch),
+    each.id, h('span', marked(shownState(each), each.epoch >= job.provisional_epoch),
       job.progress?.[each.id] && h('span.soft', ` ${job.progress[each.id]}`), containerLines(each)),
     nodeLink(each.node), driver(each), each.version, each.attempt, each.restarts, measured[each.id] && cpu(measured[each.id].cpu_millicores),
-    measured[each.id] && memory(measured[each.id].memory_bytes), each.pid || null, exitText(each.exit) || each.probe_failure]), 'This job has no allocations.');
+    measured[each.id] && memory(measured[each.id].memory_bytes), each.pid || null, exitOrProbe(each)]), 'This job has no allocations.');
 }
 
 function rolloutCard(state, job) {

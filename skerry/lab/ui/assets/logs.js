@@ -18,6 +18,8 @@ const newBuffer = (source) => ({ source, lines: [], cursor: '', errors: [], erro
 const indexOf = (allocation) => allocation.id.split('.').pop();
 const containersOf = (job) => [job.containerName ?? 'main', ...[...job.containers ?? [], ...job.initContainers ?? []].map(({ name }) => name)];
 const placed = (job) => job.allocations.filter(({ node }) => node);
+const hasPreviousRun = ({ waiting, previous, containers = [] }) => waiting || previous?.length
+  || containers.some((container) => container.restarts > 0 || (container.state === 'waiting' && container.last_exit));
 
 /** The last lines that fit within `limits`. */
 function tail(lines, limits) {
@@ -75,14 +77,14 @@ function controls(job, logs) {
     return h('select', { 'aria-label': label, onchange: (event) => onchange(event.target.value) },
       all.map(([value, text]) => h('option', { key: value, value, selected: value === current }, text)));
   }
-  const hasPrevious = source.previous || placed(job).some((each) => each.waiting || each.previous?.length);
+  const hasPrevious = source.previous || placed(job).some(hasPreviousRun);
   return [
     h('input', { type: 'search', placeholder: 'Search', 'aria-label': 'Search the logs', oninput: (event) => { logs.search = event.target.value; redraw(); } }),
     select('Container', source.container, containersOf(job).map((name) => [name, `Container ${name}`]), (container) => choose({ container })),
     select('Allocation', source.index, [['', job.replicas > MERGED_MAX ? `First ${MERGED_MAX} allocations` : 'All allocations'],
       ...placed(job).map((each) => [indexOf(each), each.id.split('/')[1]])], (index) => choose({ index })),
     select('Stream', logs.stream, [['', 'stdout and stderr'], ['stdout', 'stdout'], ['stderr', 'stderr']], (stream) => { logs.stream = stream; redraw(); }),
-    hasPrevious && h('label', h('input', { type: 'checkbox', onchange: (event) => choose({ previous: event.target.checked }) }), ' Previous attempt'),
+    hasPrevious && h('label', h('input', { type: 'checkbox', onchange: (event) => choose({ previous: event.target.checked }) }), ' Previous run'),
   ];
 }
 

@@ -6,7 +6,7 @@ import { h, patch } from './dom.js';
 const TONES = {
   good: ['healthy', 'ready', 'running', 'pass', 'complete', 'ok', 'applied', 'adopted', 'succeeded'],
   warn: ['degraded', 'pending', 'waiting', 'placed', 'stopping', 'unknown', 'paused', 'cordoned', 'draining', 'candidate',
-    'pre-candidate', 'unready', 'disconnected', 'provisional', 'evicted', 'inconclusive', 'canary'],
+    'pre-candidate', 'unready', 'restarting', 'disconnected', 'provisional', 'evicted', 'inconclusive', 'canary'],
   bad: ['unavailable', 'lost', 'failed', 'fail', 'crash-looping', 'quarantined', 'killed', 'unreachable', 'no response', 'error', 'conflict', 'rejected',
     'found', 'fails-without-faults', 'stalled', 'unhealthy'],
   accent: ['leader', 'baseline', 'searching', 'confirming', 'shrinking', 'repeating', 'rolling'],

@@ -8,11 +8,15 @@ from typing import Any
 
 import pytest
 
+from agents.hooks import PrestartFailed
+from agents.runner import AllocRunner
 from chaos.checkers import CHECKERS
+from chaos.explain.workloads import workloads
 from chaos.mutations import MUTATIONS, apply_mutations
 from chaos.sim.os.syscalls import CRASH_POINTS
 from chaos.sim.world import World
 from chaos.trace.events import trace_of
+from skerry.client.event_text import describe
 from tests.support.sim.cluster import SimCluster, quiet
 from tests.support.sim.nodes import events_of, sim_run
 
@@ -64,6 +68,49 @@ def test_cut_off_node_restarts_a_crash_loop_and_reports_the_counts_afterwards(cl
     shown = job(cluster)
     assert (shown["state"], shown["restarts"], shown["failures"]) == ("crash-looping", 6, 7)
     assert shown["allocations"][0]["attempt"] == 1
+
+
+@both_shapes
+def test_restart_is_explained_and_has_events(cluster: SimCluster, shape: Any) -> None:
+    cluster.submit("web", *CRASHES, **shape)
+    cluster.until(lambda: job(cluster)["failures"] == 2)
+    cause = "container main ended: exited (code 1)"
+    explained = cluster.call("GET", "/v1/explain/default/web")
+    for reason in (explained["reason"], job(cluster)["reason"]):
+        assert reason.endswith(f"a backoff of 2 s; {cause}, 2 failures so far")
+    assert [row["why"] for row in explained["replaced"]] == [cause]
+    by_index = {event["index"]: event for _, event in events_of(cluster.world, "restart")}
+    assert [describe(event | {"k": "restart"})[1] for event in by_index.values()] == [
+        "container main exited on a1 (code 1) and waits for a restart",
+        "container main restarted on a1 (restart 1, last exit: code 1)",
+        "container main exited on a1 (code 1) and waits for a restart",
+    ]
+    if not shape:  # the trace has no runs of a pod's containers
+        told = workloads(trace_of(cluster.world.recording.records_by_process))
+        assert "a1 restarted containers of default/web in place 1 time." in str(told)
+
+
+def test_failed_restart_counts_as_a_start_failure(cluster: SimCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster.submit("web", *CRASHES, kind="batch", backoffLimit=1)
+    cluster.until(lambda: runs(cluster))
+    runners = []
+
+    async def fail(runner: AllocRunner, *_: object) -> None:
+        runners.append(runner)
+        raise PrestartFailed("no such image")
+
+    monkeypatch.setattr(AllocRunner, "_prepare", fail)
+    cluster.world.run_for(5)
+    assert runners[0]._metrics.starts.failures == len(runners)
+
+
+def test_restart_that_waits_for_a_config_map_says_so(cluster: SimCluster) -> None:
+    cluster.post("/v1/config-maps/default/settings", data={"MODE": "ZmFzdA=="})
+    cluster.submit("web", *CRASHES, envFrom=[{"configMapRef": {"name": "settings"}}])
+    cluster.until(lambda: runs(cluster))
+    cluster.post("/v1/config-maps/default/settings/remove", force=True)
+    cluster.world.run_for(10)
+    assert "settings" in job(cluster)["progress"]["default/web.0"]
 
 
 @both_shapes

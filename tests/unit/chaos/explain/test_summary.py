@@ -27,7 +27,7 @@ def test_summary_covers_elections_partitions_kills_and_writes(tmp_path: Path) ->
         "recovered its log up to index 8",
         "n3 caught up",
         "default/batch.0 was placed on a1 at index 7 by n2",
-        "2 attempts of default/web were placed between index 4 and 10: a1 (2); 1 restart among them",
+        "2 attempts of default/web were placed between index 4 and 10: a1 (2); 1 replacement among them",
         "5 writes were sent: 4 acknowledged, 0 rejected, 1 with an unknown outcome",
         "No acknowledged write was lost: of 4 writes, from r1 to r5",
     ):
