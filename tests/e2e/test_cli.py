@@ -90,5 +90,5 @@ def test_watch_and_follow_survive_the_loss_of_the_leader(small: Cluster, tmp_pat
             os.kill(int(leader), signal.SIGKILL)
             os.kill(client.jobs.get("shop/web").allocations[0].pid, signal.SIGKILL)
             wait_for(jobs, r"running +1/1 +1 ")
-            wait_for(events, r"\d\d:\d\d:\d\d  allocation shop/web.0 +attempt 2 placed on a1")
+            wait_for(events, r"\d\d:\d\d:\d\d  allocation shop/web.0 +container main restarted on a1")
     assert events.read_text().count("attempt 1 placed") == 1
