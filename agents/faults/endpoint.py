@@ -115,7 +115,11 @@ class ChaosEndpoint:
             found = LocalAllocation(
                 attempt.allocation, attempt.epoch, attempt.attempt, attempt.address, "running", restarts=main.restarts
             )
-            if record.exit is not None:
+            goes_on = attempt.exit is None or attempt.awaits_restart
+            if record.exit is not None and record.exit.reason == events.KILLED and goes_on:
+                # It has no backoff, so its next run is being prepared, and only the fault holds that back.
+                found = msgspec.structs.replace(found, state="starting")
+            elif record.exit is not None:
                 state = "stopped" if record.exit.reason == events.STOPPED else "exited"
                 found = msgspec.structs.replace(found, state=state)
             elif record.paused or record.state == events.STARTING:

@@ -133,7 +133,7 @@ async def test_kill_holds_the_allocation_back_until_the_heal(cluster: IsolatedCl
             await workloads.run(FIRST, ["true"])
         evidence = await workloads.heal("f1")
         assert (evidence.touched, evidence.lapsed) == ({FIRST: 3}, ())
-        assert (await in_state(workloads, FIRST, "running")).attempt == before.attempt + 1
+        assert (await in_state(workloads, FIRST, "running")).incarnation == (before.attempt, before.restarts + 1)
 
 
 async def test_cut_holds_from_the_first_packet_when_both_ends_restart(cluster: IsolatedCluster) -> None:
@@ -273,3 +273,8 @@ async def test_commands_and_cuts_work_without_a_control_plane(cluster: IsolatedC
         assert evidence.touched[FIRST, SECOND] > 0
         assert not evidence.lapsed
         assert b"refused" in (await workloads.run(FIRST, connect)).stderr
+
+        await workloads.kill("f2", [FIRST])
+        await in_state(workloads, FIRST, "starting")
+        await workloads.heal("f2")
+        await in_state(workloads, FIRST, "running")
