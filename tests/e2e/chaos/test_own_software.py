@@ -23,8 +23,8 @@ STORE = """
 name: store
 command: [sh, -c, "echo starting with ${directory}; exec sleep 600"]
 terminationGracePeriodSeconds: 0
-volumes: [{name: disk, local: {name: disk}}, {name: memory, emptyDir: {}}]
-volumeMounts: [{name: disk, mountPath: /disk}, {name: memory, mountPath: /memory}]
+volumes: [{name: disk, local: {name: disk}}]
+volumeMounts: [{name: disk, mountPath: /disk}]
 ---
 apiVersion: v1
 kind: Service
@@ -47,7 +47,7 @@ SCENARIO = """
 name = "store"
 duration = "2500ms"
 cluster = {replicas = 1, agents = 1}
-params.directory = "memory"
+params.directory = "tmp"
 
 [system]
 files = ["store.yaml"]
@@ -98,9 +98,9 @@ def test_store_that_forgets_fails_and_leaves_the_users_job_alone(cluster, scenar
     ran = cluster.run("chaos", "run", scenario, "--out", str(tmp_path / "run"))
     assert ran.returncode == 1, ran.stdout + ran.stderr
     assert "no-lost-elements: " in ran.stdout
-    assert "the check passed: starting with memory" in ran.stdout
+    assert "the check passed: starting with tmp" in ran.stdout
     assert json.loads((tmp_path / "run" / "result.json").read_text())["history"]["counts"]["lost"] > 0
-    assert (tmp_path / "run" / "output" / "store.0.log").read_text() == "starting with memory\n" * 2
+    assert (tmp_path / "run" / "output" / "store.0.log").read_text() == "starting with tmp\n" * 2
     assert "<failure" in (tmp_path / "run" / "junit.xml").read_text()
     assert (tmp_path / "run" / "history.edn").stat().st_size
     assert cluster.json("job", "show", "store")["state"] == "running"
