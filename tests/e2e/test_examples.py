@@ -39,7 +39,7 @@ def test_memory_hog_is_oom_killed_and_restarted(cluster):
     }
     cluster.json("run", str(EXAMPLES / "memory-hog.toml"), "--wait", code=1)
     attempts = cluster.json("job", "show", "memory-hog")["allocations"]
-    assert [a["attempt"] for a in attempts] == [2], "its policy starts it once more, and no more"
+    assert [a["restarts"] for a in attempts] == [1], "its policy starts it once more, and no more"
     end = attempts[0]["exit"]
     assert (end["reason"], end["status_known"], end["signal"]) == ("oom", True, 9)
     after = {a["id"]: a["pid"] for a in cluster.json("job", "show", "ticker")["allocations"] if a["state"] == "running"}

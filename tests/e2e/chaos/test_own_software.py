@@ -123,7 +123,7 @@ def test_search_finds_the_fault_that_makes_a_store_forget(cluster, scenario, tmp
 
 
 def test_fault_waits_for_an_allocation_to_gain_a_role(cluster, scenario, tmp_path):
-    roles = 'roles.writer = "[ $(wc -l < /memory/set) -gt 5 ]"\n\n[clients]'
+    roles = 'roles.writer = "[ $(wc -l < /tmp/set) -gt 5 ]"\n\n[clients]'
     step = 't = "0s"\non = "role-change"\nfault = "pause"\ntarget = "trigger"'
     text = SCENARIO.replace('t = "2s"\nfault = "kill"\ntarget = "job:store"', step).replace("[clients]", roles)
     Path(scenario).write_text(text.replace('"2500ms"', '"6s"'))
