@@ -109,7 +109,7 @@ class CatalogHandlers:
         def describe(key: str) -> ServiceEndpoint | None:
             job, _, allocation, epoch = key.split(" ")
             endpoint = endpoints.get(job, {}).get((allocation, int(epoch)))
-            return None if endpoint is None else describe_endpoint(service, endpoint)
+            return None if endpoint is None else describe_endpoint(self._services.state.store, service, endpoint)
 
         keys = (  # the length puts web.2 before web.10
             f"{job} {len(allocation):03} {allocation} {epoch:020}"

@@ -449,11 +449,12 @@ class CatalogFeed:
         return _warnings(self._state.store, service) + _unprotected_ports(self._state.store, service)
 
 
-def describe_endpoint(service: Service, endpoint: Endpoint) -> ServiceEndpoint | None:
+def describe_endpoint(store: StateStore, service: Service, endpoint: Endpoint) -> ServiceEndpoint | None:
     """Describe an endpoint of one of a service's jobs, or return None if it does not serve the service."""
     if not service.includes(endpoint) or not _serves(service, endpoint):
         return None
     targets = (port.target(endpoint.ports) for port in service.ports)
+    node = store.nodes.entry(endpoint.node)
     return ServiceEndpoint(
         allocation=endpoint.allocation,
         name=f"{endpoint.hostname}.{service.name}",
@@ -463,6 +464,7 @@ def describe_endpoint(service: Service, endpoint: Endpoint) -> ServiceEndpoint |
         ready=endpoint.ready,
         terminating=endpoint.terminating,
         last_known=endpoint.last_known,
+        on_all_addresses=node is not None and not node.bridge,
         ports=[target for target in targets if target is not None],
     )
 

@@ -81,7 +81,7 @@ def show_service(target: Target, name: str) -> int:
             each.name,
             each.address or None,
             each.node,
-            ", ".join(f"{each.node_address}:{port.host_port}" for port in each.ports) or None,
+            _published_at(each) or None,
             _endpoint_state(each),
         ]
         for each in response.endpoints
@@ -90,6 +90,11 @@ def show_service(target: Target, name: str) -> int:
         print()
         print_table(("endpoint", "address", "node", "published at", "state"), rows)
     return 0
+
+
+def _published_at(endpoint: ServiceEndpoint) -> str:
+    host = "*" if endpoint.on_all_addresses else endpoint.node_address
+    return ", ".join(f"{host}:{port.host_port}" for port in endpoint.ports)
 
 
 def _endpoint_state(endpoint: ServiceEndpoint) -> str:

@@ -49,6 +49,7 @@ class ServiceEndpoint(Struct, frozen=True, kw_only=True):
     Attributes:
         name: Its DNS name within the namespace.
         last_known: It was ready when its node was lost. It gets traffic while no endpoint is ready.
+        on_all_addresses: Its node has no bridge network, and so cannot limit its ports to `node_address`.
     """
 
     allocation: str
@@ -59,6 +60,7 @@ class ServiceEndpoint(Struct, frozen=True, kw_only=True):
     ready: bool
     terminating: bool
     last_known: bool = False
+    on_all_addresses: bool = False
     ports: list[PortMapping]
 
 

@@ -17,7 +17,7 @@ from scheduler.model.network import ClusterNetwork, NodeSubnet
 from scheduler.model.types import Capacity, NetworkRule, ResolvedJob
 from scheduler.planner.planner import Planner
 from scheduler.state import catalog
-from scheduler.state.catalog import CatalogFeed, Cursor
+from scheduler.state.catalog import CatalogFeed, Cursor, describe_endpoint
 from scheduler.state.tables import services
 from tests.support.budget import seeds
 from tests.support.scheduler_world import World
@@ -106,6 +106,10 @@ def test_node_without_a_bridge_publishes_the_container_port() -> None:
     reader = Reader(CatalogFeed(world.state))
     (warning,) = reader.feed.warnings(reader.read().services["default/web"])
     assert "may listen on all of its addresses" in warning
+    world.runs("default/web.0")
+    catalog = reader.read()
+    [endpoint] = catalog.endpoints["default/web"].values()
+    assert describe_endpoint(world.state.store, catalog.services["default/web"], endpoint).on_all_addresses
     world.ends("default/web.0")
     assert not world.state.store.nodes.port_holders
 
