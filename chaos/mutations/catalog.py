@@ -7,6 +7,7 @@ from msgspec.structs import replace
 from scheduler.model.catalog import Endpoint, Service
 from scheduler.state.catalog import CatalogFeed
 from scheduler.state.store import StateStore
+from scheduler.state.tables.allocations import AttemptTable
 from scheduler.state.tables.nodes import NodeTable
 from scheduler.state.tables.services import format_address
 
@@ -21,12 +22,9 @@ def ready_once_started(self: CatalogFeed, store: StateStore, slot: int, row: int
     return replace(endpoint, ready=store.attempts.started_ms[row] > 0)
 
 
-def last_known_despite_fence(self: CatalogFeed, store: StateStore, slot: int, row: int) -> Endpoint | None:
+def last_known_despite_fence(self: AttemptTable, row: int) -> bool:
     """`fenced-endpoint-last-known`: fall back to a lost node's attempts even if they stop with its lease."""
-    endpoint, attempts = _endpoint(self, store, slot, row), store.attempts
-    if endpoint is None or not attempts.lost_index[row] or attempts.stop_index[row]:
-        return endpoint
-    return replace(endpoint, last_known=attempts.ready_ms[row] > 0)
+    return self.lost_index[row] > 0 and not self.stop_index[row] and self.ready_ms[row] > 0
 
 
 def ignore_change(self: NodeTable, slot: int, row: int) -> None:

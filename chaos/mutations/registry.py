@@ -560,7 +560,7 @@ ALL = (
     Mutation(
         "fenced-endpoint-last-known",
         "a fenced workload must get no traffic once its node's lease has expired",
-        _REPLICA, "scheduler.state.catalog", "CatalogFeed._endpoint", catalog.last_known_despite_fence,
+        _REPLICA, "scheduler.state.tables.allocations", "AttemptTable.is_last_known", catalog.last_known_despite_fence,
         "fenced-never-last-known",
     ),
     Mutation(

@@ -18,6 +18,7 @@ from scheduler.engine.rules.domain_counts import DomainFilter, WorkloadIndex, co
 from scheduler.engine.rules.selectors import ByResource, Int64s, Mask
 from scheduler.engine.score_table import ScoreTable
 from scheduler.engine.scores import FIT_THRESHOLD
+from scheduler.model.types import REPLICAS_MAX
 from scheduler.planner.preemption import PRIORITY_LOWEST
 from scheduler.state.cluster_state import ClusterState
 from scheduler.state.tables.jobs import JobRecord
@@ -117,9 +118,8 @@ def fit_counts(
     request: PlacementRequest, left: ByResource, devices: Int64s | None, cpus: Mapping[int, CpuPool]
 ) -> Int64s:
     """Return how many copies of the request fit on each node, given the free amounts, GPUs and exclusive CPUs."""
-    found: Int64s = np.minimum.reduce(
-        [left[resource] // amount for resource, amount in enumerate(request.need) if amount]
-    )
+    by_resource = [left[resource] // amount for resource, amount in enumerate(request.need) if amount]
+    found: Int64s = np.minimum.reduce(by_resource) if by_resource else np.full_like(left[0], REPLICAS_MAX)
     if request.gpu_thousandths:
         found = np.minimum(found, gpus.counts(devices, request.gpu_thousandths))
     for slot, pool in cpus.items() if request.exclusive_cpus else ():

@@ -422,6 +422,8 @@ class SchedulingCycle:
         """Return assumptions for the booked capacity that the job may not use, on the nodes where that matters."""
         store, tracker = self._state.store, self._planner.tracker
         slots, holds = self._booked_slots, store.holds
+        if not slots:
+            return []
         may_preempt = job.spec.preemption != "Never" and store.nodes.by_priority.any_below(job.spec.priority)
         if not (may_preempt or self._reserved or job.id in self._gang_holds):
             room = gang.fit_counts(self._request_for(job), self.table.cache.left, self.table.cache.gpus(), {})

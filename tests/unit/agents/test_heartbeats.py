@@ -18,7 +18,7 @@ from tests.support.virtual_loop import run_virtually
 def test_agent_leaves_a_frozen_replica_with_over_half_of_its_lease_left(draw: int) -> None:
     async def silent_s() -> float:
         loop = asyncio.get_running_loop()
-        handler = MagicMock(now_ns=lambda: int(loop.time() * 1e9), conditions=lambda: ((), ""))
+        handler = MagicMock(now_ns=lambda: int(loop.time() * 1e9), conditions=lambda: ((), "", ""))
         handler.next_heartbeat.return_value = Heartbeat(1, {}, (0, 0))
         session = Session(MagicMock(), "n1:1", handler, MagicMock())
         session.lease_ms, session.required_interval_s = 60_000, 10.0
@@ -37,7 +37,7 @@ def test_only_a_large_cluster_gets_usage_in_every_third_heartbeat(required_s: fl
 
     async def beat() -> None:
         loop = asyncio.get_running_loop()
-        handler = MagicMock(now_ns=lambda: int(loop.time() * 1e9), conditions=lambda: ((), ""))
+        handler = MagicMock(now_ns=lambda: int(loop.time() * 1e9), conditions=lambda: ((), "", ""))
         handler.next_heartbeat.return_value = Heartbeat(1, {"default/web.0": (1, 2, 3)}, (0, 0), metrics=MagicMock())
         session = Session(MagicMock(), "n1:1", handler, MagicMock())
         session.lease_ms, session.required_interval_s = 60_000, required_s

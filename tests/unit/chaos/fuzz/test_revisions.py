@@ -132,7 +132,7 @@ def test_retried_restart_must_not_take_effect_twice(run):
         (["init", "main"], 11, "before its init container"),
         (["init", "main"], None, "before its init container"),
         (["main"], 5, "asks for (['init']"),
-        (["init", "init", "main"], 5, "started 3 processes for 2 containers"),
+        (["init", "init", "main"], 5, "asks for (['main']"),
     ],
 )
 def test_init_containers_must_succeed_once_before_the_main_process(run, commands, succeeded_ns, problem):

@@ -294,3 +294,9 @@ def test_holder_is_placed_although_an_earlier_node_was_removed() -> None:
     world.settle()
     world.ends(DB, BAD)
     assert world.settle(60_000) == ["db.0"]
+
+
+def test_holder_that_requests_nothing_is_placed() -> None:
+    world = Cluster(job("db", cpu_millicores=0, memory_bytes=0, pids=0, storage_bytes=0))
+    world.ends(DB, BAD)
+    assert world.settle(60_000) == ["db.0"]
