@@ -20,7 +20,8 @@ from typing import Any
 from playwright.async_api import Page
 
 from chaos.backends.live import open_backend
-from chaos.faults.links import LinkFault, both_ways
+from chaos.faults.links import both_ways
+from skerry.base.effects import LinkEffect
 from skerry.cli.output import print_table, progress
 from skerry.client.client import Client
 from skerry.lab.dev.control import DevCluster
@@ -64,7 +65,7 @@ async def measure_fault_display(info: dict[str, Any], page: Page) -> None:
         links, processes = backend.links, backend.processes
         pairs = (await links.matrix()).existing(both_ways(["a1"], list(info["apis"])))
         faults: dict[str, tuple[Action, Action]] = {
-            "a1 isolated": (partial(links.impair, "cut", pairs, LinkFault(cut=True)), partial(links.heal, "cut")),
+            "a1 isolated": (partial(links.impair, "cut", pairs, LinkEffect(cut=True)), partial(links.heal, "cut")),
             "n3 paused": (partial(processes.pause, "n3"), partial(processes.resume, "n3")),
             "n3 killed": (partial(processes.kill, "n3"), partial(processes.start, "n3")),
         }

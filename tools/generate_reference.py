@@ -26,8 +26,8 @@ from agents.metrics import MetricsTracker
 from chaos.checkers import CHECKERS
 from chaos.faults.parameters import PARAMETERS
 from chaos.faults.registry import BACKENDS, FAULTS, WORKLOAD_BACKENDS
+from chaos.faults.triggers import TRIGGERS
 from chaos.scenario.schema import ClusterSize, builtin_scenarios
-from chaos.scenario.triggers import TRIGGERS
 from cluster.auth import Access, Scope
 from cluster.config.settings import Config, all_keys
 from cluster.http.problems import STATUSES, Problem

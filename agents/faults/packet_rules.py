@@ -22,11 +22,11 @@ from ipaddress import IPv4Address, IPv4Network
 from itertools import product
 from typing import Final, NamedTuple
 
-from agents.faults.links import Pair
 from agents.faults.protocol import NetworkFault
 from agents.network.policy import LocalWorkload
 from agents.network.ruleset import Node
 from agents.sandboxer.linux.network import FIRST_OFFSET
+from skerry.base.effects import Pair
 
 QUEUE_CHAIN: Final = "enqueue"
 RENEWAL_ADDRESS: Final = ("127.0.0.1", 9)

@@ -10,7 +10,6 @@ from pathlib import Path
 from typing import Final
 
 from agents.faults import packet_rules
-from agents.faults.links import Pair
 from agents.faults.netfilter import ShaperProcess, read_counters
 from agents.faults.packet_rules import ROUTES_MAX, ActiveFault, Route, find_routes
 from agents.faults.protocol import NetworkFault
@@ -22,6 +21,7 @@ from agents.network.ruleset import Node
 from agents.sandboxer.linux import firewall
 from agents.sandboxer.linux.network import bridge_name
 from scheduler.model.agent_protocol import Key
+from skerry.base.effects import Pair
 
 FAULTS_MAX: Final = 64
 TTL_MS_MAX: Final = 24 * 3_600_000

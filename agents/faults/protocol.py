@@ -6,9 +6,9 @@ from typing import Annotated, Final, Literal
 
 from msgspec import Meta, Struct
 
-from agents.faults.links import LinkFault, Pair
 from agents.sandboxer.pauses import PAUSE_MS_MAX
 from scheduler.model.agent_protocol import ExecStart
+from skerry.base.effects import LinkEffect, Pair
 
 LINKS_MAX: Final = 16_384
 DELAY_MS_MAX: Final = 3_600_000
@@ -29,7 +29,7 @@ class NetworkFault(Struct, frozen=True):
     """
 
     links: tuple[Pair, ...]
-    effect: LinkFault
+    effect: LinkEffect
     addresses: dict[str, str]
 
     def __post_init__(self) -> None:

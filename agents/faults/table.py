@@ -16,7 +16,6 @@ from typing import Final
 import structlog
 
 from agents.errors import FaultFailed, FaultHealed
-from agents.faults.links import Pair
 from agents.faults.packets import PacketFaults
 from agents.faults.protocol import FaultReport, LeasedFault
 from agents.hooks import Launch
@@ -26,6 +25,7 @@ from agents.sandboxer.protocol import split_name
 from agents.sandboxer_client import SandboxClient, SandboxerGone, SandboxerRefused, WorkloadRecord
 from cluster.errors import BadRequest
 from scheduler.model.agent_protocol import Key
+from skerry.base.effects import Pair
 from skerry.base.errors import SkerryError
 
 log = structlog.get_logger(__name__)

@@ -22,9 +22,10 @@ from benchmarks.soak.workloads import Workloads
 from chaos.backends.live import open_backend
 from chaos.backends.netns.namespaces import Namespace, check_requirements
 from chaos.backends.protocols import LiveBackend
-from chaos.faults.links import LinkFault, both_ways
+from chaos.faults.links import both_ways
 from cluster.config.settings import all_keys
 from scheduler.model.limits import LIMITS
+from skerry.base.effects import LinkEffect
 from skerry.client import Client
 from skerry.lab.dev.control import DevCluster
 from skerry.lab.dev.detached import start_detached, stop_detached
@@ -188,7 +189,7 @@ async def _inject(backend: LiveBackend, fault: str, kind: str, name: str, heal: 
     """Inject a fault that lasts until `heal` is closed."""
     assert backend.workloads is not None, "the agents run as root"
     if kind != "kill":
-        effect = LinkFault(cut=True) if kind == "isolate" else LinkFault(latency_ms=50, jitter_ms=20)
+        effect = LinkEffect(cut=True) if kind == "isolate" else LinkEffect(latency_ms=50, jitter_ms=20)
         pairs = (await backend.links.matrix()).existing(both_ways([name], (*REPLICAS, *AGENTS)))
         await backend.links.impair(fault, pairs, effect)
         heal.push_async_callback(backend.links.heal, fault)

@@ -17,8 +17,7 @@ from chaos.backends.leases import LeaseHolder
 from chaos.backends.proxy.toxics import STREAMS, Stream
 from chaos.backends.toxiproxy_client import ToxicCall, ToxiproxyClient
 from chaos.errors import FaultUnsupported, ProxyRefused, SelectorUnresolved
-from chaos.faults.links import LinkFault as LinkFault
-from chaos.faults.links import Pair as Pair
+from skerry.base.effects import LinkEffect, Pair
 
 NO_LEASES = "warning: the Toxiproxy server at %s has no leases; if this process is killed, run `skerry chaos heal`"
 
@@ -51,7 +50,7 @@ class LinkMatrix:
         return sorted(set(pairs).intersection(self.pairs))
 
 
-def _toxics(effect: LinkFault) -> dict[str, dict[str, int]]:
+def _toxics(effect: LinkEffect) -> dict[str, dict[str, int]]:
     """Return the toxics that have this effect, as attributes by type."""
     if effect.loss:
         raise FaultUnsupported("a TCP proxy cannot drop packets", hint="use the sim or netns backend")
@@ -65,7 +64,7 @@ def _toxics(effect: LinkFault) -> dict[str, dict[str, int]]:
     return toxics
 
 
-def _streams(pair: Pair, effect: LinkFault, dialled: frozenset[Pair]) -> list[tuple[Pair, Stream]]:
+def _streams(pair: Pair, effect: LinkEffect, dialled: frozenset[Pair]) -> list[tuple[Pair, Stream]]:
     """Return the (proxy, stream) pairs on which `effect` must act to impair one directed link."""
     reverse = pair[1], pair[0]
     if effect.reset:
@@ -105,10 +104,10 @@ class ProxyLinks:
         self._matrix = LinkMatrix(pair for pair in found if pair is not None)
         return self._matrix
 
-    async def active(self) -> dict[Pair, LinkFault]:
+    async def active(self) -> dict[Pair, LinkEffect]:
         """Return the combined impairment of each impaired link, from any injector."""
         proxies = await self._client.describe()
-        found: dict[Pair, LinkFault] = {}
+        found: dict[Pair, LinkEffect] = {}
         for name, proxy in proxies.items():
             if (pair := parse_pair(name)) is None:
                 continue
@@ -116,15 +115,15 @@ class ProxyLinks:
             if proxy_name(pair[::-1]) not in proxies:
                 carried["downstream"] = pair[::-1]
             for stream, link in carried.items():
-                fault = LinkFault(cut=not proxy.get("enabled", True))
+                fault = LinkEffect(cut=not proxy.get("enabled", True))
                 for toxic in proxy.get("toxics") or ():
                     if toxic["stream"] == stream:
                         fault = _with_toxic(fault, toxic)
-                if fault != LinkFault():
+                if fault != LinkEffect():
                     found[link] = fault
         return found
 
-    async def impair(self, fault: str, pairs: Sequence[Pair], effect: LinkFault) -> None:
+    async def impair(self, fault: str, pairs: Sequence[Pair], effect: LinkEffect) -> None:
         """Apply `effect` to the traffic on these links until `heal`."""
         if not pairs:
             raise SelectorUnresolved(f"fault {fault} affects no link", hint="name two different groups of nodes")
@@ -191,8 +190,8 @@ async def reset_proxy(client: ToxiproxyClient) -> list[str]:
     return active + disabled
 
 
-def _with_toxic(fault: LinkFault, toxic: dict[str, Any]) -> LinkFault:
-    """Add the effect of a toxic to `fault`. Toxics that `LinkFault` cannot express are ignored."""
+def _with_toxic(fault: LinkEffect, toxic: dict[str, Any]) -> LinkEffect:
+    """Add the effect of a toxic to `fault`. Toxics that `LinkEffect` cannot express are ignored."""
     attributes = toxic["attributes"]
     match toxic["type"]:
         case "latency":

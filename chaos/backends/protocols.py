@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING, Any, Literal, Protocol
 
 from msgspec import Struct
 
-from chaos.faults.links import LinkFault, Pair
 from chaos.faults.registry import Fault
 from chaos.trace.events import Event
+from skerry.base.effects import LinkEffect, LinkTraffic, Pair
 
 if TYPE_CHECKING:
     from chaos.backends.links import LinkMatrix  # loads `requests`, which `skerry dev` does not need
@@ -95,7 +95,7 @@ class WorkloadFault(Struct, frozen=True):
     id: str
     kind: Literal["network", "kill", "pause"]
     pairs: tuple[Pair, ...] = ()
-    effect: LinkFault = LinkFault()
+    effect: LinkEffect = LinkEffect()
     allocations: tuple[str, ...] = ()
 
 
@@ -150,19 +150,19 @@ class Links(Protocol):
         """Return the links that exist."""
         ...
 
-    async def impair(self, fault: str, pairs: Sequence[Pair], effect: LinkFault) -> None:
+    async def impair(self, fault: str, pairs: Sequence[Pair], effect: LinkEffect) -> None:
         """Apply `effect` until `heal`. A pair (a, b) is the traffic from a to b, whichever of them dialled."""
         ...
 
-    async def heal(self, fault: str) -> None:
-        """Undo the fault with this ID."""
+    async def heal(self, fault: str) -> Sequence[LinkTraffic]:
+        """Undo the fault with this ID, and return what was counted on its links meanwhile."""
         ...
 
 
 class LiveLinks(Links, Protocol):
     """The links of a live cluster, on which other clients may inject faults too."""
 
-    async def active(self) -> dict[Pair, LinkFault]:
+    async def active(self) -> dict[Pair, LinkEffect]:
         """Return the combined impairment of each impaired link, from any injector."""
         ...
 
@@ -246,7 +246,7 @@ class Workloads(Protocol):
         """Return the nodes whose allocations are unknown, because they have no endpoint or it has never responded."""
         ...
 
-    async def impair(self, fault: str, pairs: Sequence[Pair], effect: LinkFault) -> None:
+    async def impair(self, fault: str, pairs: Sequence[Pair], effect: LinkEffect) -> None:
         """Apply `effect` to the packets from the first member of each pair to the second."""
         ...
 

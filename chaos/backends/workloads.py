@@ -25,10 +25,10 @@ from agents.faults import protocol as wire
 from chaos.backends.leases import LeaseHolder
 from chaos.backends.protocols import AgentEndpoint, Allocation, Completed, Evidence, NoResponse, NotSent, WorkloadFault
 from chaos.errors import AgentRefused, AgentUnreachable, ChaosError, SelectorUnresolved
-from chaos.faults.links import LinkFault, Pair
 from cluster.http.problems import Problem, refusal_of
 from cluster.net.interfaces import DialRefused
 from scheduler.model.agent_protocol import EXEC_CHUNK_BYTES, ExecStart
+from skerry.base.effects import LinkEffect, Pair
 
 SILENT_AFTER_S: Final = 2.0
 """An agent that has not listed its allocations after this long gets no other request until it has."""
@@ -172,7 +172,7 @@ class AgentWorkloads:
             if each.state != "stopped"
         }
 
-    async def impair(self, fault: str, pairs: Sequence[Pair], effect: LinkFault) -> None:
+    async def impair(self, fault: str, pairs: Sequence[Pair], effect: LinkEffect) -> None:
         """See `Workloads.impair`."""
         await self._inject(WorkloadFault(fault, "network", tuple(pairs), effect))
 

@@ -5,8 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from itertools import combinations, product
 
-from agents.faults.links import LinkFault as LinkFault
-from agents.faults.links import Pair as Pair
+from skerry.base.effects import Pair
 
 
 def affected_links(

@@ -12,7 +12,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from chaos.backends.protocols import Api
-from chaos.scenario.selectors import Roles
+from chaos.faults.selectors import Roles
 
 REQUEST_TIMEOUT_S = 3.0
 POLL_S = 0.1

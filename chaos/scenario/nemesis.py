@@ -16,15 +16,15 @@ from msgspec.structs import replace
 from chaos.backends.links import LinkMatrix, proxy_name
 from chaos.backends.protocols import Backend, Evidence, LiveBackend
 from chaos.errors import ChaosError, FaultUnsupported, ScenarioInvalid, SelectorUnresolved
+from chaos.faults.majority import keeps_majority
+from chaos.faults.members import MemberWatcher
+from chaos.faults.proof import Proof
 from chaos.faults.registry import FAULTS, Fault
+from chaos.faults.resolution import ResolvedFault, check_resolvable, resolve_together, uses_leader
+from chaos.faults.selectors import Member, job_of, job_selectors
+from chaos.faults.triggers import TRIGGERS, wait_for_trigger
 from chaos.scenario.cluster_status import StatusReader
-from chaos.scenario.majority import keeps_majority
-from chaos.scenario.members import MemberWatcher
-from chaos.scenario.proof import Proof
-from chaos.scenario.resolution import ResolvedFault, check_resolvable, resolve_together, uses_leader
 from chaos.scenario.schema import ScheduledFault, check_fault, check_steps_supported
-from chaos.scenario.selectors import Member, job_of, job_selectors
-from chaos.scenario.triggers import TRIGGERS, wait_for_trigger
 from skerry.base.errors import SkerryError
 
 SIGNALS: Final = {"kill": "SIGKILL", "pause": "SIGSTOP"}

@@ -16,16 +16,16 @@ from chaos.backends.leases import BY_HAND, EXPIRED
 from chaos.backends.protocols import Backend
 from chaos.checkers.runner import check_trace
 from chaos.errors import FaultUnsupported, SelectorUnresolved
+from chaos.faults.proof import Proof, idle_cuts
+from chaos.faults.selectors import Roles, needs_leader, resolve_groups
 from chaos.scenario.cluster_status import StatusReader, until
 from chaos.scenario.http_load import HttpLoadGenerator
 from chaos.scenario.load import LoadGenerator
 from chaos.scenario.metrics import client_recoveries, metrics, recovery, sides, sometimes
 from chaos.scenario.nemesis import Nemesis
-from chaos.scenario.proof import Proof, idle_cuts
 from chaos.scenario.recovery import Recovery
 from chaos.scenario.results import NOT_HEALED, RunResult
 from chaos.scenario.schema import MINIMUMS, ClusterSize, Scenario, fault_schedule, parse_seconds
-from chaos.scenario.selectors import Roles, needs_leader, resolve_groups
 from chaos.system.experiment import SystemExperiment
 from chaos.system.schema import PROPERTIES
 from chaos.trace.events import Trace

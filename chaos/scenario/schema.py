@@ -24,11 +24,11 @@ from chaos.errors import FaultUnsupported, ScenarioInvalid
 from chaos.faults.parameters import PARAMETERS, Duration, Rate
 from chaos.faults.parameters import parse_seconds as parse_seconds
 from chaos.faults.registry import BACKENDS, FAULTS, WORKLOAD_BACKENDS, check_supported, find_fault
+from chaos.faults.selectors import check_role, check_selector, in_namespace, job_selectors
+from chaos.faults.triggers import SUBJECT, TRIGGERS
 from chaos.scenario.params import apply_params
 from chaos.scenario.results import Value
-from chaos.scenario.selectors import check_role, check_selector, in_namespace, job_selectors
 from chaos.scenario.settings import check_settings, flatten
-from chaos.scenario.triggers import SUBJECT, TRIGGERS
 from chaos.system.schema import PROPERTIES, Clients, Command, System
 from scheduler.errors import RouteInvalid
 from scheduler.jobspec.local_files import FileRefused, check_path

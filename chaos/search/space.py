@@ -21,13 +21,13 @@ from msgspec import Struct
 
 from chaos.backends.links import LinkMatrix
 from chaos.errors import ScenarioInvalid, SearchInvalid, SelectorUnresolved
+from chaos.faults.majority import keeps_majority
 from chaos.faults.parameters import CRASH_POINTS, parse_seconds
 from chaos.faults.registry import FAULTS, FaultSpec, find_fault
-from chaos.scenario.majority import keeps_majority
-from chaos.scenario.resolution import check_resolvable
+from chaos.faults.resolution import check_resolvable
+from chaos.faults.selectors import Roles, check_selector, job_selectors
+from chaos.faults.triggers import MemberKind
 from chaos.scenario.schema import Scenario, ScheduledFault, Step, check_fault
-from chaos.scenario.selectors import Roles, check_selector, job_selectors
-from chaos.scenario.triggers import MemberKind
 
 Schedule = tuple[Step, ...]
 

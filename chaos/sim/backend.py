@@ -11,13 +11,13 @@ from msgspec.structs import replace
 
 from chaos.backends.links import LinkMatrix, proxy_name
 from chaos.backends.protocols import Api, Backend, Emitter
-from chaos.faults.links import LinkFault, Pair
 from chaos.faults.registry import Fault
 from chaos.sim.cluster import SimCluster
 from chaos.sim.injector import Injector, Membership
 from chaos.sim.net.links import CUT, MS, Impairment, Link
 from chaos.sim.recording import Recording
 from chaos.trace.events import Event
+from skerry.base.effects import LinkEffect, Pair
 
 FOLLOW_INTERVAL_S = 0.001
 
@@ -72,7 +72,7 @@ class SimLinks:
         replicas = (*self._cluster.replicas, *self._cluster.removable)
         return LinkMatrix([*permutations(replicas, 2), *product(self._cluster.agents, replicas)])
 
-    async def impair(self, fault: str, pairs: Sequence[Pair], effect: LinkFault) -> None:
+    async def impair(self, fault: str, pairs: Sequence[Pair], effect: LinkEffect) -> None:
         """Apply `effect` to the traffic on these links until `heal`."""
         if effect.cut:
             for pair in pairs:

@@ -15,12 +15,13 @@ from typing import Any, Final
 import msgspec
 
 from chaos.backends.protocols import Api, Emitter, NoResponse, NotSent
-from chaos.faults.links import Pair, affected_links
+from chaos.faults.links import affected_links
 from chaos.faults.registry import FAULTS, Fault
 from chaos.sim import windows
 from chaos.sim.cluster import SimCluster
 from chaos.sim.configs import peer_address
 from chaos.sim.net.links import CUT, US, Impairment
+from skerry.base.effects import Pair
 
 LEADER: Final = "leader"
 RULE: Final = {"rule": "simulator"}

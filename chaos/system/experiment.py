@@ -12,11 +12,11 @@ from msgspec.structs import asdict
 
 from chaos.backends.protocols import Backend, LiveBackend
 from chaos.errors import FaultUnsupported, SelectorUnresolved
+from chaos.faults.members import MemberWatcher
 from chaos.faults.parameters import parse_seconds
 from chaos.history.check import check_history
 from chaos.history.formats import write_histories
 from chaos.history.jepsen import Verdict
-from chaos.scenario.members import MemberWatcher
 from chaos.scenario.results import OUTPUT_DIRECTORY
 from chaos.scenario.schema import Scenario
 from chaos.system.clients import ClientPool

@@ -21,10 +21,10 @@ from msgspec import inspect as types
 from chaos.checkers import CHECKERS
 from chaos.faults.parameters import DURATION_SCHEMA, PARAMETERS
 from chaos.faults.registry import FAULTS, FaultSpec
+from chaos.faults.triggers import TRIGGERS
 from chaos.scenario import schema as scenarios
 from chaos.scenario.params import NAME_PATTERN
 from chaos.scenario.settings import RESERVED
-from chaos.scenario.triggers import TRIGGERS
 from chaos.system.schema import PROPERTIES
 from cluster.config.settings import all_keys
 from scheduler.jobspec.schema import JobSpec, job_schemas

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from chaos.backends.live import run_scenario
+from chaos.scenario.live import run_scenario
 from chaos.scenario.results import RunResult
 from chaos.scenario.schema import parse_scenario
 from skerry.lab.dev.control import DevCluster

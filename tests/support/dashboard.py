@@ -10,8 +10,9 @@ from typing import Any
 
 from aiohttp.test_utils import TestClient, TestServer
 
-from chaos.backends.links import LinkFault, LinkMatrix, Pair
+from chaos.backends.links import LinkMatrix
 from chaos.backends.protocols import ApiResponse, LiveBackend, NotSent
+from skerry.base.effects import LinkEffect, Pair
 from skerry.lab.ui.access import login_token
 from skerry.lab.ui.server import Dashboard
 from tests.support.traces.emits import validate
@@ -36,7 +37,7 @@ class FakeCluster:
         self.responsive.set()
         self.requests: list[tuple[str, str, Any]] = []
         self.documents: dict[str, Any] = {}
-        self.impaired: dict[str, tuple[Sequence[Pair], LinkFault]] = {}
+        self.impaired: dict[str, tuple[Sequence[Pair], LinkEffect]] = {}
         self.processes = dict.fromkeys((*self.replicas, "a1"), "running")
         self.views = {name: self.view(name, "n1", 1, self.replicas) for name in self.replicas}
 
@@ -80,13 +81,13 @@ class FakeCluster:
     async def matrix(self) -> LinkMatrix:
         return LinkMatrix((a, b) for a in self.processes for b in self.replicas if a != b)
 
-    async def impair(self, fault: str, pairs: Sequence[Pair], effect: LinkFault) -> None:
+    async def impair(self, fault: str, pairs: Sequence[Pair], effect: LinkEffect) -> None:
         self.impaired[fault] = (pairs, effect)
 
     async def heal(self, fault: str) -> None:
         self.impaired.pop(fault, None)
 
-    async def active(self) -> dict[Pair, LinkFault]:
+    async def active(self) -> dict[Pair, LinkEffect]:
         return {pair: effect for pairs, effect in self.impaired.values() for pair in pairs}
 
     async def states(self) -> dict[str, str]:

@@ -21,7 +21,7 @@ from chaos.backends.links import LinkMatrix, proxy_name
 from chaos.backends.netns.namespaces import Namespace
 from chaos.backends.protocols import Emitter
 from chaos.errors import FaultUnsupported, SelectorUnresolved
-from chaos.faults.links import LinkFault, Pair
+from skerry.base.effects import LinkEffect, Pair
 
 TABLE: Final = "bridge skerry_faults"
 PPM: Final = 1_000_000
@@ -53,7 +53,7 @@ class _Impairment(Struct, frozen=True):
 
     fault: str
     pair: Pair
-    effect: LinkFault
+    effect: LinkEffect
     number: int
 
 
@@ -84,16 +84,16 @@ class NftLinks:
         nodes, replicas = self._topology.addresses, self._topology.link_ports
         return LinkMatrix((node, replica) for node in nodes for replica in replicas if node != replica)
 
-    async def active(self) -> dict[Pair, LinkFault]:
+    async def active(self) -> dict[Pair, LinkEffect]:
         """Return the combined impairment of each impaired link."""
-        found: dict[Pair, LinkFault] = {}
+        found: dict[Pair, LinkEffect] = {}
         for each in self._applied:
-            before = found.get(each.pair, LinkFault())
+            before = found.get(each.pair, LinkEffect())
             loss = before.loss + each.effect.loss - before.loss * each.effect.loss
-            found[each.pair] = LinkFault(cut=before.cut or each.effect.cut, loss=loss)
+            found[each.pair] = LinkEffect(cut=before.cut or each.effect.cut, loss=loss)
         return found
 
-    async def impair(self, fault: str, pairs: Sequence[Pair], effect: LinkFault) -> None:
+    async def impair(self, fault: str, pairs: Sequence[Pair], effect: LinkEffect) -> None:
         """Apply `effect` to all of these links at once, until `heal`.
 
         Raises:
@@ -101,7 +101,7 @@ class NftLinks:
             SelectorUnresolved: `pairs` is empty.
             NetnsUnavailable: nft failed.
         """
-        if effect != LinkFault(cut=effect.cut, loss=effect.loss):
+        if effect != LinkEffect(cut=effect.cut, loss=effect.loss):
             raise FaultUnsupported("the netns backend can only cut links and drop packets", hint="use --backend proxy")
         if not pairs:
             raise SelectorUnresolved(f"fault {fault} affects no link", hint="name two different groups of nodes")

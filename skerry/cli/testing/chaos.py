@@ -16,15 +16,16 @@ import msgspec
 from click.core import ParameterSource
 from msgspec.structs import replace
 
-from chaos.backends.live import heal_everything, hold_fault
+from chaos.backends.live import heal_everything
 from chaos.errors import SearchInvalid
 from chaos.faults.parameters import PARAMETERS, parse_seconds
+from chaos.faults.proof import Proof
 from chaos.faults.registry import BACKENDS, FAULTS, WORKLOAD_BACKENDS, FaultSpec, check_supported, find_fault
+from chaos.faults.selectors import check_role
 from chaos.history.wording import COLUMNS, operation_rows
-from chaos.scenario.proof import Proof
+from chaos.scenario.live import hold_fault
 from chaos.scenario.results import REPORT_FILE, RUNS, RunResult, new_run_directory, prepare_run_directory, worst_verdict
 from chaos.scenario.schema import Scenario, Step, builtin_scenarios, check_fault, check_steps_supported
-from chaos.scenario.selectors import check_role
 from chaos.search.results import BASE_FILE, MINIMAL_FILE, STATE_FILE, SearchOptions, SearchState, read_state, summarize
 from chaos.search.space import Limits, Space
 from skerry.base.errors import SkerryError

@@ -20,6 +20,7 @@ from chaos.backends import live
 from chaos.backends.netns.namespaces import check_requirements
 from chaos.errors import RunDirectoryError, TraceUnreadable
 from chaos.mutations import LIVE_ROLES, find_mutations
+from chaos.scenario.live import run_scenario as run_live
 from chaos.scenario.results import JUNIT_FILE, REPORT_FILE, SCENARIO_FILE, TRACE_DIRECTORY, RunResult, write_result
 from chaos.scenario.runner import Progress
 from chaos.scenario.schema import Scenario, file_warnings, parse_scenario, scenario_directory, scenario_text
@@ -163,7 +164,7 @@ class Runner:
         self, scenario: Scenario, seed: int, connecting: Coroutine[Any, Any, live.Cluster], traces: Path
     ) -> RunResult:
         async def run() -> RunResult:
-            return await live.run_scenario(scenario, await connecting, seed=seed, say=self._say, out=traces.parent)
+            return await run_live(scenario, await connecting, seed=seed, say=self._say, out=traces.parent)
 
         result = run_with_cleanup(run(), self._say)
         if Path(result.trace) != traces:

@@ -19,8 +19,8 @@ from typing import Any
 from msgspec.structs import asdict
 
 from chaos.backends.protocols import Allocation, ApiResponse, LiveBackend, NotSent, WorkloadFault
+from chaos.faults.selectors import Roles
 from chaos.scenario.cluster_status import StatusReader
-from chaos.scenario.selectors import Roles
 from chaos.trace.reachability import LinkState
 from cluster.sharding import SPACE, position, ring_of
 from scheduler.replication.health import UNREACHABLE

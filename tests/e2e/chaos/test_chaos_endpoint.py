@@ -19,7 +19,7 @@ from agents.sandboxer_client import SandboxClient
 from chaos.backends.live import heal_everything, open_backend
 from chaos.backends.protocols import AgentEndpoint, Allocation, Completed, NoResponse, NotSent, Workloads
 from chaos.errors import AgentRefused
-from chaos.faults.links import LinkFault
+from skerry.base.effects import LinkEffect
 from skerry.lab.dev.control import DevCluster
 from tests.support.isolated_cluster import IsolatedCluster, isolated_cluster
 from tests.support.polling import eventually
@@ -142,7 +142,7 @@ async def test_cut_holds_from_the_first_packet_when_both_ends_restart(cluster: I
         for allocation in (FIRST, SECOND):
             await in_state(workloads, allocation, "starting")
         await asyncio.sleep(0.5)
-        await workloads.impair("f2", [(FIRST, SECOND)], LinkFault(cut=True))
+        await workloads.impair("f2", [(FIRST, SECOND)], LinkEffect(cut=True))
         await workloads.heal("f1")
         first, second = [await in_state(workloads, allocation, "running") for allocation in (FIRST, SECOND)]
         try:
@@ -266,7 +266,7 @@ async def test_commands_and_cuts_work_without_a_control_plane(cluster: IsolatedC
         address = (await in_state(workloads, SECOND, "running")).address
         connect = ["bash", "-c", f": </dev/tcp/{address}/1"]
         assert b"refused" in (await workloads.run(FIRST, connect)).stderr
-        await workloads.impair("f1", [(FIRST, SECOND)], LinkFault(cut=True))
+        await workloads.impair("f1", [(FIRST, SECOND)], LinkEffect(cut=True))
         with pytest.raises(NoResponse, match="timeout"):
             await workloads.run(FIRST, connect, timeout_s=0.5)
         evidence = await workloads.heal("f1")

@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 from playwright.async_api import Page
 
-from chaos.backends.links import LinkFault
 from chaos.faults.links import both_ways
 from chaos.faults.registry import FAULTS
+from skerry.base.effects import LinkEffect
 from skerry.lab.ui import monitor
 from tests.support.browser import PageLog, chromium, load, press, settle, shows, tab, wait_for_script
 from tests.support.dashboard import TOKEN, FakeCluster, dashboard
@@ -104,7 +104,7 @@ async def test_faults_of_other_clients_are_drawn_and_named(browser, tmp_path):
     for view in cluster.views.values():  # a1 is beyond the nodes that are drawn
         view["nodes"][:0] = [view["nodes"][0] | {"id": f"a0{number}"} for number in range(10)]
     async with opened(browser, cluster) as page:
-        await cluster.impair("other", both_ways(["a1"], cluster.replicas), LinkFault(cut=True))
+        await cluster.impair("other", both_ways(["a1"], cluster.replicas), LinkEffect(cut=True))
         await cluster.kill("n3")
         await shows(page, "n3 killed; a1 isolated")
         await press(page, "Node a1: isolated, still seen as ready")

@@ -24,7 +24,6 @@ from typing import Any, NamedTuple, TypeVar
 import pytest
 
 from agents.faults import netfilter
-from agents.faults.links import LinkFault, Pair
 from agents.faults.packets import PacketFaults
 from agents.faults.protocol import NetworkFault
 from agents.hooks import Launch
@@ -37,6 +36,7 @@ from agents.settings import AgentSettings
 from chaos.backends.netns.namespaces import Namespace
 from scheduler.model.catalog import CatalogUpdate, Endpoint, Service, ServicePort
 from scheduler.model.network import NodeSubnet
+from skerry.base.effects import LinkEffect, Pair
 from tests.integration.agents.test_node_network import HERE, NETWORK, SILENCE_S, THERE, TIMEOUT_S, VIP, Place, shell
 from tests.integration.sandbox_rig import CLUSTER, assignment
 from tests.support.isolated_cluster import isolated_network
@@ -46,7 +46,7 @@ pytestmark = [pytest.mark.root, pytest.mark.netns]
 CLIENT, NEAR, FAR = "n/client.0", "n/near.0", "n/far.0"
 PORT = 7
 SERVICE = Service("n", "far", VIP, (ServicePort(port=PORT), ServicePort(port=PORT, protocol="UDP")), ("n/far",))
-CUT = LinkFault(cut=True)
+CUT = LinkEffect(cut=True)
 SO_TIMESTAMPNS = 35
 T = TypeVar("T")
 both_layouts = pytest.mark.parametrize("_world", ["separate", "shared"], indirect=True)
@@ -128,7 +128,7 @@ class World:
             configure_namespace(veth, netlink)
         return place
 
-    def put(self, name: str, effect: LinkFault, *links: Pair, ttl_ms: int = 60_000) -> None:
+    def put(self, name: str, effect: LinkEffect, *links: Pair, ttl_ms: int = 60_000) -> None:
         for node in self.nodes:
             node.call(node.faults.put(name, NetworkFault(links, effect, dict(self.addresses)), ttl_ms))
 
@@ -259,7 +259,7 @@ def test_cut_stalls_open_connections_until_the_heal_and_reset_ends_them(world: W
     assert is_silent(caller)
     assert world.heal("cut")[FAR, CLIENT] > 0
     assert caller.recv(9) == b"reply"
-    world.put("reset", LinkFault(reset=True), (CLIENT, FAR))
+    world.put("reset", LinkEffect(reset=True), (CLIENT, FAR))
     caller.send(b"request")
     with pytest.raises(ConnectionResetError):
         caller.recv(9)
@@ -286,7 +286,7 @@ def test_node_means_its_workloads_but_not_its_own_addresses(world: World) -> Non
 @both_layouts
 def test_loss_applies_once_and_counts_the_dropped_packets(world: World) -> None:
     first, second = world.nodes
-    world.put("loss", LinkFault(loss=0.3), (CLIENT, FAR), (first.name, second.name))
+    world.put("loss", LinkEffect(loss=0.3), (CLIENT, FAR), (first.name, second.name))
     lost = 2000 - len(send(world.client, world.far, 2000, via=VIP))
     assert 480 < lost < 720, "six standard deviations"
     assert len(send(world.far, world.client, 100)) == 100
@@ -297,7 +297,7 @@ def test_loss_applies_once_and_counts_the_dropped_packets(world: World) -> None:
 def test_delay_applies_once_in_its_direction(world: World) -> None:
     client, near, far = world.client, world.near, world.far
     caller, accepted = connect(client, far, VIP)
-    world.put("delay", LinkFault(latency_ms=150), (CLIENT, NEAR), (NEAR, FAR), (FAR, CLIENT))
+    world.put("delay", LinkEffect(latency_ms=150), (CLIENT, NEAR), (NEAR, FAR), (FAR, CLIENT))
     world.nodes[0].loop.call_soon_threadsafe(time.sleep, 0.5)  # a busy agent
     assert 150 <= delay_ms(client, near) < 250
     assert 150 <= delay_ms(near, far, via=VIP) < 250
@@ -313,7 +313,7 @@ def test_delay_applies_once_in_its_direction(world: World) -> None:
 @separate_layout
 def test_bandwidth_limits_tcp(world: World) -> None:
     caller, accepted = connect(world.client, world.far, VIP)
-    world.put("slow", LinkFault(bytes_per_s=500_000), (CLIENT, FAR))
+    world.put("slow", LinkEffect(bytes_per_s=500_000), (CLIENT, FAR))
     assert 150_000 < bytes_per_s(caller, accepted, 200_000) < 500_000
     assert world.heal("slow")[CLIENT, FAR] > 0
 
@@ -321,8 +321,8 @@ def test_bandwidth_limits_tcp(world: World) -> None:
 @separate_layout
 def test_overlapping_faults_combine_and_heal_independently(world: World) -> None:
     client, far = world.client, world.far
-    world.put("short", LinkFault(latency_ms=100), (CLIENT, FAR))
-    world.put("long", LinkFault(latency_ms=150), (world.nodes[0].name, FAR))
+    world.put("short", LinkEffect(latency_ms=100), (CLIENT, FAR))
+    world.put("long", LinkEffect(latency_ms=150), (world.nodes[0].name, FAR))
     assert 250 <= delay_ms(client, far) < 350
     for name in ("cut", "same cut"):
         world.put(name, CUT, (CLIENT, FAR))
@@ -337,7 +337,7 @@ def test_overlapping_faults_combine_and_heal_independently(world: World) -> None
 
 @separate_layout
 def test_packet_is_held_once_although_another_node_adds_its_table_meanwhile(world: World) -> None:
-    world.put("delay", LinkFault(latency_ms=300), (CLIENT, NEAR))
+    world.put("delay", LinkEffect(latency_ms=300), (CLIENT, NEAR))
     receiver = world.near.socket(socket.SOCK_DGRAM, PORT)
     world.client.socket(socket.SOCK_DGRAM).sendto(b"held", (world.near.address, PORT))
     chain = "chain ip other first { type filter hook postrouting priority 0; }"
@@ -349,7 +349,7 @@ def test_packet_is_held_once_although_another_node_adds_its_table_meanwhile(worl
 
 @separate_layout
 def test_heal_releases_held_packets(world: World) -> None:
-    world.put("delay", LinkFault(latency_ms=60_000), (CLIENT, FAR))
+    world.put("delay", LinkEffect(latency_ms=60_000), (CLIENT, FAR))
     receiver = world.far.socket(socket.SOCK_DGRAM, PORT)
     world.client.socket(socket.SOCK_DGRAM).sendto(b"held", (VIP, PORT))
     assert is_silent(receiver)
@@ -364,7 +364,7 @@ def test_faults_follow_a_restart_with_a_new_address(world: World) -> None:
     world.addresses[name] = first.address
     links = (CLIENT, name), (name, CLIENT)
     world.put("cut", CUT, *links)
-    world.put("delay", LinkFault(latency_ms=50), (name, NEAR))
+    world.put("delay", LinkEffect(latency_ms=50), (name, NEAR))
     assert send(client, first, 2) == []
     second = world.run(1, name)
     assert second.address != first.address
@@ -411,11 +411,11 @@ def test_damage_is_reported_and_repaired(world: World) -> None:
             f"nft delete table ip {firewall.fault_table(node.bridge.name)}"
         ),
     }
-    world.put("delay", LinkFault(latency_ms=50), (CLIENT, NEAR))
+    world.put("delay", LinkEffect(latency_ms=50), (CLIENT, NEAR))
     for message, damage in damages.items():
         damage()
         with pytest.raises(OSError, match=message):
-            world.put("delay", LinkFault(latency_ms=50), (CLIENT, NEAR))
+            world.put("delay", LinkEffect(latency_ms=50), (CLIENT, NEAR))
         assert delay_ms(world.client, world.near) >= 50
     damage()
     with pytest.raises(OSError, match="its firewall rules are gone"):
@@ -430,13 +430,13 @@ def test_fault_that_cannot_be_applied_is_an_error(world: World, monkeypatch: pyt
             node.call(node.faults.put("cut", NetworkFault(((CLIENT, FAR),), CUT, {FAR: address}), 1000))
     monkeypatch.setattr(netfilter, "_NEW_RULE", 0xAFF)  # as in a kernel that lacks the target
     with pytest.raises(OSError, match="load the kernel modules nft_compat and xt_NFQUEUE"):
-        world.put("delay", LinkFault(latency_ms=50), (CLIENT, NEAR))
+        world.put("delay", LinkEffect(latency_ms=50), (CLIENT, NEAR))
     assert world.leftovers() == []
 
 
 def test_nothing_is_left_of_a_killed_agent(tmp_path: Path) -> None:
     with two_nodes(tmp_path, shared=False) as world:
-        world.put("delay", LinkFault(latency_ms=60_000), (CLIENT, FAR))
+        world.put("delay", LinkEffect(latency_ms=60_000), (CLIENT, FAR))
         receiver = world.far.socket(socket.SOCK_DGRAM, PORT)
         world.client.socket(socket.SOCK_DGRAM).sendto(b"held", (VIP, PORT))
         for node in world.nodes:
@@ -467,19 +467,19 @@ def test_exact_figures(world: World) -> None:
         assert measured == pytest.approx(wanted, rel=0.1), what
 
     for latency_ms in (10, 100, 500):
-        world.put("fault", LinkFault(latency_ms=latency_ms), *links)
+        world.put("fault", LinkEffect(latency_ms=latency_ms), *links)
         report("delay on one node, ms", delay_ms(client, near, 200), latency_ms)
         report("delay to a service, ms", delay_ms(client, far, 200, VIP), latency_ms)
-    world.put("fault", LinkFault(latency_ms=50, jitter_ms=20), *links)
+    world.put("fault", LinkEffect(latency_ms=50, jitter_ms=20), *links)
     spaced = [arrival.delay_ms for arrival in send(client, far, 300, gap_s=0.04)]
     report("mean delay with jitter, ms", statistics.mean(spaced), 50)
     report("its standard deviation, ms", statistics.stdev(spaced), 20 / 3**0.5)
     assert 50 < delay_ms(client, far, 500) < 77, "close packets wait for each other"
     for loss in (0.05, 0.5):
-        world.put("fault", LinkFault(loss=loss), *links)
+        world.put("fault", LinkEffect(loss=loss), *links)
         report("loss", 1 - len(send(client, far, 30_000, via=VIP)) / 30_000, loss)
     for rate in (64_000, 1_000_000, 10_000_000):
-        world.put("fault", LinkFault(bytes_per_s=rate), *links)
+        world.put("fault", LinkEffect(bytes_per_s=rate), *links)
         report("TCP payload, bytes/s", bytes_per_s(*connect(client, far, VIP), 4 * rate), rate)
-    world.put("fault", LinkFault(latency_ms=1), *links)
+    world.put("fault", LinkEffect(latency_ms=1), *links)
     print(f"TCP through the queue: {bytes_per_s(*connect(client, far), 100 << 20) / 1e6:.0f} MB/s", file=sys.stderr)

@@ -17,7 +17,6 @@ from typing import Any
 import pytest
 
 from chaos.backends.protocols import Api, Backend, NoResponse, NotSent
-from chaos.faults.links import LinkFault, Pair
 from chaos.faults.registry import FAULTS
 from chaos.scenario.cluster_status import StatusReader
 from chaos.scenario.nemesis import Nemesis
@@ -35,6 +34,7 @@ from chaos.sim.scenarios import scenario_profile
 from chaos.sim.world import ProcessHost, SimHost, World
 from chaos.trace.coverage import COVERAGE_POINTS
 from chaos.trace.events import trace_of
+from skerry.base.effects import LinkEffect, Pair
 from tests.support.faults.network_effects import MEASUREMENTS, measure, network_faults
 from tests.support.faults.probes import PORT, REPLICAS, FixedRoles, ProbedNetwork, scheduled
 from tests.support.polling import eventually
@@ -110,12 +110,12 @@ def test_network_fault_has_its_effect(fault: str) -> None:
         ("cut", lambda pairs, effect: ([(b, a) for a, b in pairs], effect)),
         ("cut", lambda pairs, effect: ([*pairs, *((b, a) for a, b in pairs)], effect)),
         ("delay", lambda pairs, effect: ([*pairs, *((b, a) for a, b in pairs)], effect)),
-        ("delay", lambda pairs, effect: (pairs, LinkFault(latency_ms=2 * effect.latency_ms))),
-        ("jitter", lambda pairs, effect: (pairs, LinkFault(latency_ms=effect.latency_ms + 30, jitter_ms=30))),
-        ("loss", lambda pairs, effect: (pairs, LinkFault(loss=effect.loss / 2))),
-        ("bandwidth", lambda pairs, effect: (pairs, LinkFault(bytes_per_s=2 * effect.bytes_per_s))),
-        ("reset", lambda pairs, effect: (pairs, LinkFault(cut=True))),
-        ("flap", lambda pairs, effect: (pairs, LinkFault())),
+        ("delay", lambda pairs, effect: (pairs, LinkEffect(latency_ms=2 * effect.latency_ms))),
+        ("jitter", lambda pairs, effect: (pairs, LinkEffect(latency_ms=effect.latency_ms + 30, jitter_ms=30))),
+        ("loss", lambda pairs, effect: (pairs, LinkEffect(loss=effect.loss / 2))),
+        ("bandwidth", lambda pairs, effect: (pairs, LinkEffect(bytes_per_s=2 * effect.bytes_per_s))),
+        ("reset", lambda pairs, effect: (pairs, LinkEffect(cut=True))),
+        ("flap", lambda pairs, effect: (pairs, LinkEffect())),
     ],
 )
 def test_measurement_rejects_a_wrong_effect(fault: str, distort: Any, monkeypatch: pytest.MonkeyPatch) -> None:

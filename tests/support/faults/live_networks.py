@@ -18,7 +18,7 @@ from chaos.backends.protocols import Backend
 from chaos.backends.proxy.proxies import Registry
 from chaos.backends.proxy.server import application
 from chaos.backends.toxiproxy_client import ToxiproxyClient
-from chaos.faults.links import Pair
+from skerry.base.effects import Pair
 from tests.support.faults.probes import DIALLED, NODES, PORT, REPLICAS, Events, FixedRoles, ProbedNetwork
 
 ADDRESSES = node_addresses(NODES)

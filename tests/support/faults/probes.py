@@ -15,10 +15,10 @@ from random import Random
 from typing import Any
 
 from chaos.backends.protocols import ApiResponse, Backend
-from chaos.faults.links import Pair
 from chaos.scenario.cluster_status import StatusReader
 from chaos.scenario.nemesis import Nemesis
 from chaos.scenario.schema import ScheduledFault, fault_schedule, parse_scenario
+from skerry.base.effects import Pair
 from tests.support.polling import eventually
 from tests.support.traces.emits import validate
 

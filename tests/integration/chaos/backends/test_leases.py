@@ -16,10 +16,10 @@ from chaos.backends.proxy.server import application
 from chaos.backends.proxy.toxics import BadRequest
 from chaos.backends.toxiproxy_client import ToxiproxyClient
 from chaos.errors import FaultUnsupported
-from chaos.faults.links import LinkFault
+from skerry.base.effects import LinkEffect
 from tests.support.toxiproxy import Events, serving, stock_toxiproxy
 
-CUT = LinkFault(cut=True)
+CUT = LinkEffect(cut=True)
 BOTH_WAYS = [("n1", "n2"), ("n2", "n1")]
 
 
@@ -50,15 +50,15 @@ async def rig() -> AsyncIterator[Rig]:
 @pytest.mark.parametrize(
     ("pair", "effect", "streams"),
     [
-        (("n1", "a1"), LinkFault(latency_ms=400, jitter_ms=5), {"a1~n1 downstream"}),
-        (("a1", "n1"), LinkFault(latency_ms=400, bytes_per_s=2000), {"a1~n1 upstream"}),
+        (("n1", "a1"), LinkEffect(latency_ms=400, jitter_ms=5), {"a1~n1 downstream"}),
+        (("a1", "n1"), LinkEffect(latency_ms=400, bytes_per_s=2000), {"a1~n1 upstream"}),
         (("n1", "a1"), CUT, {"a1~n1 downstream"}),
         (("n1", "n2"), CUT, {"n1~n2 upstream", "n1~n2 downstream"}),
-        (("n1", "n2"), LinkFault(bytes_per_s=16_000), {"n1~n2 upstream", "n2~n1 downstream"}),
+        (("n1", "n2"), LinkEffect(bytes_per_s=16_000), {"n1~n2 upstream", "n2~n1 downstream"}),
     ],
 )
 async def test_fault_acts_on_the_streams_of_its_direction_and_is_reported_as_active(
-    rig: Rig, pair: tuple[str, str], effect: LinkFault, streams: set[str]
+    rig: Rig, pair: tuple[str, str], effect: LinkEffect, streams: set[str]
 ) -> None:
     links, _ = rig.injector()
     await links.impair("f", [pair], effect)
@@ -70,7 +70,7 @@ async def test_fault_acts_on_the_streams_of_its_direction_and_is_reported_as_act
 
 async def test_loss_is_rejected(rig: Rig) -> None:
     with pytest.raises(FaultUnsupported):
-        await rig.injector()[0].impair("f", BOTH_WAYS, LinkFault(loss=0.1))
+        await rig.injector()[0].impair("f", BOTH_WAYS, LinkEffect(loss=0.1))
     assert rig.streams() == set()
 
 
@@ -80,7 +80,7 @@ async def test_reset_also_hits_an_idle_connection(rig: Rig) -> None:
         proxy = await rig.registry.update("a1~n1", {"upstream": f"127.0.0.1:{server.sockets[0].getsockname()[1]}"})
         reader, writer = await asyncio.open_connection("127.0.0.1", int(proxy.spec.listen.rpartition(":")[2]))
         with contextlib.closing(writer), contextlib.closing(await accepted.get()):
-            await rig.injector()[0].impair("f", [("n1", "a1")], LinkFault(reset=True))
+            await rig.injector()[0].impair("f", [("n1", "a1")], LinkEffect(reset=True))
             with pytest.raises(ConnectionResetError):
                 await asyncio.wait_for(reader.read(), 30)
 

@@ -11,11 +11,12 @@ from random import Random
 
 import pytest
 
-from chaos.backends.live import heal_everything, open_backend, run_scenario
+from chaos.backends.live import heal_everything, open_backend
 from chaos.backends.toxiproxy_client import ToxiproxyClient
 from chaos.errors import ProxyRefused, SelectorUnresolved
 from chaos.explain.summary import explain_trace
 from chaos.scenario.cluster_status import StatusReader
+from chaos.scenario.live import run_scenario
 from chaos.scenario.nemesis import Nemesis
 from chaos.scenario.runner import ended_early
 from chaos.scenario.schema import ScheduledFault, Step, parse_scenario

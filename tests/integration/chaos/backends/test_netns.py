@@ -18,15 +18,15 @@ import pytest
 from chaos.backends.netns import links as nft_links
 from chaos.backends.netns.namespaces import SUBNET, check_requirements
 from chaos.errors import FaultUnsupported, NetnsUnavailable
-from chaos.faults.links import LinkFault
 from chaos.trace.reader import read_trace
+from skerry.base.effects import LinkEffect
 from tests.support.cgroups import find_cgroups
 from tests.support.dev_cluster import Cluster
 from tests.support.faults.live_networks import NamespacedNetwork, namespaced_network
 from tests.support.faults.network_effects import is_cut
 from tests.support.faults.probes import LINKS, TIMEOUT_S
 
-CUT = LinkFault(cut=True)
+CUT = LinkEffect(cut=True)
 RUN = """
 name = "lossy-partition"
 duration = "3s"
@@ -127,7 +127,7 @@ async def test_overlapping_faults_heal_independently_and_leave_no_rules() -> Non
         assert "drop" not in ruleset
         assert "counter" not in ruleset
         with pytest.raises(FaultUnsupported):
-            await links.impair("slow", [("n1", "n2")], LinkFault(latency_ms=10))
+            await links.impair("slow", [("n1", "n2")], LinkEffect(latency_ms=10))
 
 
 @pytest.mark.netns
@@ -155,7 +155,7 @@ async def test_simultaneous_faults_share_a_transaction_and_a_cancelled_one_heals
         await network.delays(LINKS)
 
 
-async def counters_of(network: NamespacedNetwork, effect: LinkFault) -> dict[str, int]:
+async def counters_of(network: NamespacedNetwork, effect: LinkEffect) -> dict[str, int]:
     """Send on the link from n1 to a1 during a fault, and return the counters of its heal event."""
     await network.backend.links.impair("fault", [("n1", "a1")], effect)
     await network.loss_rate(("n1", "a1"), 1_000)
@@ -172,8 +172,8 @@ async def test_counters_report_what_crossed_a_link(monkeypatch: pytest.MonkeyPat
         cut = await counters_of(network, CUT)
         assert cut["packets_arrived"] >= 1_000
         assert cut["bytes_since_fault"] == 0
-        assert (await counters_of(network, LinkFault(loss=1.0)))["packets_forwarded"] == 0
-        assert 350 < (await counters_of(network, LinkFault(loss=0.5)))["packets_forwarded"] < 650
+        assert (await counters_of(network, LinkEffect(loss=1.0)))["packets_forwarded"] == 0
+        assert 350 < (await counters_of(network, LinkEffect(loss=0.5)))["packets_forwarded"] < 650
         monkeypatch.setattr(nft_links.NftLinks, "_fault_rules", lambda *_: [])
         assert (await counters_of(network, CUT))["bytes_since_fault"] >= 1_000, "a cut that leaks is noticed"
 

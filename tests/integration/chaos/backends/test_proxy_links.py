@@ -20,8 +20,8 @@ from chaos.backends.proxy.server import ProxyConfig, application, load_proxies, 
 from chaos.backends.toxiproxy_client import ToxicCall, ToxiproxyClient
 from chaos.checkers import CHECKERS
 from chaos.errors import ProxyConfigInvalid, ProxyRefused, ProxyUnreachable, SelectorUnresolved
-from chaos.faults.links import LinkFault
 from chaos.trace.reader import read_trace
+from skerry.base.effects import LinkEffect
 
 PAIRS = [("n1", "n2"), ("n2", "n1"), ("n1", "n3"), ("n3", "n1"), ("a1", "n1")]
 
@@ -62,7 +62,7 @@ async def test_a_cut_silences_both_streams_of_each_link_and_heals(api: str, regi
     links = ProxyLinks(ToxiproxyClient(api), LeaseHolder("h", Nothing()))
     matrix = await links.matrix()
     assert matrix.dialled == set(PAIRS)
-    await links.impair("p", [("n1", "n2"), ("n2", "n1")], LinkFault(cut=True))
+    await links.impair("p", [("n1", "n2"), ("n2", "n1")], LinkEffect(cut=True))
     assert in_force(registry) == {
         "n1~n2:p_timeout_upstream",
         "n1~n2:p_timeout_downstream",
@@ -78,17 +78,17 @@ async def test_a_cut_silences_both_streams_of_each_link_and_heals(api: str, regi
 async def test_faults_that_touch_nothing_or_exist_already_are_refused(api: str, registry: Registry) -> None:
     links = ProxyLinks(ToxiproxyClient(api), LeaseHolder("h", Nothing()))
     with pytest.raises(SelectorUnresolved):
-        await links.impair("p", [], LinkFault(cut=True))
-    await links.impair("d", [("n1", "n2")], LinkFault(latency_ms=5, jitter_ms=1))
+        await links.impair("p", [], LinkEffect(cut=True))
+    await links.impair("d", [("n1", "n2")], LinkEffect(latency_ms=5, jitter_ms=1))
     assert in_force(registry) == {"n1~n2:d_latency_upstream", "n2~n1:d_latency_downstream"}
     with pytest.raises(ProxyRefused, match="already"):
-        await links.impair("d", [("n1", "n2")], LinkFault(latency_ms=5, jitter_ms=1))
+        await links.impair("d", [("n1", "n2")], LinkEffect(latency_ms=5, jitter_ms=1))
 
 
 async def test_a_cut_that_fails_half_way_leaves_nothing_behind(api: str, registry: Registry) -> None:
     links = ProxyLinks(ToxiproxyClient(api), LeaseHolder("h", Nothing()))
     with pytest.raises(ProxyRefused):
-        await links.impair("p", [("n1", "n2"), ("n1", "nowhere")], LinkFault(cut=True))
+        await links.impair("p", [("n1", "n2"), ("n1", "nowhere")], LinkEffect(cut=True))
     assert in_force(registry) == set()
 
 

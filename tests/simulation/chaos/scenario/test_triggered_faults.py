@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from chaos.faults.triggers import TRIGGERS
 from chaos.scenario.schema import parse_scenario
-from chaos.scenario.triggers import TRIGGERS
 from chaos.sim.scenarios import run_scenario
 from chaos.trace.reader import read_trace
 from scheduler.server.server import Replica

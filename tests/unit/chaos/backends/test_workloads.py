@@ -13,7 +13,7 @@ from chaos.backends import workloads as module
 from chaos.backends.leases import LeaseHolder
 from chaos.backends.protocols import AgentEndpoint
 from chaos.errors import AgentUnreachable
-from chaos.faults.links import LinkFault
+from skerry.base.effects import LinkEffect
 
 WEB = "default/web.0"
 
@@ -40,7 +40,7 @@ async def cluster(monkeypatch):
 
 
 async def test_fault_keeps_the_address_of_an_allocation_between_two_attempts(cluster):
-    await cluster.workloads.impair("f", [("a1", WEB)], LinkFault(cut=True))
+    await cluster.workloads.impair("f", [("a1", WEB)], LinkEffect(cut=True))
     for address, state in (("", "exited"), ("10.0.0.3", "starting")):
         cluster.listed = wire.LocalAllocation(WEB, 1, 1, address, state)
         await cluster.workloads.renew()

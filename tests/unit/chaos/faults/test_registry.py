@@ -9,11 +9,11 @@ import pytest
 
 from chaos.errors import FaultUnsupported, ScenarioInvalid
 from chaos.faults import parameters
-from chaos.faults.links import LinkFault
 from chaos.faults.registry import FAULTS, check_supported
-from chaos.scenario.resolution import link_fault
+from chaos.faults.resolution import link_fault
 from chaos.scenario.schema import Step, check_fault
 from chaos.sim.os import syscalls
+from skerry.base.effects import LinkEffect
 from skerry.cli.main import run
 
 
@@ -31,8 +31,8 @@ def test_every_parameter_is_a_step_field_and_some_fault_takes_it():
 
 
 def test_values_are_converted_to_their_units():
-    assert link_fault(checked("loss", target="leader", loss="2.5%")) == LinkFault(loss=0.025)
-    assert link_fault(checked("bandwidth", target="leader", rate="2KiB/s")) == LinkFault(bytes_per_s=2048)
+    assert link_fault(checked("loss", target="leader", loss="2.5%")) == LinkEffect(loss=0.025)
+    assert link_fault(checked("bandwidth", target="leader", rate="2KiB/s")) == LinkEffect(bytes_per_s=2048)
     assert checked("clock-offset", target="leader", offset="-1.5s").amounts() == {"offset": -1500}
     assert checked("clock-drift", target="leader", drift="-20%").amounts() == {"drift": -200_000}
     assert checked("kill-sandboxer-midstep", target="agent:1", point=0).amounts() == {"point": 0}

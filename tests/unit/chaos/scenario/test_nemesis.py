@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 
+from chaos.faults.selectors import Roles
 from chaos.scenario.nemesis import Nemesis
 from chaos.scenario.schema import ScheduledFault, Step
-from chaos.scenario.selectors import Roles
 
 
 class Processes:

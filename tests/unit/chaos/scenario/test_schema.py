@@ -9,8 +9,8 @@ import pytest
 
 from chaos.backends.links import LinkMatrix
 from chaos.errors import FaultUnsupported, ScenarioInvalid, SelectorUnresolved
+from chaos.faults.selectors import Roles, resolve, resolve_groups
 from chaos.scenario.schema import builtin_scenarios, fault_schedule, load_scenario, parse_scenario
-from chaos.scenario.selectors import Roles, resolve, resolve_groups
 
 GOOD = """
 name = "mine"

@@ -7,12 +7,12 @@ import json
 import pytest
 
 from chaos.errors import ScenarioInvalid
-from chaos.faults.links import LinkFault
-from chaos.scenario.majority import keeps_majority
-from chaos.scenario.resolution import ResolvedFault
+from chaos.faults.majority import keeps_majority
+from chaos.faults.resolution import ResolvedFault
+from chaos.faults.selectors import Member
 from chaos.scenario.schema import fault_schedule, parse_scenario
-from chaos.scenario.selectors import Member
 from chaos.trace.reader import TraceTail
+from skerry.base.effects import LinkEffect
 
 KILL = 't = "1s", fault = "kill"'
 REPLICAS = ("n1", "n2", "n3", "n4", "n5")
@@ -69,7 +69,7 @@ def test_tail_reads_only_new_complete_events_of_its_kind(tmp_path):
 
 def cut(*pairs: str, workloads: bool = False) -> ResolvedFault:
     links = {"workload_links" if workloads else "links": tuple(tuple(pair.split()) for pair in pairs)}
-    return ResolvedFault("f", "cut", "", (), {}, effect=LinkFault(cut=True), **links)
+    return ResolvedFault("f", "cut", "", (), {}, effect=LinkEffect(cut=True), **links)
 
 
 def kill(*nodes: str) -> ResolvedFault:

@@ -13,12 +13,12 @@ from msgspec.structs import replace
 from chaos.backends.links import LinkMatrix
 from chaos.backends.protocols import Allocation, Backend, Completed, Evidence, NoResponse
 from chaos.errors import ChaosError, FaultUnsupported, ScenarioInvalid, SelectorUnresolved
-from chaos.scenario import members
-from chaos.scenario.members import MemberWatcher
+from chaos.faults import members
+from chaos.faults.members import MemberWatcher
+from chaos.faults.proof import idle_cuts
+from chaos.faults.selectors import Roles
 from chaos.scenario.nemesis import Nemesis
-from chaos.scenario.proof import idle_cuts
 from chaos.scenario.schema import ScheduledFault, Step, check_fault, check_steps_supported
-from chaos.scenario.selectors import Roles
 from chaos.trace.events import trace_of
 from tests.support.traces.emits import validate
 

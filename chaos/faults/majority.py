@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 
-from chaos.faults.links import Pair
-from chaos.scenario.resolution import ResolvedFault
-from chaos.scenario.selectors import Member, job_of
+from chaos.faults.resolution import ResolvedFault
+from chaos.faults.selectors import Member, job_of
+from skerry.base.effects import Pair
 
 MEMBERS_MIN = 3
 """A smaller job has no member that it could do without, so the rule would forbid every fault on it."""

@@ -13,7 +13,7 @@ from typing import Final
 
 from chaos.backends.protocols import Allocation, Evidence
 from chaos.faults.links import is_allocation
-from chaos.scenario.resolution import ResolvedFault
+from chaos.faults.resolution import ResolvedFault
 from chaos.trace.events import Trace
 
 LINES_MAX: Final = 12

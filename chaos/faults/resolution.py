@@ -12,10 +12,11 @@ from msgspec.structs import replace
 
 from chaos.backends.links import LinkMatrix, proxy_name
 from chaos.errors import SelectorUnresolved
-from chaos.faults.links import LinkFault, Pair, affected_links, workload_links
+from chaos.faults.links import affected_links, workload_links
 from chaos.faults.registry import FAULTS
+from chaos.faults.selectors import Roles, job_selectors, needs_leader, resolve, resolve_groups, singled_out
 from chaos.scenario.schema import ScheduledFault, Step
-from chaos.scenario.selectors import Roles, job_selectors, needs_leader, resolve, resolve_groups, singled_out
+from skerry.base.effects import LinkEffect, Pair
 
 NAMES_MAX: Final = 6
 """The most node names that a description lists in one place."""
@@ -48,7 +49,7 @@ class ResolvedFault(Struct, frozen=True):
     nodes: tuple[str, ...]
     args: dict[str, Any]
     links: tuple[Pair, ...] = ()
-    effect: LinkFault | None = None
+    effect: LinkEffect | None = None
     period_s: float = 0
     amount: int = 0
     workload_links: tuple[Pair, ...] = ()
@@ -89,14 +90,14 @@ def check_resolvable(faults: Sequence[ScheduledFault], roles: Roles, matrix: Lin
     raise errors[0]
 
 
-def link_fault(step: Step) -> LinkFault:
+def link_fault(step: Step) -> LinkEffect:
     """Return what a network fault does to each of its links."""
     amounts = step.amounts()
     if step.fault in ("reset", "refuse"):
-        return LinkFault(reset=True)
+        return LinkEffect(reset=True)
     if not FAULTS[step.fault or ""].directional:
-        return LinkFault(cut=True)
-    return LinkFault(
+        return LinkEffect(cut=True)
+    return LinkEffect(
         latency_ms=amounts.get("latency", 0),
         jitter_ms=amounts.get("jitter", 0),
         loss=amounts.get("loss", 0) / 1e6,

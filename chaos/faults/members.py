@@ -18,7 +18,7 @@ from msgspec.structs import asdict
 
 from chaos.backends.protocols import Allocation, Emitter, Workloads
 from chaos.errors import SelectorUnresolved
-from chaos.scenario.selectors import JobSelector, Member, Roles, job_of, job_selectors, resolve
+from chaos.faults.selectors import JobSelector, Member, Roles, job_of, job_selectors, resolve
 from skerry.base.errors import SkerryError
 
 INTERVAL_S: Final = 1.0

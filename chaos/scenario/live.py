@@ -1,0 +1,82 @@
+"""Run a scenario, or a single fault, on a live cluster."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping
+from pathlib import Path
+from random import Random
+
+from msgspec.structs import replace
+
+from chaos.backends.live import Cluster, open_backend
+from chaos.faults.members import MemberWatcher
+from chaos.faults.proof import Proof
+from chaos.scenario.cluster_status import StatusReader
+from chaos.scenario.nemesis import Nemesis
+from chaos.scenario.results import RunResult
+from chaos.scenario.runner import Progress, Run, evaluate_run, no_progress
+from chaos.scenario.schema import Scenario, ScheduledFault, Step
+from chaos.trace.events import FLUSH_MS
+from chaos.trace.reader import read_trace
+from cluster.runtime.rng import SystemRng
+from cluster.telemetry.trace import new_incarnation
+
+
+async def run_scenario(
+    scenario: Scenario,
+    cluster: Cluster,
+    *,
+    seed: int | None = None,
+    say: Progress = no_progress,
+    out: Path | None = None,
+) -> RunResult:
+    """Run a scenario and return its result. All faults are healed on exit, even after cancellation.
+
+    Args:
+        scenario: A validated scenario.
+        cluster: A running cluster whose links pass through the chaos proxy.
+        seed: Overrides the scenario's seed.
+        say: Called with each line of progress output.
+        out: A directory for the history and the logs of the scenario's system.
+    """
+    chosen = scenario.seed if seed is None else seed
+    # The dashboard hides jobs that are named after a run. The last letter tells them from a user's c20261229-1.
+    id = f"c{new_incarnation(SystemRng())[:-1]}f"
+    if any(step.on for step in scenario.at):
+        await cluster.collect_trace()  # so that a trigger does not wait for the download of a long trace
+    async with open_backend(cluster, scenario=scenario.name, seed=chosen) as backend:
+        run = Run(replace(scenario, seed=chosen), backend, id, Random(f"scenario:{chosen}"), say)  # noqa: S311
+        await run.execute()
+    if out is not None and run.system is not None:
+        run.system.export(out)
+    await asyncio.sleep(FLUSH_MS / 1000)  # let the running cluster flush its last events
+    await cluster.collect_trace()
+    trace = await asyncio.to_thread(read_trace, cluster.trace)
+    return await asyncio.to_thread(evaluate_run, scenario, trace, run, str(cluster.trace))
+
+
+async def hold_fault(
+    cluster: Cluster, step: Step, duration_s: float, probes: Mapping[str, str], say: Progress = no_progress
+) -> Proof:
+    """Inject one fault for `duration_s` and return what it touched. It is healed on exit, even after cancellation.
+
+    `probes` has a shell command for each role that the step's selectors name.
+
+    Raises:
+        SkerryError: The fault could not be injected or healed.
+    """
+    async with open_backend(cluster) as backend:
+        run = f"i{new_incarnation(SystemRng())}"
+        members = MemberWatcher(backend.workloads, (), probes, backend.tracer, run) if backend.workloads else None
+        nemesis = Nemesis(backend, StatusReader(backend.api), Random(), run, members)  # noqa: S311
+        try:
+            description = await nemesis.inject(ScheduledFault("f1", step, 0, duration_s))
+            say(f"injected: {description}; it ends in {duration_s:g} s, or on Ctrl-C")
+            await asyncio.sleep(duration_s)
+        finally:
+            if healed := await nemesis.heal("f1"):
+                say(f"healed: {healed}")
+                for line in nemesis.proofs["f1"].describe():
+                    say(line)
+    return nemesis.proofs["f1"]

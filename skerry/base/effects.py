@@ -1,0 +1,143 @@
+"""The few things that a fault can do to a link or a node, and how two of them combine.
+
+Faults produce these structs, backends and agents apply them, and the trace records them. Each default means that
+nothing is done, and combining is commutative. So the state of a target follows from the faults that are active on it,
+whatever the order in which they began and ended.
+"""
+
+from __future__ import annotations
+
+from typing import Literal
+
+from msgspec import Struct
+
+Pair = tuple[str, str]
+"""A directed link: the traffic from the first end to the second, whichever of them opened the connection.
+
+Between workloads, an end is an allocation (its ID contains "/") or a node, which stands for all its workloads.
+"""
+
+
+class LinkEffect(Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """What is done to one directed link.
+
+    Attributes:
+        cut: Drop all traffic.
+        latency_ms: Added delay.
+        jitter_ms: The delay varies uniformly by ± this much, and is clipped at zero.
+        loss: The fraction of packets to drop, from 0 to 1.
+        bytes_per_s: A bandwidth limit, or 0 for none.
+        reset: Reset the connections between the two ends, both existing and new ones.
+        hold: Keep the traffic from its receiver, and deliver it when the effect ends.
+    """
+
+    cut: bool = False
+    latency_ms: int = 0
+    jitter_ms: int = 0
+    loss: float = 0.0
+    bytes_per_s: int = 0
+    reset: bool = False
+    hold: bool = False
+
+    @property
+    def holds_packets(self) -> bool:
+        """Whether packets must wait in a queue."""
+        return bool(self.latency_ms or self.jitter_ms or self.bytes_per_s)
+
+    def combined(self, other: LinkEffect) -> LinkEffect:
+        """Return both effects together: delays add up, losses are independent, and the lower bandwidth applies."""
+        return LinkEffect(
+            cut=self.cut or other.cut,
+            latency_ms=self.latency_ms + other.latency_ms,
+            jitter_ms=self.jitter_ms + other.jitter_ms,
+            loss=round(1 - (1 - self.loss) * (1 - other.loss), 9),
+            bytes_per_s=min(filter(None, (self.bytes_per_s, other.bytes_per_s)), default=0),
+            reset=self.reset or other.reset,
+            hold=self.hold or other.hold,
+        )
+
+
+class NodeEffect(Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The state in which a replica, an agent or an allocation is kept.
+
+    Attributes:
+        killed: Its process got SIGKILL, and may not start.
+        stopped: Its process was asked to shut down gracefully, and may not start.
+        paused: Its process is suspended, as by SIGSTOP. The rest of its machine runs, and can fence workloads.
+        powered_off: Its machine has no power, and has lost its unsynced data.
+        frozen: Its whole machine is suspended, while the clocks keep running.
+        clock_offset_ms: Added to its wall clock.
+        clock_drift_ppm: How much faster all its clocks run.
+        sync_latency_ms: Added to each sync of its disk.
+        disk_hung: No sync completes.
+        disk_full: No file can grow.
+        joined_as: It is an extra replica, and a member of the cluster in this role.
+    """
+
+    killed: bool = False
+    stopped: bool = False
+    paused: bool = False
+    powered_off: bool = False
+    frozen: bool = False
+    clock_offset_ms: int = 0
+    clock_drift_ppm: int = 0
+    sync_latency_ms: int = 0
+    disk_hung: bool = False
+    disk_full: bool = False
+    joined_as: Literal["", "learner", "voter"] = ""
+
+    @property
+    def is_down(self) -> bool:
+        """Whether the process may not run. One that is only `stopped` may still be shutting down."""
+        return self.killed or self.stopped or self.powered_off
+
+    def combined(self, other: NodeEffect) -> NodeEffect:
+        """Return both effects together. Clock rates multiply, so that two slow clocks never run backwards."""
+        compound_ppm = int(self.clock_drift_ppm * other.clock_drift_ppm / 1e6)
+        return NodeEffect(
+            killed=self.killed or other.killed,
+            stopped=self.stopped or other.stopped,
+            paused=self.paused or other.paused,
+            powered_off=self.powered_off or other.powered_off,
+            frozen=self.frozen or other.frozen,
+            clock_offset_ms=self.clock_offset_ms + other.clock_offset_ms,
+            clock_drift_ppm=self.clock_drift_ppm + other.clock_drift_ppm + compound_ppm,
+            sync_latency_ms=self.sync_latency_ms + other.sync_latency_ms,
+            disk_hung=self.disk_hung or other.disk_hung,
+            disk_full=self.disk_full or other.disk_full,
+            joined_as=self.joined_as or other.joined_as,
+        )
+
+
+class NodeAction(Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """What is done to a node once, when a fault begins. Healing does not undo it.
+
+    Attributes:
+        wipe: Erase its data.
+        flip_bit: Flip one synced bit of its log.
+        fail_write: Fail the next write or sync of a replica's log, or of a sandboxer's journal.
+        kill_sandboxer: Kill its sandboxer.
+        crash_point: Kill its sandboxer at the next crash point with this number.
+        cpu_millicores: The capacity that its agent reports after the next start.
+    """
+
+    wipe: bool = False
+    flip_bit: bool = False
+    fail_write: bool = False
+    kill_sandboxer: bool = False
+    crash_point: int | None = None
+    cpu_millicores: int = 0
+
+
+class LinkTraffic(Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """What a backend counted on one control link during a fault. None means that it has no such counter.
+
+    Attributes:
+        link: The link.
+        crossed: The bytes, or simulated segments, of the sender's messages that were delivered. A cut must have none.
+        dropped_bytes: The bytes that were discarded.
+    """
+
+    link: Pair
+    crossed: int | None = None
+    dropped_bytes: int | None = None
