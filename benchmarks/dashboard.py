@@ -21,7 +21,7 @@ from playwright.async_api import Page
 
 from chaos.backends.live import open_backend
 from chaos.faults.links import both_ways
-from skerry.base.effects import LinkEffect
+from skerry.base.effects import LinkEffect, NodeEffect
 from skerry.cli.output import print_table, progress
 from skerry.client.client import Client
 from skerry.lab.dev.control import DevCluster
@@ -62,12 +62,12 @@ async def measure_fault_display(info: dict[str, Any], page: Page) -> None:
     await load(page, info["ui_url"])
     rows = []
     async with open_backend(DevCluster(info)) as backend:
-        links, processes = backend.links, backend.processes
+        links, set_n3 = backend.links, partial(backend.nodes.set_effect, "n3")
         pairs = (await links.matrix()).existing(both_ways(["a1"], list(info["apis"])))
         faults: dict[str, tuple[Action, Action]] = {
             "a1 isolated": (partial(links.impair, "cut", pairs, LinkEffect(cut=True)), partial(links.heal, "cut")),
-            "n3 paused": (partial(processes.pause, "n3"), partial(processes.resume, "n3")),
-            "n3 killed": (partial(processes.kill, "n3"), partial(processes.start, "n3")),
+            "n3 paused": (partial(set_n3, NodeEffect(paused=True)), partial(set_n3, NodeEffect())),
+            "n3 killed": (partial(set_n3, NodeEffect(killed=True)), partial(set_n3, NodeEffect())),
         }
         for text, (inject, heal) in faults.items():
             times_ms = []

@@ -23,9 +23,10 @@ from msgspec import inspect as types
 from prometheus_client.parser import text_string_to_metric_families
 
 from agents.metrics import MetricsTracker
+from chaos.backends.support import BACKENDS, WORKLOAD_BACKENDS
 from chaos.checkers import CHECKERS
 from chaos.faults.parameters import PARAMETERS
-from chaos.faults.registry import BACKENDS, FAULTS, WORKLOAD_BACKENDS
+from chaos.faults.registry import FAULTS
 from chaos.faults.triggers import TRIGGERS
 from chaos.scenario.schema import ClusterSize, builtin_scenarios
 from cluster.auth import Access, Scope

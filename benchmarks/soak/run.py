@@ -25,7 +25,7 @@ from chaos.backends.protocols import LiveBackend
 from chaos.faults.links import both_ways
 from cluster.config.settings import all_keys
 from scheduler.model.limits import LIMITS
-from skerry.base.effects import LinkEffect
+from skerry.base.effects import LinkEffect, NodeEffect
 from skerry.client import Client
 from skerry.lab.dev.control import DevCluster
 from skerry.lab.dev.detached import start_detached, stop_detached
@@ -197,8 +197,8 @@ async def _inject(backend: LiveBackend, fault: str, kind: str, name: str, heal: 
             await backend.workloads.impair(fault, both_ways([name], AGENTS), effect)
             heal.push_async_callback(backend.workloads.heal, fault)
     elif name in (*REPLICAS, *AGENTS):
-        await backend.processes.kill(name)
-        heal.push_async_callback(backend.processes.start, name)
+        await backend.nodes.set_effect(name, NodeEffect(killed=True))
+        heal.push_async_callback(backend.nodes.set_effect, name, NodeEffect())
     else:
         await backend.workloads.kill(fault, [name])
         heal.push_async_callback(backend.workloads.heal, fault)

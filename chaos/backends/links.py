@@ -8,7 +8,7 @@ Agents dial replicas and nothing dials agents, so n1→a1 is only the downstream
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 from msgspec.structs import replace
@@ -17,6 +17,7 @@ from chaos.backends.leases import LeaseHolder
 from chaos.backends.proxy.toxics import STREAMS, Stream
 from chaos.backends.toxiproxy_client import ToxicCall, ToxiproxyClient
 from chaos.errors import FaultUnsupported, ProxyRefused, SelectorUnresolved
+from chaos.faults.links import LinkMatrix
 from skerry.base.effects import LinkEffect, Pair
 
 NO_LEASES = "warning: the Toxiproxy server at %s has no leases; if this process is killed, run `skerry chaos heal`"
@@ -31,23 +32,6 @@ def parse_pair(name: str) -> Pair | None:
     """Parse a proxy name into a link. Return None if the name is not of the form ``source~target``."""
     source, tilde, target = name.partition("~")
     return (source, target) if tilde and source and target else None
-
-
-class LinkMatrix:
-    """The directed links of a cluster.
-
-    Attributes:
-        dialled: The (dialler, listener) pairs.
-        pairs: Every direction in which traffic flows. A connection carries both.
-    """
-
-    def __init__(self, dialled: Iterable[Pair]) -> None:
-        self.dialled = frozenset(dialled)
-        self.pairs = tuple(sorted(self.dialled | {(b, a) for a, b in self.dialled}))
-
-    def existing(self, pairs: Iterable[Pair]) -> list[Pair]:
-        """Return the `pairs` that are links, sorted. For example, agents have no links to each other."""
-        return sorted(set(pairs).intersection(self.pairs))
 
 
 def _toxics(effect: LinkEffect) -> dict[str, dict[str, int]]:

@@ -20,7 +20,6 @@ from chaos.backends.protocols import (
     AgentEndpoint,
     ApiResponse,
     LiveBackend,
-    LiveProcesses,
     NoResponse,
     NotSent,
     ProcessState,
@@ -34,13 +33,14 @@ from cluster.net.connector import tcp_connector
 from cluster.runtime.clock import SystemClock
 from cluster.runtime.rng import SystemRng
 from cluster.telemetry.trace import file_tracer, new_incarnation
+from skerry.base.effects import NodeEffect
 from skerry.base.encoding import without_defaults
 from skerry.base.errors import SkerryError
 
 FOLLOW_INTERVAL_S = 0.05
 
 
-class Cluster(LiveProcesses, Protocol):
+class Cluster(Protocol):
     """Addresses and process control of a live cluster."""
 
     apis: dict[str, str]
@@ -65,6 +65,10 @@ class Cluster(LiveProcesses, Protocol):
 
     async def request(self, op: str, name: str = "", lease: Lease | None = None) -> object:
         """Send a request to the supervisor of a process, or to every supervisor if there is no `name`."""
+        ...
+
+    async def states(self) -> dict[str, ProcessState]:
+        """Return the state of each replica and agent that can be controlled."""
         ...
 
     async def collect_trace(self) -> None:
@@ -163,27 +167,19 @@ class LeasedProcesses:
         self._holder = holder
         self._held: set[tuple[str, str]] = set()
 
-    async def kill(self, name: str) -> None:
-        """Send SIGKILL and wait for the process to exit."""
-        await self._inject("kill", name)
-
-    async def start(self, name: str) -> None:
-        """Start a process that is not running."""
-        await self._cluster.request("start", name, self._holder.lease())
-        self._held.discard(("kill", name))
-
-    async def pause(self, name: str) -> None:
-        """Send SIGSTOP."""
-        await self._inject("pause", name)
-
-    async def resume(self, name: str) -> None:
-        """Send SIGCONT."""
-        await self._cluster.request("resume", name, self._holder.lease())
-        self._held.discard(("pause", name))
-
-    async def pids(self) -> dict[str, int]:
-        """Return the PID of each running process, by name."""
-        return await self._cluster.pids()
+    async def set_effect(self, name: str, effect: NodeEffect) -> None:
+        """See `Nodes.set_effect`."""
+        if effect.killed:
+            await self._inject("kill", name)
+        elif ("kill", name) in self._held:
+            if (await self.states()).get(name) == "stopped":
+                await self._cluster.request("start", name, self._holder.lease())
+            self._held.discard(("kill", name))
+        if effect.paused:
+            await self._inject("pause", name)
+        elif ("pause", name) in self._held:
+            await self._cluster.request("resume", name, self._holder.lease())
+            self._held.discard(("pause", name))
 
     async def states(self) -> dict[str, ProcessState]:
         """Return the state of each replica and agent that can be controlled."""
@@ -196,7 +192,7 @@ class LeasedProcesses:
 
     async def _inject(self, op: str, name: str) -> None:
         self._held.add((op, name))
-        await self._cluster.request(op, name, self._holder.lease(lambda e: (e.kind, e.target) == (op, name)))
+        await self._cluster.request(op, name, self._holder.lease(lambda e: e.kind.startswith(op) and e.target == name))
 
 
 @contextlib.asynccontextmanager
@@ -229,7 +225,7 @@ async def open_backend(cluster: Cluster, *, lease_ms: int = LEASE_MS, **meta: An
         backend = functools.partial(
             LiveBackend,
             api=api,
-            processes=processes,
+            nodes=processes,
             tracer=holder,
             gateway=gateway,
             workloads=workloads,

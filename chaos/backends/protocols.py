@@ -7,16 +7,14 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
-from typing import TYPE_CHECKING, Any, Literal, Protocol
+from typing import Any, Literal, Protocol
 
 from msgspec import Struct
 
-from chaos.faults.registry import Fault
+from chaos.backends.simulator import Simulator
+from chaos.faults.links import LinkMatrix
 from chaos.trace.events import Event
-from skerry.base.effects import LinkEffect, LinkTraffic, Pair
-
-if TYPE_CHECKING:
-    from chaos.backends.links import LinkMatrix  # loads `requests`, which `skerry dev` does not need
+from skerry.base.effects import LinkEffect, LinkTraffic, NodeEffect, Pair
 
 ProcessState = Literal["running", "paused", "stopped"]
 AllocationState = Literal["starting", "running", "paused", "exited"]
@@ -82,6 +80,11 @@ class Evidence(Struct, frozen=True):
 
     touched: dict[Pair | str, int] = {}
     lapsed: tuple[str, ...] = ()
+
+    @property
+    def counts(self) -> dict[str, int]:
+        """`touched`, with each link written as ``a -> b``."""
+        return {key if isinstance(key, str) else " -> ".join(key): count for key, count in self.touched.items()}
 
     @property
     def total(self) -> int:
@@ -167,32 +170,16 @@ class LiveLinks(Links, Protocol):
         ...
 
 
-class Processes(Protocol):
-    """Control of the cluster's processes, which are named by ID (``n1``, ``a2``)."""
+class Nodes(Protocol):
+    """The cluster's replicas and agents, which are named by ID (``n1``, ``a2``)."""
 
-    async def kill(self, name: str) -> None:
-        """Send SIGKILL and wait for the process to exit."""
-        ...
-
-    async def start(self, name: str) -> None:
-        """Start a process that is not running."""
-        ...
-
-    async def pause(self, name: str) -> None:
-        """Send SIGSTOP."""
-        ...
-
-    async def resume(self, name: str) -> object:
-        """Send SIGCONT."""
-        ...
-
-    async def pids(self) -> dict[str, int]:
-        """Return the PID of each running process, by name."""
+    async def set_effect(self, name: str, effect: NodeEffect) -> None:
+        """Bring a node into this state, from whichever one it is in. Raise SkerryError if that fails."""
         ...
 
 
-class LiveProcesses(Processes, Protocol):
-    """The processes of a live cluster."""
+class LiveNodes(Nodes, Protocol):
+    """The replicas and agents of a live cluster."""
 
     async def states(self) -> dict[str, ProcessState]:
         """Return the state of each replica and agent that can be controlled."""
@@ -250,12 +237,8 @@ class Workloads(Protocol):
         """Apply `effect` to the packets from the first member of each pair to the second."""
         ...
 
-    async def kill(self, fault: str, allocations: Sequence[str]) -> None:
-        """Send SIGKILL to the allocations' processes, and keep the allocations from starting on any node."""
-        ...
-
-    async def pause(self, fault: str, allocations: Sequence[str]) -> None:
-        """Freeze all processes of the allocations."""
+    async def hold(self, fault: str, allocations: Sequence[str], effect: NodeEffect) -> None:
+        """Apply `effect` to the allocations' processes, and keep the allocations from starting on any node."""
         ...
 
     async def heal(self, fault: str) -> Evidence:
@@ -296,18 +279,6 @@ class Workloads(Protocol):
         ...
 
 
-class Simulator(Protocol):
-    """The faults that only a simulation can inject: machine, clock, disk, leader and member faults."""
-
-    def inject(self, id: str, fault: Fault) -> None:
-        """Inject a fault and trace it."""
-        ...
-
-    def heal(self, id: str) -> None:
-        """Heal a fault and trace that."""
-        ...
-
-
 class Gateway(Protocol):
     """An HTTP gateway, and the API calls that deploy a service behind it."""
 
@@ -334,7 +305,7 @@ class Backend(Struct, frozen=True):
     name: str
     api: Api
     links: Links
-    processes: Processes
+    nodes: Nodes
     tracer: Emitter
     simulator: Simulator | None = None
     gateway: Gateway | None = None
@@ -349,4 +320,4 @@ class LiveBackend(Backend, frozen=True):
 
     api: LiveApi
     links: LiveLinks
-    processes: LiveProcesses
+    nodes: LiveNodes

@@ -28,7 +28,7 @@ from chaos.errors import AgentRefused, AgentUnreachable, ChaosError, SelectorUnr
 from cluster.http.problems import Problem, refusal_of
 from cluster.net.interfaces import DialRefused
 from scheduler.model.agent_protocol import EXEC_CHUNK_BYTES, ExecStart
-from skerry.base.effects import LinkEffect, Pair
+from skerry.base.effects import LinkEffect, NodeEffect, Pair
 
 SILENT_AFTER_S: Final = 2.0
 """An agent that has not listed its allocations after this long gets no other request until it has."""
@@ -176,13 +176,9 @@ class AgentWorkloads:
         """See `Workloads.impair`."""
         await self._inject(WorkloadFault(fault, "network", tuple(pairs), effect))
 
-    async def kill(self, fault: str, allocations: Sequence[str]) -> None:
-        """See `Workloads.kill`."""
-        await self._inject(WorkloadFault(fault, "kill", allocations=tuple(allocations)))
-
-    async def pause(self, fault: str, allocations: Sequence[str]) -> None:
-        """See `Workloads.pause`."""
-        await self._inject(WorkloadFault(fault, "pause", allocations=tuple(allocations)))
+    async def hold(self, fault: str, allocations: Sequence[str], effect: NodeEffect) -> None:
+        """See `Workloads.hold`."""
+        await self._inject(WorkloadFault(fault, "kill" if effect.killed else "pause", allocations=tuple(allocations)))
 
     async def _inject(self, fault: WorkloadFault) -> None:
         assert fault.id not in self._held, "a fault is injected once"

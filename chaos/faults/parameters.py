@@ -11,6 +11,7 @@ from msgspec import Meta, Struct
 from chaos.errors import ScenarioInvalid
 
 DURATION_S_MAX: Final = 3600.0
+OFFSET_S_MAX: Final = 400 * 86_400.0
 PERIOD_MS_MIN: Final = 50
 DRIFT_PERCENT_MAX: Final = 50
 BYTES_PER_S_MAX: Final = 100_000_000_000
@@ -38,7 +39,7 @@ class Parameter(Struct, frozen=True):
 
     Attributes:
         parse: Converts (value, location for errors) to an integer in `unit`. None for a node selector.
-        unit: The suffix of the parsed value's name in the trace, as in ``latency_ms``.
+        unit: The suffix of the parsed value's field in a fault's class, as in ``latency_ms``.
     """
 
     name: str
@@ -46,8 +47,18 @@ class Parameter(Struct, frozen=True):
     parse: Callable[[Value, str], int] | None = None
     unit: str = ""
 
+    @property
+    def field(self) -> str:
+        """The name of the parsed value in a fault's class."""
+        return f"{self.name}_{self.unit}" if self.unit else self.name
 
-def parse_seconds(text: str, where: str) -> float:
+
+def as_duration(milliseconds: int) -> str:
+    """Write a time as in a scenario file."""
+    return f"{milliseconds / 1000:.12g}s"
+
+
+def parse_seconds(text: str, where: str, seconds_max: float = DURATION_S_MAX) -> float:
     """Parse a duration such as ``500ms``, ``5s`` or ``2m + 5s``. Raise ScenarioInvalid if it is malformed."""
     value = 0.0
     for term in text.split(" + "):
@@ -55,8 +66,8 @@ def parse_seconds(text: str, where: str) -> float:
         if found is None:
             raise ScenarioInvalid(f"{where}: {text!r} is not a duration", hint='write it like "500ms", "5s" or "2m"')
         value += float(found.group(1)) * _SECONDS[found.group(2)]
-    if value > DURATION_S_MAX:
-        raise ScenarioInvalid(f"{where}: {text} is longer than {DURATION_S_MAX:g} s")
+    if value > seconds_max:
+        raise ScenarioInvalid(f"{where}: {text} is longer than {seconds_max:.0f} s")
     return value
 
 
@@ -72,7 +83,8 @@ def _period(value: Value, where: str) -> int:
 
 def _offset(value: Value, where: str) -> int:
     text = str(value)
-    return -_milliseconds(text[1:], where) if text.startswith("-") else _milliseconds(text.removeprefix("+"), where)
+    sign, size = (-1, text[1:]) if text.startswith("-") else (1, text.removeprefix("+"))
+    return sign * round(1000 * parse_seconds(size, where, OFFSET_S_MAX))
 
 
 def _parts_per_million(value: Value, where: str, low_percent: int, high_percent: int) -> int:
@@ -150,6 +162,6 @@ PARAMETERS: Final = {
         Parameter("after", "How long the successor leads before it loses power.", _milliseconds, "ms"),
         Parameter("cpu", "The node's new CPU capacity in millicores.", _integer(1, 1_000_000), "millicores"),
         Parameter("point", f"The crash point, from 0 to {CRASH_POINTS - 1}.", _integer(0, CRASH_POINTS - 1)),
-        Parameter("role", "The new member's role: voter (the default) or learner.", _role),
+        Parameter("role", "The new member's role: voter (the default) or learner.", _role, "is_learner"),
     )
 }

@@ -51,8 +51,7 @@ class Proof:
 
     def add(self, evidence: Evidence) -> None:
         """Add the evidence of one heal."""
-        for key, count in evidence.touched.items():
-            self.counts[key if isinstance(key, str) else " -> ".join(key)] += count
+        self.counts.update(evidence.counts)
         self._lapsed.update(evidence.lapsed)
 
     def observe(self, allocations: Iterable[Allocation]) -> None:

@@ -4,29 +4,22 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from random import Random
-from typing import Any, Final
+from typing import Final
 
-import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
-from chaos.backends.links import LinkMatrix, proxy_name
 from chaos.errors import SelectorUnresolved
-from chaos.faults.links import affected_links, workload_links
-from chaos.faults.registry import FAULTS
+from chaos.faults.base import Fault
+from chaos.faults.links import LinkMatrix
+from chaos.faults.network import NetworkFault
+from chaos.faults.parameters import PARAMETERS
 from chaos.faults.selectors import Roles, job_selectors, needs_leader, resolve, resolve_groups, singled_out
-from chaos.scenario.schema import ScheduledFault, Step
+from chaos.faults.steps import ScheduledFault, Step
 from skerry.base.effects import LinkEffect, Pair
 
 NAMES_MAX: Final = 6
 """The most node names that a description lists in one place."""
-IMPLIED_TARGETS: Final = {
-    "isolate-agents": "agent:*",
-    "power-all": "replicas",
-    "kill-successor": "leader",
-    "interrupt-transfer": "leader",
-}
-"""The selectors of the faults that take none."""
 
 
 class ResolvedFault(Struct, frozen=True):
@@ -34,31 +27,34 @@ class ResolvedFault(Struct, frozen=True):
 
     Attributes:
         description: The fault in words, such as ``delay n1 -> n2, n3 (latency 100ms)``.
-        nodes: The target, the senders or the first group.
-        args: The arguments of its trace event.
-        effect: The effect on each of `links`. None unless it is a network fault.
-        period_s: The period of a network fault that repeats, or 0.
-        amount: The numeric parameter of any other fault.
-        workload_links: The links between workloads, whereas `links` are control links.
-        workloads_only: The fault affects neither a control link nor a replica's or agent's process.
+        groups: The sides of a partition, or the senders and the receivers, or the target alone.
+        links: The control links.
+        workload_links: The links between workloads.
+        workloads_only: The fault affects neither a control link nor a replica or agent.
     """
 
     id: str
-    kind: str
+    definition: Fault
     description: str
-    nodes: tuple[str, ...]
-    args: dict[str, Any]
+    groups: Sequence[tuple[str, ...]]
     links: tuple[Pair, ...] = ()
-    effect: LinkEffect | None = None
-    period_s: float = 0
-    amount: int = 0
     workload_links: tuple[Pair, ...] = ()
     workloads_only: bool = False
+
+    @property
+    def nodes(self) -> tuple[str, ...]:
+        """The target, the senders or the first group."""
+        return self.groups[0]
+
+    @property
+    def effect(self) -> LinkEffect | None:
+        """The effect on each link. None unless it is a network fault."""
+        return self.definition.link_effect() if isinstance(self.definition, NetworkFault) else None
 
 
 def uses_leader(step: Step) -> bool:
     """Return whether resolving the step needs to know the leader."""
-    return any(map(needs_leader, (*step.selectors, IMPLIED_TARGETS.get(step.fault or "", "replicas"))))
+    return any(map(needs_leader, (*step.selectors, step.definition.implied_target or "replicas")))
 
 
 def resolve_together(
@@ -90,59 +86,33 @@ def check_resolvable(faults: Sequence[ScheduledFault], roles: Roles, matrix: Lin
     raise errors[0]
 
 
-def link_fault(step: Step) -> LinkEffect:
-    """Return what a network fault does to each of its links."""
-    amounts = step.amounts()
-    if step.fault in ("reset", "refuse"):
-        return LinkEffect(reset=True)
-    if not FAULTS[step.fault or ""].directional:
-        return LinkEffect(cut=True)
-    return LinkEffect(
-        latency_ms=amounts.get("latency", 0),
-        jitter_ms=amounts.get("jitter", 0),
-        loss=amounts.get("loss", 0) / 1e6,
-        bytes_per_s=amounts.get("rate", 0),
-    )
-
-
 def _resolve(fault: ScheduledFault, roles: Roles, matrix: LinkMatrix, rng: Random, picked: list[str]) -> ResolvedFault:
-    step, spec, amounts = fault.step, FAULTS[fault.step.fault or ""], fault.step.amounts()
+    step, spec = fault.step, fault.step.definition
     if not job_selectors(step.selectors):
         roles = replace(roles, members=())  # so that `rest` means replicas
-    groups, args, subject = _groups(step, roles, rng, picked)
+    groups, subject = _groups(step, roles, rng, picked)
     nodes = groups[0]
-    values = ", ".join(f"{name} {step.parameters[name]}" for name in amounts)
+    values = ", ".join(f"{name} {value}" for name, value in step.parameters.items() if PARAMETERS[name].parse)
     description = " ".join(filter(None, (spec.name, subject, values and f"({values})")))
     if spec.acts_on != "node":
         allowed = roles.replicas if spec.acts_on == "replica" else roles.agents
         if wrong := [node for node in nodes if node not in allowed]:
             raise SelectorUnresolved(f"{spec.name} acts on {spec.acts_on}s, but {step.target!r} matches {wrong[0]}")
-    if spec.group != "network":
-        amount = next(iter(amounts.values()), 0)
-        return ResolvedFault(
-            fault.id, spec.name, description, nodes, args, amount=amount, workloads_only=step.workloads_only
-        )
-    links, between_workloads = _links(step, groups, roles, matrix)
+    if not isinstance(spec, NetworkFault):
+        return ResolvedFault(fault.id, spec, description, groups, workloads_only=step.workloads_only)
+    links, between_workloads = _links(spec, step, groups, roles, matrix)
     if not links and not between_workloads:
         hint = "the cluster has nothing on the other side"
         if spec.name == "ring":
             hint = "a ring needs at least four replicas, agents or allocations"
         raise SelectorUnresolved(f"{description} affects no link", hint=hint)
-    effect, period_ms = link_fault(step), amounts.get("period", 0)
-    traced_links = between_workloads if roles.members else links
-    args |= {"links": [proxy_name(pair) for pair in traced_links], **msgspec.to_builtins(effect)}
-    args |= {} if links else {"traffic": "workloads"}
-    args |= {"period_ms": period_ms} if period_ms else {}
-    args |= {"fault": spec.name} if spec.traced_as else {}
-    resolved = ResolvedFault(fault.id, spec.name, description, nodes, args, links, effect, period_ms / 1000)
-    return replace(resolved, workload_links=between_workloads, workloads_only=not links)
+    return ResolvedFault(fault.id, spec, description, groups, links, between_workloads, workloads_only=not links)
 
 
 def _links(
-    step: Step, groups: Sequence[Sequence[str]], roles: Roles, matrix: LinkMatrix
+    fault: NetworkFault, step: Step, groups: Sequence[Sequence[str]], roles: Roles, matrix: LinkMatrix
 ) -> tuple[tuple[Pair, ...], tuple[Pair, ...]]:
     """Return the control links and the links between workloads that a network fault affects."""
-    kind = step.fault or ""
     selected = {name for group in groups for name in group}
     on_host = [member.id for member in roles.members if member.id in selected and member.on_host_network]
     if on_host:
@@ -151,22 +121,20 @@ def _links(
             hint="remove hostNetwork from the job, and run the agents as root",
         )
     replicas = sorted({*roles.replicas, *(listener for _, listener in matrix.dialled)})
-    control = () if step.workloads_only else matrix.existing(affected_links(kind, groups, replicas, roles.agents))
+    control = () if step.workloads_only else matrix.existing(fault.links(groups, (*replicas, *roles.agents)))
     # The agents that `roles` lists may be out of date while the replicas have no quorum.
     agents = sorted({*roles.agents, *(member.node for member in roles.members)})
-    return tuple(control), () if step.traffic == "control" else workload_links(kind, groups, agents)
+    return tuple(control), () if step.traffic == "control" else fault.workload_links(groups, agents)
 
 
-def _groups(
-    step: Step, roles: Roles, rng: Random, picked: list[str]
-) -> tuple[list[tuple[str, ...]], dict[str, Any], str]:
-    """Resolve a step's selectors. Return the groups of nodes, their trace arguments and their description."""
+def _groups(step: Step, roles: Roles, rng: Random, picked: list[str]) -> tuple[list[tuple[str, ...]], str]:
+    """Resolve a step's selectors. Return the groups of nodes and their description."""
     if step.groups:
         bridge = resolve(step.bridge, roles, rng, picked=picked) if step.bridge else ()
         groups = resolve_groups(step.groups, roles, rng, bridge=bridge, picked=picked)
         subject = (" -> " if step.fault == "one-way-partition" else " | ").join(map(_names, groups))
         subject += f", bridged by {_names(bridge)}" if bridge else ""
-        return groups, {"groups": groups, "selectors": step.groups, "bridge": list(bridge)}, subject
+        return groups, subject
     if step.from_ and step.to:
         if "rest" in step.from_.split("+"):
             receivers = resolve(step.to, roles, rng, picked=picked)
@@ -174,11 +142,10 @@ def _groups(
         else:
             senders = resolve(step.from_, roles, rng, picked=picked)
             receivers = resolve(step.to, roles, rng, taken=senders, picked=picked)
-        args = {"from": list(senders), "to": list(receivers), "selectors": [step.from_, step.to]}
-        return [senders, receivers], args, f"{_names(senders)} -> {_names(receivers)}"
-    target = step.target or IMPLIED_TARGETS.get(step.fault or "")
+        return [senders, receivers], f"{_names(senders)} -> {_names(receivers)}"
+    target = step.target or step.definition.implied_target
     nodes = resolve(target, roles, rng, picked=picked) if target else ()
-    return [nodes], {"target": target}, _names(nodes)
+    return [nodes], _names(nodes)
 
 
 def _names(nodes: Sequence[str]) -> str:

@@ -10,18 +10,17 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Callable
-from typing import Final, Literal
+from typing import Final
 
 from msgspec import Struct
 
 from chaos.backends.protocols import EventFeed
+from chaos.faults.base import MemberKind
 from chaos.trace.events import Event
 from chaos.trace.raft_state import SNAPSHOT_WRITE
 
 SUBJECT: Final = "trigger"
 """The selector for the replica, agent or allocation that the event concerns."""
-
-MemberKind = Literal["replica", "agent", "allocation"]
 
 
 class Trigger(Struct, frozen=True):

@@ -17,7 +17,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from chaos.errors import ScenarioInvalid
-from chaos.faults.registry import Fault
+from chaos.faults.steps import Step
 from chaos.fuzz.plan import Plan, draw_plan
 from chaos.fuzz.report import DeterminismCheck, Report, ReportBuilder, SeedResult
 from chaos.fuzz.shrink import shrink
@@ -228,7 +228,7 @@ def shrink_plan(plan: Plan, fails: Callable[[Plan], bool], trials_max: int) -> P
     return plain if plain != smaller and fails(plain) else smaller
 
 
-def _fault_indexes(drawn: tuple[Fault, ...], kept: tuple[Fault, ...]) -> tuple[int, ...]:
+def _fault_indexes(drawn: tuple[Step, ...], kept: tuple[Step, ...]) -> tuple[int, ...]:
     """Return the indexes of the kept faults in the seed's original schedule."""
     numbers: list[int] = []
     for fault in kept:

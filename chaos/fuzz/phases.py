@@ -13,7 +13,9 @@ from collections.abc import Callable, Sequence
 from typing import Any, Final, Protocol
 
 from chaos.backends.protocols import Emitter
-from chaos.faults.links import both_ways
+from chaos.faults.engine import Engine
+from chaos.faults.steps import ScheduledFault
+from chaos.fuzz.faults import step_on
 from chaos.fuzz.oracles import convergence
 from chaos.fuzz.oracles.affinity import affinity_model
 from chaos.fuzz.oracles.catalogs import check_catalogs
@@ -26,8 +28,7 @@ from chaos.fuzz.workloads.admin import NodeLossWorkload
 from chaos.fuzz.workloads.clients import Clients
 from chaos.fuzz.workloads.generator import Call
 from chaos.sim.cluster import SimCluster
-from chaos.sim.injector import Injector, Membership, link_names
-from chaos.sim.net.links import CUT
+from chaos.sim.membership import Membership
 
 QUIET_WINDOW_S: Final = 1.5
 """The length of one observation window in the quiescence check."""
@@ -68,7 +69,7 @@ class Phases:
         cluster: SimCluster,
         clients: Clients,
         workloads: Sequence[Workload],
-        injector: Injector,
+        engine: Engine,
         membership: Membership,
         node_loss: NodeLossWorkload,
         trace: Emitter,
@@ -78,7 +79,7 @@ class Phases:
         self._cluster = cluster
         self._clients = clients
         self._workloads = workloads
-        self._injector = injector
+        self._engine = engine
         self._membership = membership
         self._node_loss = node_loss
         self._trace = trace
@@ -96,18 +97,19 @@ class Phases:
 
     async def _safety(self) -> None:
         self._mark("safety")
+        schedule = [ScheduledFault.of(f"f{number}", step) for number, step in enumerate(self._plan.faults)]
         async with asyncio.TaskGroup() as group:
-            group.create_task(self._injector.run(self._plan.faults))
+            group.create_task(self._engine.run(schedule))
             for workload in (*self._workloads, self._node_loss):
                 group.create_task(workload.run())
 
     async def _recovery(self) -> None:
         """Heal the core, keep the other machines broken and require the core to recover."""
         plan = self._plan
-        left = [name for name, mode in plan.rest if mode == "left"]
-        self._injector.heal_all(keep=left)
         for name, mode in plan.rest:
-            self._freeze(name, mode)
+            power = "power" if name in plan.profile.replica_names else "power-agent"
+            if kind := {"off": power, "paused": "stall", "cut": "isolate"}.get(mode):
+                await self._engine.inject(ScheduledFault.of(f"{FROZEN}-{name}", step_on(kind, 0, 0, [name])))
         self._mark("recovery", core=list(plan.core), rest=[list(each) for each in plan.rest])
         replicas = [name for name in plan.core if name in plan.profile.replica_names]
         agents = [name for name in plan.core if name in plan.surviving_agents]
@@ -118,9 +120,8 @@ class Phases:
     async def _end(self) -> None:
         """Heal everything and run the final checks."""
         profile = self._plan.profile
-        self._injector.heal_all()
-        for name, mode in self._plan.rest:
-            self._thaw(name, mode)
+        for name, _ in self._plan.rest:
+            await self._engine.heal(f"{FROZEN}-{name}")
         self._mark("end")
         if not await self._membership.settled(self._recovery_timeout_s()):
             self._fail("full-recovery", "the temporary replica is still a member")
@@ -156,7 +157,7 @@ class Phases:
 
         Requests delayed by a partition may arrive in one burst, so a busy window is followed by another one.
         """
-        if any(fault.kind == "slow-disk" for fault in self._plan.faults):
+        if any(step.definition.effect().sync_latency_ms for step in self._plan.faults):
             await asyncio.sleep(DISK_CHECK_S)
         before = self._terms()
         for _ in range(QUIET_WINDOWS_MAX):
@@ -181,43 +182,6 @@ class Phases:
     def _recovery_timeout_s(self) -> float:
         lease_s = self._plan.profile.lease.duration_ms / 1000
         return RECOVERY_S + 4 * lease_s
-
-    # -- machines outside the core --------------------------------------------------------------
-
-    def _freeze(self, name: str, mode: str) -> None:
-        cluster = self._cluster
-        args: dict[str, Any] = {}
-        match mode:
-            case "left":
-                return  # it keeps the faults it already has
-            case "off":
-                cluster.power_off(name)
-                args = {"fault": "power-agent"}
-            case "paused":
-                cluster.pause(name)
-            case "cut":
-                pairs = both_ways([name], [each for each in (*cluster.replicas, *cluster.agents) if each != name])
-                cluster.impair(f"{FROZEN}-{name}", pairs, CUT)
-                args = {"links": link_names(pairs, cluster.agents)}
-        self._trace.emit(
-            "fault",
-            id=f"{FROZEN}:{name}",
-            kind={"off": "kill", "paused": "pause", "cut": "isolate"}[mode],
-            target=name,
-            args=args,
-            by={"rule": "simulator"},
-        )
-
-    def _thaw(self, name: str, mode: str) -> None:
-        cluster = self._cluster
-        match mode:
-            case "paused":
-                cluster.resume(name)
-            case "cut":
-                cluster.heal(f"{FROZEN}-{name}")
-        cluster.boot(name)
-        if mode != "left":
-            self._trace.emit("heal", id=f"{FROZEN}:{name}", kind=mode, target=name, args={}, by={"rule": "simulator"})
 
     # -- checks ---------------------------------------------------------------------------------
 
@@ -258,7 +222,7 @@ class Phases:
             nodes = dict(zip(self._plan.profile.agent_names, self._plan.profile.nodes, strict=True))
             living = {name: cpu for name, cpu in cluster.millicores().items() if name in self._plan.surviving_agents}
             catalogs = {name: cluster.nodes[name].catalog for name in agents}
-            no_clock_steps = all(fault.kind != "clock-offset" for fault in self._plan.faults)
+            no_clock_steps = not any(step.definition.effect().clock_offset_ms for step in self._plan.faults)
             checks += [
                 lambda: convergence.check_processes(state, cluster.processes()),
                 lambda: convergence.check_addresses(state, cluster.processes()),

@@ -8,8 +8,8 @@ from typing import Any, Final, Literal
 import msgspec
 from msgspec import Struct
 
-from chaos.faults.registry import FAULTS, Fault
-from chaos.fuzz.faults import draw_faults, replicas_losing_data, window_settings
+from chaos.faults.steps import Step
+from chaos.fuzz.faults import draw_faults, named_in, replicas_losing_data, window_settings
 from chaos.fuzz.knobs import OVERRIDE_PROBABILITY
 from chaos.fuzz.splits import AvailableLoad, draw_available, has_available_jobs
 from chaos.fuzz.workloads.generator import START_MS, Call, draw_load, qualified_name
@@ -189,7 +189,7 @@ class MigrationCall(Struct, frozen=True):
     timeout_ms: int
 
 
-def draw_migrations(profile: Profile, faults: tuple[Fault, ...], load: tuple[Call, ...]) -> tuple[MigrationCall, ...]:
+def draw_migrations(profile: Profile, faults: tuple[Step, ...], load: tuple[Call, ...]) -> tuple[MigrationCall, ...]:
     """Maybe draw migrations. Half of them begin just before a fault, so that it hits one of their steps."""
     rng = stream(profile.seed, "migrations")
     if rng.randrange(100) >= MIGRATIONS_PERCENT:
@@ -291,7 +291,7 @@ class FailoverProbe(Struct, frozen=True):
     """The target of the leadership transfer, or "" for any."""
 
 
-def draw_failover_probes(profile: Profile, faults: tuple[Fault, ...]) -> tuple[FailoverProbe, ...]:
+def draw_failover_probes(profile: Profile, faults: tuple[Step, ...]) -> tuple[FailoverProbe, ...]:
     """Draw probes for the faults that are most likely to disconnect a leader, sorted by time."""
     rng = stream(profile.seed, "failover-probes")
     ranked = sorted(faults, key=lambda fault: (_rank(fault, profile), rng.random()))
@@ -301,27 +301,27 @@ def draw_failover_probes(profile: Profile, faults: tuple[Fault, ...]) -> tuple[F
     return tuple(_draw_probe(rng, profile, fault, f"v{number}") for number, fault in enumerate(kept, 1))
 
 
-def _rank(fault: Fault, profile: Profile) -> int:
+def _rank(fault: Step, profile: Profile) -> int:
     """Rank a fault by how likely it is to disconnect a leader. 0 is the most likely."""
-    hit = (*fault.nodes, *fault.others)
-    if FAULTS[fault.kind].group == "clock" or not any(name in hit for name in ("leader", *profile.replica_names)):
+    named = set(named_in(fault))
+    if fault.definition.group == "clock" or named.isdisjoint(("leader", "replicas", *profile.replica_names)):
         return _RANK_NEVER
-    return 0 if "leader" in hit or fault.others else 1
+    return 0 if "leader" in named or len(fault.selectors) > 1 else 1
 
 
-def _draw_probe(rng: Random, profile: Profile, fault: Fault, name: str) -> FailoverProbe:
+def _draw_probe(rng: Random, profile: Profile, fault: Step, name: str) -> FailoverProbe:
     """Draw a probe. For ``interrupt-transfer``, it reads while the old leader may still think that it leads."""
     timeout_ms = profile.raft.election_timeout_ms
-    hit = [each for each in (*fault.nodes, *fault.others) if each in profile.replica_names]
-    interrupts_transfer = fault.kind == "interrupt-transfer"
+    hit = [name for name in named_in(fault) if name in profile.replica_names]
+    interrupts_transfer = fault.fault == "interrupt-transfer"
     soon_ms, at_ms = rng.randint(5, 100), fault.at_ms + rng.randint(-PROBE_BEFORE_MS, PROBE_AFTER_MS)
     return FailoverProbe(
-        at_ms=max(at_ms, fault.at_ms) if interrupts_transfer else at_ms,
+        at_ms=fault.at_ms if interrupts_transfer else at_ms,  # any later, and the successor would already lead
         name=name,
-        writes=rng.choice(PROBE_WRITES) * (KILL_SUCCESSOR_WRITE_FACTOR if fault.kind == "kill-successor" else 1),
+        writes=rng.choice(PROBE_WRITES) * (KILL_SUCCESSOR_WRITE_FACTOR if fault.fault == "kill-successor" else 1),
         wait_ms=soon_ms if interrupts_transfer else rng.choice((soon_ms, rng.randint(timeout_ms // 2, 2 * timeout_ms))),
         other=rng.randint(1, len(profile.replicas) - 1),
-        transfer=interrupts_transfer or rng.randrange(100) < PROBE_TRANSFER_PERCENT,
+        transfer=not interrupts_transfer and rng.randrange(100) < PROBE_TRANSFER_PERCENT,
         to=rng.choice(("", *hit)),
     )
 
@@ -367,11 +367,12 @@ def draw_commit_wait(plan: Plan) -> dict[str, bool | int]:
     """Maybe return the settings for commit wait, with the simulated kernel's error estimate or a configured bound.
 
     A leader whose clock stays wrong rightly rejects writes. So commit wait stays off if a replica's clock drifts, which
-    leaves an offset, or keeps its fault during recovery. Only the kernel's estimate covers the other clock faults.
+    leaves an offset. Only the kernel's estimate covers the other clock faults.
     """
     rng, profile = stream(plan.seed, "commit-wait"), plan.profile
-    faults = [f for f in plan.faults if FAULTS[f.kind].group == "clock" and f.nodes[0] not in profile.agent_names]
-    lasting = any(fault.kind == "clock-drift" or (fault.nodes[0], "left") in plan.rest for fault in faults)
+    on_replicas = [step.definition for step in plan.faults if named_in(step)[0] not in profile.agent_names]
+    faults = [fault for fault in on_replicas if fault.group == "clock"]
+    lasting = any(fault.effect().clock_drift_ppm for fault in faults)
     if not plan.transactions or lasting or rng.randrange(100) >= COMMIT_WAIT_PERCENT:
         return {}
     clocks = [machine.clock for machine in profile.replicas]
@@ -384,11 +385,11 @@ class Plan(Struct, frozen=True):
     """The cluster, faults and workloads of one run.
 
     `core` names the replicas and agents that are healed first. `rest` gives the state of each other machine during that
-    phase: ``off`` (no power), ``cut`` (isolated), ``paused`` or ``left`` (keeps its faults).
+    phase: ``off`` (no power), ``cut`` (isolated), ``paused`` or ``left`` (running, but not waited for).
     """
 
     profile: Profile
-    faults: tuple[Fault, ...]
+    faults: tuple[Step, ...]
     load: tuple[Call, ...]
     core: tuple[str, ...]
     rest: tuple[tuple[str, Frozen], ...]
@@ -420,7 +421,7 @@ class Plan(Struct, frozen=True):
         """The seed that this plan was drawn from."""
         return self.profile.seed
 
-    def with_faults(self, faults: tuple[Fault, ...]) -> Plan:
+    def with_faults(self, faults: tuple[Step, ...]) -> Plan:
         """Return a copy with a different fault schedule."""
         return msgspec.structs.replace(self, faults=faults)
 
@@ -468,7 +469,7 @@ def draw_plan(seed: int, transport: Transport | None = None, available: bool | N
     return msgspec.structs.replace(plan, settings=settings, migrations=draw_migrations(profile, faults, plan.load))
 
 
-def draw_core(profile: Profile, faults: tuple[Fault, ...]) -> tuple[str, ...]:
+def draw_core(profile: Profile, faults: tuple[Step, ...]) -> tuple[str, ...]:
     """Draw a majority of the replicas and at least half of the agents.
 
     Replicas that lose their disk cannot vote until they rejoin, so they are excluded. `make_survivable` leaves enough

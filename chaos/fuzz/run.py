@@ -1,4 +1,4 @@
-"""Run one plan: build the simulated cluster, start the workloads and the injector, and check the trace."""
+"""Run one plan: build the simulated cluster, start the workloads and the faults, and check the trace."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ from msgspec import Struct
 
 from chaos.checkers.client_requests import SEARCH_GAVE_UP
 from chaos.checkers.runner import check_trace
+from chaos.faults.engine import Engine
 from chaos.fuzz.campaign import RunPlan
 from chaos.fuzz.knobs import FAST_DEFRAG, override_knobs
 from chaos.fuzz.oracles.affinity import affinity_model, check_affinity
@@ -37,9 +38,9 @@ from chaos.fuzz.workloads.resources import ResourceWorkload
 from chaos.fuzz.workloads.transactions import TransactionWorkload
 from chaos.fuzz.workloads.watch import EventRange, EventWatcher, OpenStream, check_watch
 from chaos.mutations import apply_mutations
+from chaos.sim.backend import sim_backend
 from chaos.sim.cluster import SimApi, SimCluster, UnexpectedExit, describe_error
 from chaos.sim.configs import API_TOKEN, TRACE, api_address
-from chaos.sim.injector import Injector, Membership
 from chaos.sim.logs import quiet_log
 from chaos.sim.loop.event_loop import Deadlock, Livelock
 from chaos.sim.net.direct import DirectClient
@@ -158,14 +159,15 @@ def _simulate(world: World, plan: Plan) -> Observations:
         async with machine.network.client(reuse=False) as client:
             with_token = partial(SimApi, client, {name: api_address(name) for name in cluster.replicas})
             api = with_token(API_TOKEN)
-            clients, membership = Clients(plan.load, api, trace), Membership(api, cluster)
+            backend = sim_backend(cluster, api, trace, plan.faults)
+            clients, membership = Clients(plan.load, api, trace), backend.nodes.membership
             locks = LockWorkload(plan.locks, api, trace, machine.clock.now_ns)
             failover = FailoverWorkload(plan.failover_probes, clients, cluster.replicas, cluster.leader)
-            injector = Injector(cluster, trace, membership)
-            node_loss = NodeLossWorkload(plan.node_loss, api, cluster, trace)
+            engine = Engine(backend, backend.nodes, world.stream("selectors"), "plan")
+            node_loss = NodeLossWorkload(plan.node_loss, api, engine)
             backups = BackupWorkload(plan.backup, clients, cluster.replicas, _stream_opener(world))
             transactions = TransactionWorkload(plan.transactions, api, trace, machine.clock.wall_ns)
-            available = AvailableWorkload(plan.available, api, with_token, cluster, injector, trace)
+            available = AvailableWorkload(plan.available, api, with_token, cluster, engine, trace)
             autoscaling = AutoscalingWorkload(plan.autoscaled, api)
             migrations = MigrationWorkload(plan.migrations, api)
             isolation = IsolationWorkload(plan.isolation, api)
@@ -174,7 +176,7 @@ def _simulate(world: World, plan: Plan) -> Observations:
             applications = ApplicationWorkload(plan.applications, api)
             # An idle workload would still be a task, and change the order of tasks in every saved plan.
             operators = (resources, applications) if plan.applications else (resources,)
-            phases = Phases(plan, cluster, clients, (*workloads, *operators), injector, membership, node_loss, trace)
+            phases = Phases(plan, cluster, clients, (*workloads, *operators), engine, membership, node_loss, trace)
             watcher = EventWatcher(plan.watch, cluster.replicas, _stream_opener(world))
             watching = asyncio.create_task(watcher.run())
             cluster.start()

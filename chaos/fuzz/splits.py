@@ -11,7 +11,8 @@ from typing import Any, Final
 
 from msgspec import Struct
 
-from chaos.faults.registry import Fault
+from chaos.faults.steps import Step
+from chaos.fuzz.faults import step_on
 from chaos.fuzz.workloads.generator import START_MS, Call
 from chaos.sim.profile import Profile, stream
 
@@ -43,7 +44,7 @@ class Interruption(Struct, frozen=True):
     replica: str
     after_ms: int
     """When the first split ends."""
-    fault: Fault
+    fault: Step
     committed: bool
 
 
@@ -66,7 +67,7 @@ def has_available_jobs(seed: int) -> bool:
     return stream(seed, "available").randrange(AVAILABLE_ONE_IN) == 0
 
 
-def draw_available(profile: Profile) -> tuple[AvailableLoad, tuple[Fault, ...]]:
+def draw_available(profile: Profile) -> tuple[AvailableLoad, tuple[Step, ...]]:
     """Draw the workload, and the faults that it adds to the seed's own."""
     rng = stream(profile.seed, "available load")
     replicas, agents = (rng.sample(names, len(names)) for names in (profile.replica_names, profile.agent_names))
@@ -74,25 +75,25 @@ def draw_available(profile: Profile) -> tuple[AvailableLoad, tuple[Fault, ...]]:
     end_ms, minority = at_ms + for_ms, (len(replicas) - 1) // 2
     cut = rng.randint(1, minority)
     side, rest = (*replicas[:cut], *agents[:2]), (*replicas[cut:], *agents[2:])
-    faults = [Fault("partition", at_ms, for_ms, side, rest)]
+    faults = [step_on("partition", at_ms, for_ms, side, rest)]
     if rng.random() < 0.4:  # no side has a majority
         second = (*replicas[cut : cut + (len(replicas) - cut) // 2], agents[2])
         third = tuple(name for name in rest if name not in second)
-        faults.append(Fault("partition", at_ms, for_ms + rng.choice((-2_000, 0, 2_000)), second, third))
+        faults.append(step_on("partition", at_ms, for_ms + rng.choice((-2_000, 0, 2_000)), second, third))
     if rng.random() < 0.4:
         kind = rng.choice(("kill", "power", "restart"))
-        faults.append(Fault(kind, end_ms - rng.randint(1_000, 5_000), rng.randint(50, 2_000), (replicas[0],)))
+        faults.append(step_on(kind, end_ms - rng.randint(1_000, 5_000), rng.randint(50, 2_000), (replicas[0],)))
     if rng.random() < 0.25:
         kind = rng.choice(("kill-agent", "kill-node", "power-agent"))
-        faults.append(Fault(kind, end_ms - rng.randint(0, 4_000), rng.randint(50, 2_000), (agents[0],)))
+        faults.append(step_on(kind, end_ms - rng.randint(0, 4_000), rng.randint(50, 2_000), (agents[0],)))
     if rng.random() < 0.35:  # the agents reach the quorum before the merge
         late_ms = rng.randint(4_000, 14_000)
-        faults.append(Fault("partition", end_ms - 1, late_ms, (replicas[0],), (*replicas[1:], *agents)))
+        faults.append(step_on("partition", end_ms - 1, late_ms, (replicas[0],), (*replicas[1:], *agents)))
         end_ms += late_ms
     interruption = None
     if rng.random() < 0.4:
-        split = Fault("partition", 0, rng.choice(SECOND_SPLIT_MS), side, rest)
-        fault = rng.choice((split, split, split, Fault("power", 0, 500, (replicas[0],))))
+        split = step_on("partition", 0, rng.choice(SECOND_SPLIT_MS), side, rest)
+        fault = rng.choice((split, split, split, step_on("power", 0, 500, (replicas[0],))))
         interruption = Interruption(replicas[0], end_ms, fault, committed=rng.random() < 0.7)
     calls = _draw_edits(rng, replicas, at_ms, at_ms + for_ms)
     calls += _draw_rivals(rng, profile, agents[0], replicas, at_ms + for_ms)

@@ -8,9 +8,10 @@ from functools import partial
 from typing import Any
 
 from chaos.backends.protocols import Api, Emitter, Gateway
+from chaos.faults.steps import ScheduledFault
 from chaos.scenario.cluster_status import StatusReader, until
 from chaos.scenario.load import is_set_within
-from chaos.scenario.schema import CRASH_LEAD_S, HttpLoad, ScheduledFault, parse_seconds
+from chaos.scenario.schema import CRASH_LEAD_S, HttpLoad, parse_seconds
 
 READY_TIMEOUT_S = 120.0
 """Includes pulling the service's image."""

@@ -10,13 +10,14 @@ from random import Random
 from msgspec.structs import replace
 
 from chaos.backends.live import Cluster, open_backend
+from chaos.faults.engine import Engine
 from chaos.faults.members import MemberWatcher
 from chaos.faults.proof import Proof
+from chaos.faults.steps import ScheduledFault, Step
 from chaos.scenario.cluster_status import StatusReader
-from chaos.scenario.nemesis import Nemesis
 from chaos.scenario.results import RunResult
 from chaos.scenario.runner import Progress, Run, evaluate_run, no_progress
-from chaos.scenario.schema import Scenario, ScheduledFault, Step
+from chaos.scenario.schema import Scenario
 from chaos.trace.events import FLUSH_MS
 from chaos.trace.reader import read_trace
 from cluster.runtime.rng import SystemRng
@@ -69,14 +70,14 @@ async def hold_fault(
     async with open_backend(cluster) as backend:
         run = f"i{new_incarnation(SystemRng())}"
         members = MemberWatcher(backend.workloads, (), probes, backend.tracer, run) if backend.workloads else None
-        nemesis = Nemesis(backend, StatusReader(backend.api), Random(), run, members)  # noqa: S311
+        engine = Engine(backend, StatusReader(backend.api), Random(), run, members)  # noqa: S311
         try:
-            description = await nemesis.inject(ScheduledFault("f1", step, 0, duration_s))
+            description = await engine.inject(ScheduledFault("f1", step, 0, duration_s))
             say(f"injected: {description}; it ends in {duration_s:g} s, or on Ctrl-C")
             await asyncio.sleep(duration_s)
         finally:
-            if healed := await nemesis.heal("f1"):
+            if healed := await engine.heal("f1"):
                 say(f"healed: {healed}")
-                for line in nemesis.proofs["f1"].describe():
+                for line in engine.proofs["f1"].describe():
                     say(line)
-    return nemesis.proofs["f1"]
+    return engine.proofs["f1"]

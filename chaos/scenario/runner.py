@@ -16,13 +16,13 @@ from chaos.backends.leases import BY_HAND, EXPIRED
 from chaos.backends.protocols import Backend
 from chaos.checkers.runner import check_trace
 from chaos.errors import FaultUnsupported, SelectorUnresolved
+from chaos.faults.engine import Engine
 from chaos.faults.proof import Proof, idle_cuts
 from chaos.faults.selectors import Roles, needs_leader, resolve_groups
 from chaos.scenario.cluster_status import StatusReader, until
 from chaos.scenario.http_load import HttpLoadGenerator
 from chaos.scenario.load import LoadGenerator
 from chaos.scenario.metrics import client_recoveries, metrics, recovery, sides, sometimes
-from chaos.scenario.nemesis import Nemesis
 from chaos.scenario.recovery import Recovery
 from chaos.scenario.results import NOT_HEALED, RunResult
 from chaos.scenario.schema import MINIMUMS, ClusterSize, Scenario, fault_schedule, parse_seconds
@@ -76,7 +76,7 @@ class Run:
         self._say = say
         self._status = StatusReader(backend.api)
         members = self.system.members if self.system else None
-        self._nemesis = Nemesis(backend, self._status, rng, id, members, keep_majority=scenario.keep_majority)
+        self._engine = Engine(backend, self._status, rng, id, members, keep_majority=scenario.keep_majority)
         self._duration_s = parse_seconds(scenario.duration, "duration")
         self._load = LoadGenerator(scenario.load, backend.api, backend.tracer, id, self._duration_s)
         self._http: HttpLoadGenerator | None = None
@@ -100,12 +100,12 @@ class Run:
     @property
     def proofs(self) -> list[Proof]:
         """What each of the faults touched."""
-        return list(self._nemesis.proofs.values())
+        return list(self._engine.proofs.values())
 
     @property
     def injected(self) -> dict[str, str]:
         """The description of each fault that began, by its ID."""
-        return {id: proof.description for id, proof in self._nemesis.proofs.items()}
+        return {id: proof.description for id, proof in self._engine.proofs.items()}
 
     async def execute(self) -> None:
         """Execute the scenario. `evaluate_run` computes the verdict afterwards."""
@@ -131,7 +131,7 @@ class Run:
             if self.system is not None and not await self.system.start():
                 return
             try:
-                await self._nemesis.check(fault_schedule(self._scenario))
+                await self._engine.check(fault_schedule(self._scenario))
             except SelectorUnresolved as error:
                 self.unknowns.append(str(error))
                 return
@@ -153,7 +153,7 @@ class Run:
 
     def _check_sides(self, leader: str | None) -> None:
         """Make the run inconclusive if `leader`, by which the sides were chosen, was replaced before any fault."""
-        at_fault = self._nemesis.first_leader
+        at_fault = self._engine.first_leader
         if at_fault not in (None, leader) and any(map(needs_leader, self._scenario.load.sides.values())):
             self.unknowns.append(
                 f"leadership moved from {leader} to {at_fault} before the first fault, "
@@ -201,14 +201,14 @@ class Run:
         may_omit = self._scenario.keep_majority or any(step.on for step in self._scenario.at)
         try:
             on_change = self._time_recovery if may_omit else lambda _: None
-            await self._nemesis.run(fault_schedule(self._scenario), self._say, on_change)
+            await self._engine.run(fault_schedule(self._scenario), self._say, on_change)
         except SkerryError as error:
             self.unknowns.append(str(error))
             return False
         return True
 
     async def _heal_shielded(self) -> None:
-        healing = asyncio.ensure_future(self._nemesis.heal_all())
+        healing = asyncio.ensure_future(self._engine.heal_all())
         try:
             async with asyncio.timeout(HEAL_TIMEOUT_S):
                 failed = await asyncio.shield(healing)
@@ -219,8 +219,8 @@ class Run:
         except TimeoutError:
             failed = [f"healing took more than {HEAL_TIMEOUT_S:g} s"]
         self.failures += [f"{NOT_HEALED}: {each}" for each in failed]
-        self.unknowns += self._nemesis.unproven
-        self.notes += self._nemesis.notes
+        self.unknowns += self._engine.unproven
+        self.notes += self._engine.notes
 
     def _conditions(self, *, under_load: bool) -> dict[str, Condition]:
         """The scenario's `eventually` conditions. Under load they cover the writes acknowledged up to this call."""

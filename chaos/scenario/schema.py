@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 import re
 import tomllib
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Mapping
 from importlib import resources
 from itertools import pairwise
 from pathlib import Path
@@ -19,13 +19,15 @@ import msgspec
 from msgspec import Meta, Struct, field
 from msgspec.structs import replace
 
+from chaos.backends.support import BACKENDS
 from chaos.checkers import CHECKERS
 from chaos.errors import FaultUnsupported, ScenarioInvalid
-from chaos.faults.parameters import PARAMETERS, Duration, Rate
+from chaos.faults.parameters import Duration, Rate
 from chaos.faults.parameters import parse_seconds as parse_seconds
-from chaos.faults.registry import BACKENDS, FAULTS, WORKLOAD_BACKENDS, check_supported, find_fault
+from chaos.faults.registry import FAULTS
 from chaos.faults.selectors import check_role, check_selector, in_namespace, job_selectors
-from chaos.faults.triggers import SUBJECT, TRIGGERS
+from chaos.faults.steps import Id, ScheduledFault, Step, check_fault, check_steps_supported
+from chaos.faults.triggers import TRIGGERS
 from chaos.scenario.params import apply_params
 from chaos.scenario.results import Value
 from chaos.scenario.settings import check_settings, flatten
@@ -106,8 +108,6 @@ PER_SIDE = ("unavailable_ms", "availability_pct", "write_p50_ms", "write_p99_ms"
 """The metrics that also exist for each side, as ``METRIC.SIDE``."""
 PER_ALLOCATION = ("client_availability_pct", "client_unavailable_ms", "client_recovery_ms")
 """The metrics of ``[clients]``. They also exist for each allocation, as ``METRIC.JOB.INDEX``."""
-
-Id = Annotated[str, Meta(pattern=r"^[a-z0-9][a-z0-9-]{0,31}$(?!\n)")]
 
 _SUFFIX = ".toml"
 _BUILTIN_DIRECTORY = Path(str(resources.files("chaos") / "scenarios"))
@@ -250,96 +250,6 @@ def parse_rate(text: str, where: str) -> float:
     return float(found.group(1))
 
 
-class Step(Struct, frozen=True, forbid_unknown_fields=True, rename={"from_": "from", "for_": "for"}):
-    """One step of the schedule: inject or heal a fault at time `t`. `PARAMETERS` describes the fault's fields."""
-
-    t: Duration
-    """When the step happens, from the start of the load."""
-    id: Id | None = None
-    """A name for the fault, so that a later step can heal it."""
-    fault: str | None = None
-    """The fault to inject. ``skerry chaos faults`` describes each."""
-    heal: str | None = None
-    """The `id` of the fault to end, or ``*`` for all."""
-    for_: Duration | None = None
-    """How long the fault lasts."""
-    on: str | None = None
-    """A trigger. The fault starts at the first such event after `t`."""
-    within: Duration | None = None
-    """How long after `t` that event may come. By default, as long as the fault still fits into the scenario."""
-    groups: tuple[str, ...] = ()
-    bridge: str | None = None
-    from_: str | None = None
-    to: str | None = None
-    target: str | None = None
-    latency: Duration | None = None
-    jitter: Duration | None = None
-    loss: str | None = None
-    rate: str | None = None
-    period: Duration | None = None
-    traffic: str | None = None
-    offset: str | None = None
-    drift: str | None = None
-    after: Duration | None = None
-    cpu: int | str | None = None
-    point: int | str | None = None
-    role: str | None = None
-
-    @property
-    def parameters(self) -> dict[str, str | int | tuple[str, ...]]:
-        """The fault's parameters that are set, as written."""
-        values = {name: getattr(self, "from_" if name == "from" else name) for name in PARAMETERS}
-        return {name: value for name, value in values.items() if value not in (None, ())}
-
-    def amounts(self, where: str = "step") -> dict[str, int]:
-        """Return the parameters that are not selectors, each in the unit that `PARAMETERS` gives."""
-        return {
-            name: parse(value, f"{where}.{name}")
-            for name, value in self.parameters.items()
-            if (parse := PARAMETERS[name].parse) is not None and not isinstance(value, tuple)
-        }
-
-    @property
-    def selectors(self) -> list[str]:
-        """All selectors that the step uses. An example stands in for ``trigger``."""
-        step = self.aimed_at(TRIGGERS[self.on].example_subject) if self.on in TRIGGERS else self
-        return [each for each in (*step.groups, step.bridge, step.from_, step.to, step.target) if each is not None]
-
-    @property
-    def names_subject(self) -> bool:
-        """Whether the step uses the selector ``trigger``."""
-        return self.aimed_at("") != replace(self, on=None, within=None)
-
-    def map_selectors(self, change: Callable[[str], str]) -> Step:
-        """Return the step with `change` applied to each of its selectors."""
-        selectors = {name: getattr(self, name) for name in ("bridge", "from_", "to", "target")}
-        changed = {name: change(selector) for name, selector in selectors.items() if selector}
-        return replace(self, groups=tuple(map(change, self.groups)), **changed)
-
-    def aimed_at(self, subject: str) -> Step:
-        """Return the step as it is injected once its trigger has fired for the selector `subject`."""
-
-        def aim(selector: str) -> str:
-            return "+".join(subject if part == SUBJECT else part for part in selector.split("+"))
-
-        return replace(self.map_selectors(aim), on=None, within=None)
-
-    @property
-    def workloads_only(self) -> bool:
-        """Whether the fault acts on nothing but workloads. Agents have no control links to each other."""
-        parts = [part for selector in self.selectors for part in selector.split("+")]
-        among_selected = bool(self.groups or self.from_ or self.fault == "ring")
-        among_agents = among_selected and all(part.startswith("agent:") for part in parts)
-        return bool(job_selectors(parts)) or self.traffic == "workloads" or among_agents
-
-    @property
-    def backends(self) -> tuple[str, ...]:
-        """The backends that support the step."""
-        if self.fault is None:
-            return BACKENDS
-        return WORKLOAD_BACKENDS if self.workloads_only else FAULTS[self.fault].backends
-
-
 class Expect(Struct, frozen=True, forbid_unknown_fields=True):
     """Expectations: invariants (`always`), recovery deadlines (`eventually`), coverage (`sometimes`), metric limits."""
 
@@ -415,16 +325,6 @@ class Scenario(Struct, frozen=True, forbid_unknown_fields=True):
         steps = tuple(step.map_selectors(lambda selector: in_namespace(selector, namespace)) for step in self.at)
         clients = self.clients and replace(self.clients, per=in_namespace(self.clients.per, namespace))
         return replace(self, at=steps, clients=clients)
-
-
-class ScheduledFault(Struct, frozen=True):
-    """A fault with its start and end, in seconds of load. A trigger delays both by at most `wait_s`."""
-
-    id: str
-    step: Step
-    start_s: float
-    end_s: float
-    wait_s: float = 0
 
 
 def parse_scenario(
@@ -714,67 +614,6 @@ def _check_fits_scenario(step: Step, scenario: Scenario, where: str) -> None:
     if scenario.keep_majority and FAULTS[step.fault or ""].is_self_directed:
         hint = 'use a trigger, such as on = "new-leader"'
         raise ScenarioInvalid(f"{where}: keep_majority cannot tell which replicas {step.fault} will affect", hint=hint)
-
-
-def _check_trigger(step: Step, where: str) -> None:
-    if step.on is None:
-        if step.within is not None or step.names_subject:
-            raise ScenarioInvalid(f"{where}: `within` and the selector `{SUBJECT}` need `on`", hint='add on = "EVENT"')
-    elif step.on not in TRIGGERS:
-        raise ScenarioInvalid(f"{where}: there is no trigger {step.on!r}", hint=f"valid options: {', '.join(TRIGGERS)}")
-    elif step.for_ is None:
-        raise ScenarioInvalid(f"{where}: a fault with a trigger needs a duration", hint='set for = "5s"')
-
-
-def check_fault(step: Step, where: str) -> None:
-    """Raise ScenarioInvalid unless the step names a fault and gives it valid parameters."""
-    spec, given = find_fault(step.fault or "", where), step.parameters
-    hint = f"`skerry chaos faults {spec.name}` shows its parameters"
-    for name in spec.required:
-        if name not in given:
-            raise ScenarioInvalid(f"{where}: fault {spec.name} needs {name}", hint=hint)
-    for name in given:
-        if name not in spec.parameters:
-            raise ScenarioInvalid(f"{where}: fault {spec.name} does not take {name}", hint=hint)
-    if spec.directional and given.keys() & {"from", "to", "target"} not in ({"from", "to"}, {"target"}):
-        raise ScenarioInvalid(f"{where}: fault {spec.name} needs either from and to, or target", hint=hint)
-    if len(step.groups) == 1:
-        raise ScenarioInvalid(f"{where}: a partition needs at least two groups")
-    step.amounts(where)
-    _check_trigger(step, where)
-    for selector in step.selectors:
-        check_selector(selector, where)
-    if step.workloads_only:
-        _check_workload_fault(step, where)
-
-
-def _check_workload_fault(step: Step, where: str) -> None:
-    spec = FAULTS[step.fault or ""]
-    if not spec.on_workloads:
-        hint = "the network faults, kill and pause can"
-        raise ScenarioInvalid(f"{where}: fault {spec.name} cannot act on allocations", hint=hint)
-    if step.traffic == "control":
-        hint = "control links connect replicas to each other and to agents; omit traffic"
-        raise ScenarioInvalid(f'{where}: traffic is "control", but the fault selects no control link', hint=hint)
-    if not job_selectors(step.selectors):
-        return
-    others = ("job:", "agent:", "rest") if spec.group == "network" else ("job:",)
-    for part in (part for selector in step.selectors for part in selector.split("+")):
-        if not part.startswith(others):
-            hint = "use two faults with the same t; a job's own leader is written job:NAME/leader"
-            raise ScenarioInvalid(f"{where}: fault {spec.name} cannot select both allocations and {part}", hint=hint)
-
-
-def check_steps_supported(steps: Iterable[Step], backend: str) -> None:
-    """Raise FaultUnsupported unless the backend supports these valid steps."""
-    unsupported = [step for step in steps if backend not in step.backends]
-    for step in unsupported:
-        if step.workloads_only:
-            raise FaultUnsupported(
-                f"the {backend} backend cannot apply {step.fault} to the workloads of {', '.join(step.selectors)}",
-                hint=f"simulated workloads run no programs; use --backend {' or '.join(WORKLOAD_BACKENDS)}",
-            )
-    check_supported((step.fault for step in unsupported), backend)
 
 
 def builtin_scenarios() -> list[Scenario]:

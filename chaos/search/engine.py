@@ -13,12 +13,14 @@ from random import Random
 from typing import Final
 
 from chaos.errors import SearchStopped
+from chaos.faults.schedules import Schedule
+from chaos.faults.steps import Step
 from chaos.fuzz.shrink import shrink
 from chaos.scenario.results import NOT_HEALED
-from chaos.scenario.schema import EVENTUALLY, Step
+from chaos.scenario.schema import EVENTUALLY
 from chaos.search.results import Finding, SearchState, Trial, describe_step
 from chaos.search.simplify import fewer_targets, shorter
-from chaos.search.space import Schedule, Space
+from chaos.search.space import Space
 
 SIMULATED_CANDIDATES_MAX: Final = 80
 LIVE_CANDIDATES_MAX: Final = 16

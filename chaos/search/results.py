@@ -22,9 +22,10 @@ import msgspec
 from msgspec import Struct, field
 
 from chaos.errors import ScenarioInvalid
+from chaos.faults.schedules import Schedule, in_order
+from chaos.faults.steps import Step
 from chaos.scenario.results import NOT_HEALED, RESULT_BYTES_MAX
-from chaos.scenario.schema import Step
-from chaos.search.space import Limits, Schedule, in_order
+from chaos.search.space import Limits
 
 STATE_FILE: Final = "search.json"
 LOCK_FILE: Final = "search.lock"

@@ -6,8 +6,9 @@ from collections.abc import Iterator
 
 from msgspec.structs import replace
 
-from chaos.scenario.schema import Step
-from chaos.search.space import as_duration, rounded_ms, to_ms
+from chaos.faults.parameters import as_duration
+from chaos.faults.steps import Step
+from chaos.search.space import rounded_ms
 
 
 def fewer_targets(step: Step) -> Iterator[Step]:
@@ -31,7 +32,7 @@ def _without_one_part(selector: str) -> Iterator[str]:
 
 def shorter(step: Step, *, fine: bool) -> Iterator[Step]:
     """Yield versions of a step that last half as long and, if `fine`, three quarters as long."""
-    at_ms, for_ms = to_ms(step.t), to_ms(step.for_)
+    at_ms, for_ms = step.at_ms, step.for_ms
     for share in (0.5, 0.75) if fine else (0.5,):
         if shorter_ms := rounded_ms(share * for_ms):
             yield replace(step, for_=as_duration(shorter_ms))

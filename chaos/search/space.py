@@ -1,59 +1,33 @@
 """The fault schedules that a search may try: the user's limits, and random steps within them.
 
-The fuzzer's generators (`chaos.fuzz.faults`) name simulated machines and tune each fault to a seed's profile. A search
-must also name roles and allocations, on any backend. So it builds scenario steps from the registry's description of
-each fault, and keeps those that the scenario format and the backend accept. A new fault needs no code here.
-
 Schedules are independent of each other. Guiding them by the coverage of earlier trials, and timing their faults with
 triggers, found failures no sooner; chaos/DESIGN.md has the measurements.
 """
 
 from __future__ import annotations
 
-import math
 from collections.abc import Sequence
-from itertools import permutations, product
 from random import Random
-from typing import Any, Final
+from typing import Final
 
-import msgspec
 from msgspec import Struct
 
-from chaos.backends.links import LinkMatrix
-from chaos.errors import ScenarioInvalid, SearchInvalid, SelectorUnresolved
-from chaos.faults.majority import keeps_majority
-from chaos.faults.parameters import CRASH_POINTS, parse_seconds
-from chaos.faults.registry import FAULTS, FaultSpec, find_fault
-from chaos.faults.resolution import check_resolvable
-from chaos.faults.selectors import Roles, check_selector, job_selectors
-from chaos.faults.triggers import MemberKind
-from chaos.scenario.schema import Scenario, ScheduledFault, Step, check_fault
-
-Schedule = tuple[Step, ...]
+from chaos.errors import SearchInvalid
+from chaos.faults.base import Family, MemberKind
+from chaos.faults.parameters import parse_seconds
+from chaos.faults.registry import FAULTS, find_fault
+from chaos.faults.schedules import SHORT_MS, Schedule, Scope, Timing
+from chaos.faults.selectors import check_selector, job_selectors
+from chaos.scenario.schema import Scenario
 
 FIRST_MS: Final = 500
 """No fault starts earlier, so that the load has written something that can be lost."""
 TAIL_PERCENT: Final = 20
 """The last part of a run has no fault, so that recovery is measured under load."""
-SHORT_MS: Final = (50, 1_000)
-"""The range of a short fault's duration. All times are multiples of its lower end."""
-DRAWS_MAX: Final = 200
+GRAIN_MS: Final = 50
+"""All times are multiples of this, so that schedules are easy to read."""
 CUT_WEIGHT: Final = 4
 """How much more often a fault that cuts links is drawn than another. It has far more shapes to try."""
-
-ON_REQUEST: Final = ("wipe", "bit-rot", "wipe-agent", "clock-drift", "upgrade")
-"""Faults that break what a correct system may assume, if they are large or repeated. They need ``--fault``."""
-AMOUNTS: Final[dict[str, Sequence[str | int]]] = {
-    "latency": ("20ms", "100ms", "400ms"),
-    "jitter": ("20ms", "100ms"),
-    "loss": ("10%", "30%"),
-    "rate": ("16KB/s", "128KB/s"),
-    "period": ("200ms", "500ms", "1500ms"),
-    "offset": ("-30s", "-1s", "1s", "30s"),
-    "drift": ("-20%", "20%"),
-    "point": range(CRASH_POINTS),
-}
-"""The values to try for a parameter. Any other parameter keeps the value of the registry's example."""
 
 
 class Limits(Struct, frozen=True):
@@ -64,39 +38,9 @@ class Limits(Struct, frozen=True):
     faults_max: int = 4
 
 
-class _Family(Struct, frozen=True):
-    """The replicas, the agents or the system's allocations, as selectors.
-
-    Attributes:
-        members: All of them.
-        targets: Those that faults may act on.
-        roles: Further targets, whose member is only known at run time, such as ``leader``.
-    """
-
-    kind: MemberKind
-    members: tuple[str, ...]
-    targets: tuple[str, ...]
-    roles: tuple[str, ...]
-
-
-def as_duration(milliseconds: int) -> str:
-    """Write a time as in a scenario file."""
-    return f"{milliseconds / 1000:.10g}s"
-
-
-def to_ms(duration: str | None) -> int:
-    """Parse a time of a step. A missing one is 0."""
-    return round(1000 * parse_seconds(duration, "step")) if duration else 0
-
-
 def rounded_ms(milliseconds: float) -> int:
-    """Round a time down, so that schedules are easy to read."""
-    return int(milliseconds) // SHORT_MS[0] * SHORT_MS[0]
-
-
-def in_order(steps: Sequence[Step]) -> Schedule:
-    """Return the steps sorted by their start."""
-    return tuple(sorted(steps, key=lambda step: to_ms(step.t)))
+    """Round a time down to `GRAIN_MS`."""
+    return int(milliseconds) // GRAIN_MS * GRAIN_MS
 
 
 class Space:
@@ -112,20 +56,31 @@ class Space:
 
     def __init__(self, scenario: Scenario, limits: Limits, backend: str) -> None:
         self._faults_max = limits.faults_max
-        self._last_ms = rounded_ms(to_ms(scenario.duration) * (100 - TAIL_PERCENT) / 100)
-        if self._last_ms < FIRST_MS + SHORT_MS[1]:
+        last_ms = rounded_ms(1000 * parse_seconds(scenario.duration, "duration") * (100 - TAIL_PERCENT) / 100)
+        if last_ms < FIRST_MS + SHORT_MS[1]:
             raise SearchInvalid(f"{scenario.duration} is too short to search", hint='set duration = "10s" or more')
-        self._backend = backend
-        self._keep_majority = scenario.keep_majority
-        self._families = _families(scenario, limits.targets)
-        self._is_unlimited = not limits.targets and scenario.system is None
         names, count = scenario.cluster.names, scenario.cluster.replicas
-        self._roles = Roles(names[0], tuple(names[:count]), tuple(names[count:]))
-        replicas = self._roles.replicas
-        self._matrix = LinkMatrix([*permutations(replicas, 2), *product(self._roles.agents, replicas)])
-        examples = (
-            self._example(find_fault(kind, "--fault")) for kind in dict.fromkeys(limits.faults or _default_kinds())
+        self._scope = Scope(
+            backend=backend,
+            replicas=tuple(names[:count]),
+            agents=tuple(names[count:]),
+            families=tuple(_families(scenario, limits.targets)),
+            # The system's own timeouts are unknown. So many faults are long, and overlap until any timeout expires.
+            timing=Timing(
+                first_ms=FIRST_MS,
+                last_ms=last_ms,
+                election_ms=SHORT_MS[1] // 2,
+                lease_ms=last_ms,
+                grain_ms=GRAIN_MS,
+                short_share=0.2,
+                overlap_share=0.6,
+            ),
+            is_unlimited=not limits.targets and scenario.system is None,
+            keep_majority=scenario.keep_majority,
         )
+        self.allows = self._scope.allows
+        wanted = [find_fault(kind, "--fault").name for kind in dict.fromkeys(limits.faults or _default_kinds())]
+        examples = (self._scope.draw_step(Random(0), kind) for kind in wanted)  # noqa: S311  a dry run
         self.examples = tuple(step for step in examples if step is not None)
         self.kinds = tuple(str(step.fault) for step in self.examples)
         unusable = [kind for kind in limits.faults if kind not in self.kinds]
@@ -138,109 +93,18 @@ class Space:
                 hint=f"`skerry chaos faults {unusable[0] if unusable else 'KIND'}` shows what it needs",
             )
 
-    def _example(self, spec: FaultSpec) -> Step | None:
-        if spec.is_self_directed and (self._keep_majority or not self._is_unlimited):
-            return None
-        return self._draw_step(Random(0), spec.name)  # noqa: S311  a dry run
-
-    def allows(self, step: Step) -> bool:
-        """Return whether a step is valid, and could be injected into the scenario's cluster if it were the only one."""
-        try:
-            check_fault(step, "search")
-            # Which allocations exist, and their roles, is only known once the system runs.
-            on_nodes = [] if job_selectors(step.selectors) else [ScheduledFault("f", step, 0, 1)]
-            resolved = check_resolvable(on_nodes, self._roles, self._matrix)
-        except (ScenarioInvalid, SelectorUnresolved):
-            return False
-        would_be_skipped = self._keep_majority and not keeps_majority(resolved, self._roles.replicas, ())
-        return self._backend in step.backends and not would_be_skipped
-
     def draw_schedule(self, rng: Random) -> Schedule:
         """Draw a schedule. Most have as many faults as allowed, because shrinking removes the needless ones."""
         count = max(1, self._faults_max - rng.choice((0, 0, 0, 1, 2)))
-        weights = [CUT_WEIGHT if _cuts_links(FAULTS[kind]) else 1 for kind in self.kinds]
-        steps = (self._draw_step(rng, kind) for kind in rng.choices(self.kinds, weights, k=count))
-        return in_order([step for step in steps if step is not None])
-
-    def _draw_times(self, rng: Random) -> dict[str, str]:
-        """Draw a fault's start and duration. Most are long, so that faults overlap until timeouts expire."""
-        window_ms, share = self._last_ms - FIRST_MS, rng.random()
-        if share < 0.2:
-            for_ms = rounded_ms(math.exp(rng.uniform(*map(math.log, SHORT_MS))) + 1)
-        else:
-            for_ms = rounded_ms(rng.uniform(SHORT_MS[1] if share < 0.5 else 0.6 * window_ms, window_ms))
-        at_ms = rounded_ms(rng.uniform(FIRST_MS, self._last_ms - for_ms))
-        return {"t": as_duration(at_ms), "for": as_duration(for_ms)}
-
-    def _draw_step(self, rng: Random, kind: str) -> Step | None:
-        """Draw a step with this fault. Return None if none seems to exist."""
-        for _ in range(DRAWS_MAX):
-            spec, family = FAULTS[kind], rng.choice(self._families)
-            by_role = family.roles and (not family.targets or rng.random() < 0.4)
-            target = rng.choice(family.roles if by_role else family.targets)
-            if (selectors := self._draw_selectors(rng, spec, family, target)) is None:
-                continue
-            amounts = {name: rng.choice(AMOUNTS.get(name, [spec.example[name]])) for name in spec.required}
-            step = msgspec.convert({"fault": spec.name, **self._draw_times(rng), **amounts, **selectors}, Step)
-            if self.allows(step):
-                return step
-        return None
-
-    def _draw_selectors(self, rng: Random, spec: FaultSpec, family: _Family, target: str) -> dict[str, Any] | None:
-        """Draw the selectors of a fault on `target`. Return None if the fault does not suit it."""
-        if spec.acts_on not in ("node", family.kind):
-            return None
-        needs_peer = "groups" in spec.parameters or "from" in spec.parameters
-        if needs_peer and family.kind == "allocation" and len(family.members) < 2:
-            return {"target": target} if spec.directional else None
-        if "groups" in spec.parameters:
-            return self._draw_groups(rng, family, target, bridged="bridge" in spec.required)
-        if spec.name == "ring":
-            is_possible = family.targets == family.members and len(family.members) >= 4
-            return {"target": "+".join(rng.sample(family.members, len(family.members)))} if is_possible else None
-        if "from" in spec.parameters and not (spec.directional and rng.random() < 0.5):
-            peers = [member for member in family.members if member != target and target in family.members]
-            peer = rng.choice(peers) if peers and rng.random() < 0.6 else "rest"
-            return dict(zip(("from", "to"), rng.sample([target, peer], 2), strict=True))
-        if "target" in spec.parameters:
-            return {"target": target}
-        # The fault chooses its own targets, so it would escape a limit on them.
-        return {} if self._is_unlimited else None
-
-    def _draw_groups(self, rng: Random, family: _Family, target: str, *, bridged: bool) -> dict[str, Any] | None:
-        """Split a family. The members that may not be targets stay together, in the group ``rest``."""
-        others = [member for member in family.members if member != target]
-        if family.kind == "agent" or target not in family.members:
-            rest = "+".join([*others, "rest"]) if family.kind == "agent" else "rest"
-            return None if bridged else {"groups": rng.sample([target, rest], 2)}
-        if len(others) < 1 + bridged:
-            return None
-        rng.shuffle(others)
-        others.sort(key=lambda member: member in family.targets)
-        others.pop(0)  # so that `rest` is not empty
-        bridge = {"bridge": others.pop(rng.randrange(len(others)))} if bridged else {}
-        movable = [member for member in others if member in family.targets]
-        if self._keep_majority and not bridged:  # larger splits would only be skipped
-            movable = movable[: max(0, (len(family.members) - 1) // 2 - 1)]
-        groups = [[target], *([movable.pop()] for _ in range(rng.randint(0, len(movable)))), ["rest"]]
-        agents = [agent for each in self._families if each.kind == "agent" for agent in each.targets]
-        for member in (*movable, *(agents if family.kind == "replica" and rng.random() < 0.5 else ())):
-            group = rng.choice(groups)
-            if group[0] != "rest" or member in agents:
-                group.append(member)
-        rng.shuffle(groups)
-        return {"groups": ["+".join(group) for group in groups], **bridge}
-
-
-def _cuts_links(spec: FaultSpec) -> bool:
-    return spec.group == "network" and "netns" in spec.backends and not spec.directional
+        weights = [CUT_WEIGHT if "cut" in FAULTS[kind].needs else 1 for kind in self.kinds]
+        return self._scope.draw_schedule(rng, rng.choices(self.kinds, weights, k=count))
 
 
 def _default_kinds() -> list[str]:
-    return [name for name, spec in FAULTS.items() if name not in ON_REQUEST and not spec.is_self_directed]
+    return [name for name, fault in FAULTS.items() if not fault.breaks_assumptions and not fault.is_self_directed]
 
 
-def _families(scenario: Scenario, selectors: Sequence[str]) -> list[_Family]:
+def _families(scenario: Scenario, selectors: Sequence[str]) -> list[Family]:
     """Return the families that have targets. By default those are the system's allocations, or else all nodes."""
     size = scenario.cluster
     jobs = scenario.system.bundle(scenario.params).jobs if scenario.system else []
@@ -270,9 +134,9 @@ def _families(scenario: Scenario, selectors: Sequence[str]) -> list[_Family]:
         for part in selector.split("+"):
             allowed += meanings[part] if part in meanings else [_of_system(part, allocations, list(roles))]
 
-    def family(kind: MemberKind, members: Sequence[str], role_prefixes: tuple[str, ...]) -> _Family:
+    def family(kind: MemberKind, members: Sequence[str], role_prefixes: tuple[str, ...]) -> Family:
         own_roles = (name for name in dict.fromkeys(allowed) if name.startswith(role_prefixes) and name not in members)
-        return _Family(kind, tuple(members), tuple(name for name in members if name in allowed), tuple(own_roles))
+        return Family(kind, tuple(members), tuple(name for name in members if name in allowed), tuple(own_roles))
 
     families = [
         family("replica", replicas, ("leader", "follower")),

@@ -1,34 +1,38 @@
-"""The `sim` backend: the links, processes and machines of a simulated cluster, as a scenario's nemesis sees them."""
+"""The `sim` backend: the links, processes and machines of a simulated cluster, as the fault engine sees them."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Sequence
+from collections.abc import AsyncGenerator, Callable, Iterator, Sequence
+from contextlib import contextmanager
 from itertools import permutations, product
-from typing import Any
 
-from msgspec.structs import replace
-
-from chaos.backends.links import LinkMatrix, proxy_name
 from chaos.backends.protocols import Api, Backend, Emitter
-from chaos.faults.registry import Fault
+from chaos.faults.links import LinkMatrix
+from chaos.faults.selectors import Roles
+from chaos.faults.steps import Step
 from chaos.sim.cluster import SimCluster
-from chaos.sim.injector import Injector, Membership
-from chaos.sim.net.links import CUT, MS, Impairment, Link
-from chaos.sim.recording import Recording
+from chaos.sim.membership import Membership
+from chaos.sim.net.links import Link
+from chaos.sim.recording import Observer, Recording
 from chaos.trace.events import Event
-from skerry.base.effects import LinkEffect, Pair
+from skerry.base.effects import LinkEffect, LinkTraffic, NodeEffect, Pair
 
 FOLLOW_INTERVAL_S = 0.001
 
 
-def sim_backend(cluster: SimCluster, api: Api, trace: Emitter) -> Backend:
-    """Return the backend for a simulated cluster."""
-    membership = Membership(api, cluster)
-    injector = Injector(cluster, trace, membership)
-    links, processes = SimLinks(cluster, trace), SimProcesses(cluster, injector)
-    events = SimEvents(cluster.world.recording)
-    return Backend("sim", api, links, processes, trace, SimFaults(injector, membership), events=events)
+def sim_backend(cluster: SimCluster, api: Api, trace: Emitter, steps: Sequence[Step] = ()) -> SimBackend:
+    """Return the backend for a simulated cluster, with a spare machine for each of the `steps` that adds a replica."""
+    added = sum(bool(step.fault and step.definition.effect().joined_as) for step in steps)
+    spares = [f"g{number + 1}" for number in range(added)]
+    nodes, events = SimNodes(cluster, api, trace, spares), SimEvents(cluster.world.recording)
+    return SimBackend("sim", api, SimLinks(cluster, spares), nodes, trace, simulator=nodes, events=events)
+
+
+class SimBackend(Backend, frozen=True):
+    """The backend of a simulated cluster."""
+
+    nodes: SimNodes
 
 
 class SimEvents:
@@ -57,20 +61,19 @@ class SimLinks:
 
     A fault acts on the packets that travel in one direction. The exception is a cut between replicas: it blocks the
     connections that carry the sender's messages, as the proxy does, so the other replica can still connect and send.
-    Cuts are traced with traffic counters, like the proxy's, for the ``link-cut-silent`` checker.
     """
 
-    def __init__(self, cluster: SimCluster, trace: Emitter) -> None:
+    def __init__(self, cluster: SimCluster, spares: Sequence[str] = ()) -> None:
         self._cluster = cluster
         self._network = cluster.world.network
-        self._trace = trace
+        replicas = (*cluster.replicas, *spares)  # so that an isolated node is also cut from replicas that join later
+        self._matrix = LinkMatrix([*permutations(replicas, 2), *product(cluster.agents, replicas)])
         self._cuts: dict[str, list[tuple[Pair, Link, int]]] = {}
         """For each active cut, its links and the number of segments that each had delivered when it began."""
 
     async def matrix(self) -> LinkMatrix:
         """Return the cluster's links."""
-        replicas = (*self._cluster.replicas, *self._cluster.removable)
-        return LinkMatrix([*permutations(replicas, 2), *product(self._cluster.agents, replicas)])
+        return self._matrix
 
     async def impair(self, fault: str, pairs: Sequence[Pair], effect: LinkEffect) -> None:
         """Apply `effect` to the traffic on these links until `heal`."""
@@ -78,93 +81,78 @@ class SimLinks:
             for pair in pairs:
                 with_agent = any(name in self._cluster.agents for name in pair)
                 link = self._network.link(*pair) if with_agent else self._network.route(*pair)
-                link.impair(fault, CUT)
+                link.impair(fault, effect)
                 self._cuts.setdefault(fault, []).append((pair, link, link.arrived))
-                self._emit("fault", fault, pair, {"bytes_forwarded": link.arrived})
         elif effect.reset:
             both = list(dict.fromkeys([*pairs, *((b, a) for a, b in pairs)]))
-            self._cluster.impair(fault, both, Impairment(refuse=True))
+            self._cluster.impair(fault, both, effect)
             self._cluster.reset(both)
         else:
-            delay_ns, jitter_ns = (effect.latency_ms - effect.jitter_ms) * MS, 2 * effect.jitter_ms * MS
-            impairment = Impairment(
-                loss=effect.loss, delay_ns=delay_ns, jitter_ns=jitter_ns, bytes_per_s=effect.bytes_per_s
-            )
-            self._cluster.impair(fault, pairs, impairment)
+            self._cluster.impair(fault, pairs, effect)
 
-    async def heal(self, fault: str) -> None:
-        """Remove the impairments of `fault`."""
-        for pair, link, before in self._cuts.pop(fault, ()):
-            counters = {"bytes_forwarded": link.arrived, "bytes_since_fault": link.arrived - before}
-            self._emit("heal", fault, pair, counters)
+    async def heal(self, fault: str) -> list[LinkTraffic]:
+        """Remove the effect of `fault`. For a cut, return what crossed each link meanwhile."""
+        cuts = self._cuts.pop(fault, ())
+        traffic = [LinkTraffic(link=pair, crossed=link.arrived - before) for pair, link, before in cuts]
         self._cluster.heal(fault)
-
-    def _emit(self, kind: str, fault: str, pair: Pair, counters: dict[str, int]) -> None:
-        to_agent = pair[1] in self._cluster.agents
-        proxy, stream = (proxy_name(pair[::-1]), "downstream") if to_agent else (proxy_name(pair), "upstream")
-        self._trace.emit(
-            kind,
-            id=f"{fault}@{proxy_name(pair)}",
-            kind="timeout",
-            target=proxy,
-            args={"timeout": 0, "toxicity": 1.0},
-            by={"proxy": proxy, "stream": stream},
-            counters=counters,
-        )
+        return traffic
 
 
-class SimFaults:
-    """Pass a scenario's faults to the injector, and do what the fuzzer's plans and workloads would do for them."""
+class SimNodes:
+    """Implements `Nodes` and `Simulator`."""
 
-    def __init__(self, injector: Injector, membership: Membership) -> None:
-        self._injector = injector
-        self._membership = membership
-        self._added = 0
-        self._transfers: list[asyncio.Task[None]] = []
-
-    def inject(self, id: str, fault: Fault) -> None:
-        """Inject a fault and trace it."""
-        if fault.kind == "add-member":
-            self._added += 1
-            fault = replace(fault, nodes=(f"g{self._added}",))
-        elif fault.kind == "interrupt-transfer":
-            self._transfers.append(asyncio.create_task(self._membership.transfer(fault.nodes[0])))
-        self._injector.inject(id, fault)
-
-    def heal(self, id: str) -> None:
-        """Heal a fault and trace that."""
-        self._injector.heal(id)
-
-
-class SimProcesses:
-    """Kill, start, pause and resume simulated replicas and agents for the scenario runner."""
-
-    def __init__(self, cluster: SimCluster, injector: Injector) -> None:
-        self._injector = injector
+    def __init__(self, cluster: SimCluster, api: Api, trace: Emitter, spares: Sequence[str]) -> None:
         self._cluster = cluster
+        self._trace = trace
+        self._spares = iter(spares)
+        self._joined: set[str] = set()
+        self.membership = Membership(api, cluster)
+        self.replicas, self.agents = cluster.replicas, cluster.agents
+        self.clients = tuple(name for name in cluster.world.hosts if name not in (*self.replicas, *self.agents))
+        self.leader, self.terms, self.is_contested = cluster.leader, cluster.terms, cluster.is_contested
+        self.act, self.reset = cluster.act, cluster.reset
+        self.stream, self.transfer = cluster.world.stream, self.membership.transfer
 
-    async def kill(self, name: str) -> None:
-        """Send SIGKILL."""
-        self._injector.kill("kill", name)
+    async def set_effect(self, name: str, effect: NodeEffect) -> None:
+        if name in (*self.replicas, *self.agents):
+            self._cluster.set_effect(name, effect)
+        elif effect.joined_as and name not in self._joined:
+            self._joined.add(name)
+            self.membership.add(name, learner=effect.joined_as == "learner")
+        elif not effect.joined_as and name in self._joined:
+            self._joined.remove(name)
+            self.membership.remove(name)
 
-    async def start(self, name: str) -> None:
-        """Start a killed process, unless another fault keeps its machine down."""
-        self._injector.release("kill", name)
+    async def known_roles(self, *, refresh_leader: bool) -> Roles:
+        """Return the true roles at once. If none of the original replicas leads, the first one stands in."""
+        leader = self.leader()
+        return Roles(leader if leader in self.replicas else self.replicas[0], self.replicas, self.agents)
 
-    async def pause(self, name: str) -> None:
-        """Send SIGSTOP."""
-        process = self._cluster.process(name)
-        if process is not None:
-            process.stop()
+    @contextmanager
+    def observing_events(self, observe: Observer) -> Iterator[None]:
+        observers = self._cluster.world.recording.observers
+        observers.append(observe)
+        try:
+            yield
+        finally:
+            observers.remove(observe)
 
-    async def resume(self, name: str) -> None:
-        """Send SIGCONT."""
-        process = self._cluster.process(name)
-        if process is not None:
-            process.resume()
+    @contextmanager
+    def observing_disk(self, machine: str, observe: Callable[[str, str], None]) -> Iterator[None]:
+        observers = self._cluster.world.hosts[machine].disks.observers
+        observers[observe] = observe
+        try:
+            yield
+        finally:
+            del observers[observe]
 
-    async def pids(self) -> dict[str, int]:
-        """Return the running processes by name, each with the placeholder PID 1."""
-        names = (*self._cluster.replicas, *self._cluster.agents)
-        found: dict[str, Any] = {name: self._cluster.process(name) for name in names}
-        return {name: 1 for name, process in found.items() if process is not None and process.alive}
+    def trace_window(self, window: str, node: str, when: str) -> None:
+        self._trace.emit("window", window=window, node=node, when=when)
+
+    def take_spare(self) -> str:
+        return next(self._spares)
+
+    def cut_power(self, machine: str) -> bool:
+        was_powered = self._cluster.world.hosts[machine].powered
+        self._cluster.power_off(machine)
+        return was_powered

@@ -21,7 +21,7 @@ from chaos.scenario.settings import settings_of
 from chaos.sim.configs import DATA, SECRETS_KEY, agent_settings, override_agent, override_config, replica_config
 from chaos.sim.effects import EffectStore
 from chaos.sim.loop.tasks import SimHandle
-from chaos.sim.net.links import MS, US, Impairment
+from chaos.sim.net.links import MS, US
 from chaos.sim.node import SimNode
 from chaos.sim.os.disk import FaultyDisk
 from chaos.sim.os.kernel import KernelFeatures, Workload
@@ -35,6 +35,7 @@ from raft.core.events import Role
 from raft.errors import DiskFull, Removed, StoreError
 from scheduler.model.agent_protocol import ValuesRequest
 from scheduler.server.server import Replica
+from skerry.base.effects import LinkEffect, NodeAction, NodeEffect
 
 RESTART_S: Final = 1.0
 SEGMENT_SUFFIX: Final = ".seg"
@@ -84,8 +85,7 @@ class SimCluster:
         self._disk_failed: set[str] = set()
         self._restarts: dict[str, SimHandle] = {}
         """Scheduled restarts of replicas that exited after a disk fault."""
-        self._retired: dict[str, None] = {}
-        """Machines that were powered off permanently."""
+        self._effects: dict[str, NodeEffect] = {}
         self._stopping: dict[str, bool] = {}
         """Replicas that are shutting down gracefully, and whether to restart each one afterwards."""
         self._rates = {machine.name: machine.clock.rate_ppm for machine in (*profile.replicas, *profile.agents)}
@@ -116,11 +116,6 @@ class SimCluster:
         self.removable.append(name)
         self._add(msgspec.structs.replace(self.profile.replicas[0], name=name))
         self.boot(name)
-
-    def retire(self, name: str) -> None:
-        """Power a machine off permanently."""
-        self.power_off(name)
-        self._retired[name] = None
 
     def rotate_secrets_key(self) -> None:
         """Put a new key first in the key file of every replica."""
@@ -186,9 +181,7 @@ class SimCluster:
     # -- processes ----------------------------------------------------------------------------
 
     def boot(self, name: str) -> None:
-        """Power a machine on and start its process if it is not running. Retired machines stay off."""
-        if name in self._retired:
-            return
+        """Power a machine on and start its process if it is not running."""
         if name in self.nodes:
             self.nodes[name].start()
             return
@@ -207,25 +200,20 @@ class SimCluster:
         if name in self.nodes:
             self.nodes[name].crash(process or "agent")
         elif self._alive(name):
+            self._stopping.pop(name, None)
             self._processes[name].crash()
         else:
             self._cancel_restart(name)
 
-    def crash_sandboxer_at(self, name: str, step: int) -> None:
-        """Kill a node's sandboxer at its next crash point of this index, if it is running."""
-        self.nodes[name].crash_sandboxer_at(CRASH_POINTS[step])
-
     def stop(self, name: str) -> None:
-        """Ask a replica to shut down gracefully, without waiting for it."""
-        if self._alive(name) and name in self._live:
-            self._stopping.setdefault(name, False)
+        """Ask a replica or agent to shut down gracefully, without waiting for it."""
+        if name in self.nodes:
+            self.nodes[name].stop_agent()
+        elif self._alive(name) and name in self._live:
+            self._stopping[name] = False
             self._live[name].stop("shutdown requested")
         else:
-            self._cancel_restart(name)
-
-    def stop_agent(self, name: str) -> None:
-        """Ask a node's agent to shut down gracefully."""
-        self.nodes[name].stop_agent()
+            self.crash(name)  # SIGTERM ends a process that has not set its handler yet
 
     def power_off(self, name: str) -> None:
         """Cut a machine's power, killing its processes and dropping unsynced data."""
@@ -282,7 +270,7 @@ class SimCluster:
 
     # -- links --------------------------------------------------------------------------------
 
-    def impair(self, name: str, pairs: Sequence[tuple[str, str]], impairment: Impairment) -> None:
+    def impair(self, name: str, pairs: Sequence[tuple[str, str]], impairment: LinkEffect) -> None:
         """Apply a named impairment to links."""
         self.world.network.impair(name, pairs, impairment)
 
@@ -290,10 +278,9 @@ class SimCluster:
         """Remove a named impairment."""
         self.world.network.heal(name)
 
-    def reset(self, pairs: Sequence[tuple[str, str]]) -> None:
-        """Reset the connections that the first machine of each pair opened to the second."""
-        for source, target in pairs:
-            self.world.network.reset(source, target)
+    def reset(self, pairs: Sequence[tuple[str, str]]) -> int:
+        """Reset the connections that the first machine of each pair opened to the second. Return their number."""
+        return sum(self.world.network.reset(source, target) for source, target in pairs)
 
     # -- disks --------------------------------------------------------------------------------
 
@@ -309,43 +296,51 @@ class SimCluster:
         disks = self._host(name).disks
         return DATA in disks.names() and corrupt_log(disks.handle(DATA), self._rng)
 
-    def disk_fault(self, name: str, kind: str, amount: int) -> None:
-        """Start a disk fault. `amount` is the extra latency in milliseconds for ``slow-disk``."""
-        host = self._host(name)
-        match kind:
-            case "slow-disk":
-                host.storage.extra_ns = amount * MS
-            case "hung-disk":
-                host.storage.hang()
-            case "full-disk":
-                self._disk_failed.add(name)
-                host.disks.fill()
-            case "failing-journal" if JOURNAL in host.disks.names():
-                host.disks.fail(JOURNAL, "write" if self._rng.random() < 0.5 else "sync")
-            case "failing-disk" if DATA in host.disks.names():
-                self._disk_failed.add(name)
-                host.disks.fail(DATA, "write" if self._rng.random() < 0.5 else "sync")
+    # -- effects ------------------------------------------------------------------------------
 
-    def disk_heal(self, name: str, kind: str) -> None:
-        """End a disk fault."""
-        host = self._host(name)
-        match kind:
-            case "slow-disk":
-                host.storage.extra_ns = 0
-            case "hung-disk":
-                host.storage.unhang()
-            case "full-disk":
-                host.disks.free()
+    def set_effect(self, name: str, effect: NodeEffect) -> None:
+        """Bring a machine's clocks, disk and process into the state that `effect` describes."""
+        host, before = self._host(name), self._effects.get(name, NodeEffect())
+        self._effects[name] = effect
+        host.clock.step_wall((effect.clock_offset_ms - before.clock_offset_ms) * MS)
+        if effect.clock_drift_ppm != before.clock_drift_ppm:
+            host.clock.set_rate(effect.clock_drift_ppm or self._rates[name])
 
-    # -- clocks -------------------------------------------------------------------------------
+        host.storage.extra_ns = effect.sync_latency_ms * MS
+        (host.storage.hang if effect.disk_hung else host.storage.unhang)()
+        (host.disks.fill if effect.disk_full else host.disks.free)()
+        if effect.disk_full:
+            self._disk_failed.add(name)
 
-    def step_clock(self, name: str, by_ms: int) -> None:
-        """Step a machine's wall clock."""
-        self._host(name).clock.step_wall(by_ms * MS)
+        host.set_stopped("agent" if name in self.nodes else "replica", effect.paused)
+        if effect.powered_off:
+            self.power_off(name)
+            return
+        (self.nodes.get(name) or host).power_on()
+        (host.pause if effect.frozen else host.resume)()
+        if effect.killed:
+            self.crash(name)
+        elif effect.stopped:
+            self.stop(name)
+        else:
+            self.boot(name)
 
-    def drift_clock(self, name: str, ppm: int | None) -> None:
-        """Set a machine's clock drift. None restores its normal rate."""
-        self._host(name).clock.set_rate(self._rates[name] if ppm is None else ppm)
+    def act(self, name: str, action: NodeAction) -> None:
+        """Do something to a machine once."""
+        if action.kill_sandboxer:
+            self.crash(name, "sandboxer")
+        if action.crash_point is not None:
+            self.nodes[name].crash_sandboxer_at(CRASH_POINTS[action.crash_point])
+        if action.cpu_millicores:
+            self.set_cpu_capacity(name, action.cpu_millicores)
+        if action.wipe:
+            self.wipe(name)
+        if action.flip_bit:
+            self.corrupt_log_of(name)
+        disks, directory = self._host(name).disks, JOURNAL if name in self.nodes else DATA
+        if action.fail_write and directory in disks.names():
+            self._disk_failed.add(name)
+            disks.fail(directory, "write" if self._rng.random() < 0.5 else "sync")
 
     def _host(self, name: str) -> SimHost:
         return self.world.hosts[name]

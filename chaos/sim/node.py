@@ -129,6 +129,7 @@ class SimNode:
             self._spawn_agent()
 
     def _spawn_agent(self) -> None:
+        self._stop = None
         agent = self.agent = self.host.spawn("agent", self._agent_main)
         agent.exited.add_done_callback(lambda done: self._on_agent_exit(agent, done))
 
@@ -242,7 +243,9 @@ class SimNode:
     def stop_agent(self) -> None:
         """Shut the agent down gracefully, as SIGTERM does."""
         self.should_run = False
-        if self._stop is not None and self.agent is not None and self.agent.alive:
+        if self._stop is None:
+            self.crash()  # it has not set its handler yet
+        elif self.agent is not None and self.agent.alive:
             self._stop.set()
 
     def pause(self) -> None:

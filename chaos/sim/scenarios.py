@@ -73,7 +73,7 @@ def run_scenario(
             cluster.unexpected_exits = unexpected_exits
             async with machine.network.client() as client:
                 api = SimApi(client, {name: api_address(name) for name in cluster.replicas}, API_TOKEN)
-                backend = sim_backend(cluster, api, tracer)
+                backend = sim_backend(cluster, api, tracer, scenario.at)
                 rng = Random(f"scenario:{chosen}")  # noqa: S311  deterministic on purpose
                 run = Run(scenario, backend, f"c{tracer.incarnation}", rng, say)
                 runs.append(run)

@@ -61,6 +61,8 @@ class SimHost:
         self.storage = storage
         self.powered = True
         self.paused = False
+        self.stopped_programs: set[str] = set()
+        """The programs that are held by SIGSTOP, also if they start again."""
         self.boots = 1
         self.incarnations: list[Incarnation] = []
         """The running processes."""
@@ -82,7 +84,7 @@ class SimHost:
         assert self.powered, f"{self.name} has no power"
         self._spawned += 1
         incarnation = Incarnation(f"{self.name}/{name}#{self._spawned}", self, self.clock)
-        incarnation.halted = self.paused
+        incarnation.halted = self.paused or name in self.stopped_programs
         self.incarnations.append(incarnation)
         return SimProcess(self, incarnation, main)
 
@@ -130,28 +132,34 @@ class SimHost:
         if not self.paused:
             return
         self.paused = False
+        self._continue()
+
+    def set_stopped(self, program: str, is_stopped: bool) -> None:
+        """Send SIGSTOP or SIGCONT to a program."""
+        if is_stopped:
+            self.stopped_programs.add(program)
+            for incarnation in filter(self._is_stopped, self.incarnations):
+                incarnation.halted = True
+        elif program in self.stopped_programs:
+            self.stopped_programs.remove(program)
+            if not self.paused:
+                self._continue()
+
+    def _is_stopped(self, incarnation: Incarnation) -> bool:
+        return any(incarnation.name.startswith(f"{self.name}/{program}#") for program in self.stopped_programs)
+
+    def _continue(self) -> None:
         loop = self.world.loop
         for incarnation in self.incarnations:
-            incarnation.halted = False
-            loop.release(incarnation)
+            if incarnation.halted and not self._is_stopped(incarnation):
+                incarnation.halted = False
+                loop.release(incarnation)
         stalled, self.stalled = self.stalled, []
         for end in stalled:
-            loop.call_soon(end.resumed, context=end.context)
-
-    def stop_process(self, incarnation: Incarnation) -> None:
-        """Send SIGSTOP to one process. Resuming the whole machine also continues it."""
-        incarnation.halted = True
-
-    def continue_process(self, incarnation: Incarnation) -> None:
-        """Send SIGCONT to one process."""
-        if incarnation.dead or self.paused or not incarnation.halted:
-            return
-        incarnation.halted = False
-        self.world.loop.release(incarnation)
-        queued = [end for end in self.stalled if end.incarnation is incarnation]
-        self.stalled = [end for end in self.stalled if end.incarnation is not incarnation]
-        for end in queued:
-            self.world.loop.call_soon(end.resumed, context=end.context)
+            if self._is_stopped(end.incarnation):
+                self.stalled.append(end)
+            else:
+                loop.call_soon(end.resumed, context=end.context)
 
     def shut_down(self) -> None:
         """Mark all processes dead because the simulation is shutting down."""
@@ -232,14 +240,6 @@ class SimProcess:
     def crash(self) -> None:
         """Kill the process. None of its code runs again, not even `finally` blocks."""
         self._finish(None, None)
-
-    def stop(self) -> None:
-        """Send SIGSTOP."""
-        self.host.stop_process(self.incarnation)
-
-    def resume(self) -> None:
-        """Send SIGCONT."""
-        self.host.continue_process(self.incarnation)
 
     def post(self, callback: Callable[..., object], *args: Any) -> None:
         """Run a callback in the process, like a signal handler. Does nothing if the process is dead."""

@@ -19,8 +19,9 @@ import msgspec
 from msgspec import inspect as types
 
 from chaos.checkers import CHECKERS
+from chaos.faults.base import Fault
 from chaos.faults.parameters import DURATION_SCHEMA, PARAMETERS
-from chaos.faults.registry import FAULTS, FaultSpec
+from chaos.faults.registry import FAULTS
 from chaos.faults.triggers import TRIGGERS
 from chaos.scenario import schema as scenarios
 from chaos.scenario.params import NAME_PATTERN
@@ -129,7 +130,7 @@ def _add_faults(step: Schema) -> None:
     step["allOf"] = [_fault_parameters(fault) for fault in FAULTS.values()]
 
 
-def _fault_parameters(fault: FaultSpec) -> Schema:
+def _fault_parameters(fault: Fault) -> Schema:
     others = [name for name in PARAMETERS if name not in fault.parameters]
     return {
         "if": {"required": ["fault"], "properties": {"fault": {"const": fault.name}}},

@@ -10,8 +10,8 @@ from typing import Any
 
 from aiohttp.test_utils import TestClient, TestServer
 
-from chaos.backends.links import LinkMatrix
 from chaos.backends.protocols import ApiResponse, LiveBackend, NotSent
+from chaos.faults.links import LinkMatrix
 from skerry.base.effects import LinkEffect, Pair
 from skerry.lab.ui.access import login_token
 from skerry.lab.ui.server import Dashboard

@@ -17,10 +17,11 @@ from typing import Final
 
 from msgspec import Struct
 
-from chaos.backends.links import LinkMatrix, proxy_name
+from chaos.backends.links import proxy_name
 from chaos.backends.netns.namespaces import Namespace
 from chaos.backends.protocols import Emitter
 from chaos.errors import FaultUnsupported, SelectorUnresolved
+from chaos.faults.links import LinkMatrix
 from skerry.base.effects import LinkEffect, Pair
 
 TABLE: Final = "bridge skerry_faults"

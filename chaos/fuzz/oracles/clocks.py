@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
-from chaos.faults.registry import Fault
+from chaos.faults.steps import Step
 from chaos.fuzz.report import Failure
 from chaos.trace.events import Trace
 
@@ -13,9 +13,9 @@ ERROR_S_MAX: Final = 300
 """A clock may be a minute off without being overruled, and an entry may be applied minutes after it was stamped."""
 
 
-def check_cluster_time(trace: Trace, faults: Sequence[Fault]) -> list[Failure]:
+def check_cluster_time(trace: Trace, faults: Sequence[Step]) -> list[Failure]:
     """Return a failure if a commit timestamp is far from the true time, although at most one clock was set."""
-    if sum(fault.kind == "clock-offset" for fault in faults) > 1:
+    if sum(bool(step.definition.effect().clock_offset_ms) for step in faults) > 1:
         return []
     for event in trace.kind("job"):
         error_s = event.number("timestamp_us") / 1e6 - event.t

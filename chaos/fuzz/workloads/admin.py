@@ -9,14 +9,16 @@ from typing import Any, Final
 
 from msgspec import Struct
 
-from chaos.backends.protocols import Api, Emitter, NoResponse, NotSent
+from chaos.backends.protocols import Api, NoResponse, NotSent
+from chaos.faults.engine import Engine
+from chaos.faults.steps import ScheduledFault
+from chaos.fuzz.faults import step_on
 from chaos.fuzz.oracles import convergence
 from chaos.fuzz.plan import BackupRequest, NodeLoss
 from chaos.fuzz.report import Failure
 from chaos.fuzz.workloads.clients import Clients
 from chaos.fuzz.workloads.generator import Call
 from chaos.fuzz.workloads.watch import OpenStream
-from chaos.sim.cluster import SimCluster
 from chaos.sim.os.disk import FaultyDisk
 from chaos.sim.profile import stream
 from scheduler.model.types import OUT_OF_SERVICE
@@ -104,11 +106,10 @@ def check_backup(saved: Backup | None, files: Mapping[str, Mapping[str, Any]], l
 class NodeLossWorkload:
     """Power a node off permanently, then remove it or taint it as out of service."""
 
-    def __init__(self, node_loss: NodeLoss | None, api: Api, cluster: SimCluster, trace: Emitter) -> None:
+    def __init__(self, node_loss: NodeLoss | None, api: Api, engine: Engine) -> None:
         self._node_loss = node_loss
         self._api = api
-        self._cluster = cluster
-        self._trace = trace
+        self._engine = engine
         self._reporting: asyncio.Task[None] | None = None
 
     async def run(self) -> None:
@@ -116,10 +117,7 @@ class NodeLossWorkload:
         if self._node_loss is None:
             return
         await asyncio.sleep(self._node_loss.at_ms / 1000)
-        node = self._node_loss.node
-        self._cluster.retire(node)
-        by, args = {"rule": "simulator"}, {"fault": "power-agent"}
-        self._trace.emit("fault", id=f"node-loss:{node}", kind="kill", target=node, args=args, by=by)
+        await self._engine.inject(ScheduledFault.of("node-loss", step_on("power-agent", 0, 0, [self._node_loss.node])))
         self._reporting = asyncio.get_running_loop().create_task(self._report(self._node_loss))
 
     async def settled(self, within_s: float) -> bool:

@@ -8,11 +8,12 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from chaos.backends.protocols import Api, Emitter, NoResponse, NotSent
+from chaos.faults.engine import Engine
+from chaos.faults.steps import ScheduledFault
 from chaos.fuzz.splits import AvailableLoad, Interruption
 from chaos.fuzz.workloads.clients import RETRY_S, should_retry, traced_call
 from chaos.fuzz.workloads.generator import Call
 from chaos.sim.cluster import SimCluster
-from chaos.sim.injector import Injector
 from cluster.runtime.clock import Wakeup
 
 MERGE_WAIT_S: Final = 15.0
@@ -33,14 +34,14 @@ class AvailableWorkload:
         api: Api,
         with_token: Callable[[str], Api],
         cluster: SimCluster,
-        injector: Injector,
+        engine: Engine,
         trace: Emitter,
     ) -> None:
         self._load = load or AvailableLoad(())
         self._api = self._holder = api
         self._with_token = with_token
         self._cluster = cluster
-        self._injector = injector
+        self._engine = engine
         self._trace = trace
 
     async def run(self) -> None:
@@ -95,8 +96,6 @@ class AvailableWorkload:
             is_committed = any(view.state.store.merges.merged_upto(fork.origin) >= fork.first for view in views)
             is_active = any(view.is_provisional for view in views if view.name == planned.replica)
             if not is_active and (is_committed or not planned.committed):
-                self._injector.inject("during-merge", planned.fault)
-                await asyncio.sleep(planned.fault.for_ms / 1000)
-                self._injector.heal("during-merge")
+                await self._engine.run([ScheduledFault.of("during-merge", planned.fault)])
                 return
             await applied.wait(MERGE_POLL_S)

@@ -5,40 +5,17 @@ Impairments are added and removed by name, so overlapping faults combine and hea
 
 from __future__ import annotations
 
+from functools import reduce
 from typing import Any, Final
 
-from msgspec import Struct
-
 from chaos.sim.loop.incarnation import NS_PER_S
+from skerry.base.effects import LinkEffect
 
 US: Final = 1_000
 MS: Final = 1_000_000
 
 
-class Impairment(Struct, frozen=True, omit_defaults=True):
-    """The effect of one fault on one directed link.
-
-    Attributes:
-        cut: Drop every segment.
-        refuse: Refuse new connections.
-        hold: Keep the segments that arrive from their receivers, and deliver them when the impairment ends.
-        loss: Fraction of segments to drop.
-        delay_ns: Extra latency. It may be negative with jitter; the sum of the two is clipped at zero.
-        jitter_ns: Maximum extra random latency.
-        bytes_per_s: Bandwidth limit, or 0 for none.
-    """
-
-    cut: bool = False
-    refuse: bool = False
-    loss: float = 0.0
-    delay_ns: int = 0
-    jitter_ns: int = 0
-    bytes_per_s: int = 0
-    hold: bool = False
-
-
-CUT: Final = Impairment(cut=True)
-HOLD: Final = Impairment(hold=True)
+CUT: Final = LinkEffect(cut=True)
 
 
 class Link:
@@ -75,14 +52,14 @@ class Link:
         self.free_ns = 0
         """When a throttled link can start sending the next segment."""
         self.pipes: dict[Any, None] = {}
-        self.impairments: dict[str, Impairment] = {}
+        self.impairments: dict[str, LinkEffect] = {}
         self.held: dict[Any, None] = {}
         """The endpoints whose segments are held."""
         self.cut = self.refuse = self.hold = False
         self.base_ns, self.span_ns, self.loss, self.bytes_per_s = base_ns, span_ns, loss, 0
         self.plain = True
 
-    def impair(self, name: str, impairment: Impairment) -> None:
+    def impair(self, name: str, impairment: LinkEffect) -> None:
         """Add an impairment. A cut also drops the segments in flight."""
         self.impairments[name] = impairment
         self._changed()
@@ -104,19 +81,11 @@ class Link:
 
     def _changed(self) -> None:
         was_cut = self.cut
-        self.cut = self.refuse = self.hold = False
-        self.base_ns, self.span_ns, self.bytes_per_s = self.baseline_ns, self.baseline_span_ns, 0
-        arrives = 1.0 - self.baseline_loss
-        for each in self.impairments.values():
-            self.cut |= each.cut
-            self.refuse |= each.refuse
-            self.hold |= each.hold
-            arrives *= 1.0 - each.loss
-            self.base_ns += each.delay_ns
-            self.span_ns += each.jitter_ns
-            if each.bytes_per_s:
-                self.bytes_per_s = min(self.bytes_per_s or each.bytes_per_s, each.bytes_per_s)
-        self.loss = 1.0 - arrives
+        effect = reduce(LinkEffect.combined, self.impairments.values(), LinkEffect(loss=self.baseline_loss))
+        self.cut, self.refuse, self.hold = effect.cut, effect.reset, effect.hold
+        self.loss, self.bytes_per_s = effect.loss, effect.bytes_per_s
+        self.base_ns = self.baseline_ns + (effect.latency_ms - effect.jitter_ms) * MS
+        self.span_ns = self.baseline_span_ns + 2 * effect.jitter_ms * MS
         self.plain = not (self.cut or self.bytes_per_s or self.base_ns < self.baseline_ns)
         for pipe in tuple(self.pipes):
             pipe.link_changed(cut_now=self.cut and not was_cut)

@@ -20,7 +20,8 @@ from typing import Any, Final, Protocol
 from chaos.sim.loop.event_loop import SimLoop
 from chaos.sim.loop.incarnation import INCARNATION, NS_PER_S, Incarnation
 from chaos.sim.loop.tasks import SimHandle
-from chaos.sim.net.links import US, Impairment, Link
+from chaos.sim.net.links import US, Link
+from skerry.base.effects import LinkEffect
 
 OPEN, DATA, FIN, RESET = 0, 1, 2, 3
 """Segment kinds: the client's first segment, payload, half-close and reset."""
@@ -346,7 +347,7 @@ class SimNetwork:
         return route
 
     def impair(
-        self, name: str, pairs: Iterable[tuple[str, str]], impairment: Impairment, *, routes: bool = False
+        self, name: str, pairs: Iterable[tuple[str, str]], impairment: LinkEffect, *, routes: bool = False
     ) -> None:
         """Apply a named impairment to several links, or routes, at once."""
         find = self.route if routes else self.link

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from skerry.base.effects import LinkEffect, LinkTraffic, NodeAction, NodeEffect
 from skerry.base.trace_events.base import Declaration
 
 
@@ -12,20 +13,41 @@ class _Fault(Declaration, frozen=True):
 
     id: str
     kind: str
+    """The fault's name. Readers should go by its effects."""
     target: str
-    by: dict[str, Any]
-    """The `rule`, or the `proxy`, `toxic` and `stream`, that carries out the fault."""
-    args: dict[str, Any] = {}
-    counters: dict[str, int] = {}
-    """The traffic on the link."""
+    """One node or allocation. For a network fault, the first group, separated by commas."""
 
 
 class Fault(_Fault, frozen=True, tag="fault"):
-    """A fault began."""
+    """A fault began. A network fault has one event, and any other has one for each target."""
+
+    node_effect: NodeEffect = NodeEffect()
+    action: NodeAction = NodeAction()
+    link_effect: LinkEffect = LinkEffect()
+    links: list[tuple[str, str]] = []
+    """The control links, each as sender and receiver."""
+    workload_links: list[tuple[str, str]] = []
+    groups: list[list[str]] = []
+    """The sides of a partition, or the senders and the receivers."""
+    period_ms: int = 0
+    """The period of a fault that repeats. Each cut has its own events, but the resets of one fault share theirs."""
+    part_of: str = ""
+    """The fault that injected this one, as in its `id` before the colon."""
 
 
 class Heal(_Fault, frozen=True, tag="heal"):
     """The fault with the same `id` ended."""
+
+    by: str = ""
+    """`lease-expired` or `by-hand`, if its injector did not end it."""
+    whole_ms: int = 0
+    """How long the fault was fully in effect."""
+    healing_ms: int = 0
+    traffic: list[LinkTraffic] = []
+    touched: dict[str, int] = {}
+    """The affected processes of each allocation, or packets of each link between workloads."""
+    lapsed: list[str] = []
+    """The nodes on whose workloads the fault was not in place throughout."""
 
 
 class Window(Declaration, frozen=True, tag="window"):

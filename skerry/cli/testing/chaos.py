@@ -17,15 +17,18 @@ from click.core import ParameterSource
 from msgspec.structs import replace
 
 from chaos.backends.live import heal_everything
+from chaos.backends.support import BACKENDS, WORKLOAD_BACKENDS
 from chaos.errors import SearchInvalid
+from chaos.faults.base import Fault
 from chaos.faults.parameters import PARAMETERS, parse_seconds
 from chaos.faults.proof import Proof
-from chaos.faults.registry import BACKENDS, FAULTS, WORKLOAD_BACKENDS, FaultSpec, check_supported, find_fault
+from chaos.faults.registry import FAULTS, check_supported, find_fault
 from chaos.faults.selectors import check_role
+from chaos.faults.steps import Step, check_fault, check_steps_supported
 from chaos.history.wording import COLUMNS, operation_rows
 from chaos.scenario.live import hold_fault
 from chaos.scenario.results import REPORT_FILE, RUNS, RunResult, new_run_directory, prepare_run_directory, worst_verdict
-from chaos.scenario.schema import Scenario, Step, builtin_scenarios, check_fault, check_steps_supported
+from chaos.scenario.schema import Scenario, builtin_scenarios
 from chaos.search.results import BASE_FILE, MINIMAL_FILE, STATE_FILE, SearchOptions, SearchState, read_state, summarize
 from chaos.search.space import Limits, Space
 from skerry.base.errors import SkerryError
@@ -55,7 +58,6 @@ from skerry.lab.experiments.runs import (
 from skerry.lab.experiments.search import SearchDirectory, base_scenario
 from skerry.lab.experiments.sweep import DEFAULT_METRICS, check_metrics, prepare_sweep, run_sweep, table, write_sweep
 
-PROCESS_FAULTS = ("kill", "pause")
 SEED_MAX = (1 << 63) - 1
 EXIT_BY_VERDICT = {"pass": OK, "fail": FAILED, "unknown": UNKNOWN}
 EXIT_BY_OUTCOME = {"nothing-found": OK, "found": FAILED, "fails-without-faults": FAILED, "inconclusive": UNKNOWN}
@@ -524,7 +526,11 @@ def _print_summary(summary: _Summary) -> None:
 
 def _require_process_control(plan: Scenario) -> None:
     process_faults = sorted(
-        {step.fault for step in plan.at if step.fault in PROCESS_FAULTS and not step.workloads_only}
+        {
+            step.fault
+            for step in plan.at
+            if step.fault and step.definition.group == "process" and not step.workloads_only
+        }
     )
     if process_faults and not os.environ.get("SKERRY_SUPERVISORS"):
         raise NoProcessControl(
@@ -640,7 +646,7 @@ def list_faults(fault: str | None, backend: str | None, output: str) -> int:
     return OK
 
 
-def _workload_backends(spec: FaultSpec) -> tuple[str, ...]:
+def _workload_backends(spec: Fault) -> tuple[str, ...]:
     return WORKLOAD_BACKENDS if spec.on_workloads else ()
 
 

@@ -20,6 +20,7 @@ from chaos.fuzz.run import runner
 from chaos.modelcheck.search import explore_scopes
 from chaos.modelcheck.state_space import DEFAULT_SCOPE, SCOPES
 from chaos.mutations import MUTATIONS, find_mutations
+from chaos.search.results import describe_step
 from skerry.cli.common import output_option, prepare_trace_dir, rewrite_table
 from skerry.cli.output import print_json, print_table, progress
 from skerry.errors import FAILED, INTERRUPTED, OK, UNKNOWN, UsageError
@@ -277,17 +278,5 @@ def _show_plan(overrides: RunOptions, seed: int, output: str) -> int:
     print(f"lease {profile.lease.duration_ms} ms, election timeout {profile.raft.election_timeout_ms} ms")
     print(f"fault phase {profile.safety_ms} ms, {len(plan.load)} requests")
     print(f"healthy in the recovery phase: {', '.join(plan.core)}")
-    rows = [
-        (
-            number,
-            fault.kind,
-            f"{fault.at_ms} ms",
-            f"{fault.for_ms} ms",
-            ",".join(fault.nodes),
-            ",".join(fault.others),
-            fault.amount or "",
-        )
-        for number, fault in enumerate(plan.faults)
-    ]
-    print_table(("number", "fault", "at", "for", "nodes", "others", "amount"), rows)
+    print_table(("number", "fault"), [(number, describe_step(step)) for number, step in enumerate(plan.faults)])
     return OK

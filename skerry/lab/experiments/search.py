@@ -19,6 +19,7 @@ import msgspec
 from msgspec.structs import replace
 
 from chaos.errors import SearchInvalid
+from chaos.faults.schedules import Schedule
 from chaos.scenario.results import REPORT_FILE, RunResult, prepare_run_directory
 from chaos.scenario.runner import Progress
 from chaos.scenario.schema import Scenario, parse_scenario
@@ -35,7 +36,7 @@ from chaos.search.results import (
     Trial,
     read_state,
 )
-from chaos.search.space import Schedule, Space
+from chaos.search.space import Space
 from skerry.lab.experiments.runs import Experiment, Runner
 
 LOCK_ATTEMPTS: Final = 5

@@ -16,11 +16,12 @@ import structlog
 from msgspec import Struct
 
 from chaos.backends.protocols import Backend
+from chaos.faults.engine import Engine
 from chaos.faults.parameters import DURATION_S_MAX, parse_seconds
+from chaos.faults.steps import ScheduledFault, Step, check_fault
 from chaos.scenario.cluster_status import StatusReader, until
 from chaos.scenario.load import LoadGenerator
-from chaos.scenario.nemesis import Nemesis
-from chaos.scenario.schema import STEPS_MAX, Load, ScheduledFault, Step, check_fault
+from chaos.scenario.schema import STEPS_MAX, Load
 from chaos.trace.writes import percentile
 from skerry.base.errors import SkerryError
 from skerry.errors import DashboardConflict
@@ -49,7 +50,7 @@ class Injected(Struct):
 
 
 class ManualFaults:
-    """Inject and heal faults through the nemesis, and remember them.
+    """Inject and heal faults through the engine, and remember them.
 
     Attributes:
         history: The faults in the order of their injection.
@@ -57,7 +58,7 @@ class ManualFaults:
 
     def __init__(self, backend: Backend, status: StatusReader) -> None:
         self.history: list[Injected] = []
-        self._nemesis = Nemesis(backend, status, Random(), f"ui{secrets.token_hex(3)}")  # noqa: S311
+        self._engine = Engine(backend, status, Random(), f"ui{secrets.token_hex(3)}")  # noqa: S311
         self._timers: dict[str, asyncio.Task[None]] = {}
         self._lock = asyncio.Lock()
         self._count = 0
@@ -81,11 +82,11 @@ class ManualFaults:
             self._count += 1
             id, start_s = f"f{self._count}", time.time()
             try:
-                description = await self._nemesis.inject(ScheduledFault(id, step, 0.0, duration_s))
+                description = await self._engine.inject(ScheduledFault(id, step, 0.0, duration_s))
             except BaseException:
-                await self._nemesis.heal(id)  # it may have taken effect in part
+                await self._engine.heal(id)  # it may have taken effect in part
                 raise
-            self.history.append(Injected(id, step, description, start_s, notes=tuple(self._nemesis.proofs[id].notes)))
+            self.history.append(Injected(id, step, description, start_s, notes=tuple(self._engine.proofs[id].notes)))
             self._timers[id] = asyncio.create_task(self._expire(id, duration_s))
             return self.history[-1]
 
@@ -103,7 +104,7 @@ class ManualFaults:
         async with self._lock:
             for fault in [each for each in self.active if id in (None, each.id)]:
                 try:
-                    await self._nemesis.heal(fault.id)
+                    await self._engine.heal(fault.id)
                 except (SkerryError, OSError) as error:
                     failure = error
                     continue

@@ -128,7 +128,7 @@ class Monitor(StatusReader):
             async with asyncio.timeout(READ_TIMEOUT_S):
                 links = await self._backend.links.active()
                 self._links = [{"from": a, "to": b, **asdict(each)} for (a, b), each in links.items()]
-                self._processes, self._chaos_error = dict(await self._backend.processes.states()), ""
+                self._processes, self._chaos_error = dict(await self._backend.nodes.states()), ""
         except (SkerryError, OSError) as error:
             self._chaos_error = str(error) or "the chaos API does not respond"
 

@@ -25,7 +25,7 @@ from chaos.backends.protocols import LiveBackend
 from chaos.errors import SelectorUnresolved
 from chaos.faults.parameters import PARAMETERS
 from chaos.faults.registry import FAULTS
-from chaos.scenario.schema import Step
+from chaos.faults.steps import Step
 from chaos.trace.events import FLUSH_MS
 from cluster.auth import ISSUED_PREFIX
 from cluster.http.problems import PROBLEM_TYPE, problem_of

@@ -17,9 +17,9 @@ from typing import Any
 import pytest
 
 from chaos.backends.protocols import Api, Backend, NoResponse, NotSent
+from chaos.faults.engine import Engine
 from chaos.faults.registry import FAULTS
 from chaos.scenario.cluster_status import StatusReader
-from chaos.scenario.nemesis import Nemesis
 from chaos.scenario.schema import parse_scenario
 from chaos.sim.backend import SimLinks, sim_backend
 from chaos.sim.cluster import SimApi, SimCluster
@@ -147,7 +147,7 @@ class Lab:
         self.status = StatusReader(api)
         self.node = cluster.nodes["a1"]
         self.leader = ""
-        self._nemesis = Nemesis(sim_backend(cluster, api, tracer), self.status, Random(1), "run")
+        self._nemesis = Engine(sim_backend(cluster, api, tracer), self.status, Random(1), "run")
         self._fault = fault
         self._numbers = count()
 

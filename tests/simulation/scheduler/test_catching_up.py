@@ -9,11 +9,12 @@ import pytest
 import structlog
 from msgspec.structs import replace
 
-from chaos.sim.net.links import CUT, Impairment
+from chaos.sim.net.links import CUT
 from chaos.sim.world import World
 from raft.node.state_machine import Snapshotter
 from scheduler.provisional.service import QUORUM_TIMEOUT_S
 from scheduler.server.server import Replica
+from skerry.base.effects import LinkEffect
 from tests.support.sim.cluster import SimCluster, config_of, quiet
 
 
@@ -49,7 +50,7 @@ def test_replica_that_receives_a_snapshot_forks_only_once_it_is_cut_off(
         for number in range(90):
             cluster.submit(f"late{number}", "/bin/true", replicas=0)
         links = [("n3", "n1"), ("n3", "n2"), ("n1", "n3"), ("n2", "n3")]
-        world.network.impair("far", links, Impairment(delay_ns=delay_ms * 1_000_000))
+        world.network.impair("far", links, LinkEffect(delay_ns=delay_ms * 1_000_000))
         world.hosts["n3"].spawn("replica", run_replica)
         world.run_for(QUORUM_TIMEOUT_S / 2)
         for _ in range(40):

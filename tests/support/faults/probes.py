@@ -15,9 +15,10 @@ from random import Random
 from typing import Any
 
 from chaos.backends.protocols import ApiResponse, Backend
+from chaos.faults.engine import Engine
+from chaos.faults.steps import ScheduledFault
 from chaos.scenario.cluster_status import StatusReader
-from chaos.scenario.nemesis import Nemesis
-from chaos.scenario.schema import ScheduledFault, fault_schedule, parse_scenario
+from chaos.scenario.schema import fault_schedule, parse_scenario
 from skerry.base.effects import Pair
 from tests.support.polling import eventually
 from tests.support.traces.emits import validate
@@ -103,7 +104,7 @@ class ProbedNetwork:
 
     def __init__(self, backend: Backend) -> None:
         self.backend = backend
-        self.nemesis = Nemesis(backend, StatusReader(backend.api), Random(1), "run")
+        self.nemesis = Engine(backend, StatusReader(backend.api), Random(1), "run")
         self.ends: list[_End] = []
         self.accepted: dict[int, _End] = {}
         self.arrived_s: dict[int, float] = {}

@@ -18,8 +18,9 @@ import aiohttp
 from aiohttp import web
 
 from chaos.sim.net.direct import MessageEndpoint, dial, listen
-from chaos.sim.net.links import CUT, Impairment
+from chaos.sim.net.links import CUT
 from chaos.sim.world import ProcessHost, World
+from skerry.base.effects import LinkEffect
 
 SERVERS = ("s1", "s2", "s3")
 CLIENTS = ("c1", "c2")
@@ -36,7 +37,7 @@ def digest_of_traffic(seed: int, policy: Any, transport: str) -> dict[str, Any]:
             world.host(name, rate_ppm=len(seen) * 100 - 50).spawn("client", client(world, seen))
         world.run_for(1)
         world.network.impair("cut", [("c1", "s1"), ("s2", "c2")], CUT)
-        world.network.impair("slow", [("c2", "s3")], Impairment(delay_ns=20_000_000, jitter_ns=9_000_000))
+        world.network.impair("slow", [("c2", "s3")], LinkEffect(delay_ns=20_000_000, jitter_ns=9_000_000))
         world.run_for(0.7)
         processes["s3"].crash()
         world.hosts["s1"].pause()

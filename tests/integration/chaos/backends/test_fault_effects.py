@@ -14,9 +14,10 @@ import pytest
 
 from chaos.backends.live import open_backend
 from chaos.backends.protocols import LiveBackend, NoResponse, NotSent
-from chaos.faults.registry import BACKENDS, FAULTS
+from chaos.backends.support import BACKENDS
+from chaos.faults.engine import Engine
+from chaos.faults.registry import FAULTS
 from chaos.scenario.cluster_status import StatusReader, until
-from chaos.scenario.nemesis import Nemesis
 from skerry.lab.dev.control import DevCluster
 from tests.support.dev_cluster import Cluster
 from tests.support.faults.live_networks import namespaced_network, proxied_network
@@ -75,7 +76,7 @@ async def test_other_faults_have_their_effect(name: str, tmp_path: Path) -> None
     try:
         async with open_backend(DevCluster(info)) as backend:
             assert backend.name == name
-            nemesis = Nemesis(backend, StatusReader(backend.api), Random(1), "run")
+            nemesis = Engine(backend, StatusReader(backend.api), Random(1), "run")
             for fault in faults:
                 assert await responds(backend)
                 pid, step = (await backend.processes.pids())["n1"], scheduled(f'fault = "{fault}"; target = "leader"')

@@ -15,11 +15,12 @@ from chaos.backends.live import heal_everything, open_backend
 from chaos.backends.toxiproxy_client import ToxiproxyClient
 from chaos.errors import ProxyRefused, SelectorUnresolved
 from chaos.explain.summary import explain_trace
+from chaos.faults.engine import Engine
+from chaos.faults.steps import ScheduledFault, Step
 from chaos.scenario.cluster_status import StatusReader
 from chaos.scenario.live import run_scenario
-from chaos.scenario.nemesis import Nemesis
 from chaos.scenario.runner import ended_early
-from chaos.scenario.schema import ScheduledFault, Step, parse_scenario
+from chaos.scenario.schema import parse_scenario
 from chaos.trace.faults import fault_intervals
 from chaos.trace.reader import read_trace
 from skerry.lab.dev.control import DevCluster, RemoteCluster
@@ -73,14 +74,14 @@ from pathlib import Path
 from random import Random
 from chaos.backends.live import open_backend
 from chaos.scenario.cluster_status import StatusReader
-from chaos.scenario.nemesis import Nemesis
-from chaos.scenario.schema import ScheduledFault, Step
+from chaos.faults.engine import Engine
+from chaos.faults.steps import ScheduledFault, Step
 from skerry.lab.dev.control import DevCluster
 from skerry.client.discovery import read_cluster_info
 
 async def main():
     async with open_backend(DevCluster(read_cluster_info(Path(sys.argv[1]))), lease_ms=3000) as backend:
-        nemesis = Nemesis(backend, StatusReader(backend.api), Random(1), "doomed")
+        nemesis = Engine(backend, StatusReader(backend.api), Random(1), "doomed")
         for fault, target in (("isolate", "replica:n3"), ("pause", "agent:a1"), ("kill", "replica:n3")):
             await nemesis.inject(ScheduledFault(fault, Step("0s", fault=fault, target=target), 0, 600))
         await asyncio.sleep(4)  # longer than the lease
@@ -163,7 +164,7 @@ async def test_process_without_a_supervisor_is_rejected_before_any_fault(cluster
     remote = RemoteCluster(cluster.apis, token=cluster.token, chaos_api="", chaos_token=None, trace=tmp_path)
     remote.ca_file = cluster.ca_file
     async with open_backend(remote) as backend:
-        nemesis = Nemesis(backend, StatusReader(backend.api), Random(1), "r")
+        nemesis = Engine(backend, StatusReader(backend.api), Random(1), "r")
         with pytest.raises(SelectorUnresolved, match="no supervisor controls n2"):
             await nemesis.check([ScheduledFault("f", Step("0s", fault="kill", target="replica:n2"), 0, 1)])
 

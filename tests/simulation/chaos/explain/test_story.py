@@ -12,7 +12,7 @@ import pytest
 from chaos.explain.headlines import headlines
 from chaos.explain.summary import explain_trace
 from chaos.scenario.schema import load_scenario, parse_scenario
-from chaos.sim.injector import Injector
+from chaos.sim.membership import Injector
 from chaos.sim.scenarios import run_scenario
 from chaos.trace.reader import damage, read_trace
 from tests.support.budget import sample

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from chaos.faults.registry import Fault
+from chaos.faults.base import Fault
 from chaos.fuzz.plan import Plan
 from chaos.fuzz.run import runner
 from chaos.fuzz.splits import AvailableLoad, Interruption

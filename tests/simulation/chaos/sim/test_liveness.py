@@ -8,10 +8,11 @@ from random import Random
 
 import pytest
 
-from chaos.sim.net.links import MS, Impairment
+from chaos.sim.net.links import MS
 from cluster.config.settings import RaftSection
 from scheduler.model.commands import RegisterNode
 from scheduler.model.types import Capacity
+from skerry.base.effects import LinkEffect
 from tests.support.sim.cluster import quiet
 from tests.support.sim.failovers import FailoverCluster
 
@@ -72,7 +73,7 @@ def test_a_replica_catches_up_though_the_log_outruns_its_snapshot() -> None:
         leader = trio.live[trio.led[-1][1]]
         trio.command, trio.writing = _nodes(Random(1)), True  # the state grows, and does not compress well
         trio.world.run_for(4)
-        slow = Impairment(bytes_per_s=40_000)
+        slow = LinkEffect(bytes_per_s=40_000)
         trio.world.network.impair("slow", [(name, away) for name in trio.live if name != away], slow)
         trio.start(away)
         outrun = 0

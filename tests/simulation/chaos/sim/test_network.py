@@ -9,8 +9,9 @@ from typing import Any
 import pytest
 
 from chaos.sim.net.direct import dial
-from chaos.sim.net.links import CUT, Impairment
+from chaos.sim.net.links import CUT
 from chaos.sim.world import ProcessHost, World
+from skerry.base.effects import LinkEffect
 from tests.support.sim.pair import KINDS, MS, PORT, Pair
 
 LATENCY_MS = 1.0
@@ -31,7 +32,7 @@ def test_everything_arrives_once_and_in_order_however_bad_the_links_are(kind: ty
         sent: dict[str, list[int]] = {"a": [], "b": []}
         for step in range(60):
             name = f"fault {step}"
-            impairment = Impairment(
+            impairment = LinkEffect(
                 cut=rng.random() < 0.2,
                 loss=rng.random() * 0.4,
                 delay_ns=rng.randrange(200 * MS),
@@ -243,7 +244,7 @@ def test_throttled_link_limits_bandwidth(kind: type[Pair]) -> None:
     with World(10) as world:
         pair = kind(world)
         pair.start()
-        world.network.impair("slow", [("a", "b")], Impairment(bytes_per_s=1_000))
+        world.network.impair("slow", [("a", "b")], LinkEffect(bytes_per_s=1_000))
         began_ms = world.now_ns / MS
         for number in range(20):
             pair.send("a", number)
@@ -303,7 +304,7 @@ def test_closed_port_refuses_within_one_round_trip() -> None:
 def test_refusing_link_refuses_connections_to_an_open_port() -> None:
     with World(21) as world:
         KINDS["messages"](world).serve()
-        world.network.impair("refuse", [("a", "b")], Impairment(refuse=True))
+        world.network.impair("refuse", [("a", "b")], LinkEffect(refuse=True))
         assert isinstance(dialled(world, 1)[1], ConnectionRefusedError)
         world.network.heal_all()
         assert not isinstance(dialled(world, 1)[1], Exception)

@@ -13,13 +13,14 @@ from chaos.backends.protocols import NoResponse, NotSent
 from chaos.fuzz.oracles.convergence import check_leader, check_replicas_equal
 from chaos.sim.cluster import SimApi, SimCluster
 from chaos.sim.configs import API_TOKEN, api_address
-from chaos.sim.injector import Membership
-from chaos.sim.net.links import CUT, Impairment
+from chaos.sim.membership import Membership
+from chaos.sim.net.links import CUT
 from chaos.sim.profile import Profile, Transport, draw_profile
 from chaos.sim.world import ProcessHost, World
 from cluster.transport.transport import PeerTransport
 from scheduler.errors import NotUpgraded
 from scheduler.model.commands import RULES, VERSION, VERSION_0_1
+from skerry.base.effects import LinkEffect
 from tests.support.sim.cluster import quiet
 
 NAMES = ("n1", "n2", "n3")
@@ -320,7 +321,7 @@ def test_replacing_every_member_under_faults_loses_no_acknowledged_write() -> No
         writes = asyncio.create_task(write())
         everybody = (*NAMES, *LATER)
         pairs = [(one, other) for one in everybody for other in everybody if one != other]
-        cluster.impair("loss", pairs, Impairment(loss=0.1))
+        cluster.impair("loss", pairs, LinkEffect(loss=0.1))
         for come, go in zip(LATER, NAMES, strict=True):
             members.add(come)
             await bed.until(lambda come=come: come in voters(cluster, come))

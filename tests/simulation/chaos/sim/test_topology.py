@@ -13,12 +13,13 @@ from chaos.faults.links import both_ways
 from chaos.scenario.schema import load_scenario
 from chaos.sim.cluster import SimApi, SimCluster
 from chaos.sim.configs import API_TOKEN, api_address
-from chaos.sim.injector import Membership
-from chaos.sim.net.links import CUT, Impairment
+from chaos.sim.membership import Membership
+from chaos.sim.net.links import CUT
 from chaos.sim.scenarios import scenario_profile
 from chaos.sim.world import ProcessHost, World
 from cluster.errors import PeerUnreachable
 from scheduler.model.commands import VERSION
+from skerry.base.effects import LinkEffect
 from tests.simulation.chaos.sim.test_replicas import NAMES, Bed
 from tests.support.sim.cluster import quiet
 
@@ -34,7 +35,7 @@ class Mesh(Bed):
         routes = self.replica(source).links.routes() if source in dict(self.cluster._running()) else ()
         return next((each.via for each in routes if each.to == target and each.round_trip_ms is not None), None)
 
-    async def bridge(self, impairment: Impairment = CUT) -> tuple[str, str, str]:
+    async def bridge(self, impairment: LinkEffect = CUT) -> tuple[str, str, str]:
         """Impair the link between the leader and a follower. Return the leader, the relay and that follower."""
         leader = await self.leader()
         relay, far = (name for name in NAMES if name != leader)
@@ -88,7 +89,7 @@ def test_snapshots_writes_and_reads_reach_a_replica_that_restarted_behind_a_cut(
 
 def test_mesh_avoids_a_slow_link_and_returns_to_it():
     async def story(bed: Mesh) -> None:
-        leader, _, far = await bed.bridge(Impairment(delay_ns=100_000_000))
+        leader, _, far = await bed.bridge(LinkEffect(delay_ns=100_000_000))
         await bed.until(lambda: bed.replica(leader).links.round_trip_s(far) < 0.02)
         bed.cluster.heal("bridge")
         await bed.until(lambda: bed.via(leader, far) == ())

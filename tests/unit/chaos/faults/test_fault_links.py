@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+from chaos.faults.base import Fault
 from chaos.faults.links import affected_links
-from chaos.faults.registry import Fault
-from chaos.sim.injector import Injector, resolve_roles
+from chaos.sim.membership import Injector, resolve_roles
 from tests.support.traces.emits import validate
 
 REPLICAS = ("n1", "n2", "n3", "n4", "n5")

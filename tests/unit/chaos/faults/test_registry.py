@@ -11,7 +11,7 @@ from chaos.errors import FaultUnsupported, ScenarioInvalid
 from chaos.faults import parameters
 from chaos.faults.registry import FAULTS, check_supported
 from chaos.faults.resolution import link_fault
-from chaos.scenario.schema import Step, check_fault
+from chaos.faults.steps import Step, check_fault
 from chaos.sim.os import syscalls
 from skerry.base.effects import LinkEffect
 from skerry.cli.main import run

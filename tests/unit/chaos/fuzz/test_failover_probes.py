@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from chaos.faults.registry import Fault
+from chaos.faults.base import Fault
 from chaos.fuzz.plan import PROBE_AFTER_MS, PROBE_BEFORE_MS, PROBES_MAX, FailoverProbe, draw_failover_probes, draw_plan
 from chaos.fuzz.workloads.clients import PROBE_JOB, FailoverWorkload
 from chaos.sim.profile import draw_profile

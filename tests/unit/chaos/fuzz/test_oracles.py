@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from chaos.faults.registry import Fault
+from chaos.faults.base import Fault
 from chaos.fuzz.oracles import convergence
 from chaos.fuzz.oracles.affinity import REQUIRED, AffinityModel, check_affinity
 from chaos.fuzz.oracles.catalogs import check_catalogs

@@ -10,7 +10,8 @@ import sys
 import msgspec
 import pytest
 
-from chaos.faults.registry import FAULTS, Fault
+from chaos.faults.base import Fault
+from chaos.faults.registry import FAULTS
 from chaos.fuzz.faults import DATA_LOSS_KINDS, make_survivable, replicas_losing_data
 from chaos.fuzz.plan import Plan, draw_plan, plan_to_builtins
 from chaos.fuzz.splits import has_available_jobs

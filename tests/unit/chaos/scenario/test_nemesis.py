@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 
+from chaos.faults.engine import Engine
 from chaos.faults.selectors import Roles
-from chaos.scenario.nemesis import Nemesis
-from chaos.scenario.schema import ScheduledFault, Step
+from chaos.faults.steps import ScheduledFault, Step
 
 
 class Processes:
@@ -61,7 +61,7 @@ def test_process_stays_down_until_its_last_fault_is_healed(
             tracer=SimpleNamespace(emit=lambda *_, **__: ""),
         )
         view: Any = SimpleNamespace(known_roles=roles)
-        injector = Nemesis(backend, view, Random(1), "r")
+        injector = Engine(backend, view, Random(1), "r")
         for id, fault, target in (("one", first, "replica:n1"), ("two", second, "replicas")):
             await injector.inject(ScheduledFault(id, Step("0s", fault=fault, target=target), 0, 1))
         processes.asked.clear()
@@ -84,6 +84,6 @@ async def test_progress_tells_when_a_late_fault_really_began_and_ended() -> None
     view: Any = SimpleNamespace(known_roles=slow_roles)
     said: list[str] = []
     fault = ScheduledFault("one", Step("0s", fault="pause", target="replica:n1"), 0, 0.05)
-    await Nemesis(backend, view, Random(1), "r").run([fault], said.append)
+    await Engine(backend, view, Random(1), "r").run([fault], said.append)
     began_s, healed_s = (float(line.partition(" s: ")[0]) for line in said)
     assert 0.1 <= began_s <= healed_s

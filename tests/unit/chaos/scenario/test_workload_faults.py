@@ -10,15 +10,15 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from chaos.backends.links import LinkMatrix
 from chaos.backends.protocols import Allocation, Backend, Completed, Evidence, NoResponse
 from chaos.errors import ChaosError, FaultUnsupported, ScenarioInvalid, SelectorUnresolved
 from chaos.faults import members
+from chaos.faults.engine import Engine
+from chaos.faults.links import LinkMatrix
 from chaos.faults.members import MemberWatcher
 from chaos.faults.proof import idle_cuts
 from chaos.faults.selectors import Roles
-from chaos.scenario.nemesis import Nemesis
-from chaos.scenario.schema import ScheduledFault, Step, check_fault, check_steps_supported
+from chaos.faults.steps import ScheduledFault, Step, check_fault, check_steps_supported
 from chaos.trace.events import trace_of
 from tests.support.traces.emits import validate
 
@@ -79,7 +79,7 @@ class Harness:
         workloads = self.workloads if reachable else None
         backend = Backend("proxy", None, links, None, self, workloads=workloads, workloads_unavailable="no root")
         self.watcher = MemberWatcher(self.workloads, jobs, {"leader": probe}, self, "r") if probe else None
-        self.nemesis = Nemesis(backend, self, Random(seed), "r", self.watcher if reachable else None)
+        self.nemesis = Engine(backend, self, Random(seed), "r", self.watcher if reachable else None)
 
     async def known_roles(self, refresh_leader):
         return Roles("n1", ("n1",), AGENTS)

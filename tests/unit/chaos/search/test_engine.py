@@ -8,11 +8,12 @@ from itertools import count, cycle
 import pytest
 
 from chaos.errors import SearchStopped
+from chaos.faults.schedules import Schedule
 from chaos.scenario.results import NOT_HEALED
 from chaos.scenario.schema import parse_scenario
 from chaos.search.engine import LIVE_CANDIDATES_MAX, Search
 from chaos.search.results import SearchOptions, SearchState, Trial, summarize
-from chaos.search.space import Limits, Schedule, Space, to_ms
+from chaos.search.space import Limits, Space, to_ms
 
 SCENARIO = parse_scenario('name = "nodes"\nduration = "10s"\ncluster = {replicas = 5, agents = 3}', "nodes.toml")
 LOST = {"verdict": "fail", "failed": ("acked_lost",), "reasons": ("acked_lost is 1, over its budget of 0",)}

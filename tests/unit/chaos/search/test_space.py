@@ -7,9 +7,11 @@ from random import Random
 import pytest
 from msgspec.structs import replace
 
+from chaos.backends.support import BACKENDS
 from chaos.errors import ScenarioInvalid, SearchInvalid
-from chaos.faults.registry import BACKENDS, FAULTS
-from chaos.scenario.schema import ClusterSize, Scenario, Step, builtin_scenarios, load_scenario, parse_scenario
+from chaos.faults.registry import FAULTS
+from chaos.faults.steps import Step
+from chaos.scenario.schema import ClusterSize, Scenario, builtin_scenarios, load_scenario, parse_scenario
 from chaos.scenario.writer import format_scenario
 from chaos.search.simplify import fewer_targets, shorter
 from chaos.search.space import Limits, Space

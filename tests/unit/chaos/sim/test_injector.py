@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 
-from chaos.faults.registry import Fault
-from chaos.sim.injector import TRANSFER_WAIT_S, Injector
+from chaos.faults.base import Fault
+from chaos.sim.membership import TRANSFER_WAIT_S, Injector
 from tests.support.virtual_loop import run_virtually
 
 

@@ -10,8 +10,8 @@ from random import Random
 
 import pytest
 
-from chaos.backends.links import LinkMatrix
 from chaos.backends.protocols import Allocation, ApiResponse, Completed, Evidence, LiveBackend, NoResponse, NotSent
+from chaos.faults.links import LinkMatrix
 from chaos.scenario.results import RunResult
 from chaos.scenario.runner import Run, evaluate_run
 from chaos.scenario.schema import parse_scenario

@@ -13,8 +13,9 @@ from yarl import URL
 
 from chaos.backends.protocols import LiveBackend
 from chaos.faults.registry import FAULTS
+from chaos.faults.steps import Step
 from chaos.scenario.results import RunResult, write_result
-from chaos.scenario.schema import Step, fault_schedule, load_scenario, parse_scenario
+from chaos.scenario.schema import fault_schedule, load_scenario, parse_scenario
 from cluster.sharding import SPACE, position, ring_of
 from skerry.cli.main import run
 from skerry.errors import Unreachable, UsageError

@@ -1,4 +1,11 @@
-"""Inject and heal the faults of a scenario. Jepsen calls this component the nemesis."""
+"""The one engine that schedules, injects and heals faults, on every backend. Jepsen calls this the nemesis.
+
+The engine keeps a table of the active faults. Healing removes a fault from the table, and sets each of its nodes to the
+combined effect of the faults that remain. So no fault has undo code, and none can end another.
+
+Effects on links and workloads are handed to the backend under the fault's ID, and are combined there. Only an agent
+knows which addresses two faults share, and the proxy must end the faults of an injector that dies, but no others.
+"""
 
 from __future__ import annotations
 
@@ -7,32 +14,39 @@ import contextlib
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
+from functools import reduce
 from itertools import count, groupby
 from random import Random
-from typing import Any, Final, TypeVar
+from typing import Any, Protocol, TypeVar
 
+import msgspec
 from msgspec.structs import replace
 
-from chaos.backends.links import LinkMatrix, proxy_name
 from chaos.backends.protocols import Backend, Evidence, LiveBackend
+from chaos.backends.simulator import Simulator
 from chaos.errors import ChaosError, FaultUnsupported, ScenarioInvalid, SelectorUnresolved
+from chaos.faults.base import Fault, WatchingFault
+from chaos.faults.links import LinkMatrix
 from chaos.faults.majority import keeps_majority
 from chaos.faults.members import MemberWatcher
+from chaos.faults.network import NetworkFault
 from chaos.faults.proof import Proof
-from chaos.faults.registry import FAULTS, Fault
+from chaos.faults.registry import FAULTS
 from chaos.faults.resolution import ResolvedFault, check_resolvable, resolve_together, uses_leader
-from chaos.faults.selectors import Member, job_of, job_selectors
+from chaos.faults.selectors import Member, Roles, job_of, job_selectors
+from chaos.faults.steps import ScheduledFault, check_fault, check_steps_supported
 from chaos.faults.triggers import TRIGGERS, wait_for_trigger
-from chaos.scenario.cluster_status import StatusReader
-from chaos.scenario.schema import ScheduledFault, check_fault, check_steps_supported
+from skerry.base.effects import LinkTraffic, NodeAction, NodeEffect
 from skerry.base.errors import SkerryError
 
-SIGNALS: Final = {"kill": "SIGKILL", "pause": "SIGSTOP"}
-"""The faults that act through a backend's `Processes`."""
-RESET_PULSE_S: Final = 0.04
-"""How long a periodic `reset` holds each time. It is below the shortest period."""
-
 T = TypeVar("T")
+
+
+class RoleSource(Protocol):
+    """Knows the cluster's nodes and its leader."""
+
+    async def known_roles(self, *, refresh_leader: bool) -> Roles:
+        """Return the roles without waiting for nodes that a fault has cut off."""
 
 
 @dataclass
@@ -45,16 +59,19 @@ class _Active:
     proof: Proof
     began_s: float
     """When its targets had been resolved, and its injection began."""
+    parent: _Active | None = None
+    """The fault that injected this one as its part."""
     effective_since_s: float | None = None
     busy: asyncio.Lock = field(default_factory=asyncio.Lock)
     """Held while the fault is injected or healed."""
     ending: asyncio.Event = field(default_factory=asyncio.Event)
-    repeater: asyncio.Task[None] | None = None
+    task: asyncio.Task[None] | None = None
+    """Repeats the fault, or runs its `watch`."""
     phase: str | None = None
     """The name under which the fault is in effect now. A `flap` has a new one for each cut, and none in between."""
 
 
-class Nemesis:
+class Engine:
     """Inject faults and track the active ones, so that all of them can be healed.
 
     The `fault` event is traced before a fault takes any effect, and the `heal` event after it is fully undone. Links
@@ -75,7 +92,7 @@ class Nemesis:
     def __init__(
         self,
         backend: Backend,
-        status: StatusReader,
+        status: RoleSource,
         rng: Random,
         run: str,
         members: MemberWatcher | None = None,
@@ -96,7 +113,8 @@ class Nemesis:
         self._rng = rng
         self._run = run
         self._active: dict[str, _Active] = {}
-        self._process_locks: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
+        self._part_numbers = count(1)
+        self._node_locks: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
 
     @property
     def unproven(self) -> list[str]:
@@ -142,10 +160,10 @@ class Nemesis:
 
     async def _check_supervised(self, faults: Sequence[ResolvedFault]) -> None:
         """Reject signals to processes that no supervisor controls, such as agents that were started by hand."""
-        targets = {node for fault in faults if fault.kind in SIGNALS for node in fault.nodes}
+        targets = {node for fault in faults if fault.effect is None for node in fault.nodes}
         if not targets or not isinstance(self._backend, LiveBackend):
             return
-        if missing := sorted(targets - set(await self._backend.processes.states())):
+        if missing := sorted(targets - set(await self._backend.nodes.states())):
             raise SelectorUnresolved(
                 f"no supervisor controls {', '.join(missing)}",
                 hint="choose another target; for a remote cluster, list the supervisors in SKERRY_SUPERVISORS",
@@ -154,7 +172,7 @@ class Nemesis:
     async def run(
         self,
         schedule: Sequence[ScheduledFault],
-        say: Callable[[str], None],
+        say: Callable[[str], None] = lambda _: None,
         on_change: Callable[[bool], None] = lambda _: None,
     ) -> None:
         """Inject and heal each fault at its time, counted from now. A slow step does not delay the later ones.
@@ -237,6 +255,8 @@ class Nemesis:
         started: dict[str, _Active] = {}
         descriptions = []
         for fault in resolved:
+            if not fault.nodes:
+                fault = replace(fault, groups=[(self._simulator.take_spare(),)])
             together = [*(active.fault for active in (self._active | started).values()), fault]
             if self._keep_majority and not keeps_majority(together, roles.replicas, self._system_members()):
                 self._skipped.append(f"skipped to keep a majority: {fault.description}")
@@ -246,11 +266,16 @@ class Nemesis:
                 descriptions.append(fault.description)
         self.proofs |= {id: each.proof for id, each in started.items()}
         self._active |= started
-        await _all(self._inject(each) for each in started.values())
+        await _all(self._inject(started[fault.id], fault.step.t) for fault in faults if fault.id in started)
         if self._backend.workloads is not None:
             for active in started.values():
                 active.proof.miss(self._backend.workloads.unreached(roles.agents))
         return descriptions
+
+    @property
+    def _simulator(self) -> Simulator:
+        assert self._backend.simulator is not None, "no other backend supports this fault"
+        return self._backend.simulator
 
     def _system_members(self) -> list[Member]:
         if self._members is None:
@@ -266,15 +291,11 @@ class Nemesis:
                 return None
             active.ending.set()
             try:
-                if active.repeater is not None:
-                    await active.repeater
-            except asyncio.CancelledError:
-                active.repeater = None
-                raise
+                await self._stop_task(active)
             except (SkerryError, OSError, TimeoutError):
-                active.repeater = None
                 await self._undo(active)
                 raise
+            await self.heal_parts(active)
             await self._undo(active)
             del self._active[id]
             active.proof.healed = True
@@ -305,50 +326,77 @@ class Nemesis:
         on_links = any(FAULTS[step.fault or ""].group == "network" for step in steps)
         return await self._backend.links.matrix() if on_links else LinkMatrix(())
 
-    async def _inject(self, active: _Active) -> None:
+    async def _inject(self, active: _Active, planned: str = "") -> None:
+        """Apply a fault, and start its task. `planned` is its step's time, which names its RNG stream."""
+        definition = active.fault.definition
         async with active.busy:
             if active.ending.is_set():
                 return
             await self._apply(active, active.name)
-            if active.fault.period_s:
-                active.repeater = asyncio.create_task(self._repeat(active))
+            if isinstance(definition, WatchingFault):
+                rng = self._simulator.stream(f"{definition.name}:{planned}")
+                control = _Control(self, active, self._simulator, active.fault.nodes, rng)
+                active.task = asyncio.create_task(definition.watch(control))
+            elif isinstance(definition, NetworkFault) and (cycle_s := definition.cycle_s()):
+                active.task = asyncio.create_task(self._repeat(active, *cycle_s))
+
+    async def inject_part(self, parent: _Active, definition: Fault, nodes: Sequence[str]) -> None:
+        """Inject a fault on behalf of one that watches the cluster."""
+        id = f"{parent.fault.id}.{next(self._part_numbers)}"
+        fault = ResolvedFault(id, definition, parent.fault.description, [tuple(nodes)])
+        if isinstance(definition, NetworkFault):
+            matrix = await self._backend.links.matrix()
+            everyone = sorted({sender for sender, _ in matrix.pairs})
+            fault = replace(fault, links=tuple(matrix.existing(definition.links(fault.groups, everyone))))
+        self._active[id] = _Active(fault, f"{self._run}-{id}", Proof(fault, has_system=False), _now_s(), parent)
+        await self._inject(self._active[id])
+
+    async def heal_parts(self, parent: _Active) -> None:
+        """Heal the faults that were injected on behalf of another."""
+        for id in [id for id, active in self._active.items() if active.parent is parent]:
+            await self.heal(id)
+
+    async def _stop_task(self, active: _Active) -> None:
+        """Wait for the end of a fault's task, and raise its error. A repetition ends by itself, between two changes."""
+        task, active.task = active.task, None
+        if task is not None and isinstance(active.fault.definition, WatchingFault) and task.cancel():
+            await asyncio.wait([task])
+        elif task is not None:
+            await task
 
     async def _apply(self, active: _Active, phase: str) -> None:
-        fault, backend = active.fault, self._backend
+        fault, workloads = active.fault, self._backend.workloads
         active.phase, active.effective_since_s = phase, None
-        if fault.kind in SIGNALS:
-            self._trace("fault", active, fault.args)
-            if backend.workloads is not None and fault.workloads_only:
-                await (backend.workloads.kill if fault.kind == "kill" else backend.workloads.pause)(phase, fault.nodes)
-            else:
-                await _all(self._signal(fault.kind, node) for node in fault.nodes)
-        elif fault.effect is not None:
-            links = [proxy_name(pair) for pair in fault.workload_links] if backend.workloads is not None else []
-            listed = not links or links == fault.args["links"]
-            self._trace("fault", active, fault.args | ({} if listed else {"workload_links": links}))
+        self._trace_fault(active)
+        if fault.effect is not None:
             await self._impair(active, phase)
+        elif fault.workloads_only and workloads is not None:
+            await workloads.hold(phase, fault.nodes, fault.definition.effect())
         else:
-            assert backend.simulator is not None, "only the simulator supports other faults"
-            backend.simulator.inject(phase, Fault(fault.kind, 0, 0, fault.nodes, amount=fault.amount))
+            await _all(self._recompute(node, fault.definition.action()) for node in fault.nodes)
         active.effective_since_s = _now_s()
 
     async def _undo(self, active: _Active) -> None:
-        fault, backend, healing_s = active.fault, self._backend, _now_s()
+        fault, healing_s = active.fault, _now_s()
         if active.phase is None:
             return
+        traffic: Sequence[LinkTraffic] = ()
         evidence = None
         if fault.effect is not None or fault.workloads_only:
-            evidence = await self._restore(active, active.phase)
-        elif fault.kind in SIGNALS:
-            await _all(self._revive(fault.kind, node) for node in fault.nodes)
-        elif backend.simulator is not None:
-            backend.simulator.heal(active.phase)
-            await _all(self._signal("pause", node) for node in fault.nodes if "pause" in self._holding(node))
-            return
-        whole_ms = 0 if active.effective_since_s is None else int(1000 * (healing_s - active.effective_since_s))
-        args = {"whole_ms": whole_ms, "healing_ms": int(1000 * (_now_s() - healing_s)) + 1}
-        self._trace("heal", active, args, evidence)
+            traffic, evidence = await self._restore(active, active.phase)
+        else:
+            await _all(self._recompute(node, NodeAction()) for node in fault.nodes)
+        self._trace_heal(active, healing_s, traffic, evidence)
         active.phase = None
+
+    async def _recompute(self, node: str, action: NodeAction) -> None:
+        """Set a node to the combined effect of the faults that hold it now, and then carry out an action."""
+        async with self._node_locks[node]:
+            holding = (active.fault for active in self._active.values() if active.phase and not active.ending.is_set())
+            effects = (fault.definition.effect() for fault in holding if node in fault.nodes)
+            await self._backend.nodes.set_effect(node, reduce(NodeEffect.combined, effects, NodeEffect()))
+            if action != NodeAction():
+                self._simulator.act(node, action)
 
     async def _impair(self, active: _Active, phase: str) -> None:
         """Apply a network fault to its control links, and then to its links between workloads."""
@@ -372,68 +420,91 @@ class Nemesis:
                 raise
             active.proof.failure = error.message  # a dead agent must not prevent cutting its control links
 
-    async def _restore(self, active: _Active, phase: str) -> Evidence | None:
-        """Heal a fault's control links and workloads. Return the evidence if the fault reached workloads."""
+    async def _restore(self, active: _Active, phase: str) -> tuple[Sequence[LinkTraffic], Evidence | None]:
+        """Heal a fault's control links and workloads. Return the traffic, and the evidence if it reached workloads."""
         fault, backend, evidence = active.fault, self._backend, None
         try:
-            if fault.links:
-                await backend.links.heal(phase)
+            traffic = await backend.links.heal(phase) if fault.links else ()
         finally:
             if backend.workloads is not None and (fault.workload_links or fault.workloads_only):
                 evidence = await backend.workloads.heal(_workload_id(fault, phase))
                 active.proof.add(evidence)
-        return evidence
+        return traffic, evidence
 
-    async def _repeat(self, active: _Active) -> None:
-        """Switch a periodic fault off and on until it ends. Each cut of a `flap` is traced as a partition."""
-        fault, origin_s = active.fault, _now_s()
-        flaps = fault.kind == "flap"
-        on_s, cycle_s = (fault.period_s, 2 * fault.period_s) if flaps else (RESET_PULSE_S, fault.period_s)
+    async def _repeat(self, active: _Active, on_s: float, off_s: float) -> None:
+        """Switch a periodic fault off and on until it ends."""
+        origin_s, cycle_s, flaps = _now_s(), on_s + off_s, _flaps(active.fault)
         for number in count(1):
-            if await _is_set_by(active.ending, origin_s + (number - 1) * cycle_s + on_s):
+            if await _is_set_by(active.ending, origin_s + number * cycle_s - off_s):
                 return
             await (self._undo(active) if flaps else self._restore(active, active.name))
             if await _is_set_by(active.ending, origin_s + number * cycle_s):
                 return
-            if flaps:
-                await self._apply(active, f"{active.name}-{number + 1}")
-            else:
-                await self._impair(active, active.name)
+            await (self._apply(active, f"{active.name}-{number + 1}") if flaps else self._impair(active, active.name))
 
-    async def _signal(self, kind: str, node: str) -> None:
-        processes = self._backend.processes
-        async with self._process_locks[node]:
-            await (processes.kill(node) if kind == "kill" else processes.pause(node))
+    def _trace_fault(self, active: _Active) -> None:
+        fault, whole = active.fault, active if _flaps(active.fault) else active.parent
+        fields = {
+            "node_effect": fault.definition.effect(),
+            "action": fault.definition.action(),
+            "link_effect": fault.effect,
+            "links": fault.links,
+            "workload_links": fault.workload_links if self._backend.workloads is not None else (),
+            "groups": fault.groups if len(fault.groups) > 1 else (),
+            "period_ms": getattr(fault.definition, "period_ms", 0),
+            "part_of": whole and whole.name,
+        }
+        given = {name: value for name, value in msgspec.to_builtins(fields).items() if value}
+        for target in _traced_targets(fault):
+            self._emit("fault", active, target, given)
 
-    async def _revive(self, kind: str, node: str) -> None:
-        """Start or resume a process, unless another fault of that kind holds it. A pause outlasts a restart."""
-        processes = self._backend.processes
-        async with self._process_locks[node]:
-            if kind in self._holding(node):
-                return
-            if kind == "pause":
-                await processes.resume(node)
-            elif node not in await processes.pids():
-                await processes.start(node)
-                if "pause" in self._holding(node):
-                    await processes.pause(node)
-
-    def _holding(self, node: str) -> set[str]:
-        """Return the kinds of the faults on a node that are not ending."""
-        faults = (each.fault for each in self._active.values() if not each.ending.is_set())
-        return {fault.kind for fault in faults if node in fault.nodes}
-
-    def _trace(self, event: str, active: _Active, args: dict[str, Any], evidence: Evidence | None = None) -> None:
-        """Trace a process fault once per node and a link fault once. The proxies trace the individual links."""
+    def _trace_heal(
+        self, active: _Active, healing_s: float, traffic: Sequence[LinkTraffic], evidence: Evidence | None
+    ) -> None:
         fault = active.fault
-        kind = "partition" if fault.kind == "flap" else FAULTS[fault.kind].traced_as or fault.kind
-        by = {"rule": SIGNALS.get(kind, "scenario")}
-        for target in fault.nodes if kind in SIGNALS else [",".join(fault.nodes)]:
+        whole_ms = 0 if active.effective_since_s is None else int(1000 * (healing_s - active.effective_since_s))
+        fields: dict[str, Any] = {"whole_ms": whole_ms, "healing_ms": int(1000 * (_now_s() - healing_s)) + 1}
+        fields |= {"traffic": msgspec.to_builtins(traffic)} if traffic else {}
+        for target in _traced_targets(fault):
             if evidence is not None:
-                total = evidence.total if fault.kind == "flap" else active.proof.touched  # a reset has many pulses
-                touched = evidence.touched.get(target, 0) if kind in SIGNALS else total
-                args = args | {"touched": touched, "lapsed": list(evidence.lapsed)}
-            self._backend.tracer.emit(event, id=f"{active.phase}:{target}", kind=kind, target=target, args=args, by=by)
+                counts = evidence.counts if _flaps(fault) else dict(active.proof.counts)  # a reset has many pulses
+                touched = counts if fault.effect is not None else {target: counts.get(target, 0)}
+                fields |= {"touched": touched, "lapsed": list(evidence.lapsed)}
+            self._emit("heal", active, target, fields)
+
+    def _emit(self, event: str, active: _Active, target: str, fields: dict[str, Any]) -> None:
+        kind = active.fault.definition.name
+        self._backend.tracer.emit(event, id=f"{active.phase}:{target}", kind=kind, target=target, **fields)
+
+
+@dataclass
+class _Control:
+    """Implements `Control`."""
+
+    engine: Engine
+    parent: _Active
+    simulator: Simulator
+    nodes: tuple[str, ...]
+    rng: Random
+
+    async def inject(self, fault: Fault, nodes: Sequence[str]) -> None:
+        await self.engine.inject_part(self.parent, fault, nodes)
+
+    async def heal(self) -> None:
+        await self.engine.heal_parts(self.parent)
+
+
+def _flaps(fault: ResolvedFault) -> bool:
+    """Return whether a fault cuts links repeatedly. Each cut is then traced, to show when the links were up."""
+    definition = fault.definition
+    return isinstance(definition, NetworkFault) and definition.link_effect().cut and definition.cycle_s() is not None
+
+
+def _traced_targets(fault: ResolvedFault) -> Sequence[str]:
+    """Return the target of each of a fault's events. A watching fault without a sentence is told by its parts alone."""
+    if fault.effect is not None:
+        return [",".join(fault.nodes)]
+    return () if isinstance(fault.definition, WatchingFault) and not fault.definition.sentence else fault.nodes
 
 
 def _workload_id(fault: ResolvedFault, phase: str) -> str:

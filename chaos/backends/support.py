@@ -1,0 +1,25 @@
+"""The effects that each backend implements, by their field names in `skerry.base.effects`.
+
+A backend supports a fault if it has all of the fault's effects. The contract tests measure every claim made here.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from skerry.base.effects import LinkEffect, NodeAction, NodeEffect
+
+_SHAPING: Final = ("latency_ms", "jitter_ms", "bytes_per_s")
+_PROCESS: Final = ("killed", "paused")
+
+ON_NODES: Final = {
+    "sim": frozenset(name for effect in (LinkEffect, NodeEffect, NodeAction) for name in effect.__struct_fields__),
+    "proxy": frozenset(("cut", "reset", *_SHAPING, *_PROCESS)),
+    "netns": frozenset(("cut", "loss", *_PROCESS)),
+}
+"""The effects on replicas, agents and their control links, by backend."""
+BACKENDS: Final = tuple(ON_NODES)
+
+ON_WORKLOADS: Final = frozenset(("cut", "loss", "reset", *_SHAPING, "killed", "paused"))
+WORKLOAD_BACKENDS: Final = ("proxy", "netns")
+"""The backends that run real workloads. Agents apply the effects, so both backends have the same ones."""

@@ -1,0 +1,135 @@
+"""Draw random fault schedules, as scenario steps. The fuzzer and the search differ only in the `Scope` that they give.
+
+Each fault draws its own selectors and lists its own values. The generator keeps the steps that the scenario format,
+the cluster and the backend accept, so a new fault needs no code here.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable
+from itertools import permutations, product
+from random import Random
+from typing import Final
+
+import msgspec
+from msgspec import Struct
+
+from chaos.errors import ScenarioInvalid, SelectorUnresolved
+from chaos.faults.base import Draw, Family, Length
+from chaos.faults.links import LinkMatrix
+from chaos.faults.majority import keeps_majority
+from chaos.faults.parameters import as_duration
+from chaos.faults.registry import FAULTS
+from chaos.faults.resolution import check_resolvable
+from chaos.faults.selectors import Roles, job_selectors
+from chaos.faults.steps import ScheduledFault, Step, check_fault
+
+Schedule = tuple[Step, ...]
+
+SHORT_MS: Final = (50, 1_000)
+"""The range of a short fault's duration."""
+DRAWS_MAX: Final = 200
+BY_ROLE_SHARE: Final = 0.4
+
+
+class Timing(Struct, frozen=True, kw_only=True):
+    """When random faults may be active, and the timeouts that they should outlast.
+
+    Attributes:
+        grain_ms: All times are multiples of this.
+        short_share: The share of faults that are short, whatever their kind.
+        overlap_share: The share of faults that last most of the time, whatever their kind.
+    """
+
+    first_ms: int
+    last_ms: int
+    election_ms: int
+    lease_ms: int
+    grain_ms: int = 1
+    short_share: float = 0
+    overlap_share: float = 0
+
+    def draw(self, rng: Random, length: Length) -> dict[str, str]:
+        """Draw the ``t`` and ``for`` of a step."""
+        window_ms, share = self.last_ms - self.first_ms, rng.random()
+        ranges_ms: dict[Length, tuple[float, float]] = {
+            "brief": (SHORT_MS[0], 2_000),
+            "outage": (SHORT_MS[0], 2 * self.lease_ms),
+            "long": (2 * self.election_ms, min(0.6 * window_ms, 3 * self.lease_ms)),
+            "lease": (self.lease_ms / 2, 2 * self.lease_ms + 5_000),  # often until the node's work has been replaced
+            "most": (0.6 * window_ms, window_ms),
+        }
+        if share < self.short_share:
+            drawn_ms = math.exp(rng.uniform(*map(math.log, SHORT_MS))) + 1
+        else:
+            low_ms, high_ms = ranges_ms["most" if share >= 1 - self.overlap_share else length]
+            drawn_ms = rng.uniform(min(low_ms, window_ms), min(high_ms, window_ms))
+        for_ms = int(drawn_ms) // self.grain_ms * self.grain_ms
+        at_ms = rng.randrange(self.first_ms, self.last_ms - for_ms + 1, self.grain_ms)
+        return {"t": as_duration(at_ms), "for": as_duration(for_ms)}
+
+
+class Scope(Struct, frozen=True, kw_only=True):
+    """The cluster for which steps are drawn, and the limits on them.
+
+    Attributes:
+        families: The members that faults may act on.
+        is_unlimited: Those are all nodes, so a fault may choose its own targets.
+        keep_majority: Draw no fault that would by itself leave no majority connected.
+    """
+
+    backend: str
+    replicas: tuple[str, ...]
+    agents: tuple[str, ...]
+    families: tuple[Family, ...]
+    timing: Timing
+    is_unlimited: bool = True
+    keep_majority: bool = False
+
+    def draw_schedule(self, rng: Random, kinds: Iterable[str]) -> Schedule:
+        """Draw a step with each of these faults, sorted by start. A fault that cannot be used is left out."""
+        return in_order(filter(None, (self.draw_step(rng, kind) for kind in kinds)))
+
+    def draw_step(self, rng: Random, kind: str) -> Step | None:
+        """Draw a step with this fault. Return None if none seems to exist."""
+        fault = FAULTS[kind]
+        families = [family for family in self.families if fault.acts_on in ("node", family.kind)]
+        escapes_limits = not self.is_unlimited and (fault.is_self_directed or fault.implied_target is not None)
+        if not families or escapes_limits or (fault.is_self_directed and self.keep_majority):
+            return None
+        agents = tuple(agent for family in self.families if family.kind == "agent" for agent in family.targets)
+        weights = [2 if family.kind == "agent" else 3 for family in families]
+        for _ in range(DRAWS_MAX):
+            (family,) = rng.choices(families, weights)
+            # A schedule can only ration the faults that break assumptions if it knows which members they hit.
+            prefers_role = family.roles and not fault.breaks_assumptions and rng.random() < BY_ROLE_SHARE
+            target = rng.choice(family.roles if prefers_role or not family.targets else family.targets)
+            selectors = fault.draw_selectors(Draw(rng, family, target, agents, self.keep_majority))
+            if selectors is None:
+                continue
+            names = [name for name in fault.values if name in fault.required or rng.random() < 0.5]
+            values = {name: rng.choice(fault.values[name]) for name in names}
+            step = msgspec.convert({"fault": kind, **self.timing.draw(rng, fault.lasts), **values, **selectors}, Step)
+            if self.allows(step):
+                return step
+        return None
+
+    def allows(self, step: Step) -> bool:
+        """Return whether a step is valid, and could be injected into the cluster if it were the only one."""
+        if self.backend not in step.backends:
+            return False
+        matrix = LinkMatrix([*permutations(self.replicas, 2), *product(self.agents, self.replicas)])
+        try:
+            check_fault(step, "step")
+            # Which allocations exist, and their roles, is only known once the system runs.
+            on_nodes = [] if job_selectors(step.selectors) else [ScheduledFault("f", step, 0, 1)]
+            resolved = check_resolvable(on_nodes, Roles(self.replicas[0], self.replicas, self.agents), matrix)
+        except (ScenarioInvalid, SelectorUnresolved):
+            return False
+        return not self.keep_majority or keeps_majority(resolved, self.replicas, ())
+
+
+def in_order(steps: Iterable[Step]) -> Schedule:
+    """Return the steps sorted by their start."""
+    return tuple(sorted(steps, key=lambda step: step.at_ms))

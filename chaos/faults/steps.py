@@ -1,0 +1,194 @@
+"""A step: one fault with its selectors, values and times. Scenarios, plans and commands all give faults as steps."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from typing import Annotated
+
+from msgspec import Meta, Struct
+from msgspec.structs import replace
+
+from chaos.backends.support import BACKENDS, WORKLOAD_BACKENDS
+from chaos.errors import FaultUnsupported, ScenarioInvalid
+from chaos.faults.base import Fault
+from chaos.faults.parameters import PARAMETERS, Duration, parse_seconds
+from chaos.faults.registry import FAULTS, check_supported, find_fault
+from chaos.faults.selectors import check_selector, job_selectors
+from chaos.faults.triggers import SUBJECT, TRIGGERS
+
+Id = Annotated[str, Meta(pattern=r"^[a-z0-9][a-z0-9-]{0,31}$(?!\n)")]
+
+
+class Step(
+    Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True, rename={"from_": "from", "for_": "for"}
+):
+    """One step of the schedule: inject or heal a fault at time `t`. `PARAMETERS` describes the fault's fields."""
+
+    t: Duration
+    """When the step happens, from the start of the load."""
+    id: Id | None = None
+    """A name for the fault, so that a later step can heal it."""
+    fault: str | None = None
+    """The fault to inject. ``skerry chaos faults`` describes each."""
+    heal: str | None = None
+    """The `id` of the fault to end, or ``*`` for all."""
+    for_: Duration | None = None
+    """How long the fault lasts."""
+    on: str | None = None
+    """A trigger. The fault starts at the first such event after `t`."""
+    within: Duration | None = None
+    """How long after `t` that event may come. By default, as long as the fault still fits into the scenario."""
+    groups: tuple[str, ...] = ()
+    bridge: str | None = None
+    from_: str | None = None
+    to: str | None = None
+    target: str | None = None
+    latency: Duration | None = None
+    jitter: Duration | None = None
+    loss: str | None = None
+    rate: str | None = None
+    period: Duration | None = None
+    traffic: str | None = None
+    offset: str | None = None
+    drift: str | None = None
+    after: Duration | None = None
+    cpu: int | str | None = None
+    point: int | str | None = None
+    role: str | None = None
+
+    @property
+    def parameters(self) -> dict[str, str | int | tuple[str, ...]]:
+        """The fault's parameters that are set, as written."""
+        values = {name: getattr(self, "from_" if name == "from" else name) for name in PARAMETERS}
+        return {name: value for name, value in values.items() if value not in (None, ())}
+
+    @property
+    def definition(self) -> Fault:
+        """The fault of a valid step, with the step's values."""
+        return FAULTS[self.fault or ""].parse(self.parameters)
+
+    @property
+    def at_ms(self) -> int:
+        """The step's `t`."""
+        return round(1000 * parse_seconds(self.t, "t"))
+
+    @property
+    def for_ms(self) -> int:
+        """The step's `for`, or 0 if it has none."""
+        return round(1000 * parse_seconds(self.for_, "for")) if self.for_ else 0
+
+    @property
+    def selectors(self) -> list[str]:
+        """All selectors that the step uses. An example stands in for ``trigger``."""
+        step = self.aimed_at(TRIGGERS[self.on].example_subject) if self.on in TRIGGERS else self
+        return [each for each in (*step.groups, step.bridge, step.from_, step.to, step.target) if each is not None]
+
+    @property
+    def names_subject(self) -> bool:
+        """Whether the step uses the selector ``trigger``."""
+        return self.aimed_at("") != replace(self, on=None, within=None)
+
+    def map_selectors(self, change: Callable[[str], str]) -> Step:
+        """Return the step with `change` applied to each of its selectors."""
+        selectors = {name: getattr(self, name) for name in ("bridge", "from_", "to", "target")}
+        changed = {name: change(selector) for name, selector in selectors.items() if selector}
+        return replace(self, groups=tuple(map(change, self.groups)), **changed)
+
+    def aimed_at(self, subject: str) -> Step:
+        """Return the step as it is injected once its trigger has fired for the selector `subject`."""
+
+        def aim(selector: str) -> str:
+            return "+".join(subject if part == SUBJECT else part for part in selector.split("+"))
+
+        return replace(self.map_selectors(aim), on=None, within=None)
+
+    @property
+    def workloads_only(self) -> bool:
+        """Whether the fault acts on nothing but workloads. Agents have no control links to each other."""
+        parts = [part for selector in self.selectors for part in selector.split("+")]
+        among_selected = bool(self.groups or self.from_ or self.fault == "ring")
+        among_agents = among_selected and all(part.startswith("agent:") for part in parts)
+        return bool(job_selectors(parts)) or self.traffic == "workloads" or among_agents
+
+    @property
+    def backends(self) -> tuple[str, ...]:
+        """The backends that support the step."""
+        if self.fault is None:
+            return BACKENDS
+        return WORKLOAD_BACKENDS if self.workloads_only else FAULTS[self.fault].backends
+
+
+class ScheduledFault(Struct, frozen=True):
+    """A fault with its start and end, in seconds of load. A trigger delays both by at most `wait_s`."""
+
+    id: str
+    step: Step
+    start_s: float
+    end_s: float
+    wait_s: float = 0
+
+    @classmethod
+    def of(cls, id: str, step: Step) -> ScheduledFault:
+        """Schedule a step by its own ``t`` and ``for``."""
+        return cls(id, step, step.at_ms / 1000, (step.at_ms + step.for_ms) / 1000)
+
+
+def _check_trigger(step: Step, where: str) -> None:
+    if step.on is None:
+        if step.within is not None or step.names_subject:
+            raise ScenarioInvalid(f"{where}: `within` and the selector `{SUBJECT}` need `on`", hint='add on = "EVENT"')
+    elif step.on not in TRIGGERS:
+        raise ScenarioInvalid(f"{where}: there is no trigger {step.on!r}", hint=f"valid options: {', '.join(TRIGGERS)}")
+    elif step.for_ is None:
+        raise ScenarioInvalid(f"{where}: a fault with a trigger needs a duration", hint='set for = "5s"')
+
+
+def check_fault(step: Step, where: str) -> None:
+    """Raise ScenarioInvalid unless the step names a fault and gives it valid parameters."""
+    spec, given = find_fault(step.fault or "", where), step.parameters
+    hint = f"`skerry chaos faults {spec.name}` shows its parameters"
+    for name in spec.required:
+        if name not in given:
+            raise ScenarioInvalid(f"{where}: fault {spec.name} needs {name}", hint=hint)
+    for name in given:
+        if name not in spec.parameters:
+            raise ScenarioInvalid(f"{where}: fault {spec.name} does not take {name}", hint=hint)
+    if spec.directional and given.keys() & {"from", "to", "target"} not in ({"from", "to"}, {"target"}):
+        raise ScenarioInvalid(f"{where}: fault {spec.name} needs either from and to, or target", hint=hint)
+    if len(step.groups) == 1:
+        raise ScenarioInvalid(f"{where}: a partition needs at least two groups")
+    spec.parse(given, where)
+    _check_trigger(step, where)
+    for selector in step.selectors:
+        check_selector(selector, where)
+    if step.workloads_only:
+        _check_workload_fault(step, where)
+
+
+def _check_workload_fault(step: Step, where: str) -> None:
+    spec = FAULTS[step.fault or ""]
+    if not spec.on_workloads:
+        hint = "`skerry chaos faults` shows which faults can"
+        raise ScenarioInvalid(f"{where}: fault {spec.name} cannot act on allocations", hint=hint)
+    if step.traffic == "control":
+        hint = "control links connect replicas to each other and to agents; omit traffic"
+        raise ScenarioInvalid(f'{where}: traffic is "control", but the fault selects no control link', hint=hint)
+    if not job_selectors(step.selectors):
+        return
+    others = ("job:", "agent:", "rest") if spec.group == "network" else ("job:",)
+    for part in (part for selector in step.selectors for part in selector.split("+")):
+        if not part.startswith(others):
+            hint = "use two faults with the same t; a job's own leader is written job:NAME/leader"
+            raise ScenarioInvalid(f"{where}: fault {spec.name} cannot select both allocations and {part}", hint=hint)
+
+
+def check_steps_supported(steps: Iterable[Step], backend: str) -> None:
+    """Raise FaultUnsupported unless the backend supports these valid steps."""
+    unsupported = [step for step in steps if backend not in step.backends]
+    for step in unsupported:
+        if step.workloads_only:
+            raise FaultUnsupported(
+                f"the {backend} backend cannot apply {step.fault} to the workloads of {', '.join(step.selectors)}",
+                hint=f"simulated workloads run no programs; use --backend {' or '.join(WORKLOAD_BACKENDS)}",
+            )
+    check_supported((step.fault for step in unsupported), backend)
