@@ -142,7 +142,7 @@ class FaultTable:
         if entry is not None:
             log.info("chaos fault healed", fault=entry.fault.name, id=fault_id, by=rule or "harness")
             for event_id, kind, target in entry.fault.events if rule else ():
-                self._emit("heal", id=event_id, kind=kind, target=target, args={}, by={"rule": rule})
+                self._emit("heal", id=event_id, kind=kind, target=target, by=rule)
         try:
             packets = await self._packets.remove(fault_id)
         except OSError as error:

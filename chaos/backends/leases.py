@@ -20,7 +20,7 @@ LEASE_MS = 10_000
 RENEWALS_PER_LEASE = 10
 EVENTS_MAX = 64
 EXPIRED, BY_HAND = "lease-expired", "by-hand"
-"""Values of ``by.rule`` in the `heal` event of a fault that its injector did not heal."""
+"""Values of ``by`` in the `heal` event of a fault that its injector did not heal."""
 
 Text = Annotated[str, Meta(max_length=1024)]
 
@@ -83,6 +83,12 @@ class LeaseTable:
             if holder != entry.lease.holder:
                 self._trace_heals(entry.lease, BY_HAND)
 
+    def trace_end(self, key: str) -> None:
+        """Trace the end of a fault that someone has changed by hand. The rest of it is still undone on expiry."""
+        if (entry := self._entries.get(key)) is not None:
+            self._trace_heals(entry.lease, BY_HAND)
+            entry.lease = Lease(entry.lease.holder, entry.lease.ttl_ms)
+
     async def close(self) -> None:
         """Drop every lease without undoing its fault."""
         for entry in self._entries.values():
@@ -102,9 +108,9 @@ class LeaseTable:
         await entry.undo()
         self._trace_heals(entry.lease, EXPIRED)
 
-    def _trace_heals(self, lease: Lease, rule: str) -> None:
+    def _trace_heals(self, lease: Lease, by: str) -> None:
         for event in lease.events:
-            self._tracer.emit("heal", id=event.id, kind=event.kind, target=event.target, args={}, by={"rule": rule})
+            self._tracer.emit("heal", id=event.id, kind=event.kind, target=event.target, by=by)
 
 
 class LeaseHolder:

@@ -9,16 +9,15 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Sequence
-from typing import Any
 
 from msgspec.structs import replace
 
 from chaos.backends.leases import LeaseHolder
-from chaos.backends.proxy.toxics import STREAMS, Stream
+from chaos.backends.proxy.toxics import STREAMS, Stream, effect_of
 from chaos.backends.toxiproxy_client import ToxicCall, ToxiproxyClient
 from chaos.errors import FaultUnsupported, ProxyRefused, SelectorUnresolved
 from chaos.faults.links import LinkMatrix
-from skerry.base.effects import LinkEffect, Pair
+from skerry.base.effects import LinkEffect, LinkTraffic, Pair
 
 NO_LEASES = "warning: the Toxiproxy server at %s has no leases; if this process is killed, run `skerry chaos heal`"
 
@@ -66,8 +65,8 @@ def _streams(pair: Pair, effect: LinkEffect, dialled: frozenset[Pair]) -> list[t
 class ProxyLinks:
     """Impair and heal links by adding and removing toxics.
 
-    Skerry's proxy applies a fault atomically, traces it, and removes it when its lease expires. A stock Toxiproxy
-    server takes one request per toxic and has no leases, and this class traces the toxics for it.
+    Skerry's proxy applies a fault atomically, counts its traffic, and removes it when its lease expires. A stock
+    Toxiproxy server takes one request per toxic, and has neither counters nor leases.
     """
 
     def __init__(self, client: ToxiproxyClient, holder: LeaseHolder) -> None:
@@ -77,7 +76,6 @@ class ProxyLinks:
         self._matrix: LinkMatrix | None = None
         """The last result of `matrix`. Reusing it makes a fault a single request."""
         self._active: dict[str, list[ToxicCall]] = {}
-        self._traced: set[str] = set()
         self._warned = False
 
     async def matrix(self) -> LinkMatrix:
@@ -102,9 +100,9 @@ class ProxyLinks:
                 fault = LinkEffect(cut=not proxy.get("enabled", True))
                 for toxic in proxy.get("toxics") or ():
                     if toxic["stream"] == stream:
-                        fault = _with_toxic(fault, toxic)
+                        fault = fault.combined(effect_of(toxic["type"], toxic["attributes"]))
                 if fault != LinkEffect():
-                    found[link] = fault
+                    found[link] = replace(fault, cut=fault.cut or fault.hold, hold=False)
         return found
 
     async def impair(self, fault: str, pairs: Sequence[Pair], effect: LinkEffect) -> None:
@@ -130,40 +128,26 @@ class ProxyLinks:
                 await self._client.add_fault(fault, calls, lease)
             else:
                 await self._client.add_toxics(calls)
-                self._traced.add(fault)
-                self._trace_toxics("fault", calls)
         except BaseException:
             await self.heal(fault)
             raise
 
-    async def heal(self, fault: str) -> None:
-        """Remove the toxics of `fault`. Connections that were cut close, and peers reconnect."""
+    async def heal(self, fault: str) -> Sequence[LinkTraffic]:
+        """Remove the toxics of `fault`, and return the traffic on the links that it cut. Their connections close."""
         if (calls := self._active.get(fault)) is None:
-            return
+            return ()
+        traffic: Sequence[LinkTraffic] = ()
         if self._extended:
-            await self._client.remove_fault(fault, self._holder.id)
+            traffic = await self._client.remove_fault(fault, self._holder.id)
         else:
-            if fault in self._traced:  # first, so that the traced interval lies inside the real one
-                self._traced.remove(fault)
-                self._trace_toxics("heal", calls)
             await self._client.remove_toxics((call.proxy, call.name) for call in calls)
         self._active.pop(fault, None)
+        return traffic
 
     async def renew(self) -> None:
         """Extend the leases of the active faults."""
         if self._active and self._extended:
             await self._client.renew(self._holder.id)
-
-    def _trace_toxics(self, kind: str, calls: Sequence[ToxicCall]) -> None:
-        for call in calls:
-            self._holder.emit(
-                kind,
-                id=f"{call.proxy}#{call.name}",
-                kind=call.type,
-                target=call.proxy,
-                args=call.attributes | {"toxicity": call.toxicity},
-                by={"proxy": call.proxy, "toxic": call.name, "stream": call.stream, "external": True},
-            )
 
 
 async def reset_proxy(client: ToxiproxyClient) -> list[str]:
@@ -172,19 +156,3 @@ async def reset_proxy(client: ToxiproxyClient) -> list[str]:
     disabled = [name for name, enabled in (await client.proxies()).items() if not enabled]
     await client.reset()
     return active + disabled
-
-
-def _with_toxic(fault: LinkEffect, toxic: dict[str, Any]) -> LinkEffect:
-    """Add the effect of a toxic to `fault`. Toxics that `LinkEffect` cannot express are ignored."""
-    attributes = toxic["attributes"]
-    match toxic["type"]:
-        case "latency":
-            latency_ms, jitter_ms = fault.latency_ms + attributes["latency"], fault.jitter_ms + attributes["jitter"]
-            return replace(fault, latency_ms=latency_ms, jitter_ms=jitter_ms)
-        case "bandwidth" if rate := attributes["rate"] * 1000:
-            return replace(fault, bytes_per_s=min(rate, fault.bytes_per_s or rate))
-        case "timeout" | "hold" | "bandwidth":
-            return replace(fault, cut=True)
-        case "reset_peer":
-            return replace(fault, reset=True)
-    return fault

@@ -19,6 +19,7 @@ from msgspec import Struct
 
 from chaos.backends.leases import Lease
 from chaos.errors import ProxyRefused, ProxyUnreachable
+from skerry.base.effects import LinkTraffic
 
 with warnings.catch_warnings():
     warnings.simplefilter("ignore")  # written for Python 2 and 3 at once
@@ -187,9 +188,15 @@ class ToxiproxyClient:
         body = msgspec.to_builtins({"id": id, "lease": lease, "toxics": list(calls)})
         await self._call(lambda: _api.APIConsumer.post("/faults", json=body))
 
-    async def remove_fault(self, id: str, holder: str) -> None:
-        """Remove the toxics of `add_fault` atomically."""
-        await self._call(lambda: _api.APIConsumer.delete(f"/faults/{quote(id, safe='')}?holder={holder}"))
+    async def remove_fault(self, id: str, holder: str) -> list[LinkTraffic]:
+        """Remove the toxics of `add_fault` atomically, and return the traffic on the links that they cut."""
+
+        def remove() -> list[LinkTraffic]:
+            response = _api.APIConsumer.delete(f"/faults/{quote(id, safe='')}?holder={holder}")
+            body = response.content or b"[]"  # the proxy of Skerry 0.1 sends none
+            return msgspec.json.decode(body, type=list[LinkTraffic])
+
+        return await self._call(remove)
 
     async def renew(self, holder: str) -> None:
         """Extend the leases of `holder`."""
@@ -221,5 +228,5 @@ class ToxiproxyClient:
             ) from None
         except (NotFound, InvalidToxic, ProxyExists) as error:
             raise ProxyRefused(f"the proxy refused: {_error_text(error)}") from None
-        except (KeyError, ValueError, TypeError) as error:
+        except (KeyError, ValueError, TypeError, msgspec.DecodeError) as error:
             raise ProxyRefused(f"malformed response from the proxy: {error!r}") from None

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from bisect import bisect_left, bisect_right
 from itertools import pairwise
 
 from chaos.checkers.base import Finding, Verdict
 from chaos.trace.events import FLUSH_MS, Event, Incarnation, Trace
+from chaos.trace.faults import FaultInterval, fault_intervals
 
 
 def trace_complete(trace: Trace) -> Finding:
@@ -80,16 +82,9 @@ def weaknesses(trace: Trace) -> list[str]:
     return reasons
 
 
-def full_cuts(trace: Trace) -> list[tuple[Event, Event | None]]:
-    """Return every proxy fault that blocks a stream completely, with its heal event if there is one."""
-    heals = {event.text("id"): event for event in trace.kind("heal")}
-    return [
-        (fault, heals.get(fault.text("id")))
-        for fault in trace.kind("fault")
-        if fault.get("kind") == "timeout"
-        and fault.mapping("args").get("timeout") == 0
-        and fault.mapping("args").get("toxicity") in (1, 1.0)
-    ]
+def full_cuts(trace: Trace) -> list[FaultInterval]:
+    """Return the faults that cut control links."""
+    return [fault for fault in trace.derive(fault_intervals) if fault.link_effect.cut and fault.links]
 
 
 def link_cut_silent(trace: Trace) -> Finding:
@@ -98,46 +93,40 @@ def link_cut_silent(trace: Trace) -> Finding:
     cuts = full_cuts(trace)
     if not cuts:
         return verdict.finding("no link was cut")
-    received = {event.text("m"): event for event in trace.kind("recv")}
-    sent: dict[tuple[str, str], list[Event]] = {}
-    for event in trace.kind("send"):
-        for link in pairwise((event.n, *map(str, event.sequence("via")), event.text("to"))):
-            sent.setdefault(link, []).append(event)
-    for fault, heal in cuts:
-        if heal is None:
-            verdict.unknown(f"the heal of {fault.text('target')} is not in the trace")
+    for cut in cuts:
+        if cut.heal is None:
+            verdict.unknown(f"the heal of {cut.fault.text('target')} is not in the trace")
             continue
-        if not fault.mapping("by").get("external"):  # a stock Toxiproxy server has no counters
-            _check_counters(verdict, fault, heal)
-        if fault.mapping("by").get("stream") == "upstream":
-            _check_messages(verdict, fault, heal, sent, received)
-    return verdict.finding("the proxy has no byte counters, and no message was traced on a cut link")
+        if cut.heal.text("by"):  # only the injector knows from when the cut was fully in effect
+            verdict.unknown(f"the cut of {cut.fault.text('target')} was not healed by its injector")
+            continue
+        for traffic in cut.traffic:
+            verdict.checked += traffic.crossed is not None
+            if traffic.crossed:
+                text = f"{traffic.crossed} bytes crossed {'~'.join(traffic.link)} while it was cut"
+                verdict.violated(text, cut.fault, cut.heal)
+        if cut.fault.text("stream") != "downstream":  # such a toxic lets messages pass on an open connection
+            _check_messages(verdict, trace, cut, cut.heal)
+    return verdict.finding("the backend has no byte counters, and no message was traced on a cut link")
 
 
-def _check_counters(verdict: Verdict, fault: Event, heal: Event) -> None:
-    verdict.checked += 1
-    before = fault.mapping("counters").get("bytes_forwarded")
-    after, since = (heal.mapping("counters").get(name) for name in ("bytes_forwarded", "bytes_since_fault"))
-    if not all(isinstance(each, int) for each in (before, after, since)):
-        verdict.violated(f"the counters of the cut of {fault.text('target')} are missing", fault, heal)
-    elif since != 0 or after != before:
-        verdict.violated(f"{since} bytes crossed {fault.text('target')} while it was cut", fault, heal)
+def _receipts(trace: Trace) -> dict[str, Event]:
+    return {event.text("m"): event for event in trace.kind("recv")}
 
 
-def _check_messages(
-    verdict: Verdict,
-    fault: Event,
-    heal: Event,
-    sent: dict[tuple[str, str], list[Event]],
-    received: dict[str, Event],
-) -> None:
-    """Match sends to receives by message ID, allowing `FLUSH_MS` of clock skew."""
-    source, _, target = fault.text("target").partition("~")
-    for send in sent.get((source, target), []):
-        arrived = received.get(send.text("m"))
-        if fault.ms + FLUSH_MS < send.ms < heal.ms - FLUSH_MS:
+def _check_messages(verdict: Verdict, trace: Trace, cut: FaultInterval, heal: Event) -> None:
+    """Match sends to receives by message ID while the cut was fully in effect, allowing `FLUSH_MS` of clock skew."""
+    since_ms = cut.fault.ms + 1000 * (cut.effective_s[0] - cut.since_s) + FLUSH_MS
+    until_ms = heal.ms - 1000 * (cut.until_s - cut.effective_s[1]) - FLUSH_MS
+    sends, links = trace.kind("send"), set(cut.links)
+    first = bisect_right(sends, since_ms, key=lambda send: send.ms)
+    last = bisect_left(sends, until_ms, key=lambda send: send.ms)
+    for send in sends[first:last]:
+        for source, target in pairwise((send.n, *map(str, send.sequence("via")), send.text("to"))):
+            if (source, target) not in links:
+                continue
             verdict.checked += 1
-            if arrived is not None and arrived.ms < heal.ms - FLUSH_MS:
-                verdict.violated(
-                    f"a message from {source} reached {target} through their cut link", fault, send, arrived
-                )
+            arrived = trace.derive(_receipts).get(send.text("m"))
+            if arrived is not None and arrived.ms < until_ms:
+                text = f"a message from {source} reached {target} through their cut link"
+                verdict.violated(text, cut.fault, send, arrived)

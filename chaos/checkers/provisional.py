@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from chaos.checkers.agent_processes import SETTLED_NOTE
 from chaos.checkers.base import Finding, Verdict
 from chaos.trace.events import Event, Trace
+from chaos.trace.faults import fault_intervals
 from chaos.trace.provisional import edit_decisions, fork_events, is_provisional_ack
 from chaos.trace.raft_state import AppliedRanges
 from scheduler.model.provisional import origin_replica
@@ -47,7 +48,7 @@ def _check_undecided(verdict: Verdict, trace: Trace, response: Event, replica: s
     before = [each.text("id") for each in stores if each.t <= response.t][-1:]
     has_new_store = any(each.t > response.t and each.text("id") not in before for each in stores)
     # A damaged log is replaced too, but the journal beside it survives.
-    rotted = any(each.text("kind") == "bit-rot" and each.text("target") == replica for each in trace.kind("fault"))
+    rotted = any(fault.action.flip_bit and fault.touches(replica) for fault in trace.derive(fault_intervals))
     if not ends or not stores:
         verdict.unknown(f"{text}, and the trace ends before the merge")
     elif has_new_store and not rotted:

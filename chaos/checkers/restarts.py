@@ -9,7 +9,6 @@ from typing import Final
 from agents.sandboxer.protocol import MAIN
 from chaos.checkers.agent_processes import AttemptId, attempt_of, is_lease_granted, is_stop_ordered
 from chaos.checkers.base import Finding, Verdict
-from chaos.faults.registry import FAULTS
 from chaos.trace.events import Event, Trace
 from chaos.trace.faults import fault_intervals
 from chaos.trace.provisional import fork_events
@@ -86,8 +85,7 @@ def _wants_restart(submission: Event, exited: Event, failures: int) -> bool:
 def _is_excused(trace: Trace, exited: Event, due_s: float, history: list[Event]) -> bool:
     """Return whether the node had a reason not to restart a container by `due_s`. `history` is its attempt's."""
     for fault in trace.derive(fault_intervals):
-        is_network = fault.kind in FAULTS and FAULTS[fault.kind].group == "network"
-        if not is_network and fault.touches(exited.n) and fault.overlaps(exited.t - RESTART_SLACK_S, due_s):
+        if not fault.on_links and fault.touches(exited.n) and fault.overlaps(exited.t - RESTART_SLACK_S, due_s):
             return True
     if any(event.text("allocation") == exited.text("allocation") for event in trace.kind("migrate")):
         return True

@@ -121,13 +121,13 @@ def _bound_exceeded_s(trace: Trace) -> Iterator[float]:
 
     The effect outlasts the fault, because timestamps never decrease. The kernel's estimate follows the faults.
     """
-    faults = [each for each in trace.derive(fault_intervals) if each.kind in ("clock-offset", "clock-drift")]
+    faults = [each for each in trace.derive(fault_intervals) if each.skews_clock]
     for replica, bound_ms in {event.n: event.number("error_ms") for event in trace.kind("clock")}.items():
         own = [each for each in faults if each.touches(replica) and bound_ms > 0]
         for fault in own:
             active = [each for each in own if each.overlaps(fault.since_s, fault.since_s)]
-            offset_ms = sum(abs(_integer(each.fault, "args", "amount")) for each in active)
-            if fault.kind == "clock-drift" or offset_ms > bound_ms:
+            offset_ms = sum(abs(each.node_effect.clock_offset_ms) for each in active)
+            if fault.node_effect.clock_drift_ppm or offset_ms > bound_ms:
                 yield fault.since_s
 
 

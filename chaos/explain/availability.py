@@ -15,7 +15,7 @@ from chaos.explain.causes import (
     timeout_growths,
     unknown_cause,
 )
-from chaos.explain.faults import described_faults, leader_at
+from chaos.explain.faults import described_faults, failed_direction, leader_at, majority_contact
 from chaos.explain.sentence import TimedSentence, duration, elapsed, join_names, join_some, pluralise, sentence_at
 from chaos.trace.events import Event, Trace
 from chaos.trace.outages import Outage, outages, outages_by_side
@@ -88,7 +88,7 @@ def outage_causes(trace: Trace, outage: Outage) -> list[Cause]:
         causes += [cause] if cause is not None else []
     if stuck := [phase for phase in phases if phase.voters and not any(map(phase.reaches_majority, phase.voters))]:
         stuck_ms = sum(_overlap_ms(phase, outage) for phase in stuck)
-        causes.append(Cause(f"for {duration(stuck_ms)} no replica could reach a majority", (stuck[0].began,)))
+        causes.append(Cause(f"for {duration(stuck_ms)} no replica could {majority_contact(stuck)}", (stuck[0].began,)))
     if losses and (cause := _stale_candidates(trace, outage, phases)) is not None:
         causes.append(cause)
     if (cause := _early_timeouts(trace, outage)) is not None:
@@ -128,7 +128,7 @@ def _refusal(outage: Outage) -> Cause | None:
 def _hung_disks(leader: str, phases: Sequence[Phase]) -> Cause | None:
     """Return a cause if the disks of a majority hung, so that nothing could be committed."""
     for phase in phases:
-        hung = [each for each in phase.faults if each.kind == "hung-disk"]
+        hung = [each for each in phase.faults if each.node_effect.disk_hung]
         working = [v for v in phase.voters if phase.connected(leader, v) and not any(f.touches(v) for f in hung)]
         if hung and 2 * len(working) <= len(phase.voters):
             return Cause("hung disks left no majority that could store a write", tuple(each.fault for each in hung))
@@ -148,7 +148,7 @@ def _stale_candidates(trace: Trace, outage: Outage, phases: Sequence[Phase]) -> 
         votes = sum(phase.connected(node, v) and logs.get(v, (0, 0)) <= logs.get(node, (0, 0)) for v in phase.voters)
         if 2 * votes > len(phase.voters):
             return None
-    text = f"only {join_names(able)} could reach a majority, but with too old a log to be elected"
+    text = f"only {join_names(able)} could {majority_contact([phase])}, but with too old a log to be elected"
     return Cause(text, tuple(appends.values()))
 
 
@@ -235,8 +235,10 @@ def _obstacle(phase: Phase, replica: str, leader: str) -> str:
     if not phase.is_running(replica):
         return f"{replica} was {'down' if replica in phase.down else 'paused'}"
     if leader and phase.reaches_majority(leader):
-        return "" if phase.connected(replica, leader) else f"{replica} could not reach the leader {leader}"
-    return "" if phase.reaches_majority(replica) else f"{replica} could not reach a majority"
+        verb = failed_direction(phase, replica, leader)
+        return "" if phase.connected(replica, leader) else f"{replica} could not {verb} the leader {leader}"
+    verb = failed_direction(phase, replica)
+    return "" if phase.reaches_majority(replica) else f"{replica} could not {verb} a majority"
 
 
 def _led_phases(trace: Trace) -> Iterator[tuple[str, Phase, Event, int]]:
@@ -269,9 +271,10 @@ def _is_stranded(phase: Phase, node: str, leader: str) -> bool:
 
 
 def _stranded(trace: Trace, node: str, leader: str, began: Event, until_ms: int) -> TimedSentence:
+    verbs = {failed_direction(phase, node, leader) for phase in phases_between(trace, began.ms, until_ms - 1)}
     text = (
         f"{node} was stranded for {duration(until_ms - began.ms)}: "
-        f"it could not reach the leader {leader}, which had a majority without it."
+        f"it could not {' or '.join(sorted(verbs))} the leader {leader}, which had a majority without it."
     )
     commits = {event.n: event for event in trace.kind("commit") if event.ms < until_ms}
     refs = [began, *(commits[name] for name in (leader, node) if name in commits)]

@@ -7,16 +7,18 @@ majority, or timed out on links that the fault made slow or lossy. A fault that 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from functools import reduce
+from functools import partial, reduce
 from itertools import groupby, zip_longest
 
 from msgspec import Struct
 from msgspec.structs import replace
 
-from chaos.explain.faults import described_faults
+from chaos.explain.faults import by_failed_direction, described_faults, failed_direction
 from chaos.explain.sentence import duration, join_names, join_some
 from chaos.trace.events import Event, Trace
-from chaos.trace.reachability import LinkState, Phase, phases_between
+from chaos.trace.faults import FaultInterval, fault_intervals
+from chaos.trace.reachability import Phase, phases_between
+from skerry.base.effects import LinkEffect, NodeEffect
 
 DETECTION_TIMEOUTS = 3
 """A fault ends a leadership within this many election timeouts. Timers are randomised up to twice the timeout."""
@@ -110,9 +112,9 @@ def leader_losses(trace: Trace) -> list[LeaderLoss]:
 
 def _loss(trace: Trace, led: Event, successor: Event | None) -> LeaderLoss | None:
     later = [event for event in trace.kind("role") if event.hlc > led.hlc]
-    faults = [event for event in trace.kind("fault") if event.hlc > led.hlc]
+    faults = [each for each in trace.derive(fault_intervals) if each.fault.hlc > led.hlc]
     step_down = next((e for e in later if (e.n, e.inc) == (led.n, led.inc) and e.get("role") != "leader"), None)
-    kill = next((e for e in faults if e.text("kind") == "kill" and e.text("target") == led.n), None)
+    kill = next((each.fault for each in faults if each.node_effect.is_down and each.touches(led.n)), None)
     candidacy = None
     if successor is not None:
         own = (e for e in later if e.n == successor.n and e.number("term") == successor.number("term"))
@@ -137,10 +139,10 @@ def _cluster_stopped(trace: Trace, at: Event) -> bool:
 
 
 def _death(kill: Event) -> str:
-    fault = kill.mapping("args").get("fault")
-    if fault in ("power", "power-all", "wipe", "bit-rot"):
+    effect = kill.typed("node_effect", NodeEffect)
+    if effect.powered_off:
         return "lost power"
-    return "was shut down" if fault == "restart" else "was killed"
+    return "was killed" if effect.killed else "was shut down"
 
 
 def _transfer(trace: Trace, led: Event, candidacy: Event) -> Cause:
@@ -189,7 +191,9 @@ def leader_impairment(leader: str, phases: Sequence[Phase]) -> Cause | None:
             return Cause(f"the leader {leader} was {state}", _faults_on(phase, leader))
         if leader in phase.voters and not phase.reaches_majority(leader):
             lost = [voter for voter in phase.voters if not phase.connected(leader, voter)]
-            text = f"the leader {leader} lost its majority, because it could not reach {join_names(lost)}"
+            groups = by_failed_direction(lost, partial(failed_direction, phase, leader))
+            failures = " or ".join(f"{verb} {join_names(voters)}" for verb, voters in groups.items())
+            text = f"the leader {leader} lost its majority, because it could not {failures}"
             return Cause(text, _faults_on(phase, leader, *lost))
     return None
 
@@ -201,12 +205,17 @@ def leadership_trigger(trace: Trace, loss: LeaderLoss) -> Event | None:
     leader, phases = loss.elected.n, phases_between(trace, loss.elected.ms, loss.ended.ms)
     cited = [event for event in loss.cause.events if event.k == "fault"]
     if not cited:  # a replica reports the trouble with its disk itself
-        disks = [each for each in phases[-1].faults if each.kind.endswith("-disk") and each.touches(leader)]
+        disks = [each for each in phases[-1].faults if _impairs_disk(each) and each.touches(leader)]
         return disks[-1].fault if disks else None
     # The cause cites every fault on the leader, also an older delay that did no harm.
     latest = max(cited, key=lambda event: event.hlc)
     onset = _onset(phases, lambda phase: not phase.reaches_majority(leader))
     return onset.began if onset is not None and onset.until_ms > latest.ms else latest
+
+
+def _impairs_disk(fault: FaultInterval) -> bool:
+    effect = fault.node_effect
+    return effect.sync_latency_ms > 0 or effect.disk_hung or effect.disk_full or fault.action.fail_write
 
 
 def node_trigger(trace: Trace, node: str, before: Event) -> Event | None:
@@ -244,8 +253,8 @@ def _unreliable(phase: Phase, leader: str) -> bool:
     """Return whether every majority of the leader depends on a link with loss, resets or a bandwidth limit."""
 
     def reliable(voter: str) -> bool:
-        state = reduce(LinkState.combined, (phase.link(a, b) for a, b in phase.round_trip(leader, voter)))
-        return phase.connected(leader, voter) and not (state.loss or state.reset or state.flapping or state.bytes_per_s)
+        state = reduce(LinkEffect.combined, (phase.link(a, b) for a, b in phase.round_trip(leader, voter)))
+        return phase.connected(leader, voter) and not (state.loss or state.reset or state.bytes_per_s)
 
     return 2 * sum(map(reliable, phase.voters)) <= len(phase.voters)
 

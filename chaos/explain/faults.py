@@ -5,7 +5,7 @@ A network fault is described by what it did to which links, whether a scenario, 
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from itertools import permutations
 
 from msgspec import Struct
@@ -20,57 +20,16 @@ from chaos.explain.sentence import (
     pluralise,
     sentence_at,
 )
+from chaos.faults.registry import FAULTS
 from chaos.trace.events import Event, Trace
-from chaos.trace.faults import STOPPED_PROCESS, FaultInterval
+from chaos.trace.faults import HEALTHY, FaultInterval, fault_intervals
 from chaos.trace.members import member_links, member_name, member_roles, members_at
-from chaos.trace.reachability import (
-    HEALTHY,
-    LinkState,
-    NetworkFault,
-    Pair,
-    Phase,
-    Shape,
-    injected_faults,
-    network_faults,
-    reachability,
-    shape_of,
-)
+from chaos.trace.reachability import Phase, Shape, reachability, shape_of
+from skerry.base.effects import LinkEffect, Pair
 
 TOGETHER_MS = 250
 """Toxics and heals that follow each other within this time share a sentence. Shorter network states are skipped."""
 CLAUSES_MAX = 6
-
-MACHINE_FAULTS = {
-    "kill": "{node} was killed",
-    "pause": "{node} was paused",
-    STOPPED_PROCESS: "{node} was paused with SIGSTOP",
-    "restart": "{node} was asked to shut down",
-    "kill-agent": "The agent of {node} was killed, but not its workloads",
-    "kill-sandboxer": "The sandboxer of {node} was killed",
-    "kill-sandboxer-midstep": "The sandboxer of {node} was set to crash during its next launch or exit of a workload",
-    "kill-node": "The agent and the sandboxer of {node} were killed",
-    "upgrade": "The agent of {node} was stopped, to restart with {cpu_millicores} millicores",
-    "stall": "The whole machine of {node} was frozen",
-    "power": "{node} lost power",
-    "power-agent": "{node} lost power",
-    "power-all": "{node} lost power",
-    "clock-offset": "The wall clock of {node} jumped {offset}",
-    "clock-drift": "The clocks of {node} began to run {drift}",
-    "slow-disk": "Every disk sync of {node} was delayed by {latency}",
-    "hung-disk": "The disk of {node} stopped completing syncs",
-    "full-disk": "The disk of {node} became full",
-    "failing-disk": "The disk of {node} was set to fail its next write or sync",
-    "failing-journal": "The sandboxer's journal on {node} was set to fail its next write or sync",
-    "bit-rot": "{node} was powered off and one bit of its log was flipped",
-    "wipe": "{node} was powered off and its disk was erased",
-    "wipe-agent": "The agent and the sandboxer of {node} were killed and their data was erased",
-    "add-member": "{node} started joining the cluster",
-    "delay-across-elections": "The messages of {node} began to be held until later terms",
-    "power-mid-write": "{node} began to lose power during file operations",
-    "reset-mid-request": "The connections to {node} began to be reset between request and response",
-    "isolate-mid-request": "{node} began to be isolated while waiting for the result of a forwarded write",
-}
-"""Sentences for the faults that do not act on links. Faults aimed at a leader change are traced as their parts."""
 
 
 class DescribedFault(Struct, frozen=True):
@@ -79,20 +38,18 @@ class DescribedFault(Struct, frozen=True):
     Attributes:
         text: What it did, without a full stop.
         name: A short name, such as ``the isolate fault on n1``.
-        toxics: The proxy's records of it.
         on_agents: Whether it impaired an agent's control links, which carry none of its workloads' traffic.
     """
 
     text: str
     name: str
     intervals: tuple[FaultInterval, ...]
-    toxics: tuple[FaultInterval, ...] = ()
     on_agents: bool = False
 
     @property
     def flaps(self) -> bool:
         """Whether its intervals are the successive cuts of a flap."""
-        return len(self.intervals) > 1 and _flap_period_ms(self.intervals[0]) > 0
+        return len(self.intervals) > 1 and _is_flap(self.intervals[0])
 
     @property
     def began(self) -> Event:
@@ -108,64 +65,52 @@ class DescribedFault(Struct, frozen=True):
 
 def described_faults(trace: Trace) -> list[DescribedFault]:
     """Describe every fault, in order."""
-    bursts: list[list[NetworkFault]] = []
-    flaps: dict[tuple[str, tuple[Pair, ...]], list[NetworkFault]] = {}
-    for each in trace.derive(network_faults):
-        name = each.interval.fault.text("id").partition(":")[0]  # a flap's cuts are NAME, NAME-2, NAME-3, ...
-        flapping = _flap_period_ms(each.interval) > 0
-        if flapping and (cuts := flaps.get((name.rpartition("-")[0], each.links))):
-            cuts.append(each)
+    found = []
+    bursts: list[list[FaultInterval]] = []
+    flaps: dict[str, list[FaultInterval]] = {}
+    for each in trace.derive(fault_intervals):
+        if not each.on_links:
+            found.append(_machine_fault(trace, each))
+        elif _is_flap(each):
+            flaps.setdefault(each.fault.text("part_of"), []).append(each)
         elif bursts and _added_together(bursts[-1][-1], each):
             bursts[-1].append(each)
         else:
             bursts.append([each])
-            if flapping:
-                flaps[name, each.links] = bursts[-1]
-    on_links = {each.interval.fault for each in trace.derive(network_faults)}
-    found = [_network_fault(trace, burst) for burst in bursts]
-    found += [_machine_fault(trace, each) for each in trace.derive(injected_faults) if each.fault not in on_links]
+    found += [_network_fault(trace, burst) for burst in (*bursts, *flaps.values())]
     return sorted(found, key=lambda each: each.began.hlc)
 
 
-def _flap_period_ms(each: FaultInterval) -> int:
-    period_ms = each.fault.mapping("args").get("period_ms")
-    return period_ms if each.kind == "partition" and isinstance(period_ms, int) and period_ms < 1 << 62 else 0
+def _is_flap(each: FaultInterval) -> bool:
+    return each.link_effect.cut and each.period_ms > 0
 
 
-def _added_together(one: NetworkFault, other: NetworkFault) -> bool:
-    toxics = one.interval.link is not None and other.interval.link is not None
-    return toxics and one.state == other.state and other.interval.fault.ms - one.interval.fault.ms <= TOGETHER_MS
+def _added_together(one: FaultInterval, other: FaultInterval) -> bool:
+    toxics = one.is_toxic and other.is_toxic
+    return toxics and one.link_state == other.link_state and other.fault.ms - one.fault.ms <= TOGETHER_MS
 
 
 def _machine_fault(trace: Trace, each: FaultInterval) -> DescribedFault:
-    args, nodes = each.fault.mapping("args"), join_names([*map(member_name, each.nodes)])
     labels = _member_labels(members_at(trace, each.fault, each.fault.ms))
-
-    def amount(name: str) -> int:
-        value = args.get(name, args.get("amount"))
-        return value if isinstance(value, int) and abs(value) < 1 << 62 else 0
-
-    offset_ms, drift_ppm = amount("offset_ms"), amount("drift_ppm")
-    text = MACHINE_FAULTS.get(each.kind, "The fault {kind} hit {node}").format(
+    offset_ms, drift_ppm = each.node_effect.clock_offset_ms, each.node_effect.clock_drift_ppm
+    sentence = FAULTS[each.kind].sentence if each.kind in FAULTS else ""
+    text = (sentence or "The fault {kind} hit {node}").format(
         kind=each.kind,
         node=_names([labels.get(node, node) for node in each.nodes], leader_at(trace, each.fault)),
-        cpu_millicores=amount("cpu_millicores"),
-        latency=duration(amount("latency_ms")),
+        cpu_millicores=each.action.cpu_millicores,
+        latency=duration(each.node_effect.sync_latency_ms),
         offset=f"{duration(abs(offset_ms))} {'back' if offset_ms < 0 else 'ahead'}",
         drift=f"{abs(drift_ppm) / 10_000:.3g}% {'slow' if drift_ppm < 0 else 'fast'}",
     )
-    return DescribedFault(
-        text, f"the {'pause' if each.kind == STOPPED_PROCESS else each.kind} fault on {nodes}", (each,)
-    )
+    return DescribedFault(text, _fault_name(each), (each,))
 
 
-def _network_fault(trace: Trace, burst: list[NetworkFault]) -> DescribedFault:
-    first, intervals = burst[0], tuple(each.interval for each in burst)
+def _network_fault(trace: Trace, burst: list[FaultInterval]) -> DescribedFault:
+    first = burst[0]
     links = {pair for each in burst for pair in each.links}
-    leader = leader_at(trace, first.interval.fault)
-    toxics = first.toxics if first.interval.link is None else intervals
-    name = _network_name(first.interval, len(links))
-    period_ms = _flap_period_ms(first.interval) if len(burst) > 1 else 0
+    leader = leader_at(trace, first.fault)
+    name = f"the {first.kind} toxic on {pluralise(len(links), 'link')}" if first.is_toxic else _fault_name(first)
+    period_ms = first.period_ms if _is_flap(first) and len(burst) > 1 else 0
 
     def describe(pairs: Collection[Pair]) -> str:
         if period_ms:
@@ -173,24 +118,21 @@ def _network_fault(trace: Trace, burst: list[NetworkFault]) -> DescribedFault:
         return _describe_links(first, pairs, leader)
 
     told = [describe(links)] if links else []
-    members = members_at(trace, first.interval.fault, first.interval.fault.ms)
+    members = members_at(trace, first.fault, first.fault.ms)
     if pairs := member_links(first.workload_links, members):
         labels = _member_labels(members)
         told.append(describe({(labels[source], labels[target]) for source, target in pairs}))
     elif first.workload_links:
         told.append(f"Between workloads: {describe(set(first.workload_links))}")
-    if period_ms:
-        name = name.replace("partition", "flap", 1)
-        toxics = tuple(toxic for each in burst for toxic in each.toxics)
     agents = {event.text("node") for event in trace.kind("node")}
-    return DescribedFault(". ".join(told), name, intervals, toxics, any(not agents.isdisjoint(pair) for pair in links))
+    return DescribedFault(". ".join(told), name, tuple(burst), any(not agents.isdisjoint(pair) for pair in links))
 
 
-def _describe_links(fault: NetworkFault, links: Collection[Pair], leader: str) -> str:
-    if fault.state == HEALTHY:
-        return f"Traffic {_routes(links, leader)} got a {fault.interval.kind} toxic"
-    if fault.state != LinkState(cut=True):
-        return f"Traffic {_routes(links, leader)} {_effect(fault.state)}"
+def _describe_links(fault: FaultInterval, links: Collection[Pair], leader: str) -> str:
+    if fault.link_state == HEALTHY:
+        return f"Traffic {_routes(links, leader)} got a {fault.kind} {'toxic' if fault.is_toxic else 'fault'}"
+    if fault.link_state != LinkEffect(cut=True):
+        return f"Traffic {_routes(links, leader)} {_effect(fault.link_state)}"
     shape = shape_of(sorted({node for pair in links for node in pair}), links)
     if shape.kind == "ring" and not shape.isolated:
         return f"{_names(shape.groups[0], leader)} were cut off from all but their two neighbours"
@@ -203,27 +145,28 @@ def _member_labels(members: dict[str, Event]) -> dict[str, str]:
     return {allocation: member_name(allocation) + (f" ({held})" if held else "") for allocation, held in roles.items()}
 
 
-def _network_name(each: FaultInterval, links: int) -> str:
-    if each.link is not None:
-        return f"the {each.kind} toxic on {pluralise(links, 'link')}"
+def _fault_name(each: FaultInterval) -> str:
     sides = " | ".join(", ".join(map(member_name, side)) for side in each.sides)
     nodes = join_names([*map(member_name, each.nodes)])
     return f"the {each.kind} fault ({sides})" if sides else f"the {each.kind} fault on {nodes}"
 
 
-def _effect(state: LinkState) -> str:
+def _effect(state: LinkEffect) -> str:
     if state.reset:
         return "was blocked by resetting every connection" if state.cut else "had its connections reset repeatedly"
-    if state.flapping:
-        return "was repeatedly cut and restored"
+    if state.hold:
+        return "was held back"
+    clauses = []
+    if state.latency_ms:
+        jitter = f" ± {duration(state.jitter_ms)}" if state.jitter_ms else ""
+        clauses.append(f"was delayed by {duration(state.latency_ms)}{jitter} one way")
+    elif state.jitter_ms:
+        clauses.append(f"was delayed by up to {duration(state.jitter_ms)} one way")
     if state.loss:
-        return f"lost {100 * state.loss:.3g}% of its packets"
+        clauses.append(f"lost {100 * state.loss:.3g}% of its packets")
     if state.bytes_per_s:
-        return f"was limited to {format_bytes(state.bytes_per_s)} per second"
-    if not state.latency_ms:
-        return f"was delayed by up to {duration(state.jitter_ms)} one way"
-    jitter = f" ± {duration(state.jitter_ms)}" if state.jitter_ms else ""
-    return f"was delayed by {duration(state.latency_ms)}{jitter} one way"
+        clauses.append(f"was limited to {format_bytes(state.bytes_per_s)} per second")
+    return join_names(clauses)
 
 
 def _blocks(links: Collection[Pair]) -> list[tuple[list[str], list[str], bool]]:
@@ -309,41 +252,36 @@ def _heal(heal: Event, group: list[DescribedFault]) -> TimedSentence:
     names = list(dict.fromkeys(each.name for each in group))
     subject = join_names(names) if len(names) == len(group) <= 2 else f"all {len(group)} faults"
     text = f"{subject[0].upper()}{subject[1:]} ended after {elapsed(group[0].began, heal)}"
-    cuts = [toxic.heal for each in group for toxic in each.toxics if toxic.kind == "timeout" and toxic.heal is not None]
-    if cuts and all(each.mapping("counters") for each in cuts):  # a stock Toxiproxy server counts nothing
-        crossed, discarded = (
-            sum(_counter(each, name) for each in cuts) for name in ("bytes_since_fault", "bytes_discarded")
-        )
+    cuts = [part for each in group for part in each.intervals if part.link_effect.cut]
+    counted = [traffic for cut in cuts for traffic in cut.traffic if traffic.crossed is not None]
+    if counted:
+        crossed = sum(traffic.crossed or 0 for traffic in counted)
+        discarded = sum(traffic.dropped_bytes or 0 for traffic in counted)
         text += "; during the cuts" if any(each.flaps for each in group) else "; meanwhile"
         text += f" {format_bytes(crossed) if crossed else 'no bytes'} had crossed"
         text += " the control links" if any(each.on_agents for each in group) else ""
         text += f" and {format_bytes(discarded)} had been discarded" if discarded else ""
-    return sentence_at(heal, f"{text}.{_evidence(group)}", [heal, *(each.began for each in group), *cuts], rank=-1)
+    refs = [heal, *(each.began for each in group), *(cut.heal for cut in cuts if cut.heal is not None)]
+    return sentence_at(heal, f"{text}.{_evidence(group)}", refs, rank=-1)
 
 
 def _evidence(group: list[DescribedFault]) -> str:
     """Say what healed faults did to workloads, according to the nodes' counters."""
-    heals = [part.heal for each in group for part in each.intervals if part.heal is not None]
     touched: dict[bool, int] = {}
     lapsed: set[str] = set()
-    for heal in heals:
-        args, is_signal = heal.mapping("args"), heal.text("kind") in ("kill", "pause")
-        if isinstance(count := args.get("touched"), int):
-            touched[is_signal] = touched.get(is_signal, 0) + count
-            lapsed.update(map(str, args["lapsed"]) if isinstance(args.get("lapsed"), list) else ())
+    for part in (part for each in group for part in each.intervals):
+        if part.heal is not None and part.heal.has("touched"):
+            count = sum(part.heal.typed("touched", dict[str, int]).values())
+            touched[part.on_links] = touched.get(part.on_links, 0) + count
+            lapsed.update(map(str, part.heal.sequence("lapsed")))
     if not touched:
         return " Traffic between workloads was left alone." if any(each.on_agents for each in group) else ""
     counts = [
-        pluralise(count, "process", "processes") if is_signal else pluralise(count, "packet")
-        for is_signal, count in touched.items()
+        pluralise(count, "packet") if on_links else pluralise(count, "process", "processes")
+        for on_links, count in touched.items()
     ]
     text = f" {'It' if len(group) == 1 else 'They'} touched {join_names(counts)} of workloads"
     return f"{text}, but lapsed on {join_names(sorted(lapsed))}." if lapsed else f"{text}."
-
-
-def _counter(event: Event, name: str) -> int:
-    value = event.mapping("counters").get(name)
-    return value if isinstance(value, int) else 0
 
 
 def network_states(trace: Trace) -> list[TimedSentence]:
@@ -397,6 +335,31 @@ def _describe_shape(shape: Shape, phase: Phase) -> str:
 
 def _majorities(phase: Phase) -> str:
     able = [voter for voter in phase.voters if phase.reaches_majority(voter)]
+    ability = f"can {majority_contact([phase])}"
     if len(able) in (0, len(phase.voters)):
-        return f"{'Every' if able else 'No'} replica can reach a majority."
-    return f"Only {join_names(able)} can reach a majority."
+        return f"{'Every' if able else 'No'} replica {ability}."
+    return f"Only {join_names(able)} {ability}."
+
+
+def majority_contact(phases: Sequence[Phase]) -> str:
+    """Say what a replica needs in order to lead. "Reach" alone would mislead if a replica only lacks the responses."""
+    is_one_way = any(
+        phase.delivers_to_majority(voter) and not phase.reaches_majority(voter)
+        for phase in phases
+        for voter in phase.voters
+    )
+    return "both reach and hear a majority" if is_one_way else "reach a majority"
+
+
+def failed_direction(phase: Phase, node: str, other: str = "") -> str:
+    """Return what a node without round trips to `other`, or else to a majority, cannot do: ``reach`` or ``hear``."""
+    is_delivered = phase.delivers(node, other) if other else phase.delivers_to_majority(node)
+    return "hear" if is_delivered else "reach"
+
+
+def by_failed_direction(nodes: Sequence[str], direction: Callable[[str], str]) -> dict[str, list[str]]:
+    """Group nodes by their `failed_direction`."""
+    groups: dict[str, list[str]] = {}
+    for node in nodes:
+        groups.setdefault(direction(node), []).append(node)
+    return groups

@@ -10,6 +10,7 @@ from chaos.explain.causes import leader_losses, leaders, timeout_growths, unknow
 from chaos.explain.sentence import TimedSentence, elapsed, join_names, pluralise, sentence_at, wall_time
 from chaos.trace.events import Event, Incarnation, IncarnationInfo, Trace
 from chaos.trace.raft_state import Configuration, configuration_of
+from chaos.trace.reachability import phases_between
 
 
 def overview(trace: Trace) -> list[TimedSentence]:
@@ -100,17 +101,37 @@ def _not_elected(trace: Trace, began: Event, ended: Event) -> list[TimedSentence
     responses = {event.text("fr"): event for event in votes if event.k == "recv"}
     voters_by_outcome: dict[str, list[str]] = {}
     for voter in sorted(requests):
-        voters_by_outcome.setdefault(_vote_outcome(trace, voter, responses.get(voter)), []).append(voter)
+        if voter in responses:
+            outcome = _vote_outcome(trace, voter, responses[voter])
+        else:
+            outcome = _silence(trace, voter, [event for event in votes if event.k == "send"], ended)
+        voters_by_outcome.setdefault(outcome, []).append(voter)
     outcomes = ", ".join(f"{join_names(voters)} {outcome}" for outcome, voters in voters_by_outcome.items())
     times = f"{max(requests.values())} times in {elapsed(began, ended)}"
     text = f"{began.n} requested votes {times} and did not get a majority: {outcomes}."
     return [sentence_at(ended, text, [began, *responses.values(), ended], rank=-1, topic=f"{began.n}: {outcomes}")]
 
 
-def _vote_outcome(trace: Trace, voter: str, response: Event | None) -> str:
-    """Describe a voter's response to a vote request."""
-    if response is None:
+def _silence(trace: Trace, voter: str, requests: list[Event], ended: Event) -> str:
+    """Say from a voter's own events why a candidate had no response from it when its campaign ended."""
+    first = requests[0]
+    own = [event for event in trace.derive(_voter_messages) if event.n == voter and first.hlc < event.hlc < ended.hlc]
+    if any(event.k != "recv" and event.text("to") == first.n for event in own):
+        is_cut = any(not phase.delivers(voter, first.n) for phase in phases_between(trace, first.ms, ended.ms))
+        return f"replied but the replies {'were lost' if is_cut else 'did not arrive in time'}"
+    if any(event.k == "recv" and event.text("fr") == first.n for event in own):
         return "did not respond"
+    return "could not be heard" if trace.may_be_missing(voter, requests[-1].hlc) else "did not receive the requests"
+
+
+def _voter_messages(trace: Trace) -> list[Event]:
+    """Return the received vote requests, and the responses to them."""
+    wanted = (("recv", "vote-request"), ("send", "vote-reply"), ("drop", "vote-reply"))
+    return [event for event in trace.kind("send", "recv", "drop") if (event.k, event.get("type")) in wanted]
+
+
+def _vote_outcome(trace: Trace, voter: str, response: Event) -> str:
+    """Describe a voter's response to a vote request."""
     if response.get("granted"):
         return "granted it"
     roles = [event for event in trace.kind("role") if event.n == voter and event.hlc < response.hlc]

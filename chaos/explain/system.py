@@ -9,7 +9,7 @@ from itertools import pairwise
 from chaos.explain.faults import DescribedFault, described_faults
 from chaos.explain.sentence import TimedSentence, duration, join_names, join_some, pluralise, sentence_at
 from chaos.trace.events import Event, Trace
-from chaos.trace.members import has_restarted, member_histories, member_name, member_roles
+from chaos.trace.members import member_histories, member_name, member_restarts, member_roles
 from chaos.trace.operations import ClientOperation, ClientOutage, client_operations, measured_outages
 
 ITEMS_MAX = 5
@@ -24,20 +24,19 @@ def member_changes(trace: Trace) -> list[TimedSentence]:
     narration = []
     for (_, allocation), events in trace.derive(member_histories).items():
         for before, after in zip([None, *events], events, strict=False):
-            if changes := _changes(before, after):
+            if changes := _changes(trace, before, after):
                 text = f"{member_name(allocation)} {join_names(changes)}."
                 narration.append(sentence_at(after, text, [after], rank=1, topic=text))
     return narration
 
 
-def _changes(before: Event | None, after: Event) -> list[str]:
+def _changes(trace: Trace, before: Event | None, after: Event) -> list[str]:
     had, has = member_roles(before) if before else [], member_roles(after)
     changes = []
-    if before is not None and after.number("attempt") != before.number("attempt"):
-        changes.append(f"restarted on {after.text('node')} (attempt {after.number('attempt')})")
-    elif before is not None and has_restarted(before, after):
-        changes.append(f"restarted on {after.text('node')}")
-    if after.text("state") == "exited" and (before is None or before.text("state") != "exited"):
+    if (previous := trace.derive(member_restarts).get(after)) is not None:
+        attempt = f" (attempt {after.number('attempt')})" if after.get("attempt") != previous.get("attempt") else ""
+        changes.append(f"restarted on {after.text('node')}{attempt}")
+    if after.text("state") == "exited" and (before is None or before.text("state") != "exited" or changes):
         changes.append("exited")
     # A probe that times out looks the same as a lost role, so the sentence claims only what was seen.
     changes += [f"was no longer seen as {role}" for role in had if role not in has]
@@ -55,7 +54,7 @@ def describe_roles(trace: Trace, run: str) -> str:
         for role in member_roles(event):
             if before is None or role not in member_roles(before):
                 holders.setdefault(role, []).append(name)
-        if before is not None and has_restarted(before, event):
+        if event in trace.derive(member_restarts):
             restarted[name] = None
     told = []
     for role, names in holders.items():

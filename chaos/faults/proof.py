@@ -15,6 +15,7 @@ from chaos.backends.protocols import Allocation, Evidence
 from chaos.faults.links import is_allocation
 from chaos.faults.resolution import ResolvedFault
 from chaos.trace.events import Trace
+from chaos.trace.faults import fault_intervals
 
 LINES_MAX: Final = 12
 
@@ -135,12 +136,11 @@ def idle_cuts(trace: Trace, proofs: Iterable[Proof]) -> tuple[list[str], list[st
         agents from some of the replicas can meet no traffic by design. It gets a note.
     """
     arrived: Counter[str] = Counter()
-    for heal in trace.kind("heal"):
-        counters = heal.mapping("counters")
-        if "packets_arrived" in counters:
-            arrived[heal.text("id").partition("@")[0]] += counters["packets_arrived"]
-        elif heal.text("kind") == "timeout" and "bytes_discarded" in counters:
-            arrived[str(heal.mapping("by").get("toxic")).partition("_")[0]] += counters["bytes_discarded"]
+    for fault in trace.derive(fault_intervals):
+        if fault.link_effect.cut or fault.link_effect.loss:
+            for traffic in fault.traffic:
+                if traffic.dropped_bytes is not None:
+                    arrived[fault.fault.text("id").partition(":")[0]] += traffic.dropped_bytes + (traffic.crossed or 0)
     problems: list[str] = []
     notes: list[str] = []
     replicas = set(trace.voters)

@@ -22,7 +22,7 @@ from chaos.trace.writes import LOAD_STARTED, LOAD_STOPPED, Write, load_note, mea
 
 
 def _faults(trace: Trace, run: str) -> list[Event]:
-    return [e for e in trace.kind("fault") if e.text("id").startswith(f"{run}-") and "proxy" not in e.mapping("by")]
+    return [e for e in trace.kind("fault") if e.text("id").startswith(f"{run}-")]
 
 
 def _requests(trace: Trace, run: str, phase: str, op: str = "submit") -> dict[str, Event]:
@@ -318,7 +318,7 @@ def sometimes(trace: Trace, run: str) -> dict[str, bool]:
         "replaced": bool(replacements(trace, run)),
         "message-relayed": any(event.has("via") and event.ms >= load_ms for event in trace.kind("recv")),
         "link-cut": any(
-            heal is not None for fault, heal in full_cuts(trace) if start is not None and fault.ms >= start - 1
+            cut.heal is not None for cut in full_cuts(trace) if start is not None and cut.fault.ms >= start
         ),
         "process-restarted": any(
             incarnation.next_hlc is not None and start_hlc is not None and incarnation.killed_hlc >= start_hlc

@@ -345,9 +345,9 @@ def ended_early(trace: Trace, run: str) -> list[str]:
     """Describe the faults of a run that were not healed by the run itself, and so did not last as planned."""
     causes = {EXPIRED: "its lease expired because the harness stalled", BY_HAND: "another client healed it"}
     return [
-        f"the {heal.text('kind')} of {heal.text('target')} ended early: {causes[rule]}"
+        f"the {heal.text('kind')} of {heal.text('target')} ended early: {causes[heal.text('by')]}"
         for heal in trace.kind("heal")
-        if heal.text("id").startswith(f"{run}-") and (rule := str(heal.mapping("by").get("rule"))) in causes
+        if heal.text("id").startswith(f"{run}-") and heal.text("by") in causes
     ]
 
 

@@ -12,7 +12,7 @@ from typing import Any
 from msgspec import Struct
 
 from chaos.trace.events import Event, Trace
-from chaos.trace.faults import POWER_FAULTS, fault_intervals
+from chaos.trace.faults import fault_intervals
 from chaos.trace.migrations import is_paused, is_resumed
 
 KEEP = "keep"
@@ -103,7 +103,7 @@ def powered_off(trace: Trace) -> dict[str, list[Event]]:
     """Return the power-loss faults of each node, in order."""
     found: dict[str, list[Event]] = {}
     for each in trace.derive(fault_intervals):
-        if each.kind in POWER_FAULTS:
+        if each.node_effect.powered_off:
             for node in each.nodes:
                 found.setdefault(node, []).append(each.fault)
     return found

@@ -18,19 +18,6 @@ from chaos.trace.raft_state import SNAPSHOT_INSTALL, SNAPSHOT_WRITE
 from scheduler.model.provisional import is_provisional
 
 Count = Callable[[Trace], int]
-LINK_KINDS: Final = (
-    "partition",
-    "one-way-partition",
-    "bridge",
-    "ring",
-    "flap",
-    "isolate",
-    "drop-inbound",
-    "drop-outbound",
-    "cut",
-    "refuse",
-)
-"""Faults that block messages between machines."""
 
 
 def sometimes(trace: Trace) -> dict[str, int]:
@@ -58,7 +45,7 @@ def _leaders(trace: Trace) -> list[Event]:
 
 
 def _cuts(trace: Trace) -> list[FaultInterval]:
-    return [each for each in trace.derive(fault_intervals) if each.kind in LINK_KINDS]
+    return [each for each in trace.derive(fault_intervals) if each.blocks and each.links]
 
 
 def _leader_changes(trace: Trace) -> int:
@@ -67,7 +54,7 @@ def _leader_changes(trace: Trace) -> int:
 
 def _elected_under_partition(trace: Trace) -> int:
     later = _leaders(trace)[1:]
-    return sum(any(cut.since_s <= event.t <= cut.until_s for cut in _cuts(trace)) for event in later)
+    return sum(any(cut.since_s <= event.t <= cut.until_s for cut in trace.derive(_cuts)) for event in later)
 
 
 def _concurrent_leaders(trace: Trace) -> int:
@@ -104,7 +91,7 @@ def _leader_snapshots(trace: Trace) -> int:
 def _completed_during_partition(op: str) -> Count:
     def count(trace: Trace) -> int:
         completed = [e for e in trace.kind("op") if e.get("op") == op and e.get("ph") == "ok"]
-        cuts = _cuts(trace)
+        cuts = trace.derive(_cuts)
         return sum(any(cut.since_s <= event.t <= cut.until_s for cut in cuts) for event in completed)
 
     return count
@@ -211,7 +198,7 @@ def _count_forks(wanted: Callable[[Trace, Event, dict[str, Event]], bool]) -> Co
 
 
 def _is_third_side(trace: Trace, fork: Event, unmerged: dict[str, Event]) -> bool:
-    cuts = [cut for cut in _cuts(trace) if cut.overlaps(fork.t, fork.t)]
+    cuts = [cut for cut in trace.derive(_cuts) if cut.overlaps(fork.t, fork.t)]
 
     def is_cut(pair: tuple[str, str]) -> bool:
         return any(cut.separates(*pair) for cut in cuts)

@@ -11,11 +11,17 @@ from itertools import pairwise
 from operator import attrgetter
 from typing import Any, TypeVar
 
+import msgspec
 from msgspec import Struct
 
 from chaos.trace import declared
+from skerry.base.effects import NodeEffect
 
 Derived = TypeVar("Derived")
+Value = TypeVar("Value")
+
+AMOUNT_MAX = 10**15
+"""`Event.typed` takes a larger number for malformed. Arithmetic with it could overflow a float."""
 
 FLUSH_MS = 250
 """Maximum time for which a process buffers events, and so the most that a kill can lose."""
@@ -121,10 +127,28 @@ class Event(Struct, eq=False, gc=False):
         value = self.raw.get(name)
         return value if isinstance(value, list | tuple) else ()
 
+    def typed(self, name: str, type_: type[Value]) -> Value:
+        """Return a field as `type_`, such as a struct. If it is missing or malformed, return the empty `type_()`."""
+        if not self.has(name):
+            return type_()
+        try:
+            value = msgspec.convert(self.raw[name], type_)
+        except msgspec.ValidationError:
+            return type_()
+        return value if _is_bounded(value) else type_()
+
     def rows(self, name: str, *types: type) -> list[Any]:
         """Return the rows of a list field that match `types`, skipping malformed ones."""
         declared.check_row_types(self.k, name, types)
         return [row for row in self.sequence(name) if is_row(row, types)]
+
+
+def _is_bounded(value: object) -> bool:
+    if isinstance(value, Struct):
+        value = msgspec.structs.astuple(value)
+    if isinstance(value, tuple):
+        return all(map(_is_bounded, value))
+    return not isinstance(value, int | float) or abs(value) <= AMOUNT_MAX
 
 
 def is_row(value: object, types: tuple[type, ...]) -> bool:
@@ -262,7 +286,7 @@ class Trace:
 
     def _mark_kills(self) -> None:
         for fault in self.kind("fault"):
-            if fault.get("kind") != "kill":
+            if not fault.typed("node_effect", NodeEffect).is_down:
                 continue
             incarnations = [info for info in self.incarnations_of(fault.text("target")) if info.first_hlc <= fault.hlc]
             if incarnations and incarnations[-1].killed_hlc is None:

@@ -17,8 +17,8 @@ from typing import Any, Final, TextIO
 import msgspec
 
 from chaos.trace.events import Event, Incarnation, Trace
+from chaos.trace.faults import fault_intervals
 from chaos.trace.outages import outages
-from chaos.trace.reachability import injected_faults
 from chaos.trace.writes import writes
 
 CSV_COLUMNS: Final = ("time_s", "unix_s", "node", "incarnation", "number", "kind", "label", "fields")
@@ -146,7 +146,7 @@ def _roles(trace: Trace) -> Iterator[tuple[Event, Event]]:
 
 def _spans(trace: Trace) -> Iterator[tuple[str, str, Event, Event | None]]:
     """Yield (category, name, first event, last event) for the periods that may overlap."""
-    for fault in trace.derive(injected_faults):
+    for fault in trace.derive(fault_intervals):
         yield "fault", f"{fault.kind} {fault.fault.text('target')}", fault.fault, fault.heal
     for outage in trace.derive(outages):
         yield "outage", "outage", outage.began, outage.ended

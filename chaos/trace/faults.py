@@ -1,63 +1,85 @@
 """Pair the `fault` and `heal` events of a trace into intervals, and tell which nodes each fault affected.
 
-Event fields:
-
-- ``id`` links a heal to its fault.
-- ``target`` is a comma-separated list of nodes, or ``a~b`` for a proxy's fault on a single link.
-- ``args.groups`` lists the sides of a partition.
-- ``args.traffic`` is ``workloads`` if a network fault left all control links alone.
-- ``args.touched``, on the heal of a fault on workloads, counts the packets or processes that the fault affected.
-- ``args.fault`` refines ``kind``. For example, a power loss has the kind ``kill``.
-- ``args.whole_ms`` and ``args.healing_ms``, on a scenario's heal, say how long the fault was fully in effect and how
-  long healing took.
+Readers decide by a fault's effects and links. Its `kind` is only a name to show, so a new fault needs no new reader.
 """
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Iterable, Sequence
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from chaos.trace.events import Event, Trace
+from skerry.base.effects import LinkEffect, LinkTraffic, NodeAction, NodeEffect, Pair
 
 FOREVER = float("inf")
-PARTITION_FAULTS = ("partition", "one-way-partition", "bridge", "cut")
-"""Faults that prevent round trips between groups."""
-ISOLATION_FAULTS = ("isolate",)
-"""Faults that cut machines off from all others in both directions."""
-PROCESS_DOWN_FAULTS = ("kill", "power", "power-all", "wipe", "bit-rot")
-"""Faults during which a replica's process is not running."""
+HEALTHY = LinkEffect()
 ROUNDING_S = 0.002
 """A heal event reports two durations in whole milliseconds, so the start derived from them can be this early."""
-POWER_FAULTS = ("power", "power-agent", "power-all")
-"""Faults that kill every process on the machine."""
-TIMING_FAULTS = ("pause", "stall", "clock-drift")
-"""Faults that break the timing assumptions of leases. At-most-one-effect still holds, at-most-one-process may not."""
-STOPPED_PROCESS = "stopped-process"
-"""SIGSTOP of a single process. The rest of its machine keeps running and can still fence workloads."""
-CLOCK_OR_PAUSE_FAULTS = (*TIMING_FAULTS, STOPPED_PROCESS)
-"""Faults under which a process cannot keep track of time."""
 
 
 class FaultInterval(Struct, frozen=True):
     """One fault, from injection to heal. Times are trace seconds, and `until_s` is `FOREVER` if it was not healed.
 
-    `effective_s` is the (start, end) of the period in which the fault was fully in effect.
+    `effective_s` is the (start, end) of the period in which the fault was fully in effect. `sides` are the event's
+    `groups`. See `skerry.base.trace_events.experiments.Fault` for the other attributes.
     """
 
     kind: str
     nodes: tuple[str, ...]
     sides: tuple[tuple[str, ...], ...]
-    link: tuple[str, str] | None
     since_s: float
     until_s: float
     effective_s: tuple[float, float]
     fault: Event
     heal: Event | None
+    link_effect: LinkEffect
+    links: tuple[Pair, ...]
+    workload_links: tuple[Pair, ...]
+    period_ms: int
+    node_effect: NodeEffect
+    action: NodeAction
+
+    @property
+    def on_links(self) -> bool:
+        """Whether it is a network fault."""
+        return bool(self.links or self.workload_links)
+
+    @property
+    def is_toxic(self) -> bool:
+        """Whether it was added by hand, through the Toxiproxy API."""
+        return self.fault.has("stream")
+
+    @property
+    def blocks(self) -> bool:
+        """Whether all traffic on its links is lost. Traffic passes between the pulses of a periodic reset."""
+        return self.link_effect.cut or (self.link_effect.reset and not self.period_ms)
+
+    @property
+    def link_state(self) -> LinkEffect:
+        """Its link effect, with `cut` set if nothing gets through for any reason."""
+        return replace(self.link_effect, cut=self.blocks or self.link_effect.hold)
+
+    @property
+    def suspends(self) -> bool:
+        """Whether its target exists but does not run."""
+        return self.node_effect.paused or self.node_effect.frozen
+
+    @property
+    def skews_clock(self) -> bool:
+        """Whether its target's wall clock is wrong."""
+        return bool(self.node_effect.clock_offset_ms or self.node_effect.clock_drift_ppm)
+
+    @property
+    def traffic(self) -> tuple[LinkTraffic, ...]:
+        """What the backend counted on its control links. A stock Toxiproxy server counts nothing."""
+        return () if self.heal is None else self.heal.typed("traffic", tuple[LinkTraffic, ...])
 
     def touches(self, node: str) -> bool:
         """Return whether the fault involves this machine."""
-        return node in self.nodes or (self.link is not None and node in self.link)
+        return node in self.nodes
 
     def overlaps(self, since_s: float, until_s: float) -> bool:
         """Return whether the fault was active at any time in the interval."""
@@ -69,20 +91,30 @@ class FaultInterval(Struct, frozen=True):
 
     def separates(self, one: str, other: str) -> bool:
         """Return whether the fault definitely prevents round trips between two machines."""
-        if self.fault.mapping("args").get("traffic") == "workloads":
-            return False
-        if self.kind in (*ISOLATION_FAULTS, "drop-inbound", "drop-outbound", *PROCESS_DOWN_FAULTS):
-            return (one in self.nodes) != (other in self.nodes) or (one in self.nodes and self.kind in ISOLATION_FAULTS)
-        if self.kind in PARTITION_FAULTS and len(self.sides) > 1:
-            found = [[name in side for side in self.sides] for name in (one, other)]
-            return any(found[0]) and any(found[1]) and found[0] != found[1]
-        return False
+        if self.node_effect.killed or self.node_effect.powered_off:  # a process that is shutting down still responds
+            return (one in self.nodes) != (other in self.nodes)
+        # A toxic acts on one stream, which may carry only handshakes.
+        return self.blocks and not self.is_toxic and ((one, other) in self.links or (other, one) in self.links)
 
 
 def fault_intervals(trace: Trace) -> tuple[FaultInterval, ...]:
     """Return every fault of the run, in order."""
     heals = {event.text("id"): event for event in reversed(trace.kind("heal"))}  # the first heal counts
     return tuple(_fault_interval(fault, heals.get(fault.text("id"))) for fault in trace.kind("fault"))
+
+
+def observed_end(trace: Trace, fault: FaultInterval) -> Event | None:
+    """Return a fault's heal or, if the process that it kept down ran again only later, that process's first event."""
+    if fault.heal is None or not fault.node_effect.is_down:
+        return fault.heal
+    starts = (info.first_hlc for info in trace.incarnations_of(fault.fault.text("target")))
+    start_hlc = next((hlc for hlc in starts if hlc > fault.fault.hlc), 0)
+    if start_hlc <= fault.heal.hlc:
+        return fault.heal
+    position = bisect_left(
+        trace.events, (start_hlc, fault.fault.text("target")), key=lambda event: (event.hlc, event.n)
+    )
+    return trace.events[position]
 
 
 def separating_fault(trace: Trace, faults: Sequence[FaultInterval], one: str, other: str) -> FaultInterval | None:
@@ -104,14 +136,15 @@ def _relaying_replicas(trace: Trace) -> list[str]:
 
 
 def timing_fault(trace: Trace, nodes: Iterable[str], since_s: float, until_s: float) -> FaultInterval | None:
-    """Return a pause or clock drift that affected one of these machines during the interval, if any."""
+    """Return a freeze or clock drift of one of these machines during the interval, if any.
+
+    These break the timing assumptions of leases: at-most-one-effect still holds, at-most-one-process may not. A paused
+    process does not, because the rest of its machine can still fence workloads.
+    """
     wanted = set(nodes)
     for each in trace.derive(fault_intervals):
-        if (
-            each.kind in TIMING_FAULTS
-            and each.overlaps(since_s, until_s)
-            and any(each.touches(node) for node in wanted)
-        ):
+        breaks_timing = each.node_effect.frozen or each.node_effect.clock_drift_ppm
+        if breaks_timing and each.overlaps(since_s, until_s) and not wanted.isdisjoint(each.nodes):
             return each
     return None
 
@@ -119,28 +152,35 @@ def timing_fault(trace: Trace, nodes: Iterable[str], since_s: float, until_s: fl
 def replica_clock_drifted(trace: Trace, since_s: float, until_s: float) -> bool:
     """Return whether any replica's clock drifted during the interval. A fast leader expires leases early."""
     found = [
-        each for each in trace.derive(fault_intervals) if each.kind == "clock-drift" and each.overlaps(since_s, until_s)
+        each
+        for each in trace.derive(fault_intervals)
+        if each.node_effect.clock_drift_ppm and each.overlaps(since_s, until_s)
     ]
     return any(each.touches(replica) for each in found for replica in trace.voters)
 
 
 def _fault_interval(fault: Event, heal: Event | None) -> FaultInterval:
-    target = fault.text("target")
-    link = None
-    if "~" in target:
-        source, _, destination = target.partition("~")
-        link = (source, destination)
-    groups = fault.mapping("args").get("groups")
-    sides = tuple(tuple(group) for group in groups) if isinstance(groups, list | tuple) else ()
-    nodes = tuple(dict.fromkeys(name for side in sides for name in side))
-    if not nodes and link is None:
-        nodes = tuple(name for name in target.split(",") if name)
-    kind = str(fault.mapping("args").get("fault") or fault.text("kind"))
-    if kind == "pause" and fault.mapping("by").get("rule") == "SIGSTOP":
-        kind = STOPPED_PROCESS
+    sides = fault.typed("groups", tuple[tuple[str, ...], ...])
+    targets = fault.text("target").split("~" if fault.has("stream") else ",")
+    nodes = [name for side in sides for name in side] or targets
     until_s = heal.t if heal is not None else FOREVER
     effective_s = fault.t, until_s
-    if heal is not None and "whole_ms" in (heal_args := heal.mapping("args")):
-        healing_s = heal.t - heal_args["healing_ms"] / 1000
-        effective_s = healing_s - heal_args["whole_ms"] / 1000, healing_s
-    return FaultInterval(kind, nodes, sides, link, fault.t, until_s, effective_s, fault, heal)
+    if heal is not None and heal.has("whole_ms"):
+        healing_s = heal.t - heal.typed("healing_ms", int) / 1000
+        effective_s = healing_s - heal.typed("whole_ms", int) / 1000, healing_s
+    return FaultInterval(
+        kind=fault.text("kind"),
+        nodes=tuple(dict.fromkeys(filter(None, nodes))),
+        sides=sides,
+        since_s=fault.t,
+        until_s=until_s,
+        effective_s=effective_s,
+        fault=fault,
+        heal=heal,
+        link_effect=fault.typed("link_effect", LinkEffect),
+        links=fault.typed("links", tuple[Pair, ...]),
+        workload_links=fault.typed("workload_links", tuple[Pair, ...]),
+        period_ms=fault.typed("period_ms", int),
+        node_effect=fault.typed("node_effect", NodeEffect),
+        action=fault.typed("action", NodeAction),
+    )

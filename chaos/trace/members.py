@@ -7,13 +7,15 @@ allocations and returns an ordinary `Phase`, so that shapes, sentences and drawi
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Collection, Sequence
+from collections.abc import Collection
 from itertools import permutations
 
 from msgspec.structs import replace
 
 from chaos.trace.events import Event, Trace
-from chaos.trace.reachability import HEALTHY, LinkState, NetworkFault, Pair, Phase, network_faults
+from chaos.trace.faults import HEALTHY
+from chaos.trace.reachability import Phase
+from skerry.base.effects import LinkEffect, Pair
 
 MEMBERS_MAX = 64
 """The most allocations whose links are worked out. The work grows with the square of their number."""
@@ -24,9 +26,17 @@ def member_name(allocation: str) -> str:
     return allocation.rpartition("/")[2]
 
 
-def has_restarted(before: Event, after: Event) -> bool:
-    """Return whether an allocation restarted between two of its `member` events."""
-    return any(before.get(name, 0) != after.get(name, 0) for name in ("attempt", "restarts"))
+def member_restarts(trace: Trace) -> dict[Event, Event]:
+    """Return the `member` events that first show a new process, each with the last event of the process before it."""
+    restarts = {}
+    for before, *later in trace.derive(member_histories).values():
+        # The counters rise as soon as a restart is due, but a backoff or a fault can hold the process back.
+        for after in (event for event in later if event.text("state") != "starting"):
+            is_counted = any(before.get(name, 0) != after.get(name, 0) for name in ("attempt", "restarts"))
+            if is_counted or (before.text("state") == "exited" and after.text("state") != "exited"):
+                restarts[after] = before
+            before = after
+    return restarts
 
 
 def member_roles(member: Event) -> list[str]:
@@ -72,19 +82,14 @@ def member_phase(trace: Trace, phase: Phase) -> Phase:
 
     If a fault separates no two members, the ends of its links take their place.
     """
-    by_event = trace.derive(_on_workloads)
-    faults: Sequence[NetworkFault] = [by_event[each.fault] for each in phase.faults if each.fault in by_event]
-    links: dict[Pair, LinkState] = {}
+    faults = [fault for fault in phase.faults if fault.workload_links]
+    links: dict[Pair, LinkEffect] = {}
     names: set[str] = set()
     for fault in faults:
-        members = members_at(trace, fault.interval.fault, phase.since_ms)
+        members = members_at(trace, fault.fault, phase.since_ms)
         pairs = member_links(fault.workload_links, members)
         names.update(members if pairs else (end for pair in fault.workload_links for end in pair))
         for source, target in pairs or fault.workload_links:
             pair = member_name(source), member_name(target)
-            links[pair] = links.get(pair, HEALTHY).combined(fault.state)
+            links[pair] = links.get(pair, HEALTHY).combined(fault.link_state)
     return replace(phase, voters=tuple(sorted(set(map(member_name, names)))), links=links, routes={})
-
-
-def _on_workloads(trace: Trace) -> dict[Event, NetworkFault]:
-    return {fault.interval.fault: fault for fault in trace.derive(network_faults) if fault.workload_links}

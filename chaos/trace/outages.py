@@ -209,8 +209,10 @@ def _only_slow(trace: Trace, wait: _Wait) -> bool:
     for phase in phases_between(trace, 0, wait.ended.ms):
         states = [state for pair, state in phase.links.items() if set(pair) <= set(phase.voters)]
         normal_ms = 6 * max((state.latency_ms + state.jitter_ms for state in states), default=0)
-        slow_disks = [each.fault.mapping("args") for each in phase.faults if each.kind == "slow-disk"]
-        syncs_ms = [ms for args in slow_disks if isinstance(ms := args.get("latency_ms", args.get("amount")), int)]
+        syncs_ms = [
+            sum(fault.node_effect.sync_latency_ms for fault in phase.faults if fault.touches(voter))
+            for voter in phase.voters
+        ]
         normal_ms += 3 * max(syncs_ms, default=0)
         # Delayed messages are still in flight after the heal.
         if wait.began.ms < phase.until_ms + normal_ms and wait.ended.ms - wait.began.ms < OUTAGE_MIN_MS + normal_ms:

@@ -1,7 +1,6 @@
 """Reconstruct the directed link state of a cluster over time, and classify its shape.
 
-A pair (a, b) means traffic from a to b. The state comes from the ``args.links`` of a nemesis's `fault` events, and from
-the proxy's events for toxics that were added by hand. Overlapping faults combine: five partitions can form one ring.
+A pair (a, b) means traffic from a to b. Overlapping faults combine: five partitions can form one ring.
 
 Example:
     >>> shape_of(["n1", "n2", "n3"], {("n1", "n2"), ("n2", "n1")})
@@ -13,74 +12,17 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections.abc import Callable, Collection, Sequence
 from itertools import pairwise, permutations
-from typing import Any, Literal
+from typing import Literal
 
 from msgspec import Struct
 from msgspec.structs import replace
 
 from chaos.trace.events import Event, Trace
-from chaos.trace.faults import FaultInterval, fault_intervals
+from chaos.trace.faults import HEALTHY, FaultInterval, fault_intervals, observed_end
 from chaos.trace.raft_state import configuration_of
+from skerry.base.effects import LinkEffect, Pair
 
-Pair = tuple[str, str]
 Group = tuple[str, ...]
-
-TOXIC_SLACK_MS = 250
-"""How far a toxic's events may lie outside the events of the nemesis that added it, which is another process."""
-
-
-class LinkState(Struct, frozen=True, omit_defaults=True):
-    """The impairments of one direction of a link.
-
-    Attributes:
-        cut: Nothing gets through.
-        latency_ms: Added one-way delay.
-        jitter_ms: Variation of that delay.
-        loss: Fraction of packets that are dropped.
-        bytes_per_s: Bandwidth limit, or 0 for none.
-        reset: Connections are reset: from time to time or, with `cut`, as soon as they are opened.
-        flapping: The link is cut and restored repeatedly, at times that the trace does not record.
-    """
-
-    cut: bool = False
-    latency_ms: float = 0
-    jitter_ms: float = 0
-    loss: float = 0
-    bytes_per_s: int = 0
-    reset: bool = False
-    flapping: bool = False
-
-    def combined(self, other: LinkState) -> LinkState:
-        """Return the state of a link that has both impairments."""
-        return LinkState(
-            self.cut or other.cut,
-            self.latency_ms + other.latency_ms,
-            self.jitter_ms + other.jitter_ms,
-            round(1 - (1 - self.loss) * (1 - other.loss), 6),
-            min(filter(None, (self.bytes_per_s, other.bytes_per_s)), default=0),
-            self.reset or other.reset,
-            self.flapping or other.flapping,
-        )
-
-
-HEALTHY = LinkState()
-CUT = LinkState(cut=True)
-
-
-class NetworkFault(Struct, frozen=True):
-    """One fault's effect on directed links.
-
-    Attributes:
-        links: The control links.
-        toxics: The proxy's records of a nemesis's fault.
-        workload_links: The links between workloads. Each end is an allocation, or an agent for all of its workloads.
-    """
-
-    interval: FaultInterval
-    links: tuple[Pair, ...]
-    state: LinkState
-    toxics: tuple[FaultInterval, ...] = ()
-    workload_links: tuple[Pair, ...] = ()
 
 
 class Shape(Struct, frozen=True):
@@ -107,9 +49,9 @@ class Phase(Struct, frozen=True):
     """A period in which no link, route or process changed state. Times are `Event.ms`, and `until_ms` is exclusive.
 
     Attributes:
-        began: The fault, heal or route change that started the phase, or the first event of the trace.
+        began: The fault, heal, restart or route change that started the phase, or the first event of the trace.
         voters: The voting replicas.
-        links: The impaired links. All others are healthy.
+        links: The impaired links, by `FaultInterval.link_state`. All others are healthy.
         down: Nodes that were killed and not yet restarted.
         paused: Nodes that were paused.
         faults: All active faults, including disk and clock faults.
@@ -120,13 +62,13 @@ class Phase(Struct, frozen=True):
     until_ms: int
     began: Event
     voters: Group
-    links: dict[Pair, LinkState]
+    links: dict[Pair, LinkEffect]
     down: Group
     paused: Group
     faults: tuple[FaultInterval, ...]
     routes: dict[Pair, Group] = {}
 
-    def link(self, source: str, target: str) -> LinkState:
+    def link(self, source: str, target: str) -> LinkEffect:
         """Return the state of the traffic from `source` to `target`."""
         return self.links.get((source, target), HEALTHY)
 
@@ -148,6 +90,15 @@ class Phase(Struct, frozen=True):
         """Return whether both nodes are running and can make a round trip on their current routes."""
         return all(self.is_running(a) and not self.link(a, b).cut for a, b in self.round_trip(one, other))
 
+    def delivers(self, source: str, target: str) -> bool:
+        """Return whether messages from `source` arrive at `target`, whatever happens to the responses."""
+        route = (source, *self.routes.get((source, target), ()), target)
+        return all(map(self.is_running, route)) and not any(self.link(a, b).cut for a, b in pairwise(route))
+
+    def delivers_to_majority(self, node: str) -> bool:
+        """Return whether the node's messages arrive at a majority of the voters, counting itself."""
+        return 2 * sum(self.delivers(node, voter) for voter in self.voters) > len(self.voters)
+
     def round_trip(self, one: str, other: str) -> list[Pair]:
         """Return the links that a request from `one` to `other` and its response cross."""
         there, back = self.routes.get((one, other), ()), self.routes.get((other, one), ())
@@ -166,12 +117,11 @@ def reachability(trace: Trace) -> tuple[Phase, ...]:
     """Return consecutive phases that cover the whole trace. Call it as ``trace.derive(reachability)`` to cache it."""
     if not trace.events:
         return ()
-    network = {each.interval.fault: each for each in trace.derive(network_faults)}
-    intervals = {each.fault: each for each in trace.derive(injected_faults)}
+    intervals = {each.fault: each for each in trace.derive(fault_intervals)}
     heals: dict[Event, list[Event]] = {}
     for each in intervals.values():
-        if each.heal is not None:
-            heals.setdefault(each.heal, []).append(each.fault)
+        if (end := observed_end(trace, each)) is not None:
+            heals.setdefault(end, []).append(each.fault)
     configurations = {note: config for note in trace.kind("note") if (config := configuration_of(note)) is not None}
     active: dict[Event, FaultInterval] = {}
     voters, index = trace.voters, -1
@@ -180,24 +130,22 @@ def reachability(trace: Trace) -> tuple[Phase, ...]:
     route_changes = _route_changes(trace)
     routes: dict[Pair, Group] = {}
     for event in sorted([*intervals, *heals, *configurations, *route_changes], key=lambda each: each.hlc):
+        for fault in heals.get(event, ()):
+            active.pop(fault, None)
         if event in route_changes:
             routes = route_changes[event]
         elif event in configurations:
             config = configurations[event]
-            if config.index <= index:
-                continue
-            voters, index = tuple(config.all_voters), config.index
-            if voters == phases[-1].voters:
+            if config.index > index:
+                voters, index = tuple(config.all_voters), config.index
+            if voters == phases[-1].voters and event not in heals:
                 continue
         elif event in intervals:
             active[event] = intervals[event]
-        else:
-            for fault in heals[event]:
-                active.pop(fault, None)
         previous = phases.pop()
         if previous.since_ms < event.ms:
             phases.append(replace(previous, until_ms=event.ms))
-        phases.append(replace(_phase(event, end_ms, voters, tuple(active.values()), network), routes=routes))
+        phases.append(replace(_phase(event, end_ms, voters, tuple(active.values())), routes=routes))
     return tuple(phases)
 
 
@@ -215,19 +163,14 @@ def _route_changes(trace: Trace) -> dict[Event, dict[Pair, Group]]:
     return changes
 
 
-def _phase(
-    began: Event, end_ms: int, voters: Group, faults: tuple[FaultInterval, ...], network: dict[Event, NetworkFault]
-) -> Phase:
-    links: dict[Pair, LinkState] = {}
-    for fault in (network[interval.fault] for interval in faults if interval.fault in network):
+def _phase(began: Event, end_ms: int, voters: Group, faults: tuple[FaultInterval, ...]) -> Phase:
+    links: dict[Pair, LinkEffect] = {}
+    for fault in faults:
         for pair in fault.links:
-            links[pair] = links.get(pair, HEALTHY).combined(fault.state)
-
-    def targets(kind: str) -> tuple[str, ...]:
-        intervals = (interval for interval in faults if interval.fault.text("kind") == kind)
-        return tuple(sorted({node for interval in intervals for node in interval.nodes}))
-
-    return Phase(began.ms, end_ms, began, voters, links, targets("kill"), targets("pause"), faults)
+            links[pair] = links.get(pair, HEALTHY).combined(fault.link_state)
+    down = {node for fault in faults if fault.node_effect.is_down for node in fault.nodes}
+    paused = {node for fault in faults if fault.suspends for node in fault.nodes}
+    return Phase(began.ms, end_ms, began, voters, links, tuple(sorted(down)), tuple(sorted(paused)), faults)
 
 
 def phases_between(trace: Trace, since_ms: int, until_ms: int) -> Sequence[Phase]:
@@ -240,120 +183,6 @@ def phases_between(trace: Trace, since_ms: int, until_ms: int) -> Sequence[Phase
 def phase_at(trace: Trace, ms: int) -> Phase:
     """Return the phase at a time. The trace must not be empty."""
     return phases_between(trace, ms, ms)[0]
-
-
-def injected_faults(trace: Trace) -> tuple[FaultInterval, ...]:
-    """Return each fault once, in order: without the toxics through which a nemesis applied its faults."""
-    network = trace.derive(network_faults)
-    toxics = {toxic.fault for each in network for toxic in each.toxics}
-    refined = {each.interval.fault: each.interval for each in network}
-    return tuple(refined.get(each.fault, each) for each in trace.derive(fault_intervals) if each.fault not in toxics)
-
-
-def network_faults(trace: Trace) -> tuple[NetworkFault, ...]:
-    """Return the faults that impaired links, in order."""
-    intervals = trace.derive(fault_intervals)
-    toxics = [_toxic(each, each.link, trace.voters) for each in intervals if each.link is not None]
-    found = []
-    for each in intervals:
-        args, links = each.fault.mapping("args"), _links(each, trace)
-        workload_links = _pairs(args.get("workload_links"))
-        if args.get("traffic") == "workloads" or any("/" in end for pair in links for end in pair):
-            links, workload_links = (), workload_links or links
-        if each.link is not None or not (links or workload_links):
-            continue
-        own = [toxic for toxic in toxics if _applies(toxic, each, links)]
-        claimed = {toxic.interval.fault for toxic in own}
-        toxics = [toxic for toxic in toxics if toxic.interval.fault not in claimed]
-        found.append(_with_toxics(NetworkFault(each, links, _state(each), (), workload_links), own))
-    return tuple(sorted([*found, *toxics], key=lambda each: each.interval.fault.hlc))
-
-
-def _links(each: FaultInterval, trace: Trace) -> tuple[Pair, ...]:
-    """Return the links of a nemesis's fault. If the event lists none, derive them from its groups or target."""
-    names = each.fault.mapping("args").get("links")
-    if isinstance(names, list | tuple):
-        return _pairs(names)
-    if each.kind in ("cut", "one-way-partition") and len(each.sides) == 2:
-        return tuple((source, target) for source in each.sides[0] for target in each.sides[1])
-    if each.kind in ("partition", "isolate"):
-        return tuple(pair for pair in permutations(sorted({*trace.voters, *each.nodes}), 2) if each.separates(*pair))
-    return ()
-
-
-def _pairs(names: object) -> tuple[Pair, ...]:
-    parts = [str(name).partition("~") for name in names] if isinstance(names, list | tuple) else []
-    return tuple((source, target) for source, _, target in parts if source and target)
-
-
-def _applies(toxic: NetworkFault, fault: FaultInterval, links: Collection[Pair]) -> bool:
-    """Return whether the toxic is the proxy's record of a nemesis's fault."""
-    event, name = toxic.interval.fault, fault.fault.text("id").partition(":")[0]
-    if event.text("id").startswith(f"{name}@") or str(event.mapping("by").get("toxic")).startswith(f"{name}_"):
-        return True
-    ended = toxic.interval.heal
-    if fault.heal is None or ended is None or toxic.state.cut != _state(fault).cut:
-        return False
-    within = fault.fault.ms - TOXIC_SLACK_MS <= event.ms and ended.ms <= fault.heal.ms + TOXIC_SLACK_MS
-    return within and any(pair in links for pair in toxic.links)
-
-
-def _with_toxics(fault: NetworkFault, toxics: list[NetworkFault]) -> NetworkFault:
-    """Complete a nemesis's fault from its toxics. If the nemesis died, the fault ended with its last toxic."""
-    interval = fault.interval
-    heals = [toxic.interval.heal for toxic in toxics if toxic.interval.heal is not None]
-    if interval.heal is None and toxics and len(heals) == len(toxics):
-        last = max(heals, key=lambda heal: heal.hlc)
-        interval = replace(interval, heal=last, until_s=last.t)
-    state = toxics[0].state if toxics and fault.state == HEALTHY else fault.state
-    return replace(fault, interval=interval, state=state, toxics=tuple(toxic.interval for toxic in toxics))
-
-
-def _number(args: dict[str, Any], name: str) -> float:
-    value = args.get(name)
-    return value if isinstance(value, int | float) and 0 <= value < 1e15 else 0
-
-
-def _state(each: FaultInterval) -> LinkState:
-    """Return what a nemesis's fault does to each of its links. The fuzzer's `amount` has a unit per kind."""
-    args = each.fault.mapping("args")
-    amount = _number(args, "amount")
-    match each.kind:
-        case "delay" | "jitter":
-            latency_ms, jitter_ms = _number(args, "latency_ms"), _number(args, "jitter_ms")
-            return LinkState(latency_ms=latency_ms or amount / 1000, jitter_ms=jitter_ms or amount / 2000)
-        case "loss":
-            return LinkState(loss=_number(args, "loss") or _number(args, "loss_ppm") / 1e6 or amount / 1000)
-        case "bandwidth":
-            return LinkState(
-                bytes_per_s=int(_number(args, "bytes_per_s") or _number(args, "rate_bytes_per_s") or amount)
-            )
-        case "reset" if amount or _number(args, "period_ms"):
-            return LinkState(reset=True)
-        case "reset" | "refuse":
-            return LinkState(cut=True, reset=True)
-        case "flap":
-            return LinkState(flapping=True)
-    return CUT
-
-
-def _toxic(each: FaultInterval, link: Pair, replicas: Collection[str]) -> NetworkFault:
-    """Return the effect of a toxic. Replicas send only on connections that they dial; agents use both streams."""
-    args, stream = each.fault.mapping("args"), each.fault.mapping("by").get("stream")
-    state = {
-        "timeout": CUT,
-        "hold": CUT,
-        "down": CUT,
-        "latency": LinkState(latency_ms=_number(args, "latency"), jitter_ms=_number(args, "jitter")),
-        "bandwidth": LinkState(bytes_per_s=int(1000 * _number(args, "rate"))),
-        "reset_peer": LinkState(cut=not _number(args, "timeout"), reset=True),
-        "limit_data": LinkState(reset=True),
-    }.get(each.kind, HEALTHY)
-    source, target = link
-    if source in replicas:
-        return NetworkFault(each, (link,), state if state.cut or state.reset or stream != "downstream" else HEALTHY)
-    directions = {"upstream": (link,), "downstream": ((target, source),)}
-    return NetworkFault(each, directions.get(str(stream), (link, (target, source))), state)
 
 
 def shape_of(nodes: Sequence[str], cuts: Collection[Pair]) -> Shape:

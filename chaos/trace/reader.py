@@ -14,6 +14,7 @@ import msgspec
 
 from chaos.errors import TraceUnreadable
 from chaos.trace.events import Event, Incarnation, Trace
+from chaos.trace.faults import fault_intervals
 
 FILES_MAX = 10_000
 LINE_BYTES_MAX = 1 << 20
@@ -23,6 +24,8 @@ TAIL_MS = 2_000
 """The trace files of a running cluster end within this time of each other."""
 
 _COMMON = ("i", "t", "n", "lc", "hlc", "inc", "k")
+_OLD_EFFECTS = {"kill": {"killed": True}, "pause": {"paused": True}}
+"""An upgraded cluster keeps its trace from Skerry 0.1. Without these, checkers would find violations in that part."""
 _decoder = msgspec.json.Decoder(dict[str, Any])
 
 
@@ -68,6 +71,20 @@ def _read_directory(directory: Path, pattern: str) -> Trace:
     return trace
 
 
+def check_version(trace: Trace) -> None:
+    """Raise TraceUnreadable if the trace has faults from Skerry 0.1, unless a newer fault or run follows them."""
+    events = [event for event in trace.kind("fault", "meta") if event.k == "fault" or event.text("scenario")]
+    if events and _is_old_fault(events[-1]):
+        raise TraceUnreadable(
+            "the faults in this trace were recorded by Skerry 0.1, in a format that this version cannot read",
+            hint="run the experiment again, or read the trace with Skerry 0.1",
+        )
+
+
+def _is_old_fault(event: Event) -> bool:
+    return event.k == "fault" and isinstance(event.raw.get("by"), dict)
+
+
 def damage(trace: Trace) -> list[str]:
     """Return a warning for each sign that the trace is incomplete."""
     warnings = [f"{name} is truncated, so its last events are missing" for name in trace.incomplete_files]
@@ -76,6 +93,8 @@ def damage(trace: Trace) -> list[str]:
             warnings.append(f"events are missing from the trace of {node} (process {inc})")
         elif not info.contiguous and any(event.i for event in trace if (event.n, event.inc) == (node, inc)):
             warnings.append(f"events appear twice in the trace of {node} (process {inc})")
+    if any(map(_is_old_fault, trace.kind("fault"))):
+        warnings.append("the effects of network faults that Skerry 0.1 recorded are missing")
     for recv in trace.kind("recv"):
         node, _, rest = recv.text("m").partition("/")
         sender = trace.incarnations.get((node, rest.partition("/")[0]))
@@ -88,7 +107,7 @@ def damage(trace: Trace) -> list[str]:
 
 def unexplained_truncations(trace: Trace) -> list[str]:
     """Return the names of truncated files whose process is not known to have been killed or restarted."""
-    killed = {event.text("target") for event in trace.kind("fault") if event.text("kind") == "kill"}
+    killed = {node for fault in trace.derive(fault_intervals) if fault.node_effect.is_down for node in fault.nodes}
     found = []
     for name in trace.incomplete_files:
         node, inc = _incarnation_from_name(Path(name))
@@ -188,4 +207,7 @@ def _event(line: bytes, file: Path, number: int) -> Event:
     texts = all(isinstance(value, str) for value in (n, inc, k))
     if not numbers or not texts or isinstance(t, bool) or not isinstance(t, int | float):
         raise TraceUnreadable(f"{file}:{number}: a common field of the event has the wrong type")
-    return Event(hlc, n, inc, i, float(t), k, fields, lc)
+    event = Event(hlc, n, inc, i, float(t), k, fields, lc)
+    if _is_old_fault(event) and event.text("kind") in _OLD_EFFECTS:
+        fields["node_effect"] = _OLD_EFFECTS[event.text("kind")]
+    return event

@@ -13,16 +13,17 @@ from markupsafe import Markup
 from msgspec import Struct
 from msgspec.structs import replace
 
+from chaos.trace.faults import HEALTHY, fault_intervals
 from chaos.trace.members import member_name, member_phase
-from chaos.trace.reachability import HEALTHY, LinkState, Pair, Phase, injected_faults, network_faults, reachability
+from chaos.trace.reachability import Phase, reachability
 from chaos.view.markup import render_template
 from chaos.view.timeline import Timeline
+from skerry.base.effects import LinkEffect, Pair
 
 TRANSITION_US = 50_000
 """Faults that are due together are applied one after another. A shorter state between two others is not drawn."""
 NAMED_LINKS_MAX = 4
 MATRIX_NODES_MAX = 12
-PROCESS_FAULTS = ("kill", "pause")
 
 
 class Period(Struct, frozen=True):
@@ -38,7 +39,7 @@ class Period(Struct, frozen=True):
     label: str
 
     @property
-    def links(self) -> dict[Pair, LinkState]:
+    def links(self) -> dict[Pair, LinkEffect]:
         """The impaired links of both kinds."""
         return _impaired(self.phase) | _impaired(self.members)
 
@@ -64,7 +65,7 @@ class Band(Struct, frozen=True):
     process: bool = False
 
 
-def _impaired(phase: Phase) -> dict[Pair, LinkState]:
+def _impaired(phase: Phase) -> dict[Pair, LinkEffect]:
     return {pair: state for pair, state in phase.links.items() if state != HEALTHY}
 
 
@@ -118,14 +119,13 @@ def bands(timeline: Timeline) -> list[Band]:
         first = timeline.at(phase.began)
         cut = bool(phase.cuts or period.members.cuts)
         found.append(Band(period.start, period.end, period.label, first, cut, sides, links))
-    on_links = {each.interval.fault for each in timeline.trace.derive(network_faults) if each.state != HEALTHY}
-    for each in timeline.trace.derive(injected_faults):
-        if each.fault not in on_links:
-            start, kind = timeline.us(each.fault), each.fault.text("kind")
+    for each in timeline.trace.derive(fault_intervals):
+        if not each.on_links or each.link_effect == HEALTHY:
+            start = timeline.us(each.fault)
             end = timeline.end if each.heal is None else max(start, timeline.us(each.heal))
             targets = " ".join(map(member_name, each.fault.text("target").split(",")))
-            label = f"{each.fault.mapping('args').get('fault') or kind} {targets}"
-            found.append(Band(start, end, label, timeline.at(each.fault), process=kind in PROCESS_FAULTS))
+            process = each.node_effect.is_down or each.suspends
+            found.append(Band(start, end, f"{each.kind} {targets}", timeline.at(each.fault), process=process))
     return sorted(found, key=lambda band: band.start)
 
 
@@ -210,12 +210,11 @@ def _name_links(pairs: Collection[Pair]) -> str:
     return " ".join(names[:NAMED_LINKS_MAX]) + more
 
 
-def _effects(state: LinkState) -> list[tuple[str, str]]:
+def _effects(state: LinkEffect) -> list[tuple[str, str]]:
     """Return each impairment of a link as (text for a matrix cell, text for a sentence)."""
     jitter = f" ± {state.jitter_ms:g}" if state.jitter_ms else ""
     effects = (
         (state.cut, "✕", "cut"),
-        (state.flapping, "flap", "flapping"),
         (state.latency_ms or state.jitter_ms, f"{state.latency_ms:.0f}ms", f"delay {state.latency_ms:g}{jitter} ms"),
         (state.loss, f"{state.loss:.0%}", f"loss {100 * state.loss:.3g} %"),
         (state.bytes_per_s, "slow", f"bandwidth {state.bytes_per_s / 1000:g} kB/s"),
@@ -224,7 +223,7 @@ def _effects(state: LinkState) -> list[tuple[str, str]]:
     return [(short, long) for present, short, long in effects if present]
 
 
-def impairment(state: LinkState) -> str:
+def impairment(state: LinkEffect) -> str:
     """Describe an impaired link, such as ``delay 50 ms, loss 5 %``."""
     return "cut" if state.cut else ", ".join(long for _, long in _effects(state))
 

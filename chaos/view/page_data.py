@@ -28,8 +28,6 @@ from chaos.view.timeline import (
     operations,
     roles,
     timeline_of,
-    toxic_bars,
-    toxic_bursts,
     workloads,
 )
 
@@ -159,7 +157,6 @@ class PageData(Struct, frozen=True):
     absences: BarTable
     workloads: BarTable
     operations: BarTable
-    toxics: BarTable
     bands: list[Band]
     network: Matrix
     logs: list[LogTable]
@@ -272,7 +269,6 @@ def page_data(
     timeline = trace.derive(timeline_of)
     lanes = timeline.lanes
     messages = messages_of(trace, lanes)
-    toxic = toxic_bursts(timeline)
     zero_us = timeline.zero_us(run)
     return PageData(
         v=VERSION,
@@ -286,7 +282,6 @@ def page_data(
         absences=_bars(absences(timeline)),
         workloads=_bars(workloads(timeline)),
         operations=_bars(operations(timeline)),
-        toxics=_bars(toxic_bars(timeline, toxic)),
         bands=[band for band in bands(timeline) if not band.process],
         network=matrix(timeline, zero_us),
         logs=_logs(timeline),

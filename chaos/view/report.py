@@ -16,6 +16,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from chaos.checkers import CHECKERS, Finding
+from chaos.explain.faults import by_failed_direction, failed_direction
 from chaos.explain.headlines import headlines
 from chaos.explain.sentence import duration, pluralise, wall_time
 from chaos.history.wording import COLUMNS, operation_rows
@@ -270,9 +271,13 @@ class Report:
             name for name in phase.voters if not any(phase.connected(name, leader) for leader in last_leaders or [name])
         ]
         if without:
-            text += f" Cannot reach a majority: {', '.join(without)}."
+            for verb, names in by_failed_direction(without, lambda name: failed_direction(phase, name)).items():
+                text += f" Cannot {verb} a majority: {', '.join(names)}."
         elif apart:
-            text += f" Every replica reaches a majority. Cannot reach the leader: {', '.join(apart)}."
+            text += " Every replica reaches a majority."
+            groups = by_failed_direction(apart, lambda name: failed_direction(phase, name, last_leaders[-1]))
+            for verb, names in groups.items():
+                text += f" Cannot {verb} the leader: {', '.join(names)}."
         if phase.routes:
             text += (
                 f" Traffic is relayed by {', '.join(sorted({name for via in phase.routes.values() for name in via}))}."

@@ -12,7 +12,7 @@ from chaos.explain.sentence import duration
 from chaos.history.jepsen import Verdict, pair_calls
 from chaos.history.wording import show
 from chaos.trace.events import Event
-from chaos.trace.members import has_restarted, member_histories, member_name, member_roles
+from chaos.trace.members import member_histories, member_name, member_restarts, member_roles
 from chaos.trace.operations import ClientOperation, by_client, client_operations, measured_outages
 from chaos.view.markup import NOTHING
 from chaos.view.plot import Axis, Span, strips
@@ -54,6 +54,7 @@ class SystemReport:
             for (own, allocation), events in trace.derive(member_histories).items()
             if own == run
         }
+        self._restarts = trace.derive(member_restarts)
         self._logs: dict[str, list[tuple[float, str]]] = {}
         for event in trace.kind("output"):
             if event.text("run") == run and isinstance(at := event.get("at"), int | float) and 0 < at < 1e12:
@@ -106,13 +107,12 @@ class SystemReport:
         return [self._log(name) for name in self._names()[:LANES_MAX] if name in self._logs]
 
     def _states(self, events: Sequence[Event], colours: dict[str, str], until_s: float) -> list[Span]:
-        spans, before = [], None
+        spans = []
         for event, following in zip_longest(events, events[1:]):
             roles, state = member_roles(event), event.text("state")
             label = ", ".join(roles) or state
-            if before is not None and has_restarted(before, event):
+            if event in self._restarts:
                 label = f"restarted on {event.text('node')}: {label}"
-            before = event
             colour = colours[roles[0]] if roles else STATE_COLOURS.get(state, "soft")
             spans.append(Span(self._s(event), self._s(following) if following else until_s, label, colour))
         return spans

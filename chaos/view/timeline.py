@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import heapq
 import re
-from collections.abc import Iterable
 from itertools import pairwise
 from typing import Any
 
@@ -17,6 +16,7 @@ from msgspec.structs import replace
 from chaos.trace.attempts import powered_off
 from chaos.trace.clock import run_clock
 from chaos.trace.events import Event, Incarnation, Trace
+from chaos.trace.faults import fault_intervals, observed_end
 from chaos.trace.nodes import node_changes
 
 LANE_KINDS = ("replica", "agent", "client", "proxy", "other")
@@ -31,7 +31,6 @@ _SELF_STOP_REASONS = ("oom", "fenced", "timeout")
 
 _PHASES = {"ok": "acked", "fail": "refused", "info": "unknown"}
 
-TOGETHER_US = 1_500_000
 CLIENT_LANES_MAX = 32
 """If a process has more clients, as the fuzzer has with one per job, they share its lane."""
 
@@ -68,9 +67,8 @@ def lanes_of(trace: Trace) -> list[Lane]:
         kinds[event.n] = "agent"
     for event in trace.kind("op"):
         kinds[event.n] = "client"
-    for event in trace.kind("fault", "heal"):
-        # a simulated scenario is client and proxy in one
-        if event.mapping("by").get("proxy") and kinds[event.n] != "client":
+    for event in trace.kind("fault"):
+        if event.has("stream"):
             kinds[event.n] = "proxy"
     for event in trace.kind("meta"):
         if event.get("role") == "replica":
@@ -151,7 +149,6 @@ class Timeline:
         self.end = max(axis, default=0)
         self.number = {lane.name: number for number, lane in enumerate(lanes)}
         self.position = {id(event): at for at, event in enumerate(trace.events)}
-        self.heals = {event.text("id"): event for event in reversed(trace.kind("heal"))}
         self.by_incarnation: dict[Incarnation, list[Event]] = {}
         for event in trace.events:
             self.by_incarnation.setdefault((event.n, event.inc), []).append(event)
@@ -186,7 +183,7 @@ class Timeline:
         """Return the end of an incarnation: its last event or its kill, whichever is later."""
         last = max(self.us(event) for event in self.by_incarnation[incarnation])
         for fault in self.trace.kind("fault"):
-            if fault.text("kind") == "kill" and fault.hlc == self.trace.incarnations[incarnation].killed_hlc:
+            if fault.hlc == self.trace.incarnations[incarnation].killed_hlc:
                 last = max(last, self.us(fault))
         return last
 
@@ -228,12 +225,13 @@ def _incarnation_roles(timeline: Timeline, lane: int, events: list[Event], end: 
 def absences(timeline: Timeline) -> list[Bar]:
     """Build bars for kills, pauses, replica downtime and lost nodes."""
     found = _declared_lost(timeline)
-    for fault in timeline.trace.kind("fault"):
-        lane = timeline.lane_of(fault.text("target"))
-        if fault.text("kind") in ("kill", "pause") and lane >= 0:
-            heal = timeline.heals.get(fault.text("id"))
-            end = timeline.us(heal) if heal is not None else timeline.end
-            found.append(Bar(lane, timeline.us(fault), end, fault.text("kind"), timeline.at(fault), timeline.at(heal)))
+    for each in timeline.trace.derive(fault_intervals):
+        lane = timeline.lane_of(each.fault.text("target"))
+        if (each.node_effect.is_down or each.suspends) and lane >= 0:
+            what = "kill" if each.node_effect.is_down else "pause"
+            ended = observed_end(timeline.trace, each)
+            end = timeline.us(ended) if ended is not None else timeline.end
+            found.append(Bar(lane, timeline.us(each.fault), end, what, timeline.at(each.fault), timeline.at(ended)))
     for number, replica in enumerate(timeline.lanes):
         if replica.kind != "replica":
             continue
@@ -353,70 +351,6 @@ def _assign_rows(bars: list[Bar]) -> list[Bar]:
         heapq.heappush(running, (bar.end, row))
         placed.append(replace(bar, row=min(row, ROWS_MAX - 1)))
     return placed
-
-
-class ToxicBurst(Struct, frozen=True):
-    """Proxy faults of one kind that were added and removed together."""
-
-    start: int
-    end: int
-    faults: tuple[Event, ...]
-    last: int
-
-
-def toxic_bursts(timeline: Timeline) -> list[ToxicBurst]:
-    """Group the proxy's faults into bursts."""
-    groups: list[list[tuple[Event, Event | None]]] = []
-    latest: dict[tuple[str, str, str], list[tuple[Event, Event | None]]] = {}
-    for fault in timeline.trace.kind("fault"):
-        if not fault.mapping("by").get("proxy"):
-            continue
-        heal = timeline.heals.get(fault.text("id"))
-        key = (fault.n, fault.text("kind"), repr(fault.get("args")))
-        group = latest.get(key)
-        if (
-            group is None
-            or timeline.us(fault) - timeline.us(group[0][0]) > TOGETHER_US
-            or _healed(timeline, group, fault)
-        ):
-            group = latest[key] = []
-            groups.append(group)
-        group.append((fault, heal))
-    found = []
-    for group in groups:
-        heals = [heal for _, heal in group if heal is not None]
-        end = max((timeline.us(heal) for heal in heals), default=timeline.end)
-        last = timeline.at(heals[-1]) if heals else -1
-        found.append(ToxicBurst(timeline.us(group[0][0]), end, tuple(fault for fault, _ in group), last))
-    return found
-
-
-def _healed(timeline: Timeline, group: list[tuple[Event, Event | None]], fault: Event) -> bool:
-    return any(heal is not None and timeline.us(heal) < timeline.us(fault) for _, heal in group)
-
-
-def toxic_bars(timeline: Timeline, found: list[ToxicBurst]) -> list[Bar]:
-    """Build a bar on the proxy's lane for each burst."""
-    return [
-        Bar(
-            timeline.number[each.faults[0].n],
-            each.start,
-            each.end,
-            "toxic",
-            timeline.at(each.faults[0]),
-            each.last,
-            f"{each.faults[0].text('kind')} on {_links_label(each.faults)}",
-            row=number % 3,
-            number=len(each.faults),
-        )
-        for number, each in enumerate(found)
-        if timeline.lanes[timeline.number[each.faults[0].n]].kind == "proxy"
-    ]
-
-
-def _links_label(faults: Iterable[Event]) -> str:
-    links = sorted({fault.text("target") for fault in faults})
-    return links[0] if len(links) == 1 else f"{len(links)} links"
 
 
 class Message(Struct, frozen=True):

@@ -27,8 +27,8 @@ class Events:
         self.all.append((kind, fields))
 
     def heals(self) -> list[tuple[str, str]]:
-        """Return (ID, rule) of each heal that is not that of a single toxic."""
-        return [(f["id"], f["by"]["rule"]) for kind, f in self.all if kind == "heal" and "rule" in f["by"]]
+        """Return (ID, by) of each heal that is not that of a single toxic."""
+        return [(f["id"], f["by"]) for kind, f in self.all if kind == "heal" and "by" in f]
 
     async def wait_for_heals(self) -> list[tuple[str, str]]:
         """Return `heals` as soon as there is one."""

@@ -1,16 +1,21 @@
-"""Proxies and their registry: listeners, active toxics, byte counters, and ``fault`` and ``heal`` trace events."""
+"""Proxies and their registry: listeners, active toxics and byte counters.
+
+A proxy traces the toxics that were added by hand. A leased fault is traced by its injector.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import socket
+from collections import Counter
+from collections.abc import Container
 from random import Random
 from typing import Any
 
 import msgspec
 from msgspec import Struct
 
-from chaos.backends.leases import Lease, LeaseTable
+from chaos.backends.leases import FaultEvent, Lease, LeaseTable
 from chaos.backends.proxy.connection import Connection, Counters, Pipe
 from chaos.backends.proxy.toxics import (
     STAGES,
@@ -22,12 +27,14 @@ from chaos.backends.proxy.toxics import (
     check_attributes,
     check_name,
     check_toxicity,
+    effect_of,
     parse_address,
     parse_proxy,
     parse_toxic,
 )
 from cluster.net.tcp import join_address
 from raft.protocols import Observer
+from skerry.base.effects import LinkEffect, LinkTraffic, Pair
 
 CONNECTIONS_MAX = 1024
 """Maximum connections per proxy. Further ones are closed immediately."""
@@ -47,19 +54,13 @@ class _FaultRequest(Struct, forbid_unknown_fields=True):
     toxics: list[dict[str, Any]]
 
 
-class _ActiveFault(Struct):
-    """An active fault: its ID, and the byte counters when it began."""
-
-    id: str
-    kind: str
-    forwarded: int
-    discarded: int
-
-
 class Proxy:
-    """One proxy: a listener that forwards to one upstream address, through its toxics."""
+    """One proxy: a listener that forwards to one upstream address, through its toxics.
 
-    def __init__(self, spec: ProxySpec, emitter: Observer, rng: Random, run_id: str) -> None:
+    `names` has the names of all proxies of the server.
+    """
+
+    def __init__(self, spec: ProxySpec, emitter: Observer, rng: Random, run_id: str, names: Container[str]) -> None:
         self.spec = spec
         self.requested_listen = spec.listen
         """The address as the client wrote it. `open` replaces `spec.listen` with the numeric address and port."""
@@ -70,7 +71,11 @@ class Proxy:
         self._emitter = emitter
         self._rng = rng
         self._run_id = run_id
-        self._active_faults: dict[str, _ActiveFault] = {}
+        self._names = names
+        self._counted_from: dict[str, tuple[int, int]] = {}
+        """The forwarded and discarded bytes of each toxic's stream when the toxic began."""
+        self._traced: dict[str, FaultEvent] = {}
+        """The open `fault` events, by the name of their toxic. "" stands for the disabled proxy."""
         self._fault_count = 0
         self._connections: dict[int, Connection] = {}
         self._dials: set[asyncio.Task[None]] = set()
@@ -167,11 +172,10 @@ class Proxy:
         if len(self.toxics) >= TOXICS_MAX:
             raise BadRequest(f"a proxy has at most {TOXICS_MAX} toxics")
         self.toxics[toxic.name] = toxic
-        discarded = self._totals(toxic.stream)[1]  # the fault's discard count starts here
+        discarded = self.counters[toxic.stream].discarded  # attaching the toxic discards the buffered data
         for connection in list(self._connections.values()):
             self._attach_toxic(connection, toxic)
-        self._emit_toxic_fault(toxic)
-        self._active_faults[toxic.name].discarded = discarded
+        self._counted_from[toxic.name] = self.counters[toxic.stream].forwarded, discarded
 
     def update_toxic(self, toxic: Toxic, attributes: dict[str, int], toxicity: float) -> None:
         """Update a toxic. If its toxicity changed, redraw which open connections it affects."""
@@ -187,16 +191,17 @@ class Proxy:
             for stage in connection.pipes[toxic.stream].stages():
                 if stage.toxic is toxic:
                     stage.update()
-        self._emit_toxic_fault(toxic)
+        counters = self.counters[toxic.stream]
+        self._counted_from[toxic.name] = counters.forwarded, counters.discarded
+        self.trace_toxic(toxic)
 
     def remove_toxic(self, name: str) -> None:
         """Remove a toxic. Blackholed connections are closed, so that peers reconnect."""
         toxic = self.toxics[name]
-        traffic = self._traffic_since(self._active_faults[name], toxic.stream)
+        self._emit_heal(name)
         for connection in list(self._connections.values()):
             self._detach_toxic(connection, toxic)
-        self._emit_heal(name, traffic)
-        del self.toxics[name]
+        del self.toxics[name], self._counted_from[name]
 
     def _attach_toxic(self, connection: Connection, toxic: Toxic) -> None:
         if toxic.toxicity < 1 and self._rng.random() >= toxic.toxicity:
@@ -224,7 +229,7 @@ class Proxy:
         else:
             self.spec.enabled = False
             self.close()
-            self._emit_fault("", "down", {}, None)
+            self._emit_fault("", "down", "both", LinkEffect(cut=True))
 
     # -- the trace ------------------------------------------------------------------------
 
@@ -245,56 +250,56 @@ class Proxy:
 
     def end_faults(self) -> None:
         """Emit a ``heal`` event for every active fault, before the proxy is deleted."""
-        for name in list(self._active_faults):
+        for name in list(self._traced):
             self._emit_heal(name)
 
-    def _emit_toxic_fault(self, toxic: Toxic) -> None:
-        args = dict(toxic.attributes) | {"toxicity": toxic.toxicity}
-        self._emit_fault(toxic.name, toxic.type, args, toxic.stream)
+    def traffic(self, toxic: Toxic) -> list[LinkTraffic]:
+        """Return the traffic of a toxic's stream since the toxic began, if it is a cut."""
+        if not toxic.is_blackhole():
+            return []
+        counters = self.counters[toxic.stream]
+        forwarded, discarded = self._counted_from[toxic.name]
+        crossed, dropped_bytes = counters.forwarded - forwarded, counters.discarded - discarded
+        return [LinkTraffic(link=self._link(toxic.stream), crossed=crossed, dropped_bytes=dropped_bytes)]
 
-    def _emit_fault(self, name: str, kind: str, args: dict[str, Any], stream: Stream | None) -> None:
+    def trace_toxic(self, toxic: Toxic) -> None:
+        """Trace a toxic as a fault of its own, unless it is traced already."""
+        if toxic.name in self._traced:
+            return
+        effect = effect_of(toxic.type, toxic.attributes)
+        if effect.holds_packets:
+            carries_messages = toxic.stream == "upstream" or self._link("downstream") != self._link("upstream")
+            applies = carries_messages and toxic.toxicity > 0
+        else:
+            applies = toxic.toxicity == 1  # otherwise some connections still work
+        period_ms = toxic.attributes["timeout"] if effect.reset else 0
+        self._emit_fault(toxic.name, toxic.type, toxic.stream, effect if applies else LinkEffect(), period_ms)
+
+    def _link(self, stream: Stream) -> Pair:
+        """Return the link that a stream serves. Replicas dial each other, and send only where they have dialled."""
+        dialler, _, listener = self.spec.name.partition("~")
+        listener = listener or self.spec.upstream
+        if stream == "upstream" or f"{listener}~{dialler}" in self._names:
+            return dialler, listener
+        return listener, dialler
+
+    def _emit_fault(self, name: str, kind: str, stream: str, effect: LinkEffect, period_ms: int = 0) -> None:
         self._fault_count += 1
-        forwarded, discarded = self._totals(stream)
-        fault = _ActiveFault(f"{self.spec.name}#{self._run_id}.{self._fault_count}", kind, forwarded, discarded)
-        self._active_faults[name] = fault
+        event = FaultEvent(f"{self.spec.name}#{self._run_id}.{self._fault_count}", kind, self.spec.name)
+        self._traced[name] = event
         self._emitter.emit(
             "fault",
-            id=fault.id,
-            kind=kind,
-            target=self.spec.name,
-            args=args,
-            by=self._fault_source(name, stream),
-            counters={"bytes_forwarded": forwarded},
+            **msgspec.to_builtins(event),
+            stream=stream,
+            link_effect=msgspec.to_builtins(effect),
+            links=sorted({self._link(each) for each in STREAMS if stream in (each, "both")}),
+            period_ms=period_ms,
         )
 
-    def _emit_heal(self, name: str, traffic: dict[str, int] | None = None) -> None:
-        fault = self._active_faults.pop(name, None)
-        if fault is None:
-            return
-        stream = self.toxics[name].stream if name in self.toxics else None
-        self._emitter.emit(
-            "heal",
-            id=fault.id,
-            kind=fault.kind,
-            target=self.spec.name,
-            by=self._fault_source(name, stream),
-            counters=traffic or self._traffic_since(fault, stream),
-        )
-
-    def _fault_source(self, name: str, stream: Stream | None) -> dict[str, str | None]:
-        return {"proxy": self.spec.name, "toxic": name or None, "stream": stream or "both"}
-
-    def _totals(self, stream: Stream | None) -> tuple[int, int]:
-        counted = [self.counters[each] for each in STREAMS if stream in (None, each)]
-        return sum(each.forwarded for each in counted), sum(each.discarded for each in counted)
-
-    def _traffic_since(self, fault: _ActiveFault, stream: Stream | None) -> dict[str, int]:
-        forwarded, discarded = self._totals(stream)
-        return {
-            "bytes_forwarded": forwarded,
-            "bytes_since_fault": forwarded - fault.forwarded,
-            "bytes_discarded": discarded - fault.discarded,
-        }
+    def _emit_heal(self, name: str) -> None:
+        if (event := self._traced.pop(name, None)) is not None:
+            traffic = self.traffic(self.toxics[name]) if name else []
+            self._emitter.emit("heal", **msgspec.to_builtins(event), traffic=msgspec.to_builtins(traffic))
 
 
 class NotFound(LookupError):
@@ -344,7 +349,7 @@ class Registry:
         if len(self._proxies) >= PROXIES_MAX:
             raise BadRequest(f"at most {PROXIES_MAX} proxies")
         rng = Random(f"{self._seed}:{spec.name}")  # noqa: S311  repeatable on purpose
-        proxy = Proxy(spec, self._emitter, rng, self._run_id)
+        proxy = Proxy(spec, self._emitter, rng, self._run_id, self._proxies)
         self._proxies[spec.name] = proxy
         try:
             if spec.enabled:
@@ -416,6 +421,7 @@ class Registry:
     async def delete(self, name: str) -> None:
         """Close and remove a proxy."""
         proxy = self.get(name)
+        self._end_faults_with(proxy, proxy.toxics)
         proxy.end_faults()
         proxy.close()
         del self._proxies[name]
@@ -433,6 +439,7 @@ class Registry:
     async def close(self) -> None:
         """Close every proxy."""
         await self.leases.close()
+        self._faults.clear()
         for name in list(self._proxies):
             await self.delete(name)
 
@@ -445,6 +452,7 @@ class Registry:
         if toxic.name in proxy.toxics:
             raise AlreadyExists("toxic already exists")
         proxy.add_toxic(toxic)
+        proxy.trace_toxic(toxic)
         return toxic
 
     def get_toxic(self, proxy_name: str, name: str) -> Toxic:
@@ -460,12 +468,15 @@ class Registry:
         if not isinstance(body, dict):
             raise BadRequest("a toxic must be an object")
         attributes = check_attributes(toxic.type, body.get("attributes"), toxic.attributes)
-        self.get(proxy_name).update_toxic(toxic, attributes, check_toxicity(body.get("toxicity", toxic.toxicity)))
+        toxicity = check_toxicity(body.get("toxicity", toxic.toxicity))
+        self._end_faults_with(self.get(proxy_name), [name])
+        self.get(proxy_name).update_toxic(toxic, attributes, toxicity)
         return toxic
 
     def remove_toxic(self, proxy_name: str, name: str) -> None:
         """Remove a toxic. Raises NotFound."""
         self.get_toxic(proxy_name, name)
+        self._end_faults_with(self.get(proxy_name), [name])
         self.get(proxy_name).remove_toxic(name)
 
     # -- faults: leased groups of toxics --------------------------------------------------
@@ -502,12 +513,36 @@ class Registry:
 
         self.leases.grant(id, request.lease, undo)
 
-    def remove_fault(self, id: str, holder: str | None) -> None:
-        """Remove the remaining toxics of a fault on behalf of `holder`. Do nothing if there is no such fault."""
-        for proxy, toxic in self._faults.pop(id, ()):
-            if self._proxies.get(proxy.spec.name) is proxy and proxy.toxics.get(toxic.name) is toxic:
-                proxy.remove_toxic(toxic.name)
+    def remove_fault(self, id: str, holder: str | None) -> list[LinkTraffic]:
+        """Remove the remaining toxics of a fault, if any, for `holder`. Return the traffic on the links that it cut."""
+        crossed, dropped_bytes = Counter[Pair](), Counter[Pair]()
+        toxics = self._remaining(id)
+        for proxy, toxic in toxics:
+            for traffic in proxy.traffic(toxic):
+                crossed[traffic.link] += traffic.crossed or 0
+                dropped_bytes[traffic.link] += traffic.dropped_bytes or 0
+        for proxy, toxic in toxics:
+            proxy.remove_toxic(toxic.name)
+        self._faults.pop(id, None)
         self.leases.release(id, holder)
+        return [LinkTraffic(link=link, crossed=crossed[link], dropped_bytes=dropped_bytes[link]) for link in crossed]
+
+    def _remaining(self, id: str) -> list[tuple[Proxy, Toxic]]:
+        return [
+            (proxy, toxic)
+            for proxy, toxic in self._faults.get(id, ())
+            if self._proxies.get(proxy.spec.name) is proxy and proxy.toxics.get(toxic.name) is toxic
+        ]
+
+    def _end_faults_with(self, changed: Proxy, names: Container[str]) -> None:
+        """Trace the end of the faults whose toxics are about to be changed by hand, and what remains of them."""
+        for id in self._faults:
+            toxics = self._remaining(id)
+            others = [(proxy, toxic) for proxy, toxic in toxics if proxy is not changed or toxic.name not in names]
+            if len(others) < len(toxics):
+                self.leases.trace_end(id)
+                for proxy, toxic in others:
+                    proxy.trace_toxic(toxic)
 
 
 def _same_addresses(proxy: Proxy, wanted: ProxySpec) -> bool:

@@ -17,6 +17,7 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import structlog
 import uvloop
 from aiohttp import web
@@ -154,8 +155,8 @@ class Api:
 
     async def delete_fault(self, request: web.Request) -> web.Response:
         """DELETE /faults/{fault}?holder=ID."""
-        self._registry.remove_fault(request.match_info["fault"], request.query.get("holder"))
-        return web.Response(status=204)
+        traffic = self._registry.remove_fault(request.match_info["fault"], request.query.get("holder"))
+        return web.json_response(msgspec.to_builtins(traffic))
 
     async def renew(self, request: web.Request) -> web.Response:
         """POST /leases/{holder}."""

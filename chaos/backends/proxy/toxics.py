@@ -16,6 +16,8 @@ from typing import Any, Literal, Protocol
 import msgspec
 from msgspec import Struct
 
+from skerry.base.effects import LinkEffect
+
 Stream = Literal["upstream", "downstream"]
 """``upstream`` is client to server; ``downstream`` is server to client."""
 STREAMS: tuple[Stream, ...] = ("upstream", "downstream")
@@ -55,6 +57,18 @@ class Toxic(Struct):
     def to_json(self) -> dict[str, Any]:
         """Return the toxic as the API's JSON object."""
         return msgspec.to_builtins(self)  # type: ignore[no-any-return]
+
+
+def effect_of(kind: str, attributes: dict[str, int]) -> LinkEffect:
+    """Return the effect of a toxic. It is empty for a toxic that `LinkEffect` cannot express."""
+    match kind:
+        case "latency":
+            return LinkEffect(latency_ms=attributes["latency"], jitter_ms=attributes["jitter"])
+        case "bandwidth" if attributes["rate"]:
+            return LinkEffect(bytes_per_s=1000 * attributes["rate"])
+        case "hold" | "bandwidth":
+            return LinkEffect(hold=True)
+    return LinkEffect(cut=kind == "timeout", reset=kind == "reset_peer")
 
 
 def _integer(value: Any, name: str) -> int:

@@ -6,6 +6,7 @@ from chaos.checkers.base import Finding, Verdict
 from chaos.trace.events import Event, Trace
 from chaos.trace.faults import fault_intervals
 from chaos.trace.raft_state import ConfigurationTracker
+from skerry.base.effects import NodeEffect
 
 HAND_OVER_S = 4.0
 """Time for several attempts. A successor may also need this long to recover from an earlier fault."""
@@ -15,7 +16,7 @@ _FULLNESS = {"ok": 0, "low": 1, "none": 2}
 def full_leader_hands_over(trace: Trace) -> Finding:
     """Check that a leader with a full disk soon hands over to a voter with more room, unless other faults interfere."""
     verdict = Verdict("full-leader-hands-over")
-    others = [each for each in trace.derive(fault_intervals) if each.kind != "full-disk"]
+    others = [each for each in trace.derive(fault_intervals) if each.node_effect != NodeEffect(disk_full=True)]
     for leader, since, until_s in _misplaced_leaderships(trace):
         due_s = since.t + HAND_OVER_S
         if any(each.overlaps(since.t - HAND_OVER_S, due_s) for each in others):

@@ -10,7 +10,7 @@ from collections.abc import Collection
 
 from chaos.checkers.base import ConfigurationRule, Finding, LeaderRule, Rule, Verdict
 from chaos.trace.events import FLUSH_MS, Event, Incarnation, Trace
-from chaos.trace.faults import CLOCK_OR_PAUSE_FAULTS, FaultInterval, fault_intervals, separating_fault
+from chaos.trace.faults import FaultInterval, fault_intervals, separating_fault
 from chaos.trace.raft_state import (
     SNAPSHOT_INSTALL,
     SNAPSHOT_WRITE,
@@ -216,14 +216,14 @@ def _check_leadership(
 
     `known` lists the leader's configurations in order. Reaching a quorum of any one in use at the time is enough.
     """
+    pauses = [fault for fault in found if _distorts_time(fault) and fault.touches(leader.n)]
     for each in found:
         start_s = max(each.effective_s[0], leader.t)
-        if not each.overlaps(leader.t, end_s) or each.kind in CLOCK_OR_PAUSE_FAULTS:
+        if not each.overlaps(leader.t, end_s) or _distorts_time(each):
             continue
         until_s = start_s + limit_s
         if each.effective_s[1] < until_s:
             continue
-        pauses = [f for f in found if f.kind in CLOCK_OR_PAUSE_FAULTS and f.touches(leader.n)]
         if any(f.overlaps(start_s, until_s) for f in pauses):
             continue
         active_faults = [f for f in found if f.lasts_through(start_s, until_s)]
@@ -244,6 +244,11 @@ def _check_leadership(
                 leader,
                 overdue,
             )
+
+
+def _distorts_time(fault: FaultInterval) -> bool:
+    """Return whether the fault keeps a process from measuring a timeout."""
+    return fault.suspends or fault.node_effect.clock_drift_ppm != 0
 
 
 def _reachable(trace: Trace, leader: str, config: Configuration, active_faults: list[FaultInterval]) -> set[str]:

@@ -22,7 +22,6 @@ from scheduler.model.provisional import is_provisional
 CLOCK_SKEW_S = 1.1
 CLOCK_DRIFT = 0.01
 """Wall clocks may differ by `CLOCK_SKEW_S` at the start of a run, and by this much more per second."""
-CLOCK_FAULTS = ("clock-offset", "clock-drift")
 PROMOTED = "promoted"
 ROLLOUT_FIELDS = ("replicas", "unavailable_max", "ready_ms", "canary", "surge_max")
 
@@ -200,7 +199,7 @@ def rollout_limits(trace: Trace) -> Finding:
     verdict = Verdict("rollout-limits")
     if not any(event.has("replaced") for event in trace.kind("roll")):
         return verdict.finding("nothing was replaced")
-    clocks_steady = all(each.kind not in CLOCK_FAULTS for each in trace.derive(fault_intervals))
+    clocks_steady = not any(each.skews_clock for each in trace.derive(fault_intervals))
     began: dict[tuple[str, int], float] = {}
     for event in trace.kind("run"):
         began.setdefault((event.text("allocation"), event.number("epoch")), event.t)

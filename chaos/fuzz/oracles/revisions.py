@@ -25,6 +25,7 @@ from chaos.fuzz.workloads.job_fields import CONFIG_MAP, CONFIG_VARIABLE, LABELS
 from chaos.sim.images import DIGEST_VARIABLE
 from chaos.sim.os.kernel import Workload
 from chaos.trace.events import Event, Trace
+from chaos.trace.faults import fault_intervals
 
 CHECKER: Final = "revisions"
 
@@ -71,9 +72,7 @@ def check_revisions(
     calls = {call.request: call for call in load}
     jobs = dict.fromkeys(qualified_name(call.target) for call in calls.values() if call.job.get("labels") == LABELS)
     # A node that lost its journal starts its attempts again from the first init container.
-    wiped = {
-        event.text("target") for event in trace.kind("fault") if event.mapping("args").get("fault") == "wipe-agent"
-    }
+    wiped = {node for fault in trace.derive(fault_intervals) if fault.action.wipe for node in fault.nodes}
     migrated = {
         (event.text("allocation"), event.number("epoch")) for event in trace.kind("place") if event.has("migrates")
     }

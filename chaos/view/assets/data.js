@@ -101,7 +101,6 @@ class Run {
     this.absences = barsOf(raw.absences);
     this.workloads = barsOf(raw.workloads);
     this.operations = barsOf(raw.operations);
-    this.toxics = barsOf(raw.toxics);
     this.ofLane = this.lanes.map(() => []);
     for (let e = 0; e < this.count; e++) this.ofLane[this.lane[e]].push(e);
     // the axis may run ahead of the clock's order by less than a millisecond

@@ -38,8 +38,8 @@ class Layout {
   #wanted(kind, rows) { return Math.max(LANE_HEIGHT_MIN[kind], (kind === 'agent' ? 28 : 14) + Math.min(rows, 12) * (kind === 'client' ? 2.5 : 4)); }
 
   rows(lane) {
-    const { workloads, operations, toxics } = this.run;
-    return Math.max(workloads.rows[lane] || 0, operations.rows[lane] || 0, toxics.rows[lane] || 0);
+    const { workloads, operations } = this.run;
+    return Math.max(workloads.rows[lane] || 0, operations.rows[lane] || 0);
   }
 
   /** Divide each lane among the rows that are in view, so that fewer rows give taller bars. */

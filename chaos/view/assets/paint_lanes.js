@@ -1,4 +1,4 @@
-// Draw the contents of the lanes. Bars show roles and terms, workloads, client operations and toxics.
+// Draw the contents of the lanes. Bars show roles and terms, workloads and client operations.
 // Marks show single events: commits, votes, placements, lost connections and violated invariants.
 
 const THICK = { leader: 16, candidate: 9, 'pre-candidate': 7, follower: 4, learner: 4, starting: 2 };
@@ -16,7 +16,6 @@ function paintLanes(p) {
   divideRows(p);
   paintBars(p, run.workloads, RUN_COLOURS, '#9aa6b2');
   paintBars(p, run.operations, OP_COLOURS, '#9aa6b2');
-  paintBars(p, run.toxics, { toxic: BAD }, BAD);
 }
 
 function paintRoles(p) {
@@ -74,7 +73,7 @@ function paintRoleNames(p) {
 /** Set the bar height from the number of rows in view. */
 function divideRows(p) {
   const used = p.run.lanes.map(() => 1);
-  for (const bars of [p.run.workloads, p.run.operations, p.run.toxics]) {
+  for (const bars of [p.run.workloads, p.run.operations]) {
     bars.within(p.view.first, p.view.last, (b) => { used[bars.lane[b]] = Math.max(used[bars.lane[b]], bars.row[b] + 1); });
   }
   p.layout.rowsFor(used);

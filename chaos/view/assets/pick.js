@@ -33,7 +33,7 @@ class Picker {
   }
 
   #bar(x, y, lane) {
-    for (const bars of [this.run.workloads, this.run.operations, this.run.toxics]) {
+    for (const bars of [this.run.workloads, this.run.operations]) {
       if (!bars.rows[lane]) continue;
       const box = this.layout.lanes[lane];
       const row = Math.floor((y - box.base) / box.row);

@@ -33,6 +33,8 @@ class Fault(_Fault, frozen=True, tag="fault"):
     """The period of a fault that repeats. Each cut has its own events, but the resets of one fault share theirs."""
     part_of: str = ""
     """The fault that injected this one, as in its `id` before the colon."""
+    stream: str = ""
+    """`upstream`, `downstream` or `both`, for a toxic that was added by hand. Its `target` is the proxy."""
 
 
 class Heal(_Fault, frozen=True, tag="heal"):

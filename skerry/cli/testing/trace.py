@@ -18,7 +18,7 @@ from chaos.scenario.results import TRACE_DIRECTORY, read_result
 from chaos.trace.clock import run_since_s
 from chaos.trace.events import Trace
 from chaos.trace.export import FORMATS
-from chaos.trace.reader import damage, read_trace, unexplained_truncations
+from chaos.trace.reader import check_version, damage, read_trace, unexplained_truncations
 from chaos.view.page import view_directory
 from skerry.cli.common import REFS_SHOWN, Target, output_option, print_findings, target_options, verbose_option
 from skerry.cli.output import print_json, progress
@@ -46,6 +46,7 @@ def _read(directory: Path) -> Trace:
     found = read_trace(directory)
     if not found.events:
         raise TraceUnreadable(f"the trace in {directory} has no events", hint="its files are empty or truncated")
+    check_version(found)
     warnings = damage(found)
     for warning in warnings[:WARNINGS_SHOWN]:
         progress(f"warning: {directory}: {warning}")

@@ -21,9 +21,9 @@ from msgspec.structs import asdict
 from chaos.backends.protocols import Allocation, ApiResponse, LiveBackend, NotSent, WorkloadFault
 from chaos.faults.selectors import Roles
 from chaos.scenario.cluster_status import StatusReader
-from chaos.trace.reachability import LinkState
 from cluster.sharding import SPACE, position, ring_of
 from scheduler.replication.health import UNREACHABLE
+from skerry.base.effects import LinkEffect
 from skerry.base.errors import OutcomeUnknown, SkerryError
 from skerry.errors import ApiError, Unreachable
 
@@ -288,11 +288,11 @@ def _best_informed(views: Mapping[str, Document]) -> str:
 
 def _impaired_links(allocations: Sequence[Allocation], faults: Sequence[WorkloadFault]) -> Iterator[Document]:
     """Yield the combined effect of the faults on each link. A fault on a node includes its allocations."""
-    effects = [(frozenset(fault.pairs), LinkState(**asdict(fault.effect))) for fault in faults]
+    effects = [(frozenset(fault.pairs), fault.effect) for fault in faults]
     for source, target in permutations(allocations, 2):
         ends = list(product((source.id, source.node), (target.id, target.node)))
         if states := [state for pairs, state in effects if not pairs.isdisjoint(ends)]:
-            yield {"from": source.id, "to": target.id, **asdict(reduce(LinkState.combined, states))}
+            yield {"from": source.id, "to": target.id, **asdict(reduce(LinkEffect.combined, states))}
 
 
 def _own_view(id: str, view: Document) -> Document:

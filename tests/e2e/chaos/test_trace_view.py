@@ -15,6 +15,7 @@ from chaos.trace.reader import read_trace
 from chaos.view.page import render
 from tests.support.browser import PageLog, chromium, load, settle, tab, type_key, wait_for_script
 from tests.support.traces.builder import good_run
+from tests.support.traces.faults import on_links
 from tests.support.traces.view_runs import long_run, partitioned_run
 
 pytestmark = pytest.mark.browser
@@ -200,7 +201,7 @@ async def test_hostile_trace_is_rendered_as_text(page, written):
 
 
 async def test_concurrent_faults_are_selectable_and_cut_links_do_not_affect_other_lines(page, written):
-    cut = {"kind": "cut", "target": "n1", "args": {"links": ["n1~n2"]}}
+    cut = {"kind": "cut", "target": "n1", **on_links("n1~n2")}
     told = [
         (0, "n1", "role", {"term": 1}),
         (0, "n2", "role", {"term": 1}),
@@ -258,8 +259,7 @@ async def test_violations_are_listed_first_and_link_to_their_events(page, writte
     made = good_run()
     made.ms += 60_000
     made.emit("client", "note", text="long after")
-    for heal in made.lines("heal", "proxy")[:1]:
-        heal["counters"] = {**heal["counters"], "bytes_since_fault": 21}
+    made.lines("heal")[0]["traffic"][0]["crossed"] = 21
     await load(page, written(made.trace(tmp_path / "trace")))
     first = "document.querySelector('.story button')"
     assert (await page.evaluate(f"{first}.textContent")).startswith("VIOLATED link-cut-silent")

@@ -10,6 +10,7 @@ from typing import Any
 
 from chaos.trace.events import Trace
 from chaos.trace.reader import read_trace
+from tests.support.traces.faults import KILLED, on_links
 
 Line = dict[str, Any]
 START_MS = 1_790_000_000_000
@@ -174,35 +175,15 @@ class TraceBuilder:
 
     # -- chaos ------------------------------------------------------------------------------
 
-    def fault(self, id: str, kind: str, /, **args: Any) -> Line:
+    def fault(self, id: str, kind: str, /, **fields: Any) -> Line:
         """Record a fault whose target is n1."""
-        return self.emit("client", "fault", id=id, kind=kind, target="n1", args=args, by={"rule": "scenario"})
+        return self.emit("client", "fault", id=id, kind=kind, target="n1", **fields)
 
-    def cut(self, source: str, target: str, forwarded: int = 1000) -> list[str]:
-        ids = []
+    def cut(self, source: str, target: str) -> None:
+        """Record the toxics with which someone cuts a link by hand."""
+        link = f"{source}~{target}"
         for stream in ("upstream", "downstream"):
-            id = f"{source}~{target}#x.{stream}.{self.ms}"
-            by = {"proxy": f"{source}~{target}", "toxic": f"cut_{stream}", "stream": stream}
-            args = {"timeout": 0, "toxicity": 1.0}
-            counters = {"bytes_forwarded": forwarded}
-            self.emit(
-                "proxy",
-                "fault",
-                id=id,
-                kind="timeout",
-                target=f"{source}~{target}",
-                args=args,
-                by=by,
-                counters=counters,
-            )
-            ids.append(id)
-        return ids
-
-    def heal(self, source: str, target: str, ids: list[str], forwarded: int = 1000, since: int = 0) -> None:
-        for id, stream in zip(ids, ("upstream", "downstream"), strict=True):
-            by = {"proxy": f"{source}~{target}", "toxic": f"cut_{stream}", "stream": stream}
-            counters = {"bytes_forwarded": forwarded, "bytes_since_fault": since, "bytes_discarded": 77}
-            self.emit("proxy", "heal", id=id, kind="timeout", target=f"{source}~{target}", by=by, counters=counters)
+            self.emit("proxy", "fault", id=link + stream, kind="timeout", target=link, stream=stream, **on_links(link))
 
     # -- files ------------------------------------------------------------------------------
 
@@ -261,16 +242,7 @@ def good_run() -> TraceBuilder:
     made.emit("a1", "run", do="start", allocation="default/web.0", attempt=1, epoch=epoch, pid=77, cgroup="/x")
     send = made.emit("n1", "send", m="n1/00000000/1", to="n2", type="Append", bytes=10)
     made.emit("n2", "recv", m=send["m"], fr="n1", type="Append", bytes=10)
-    made.emit(
-        "client",
-        "fault",
-        id="s1",
-        kind="partition",
-        target="n1",
-        args={"groups": [["n1"], REST]},
-        by={"rule": "partition"},
-    )
-    cuts = {(a, b): made.cut(a, b) for a, b in (("n1", "n2"), ("n2", "n1"), ("n1", "n3"), ("n3", "n1"))}
+    cut = made.fault("s1", "partition", groups=[["n1"], REST], **on_links("n1=n2 n1=n3"))
     made.emit("client", "op", id="r2", ph="invoke", client="client-1", op="submit", key="default/b", value={})
     made.ms += 900
     made.emit("n1", "role", role="follower", term=1, leader=None, why="heard no majority for an election timeout")
@@ -281,15 +253,14 @@ def good_run() -> TraceBuilder:
     made.submit(REST, "default/batch", "r3")
     made.bind(REST, "default/batch.0", "a1", 300)
     made.ms += 2000
-    for (a, b), ids in cuts.items():
-        made.heal(a, b, ids)
-    made.emit("client", "heal", id="s1", kind="partition", target="n1", by={"rule": "partition"})
+    traffic = [{"link": link, "crossed": 0, "dropped_bytes": 154} for link in cut["links"]]
+    made.emit("client", "heal", id="s1", kind="partition", target="n1", traffic=traffic)
     made.emit("n1", "role", role="follower", term=2, leader="n2", why="higher term")
     catch_up(made, "n1", ["n2"])
     made.submit(ALL, "default/last", "r4")
     replay = [line for line in made.lines(node="n3") if line["k"] in ("node", "job", "place")]
-    made.emit("client", "fault", id="k1", kind="kill", target="n3", args={}, by={"rule": "sigkill"})
-    made.emit("client", "heal", id="k1", kind="kill", target="n3", by={"rule": "sigkill"})
+    made.emit("client", "fault", id="k1", kind="kill", target="n3", **KILLED)
+    made.emit("client", "heal", id="k1", kind="kill", target="n3")
     made.ms += 500
     made.restart("n3", "000000ff", replay=replay)
     ended = {"code": 1, "signal": None, "reason": "exited", "status_known": True}

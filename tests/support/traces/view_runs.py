@@ -8,6 +8,7 @@ from typing import Any
 
 from chaos.trace.events import Event, Trace
 from chaos.view.timeline import Timeline, timeline_of
+from tests.support.traces.faults import on_links
 
 START_MS = 1_790_000_000_000
 
@@ -37,11 +38,9 @@ class Made:
         return self
 
     def fault(self, ms: float, until_ms: float, kind: str, links: str = "", target: str = "", **args: Any) -> Made:
-        """Add a fault and its heal. In `links`, ``a~b`` is one direction and ``a=b`` is both."""
-        pairs = [link.replace("=", "~") for link in links.split()]
-        pairs += ["~".join(reversed(link.split("="))) for link in links.split() if "=" in link]
-        common = {"id": f"f{len(self.events)}", "kind": kind, "target": target, "by": {"rule": "scenario"}}
-        self.at(ms, "client", "fault", args=args | ({"links": pairs} if pairs else {}), **common)
+        """Add a fault and its heal. With `links`, `args` is the effect for `on_links`, and otherwise more fields."""
+        common = {"id": f"f{len(self.events)}", "kind": kind, "target": target}
+        self.at(ms, "client", "fault", **(on_links(links, **args) if links else args), **common)
         self.at(until_ms, "client", "heal", **common)
         return self
 
@@ -97,15 +96,15 @@ def long_run(size: int, *, replicas: int = 5, agents: int = 8, seed: int = 1) ->
         if len(events) % 5000 < 12 and not alone:
             alone = leader
             rest = [name for name in names if name != alone]
-            links = [f"{alone}~{each}" for each in rest]
-            groups = {"groups": [[alone], rest + workers], "links": links}
-            emit("client", at, "fault", id=f"p{term}", kind="partition", target=alone, args=groups, by={"rule": "s"})
+            links = on_links(" ".join(f"{alone}~{each}" for each in rest))
+            groups = {"groups": [[alone], rest + workers], **links}
+            emit("client", at, "fault", id=f"p{term}", kind="partition", target=alone, **groups)
             leader, term = rest[0], term + 1
             for voter in rest:
                 emit(voter, at + 900, "vote", term=term, candidate=leader, why="log is up to date")
             emit(leader, at + 2000, "role", role="leader", term=term, leader=leader, why="elected by a majority")
         elif alone and len(events) % 5000 > 1500:
-            emit("client", at, "heal", id=f"p{term - 1}", kind="partition", target=alone, args={}, by={"rule": "s"})
+            emit("client", at, "heal", id=f"p{term - 1}", kind="partition", target=alone)
             emit(alone, at + 1000, "role", role="follower", term=term, leader=leader, why="higher term")
             alone = ""
         name, lost = f"{leader}/{leader}-life/{message}", other == alone

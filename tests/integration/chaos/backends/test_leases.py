@@ -16,7 +16,7 @@ from chaos.backends.proxy.server import application
 from chaos.backends.proxy.toxics import BadRequest
 from chaos.backends.toxiproxy_client import ToxiproxyClient
 from chaos.errors import FaultUnsupported
-from skerry.base.effects import LinkEffect
+from skerry.base.effects import LinkEffect, LinkTraffic
 from tests.support.toxiproxy import Events, serving, stock_toxiproxy
 
 CUT = LinkEffect(cut=True)
@@ -104,8 +104,8 @@ async def test_fault_with_one_bad_toxic_never_takes_effect(
 
 async def test_expired_fault_is_removed_and_its_heal_is_traced(rig: Rig) -> None:
     links, holder = rig.injector(ttl_ms=50)
-    holder.emit("fault", id="f:n1", kind="isolate", target="n1", by={"rule": "scenario"})
-    holder.emit("fault", id="f2:n1", kind="isolate", target="n1", by={"rule": "scenario"})
+    holder.emit("fault", id="f:n1", kind="isolate", target="n1")
+    holder.emit("fault", id="f2:n1", kind="isolate", target="n1")
     await links.impair("f", BOTH_WAYS, CUT)
     assert await rig.events.wait_for_heals() == [("f:n1", "lease-expired")]
     assert rig.streams() == set()
@@ -114,7 +114,7 @@ async def test_expired_fault_is_removed_and_its_heal_is_traced(rig: Rig) -> None
 async def test_proxy_traces_the_heal_only_if_the_injector_did_not_heal(rig: Rig) -> None:
     links, holder = rig.injector()
     for fault in ("own", "other"):
-        holder.emit("fault", id=f"{fault}:n1", kind="isolate", target="n1", by={"rule": "scenario"})
+        holder.emit("fault", id=f"{fault}:n1", kind="isolate", target="n1")
         await links.impair(fault, BOTH_WAYS, CUT)
     await links.heal("own")
     await reset_proxy(ToxiproxyClient(rig.url))
@@ -133,19 +133,62 @@ async def test_renewal_extends_only_the_leases_of_its_holder() -> None:
     assert [await undone.get(), await undone.get()] == ["abandoned", "renewed"]
 
 
-async def test_stock_server_gets_single_toxics_which_the_injector_traces(rig: Rig) -> None:
+async def test_stock_server_gets_single_toxics_and_counts_nothing(rig: Rig) -> None:
     traced = Events()
     async with stock_toxiproxy(rig.url) as url:
         links = ProxyLinks(ToxiproxyClient(url), LeaseHolder("h", traced))
         await links.impair("f", [("n1", "a1")], CUT)
         await links.renew()
         assert await links.active() == {("n1", "a1"): CUT}
-        await links.heal("f")
+        assert not await links.heal("f")
     assert rig.streams() == set()
-    assert [(kind, f["target"], f["by"]["external"]) for kind, f in traced.all] == [
-        ("fault", "a1~n1", True),
-        ("heal", "a1~n1", True),
+    assert traced.all == []
+
+
+async def test_heal_returns_the_traffic_of_each_cut_link_and_no_toxic_is_traced(rig: Rig) -> None:
+    links, _ = rig.injector()
+    counters = rig.registry.get("a1~n1").counters["downstream"]
+    counters.forwarded += 100
+    await links.impair("f", [("n1", "n2"), ("n1", "a1")], CUT)
+    counters.forwarded += 3
+    counters.discarded += 5
+    assert await links.heal("f") == [
+        LinkTraffic(link=("n1", "n2"), crossed=0, dropped_bytes=0),
+        LinkTraffic(link=("n1", "a1"), crossed=3, dropped_bytes=5),
     ]
+    assert rig.events.all == []
+
+
+@pytest.mark.parametrize("change", ["remove", "update", "delete the proxy"])
+async def test_changing_one_toxic_by_hand_ends_its_fault_and_traces_the_rest(rig: Rig, change: str) -> None:
+    links, holder = rig.injector()
+    holder.emit("fault", id="f:n1", kind="isolate", target="n1")
+    await links.impair("f", BOTH_WAYS, CUT)
+    if change == "remove":
+        rig.registry.remove_toxic("n1~n2", "f_timeout_upstream")
+    elif change == "update":
+        rig.registry.update_toxic("n1~n2", "f_timeout_upstream", {"toxicity": 0})
+    else:
+        await rig.registry.delete("n1~n2")
+    assert rig.events.heals() == [("f:n1", "by-hand")]
+    assert [("n2", "n1")] in [fields.get("links") for _, fields in rig.events.all]
+    await links.heal("f")
+    assert rig.streams() == set()
+
+
+@pytest.mark.parametrize(
+    ("proxy", "toxic", "link", "effect"),
+    [
+        ("a1~n1", {"type": "latency", "attributes": {"latency": 70}}, ("n1", "a1"), {"latency_ms": 70}),
+        ("n1~n2", {"type": "latency", "attributes": {"latency": 70}}, ("n1", "n2"), {}),
+        ("a1~n1", {"type": "timeout", "stream": "upstream"}, ("a1", "n1"), {"cut": True}),
+        ("a1~n1", {"type": "timeout", "toxicity": 0.5}, ("n1", "a1"), {}),
+    ],
+)
+async def test_toxic_added_by_hand_is_traced_with_its_effect(rig: Rig, proxy, toxic, link, effect) -> None:
+    rig.registry.add_toxic(proxy, toxic)
+    [(_, fields)] = rig.events.all
+    assert (fields["links"], fields["link_effect"]) == ([link], effect)
 
 
 @pytest.mark.parametrize("listen", ["localhost:0", "127.0.0.1:0", None])

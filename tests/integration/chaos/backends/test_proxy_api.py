@@ -217,12 +217,11 @@ async def test_blackhole_drops_bytes_already_buffered_in_the_proxy(world: World)
     assert len(world.upstream.received) == at_cut
     fault, heal = [e for e in world.events if e.get("kind") == "timeout"]
     assert fault["k"] == "fault"
-    assert fault["by"] == {"proxy": "n1~n2", "toxic": "cut", "stream": "upstream"}
-    assert fault["counters"] == {"bytes_forwarded": at_cut}
+    assert (fault["stream"], fault["link_effect"]) == ("upstream", {"cut": True})
     assert heal["k"] == "heal"
     assert heal["id"] == fault["id"]
-    assert heal["counters"]["bytes_since_fault"] == 0
-    assert heal["counters"]["bytes_discarded"] > 190_000
+    assert heal["traffic"][0]["crossed"] == 0
+    assert heal["traffic"][0]["dropped_bytes"] > 190_000
 
 
 async def test_blackhole_drops_bytes_queued_for_a_stalled_receiver(world: World) -> None:

@@ -193,7 +193,7 @@ async def test_proxy_process_loads_its_file_and_traces_that_no_bytes_crossed_a_c
     assert await asyncio.wait_for(running, 10) == 0
     trace = read_trace(tmp_path / "trace")
     heal = trace.kind("heal")[0]
-    assert heal.mapping("counters") == {"bytes_forwarded": 0, "bytes_since_fault": 0, "bytes_discarded": 5}
+    assert heal.get("traffic") == [{"link": ["n1", "n2"], "crossed": 0, "dropped_bytes": 5}]
     found = CHECKERS["link-cut-silent"](trace)
     assert (found.ok, found.checked) == (True, 1)
 

@@ -15,6 +15,7 @@ from chaos.scenario.schema import load_scenario, parse_scenario
 from chaos.sim.membership import Injector
 from chaos.sim.scenarios import run_scenario
 from chaos.trace.reader import damage, read_trace
+from chaos.view.page import render
 from tests.support.budget import sample
 
 
@@ -43,6 +44,24 @@ def test_separate_cuts_that_form_a_ring_are_told_as_a_ring(tmp_path: Path) -> No
         assert "form a ring (n1 - n3 - n5 - n2 - n4 - n1)" in text
     assert "Outage:" not in story, "requests to the two stranded replicas are no outage of the cluster"
     assert story.count("Partial outage:") == 2
+
+
+@pytest.mark.parametrize("target", ["leader", "follower"])
+@pytest.mark.parametrize(
+    ("fault", "verb", "wrong", "votes"),
+    [
+        ("drop-inbound", "hear", "reach", "the replies were lost"),
+        ("drop-outbound", "reach", "hear", "did not receive the requests"),
+    ],
+)
+def test_one_way_cut_is_blamed_in_its_own_direction(tmp_path: Path, target, fault, verb, wrong, votes) -> None:
+    story, _ = told(tmp_path, step("0.5s", fault, "2s", target=target), seconds=3)
+    page = render(read_trace(tmp_path), title="one way")
+    assert f"could not {verb}" in story
+    assert f"Cannot {verb} a majority" in page
+    assert f"not {wrong} " not in story
+    assert "did not respond" not in story
+    assert votes in story or (fault, target) == ("drop-outbound", "follower"), "that follower never campaigns"
 
 
 def test_partial_partition_names_the_stranded_follower(tmp_path: Path) -> None:

@@ -13,6 +13,7 @@ from chaos.explain import workloads
 from chaos.scenario.metrics import metrics, sometimes
 from chaos.trace.attempts import attempts, gap_ms, overlap_ms, successions
 from chaos.trace.events import Event, Trace
+from tests.support.traces.faults import KILLED
 
 START_MS = 1_790_000_000_000
 EXIT = {"code": None, "signal": 15, "reason": "lease", "status_known": True}
@@ -112,7 +113,7 @@ def test_capacity_freed_by_removing_a_node_is_no_violation():
 
 
 def test_exit_lost_in_a_kill_is_unknown():
-    run = Run().start(10, "a1", 5).at(20, "client", "fault", id="k", kind="kill", target="a1", args={}, by={})
+    run = Run().start(10, "a1", 5).at(20, "client", "fault", id="k", kind="kill", target="a1", **KILLED)
     found = at_most_one_process(run.start(4000, "a2", 9).trace)
     assert found.ok is None
     assert "not in the trace" in found.detail
@@ -218,7 +219,7 @@ def test_attempt_that_needs_a_lease_does_not_start_without_one():
 
 def test_metrics_report_replacement_time_and_gap():
     run = Run().start(0, "a1", 5)
-    run.at(100, "client", "fault", id="r-i:a1", kind="kill", target="a1", args={}, by={"rule": "SIGKILL"})
+    run.at(100, "client", "fault", id="r-i:a1", kind="kill", target="a1", **KILLED)
     run.end(1100, "a1", 5).start(1600, "a2", 9)
     found = metrics(run.trace, "r")
     assert (found["replaced"], found["replaced_ms"], found["overlap_ms"], found["gap_ms"]) == (1, 1500, 0, 500)
@@ -227,9 +228,7 @@ def test_metrics_report_replacement_time_and_gap():
 
 def test_a_restart_on_the_same_node_is_no_replacement():
     run = Run().start(0, "a1", 5)
-    run.at(
-        100, "client", "fault", id="r-i:a1", kind="isolate", target="a1", args={"links": []}, by={"rule": "scenario"}
-    )
+    run.at(100, "client", "fault", id="r-i:a1", kind="isolate", target="a1")
     run.end(200, "a1", 5).start(300, "a1", 9)
     assert not sometimes(run.trace, "r")["replaced"]
     assert metrics(run.trace, "r")["gap_ms"] is None

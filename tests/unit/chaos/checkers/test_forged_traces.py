@@ -818,7 +818,7 @@ def timestamp_before_the_request(made: TraceBuilder) -> None:
 def test_timestamps_are_judged_only_while_clocks_keep_their_bound(offset_ms: int, ok: bool | None) -> None:
     made = full_run()
     acknowledged_before_its_timestamp(made)
-    fault = {"id": "skew", "kind": "clock-offset", "target": "n1", "args": {"amount": offset_ms}}
+    fault = {"id": "skew", "kind": "clock-offset", "target": "n1", "node_effect": {"clock_offset_ms": offset_ms}}
     made.insert("n1", "fault", first(made, "clock", "n1"), **fault)
     assert finding(made, "external-consistency").ok is ok
 

@@ -15,6 +15,7 @@ from chaos.explain.summary import explain_trace
 from chaos.trace.events import Event, Trace
 from chaos.trace.reader import read_trace
 from tests.support.traces.builder import ALL, REST, TraceBuilder, good_run
+from tests.support.traces.faults import KILLED
 
 
 def check(made: TraceBuilder, directory: Path) -> CheckResult:
@@ -161,12 +162,11 @@ def ran_elsewhere(made: TraceBuilder) -> None:
 
 
 def bytes_crossed(made: TraceBuilder) -> None:
-    heal = made.lines("heal", "proxy")[0]
-    heal["counters"] = {**heal["counters"], "bytes_since_fault": 5, "bytes_forwarded": 1005}
+    made.lines("heal")[0]["traffic"][0]["crossed"] = 5
 
 
 def message_crossed(made: TraceBuilder) -> None:
-    fault, heal = made.lines("fault", "proxy")[0], made.lines("heal", "proxy")[0]
+    fault, heal = made.lines("fault")[0], made.lines("heal")[0]
     send = made.insert("n1", "send", fault, m="n1/00000000/2", to="n2", type="Append", bytes=10)
     send["hlc"] = fault["hlc"] + (600 << 16)
     recv = made.insert("n2", "recv", send, m="n1/00000000/2", fr="n1", type="Append", bytes=10)
@@ -289,7 +289,7 @@ def test_the_lost_tail_of_a_killed_replica_raises_no_alarm(node: str, lost: int,
     made = good_run()
     life = next(life for life in made.all if life.node == node)
     if life is made.lives[node]:  # killed at the very end of the run
-        made.emit("client", "fault", id="k2", kind="kill", target=node, args={}, by={"rule": "sigkill"})
+        made.emit("client", "fault", id="k2", kind="kill", target=node, **KILLED)
     del life.lines[-lost:]
     result = check(made, tmp_path)
     assert result.violated == ()
@@ -401,9 +401,7 @@ def test_a_cut_without_counters_is_judged_by_its_messages(crossed: bool, tmp_pat
     made = good_run()
     if crossed:
         message_crossed(made)
-    for line in made.lines("fault", "proxy") + made.lines("heal", "proxy"):
-        del line["counters"]
-        line["by"] = line["by"] | {"external": True}
+    del made.lines("heal")[0]["traffic"]
     assert (finding(made, tmp_path, "link-cut-silent")[0] is False) == crossed
     made.remove(lambda line: line["k"] == "send")
     assert finding(made, tmp_path / "silent", "link-cut-silent")[0] is None
@@ -417,9 +415,17 @@ def test_a_relayed_message_may_go_around_a_cut_but_not_through_it(to, via, cross
     assert (finding(made, tmp_path, "link-cut-silent")[0] is False) == crossed
 
 
+@pytest.mark.parametrize(("whole_ms", "healing_ms", "ok"), [(2800, 1, False), (1000, 1, True), (300, 2500, True)])
+def test_a_message_may_cross_while_a_cut_is_applied_or_healed(whole_ms, healing_ms, ok, tmp_path: Path) -> None:
+    made = good_run()
+    message_crossed(made)
+    made.lines("heal")[0].update(whole_ms=whole_ms, healing_ms=healing_ms)
+    assert finding(made, tmp_path, "link-cut-silent")[0] is ok
+
+
 def test_a_cut_without_a_heal_is_undecided(tmp_path: Path) -> None:
     made = good_run()
-    made.remove(lambda line: line["k"] == "heal" and line["n"] == "proxy")
+    made.remove(lambda line: line["k"] == "heal")
     ok, detail = finding(made, tmp_path, "link-cut-silent")
     assert ok is None
     assert "heal" in detail

@@ -6,14 +6,15 @@ from pathlib import Path
 
 import pytest
 
-from chaos.explain.faults import MACHINE_FAULTS, described_faults
+from chaos.explain.faults import described_faults
 from chaos.explain.headlines import headlines
 from chaos.explain.summary import explain_trace
 from chaos.faults.registry import FAULTS
 from chaos.trace.outages import outages, outages_by_side
 from tests.support.traces.builder import ALL, TraceBuilder, started_cluster
+from tests.support.traces.faults import on_links
 
-BOTH_WAYS = ["n1~n2", "n2~n1", "n1~n3", "n3~n1"]
+BOTH_WAYS = "n1=n2 n1=n3"
 
 
 def story(made: TraceBuilder, directory: Path) -> str:
@@ -30,14 +31,17 @@ def write(made: TraceBuilder, replica: str, phase: str, *, took_ms: int = 2, cod
 @pytest.mark.parametrize(
     ("kind", "args", "cause"),
     [
-        ("partition", {"links": BOTH_WAYS}, "Cause: the leader n1 lost its majority"),
-        ("delay", {"links": BOTH_WAYS, "latency_ms": 200}, "took up to 400 ms, but the election timeout was 300 ms"),
-        ("loss", {"links": BOTH_WAYS, "loss": 0.3}, "because its links lost or held back traffic"),
-        ("delay", {"links": BOTH_WAYS, "latency_ms": 20}, "does not prove a cause (active: the delay fault on n1)"),
-        ("delay", {"links": BOTH_WAYS[2:], "latency_ms": 900}, "does not prove a cause"),
-        ("loss", {"links": BOTH_WAYS[2:], "loss": 0.3}, "does not prove a cause"),
-        ("partition", {"links": BOTH_WAYS[2:]}, "does not prove a cause"),
-        ("clock-offset", {"amount": 500}, "does not prove a cause"),
+        ("partition", on_links(BOTH_WAYS), "Cause: the leader n1 lost its majority"),
+        ("delay", on_links(BOTH_WAYS, latency_ms=200), "took up to 400 ms, but the election timeout was 300 ms"),
+        ("loss", on_links(BOTH_WAYS, loss=0.3), "because its links lost or held back traffic"),
+        ("delay", on_links(BOTH_WAYS, latency_ms=20), "does not prove a cause (active: the delay fault on n1)"),
+        ("delay", on_links("n1=n3", latency_ms=900), "does not prove a cause"),
+        ("loss", on_links("n1=n3", loss=0.3), "does not prove a cause"),
+        ("partition", on_links("n1=n3"), "does not prove a cause"),
+        ("cut", on_links("n2~n1 n3~n1"), "because it could not hear n2 and n3"),
+        ("cut", on_links("n1~n2 n1~n3"), "because it could not reach n2 and n3"),
+        ("cut", on_links("n1~n2 n3~n1"), "because it could not reach n2 or hear n3"),
+        ("clock-offset", {"node_effect": {"clock_offset_ms": 500}}, "does not prove a cause"),
     ],
 )
 def test_fault_is_blamed_only_if_it_explains_the_election(tmp_path: Path, kind: str, args: dict, cause: str) -> None:
@@ -52,7 +56,7 @@ def test_fault_is_blamed_only_if_it_explains_the_election(tmp_path: Path, kind: 
 
 def test_fault_that_ended_long_before_is_not_blamed(tmp_path: Path) -> None:
     made = started_cluster()
-    made.fault("f", "partition", links=BOTH_WAYS)
+    made.fault("f", "partition", **on_links(BOTH_WAYS))
     made.emit("client", "heal", id="f")
     made.ms += 3000
     made.elect("n2", ALL)
@@ -103,19 +107,30 @@ def test_failures_of_one_replica_are_an_outage_of_its_side_only(tmp_path: Path) 
     assert {side: len(found) for side, found in outages_by_side(trace).items()} == {"n1": 0, "n2": 1}
 
 
-def test_every_fault_in_the_registry_has_its_own_sentence(tmp_path: Path) -> None:
+def test_every_fault_on_nodes_has_its_own_sentence(tmp_path: Path) -> None:
     made = started_cluster()
-    specs = [spec for spec in FAULTS.values() if spec.group != "leaders"]  # those are traced as their parts
-    for spec in specs:
-        links = {"links": ["n1~n2"]} if spec.group == "network" else {}
-        made.fault(spec.name, spec.traced_as or spec.name, fault=spec.name, amount=250_000, **links)
-    texts = {spec.name: each.text for spec, each in zip(specs, described_faults(made.trace(tmp_path)), strict=True)}
-    assert {spec.name for spec in specs if spec.group != "network"} <= MACHINE_FAULTS.keys()
-    assert all("n1" in text and "The fault" not in text for text in texts.values())
-    assert texts["clock-drift"].endswith("began to run 25% fast")
-    assert texts["bandwidth"].endswith("to n2 was limited to 250 kB per second")
-    dropped = {name for name, text in texts.items() if "was dropped" in text}
-    assert not dropped & {"delay", "jitter", "loss", "bandwidth", "reset", "refuse", "flap"}
+    for spec in FAULTS.values():
+        if spec.group not in ("network", "leaders"):  # the latter are told by their parts
+            made.fault(spec.name, spec.name)
+    texts = [each.text for each in described_faults(made.trace(tmp_path))]
+    assert [text for text in texts if "The fault" in text] == []
+
+
+@pytest.mark.parametrize(
+    ("kind", "fields", "ending"),
+    [
+        ("clock-drift", {"node_effect": {"clock_drift_ppm": 250_000}}, "began to run 25% fast"),
+        ("new", on_links("n1~n2", bytes_per_s=250_000), "to n2 was limited to 250 kB per second"),
+        ("new", on_links("n1~n2", latency_ms=5, loss=0.1), "by 5 ms one way and lost 10% of its packets"),
+        ("new", on_links("n1~n2", hold=True), "was held back"),
+        ("new", on_links("n1~n2", reset=True), "was blocked by resetting every connection"),
+        ("new", on_links("n1~n2", reset=True) | {"period_ms": 500}, "had its connections reset repeatedly"),
+    ],
+)
+def test_fault_is_described_by_its_effect(tmp_path: Path, kind: str, fields: dict, ending: str) -> None:
+    made = started_cluster()
+    made.fault("f", kind, **fields)
+    assert described_faults(made.trace(tmp_path))[0].text.endswith(ending)
 
 
 @pytest.mark.parametrize(("phase", "took_ms", "count"), [("ok", 300, 0), ("ok", 700, 1), ("info", 300, 1)])
@@ -129,7 +144,7 @@ def test_briefly_slow_write_is_not_an_outage(tmp_path: Path, phase: str, took_ms
 @pytest.mark.parametrize(("replica", "count"), [("n1", 0), ("n2", 0), ("n3", 1)])
 def test_cut_elsewhere_does_not_turn_a_slow_write_into_an_outage(tmp_path: Path, replica: str, count: int) -> None:
     made = started_cluster()
-    made.fault("f", "partition", links=BOTH_WAYS[2:])
+    made.fault("f", "partition", **on_links("n1=n3"))
     write(made, replica, "ok", took_ms=300)
     assert len(outages(made.trace(tmp_path))) == count
 

@@ -8,6 +8,7 @@ from pathlib import Path
 from chaos.explain.summary import explain_trace
 from chaos.trace.reader import read_trace
 from tests.support.traces.builder import ALL, TraceBuilder, good_run
+from tests.support.traces.faults import KILLED, PAUSED, POWERED_OFF, on_links
 
 
 def story(made: TraceBuilder, directory: Path) -> str:
@@ -47,7 +48,7 @@ def test_killed_leader_is_not_called_leader_at_the_next_kill(tmp_path: Path) -> 
         made.start(node, f"{number:08x}")
     made.elect("n1", ALL)
     for id in ("one", "two"):
-        made.emit("client", "fault", id=id, kind="kill", target="n1", args={}, by={"rule": "SIGKILL"})
+        made.emit("client", "fault", id=id, kind="kill", target="n1", **KILLED)
     text = story(made, tmp_path)
     assert "n1 (the leader) was killed" in text
     assert "s  n1 was killed" in text
@@ -92,8 +93,8 @@ def test_different_runs_have_different_summaries(tmp_path: Path) -> None:
 
 def test_bytes_that_crossed_a_cut_are_reported_with_the_violation(tmp_path: Path) -> None:
     made = good_run()
-    for heal in made.lines("heal", "proxy")[:2]:
-        heal["counters"] = {**heal["counters"], "bytes_since_fault": 21}
+    for traffic in made.lines("heal")[0]["traffic"][:2]:
+        traffic["crossed"] = 21
     text = story(made, tmp_path)
     assert "42 bytes had crossed" in text
     assert "no bytes" not in text
@@ -139,7 +140,7 @@ def test_outage_is_reported_only_while_requests_were_pending(tmp_path: Path) -> 
     made = good_run()
     made.ms += 20_000
     made.submit(ALL, "default/later", "r7")
-    made.emit("client", "fault", id="k9", kind="pause", target="n2", args={}, by={"rule": "sigstop"})
+    made.emit("client", "fault", id="k9", kind="pause", target="n2", **PAUSED)
     made.ms += 5_000
     asked = made.emit("client", "op", id="r8", ph="invoke", client="c", op="submit", key="default/z", value={})
     made.ms += 700
@@ -153,18 +154,17 @@ def test_outage_is_reported_only_while_requests_were_pending(tmp_path: Path) -> 
     )
 
 
-def test_simulator_faults_are_reported_without_proxy_events(tmp_path: Path) -> None:
+def test_faults_are_reported_without_counters(tmp_path: Path) -> None:
     made = good_run()
-    halves = {"fault": "one-way-partition", "groups": [["n1"], ["n2", "n3"]]}
     for id, kind, target, args in (
-        ("1", "isolate", "n1", {"fault": "isolate"}),
-        ("2", "cut", "n1", halves),
-        ("3", "slow-disk", "n2", {"fault": "slow-disk", "amount": 80}),
-        ("4", "kill", "n3", {"fault": "power"}),
+        ("1", "isolate", "n1", on_links("n1=n2 n1=n3")),
+        ("2", "cut", "n1", on_links("n1~n2 n1~n3")),
+        ("3", "slow-disk", "n2", {"node_effect": {"sync_latency_ms": 80}}),
+        ("4", "power", "n3", POWERED_OFF),
     ):
-        made.emit("client", "fault", id=id, kind=kind, target=target, args=args, by={"rule": "simulator"})
+        made.emit("client", "fault", id=id, kind=kind, target=target, **args)
     made.ms += 2000
-    made.emit("client", "heal", id="1", kind="isolate", target="n1", args={}, by={"rule": "simulator"})
+    made.emit("client", "heal", id="1", kind="isolate", target="n1")
     text = story(made, tmp_path)
     for words in (
         "n1 was cut off from n2 (the leader) and n3.",
@@ -182,8 +182,8 @@ def _cut_off_leader() -> TraceBuilder:
     for number, node in enumerate((*ALL, "a1", "client")):
         made.start(node, f"{number:08x}")
     made.elect("n1", ALL)
-    made.emit("client", "fault", id="1", kind="isolate", target="n1", args={}, by={"rule": "simulator"})
-    made.emit("client", "fault", id="2", kind="pause", target="a1", args={}, by={"rule": "simulator"})
+    made.emit("client", "fault", id="1", kind="isolate", target="n1", **on_links("n1=n2 n1=n3"))
+    made.emit("client", "fault", id="2", kind="pause", target="a1", **PAUSED)
     made.emit("n1", "append", term=1, first=2, index=3, last_term=1, ph="ab", marks=[[3, "ab"]])
     made.emit("n1", "role", role="pre-candidate", term=1, leader=None, why="no leader was heard")
     for number in range(3):

@@ -99,7 +99,7 @@ def test_coverage_points_of_a_run(tmp_path: Path) -> None:
 
 def test_kill_by_an_earlier_run_does_not_count_as_coverage(tmp_path: Path) -> None:
     made = run_of()
-    made.emit("client", "fault", id="c2-p", kind="cut", target="n1", args={}, by={"rule": "scenario"})
+    made.emit("client", "fault", id="c2-p", kind="cut", target="n1")
     trace = made.trace(tmp_path)
     assert sometimes(trace, "c1")["process-restarted"]
     assert not sometimes(trace, "c2")["process-restarted"]

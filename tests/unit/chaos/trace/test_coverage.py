@@ -8,6 +8,7 @@ import pytest
 
 from chaos.trace.coverage import COVERAGE_POINTS, sometimes
 from chaos.trace.events import Event, Trace, trace_of
+from tests.support.traces.faults import on_links
 from tests.support.traces.full_run import full_run
 from tests.support.traces.long_run import records
 
@@ -16,7 +17,7 @@ Told = tuple[str, str, dict[str, Any]]
 
 LEADS: Told = ("n1", "role", {"role": "leader", "term": 1, "leader": "n1", "why": "elected"})
 LEADS_TOO: Told = ("n2", "role", {"role": "leader", "term": 2, "leader": "n2", "why": "elected"})
-CUT: Told = ("c", "fault", {"id": "f", "kind": "partition", "target": "n1", "args": {"groups": [["n1"], ["n2"]]}})
+CUT: Told = ("c", "fault", {"id": "f", "kind": "partition", "target": "n1", **on_links("n1=n2")})
 HEAL: Told = ("c", "heal", {"id": "f", "kind": "partition", "target": "n1"})
 ALIVE: Told = ("n1", "note", {"text": "still here"})
 
@@ -124,7 +125,7 @@ REACHED: dict[str, list[Told]] = {
     "stop-against-update": [conflict("submit", "the job was stopped with a quorum")],
     "three-way-split": [
         CUT,
-        ("c", "fault", {"id": "g", "kind": "isolate", "target": "n3"}),
+        ("c", "fault", {"id": "g", "kind": "isolate", "target": "n3", **on_links("n3=n1 n3=n2")}),
         *map(fork, ("n1", "n2", "n3")),
     ],
     "restart-during-split": [fork("n1"), fork("n1/again")],

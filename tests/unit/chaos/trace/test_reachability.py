@@ -7,8 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from chaos.trace.reachability import LinkState, Shape, injected_faults, reachability, shape_of
-from tests.support.traces.builder import good_run, started_cluster
+from chaos.trace.reachability import Shape, reachability, shape_of
+from tests.support.traces.builder import started_cluster
+from tests.support.traces.faults import KILLED, on_links
+from tests.support.traces.view_runs import Made
 
 
 def cuts(text: str) -> set[tuple[str, str]]:
@@ -34,26 +36,15 @@ def test_shape(nodes: str, cut: str, shape: Shape) -> None:
 
 def test_overlapping_faults_combine_and_heal_independently(tmp_path: Path) -> None:
     made = started_cluster()
-    made.fault("a", "delay", links=["n1~n2"], latency_ms=30)
-    made.fault("b", "delay", links=["n1~n2", "n2~n1"], latency_ms=5)
+    made.fault("a", "delay", **on_links("n1~n2", latency_ms=30))
+    made.fault("b", "delay", **on_links("n1=n2", latency_ms=5))
     made.emit("client", "heal", id="a")
     states = [(phase.link("n1", "n2"), phase.link("n2", "n1")) for phase in reachability(made.trace(tmp_path))]
     assert [(there.latency_ms, back.latency_ms) for there, back in states] == [(0, 0), (30, 0), (35, 5), (5, 5)]
 
 
-def test_toxics_of_a_nemesis_are_not_separate_faults(tmp_path: Path) -> None:
-    assert [each.kind for each in injected_faults(good_run().trace(tmp_path))] == ["partition", "kill"]
-
-
-def test_toxic_on_an_agents_downstream_affects_traffic_to_the_agent(tmp_path: Path) -> None:
-    made = started_cluster()
-    by = {"proxy": "a1~n1", "stream": "downstream"}
-    made.emit("proxy", "fault", id="x", kind="latency", target="a1~n1", args={"latency": 70}, by=by)
-    assert reachability(made.trace(tmp_path))[-1].links == {("n1", "a1"): LinkState(latency_ms=70)}
-
-
-def test_fault_of_a_dead_nemesis_ends_with_its_toxics(tmp_path: Path) -> None:
-    made = started_cluster()
-    made.fault("cut", "cut", links=["n1~n2"])
-    made.heal("n1", "n2", made.cut("n1", "n2"))
-    assert [bool(phase.cuts) for phase in reachability(made.trace(tmp_path))] == [False, True, False]
+@pytest.mark.parametrize("node", ["n2", "a1"])
+def test_killed_node_is_down_until_its_process_runs_again(node: str) -> None:
+    made = Made().replicas(3).fault(100, 200, "kill", target=node, **KILLED)
+    started = made.at(900, node, "meta", inc="2")
+    assert [phase.until_ms for phase in reachability(made.trace()) if phase.down == (node,)] == [started.ms]

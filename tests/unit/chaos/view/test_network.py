@@ -3,6 +3,7 @@ from __future__ import annotations
 import pytest
 
 from chaos.view.network import bands, drawing, matrix, periods
+from tests.support.traces.faults import KILLED, on_links
 from tests.support.traces.view_runs import Made
 
 
@@ -55,14 +56,14 @@ def test_overlapping_faults_make_a_band_for_each_state():
 def test_toxics_added_by_hand_form_a_band():
     made = Made().replicas(3)
     for link in ("n1~n2", "n2~n1", "n1~n3", "n3~n1"):
-        made.at(10, "proxy", "fault", id=link, kind="timeout", target=link, args={"timeout": 0}, by={"proxy": link})
+        made.at(10, "proxy", "fault", id=link, kind="timeout", target=link, stream="upstream", **on_links(link))
         made.at(20, "proxy", "heal", id=link, kind="timeout", target=link)
     (band,) = bands(made.line())
     assert band.sides == ((0,), (1, 2))
 
 
 def test_other_faults_get_a_band_without_links():
-    made = _cluster().fault(0, 10, "slow-disk", target="n2").fault(5, 20, "kill", target="n1")
+    made = _cluster().fault(0, 10, "slow-disk", target="n2").fault(5, 20, "kill", target="n1", **KILLED)
     found = [(band.label, band.links, band.process) for band in bands(made.line())]
     assert found == [("slow-disk n2", (), False), ("kill n1", (), True)]
 

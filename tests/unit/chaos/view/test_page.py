@@ -52,7 +52,8 @@ def page(tmp_path: Path) -> str:
 
 def test_nothing_in_a_trace_becomes_markup():
     def page_with(text: str) -> str:
-        made = Made().replicas(2).fault(1, 900, "cut", f"n1~{text}").fault(1, 900, text, target=text)
+        made = Made().replicas(2).fault(1, 900, "cut", "n1~n2").fault(1, 900, text, target=text)
+        made.at(2, "client", "fault", id="evil", links=[["n1", text]], link_effect={"cut": True})
         violation = made.at(5, text, "role", role="leader", term=2)
         made.at(6, text, "note", waits="election", timeout_ms=300)
         made.write(10, 5, text)

@@ -10,6 +10,7 @@ from chaos.scenario.results import RunResult
 from chaos.trace.outages import outages_by_side
 from chaos.trace.writes import LOAD_STARTED, LOAD_STOPPED
 from chaos.view.report import Report, violations
+from tests.support.traces.faults import KILLED
 from tests.support.traces.view_runs import START_MS, Made, partitioned_run
 
 
@@ -94,7 +95,9 @@ def test_plots_cover_only_this_run_of_a_long_lived_cluster():
 
 
 def test_figures_leave_out_earlier_loads_retries_and_idle_time():
-    made = Made().replicas(3).fault(1000, 2000, "kill", target="n1").fault(62_000, 63_000, "partition", "n2=n3")
+    made = (
+        Made().replicas(3).fault(1000, 2000, "kill", target="n1", **KILLED).fault(62_000, 63_000, "partition", "n2=n3")
+    )
     made.at(0, "client", "note", text=LOAD_STARTED, run="old")
     made.write(900, 2, "n1", id="old.1")
     made.write(990, 300, "n1", "info", id="old.2")

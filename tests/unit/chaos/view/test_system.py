@@ -20,6 +20,7 @@ from chaos.view.page_data import page_data
 from chaos.view.plot import Axis, Span, strips
 from chaos.view.report import Report
 from chaos.view.timeline import timeline_of
+from tests.support.traces.faults import KILLED, PAUSED, on_links
 from tests.support.traces.view_runs import START_MS, Made
 
 EVIL = "<img src=x>"
@@ -40,8 +41,8 @@ def member(made: Made, ms: int, index: int, **fields) -> None:
 
 
 def fault(made: Made, kind: str, target: str, args: dict, healed: dict) -> None:
-    made.at(1000, "client", "fault", id="r-f", kind=kind, target=target, args=args)
-    made.at(3000, "client", "heal", id="r-f", kind=kind, target=target, args=healed)
+    made.at(1000, "client", "fault", id="r-f", kind=kind, target=target, **args)
+    made.at(3000, "client", "heal", id="r-f", kind=kind, target=target, **healed)
 
 
 def write(made: Made, ms: int, took_ms: int, index: int, outcome: str = "ok", f: str = "write") -> None:
@@ -61,7 +62,9 @@ def report(trace: Trace, reasons: tuple[str, ...] = (), **fields) -> str:
 
 def test_report_leads_with_the_history_and_escapes_everything():
     made = system()
-    fault(made, "isolate", "r/db.0", {"links": ["r/db.0~a1", "r/db.0~a2"], "traffic": "workloads"}, {"touched": 7})
+    fault(
+        made, "isolate", "r/db.0", on_links("r/db.0~a1 r/db.0~a2", "workload_links"), {"touched": {"r/db.0 -> a1": 7}}
+    )
     member(made, 2000, 1, roles=[EVIL], attempt=2)
     write(made, 1500, 2000, 0, "info")
     made.at(4000, "client", "output", run="r", allocation="r/db.1", text=EVIL, at=START_MS / 1000 + 1.25)
@@ -87,8 +90,8 @@ def test_report_size_does_not_grow_with_the_operations():
 
 def test_story_tells_what_a_fault_on_a_node_did_to_its_workloads():
     made = system()
-    args = {"links": ["a0~n1", "n1~a0"], "workload_links": ["a0~a1", "a1~a0", "a0~a2", "a2~a0"]}
-    fault(made, "isolate", "a0", args, {"touched": 12, "lapsed": ["a2"]})
+    args = on_links("a0=n1") | on_links("a0=a1 a0=a2", "workload_links")
+    fault(made, "isolate", "a0", args, {"touched": {"a0 -> a1": 5, "a0 -> a2": 7}, "lapsed": ["a2"]})
     member(made, 2000, 1, roles=["leader"])
     text = story(made)
     assert "db.0 (leader) was cut off from db.1 and db.2." in text
@@ -108,9 +111,19 @@ def test_summary_tells_a_split_brain_from_a_failover(demoted_ms, ending):
     assert headlines(made.trace())[1].text.endswith(ending)
 
 
+@pytest.mark.parametrize("counter", [{"attempt": 2}, {"restarts": 1}])
+def test_member_has_restarted_only_when_its_process_runs(counter):
+    made = system()
+    member(made, 1000, 1, state="starting", **counter)
+    assert "restarted" not in (story(made) + report(made.trace())).lower()
+    member(made, 9000, 1, **counter)
+    assert "9.000 s  db.1 restarted on a1" in story(made)
+    assert "restarted on a1: running" in report(made.trace())
+
+
 def test_story_says_when_a_cut_spared_the_workloads():
     made = system()
-    fault(made, "isolate", "a0", {"links": ["a0~n1", "n1~a0"]}, {})
+    fault(made, "isolate", "a0", on_links("a0=n1"), {})
     assert "Traffic between workloads was left alone." in story(made)
 
 
@@ -150,7 +163,7 @@ def test_lesson_shows_code_without_backticks():
 
 def old_cluster() -> Made:
     """A cluster that saw another run a minute before the harness of this one started."""
-    made = Made().replicas(3).fault(1000, 2000, "kill", target="n2")
+    made = Made().replicas(3).fault(1000, 2000, "kill", target="n2", **KILLED)
     made.at(500, "client", "meta", inc="old", scenario="earlier")
     made.write(600, 3, "n1")
     made.at(60_000, "client", "meta", scenario="demo")
@@ -175,9 +188,9 @@ def test_story_report_and_timeline_count_from_the_start_of_the_scenario():
     member(made, 64_000, 0, roles=["primary"])
     member(made, 64_000, 1)
     made.at(65_000, "client", "note", text=LOAD_STARTED, run="r")
-    args = {"links": ["r/db.0~r/db.1"], "traffic": "workloads"}
-    made.at(67_000, "client", "fault", id="r-f", kind="isolate", target="r/db.0", args=args)
-    made.at(69_000, "client", "heal", id="r-f", kind="isolate", target="r/db.0", args={})
+    args = on_links("r/db.0~r/db.1", "workload_links")
+    made.at(67_000, "client", "fault", id="r-f", kind="isolate", target="r/db.0", **args)
+    made.at(69_000, "client", "heal", id="r-f", kind="isolate", target="r/db.0")
     trace = made.trace()
     sentences = explain_trace(trace, "r")
     assert [sentence.text.split()[0] for sentence in sentences[:3]] == ["-5.000", "-1.000", "2.000"]
@@ -197,7 +210,7 @@ def test_story_report_and_timeline_count_from_the_start_of_the_scenario():
 )
 def test_fault_is_not_blamed_for_writes_that_failed_from_the_start(outcomes, told, summed_up):
     made = system()
-    fault(made, "pause", "r/db.2", {}, {})
+    fault(made, "pause", "r/db.2", PAUSED, {})
     for ms, outcome in zip((100, 2000, 4000), outcomes, strict=True):
         write(made, ms, 5, 1, outcome)
         write(made, ms + 50, 5, 0)
@@ -209,7 +222,7 @@ def test_fault_is_not_blamed_for_writes_that_failed_from_the_start(outcomes, tol
 @pytest.mark.parametrize(("took_ms", "expected_ms"), [(900, 0), (3000, 3000)])
 def test_slow_client_has_an_outage_only_if_it_waits_much_longer_than_usual(took_ms, expected_ms):
     made = system()
-    fault(made, "pause", "r/db.2", {}, {})
+    fault(made, "pause", "r/db.2", PAUSED, {})
     write(made, 100, 670, 0)
     write(made, 1100, took_ms, 0)
     assert metrics(made.trace(), "r")["client_unavailable_ms"] == expected_ms
@@ -217,7 +230,7 @@ def test_slow_client_has_an_outage_only_if_it_waits_much_longer_than_usual(took_
 
 def test_network_drawing_says_which_role_is_filled_and_when():
     made = system()
-    fault(made, "isolate", "r/db.0", {"links": ["r/db.0~a1"], "traffic": "workloads"}, {})
+    fault(made, "isolate", "r/db.0", on_links("r/db.0~a1", "workload_links"), {})
     member(made, 20, 0, roles=["standby"])
     page = report(made.trace())
     assert "Seen as standby at 3.0 s: db.0. Filled: standby." in page

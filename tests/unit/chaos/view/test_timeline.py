@@ -25,12 +25,11 @@ from chaos.view.timeline import (
     roles,
     time_axis,
     timeline_of,
-    toxic_bars,
-    toxic_bursts,
     workloads,
 )
 from tests.support.budget import examples
 from tests.support.traces.builder import good_run
+from tests.support.traces.faults import KILLED, PAUSED, POWERED_OFF, on_links
 from tests.support.traces.view_runs import Made
 
 
@@ -60,7 +59,7 @@ def test_lanes_are_replicas_then_agents_then_callers_then_proxies_in_natural_ord
         made.at(1, node, "role", role="follower", term=1)
     made.at(1, "a1", "run", do="start", allocation="default/x.0", epoch=1)
     made.at(1, "client", "op", ph="invoke", id="r")
-    made.at(1, "proxy", "fault", id="f", kind="timeout", target="n2~n10", by={"proxy": "n2~n10"})
+    made.at(1, "proxy", "fault", id="f", kind="timeout", target="n2~n10", stream="upstream")
     made.at(1, "zz", "note", text="hello")
     assert [lane.name for lane in lanes_of(made.trace())] == ["n2", "n10", "a1", "client", "proxy", "zz"]
 
@@ -69,12 +68,11 @@ def test_client_that_also_injects_faults_keeps_a_client_lane():
     """One process of a simulated scenario does both."""
     made = Made()
     made.at(1, "client", "op", ph="invoke", id="r", op="submit", key="default/x")
-    made.at(2, "client", "fault", id="f", kind="timeout", target="n1~n2", by={"proxy": "n1~n2"})
+    made.at(2, "client", "fault", id="f", kind="cut", target="n1", **on_links("n1~n2"))
     made.at(3, "client", "op", ph="ok", id="r", op="submit", key="default/x")
     line = made.line()
     assert [lane.kind for lane in line.lanes] == ["client"]
     assert _words(operations(line)) == [("acked", "submit default/x")]
-    assert toxic_bars(line, toxic_bursts(line)) == []
 
 
 def test_replica_that_serves_writes_is_not_a_client():
@@ -162,20 +160,20 @@ def test_roles_follow_each_other_and_a_term_seen_in_a_vote_does_not_end_a_role()
 def test_killed_replica_leads_until_the_kill_and_is_down_until_it_restarts():
     made = Made()
     made.at(0, "n1", "role", role="leader", term=1)
-    made.at(50, "client", "fault", id="k", kind="kill", target="n1", args={}, by={"rule": "SIGKILL"})
+    made.at(50, "client", "fault", id="k", kind="kill", target="n1", **KILLED)
     made.at(60, "client", "heal", id="k", kind="kill", target="n1")
     made.at(70, "n1", "meta", inc="2")
     made.at(90, "n1", "role", inc="2", role="follower", term=1)
     line = made.line()
     assert [(bar.what, bar.end // 1000) for bar in roles(line)][:1] == [("leader", 50)]
     away = {bar.what: (bar.start // 1000, bar.end // 1000) for bar in absences(line)}
-    assert away == {"kill": (50, 60), "away": (0, 70)}
+    assert away == {"kill": (50, 70), "away": (0, 70)}
 
 
 def test_a_pause_of_an_agents_process_greys_its_node():
     made = Made()
     made.at(0, "a1", "run", do="start", allocation="default/x.0", epoch=1)
-    made.at(5, "client", "fault", id="p", kind="pause", target="a1.sandboxer", args={}, by={"rule": "SIGSTOP"})
+    made.at(5, "client", "fault", id="p", kind="pause", target="a1.sandboxer", **PAUSED)
     made.at(9, "client", "note", text="end")
     line = made.line()
     assert [(bar.what, line.lanes[bar.lane].name, bar.end // 1000) for bar in absences(line)] == [("pause", "a1", 9)]
@@ -220,8 +218,7 @@ def test_power_loss_ends_workload_bars():
     made = Made()
     for node in ("a1", "a2"):
         made.at(0, node, "run", do="start", allocation="default/x.0", epoch=1)
-    power = {"args": {"fault": "power-agent"}, "by": {"rule": "simulator"}}
-    made.at(40, "client", "fault", id="f", kind="kill", target="a1", **power)
+    made.at(40, "client", "fault", id="f", kind="power-agent", target="a1", **POWERED_OFF)
     made.at(90, "client", "note", text="the end")
     assert [(bar.what, bar.end // 1000) for bar in workloads(made.line())] == [("lost", 40), ("running", 90)]
 

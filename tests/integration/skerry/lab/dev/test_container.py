@@ -70,7 +70,7 @@ async def test_expired_fault_is_undone_and_traced(supervisor: asyncio.Task[int],
     supervisor.cancel()
     await asyncio.gather(supervisor, return_exceptions=True)
     [heal] = read_trace(tmp_path).kind("heal")
-    assert (heal.text("id"), heal.text("kind"), heal.mapping("by")) == ("f:n1", op, {"rule": "lease-expired"})
+    assert (heal.text("id"), heal.text("kind"), heal.text("by")) == ("f:n1", op, "lease-expired")
 
 
 def test_supervisor_does_not_start_without_a_token(tmp_path: Path) -> None:
