@@ -271,8 +271,20 @@ def get_attribute(path: str, names: tuple[str, ...]) -> bytes | None:
 
 def walk(path: str) -> Iterator[str]:
     """Yield `path` and its subdirectories, deepest first. A workload may create nested cgroups."""
+    # Listing a cgroup's many control files is slow, and few cgroups have children.
+    if _is_leaf(path):
+        yield path
+        return
     for directory, _, _ in os.walk(path, topdown=False):
         yield directory
+
+
+def _is_leaf(path: str) -> bool:
+    """Return whether a cgroup exists and has no children. A directory has two links, and one for each subdirectory."""
+    try:
+        return os.stat(path).st_nlink == 2
+    except OSError:
+        return False
 
 
 def processes(path: str) -> list[int]:

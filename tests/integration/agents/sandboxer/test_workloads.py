@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from agents.sandboxer import protocol
-from agents.sandboxer.cgroups import detect
+from agents.sandboxer.cgroups import base, detect
 from agents.sandboxer_client import SandboxClient, SandboxerRefused, SandboxerUnavailable, WorkloadRecord
 from tests.integration.sandbox_rig import CLUSTER, Decoys, Rig, alive, assignment, both_drivers, children, trees
 from tests.support.polling import eventually
@@ -465,3 +465,14 @@ async def test_without_cgroups_the_level_is_degraded_and_says_why(make_rig: Call
     assert record.exit is not None
     assert record.exit.code == 6
     assert output(record) == f"{(1 << 30) // 1024}\n"
+
+
+async def test_nested_cgroups_are_found_and_removed_in_every_hierarchy(rig: Rig) -> None:
+    assert trees(rig.node)
+    for tree in trees(rig.node):
+        outer, inner = f"{tree}/outer", f"{tree}/outer/inner"
+        os.makedirs(inner)
+        assert list(base.walk(outer)) == [inner, outer]
+        assert list(base.walk(inner)) == [inner]
+        assert base.remove_directories(outer)
+        assert list(base.walk(outer)) == []
