@@ -108,6 +108,7 @@ class Reconciler:
         self._fenced: dict[Key, None] = {}
         self._exit_committed: dict[Key, int] = {}
         self._retained: dict[Key, AllocationStatus] = {}
+        self._retained_by_namespace: Counter[str] = Counter()
         self._newest: dict[str, int] = {}
         self._sequence = 0
         self._registration = 0
@@ -296,6 +297,7 @@ class Reconciler:
         self._records = {**self._retained, **self._records}
         self._exit_committed = {key: at for key, at in self._exit_committed.items() if key not in self._retained}
         self._retained = {}
+        self._retained_by_namespace.clear()
         return tuple(Report(record) for record in self.reports())
 
     def _apply_delta(self, delta: Desired) -> Desired:
@@ -379,12 +381,13 @@ class Reconciler:
                 continue
             self._records.pop(key, None)
             self._exit_committed[key] = index
+            if key not in self._retained:
+                self._retained_by_namespace[namespace_of(status.allocation)] += 1
             self._retained[key] = status
-        counts = Counter(namespace_of(allocation) for allocation, _ in self._retained)
         while len(self._retained) > self._retained_max:
             # Forgetting an attempt deletes its logs, so the namespace with the most gives way.
-            ((namespace, _),) = counts.most_common(1)
-            counts[namespace] -= 1
+            ((namespace, _),) = self._retained_by_namespace.most_common(1)
+            self._retained_by_namespace -= Counter([namespace])  # this also drops a count of zero
             oldest = next(key for key in self._retained if namespace_of(key[0]) == namespace)
             del self._retained[oldest]
             actions.append(ForgetWorkload(*oldest))

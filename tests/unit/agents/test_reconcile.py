@@ -458,3 +458,14 @@ def test_exits_in_one_namespace_do_not_delete_the_logs_of_another() -> None:
     allocations = ["quiet/web.0", *(f"busy/web.{number}" for number in range(4))]
     forgotten = reconciler.committed([exited(allocation, epoch=1) for allocation in allocations], 25)
     assert forgotten == (ForgetWorkload("busy/web.0", 1), ForgetWorkload("busy/web.1", 1))
+
+
+@pytest.mark.parametrize("generation", [0, 1])
+def test_exit_that_is_committed_again_counts_once_for_its_namespace(generation: int) -> None:
+    reconciler = Reconciler(retained_max=2)
+    reconciler.apply_desired(desired(20))
+    reconciler.committed([exited("quiet/web.0", epoch=1)], 25)
+    reconciler.apply_desired(desired(30, generation=generation))
+    allocations = ["quiet/web.0", "busy/web.0", "busy/web.1"]
+    forgotten = reconciler.committed([exited(allocation, epoch=1) for allocation in allocations], 35)
+    assert forgotten == (ForgetWorkload("busy/web.0", 1),)
