@@ -580,7 +580,7 @@ def faults_page() -> Iterator[str]:
     yield (
         "[Scenario files](../guides/scenario-files.md), `skerry chaos inject`, the dashboard and the\n"
         f"[fuzzer](../guides/simulator.md) share these faults.\n"
-        f"They are defined in {source('chaos/faults/registry.py')}.\n"
+        f"They are listed in {source('chaos/faults/registry.py')}.\n"
         "`skerry chaos faults NAME` prints an example of each, like this one:"
     )
     yield f"```toml\n{FAULTS['delay'].example_step()}\n```"

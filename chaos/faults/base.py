@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping, Sequence
+from functools import cache
 from random import Random
 from typing import ClassVar, Literal, Protocol, Self
 
@@ -20,6 +21,9 @@ MemberKind = Literal["replica", "agent", "allocation"]
 Length = Literal["brief", "outage", "long", "lease", "most"]
 Selectors = Mapping[str, str | tuple[str, ...]]
 """The fields of a step that select its targets, such as ``target`` or ``groups``."""
+
+
+_fields_of = cache(msgspec.structs.fields)  # it evaluates annotations, and a schedule validates hundreds of steps
 
 
 class Family(Struct, frozen=True):
@@ -157,7 +161,7 @@ class Fault(Struct, frozen=True):
         return ", ".join((*scope, *self.required, *(f"[{name}]" for name in self.optional)))
 
     def _own_parameters(self, *, required: bool) -> list[str]:
-        fields = [field.name for field in msgspec.structs.fields(self) if field.required == required]
+        fields = [field.name for field in _fields_of(type(self)) if field.required == required]
         return [name for name, parameter in PARAMETERS.items() if parameter.field in fields]
 
 

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from chaos.checkers import CHECKERS
 from chaos.fuzz.campaign import without_gc
-from chaos.fuzz.faults import Fault
+from chaos.fuzz.faults import step_on
 from chaos.fuzz.knobs import KNOBS, draw_knobs, override_knobs
 from chaos.fuzz.mutation_score import Detection, MutationScore, markdown, run_until_caught
 from chaos.fuzz.plan import Plan, draw_applications, draw_plan
@@ -91,7 +91,9 @@ def test_plan_without_pod_affinity_recheck_is_caught(monkeypatch: pytest.MonkeyP
 @pytest.mark.soak
 def test_lease_read_after_transfer_is_caught() -> None:
     plans = {seed: draw_plan(seed) for seed in range(1_000, 1_300)}
-    cut_off = [seed for seed, plan in plans.items() if any(fault.kind == "interrupt-transfer" for fault in plan.faults)]
+    cut_off = [
+        seed for seed, plan in plans.items() if any(fault.fault == "interrupt-transfer" for fault in plan.faults)
+    ]
     may_read = [seed for seed in cut_off if plans[seed].profile.raft.read_lease_ms]
     assert "no-stale-read" in _violated(may_read, "lease-read-after-transfer")
 
@@ -179,7 +181,7 @@ def test_partial_submission_and_read_ahead_of_the_log_are_caught() -> None:
 def test_forgotten_lease_bound_is_caught_when_a_node_is_cut_off_as_the_leader_dies() -> None:
     plan = draw_plan(65, "direct", available=False)  # its elections are much shorter than its leases
     assert plan.profile.lease.scaled
-    faults = (Fault("isolate-agents", 8_000, 12_000, ("a1",)), Fault("kill", 8_000, 3_000, ("leader",)))
+    faults = (step_on("isolate", 8_000, 12_000, ("a1",)), step_on("kill", 8_000, 3_000, ("leader",)))
     for breaks, expected in (((), set()), (("lease-bound-forgotten",), {"no-early-node-loss"})):
         with runner(breaks) as run:
             assert {each.checker for each in run(replace(plan, faults=faults), False).failures} == expected
@@ -205,7 +207,7 @@ def test_waiting_job_that_takes_the_place_of_a_rebooted_database_is_caught() -> 
         Call(3_000, "submit", "db", "db.1", "n1", job=job | volume | {"name": "db"}),
         Call(5_000, "submit", "web", "web.1", "n1", job=job | {"name": "web", "replicas": 20}),
     )
-    plan = replace(plan, load=load, faults=(Fault("power-agent", 8_000, 1_000, ("a1",)),))
+    plan = replace(plan, load=load, faults=(step_on("power-agent", 8_000, 1_000, ("a1",)),))
     for breaks, expected in (((), set()), (("restart-holds-ignored",), {"place-kept"})):
         with runner(breaks) as run:
             failures = run(plan, False).failures
@@ -214,7 +216,7 @@ def test_waiting_job_that_takes_the_place_of_a_rebooted_database_is_caught() -> 
 
 def test_recreated_volume_is_caught_when_its_node_is_wiped() -> None:
     plan = draw_plan(5, "direct", available=False)  # its jobs share a local volume
-    wipes = tuple(Fault("wipe-agent", 9_128, 1_000, (name,)) for name in plan.profile.agent_names)
+    wipes = tuple(step_on("wipe-agent", 9_128, 1_000, (name,)) for name in plan.profile.agent_names)
     with runner(("missing-volume-recreated",)) as run:
         assert {each.checker for each in run(replace(plan, faults=wipes), False).failures} == {"local-volumes"}
 

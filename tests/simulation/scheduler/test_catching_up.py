@@ -50,7 +50,7 @@ def test_replica_that_receives_a_snapshot_forks_only_once_it_is_cut_off(
         for number in range(90):
             cluster.submit(f"late{number}", "/bin/true", replicas=0)
         links = [("n3", "n1"), ("n3", "n2"), ("n1", "n3"), ("n2", "n3")]
-        world.network.impair("far", links, LinkEffect(delay_ns=delay_ms * 1_000_000))
+        world.network.impair("far", links, LinkEffect(latency_ms=delay_ms))
         world.hosts["n3"].spawn("replica", run_replica)
         world.run_for(QUORUM_TIMEOUT_S / 2)
         for _ in range(40):

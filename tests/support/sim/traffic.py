@@ -37,7 +37,7 @@ def digest_of_traffic(seed: int, policy: Any, transport: str) -> dict[str, Any]:
             world.host(name, rate_ppm=len(seen) * 100 - 50).spawn("client", client(world, seen))
         world.run_for(1)
         world.network.impair("cut", [("c1", "s1"), ("s2", "c2")], CUT)
-        world.network.impair("slow", [("c2", "s3")], LinkEffect(delay_ns=20_000_000, jitter_ns=9_000_000))
+        world.network.impair("slow", [("c2", "s3")], LinkEffect(latency_ms=25, jitter_ms=5))
         world.run_for(0.7)
         processes["s3"].crash()
         world.hosts["s1"].pause()

@@ -9,6 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from chaos.faults.base import Fault
+from chaos.fuzz.faults import step_on
 from chaos.fuzz.plan import Plan
 from chaos.fuzz.run import runner
 from chaos.fuzz.splits import AvailableLoad, Interruption
@@ -21,7 +22,7 @@ from chaos.trace.reader import read_trace
 
 SPLIT_MS, FORKED_MS, HEAL_MS = 1_000, 8_000, 12_000
 MINORITY, MAJORITY = ("n1", "a1", "a2"), ("n2", "n3", "a3")
-SPLIT = Fault("partition", SPLIT_MS, HEAL_MS - SPLIT_MS, MINORITY, MAJORITY)
+SPLIT = step_on("partition", SPLIT_MS, HEAL_MS - SPLIT_MS, MINORITY, MAJORITY)
 
 
 def plan_of(faults: list[Fault], calls: list[Call], **more: Any) -> Plan:
@@ -68,8 +69,8 @@ ONE_SIDE = plan_of(
 THREE_SIDES = plan_of(
     [
         SPLIT,
-        Fault("partition", SPLIT_MS, HEAL_MS - SPLIT_MS, ("n2",), ("n3", "a3")),
-        Fault("isolate", HEAL_MS - 1, 4_000, ("n1",)),
+        step_on("partition", SPLIT_MS, HEAL_MS - SPLIT_MS, ("n2",), ("n3", "a3")),
+        step_on("isolate", HEAL_MS - 1, 4_000, ("n1",)),
     ],
     [
         submit(0, "n2", "shared", replicas=0),
@@ -81,16 +82,16 @@ THREE_SIDES = plan_of(
     ],
 )
 RESTART = plan_of(
-    [SPLIT, Fault("power", FORKED_MS + 1_500, 100, ("n1",))],
+    [SPLIT, step_on("power", FORKED_MS + 1_500, 100, ("n1",))],
     [submit(0, "n2", "old", replicas=0), submit(FORKED_MS, "n1", "web")],
 )
 SECOND_SPLIT = plan_of(
     [SPLIT],
     [submit(0, "n2", "old", replicas=0), submit(FORKED_MS, "n1", "web", on_disconnect="keep")],
-    interruption=Interruption("n1", HEAL_MS, replace(SPLIT, for_ms=12_000), committed=True),
+    interruption=Interruption("n1", HEAL_MS, replace(SPLIT, t="0s", for_="12s"), committed=True),
 )
 LATE_MERGE = plan_of(
-    [SPLIT, Fault("isolate", HEAL_MS - 1, 12_000, ("n1",))],
+    [SPLIT, step_on("isolate", HEAL_MS - 1, 12_000, ("n1",))],
     [
         submit(0, "n2", "old", replicas=0),
         submit(FORKED_MS, "n1", "ours", "600m", **on("a1")),

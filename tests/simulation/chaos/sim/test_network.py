@@ -35,8 +35,8 @@ def test_everything_arrives_once_and_in_order_however_bad_the_links_are(kind: ty
             impairment = LinkEffect(
                 cut=rng.random() < 0.2,
                 loss=rng.random() * 0.4,
-                delay_ns=rng.randrange(200 * MS),
-                jitter_ns=rng.randrange(50 * MS),
+                latency_ms=rng.randrange(200),
+                jitter_ms=rng.randrange(25),
                 bytes_per_s=rng.choice((0, 0, 5_000)),
             )
             chosen = rng.sample(pair.pairs(), rng.randint(1, 2))
@@ -304,7 +304,7 @@ def test_closed_port_refuses_within_one_round_trip() -> None:
 def test_refusing_link_refuses_connections_to_an_open_port() -> None:
     with World(21) as world:
         KINDS["messages"](world).serve()
-        world.network.impair("refuse", [("a", "b")], LinkEffect(refuse=True))
+        world.network.impair("refuse", [("a", "b")], LinkEffect(reset=True))
         assert isinstance(dialled(world, 1)[1], ConnectionRefusedError)
         world.network.heal_all()
         assert not isinstance(dialled(world, 1)[1], Exception)

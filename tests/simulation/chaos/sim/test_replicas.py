@@ -20,7 +20,7 @@ from chaos.sim.world import ProcessHost, World
 from cluster.transport.transport import PeerTransport
 from scheduler.errors import NotUpgraded
 from scheduler.model.commands import RULES, VERSION, VERSION_0_1
-from skerry.base.effects import LinkEffect
+from skerry.base.effects import LinkEffect, NodeEffect
 from tests.support.sim.cluster import quiet
 
 NAMES = ("n1", "n2", "n3")
@@ -233,11 +233,11 @@ def test_leader_with_a_hung_disk_steps_down_and_follows_after_recovery() -> None
     async def story(bed: Bed) -> None:
         hung = await bed.leader()
         rest = tuple(name for name in NAMES if name != hung)
-        bed.cluster.disk_fault(hung, "hung-disk", 0)
+        bed.cluster.set_effect(hung, NodeEffect(disk_hung=True))
         await bed.submit("wakes-the-disk", hung)
         assert await bed.leader(rest) != hung
         assert await bed.submit("meanwhile", rest[0])
-        bed.cluster.disk_heal(hung, "hung-disk")
+        bed.cluster.set_effect(hung, NodeEffect())
         await bed.alike()
         assert bed.has_group(hung, "meanwhile")
 

@@ -89,7 +89,7 @@ def test_snapshots_writes_and_reads_reach_a_replica_that_restarted_behind_a_cut(
 
 def test_mesh_avoids_a_slow_link_and_returns_to_it():
     async def story(bed: Mesh) -> None:
-        leader, _, far = await bed.bridge(LinkEffect(delay_ns=100_000_000))
+        leader, _, far = await bed.bridge(LinkEffect(latency_ms=100))
         await bed.until(lambda: bed.replica(leader).links.round_trip_s(far) < 0.02)
         bed.cluster.heal("bridge")
         await bed.until(lambda: bed.via(leader, far) == ())

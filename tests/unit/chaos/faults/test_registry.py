@@ -10,7 +10,6 @@ import pytest
 from chaos.errors import FaultUnsupported, ScenarioInvalid
 from chaos.faults import parameters
 from chaos.faults.registry import FAULTS, check_supported
-from chaos.faults.resolution import link_fault
 from chaos.faults.steps import Step, check_fault
 from chaos.sim.os import syscalls
 from skerry.base.effects import LinkEffect
@@ -20,7 +19,7 @@ from skerry.cli.main import run
 def checked(fault, **fields):
     step = msgspec.convert({"t": "1s", "fault": fault, **fields}, Step)
     check_fault(step, "here")
-    return step
+    return step.definition
 
 
 def test_every_parameter_is_a_step_field_and_some_fault_takes_it():
@@ -31,11 +30,11 @@ def test_every_parameter_is_a_step_field_and_some_fault_takes_it():
 
 
 def test_values_are_converted_to_their_units():
-    assert link_fault(checked("loss", target="leader", loss="2.5%")) == LinkEffect(loss=0.025)
-    assert link_fault(checked("bandwidth", target="leader", rate="2KiB/s")) == LinkEffect(bytes_per_s=2048)
-    assert checked("clock-offset", target="leader", offset="-1.5s").amounts() == {"offset": -1500}
-    assert checked("clock-drift", target="leader", drift="-20%").amounts() == {"drift": -200_000}
-    assert checked("kill-sandboxer-midstep", target="agent:1", point=0).amounts() == {"point": 0}
+    assert checked("loss", target="leader", loss="2.5%").link_effect() == LinkEffect(loss=0.025)
+    assert checked("bandwidth", target="leader", rate="2KiB/s").link_effect() == LinkEffect(bytes_per_s=2048)
+    assert checked("clock-offset", target="leader", offset="-1.5s").effect().clock_offset_ms == -1500
+    assert checked("clock-drift", target="leader", drift="-20%").effect().clock_drift_ppm == -200_000
+    assert checked("kill-sandboxer-midstep", target="agent:1", point=0).action().crash_point == 0
 
 
 @pytest.mark.parametrize(

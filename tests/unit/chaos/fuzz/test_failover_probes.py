@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from chaos.faults.base import Fault
+from chaos.faults.steps import Step
+from chaos.fuzz.faults import step_on
 from chaos.fuzz.plan import PROBE_AFTER_MS, PROBE_BEFORE_MS, PROBES_MAX, FailoverProbe, draw_failover_probes, draw_plan
 from chaos.fuzz.workloads.clients import PROBE_JOB, FailoverWorkload
 from chaos.sim.profile import draw_profile
@@ -44,11 +45,11 @@ def test_first_replica_is_used_when_there_is_no_leader():
 
 def test_probes_accompany_replica_faults_and_prefer_leader_faults():
     faults = (
-        Fault("kill-agent", 1_000, 9, ("a1",)),
-        Fault("clock-offset", 2_000, 9, ("n1",)),
-        Fault("kill", 3_000, 9, ("n1",)),
-        Fault("isolate", 5_000, 9, ("leader",)),
-        Fault("partition", 7_000, 9, ("n1", "a1"), ("n2", "n3")),
+        step_on("kill-agent", 1_000, 9, ("a1",)),
+        Step("2s", fault="clock-offset", for_="9ms", target="replica:n1", offset="1s"),
+        step_on("kill", 3_000, 9, ("n1",)),
+        step_on("isolate", 5_000, 9, ("leader",)),
+        step_on("partition", 7_000, 9, ("n1", "a1"), ("n2", "n3")),
     )
     for seed in range(20):
         found = draw_failover_probes(draw_profile(seed), faults)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from chaos.faults.base import Fault
+from chaos.faults.steps import Step
 from chaos.fuzz.oracles import convergence
 from chaos.fuzz.oracles.affinity import REQUIRED, AffinityModel, check_affinity
 from chaos.fuzz.oracles.catalogs import check_catalogs
@@ -433,7 +433,9 @@ def test_one_wrong_clock_must_not_change_commit_timestamps(error_s, wrong_clocks
     now_s = 1_000_000
     fields = {"index": 7, "timestamp_us": (now_s + error_s) * 10**6}
     trace = trace_of({("n1", "1"): [(0, now_s * 10**9, 0, 0, "job", fields)]})
-    failures = check_cluster_time(trace, [Fault("clock-offset", 0, 1, ("n1",))] * wrong_clocks)
+    failures = check_cluster_time(
+        trace, [Step("0s", fault="clock-offset", target="leader", offset="1s")] * wrong_clocks
+    )
     assert [failure.checker for failure in failures] == ["cluster-time"] * fails
 
 

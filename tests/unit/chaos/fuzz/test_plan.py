@@ -10,9 +10,8 @@ import sys
 import msgspec
 import pytest
 
-from chaos.faults.base import Fault
 from chaos.faults.registry import FAULTS
-from chaos.fuzz.faults import DATA_LOSS_KINDS, make_survivable, replicas_losing_data
+from chaos.fuzz.faults import make_survivable, replicas_losing_data, step_on
 from chaos.fuzz.plan import Plan, draw_plan, plan_to_builtins
 from chaos.fuzz.splits import has_available_jobs
 from chaos.fuzz.workloads.generator import TEAM, job_names, qualified_name
@@ -95,9 +94,9 @@ def test_about_one_seed_in_twenty_runs_over_http(plans):
 
 
 def test_every_kind_of_fault_is_drawn_and_no_seed_has_them_all(plans):
-    drawn = {fault.kind for plan in plans for fault in plan.faults}
-    assert set(FAULTS) - drawn == {"jitter", "pause"}, "the fuzzer's delay and stall include them"
-    assert max(len({fault.kind for fault in plan.faults}) for plan in plans) <= 10
+    drawn = {fault.fault for plan in plans for fault in plan.faults}
+    assert drawn == set(FAULTS)
+    assert max(len({fault.fault for fault in plan.faults}) for plan in plans) <= 10
 
 
 def test_available_jobs_only_add_to_a_plan(plans):
@@ -128,10 +127,9 @@ def test_synced_bytes_are_never_lost_on_half_of_the_replicas(plans):
 def test_second_data_loss_becomes_a_power_loss():
     profile = msgspec.structs.replace(draw_profile(0), replicas=draw_profile(0).replicas[:3])
     schedule = make_survivable(
-        (Fault("wipe", 1, 1, ("n1",)), Fault("bit-rot", 2, 1, ("n2",)), Fault("wipe", 3, 1, ("n1",))), profile
+        (step_on("wipe", 1, 1, ("n1",)), step_on("bit-rot", 2, 1, ("n2",)), step_on("wipe", 3, 1, ("n1",))), profile
     )
-    assert [fault.kind for fault in schedule] == ["wipe", "power", "power"]
-    assert all(FAULTS[kind].group == "disk" for kind in DATA_LOSS_KINDS)
+    assert [fault.fault for fault in schedule] == ["wipe", "power", "power"]
 
 
 def test_the_core_is_a_majority_of_replicas_that_kept_their_disks(plans):

@@ -8,11 +8,11 @@ import pytest
 
 from chaos.errors import ScenarioInvalid
 from chaos.faults.majority import keeps_majority
+from chaos.faults.registry import FAULTS
 from chaos.faults.resolution import ResolvedFault
 from chaos.faults.selectors import Member
 from chaos.scenario.schema import fault_schedule, parse_scenario
 from chaos.trace.reader import TraceTail
-from skerry.base.effects import LinkEffect
 
 KILL = 't = "1s", fault = "kill"'
 REPLICAS = ("n1", "n2", "n3", "n4", "n5")
@@ -69,11 +69,11 @@ def test_tail_reads_only_new_complete_events_of_its_kind(tmp_path):
 
 def cut(*pairs: str, workloads: bool = False) -> ResolvedFault:
     links = {"workload_links" if workloads else "links": tuple(tuple(pair.split()) for pair in pairs)}
-    return ResolvedFault("f", "cut", "", (), {}, effect=LinkEffect(cut=True), **links)
+    return ResolvedFault("f", FAULTS["cut"], "", [()], **links)
 
 
 def kill(*nodes: str) -> ResolvedFault:
-    return ResolvedFault("f", "kill", "", nodes, {})
+    return ResolvedFault("f", FAULTS["kill"], "", [nodes])
 
 
 @pytest.mark.parametrize(

@@ -13,7 +13,7 @@ from chaos.scenario.results import NOT_HEALED
 from chaos.scenario.schema import parse_scenario
 from chaos.search.engine import LIVE_CANDIDATES_MAX, Search
 from chaos.search.results import SearchOptions, SearchState, Trial, summarize
-from chaos.search.space import Limits, Space, to_ms
+from chaos.search.space import Limits, Space
 
 SCENARIO = parse_scenario('name = "nodes"\nduration = "10s"\ncluster = {replicas = 5, agents = 3}', "nodes.toml")
 LOST = {"verdict": "fail", "failed": ("acked_lost",), "reasons": ("acked_lost is 1, over its budget of 0",)}
@@ -36,7 +36,7 @@ def search(outcome: Callable[[Schedule], dict], backend: str = "sim", trials: in
 
 
 def has(schedule: Schedule, kind: str, for_ms: int = 0) -> bool:
-    return any(step.fault == kind and to_ms(step.for_) >= for_ms for step in schedule)
+    return any(step.fault == kind and step.for_ms >= for_ms for step in schedule)
 
 
 def test_failure_is_shrunk_in_faults_targets_and_durations():
@@ -49,8 +49,8 @@ def test_failure_is_shrunk_in_faults_targets_and_durations():
     state = search(outcome)
     steps = {step.fault: step for step in state.finding.trial.schedule}
     assert (state.outcome, state.finding.original_faults, len(state.finding.trial.schedule)) == ("found", 4, 2)
-    assert 1_000 <= to_ms(steps["kill"].for_) < 1_400
-    assert to_ms(steps["partition"].for_) == 50
+    assert 1_000 <= steps["kill"].for_ms < 1_400
+    assert steps["partition"].for_ms == 50
     assert ["+" in group for group in steps["partition"].groups] == [False, False]
 
 

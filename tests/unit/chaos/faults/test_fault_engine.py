@@ -1,0 +1,142 @@
+"""The engine on a backend that records what it is told: overlap, timing, parts, and a new kind of fault."""
+
+from __future__ import annotations
+
+import asyncio
+from itertools import permutations
+from random import Random
+
+import pytest
+
+from chaos.backends.protocols import Backend
+from chaos.errors import ChaosError
+from chaos.faults.base import Fault
+from chaos.faults.consensus import TRANSFER_WAIT_S
+from chaos.faults.engine import Engine
+from chaos.faults.links import LinkMatrix
+from chaos.faults.registry import FAULTS
+from chaos.faults.selectors import Roles
+from chaos.faults.steps import ScheduledFault, Step
+from chaos.fuzz.faults import scope_of
+from chaos.sim.profile import draw_profile
+from skerry.base.effects import NodeAction, NodeEffect
+from tests.support.traces.emits import validate
+from tests.support.virtual_loop import run_virtually
+
+REPLICAS = ("n1", "n2", "n3")
+
+
+class Recorder:
+    """Three replicas, of which n1 leads. Another campaigns at `campaign_s`."""
+
+    stream = Random
+
+    def __init__(self, *, campaign_s=99.0, lookup_s=0.0):
+        self._campaign_s, self._lookup_s = campaign_s, lookup_s
+        self.log, self.events, self.said = [], [], []
+        self.fails_to_start = False
+        self.engine = Engine(Backend("sim", None, self, self, self, simulator=self), self, Random(1), "r")
+
+    def run(self, *steps):
+        schedule = [ScheduledFault.of(f"f{number}", step) for number, step in enumerate(steps)]
+        run_virtually(self.engine.run(schedule, self.said.append))
+        return self.log
+
+    def _record(self, what):
+        self.log.append((round(asyncio.get_running_loop().time(), 2), what))
+
+    async def known_roles(self, refresh_leader):
+        await asyncio.sleep(self._lookup_s)
+        return Roles("n1", REPLICAS, ())
+
+    async def set_effect(self, name, effect):
+        if self.fails_to_start and not effect.is_down:
+            raise ChaosError(f"{name} did not start")
+        self._record(effect)
+
+    def act(self, name, action):
+        self._record(action)
+
+    async def matrix(self):
+        return LinkMatrix(permutations(REPLICAS, 2))
+
+    async def impair(self, fault, pairs, effect):
+        self._record("impair")
+
+    async def heal(self, fault):
+        self._record("heal")
+        return ()
+
+    async def transfer(self, leader):
+        await asyncio.sleep(3)
+
+    def is_contested(self):
+        return asyncio.get_running_loop().time() >= self._campaign_s
+
+    def emit(self, event, /, **fields):
+        validate(event, fields)
+        self.events.append(fields)
+
+
+def on_leader(fault, t, for_, **values):
+    return Step(t, fault=fault, for_=for_, target="leader", **values)
+
+
+def test_short_fault_inside_a_long_one_leaves_the_long_one_in_place():
+    steps = on_leader("slow-disk", "1s", "9s", latency="50ms"), on_leader("slow-disk", "2s", "1s", latency="60ms")
+    log = Recorder().run(*steps)
+    assert [(at_s, effect.sync_latency_ms) for at_s, effect in log] == [(1, 50), (2, 110), (3, 50), (10, 0)]
+
+
+def test_action_follows_its_effect_and_is_not_repeated_when_the_effect_is_recomputed():
+    assert Recorder().run(on_leader("wipe", "1s", "2s"), on_leader("pause", "2s", "2s")) == [
+        (1, NodeEffect(powered_off=True)),
+        (1, NodeAction(wipe=True)),
+        (2, NodeEffect(powered_off=True, paused=True)),
+        (3, NodeEffect(paused=True)),
+        (4, NodeEffect()),
+    ]
+
+
+def test_kill_is_not_reported_as_healed_if_the_process_does_not_start():
+    recorder = Recorder()
+    recorder.fails_to_start = True
+    with pytest.raises(ChaosError, match="could not be healed: n1 did not start"):
+        recorder.run(on_leader("kill", "1s", "1s"))
+    assert (recorder.said, len(recorder.events)) == (["1 s: kill n1"], 1)
+
+
+def test_progress_tells_when_a_late_fault_really_began_and_ended():
+    recorder = Recorder(lookup_s=0.5)
+    log = recorder.run(on_leader("pause", "0s", "100ms"))
+    assert [float(line.partition(" s: ")[0]) for line in recorder.said] == [0.5, log[1][0]]
+
+
+@pytest.mark.parametrize(("campaign_s", "isolated_s"), [(1.05, 1.05), (9, 1 + TRANSFER_WAIT_S)])
+def test_part_begins_at_its_moment_and_ends_with_its_fault(campaign_s, isolated_s):
+    recorder = Recorder(campaign_s=campaign_s)
+    log = recorder.run(Step("1s", fault="interrupt-transfer", for_="2s"))
+    assert [entry for entry in log if isinstance(entry[1], str)] == [(isolated_s, "impair"), (3, "heal")]
+    fault, _ = recorder.events
+    assert (fault["link_effect"], len(fault["links"]), fault["part_of"]) == ({"cut": True}, 4, "r-f0")
+
+
+class WornDisk(Fault, frozen=True):
+    """Fill a replica's disk, and make it slow."""
+
+    name = "worn-disk"
+    group = "disk"
+    acts_on = "replica"
+    values = {"latency": ("200ms",)}  # noqa: RUF012
+    latency_ms: int
+
+    def effect(self):
+        return NodeEffect(disk_full=True, sync_latency_ms=self.latency_ms)
+
+
+def test_new_fault_needs_only_its_class_and_its_registration(monkeypatch):
+    monkeypatch.setitem(FAULTS, WornDisk.name, WornDisk(200))
+    step = scope_of(draw_profile(3)).draw_step(Random(1), WornDisk.name)
+    assert step.backends == ("sim",)
+    effects = [effect for _, effect in Recorder().run(step)]
+    assert effects == [NodeEffect(disk_full=True, sync_latency_ms=200), NodeEffect()]
