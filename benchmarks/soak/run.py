@@ -200,5 +200,5 @@ async def _inject(backend: LiveBackend, fault: str, kind: str, name: str, heal: 
         await backend.nodes.set_effect(name, NodeEffect(killed=True))
         heal.push_async_callback(backend.nodes.set_effect, name, NodeEffect())
     else:
-        await backend.workloads.kill(fault, [name])
+        await backend.workloads.hold(fault, [name], NodeEffect(killed=True))
         heal.push_async_callback(backend.workloads.heal, fault)

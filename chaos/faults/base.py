@@ -17,6 +17,7 @@ from chaos.faults.parameters import PARAMETERS, Value
 from skerry.base.effects import NodeAction, NodeEffect
 
 Group = Literal["network", "process", "machine", "clock", "disk", "leaders", "members", "windows"]
+NodeKind = Literal["node", "replica", "agent"]
 MemberKind = Literal["replica", "agent", "allocation"]
 Length = Literal["brief", "outage", "long", "lease", "most"]
 Selectors = Mapping[str, str | tuple[str, ...]]
@@ -62,7 +63,7 @@ class Fault(Struct, frozen=True):
     group: ClassVar[Group]
     sentence: ClassVar[str] = ""
     """What the story says. It may use {node}, and {latency}, {offset}, {drift} or {cpu_millicores} of the effect."""
-    acts_on: ClassVar[Literal["node", "replica", "agent"]] = "node"
+    acts_on: ClassVar[NodeKind] = "node"
     implied_target: ClassVar[str | None] = None
     """The selector of a fault that takes none. "" stands for a spare machine."""
     values: ClassVar[Mapping[str, Sequence[Value]]] = {}
@@ -187,7 +188,7 @@ class Control(Protocol):
 class WatchingFault(Fault, frozen=True):
     """A fault that watches a simulation, and injects other faults at the right moments."""
 
-    lasts = "long"
+    lasts: ClassVar[Length] = "long"
 
     async def watch(self, control: Control) -> None:
         """Run until the work is done, or until the end of the fault cancels it."""

@@ -60,13 +60,17 @@ class FailingDisk(Fault, frozen=True):
         return NodeAction(fail_write=True)
 
 
-class FailingJournal(FailingDisk, frozen=True):
+class FailingJournal(Fault, frozen=True):
     """Fail the next write or sync of a sandboxer's journal."""
 
     name = "failing-journal"
+    group = "disk"
     acts_on = "agent"
     sentence = "The sandboxer's journal on {node} was set to fail its next write or sync"
     lasts = "brief"
+
+    def action(self) -> NodeAction:
+        return NodeAction(fail_write=True)
 
 
 class BitRot(Fault, frozen=True):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from itertools import combinations
-from typing import Final
+from typing import ClassVar, Final
 
 import msgspec
 
@@ -24,7 +24,7 @@ class NetworkFault(Fault, frozen=True):
 
     group = "network"
     lasts = "long"
-    options = ("traffic",)
+    options: ClassVar[tuple[str, ...]] = ("traffic",)
 
     def link_effect(self) -> LinkEffect:
         """Return what is done to each of the links."""

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from chaos.faults.base import Fault
+from typing import ClassVar
+
+from chaos.faults.base import Fault, NodeKind
 from chaos.faults.parameters import CRASH_POINTS
 from skerry.base.effects import NodeAction, NodeEffect
 
@@ -117,7 +119,7 @@ class Power(Fault, frozen=True):
 
     name = "power"
     group = "machine"
-    acts_on = "replica"
+    acts_on: ClassVar[NodeKind] = "replica"
     sentence = "{node} lost power"
 
     def effect(self) -> NodeEffect:

@@ -10,10 +10,10 @@ import asyncio
 from contextlib import ExitStack, suppress
 from contextvars import copy_context
 from functools import partial
-from typing import Any, Final
+from typing import Any, ClassVar, Final
 
 from chaos.backends.simulator import Simulator
-from chaos.faults.base import Control, Draw, Selectors, WatchingFault
+from chaos.faults.base import Control, Draw, Length, Selectors, WatchingFault
 from chaos.faults.links import both_ways, towards
 from chaos.faults.network import DropOutbound, Isolate
 from chaos.faults.process import Power
@@ -122,7 +122,7 @@ class _RareWindow(WatchingFault, frozen=True):
     """A fault whose window opens so rarely that it watches many machines for a long time."""
 
     group = "windows"
-    lasts = "most"
+    lasts: ClassVar[Length] = "most"
 
     def example_selectors(self) -> Selectors:
         return {"target": "replicas"}
