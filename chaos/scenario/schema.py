@@ -125,7 +125,7 @@ class Handler(http.server.BaseHTTPRequestHandler):
 class Server(http.server.ThreadingHTTPServer):
     allow_reuse_port = True  # without root, the copies share the host's network
     request_queue_size = 128
-Server(("", {_HTTP_PORT}), Handler).serve_forever()
+Server((os.environ.get("SKERRY_LISTEN_IP", ""), {_HTTP_PORT}), Handler).serve_forever()
 """
 
 

@@ -313,6 +313,12 @@ class LeaderStickiness(Rule):
         """Record an Append from a leader."""
         self._heard.setdefault((event.n, event.inc), deque(maxlen=16)).append(event)
 
+    def on_conn(self, event: Event) -> None:
+        """Forget a leader that refuses connections. A follower that is unfit to lead does so without a new role."""
+        role = self._role.get((event.n, event.inc))
+        if event.text("what") == "refused" and role is not None and event.text("peer") == role.text("leader"):
+            self._heard.pop((event.n, event.inc), None)
+
     def on_send(self, event: Event) -> None:
         """Check a granted pre-vote against the most recent Appends."""
         if not (event.get("granted") is event.get("pre") is True):
