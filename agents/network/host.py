@@ -9,9 +9,10 @@ import re
 import socket
 import struct
 from collections.abc import Iterable, Sequence
-from ipaddress import IPv4Network
 from pathlib import Path
 from typing import Final
+
+from msgspec import Struct
 
 from agents.sandboxer.linux import firewall
 
@@ -21,9 +22,7 @@ OPENED_WITH: Final = {IPTABLES_FORWARD: "iptables-nft", LEGACY_FORWARD: "iptable
 _NETLINK_NETFILTER, _GET_GENERATION = 12, 10 << 8 | 16
 _GENERATION_ID: Final = slice(24, 28)
 """Follows the netlink header, the nfgenmsg and the attribute's header."""
-_NETWORK: Final = re.compile(r"\b\d+\.\d+\.\d+\.\d+/\d+")
-_NOT_FORWARDING: Final = re.compile(r"hook (?!forward).*?^\t}|^-A (INPUT|OUTPUT) .*?$", re.DOTALL | re.MULTILINE)
-"""The rules of other hooks, as nft and iptables list them."""
+_OWN_TABLE: Final = re.compile(r"sk[0-9a-f]{8}")
 _NOT_UPLINKS: Final = re.compile(r'lo$|sk[0-9a-f]{8}|.*["*\\]')
 """Loopback, the interfaces of nodes, and names that nft cannot match literally."""
 
@@ -85,7 +84,7 @@ def enable_forwarding(interfaces: Iterable[str]) -> str:
 
 
 async def open_firewall(interfaces: Sequence[str], *, allowed: bool) -> str:
-    """Accept traffic in the iptables FORWARD chain if that drops it, and return a chain that still does, or "".
+    """Accept traffic in the iptables FORWARD chain if that drops it, and return a chain that still may, or "".
 
     The rules are appended. They thus override the chain's policy, but none of the operator's own rules.
 
@@ -96,9 +95,10 @@ async def open_firewall(interfaces: Sequence[str], *, allowed: bool) -> str:
     Raises:
         OSError: A tool is missing or fails.
     """
-    chain = await blocking_chain(interfaces[0])
-    if not allowed or chain not in OPENED_WITH:
-        return chain
+    chains = await blocking_chains(interfaces[0])
+    chain = next((chain for chain in chains if chain in OPENED_WITH), "")
+    if not allowed or not chain:
+        return next(iter(chains), "")
     tool = OPENED_WITH[chain]
     for prefix in interfaces:
         await asyncio.to_thread(Path(firewall.state_path(prefix, firewall.OPENED)).write_text, tool)
@@ -107,33 +107,42 @@ async def open_firewall(interfaces: Sequence[str], *, allowed: bool) -> str:
                 await run(tool, "-w", "-C", *rule)
             except OSError:
                 await run(tool, "-w", "-A", *rule)
-    return await blocking_chain(interfaces[0])
+    return next(iter(await blocking_chains(interfaces[0])), "")
 
 
-async def blocking_chain(bridge: str, subnet: IPv4Network | None = None) -> str:
-    """Return the first of `blocking_chains`, or ""."""
-    return next(iter(await blocking_chains(bridge, subnet)), "")
+async def blocking_chains(bridge: str) -> list[str]:
+    """Return the forward chains that drop by default, and do not mention the node's interfaces.
+
+    They may still accept its packets in another way. Only `agents.network.forwarding` can tell.
+    """
+    interfaces = re.compile(rf"\b(sk|{bridge}-?)[*+]")
+    chains = await forward_chains()
+    return [chain.name for chain in chains if chain.drops_by_default and not interfaces.search(chain.table_rules)]
 
 
-async def blocking_chains(bridge: str, subnet: IPv4Network | None = None) -> list[str]:
-    """Return the forward chains that drop by default, and mention neither the node's interfaces nor `subnet`."""
+class ForwardChain(Struct, frozen=True):
+    """A chain of another program that sees forwarded IPv4 packets."""
+
+    name: str
+    drops_by_default: bool
+    table_rules: str
+
+
+async def forward_chains() -> list[ForwardChain]:
+    """Return the forward chains of the host's firewall."""
     chains = []
     for item in json.loads(await run("nft", "--json", "list", "chains"))["nftables"]:
-        found = item.get("chain", {})
-        drops = found.get("hook") == "forward" and found.get("policy") == "drop" and found["family"] in ("ip", "inet")
-        if drops and not _mentions(await run("nft", "list", "table", found["family"], found["table"]), bridge, subnet):
-            chains.append(f"{found['family']} {found['table']} {found['name']}")
+        chain = item.get("chain", {})
+        if (
+            chain.get("hook") == "forward"
+            and chain["family"] in ("ip", "inet")
+            and not _OWN_TABLE.match(chain["table"])
+        ):
+            rules = await run("nft", "--stateless", "list", "table", chain["family"], chain["table"])
+            name = f"{chain['family']} {chain['table']} {chain['name']}"
+            chains.append(ForwardChain(name, chain.get("policy") == "drop", rules))
     with contextlib.suppress(OSError):
         if "filter" in (await asyncio.to_thread(Path("/proc/net/ip_tables_names").read_text)).split():
             rules = await run("iptables-legacy", "-w", "-S")
-            if "-P FORWARD DROP" in rules and not _mentions(rules, bridge, subnet):
-                chains.append(LEGACY_FORWARD)
+            chains.append(ForwardChain(LEGACY_FORWARD, "-P FORWARD DROP" in rules, rules))
     return chains
-
-
-def _mentions(rules: str, bridge: str, subnet: IPv4Network | None) -> bool:
-    for network in _NETWORK.findall(_NOT_FORWARDING.sub("", rules)):
-        with contextlib.suppress(ValueError):  # it is text in a comment
-            if subnet is not None and subnet.overlaps(IPv4Network(network, strict=False)):
-                return True
-    return bool(re.search(rf"\b(sk|{bridge}-?)[*+]", rules))

@@ -22,6 +22,7 @@ import structlog
 from agents.hooks import POD, Launch, NodeFault, PrestartDelayed
 from agents.network import files, host, routing
 from agents.network.addresses import AddressPool
+from agents.network.forwarding import probe_forwarding
 from agents.network.policy import LocalWorkload, policies_of
 from agents.network.probe import probe_peers
 from agents.network.resolv_conf import DOMAIN, resolv_conf
@@ -45,6 +46,8 @@ log = structlog.get_logger(__name__)
 CHECK_INTERVAL_S: Final = 1.0
 SLOW_CHECK_EVERY: Final = 5
 """The host's own chains and the routes can be many, so only every fifth check lists them."""
+FIREWALL_CHECK_EVERY: Final = 60
+"""Changes to iptables-legacy, ipsets and routes do not show in the nftables generation."""
 LISTED_ELEMENTS_MAX: Final = 10_000
 """Updates wait while nft lists the table, so the check of a larger table covers only its chains, rules and sets."""
 REPLICA_LOOKUP_INTERVAL_S: Final = 30.0
@@ -105,7 +108,8 @@ class NodeNetwork:
         """How many checks in a row have found the DNS server dead."""
         self._generation = 0
         self._firewall_changed = True
-        self._blocking_chain = ""
+        self._is_blocked = False
+        """Whether the host's firewall has dropped every test packet."""
         self._uplinks: tuple[str, ...] = ()
         self._stale_flows: dict[str, deque[ConntrackFilter]] = {}
         """By namespace. The namespaces take turns."""
@@ -153,7 +157,7 @@ class NodeNetwork:
         """Return the one of `problems` that keeps the node from connecting any workload, or ""."""
         if self._failure:
             return f"the workload network does not work ({self._failure})"
-        not_forwarded = self._warnings["firewall"] if self._blocking_chain else self._warnings.get("forwarding")
+        not_forwarded = self._warnings["firewall"] if self._is_blocked else self._warnings.get("forwarding")
         # A node on loopback serves only its own machine, which reaches the workloads without forwarding.
         if not_forwarded and not self._address.startswith("127."):
             return not_forwarded
@@ -209,9 +213,13 @@ class NodeNetwork:
             tasks.create_task(self._check_periodically())
             tasks.create_task(self._delete_stale_flows())
             tasks.create_task(self._follow_replicas())
+            is_firewall_tested = self._rules is not None
             while True:
                 await self._changed.wait()
                 await self._update()
+                if not is_firewall_tested and self._rules is not None:  # a new node has got its subnet
+                    is_firewall_tested = True
+                    await self._check_firewall()
 
     async def _follow_replicas(self) -> None:
         while True:
@@ -524,6 +532,7 @@ class NodeNetwork:
         for number in itertools.count(1):
             await asyncio.sleep(CHECK_INTERVAL_S)
             await self._check()
+            self._firewall_changed |= number % FIREWALL_CHECK_EVERY == 0
             if number % SLOW_CHECK_EVERY == 0:
                 await self._check_routes()
                 await self._check_firewall()
@@ -590,36 +599,45 @@ class NodeNetwork:
     async def _check_firewall(self) -> None:
         if not self._firewall_changed:
             return
-        self._firewall_changed, settings = False, self._settings
+        self._firewall_changed = False
+        async with self._lock:
+            if self._frozen:
+                return
+            remedy = await self._open_firewall()
+            try:
+                await self._probe_firewall(remedy)
+            except (OSError, ValueError) as error:  # a firewall that cannot be tested may well be open
+                self._firewall_changed, self._is_blocked = True, False
+                self._warn("firewall", f"cannot check the host's firewall: {error}")
+
+    async def _open_firewall(self) -> str:
+        """Open the host's firewall if that is allowed. Return the remedy in case it still drops packets."""
+        settings, remedy = self._settings, "accept the interfaces sk* in it"
+        interfaces = self._bridge.name, tunnel_name(settings.cluster)
         try:
-            async with self._lock:
-                interfaces = self._bridge.name, tunnel_name(settings.cluster)
-                chain = await host.open_firewall(interfaces, allowed=settings.open_firewall and not self._frozen)
+            chain = await host.open_firewall(interfaces, allowed=settings.open_firewall)
         except (OSError, ValueError) as error:
-            self._firewall_changed = True
-            self._warn("firewall", f"cannot check or open the host's firewall: {error}")
-            self._blocking_chain = await self._find_blocking_chain()
-            return
-        remedy = "accept the interfaces sk* in it" if settings.open_firewall else "set agent.open_firewall=true"
-        problem = (
-            f"the host's firewall drops forwarded traffic (chain {chain}), so workloads cannot reach each other or "
-            f"other machines: {remedy}"
-        )
-        self._warn("firewall", chain and problem)
-        self._blocking_chain = chain and await self._find_blocking_chain()
+            self._firewall_changed |= not isinstance(error, FileNotFoundError)
+            return f"{remedy}, because the agent cannot ({error})"
+        return "set agent.open_firewall=true" if chain in host.OPENED_WITH and not settings.open_firewall else remedy
 
-    async def _find_blocking_chain(self) -> str:
-        """Return a chain that makes the node unhealthy, or "". One that may accept the subnet gets only a warning.
+    async def _probe_firewall(self, remedy: str) -> None:
+        """Report the paths on which the host's firewall drops test packets. The caller must hold the lock.
 
-        Nodes tend to have the same firewall, so a wrong guess would stop all scheduling.
+        Nodes tend to have the same firewall, so a wrong verdict would stop all scheduling. A node therefore stays
+        healthy if any packet passes.
         """
-        subnet = self._rules.node.subnet if self._rules else None
-        self._firewall_changed |= subnet is None
-        try:
-            return await host.blocking_chain(self._bridge.name, subnet)
-        except (OSError, ValueError):  # a firewall that cannot be listed may well be open
-            self._firewall_changed = True
-            return ""
+        chains, passed = await host.forward_chains(), {}
+        if chains and self._rules is not None and self._is_table_current:
+            used = {workload.address for workload in self.workloads}
+            passed = await probe_forwarding(self._rules, used, "".join(chain.table_rules for chain in chains))
+        self._firewall_changed |= bool(chains) and not passed
+        dropped = " or ".join(path for path in passed if not passed[path])
+        suspects = [chain for chain in chains if chain.drops_by_default] or chains
+        names = " or ".join(chain.name for chain in suspects[:3])
+        problem = f"the host's firewall drops forwarded traffic (chain {names}), so workloads cannot reach {dropped}"
+        self._warn("firewall", dropped and f"{problem}: {remedy}")
+        self._is_blocked = bool(dropped) and not any(passed.values())
 
     async def _delete_stale_flows(self) -> None:
         while True:

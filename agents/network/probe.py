@@ -122,7 +122,7 @@ class _Pinger:
 
     def _ping(self, size: int, send: Send) -> bool:
         echo = _ECHO_REQUEST + bytes(2) + self._identifier + os.urandom(6)
-        echo = _with_checksum(echo.ljust(size - _IP_HEADER_BYTES, b"\0"), offset=2)
+        echo = with_checksum(echo.ljust(size - _IP_HEADER_BYTES, b"\0"), offset=2)
         for _ in range(TRIES):
             with contextlib.suppress(OSError):  # a timeout, an ICMP error, or a packet that is too large to send
                 send(echo)
@@ -146,11 +146,11 @@ class _Pinger:
         ethernet = hardware_address(peer.address) + hardware_address(node.address) + b"\x08\0"
         ip = struct.pack("!BxH4xBB2x", 0x45, _IP_HEADER_BYTES + len(echo), 64, socket.IPPROTO_ICMP)
         ip += socket.inet_aton(self._icmp.getsockname()[0]) + socket.inet_aton(self._target)
-        packet = vxlan + ethernet + _with_checksum(ip, offset=10) + echo
+        packet = vxlan + ethernet + with_checksum(ip, offset=10) + echo
         self._udp.sendto(packet, (peer.address, node.network.vxlan_port))
 
 
-def _with_checksum(data: bytes, offset: int) -> bytes:
+def with_checksum(data: bytes, offset: int) -> bytes:
     """Put the Internet checksum (RFC 1071) into the two zero bytes at `offset`."""
     checksum = -int.from_bytes(data + bytes(len(data) % 2)) % 0xFFFF
     return data[:offset] + checksum.to_bytes(2) + data[offset + 2 :]

@@ -56,6 +56,8 @@ TUNNEL_PRIORITY: Final = 0x534B << 16
 
 The outer packet inherits it, and no unprivileged socket can set it. A mark would turn off the tunnel's route cache.
 """
+BEFORE_FIREWALL, AFTER_FIREWALL = "before_firewall", "after_firewall"
+"""The chains that count the test packets of `agents.network.forwarding`."""
 _TCP_OR_UDP: Final = "meta l4proto { tcp, udp }"
 _TO_PORT: Final = "meta l4proto . th dport"
 _ESTABLISHED: Final = "ct state established,related accept"
@@ -113,12 +115,14 @@ class Ruleset:
     Attributes:
         table: The wanted rules.
         catalog: The catalog that they were made from.
+        probe_interfaces: The veth pair of `agents.network.forwarding`. Test packets arrive on the first.
     """
 
     def __init__(self, node: Node) -> None:
         self.node = node
         self.table = table = Table(bridge_name(node.cluster, node.name))
         self.catalog = Catalog()
+        self.probe_interfaces = f"{table.name}-src", f"{table.name}-dst"
         self._workloads: dict[Key, LocalWorkload] = {}
         self._node_addresses = Counter[str]()
         self._ours, self._tunnel = f'"{table.name}-*"', f'"{tunnel_name(node.cluster)}"'
@@ -140,6 +144,7 @@ class Ruleset:
         self._add_translations()
         self._add_filters()
         self._add_port_filters()
+        self._add_probe_counters()
         self.set_uplinks(())
 
     def delta_to(self, update: CatalogUpdate) -> CatalogUpdate:
@@ -338,6 +343,7 @@ class Ruleset:
         )
         table.put_chain(
             "input",
+            f'iifname "{self.probe_interfaces[0]}" drop',
             f"iifname {ANY_NODE} {self._is_vxlan} drop",
             f"iifname != {ANY_NODE} iifname != lo goto from_outside",
             f"iifname != {self._ours} accept",
@@ -365,6 +371,14 @@ class Ruleset:
             *(() if node.is_on_loopback else (f"ip daddr {node.published_at} accept",)),
             f"{_TO_PORT} @bound_ports goto refuse",
         )
+
+    def _add_probe_counters(self) -> None:
+        # They are permanent, because each change of a table makes the machine's other nodes test their firewall again.
+        sender, receiver = self.probe_interfaces
+        paths = [f'iifname "{sender}" oifname {operator} "{receiver}"' for operator in ("==", "!=")]
+        for chain, priority, verdict in ((BEFORE_FIREWALL, -(1 << 30), "accept"), (AFTER_FIREWALL, 1 << 30, "drop")):
+            counters = (f"{path} counter {verdict}" for path in paths)
+            self.table.put_chain(chain, *counters, hook=f"filter hook forward priority {priority}")
 
     def set_uplinks(self, uplinks: Iterable[str]) -> None:
         """Name the interfaces that forward only because an agent has turned forwarding on."""

@@ -179,7 +179,9 @@ def check_firewall() -> Finding:
         return Finding("firewall", "warning", f"cannot be read: {error}", "install nftables, and run as root")
     for chain in chains:
         if chain not in OPENED_WITH or not firewall.find_tool(OPENED_WITH[chain]):
-            problem = f"the chain {chain} drops forwarded traffic, so jobs cannot reach each other or other machines"
+            problem = (
+                f"the chain {chain} drops forwarded traffic by default, which may cut off jobs (an agent tests it)"
+            )
             remedy = "install the package iptables" if chain in OPENED_WITH else "accept the interfaces sk* in it"
             return Finding("firewall", "warning", problem, remedy)
     if chains:

@@ -150,8 +150,8 @@ class NodeNamespaces(PrivateNetwork):
             return f"cannot check the host's firewall: {error}"
         remedy = "accept the interfaces sk* in it" if open_it else "set agent.open_firewall=true"
         return blocking and (
-            f"the host's firewall drops forwarded traffic (chain {blocking}), so the nodes cannot reach other "
-            f"machines: {remedy}"
+            f"the host's firewall drops forwarded traffic by default (chain {blocking}), so the nodes may not reach "
+            f"other machines: {remedy}"
         )
 
     async def disconnect(self) -> None:

@@ -10,6 +10,7 @@ import contextlib
 import errno
 import os
 import re
+import select
 import signal
 import socket
 import struct
@@ -696,19 +697,62 @@ async def test_firewall_that_drops_forwarded_traffic_is_opened_unless_forbidden(
     assert world.outside.connect(HERE, 30080, STRANGER) == "open"
 
 
-async def test_firewall_that_accepts_the_range_leaves_the_node_healthy(world: World) -> None:
+def own_firewall(rules: str, more: str = "", policy: str = "drop") -> str:
+    hook = f"type filter hook forward priority 10; policy {policy}; ct state established accept; ct state invalid drop"
+    return f"nft 'table inet own {{ {more}\n chain routed {{ {hook}; {rules}; }}; }}'"
+
+
+MARKING = "chain marks { type filter hook prerouting priority 0; iifname != eth0 meta mark set 7; }"
+DOCKER = "iptables -P FORWARD DROP && iptables -A FORWARD -i docker0 -j ACCEPT"
+UFW = "iptables -P FORWARD DROP && iptables -A FORWARD -p icmp --icmp-type echo-request -j ACCEPT"
+EVERYTHING = "each other or other machines"
+FIREWALLS = {
+    own_firewall("meta mark 7 accept", MARKING): "",
+    own_firewall("meta mark 8 accept", MARKING): EVERYTHING,
+    own_firewall("iifname != eth0 accept"): "",
+    own_firewall("jump inner", "set wan { type ifname; }; chain inner { iifname != @wan accept; }"): "",
+    own_firewall("ip saddr 10.0.0.0/8 accept"): "",
+    own_firewall("tcp dport { 80, 443 } accept"): "",
+    own_firewall("oifname eth0 accept"): "each other",
+    own_firewall('iifname "sk*" drop'): EVERYTHING,
+    own_firewall("reject with icmpx admin-prohibited", policy="accept"): EVERYTHING,
+    DOCKER: EVERYTHING,
+    UFW: EVERYTHING,
+    f"{UFW} && iptables -A FORWARD -m conntrack --ctstate NEW,ESTABLISHED -j ACCEPT": "",
+}
+"""The command that sets up each firewall, and what workloads cannot reach through it."""
+
+
+async def test_node_is_unhealthy_only_if_the_firewall_really_drops_its_traffic(world: World) -> None:
     await world.publish()
+    for node in world.nodes:
+        await node.stop_agent()
+        await node.start_agent(open_firewall=False)
     node = world.nodes[0]
-    workload = await node.run("n/out.0")
+    workload, neighbour = await node.run("n/out.0"), await node.run("n/in.0")
+    neighbour.socket(port=80)
     world.outside.socket(port=80)
-    shell("nft add table inet own")
-    shell("nft 'add chain inet own local { type filter hook input priority 0; ip saddr 10.0.0.0/8 accept; }'")
-    shell("nft 'add chain inet own routed { type filter hook forward priority 0; policy drop; }'")
-    await eventually(node.network.fault, "an input rule does not count")
-    for side in ("saddr", "daddr"):
-        shell(f"nft add rule inet own routed ip {side} 10.0.0.0/8 accept")
-    assert workload.connect(THERE, 80) == "open"
-    await eventually(lambda: not node.network.fault(), "the node is healthy")
+    leaked = world.outside.socket(socket.SOCK_DGRAM, port=28_999)
+    for command, unreachable in FIREWALLS.items():
+        shell(command)
+        for path, address in (("each other", neighbour.address), ("other machines", THERE)):
+            result = workload.connect(address, 80, timeout_s=0.05 if path in unreachable else TIMEOUT_S)
+            assert (result != "open") == (path in unreachable), command
+        node.network._firewall_changed = True
+        await node.network._check_firewall()
+        assert bool(node.network.fault()) == (unreachable == EVERYTHING), command
+        reported = [re.sub(r".*cannot reach (.*?):.*", r"\1", problem) for problem in node.network.problems]
+        assert "".join(reported) == unreachable, command
+        shell("nft 'add table inet own; delete table inet own; add table ip filter; delete table ip filter'")
+    assert not select.select([leaked], [], [], 0)[0], "test packets stay on the machine"
+
+
+async def test_iptables_chain_is_opened_behind_another_firewall(world: World) -> None:
+    await world.publish()
+    workload = await world.nodes[0].run("n/out.0")
+    world.outside.socket(port=80)
+    shell(f"{own_firewall('iifname != eth0 accept')} && {DOCKER}")
+    await eventually(lambda: workload.connect(THERE, 80, timeout_s=0.01) == "open", "the chain is opened")
 
 
 async def test_overlapping_range_and_missing_vxlan_are_clear_errors(
