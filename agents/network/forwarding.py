@@ -23,7 +23,7 @@ from agents.network import host
 from agents.network.probe import with_checksum
 from agents.network.ruleset import AFTER_FIREWALL, BEFORE_FIREWALL, Ruleset, is_ipv4
 from agents.sandboxer.linux.netlink import Netlink
-from agents.sandboxer.linux.network import FIRST_OFFSET
+from agents.sandboxer.linux.network import FIRST_OFFSET, GATEWAY_OFFSET
 
 PATHS: Final = ("each other", "other machines")
 """Where workloads send packets, in the order of the table's counters."""
@@ -78,7 +78,7 @@ def _other_machines(rules: Ruleset) -> Sequence[str]:
     if is_ipv4(own := node.private_address or node.address):
         targets += (str(IPv4Address(int(IPv4Address(own)) ^ low_bits)) for low_bits in (1, 3))
     if peer := next((peer for peer in rules.catalog.nodes.values() if node.is_remote(peer.address)), None):
-        targets.append(str(IPv4Network(peer.subnet)[FIRST_OFFSET]))
+        targets.append(str(IPv4Network(peer.subnet)[GATEWAY_OFFSET]))  # chaos faults spare this address
     return targets
 
 

@@ -285,10 +285,13 @@ class NodeNetwork:
         assignment, workload = launch.assignment, launch.assignment.workload
         if workload.network == NONE:
             return
+        # Without a bridge, no rule limits a port to the node's address, so the program has to. Any other address than
+        # loopback would shut out the probes.
+        launch.is_loopback_only = not self.has_bridge and self._address == "127.0.0.1"
+        launch.env["SKERRY_LISTEN_IP"] = self._address if launch.is_loopback_only else "0.0.0.0"  # noqa: S104
         if self._bridge_error:
             self._check_host_fallback(assignment)
             launch.spec["network"] = HOST
-            launch.is_loopback_only = self._address == "127.0.0.1"
             if _has_own_resolv_conf(workload.task):
                 self._mount_resolv_conf(launch, "")
             launch.env.update(port_variables(assignment.ports, on_host=True))

@@ -15,7 +15,8 @@ command:
             self.wfile.write(body)
 
     http.server.ThreadingHTTPServer.request_queue_size = 128
-    http.server.ThreadingHTTPServer(("", int(os.environ["SKERRY_PORT_HTTP"])), Handler).serve_forever()
+    address = os.environ["SKERRY_LISTEN_IP"], int(os.environ["SKERRY_PORT_HTTP"])
+    http.server.ThreadingHTTPServer(address, Handler).serve_forever()
 ports: [{name: http, containerPort: 8000}]
 readinessProbe: {tcpSocket: {port: http}, periodSeconds: 1}
 shutdown_delay_seconds: 1  # lets the gateways stop sending requests first

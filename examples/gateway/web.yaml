@@ -17,7 +17,7 @@ command:
             self.end_headers()
             self.wfile.write(body)
 
-    http.server.ThreadingHTTPServer(("", 8000), Handler).serve_forever()
+    http.server.ThreadingHTTPServer((os.environ["SKERRY_LISTEN_IP"], 8000), Handler).serve_forever()
 ports: [{name: http, containerPort: 8000}]
 readinessProbe: {tcpSocket: {port: 8000}, periodSeconds: 1}
 shutdown_delay_seconds: 1  # lets the gateways stop sending requests first

@@ -2,6 +2,7 @@
 # Start the cluster with `skerry dev --driver gvisor`. See docs/guides/migration.md.
 name: counter
 image: busybox:1
+network: bridge  # it listens on all addresses, so never fall back to the host network
 runtimeClassName: gvisor
 on_disconnect: stop  # never two copies
 command:

@@ -2,6 +2,7 @@
 # See docs/guides/runtimes.md.
 name: counter
 image: busybox:1
+network: bridge  # it listens on all addresses, so never fall back to the host network
 runtimeClassName: microvm
 command:
   - sh

@@ -1,6 +1,7 @@
 # nginx in front of the web app, on port 8080 of its node. See docs/guides/example-applications.md.
 name: nginx
 image: nginx:1
+network: bridge  # it listens on all addresses, so never fall back to the host network
 depends_on: [web]  # nginx exits if it cannot resolve the name
 ports: [{containerPort: 80, hostPort: 8080}]
 volumes: [{name: config, configMap: {name: nginx}}]

@@ -6,6 +6,7 @@ stringData: {password: only-an-example}  # for a real one, use `skerry secret pu
 ---
 name: postgres
 image: postgres:15
+network: bridge  # it listens on all addresses, so never fall back to the host network
 env:
   POSTGRES_PASSWORD: {secretKeyRef: {name: postgres, key: password}}
 ports: [{containerPort: 5432}]

@@ -1,6 +1,7 @@
 # A web app that counts visits in Redis and keeps notes in PostgreSQL. See docs/guides/example-applications.md.
 name: web
 image: python:3
+network: bridge  # it listens on all addresses, so never fall back to the host network
 command: [python3, /app/app.py]
 replicas: 2
 labels: {app: web}

@@ -63,6 +63,7 @@ from scheduler.state.store import StateStore
 from scheduler.state.tables.allocations import IS_LIVE, LIVE_CODES, NONE, STATE_CODE, STATES, AttemptTable
 from scheduler.state.tables.jobs import JobRecord
 from scheduler.state.tables.namespaces import format_amounts
+from scheduler.state.tables.nodes import NodeTable
 from scheduler.state.tables.services import format_address
 from scheduler.state.tables.volumes import claims_of
 from scheduler.state.ties import tie, tie_through_affinity
@@ -199,7 +200,7 @@ class AllocationListing:
     def __init__(self, store: StateStore, job: JobRecord, first: int = 0, limit: int | None = None) -> None:
         """List at most `limit` allocations, from the ordinal `first` on."""
         self._attempts = store.attempts
-        self._names: Sequence[str] = store.nodes.names  # append-only
+        self._nodes = store.nodes  # its slots are append-only
         self._job = (job.namespace, job.name)
         kept = np.flatnonzero((job.newest != NONE) | (np.arange(len(job.newest)) < job.wanted))
         ordinals: Iterator[int] = map(int, kept[kept >= first])
@@ -221,7 +222,7 @@ class AllocationListing:
     def part(self, first: int, end: int) -> list[Allocation]:
         """Return the entries in ``[first, end)``, in order of their ordinals."""
         rows = self._rows[first:end]
-        described = iter(describe_attempts(self._attempts, self._names, self._job, rows[rows != NONE]))
+        described = iter(describe_attempts(self._attempts, self._nodes, self._job, rows[rows != NONE]))
         allocations = []
         for ordinal, row, waits in zip(
             self._ordinals[first:end].tolist(), rows.tolist(), self._waiting[first:end].tolist(), strict=True
@@ -246,13 +247,11 @@ class AllocationListing:
         older = [] if row == NONE else self._attempts.chain(self._attempts.previous(row))
         if not older:
             return []
-        return describe_attempts(self._attempts, self._names, self._job, np.array(older, dtype=np.int64))
+        return describe_attempts(self._attempts, self._nodes, self._job, np.array(older, dtype=np.int64))
 
 
-def describe_attempts(
-    attempts: AttemptTable, names: Sequence[str], job: tuple[str, str], rows: Int64s
-) -> list[Attempt]:
-    """Describe attempts of the job (namespace, name), in the order of `rows`. `names` are the node names."""
+def describe_attempts(attempts: AttemptTable, nodes: NodeTable, job: tuple[str, str], rows: Int64s) -> list[Attempt]:
+    """Describe attempts of the job (namespace, name), in the order of `rows`."""
     columns = (attempts.ordinal, attempts.node, attempts.epoch, attempts.attempt, attempts.pid)
     values = zip(
         rows.tolist(), attempts.states(rows).tolist(), *(c.gather(rows).tolist() for c in columns), strict=True
@@ -260,12 +259,12 @@ def describe_attempts(
     described = []
     for row, code, ordinal, slot, epoch, attempt, pid in values:
         address, gpu_share = attempts.address[row], attempts.gpus.get(row)
-        containers = attempts.containers.get(row, ())
+        containers, ports = attempts.containers.get(row, ()), attempts.mappings.get(row, ())
         is_between_runs = len(containers) == 1 and containers[0].state == "waiting"
         described.append(
             Attempt(
                 id=allocation_id(*job, ordinal),
-                node=names[slot],
+                node=nodes.names[slot],
                 epoch=epoch,
                 attempt=attempt,
                 state=_STATE_NAMES[code],
@@ -276,13 +275,14 @@ def describe_attempts(
                 restarts=attempts.restart_count(row),
                 placed_ms=attempts.placed_ms[row],
                 address=str(IPv4Address(address)) if address > 0 else "",
-                ports=attempts.mappings.get(row, ()),
+                ports=ports,
                 probe_failure=attempts.probe_failures.get(row, ""),
                 driver=attempts.drivers.get(row, ""),
                 gpus=() if gpu_share is None else gpu_share.devices,
                 cpus=attempts.cpus.get(row, ()),
                 containers=containers,
                 version=attempts.version[row],
+                on_all_addresses=bool(ports) and not nodes.entries[slot].bridge,
             )
         )
     return described
@@ -296,7 +296,7 @@ def allocation(store: StateStore, allocation: str) -> Allocation | None:
     row = job.newest_row(ordinal)
     rows = store.attempts.chain(row)
     described = describe_attempts(
-        store.attempts, store.nodes.names, (job.namespace, job.name), np.array(rows, dtype=np.int64)
+        store.attempts, store.nodes, (job.namespace, job.name), np.array(rows, dtype=np.int64)
     )
     newest = described[0] if described else _unplaced(allocation)
     return Allocation(*astuple(newest), waiting=ordinal in job.pending, previous=described[1:])
@@ -780,7 +780,7 @@ def _live_drain(store: StateStore, slot: int) -> LiveDrain | None:
 
 def _attempt(store: StateStore, row: int) -> Attempt:
     job = store.job_of(row)
-    (shown,) = describe_attempts(store.attempts, store.nodes.names, (job.namespace, job.name), np.array([row]))
+    (shown,) = describe_attempts(store.attempts, store.nodes, (job.namespace, job.name), np.array([row]))
     return shown
 
 

@@ -19,7 +19,7 @@ from raft.errors import NoQuorum, NotLeader
 from scheduler.model.responses.allocations import Allocation, Attempt
 from scheduler.model.responses.jobs import JobDetail
 from scheduler.model.responses.provisional import ProvisionalRead
-from scheduler.model.types import ContainerStatus, Exit, PortMapping
+from scheduler.model.types import ContainerStatus, Exit
 from skerry.base.errors import SkerryError
 from skerry.cli.output import echo, format_age, print_json, print_table, progress, watch
 from skerry.client.client import Client
@@ -345,8 +345,9 @@ def last_exit(newest: Attempt) -> str:
     return format_exit(next((attempt.exit for attempt in attempts if attempt.exit), None))
 
 
-def _format_port(port: PortMapping) -> str:
-    return f"{port.host_port}->{port.container_port}/{port.protocol}"
+def _format_ports(attempt: Attempt) -> str:
+    host = "*:" if attempt.on_all_addresses else ""
+    return ", ".join(f"{host}{port.host_port}->{port.container_port}/{port.protocol}" for port in attempt.ports)
 
 
 def shown_state(attempt: Attempt) -> str:
@@ -386,7 +387,7 @@ def print_allocations(
             attempt.driver or (attempt.node and "process"),
             last_exit(attempt),
             attempt.address,
-            ", ".join(map(_format_port, attempt.ports)),
+            _format_ports(attempt),
             attempt.attempt,
             attempt.epoch,
             attempt.pid,

@@ -28,7 +28,7 @@ OWNER_PREFIX: Final = "skerry "
 HOST, NONE, BRIDGE = "host", "none", "bridge"
 HOST_FALLBACK: Final = (
     "jobs use the host network, without addresses of their own, service names or network policies, "
-    "and other machines can reach their ports"
+    "and other machines can reach the ports that they open on all addresses"
 )
 GATEWAY_OFFSET: Final = 1
 FIRST_OFFSET: Final = 2

@@ -80,6 +80,8 @@ function rolloutCard(state, job) {
 }
 
 function summaryCard(job) {
+  const unfiltered = new Set(job.allocations.filter((allocation) => allocation.on_all_addresses)
+    .flatMap(({ node, ports }) => ports.map((port) => `*:${port.hostPort}/${port.protocol} on ${node}`)));
   return card('Job', [marked(job.state, job.provisional), job.deadline && deadlineBadge(job)], facts({
     Kind: job.kind, Version: job.version, Ready: readyMeter(job), Restarts: job.restarts, Pool: job.pool, Priority: job.priority,
     Requests: job.requests && `${cpu(job.requests.cpu_millicores)} CPU, ${memory(job.requests.memory_bytes)}`,
@@ -89,6 +91,7 @@ function summaryCard(job) {
     ...(job.realtime && { 'Real time': `${job.realtime.runtime_us} µs every ${job.realtime.period_us} µs` }),
     ...(job.image && { Image: job.image }),
     ...(job.address && { Service: job.ports.map((port) => `${job.address}:${port.containerPort}/${port.protocol}`).join(', ') }),
+    ...(unfiltered.size > 0 && { 'Unfiltered ports': [...unfiltered].join(', ') }),
   }), job.reason && h('p.text.soft', capital(job.reason)));
 }
 

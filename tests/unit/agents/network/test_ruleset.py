@@ -263,6 +263,10 @@ async def test_node_without_a_bridge_uses_host_ports_and_refuses_policies(tmp_pa
         await hook.prestart(launch)
     spec = spec_of(launch.assignment, launch=launch)
     assert (spec["network"], spec["task"]["command"]) == ("host", ["serve", "61000", "61001"])
+    for address, listen_ip in (("192.0.2.1", "0.0.0.0"), ("127.0.0.1", "127.0.0.1")):
+        network.set_address(address)
+        await network.prestart(launch)
+        assert launch.env["SKERRY_LISTEN_IP"] == listen_ip
     for index, policy in enumerate((Policy("n/web", ()), Policy("n/policy:all", egress=(), selector=())), start=1):
         network.on_catalog(CatalogUpdate(0, index, policies=(policy,)))
         with pytest.raises(PrestartFailed, match=r"cannot enforce network policies.*nft is missing"):

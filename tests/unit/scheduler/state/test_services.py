@@ -16,7 +16,7 @@ from scheduler.model.catalog import DYNAMIC_PORTS, Catalog, CatalogGap, CatalogU
 from scheduler.model.network import ClusterNetwork, NodeSubnet
 from scheduler.model.types import Capacity, NetworkRule, ResolvedJob
 from scheduler.planner.planner import Planner
-from scheduler.state import catalog
+from scheduler.state import catalog, views
 from scheduler.state.catalog import CatalogFeed, Cursor, describe_endpoint
 from scheduler.state.tables import services
 from tests.support.budget import seeds
@@ -110,6 +110,7 @@ def test_node_without_a_bridge_publishes_the_container_port() -> None:
     catalog = reader.read()
     [endpoint] = catalog.endpoints["default/web"].values()
     assert describe_endpoint(world.state.store, catalog.services["default/web"], endpoint).on_all_addresses
+    assert views.allocation(world.state.store, "default/web.0").on_all_addresses
     world.ends("default/web.0")
     assert not world.state.store.nodes.port_holders
 

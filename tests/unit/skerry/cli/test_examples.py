@@ -61,3 +61,13 @@ def test_pages_that_the_code_and_the_examples_name_exist():
     named = [(file, page) for file, text in texts.items() for page in re.findall(r"\bdocs/[\w/-]+\.md", text)]
     assert named
     assert [(str(file), page) for file, page in named if not (ROOT / page).exists()] == []
+
+
+def test_example_servers_stay_private_on_a_node_without_a_bridge():
+    documents = [
+        document for file in (ROOT / "examples").rglob("*.yaml") for document in file.read_text().split("\n---\n")
+    ]
+    servers = [document for document in documents if re.search(r"^ports:", document, re.MULTILINE)]
+    is_private = re.compile(r"SKERRY_LISTEN_IP|network: bridge|runtimeClassName: wasm").search
+    assert servers
+    assert [server for server in servers if not is_private(server)] == []
