@@ -635,6 +635,11 @@ class NodeNetwork:
             used = {workload.address for workload in self.workloads}
             passed = await probe_forwarding(self._rules, used, "".join(chain.table_rules for chain in chains))
         self._firewall_changed |= bool(chains) and not passed
+        if chains and self._rules is None and (untested := await host.blocking_chains(self._bridge.name)):
+            # The test needs a subnet, but `skerry dev` prints the problems with which a node first registers.
+            self._warn("firewall", f"the host's firewall may drop workload traffic (chain {untested[0]}): {remedy}")
+            self._is_blocked = False
+            return
         dropped = " or ".join(path for path in passed if not passed[path])
         suspects = [chain for chain in chains if chain.drops_by_default] or chains
         names = " or ".join(chain.name for chain in suspects[:3])
