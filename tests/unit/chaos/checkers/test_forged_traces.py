@@ -1154,7 +1154,7 @@ def test_pre_vote_delayed_by_a_slow_write_does_not_violate_stickiness() -> None:
 def test_follower_may_grant_a_pre_vote_once_its_leader_refuses_connections(is_leader: bool) -> None:
     made = full_run()
     helps_to_depose(made)
-    heard = next(line for line in made.lines("recv", "n1") if "/z/" in line["m"])
+    heard = last(made, "recv", "n1", m="n2/z/1")
     made.insert("n1", "conn", heard, peer=heard["fr"] if is_leader else "n9", what="refused", why="connection refused")
     assert finding(made, "leader-stickiness").ok is is_leader
 
