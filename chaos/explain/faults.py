@@ -146,7 +146,9 @@ def _member_labels(members: dict[str, Event]) -> dict[str, str]:
 
 
 def _fault_name(each: FaultInterval) -> str:
-    sides = " | ".join(", ".join(map(member_name, side)) for side in each.sides)
+    links = {*each.links, *each.workload_links}
+    separator = " | " if all((target, source) in links for source, target in links) else " -> "
+    sides = separator.join(", ".join(map(member_name, side)) for side in each.sides)
     nodes = join_names([*map(member_name, each.nodes)])
     return f"the {each.kind} fault ({sides})" if sides else f"the {each.kind} fault on {nodes}"
 
