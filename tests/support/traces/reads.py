@@ -28,6 +28,7 @@ READERS = {
     "number": declared.NUMBERS,
     "text": declared.TEXTS,
     "mapping": declared.MAPPINGS,
+    "typed": declared.FIELDS,
     "sequence": declared.SEQUENCES,
     "rows": declared.SEQUENCES,
 }

@@ -11,8 +11,8 @@ import pytest
 
 from chaos.explain.headlines import headlines
 from chaos.explain.summary import explain_trace
+from chaos.faults.engine import Engine
 from chaos.scenario.schema import load_scenario, parse_scenario
-from chaos.sim.membership import Injector
 from chaos.sim.scenarios import run_scenario
 from chaos.trace.reader import damage, read_trace
 from chaos.view.page import render
@@ -97,7 +97,7 @@ def test_requested_transfer_is_not_blamed_on_a_fault(tmp_path: Path, monkeypatch
     async def leave_connected(*_: object) -> None:
         """Reduce `interrupt-transfer` to its API request."""
 
-    monkeypatch.setattr(Injector, "_interrupt_transfer", leave_connected)
+    monkeypatch.setattr(Engine, "inject_part", leave_connected)
     story, lines = told(
         tmp_path, step("500ms", "isolate", "3s", target="follower"), step("2s", "interrupt-transfer", "1s")
     )

@@ -195,9 +195,13 @@ def _cut_off_leader() -> TraceBuilder:
 
 def test_failed_campaign_reports_each_voters_response(tmp_path: Path) -> None:
     made = _cut_off_leader()
-    assert "n1 requested votes 3 times in 1.0 s and did not get a majority: n2 and n3 did not respond." in story(
+    assert "n1 requested votes 3 times in 1.0 s and did not get a majority: n2 and n3 could not be heard." in story(
         made, tmp_path / "silence"
     )
+    made.emit("n2", "recv", m="n1/0/2n2", fr="n1", type="vote-request", term=2, pre=True)
+    for node in ("n3", "n1"):
+        made.emit(node, "note", text="still traced")
+    assert "n2 did not respond, n3 did not receive the requests." in story(made, tmp_path / "observed")
     made.emit("n1", "recv", m="n2/0/1", fr="n2", type="vote-reply", term=2, pre=True, granted=False)
     made.emit("n1", "recv", m="n3/0/1", fr="n3", type="vote-reply", term=2, pre=True, granted=True)
     followers = made.lines("role", "n2")

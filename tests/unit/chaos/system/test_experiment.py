@@ -64,7 +64,7 @@ class Cluster:
     def unreached(self, nodes):
         return []
 
-    async def kill(self, fault, allocations):
+    async def hold(self, fault, allocations, effect):
         self.killed = set(allocations)
 
     async def heal(self, fault):

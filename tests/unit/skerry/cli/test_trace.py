@@ -60,7 +60,7 @@ def test_diff_shows_the_first_divergence_and_the_results(trace: Run, tmp_path: P
     assert not found["identical"]
     assert found["first_event"]["a"] is None
     assert found["first_event"]["b"]["text"].startswith("client fault")
-    assert found["first_divergence"]["b"]["text"] == "n1 was paused"
+    assert found["first_divergence"]["b"]["text"] == "n1 was paused with SIGSTOP"
     assert [each["a"] is None for each in found["leaders"]] == [False, False, True]
     assert (found["metrics"]["verdict"], found["metrics"]["acked"]) == (["pass", "fail"], [4, 4])
     out = trace("diff", tmp_path / "a", tmp_path / "b")[1]
