@@ -82,7 +82,7 @@ def check_version(trace: Trace) -> None:
 
 
 def _is_old_fault(event: Event) -> bool:
-    return event.k == "fault" and isinstance(event.raw.get("by"), dict)
+    return event.k == "fault" and "by" in event.raw  # now only heals have that field
 
 
 def damage(trace: Trace) -> list[str]:

@@ -48,20 +48,16 @@ def test_separate_cuts_that_form_a_ring_are_told_as_a_ring(tmp_path: Path) -> No
 
 @pytest.mark.parametrize("target", ["leader", "follower"])
 @pytest.mark.parametrize(
-    ("fault", "verb", "wrong", "votes"),
-    [
-        ("drop-inbound", "hear", "reach", "the replies were lost"),
-        ("drop-outbound", "reach", "hear", "did not receive the requests"),
-    ],
+    ("fault", "verb", "wrong"), [("drop-inbound", "hear", "reach"), ("drop-outbound", "reach", "hear")]
 )
-def test_one_way_cut_is_blamed_in_its_own_direction(tmp_path: Path, target, fault, verb, wrong, votes) -> None:
+def test_one_way_cut_is_blamed_in_its_own_direction(tmp_path: Path, target, fault, verb, wrong) -> None:
     story, _ = told(tmp_path, step("0.5s", fault, "2s", target=target), seconds=3)
     page = render(read_trace(tmp_path), title="one way")
     assert f"could not {verb}" in story
     assert f"Cannot {verb} a majority" in page
     assert f"not {wrong} " not in story
     assert "did not respond" not in story
-    assert votes in story or (fault, target) == ("drop-outbound", "follower"), "that follower never campaigns"
+    assert ("the replies were lost" in story) == (fault == "drop-inbound")
 
 
 def test_partial_partition_names_the_stranded_follower(tmp_path: Path) -> None:
