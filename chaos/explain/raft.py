@@ -10,7 +10,7 @@ from chaos.explain.causes import leader_losses, leaders, timeout_growths, unknow
 from chaos.explain.sentence import TimedSentence, elapsed, join_names, pluralise, sentence_at, wall_time
 from chaos.trace.events import Event, Incarnation, IncarnationInfo, Trace
 from chaos.trace.raft_state import Configuration, configuration_of
-from chaos.trace.reachability import phases_between
+from chaos.trace.reachability import phase_at
 
 
 def overview(trace: Trace) -> list[TimedSentence]:
@@ -101,10 +101,14 @@ def _not_elected(trace: Trace, began: Event, ended: Event) -> list[TimedSentence
     responses = {event.text("fr"): event for event in votes if event.k == "recv"}
     voters_by_outcome: dict[str, list[str]] = {}
     for voter in sorted(requests):
-        if voter in responses:
+        sent = [event for event in votes if event.k == "send" and event.text("to") == voter]
+        blocked = [event for event in sent if not phase_at(trace, event.ms).connected(began.n, voter)]
+        if 2 * len(blocked) > len(sent):  # what got through after the heal does not explain the failure
+            outcome = _silence(trace, voter, blocked, min(ended.ms, phase_at(trace, blocked[-1].ms).until_ms - 1))
+        elif voter in responses:
             outcome = _vote_outcome(trace, voter, responses[voter])
         else:
-            outcome = _silence(trace, voter, [event for event in votes if event.k == "send"], ended)
+            outcome = _silence(trace, voter, sent, ended.ms)
         voters_by_outcome.setdefault(outcome, []).append(voter)
     outcomes = ", ".join(f"{join_names(voters)} {outcome}" for outcome, voters in voters_by_outcome.items())
     times = f"{max(requests.values())} times in {elapsed(began, ended)}"
@@ -112,12 +116,12 @@ def _not_elected(trace: Trace, began: Event, ended: Event) -> list[TimedSentence
     return [sentence_at(ended, text, [began, *responses.values(), ended], rank=-1, topic=f"{began.n}: {outcomes}")]
 
 
-def _silence(trace: Trace, voter: str, requests: list[Event], ended: Event) -> str:
-    """Say from a voter's own events why a candidate had no response from it when its campaign ended."""
+def _silence(trace: Trace, voter: str, requests: list[Event], until_ms: int) -> str:
+    """Say from a voter's own events why a candidate had no response from it by `until_ms`."""
     first = requests[0]
-    own = [event for event in trace.derive(_voter_messages) if event.n == voter and first.hlc < event.hlc < ended.hlc]
-    if any(event.k != "recv" and event.text("to") == first.n for event in own):
-        is_cut = any(not phase.delivers(voter, first.n) for phase in phases_between(trace, first.ms, ended.ms))
+    own = [event for event in trace.derive(_voter_messages) if event.n == voter and first.ms <= event.ms <= until_ms]
+    if replies := [event for event in own if event.k != "recv" and event.text("to") == first.n]:
+        is_cut = any(not phase_at(trace, reply.ms).delivers(voter, first.n) for reply in replies)
         return f"replied but the replies {'were lost' if is_cut else 'did not arrive in time'}"
     if any(event.k == "recv" and event.text("fr") == first.n for event in own):
         return "did not respond"

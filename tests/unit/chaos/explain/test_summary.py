@@ -202,6 +202,7 @@ def test_failed_campaign_reports_each_voters_response(tmp_path: Path) -> None:
     for node in ("n3", "n1"):
         made.emit(node, "note", text="still traced")
     assert "n2 did not respond, n3 did not receive the requests." in story(made, tmp_path / "observed")
+    made.remove(lambda line: line["k"] == "fault")
     made.emit("n1", "recv", m="n2/0/1", fr="n2", type="vote-reply", term=2, pre=True, granted=False)
     made.emit("n1", "recv", m="n3/0/1", fr="n3", type="vote-reply", term=2, pre=True, granted=True)
     followers = made.lines("role", "n2")
@@ -210,6 +211,15 @@ def test_failed_campaign_reports_each_voters_response(tmp_path: Path) -> None:
     assert "did not get a majority: n2 rejected it while following n3, n3 granted it." in story(
         made, tmp_path / "refusal"
     )
+
+
+def test_reply_after_the_heal_does_not_explain_a_failed_campaign(tmp_path: Path) -> None:
+    made = _cut_off_leader()
+    made.emit("client", "heal", id="1")
+    for voter in ("n2", "n3"):
+        made.emit(voter, "send", m=f"{voter}/0/1", to="n1", type="vote-reply", term=2, pre=True, granted=False)
+    made.emit("n1", "recv", m="n2/0/1", fr="n2", type="vote-reply", term=2, pre=True, granted=False)
+    assert "did not get a majority: n2 and n3 did not receive the requests." in story(made, tmp_path)
 
 
 def test_overwritten_entries_and_the_previous_leaders_fault_are_reported(tmp_path: Path) -> None:
