@@ -93,6 +93,8 @@ FINAL_REPORTS_TIMEOUT_S = 3.0
 OVERLAY_KEPT_S = 15.0
 """How long after the quorum's return a fork's catalog may still fill gaps, which a merge normally closes sooner."""
 SESSION_CHECK_S = 0.1
+CUT_OFF_S = 2.0
+"""A node without a session takes its catalog as frozen once no heartbeat has been confirmed for this long."""
 SANDBOXER_RETRY_S = 1.0
 SANDBOXER_RECONNECT_DELAY_S = 0.1
 """Delay before reconnecting, so that a crash-looping sandboxer does not make the agent spin."""
@@ -291,6 +293,7 @@ class Agent:
             async with asyncio.TaskGroup() as tasks:
                 if self._network is not None:
                     tasks.create_task(self._network.run())
+                    tasks.create_task(self._watch_contact(self._network))
                 tasks.create_task(self._ignore_requested_exit(runner.run(settings.usage_s)))
                 tasks.create_task(
                     self._dialer.run(heartbeat_s=settings.heartbeat_s, confirm_timeout_s=settings.confirm_timeout_s)
@@ -314,6 +317,21 @@ class Agent:
     def _submit(self, actions: Iterable[Action]) -> None:
         if self._runner is not None:
             self._runner.submit(actions)
+
+    async def _watch_contact(self, network: WorkloadNetwork) -> None:
+        """Tell the network when the node loses the quorum, and when it regains it."""
+        is_cut_off = True  # the previous agent may have been
+        while True:
+            confirmation = self._next_confirmation
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(CUT_OFF_S):
+                    await confirmation.wait()
+            if not confirmation.is_set() and not self._dialer.connected:
+                is_cut_off = True
+                network.set_cut_off(True)
+            elif confirmation.is_set() and is_cut_off:
+                is_cut_off = False
+                network.set_cut_off(False)
 
     async def _reaches_quorum(self) -> bool:
         """Wait for the next confirmed heartbeat. Return False if the session ends first, as it does without them."""

@@ -180,7 +180,7 @@ class Zone:
         live = (
             self._address(endpoint)
             for endpoint in self._addressed(jobs)
-            if (fallback if endpoint.last_known else not endpoint.terminating)
+            if (fallback and endpoint.last_known) or not endpoint.terminating
         )
         addresses = sorted(set(islice(live, RECORDS_MAX)))
         return Records(addresses) if addresses else None

@@ -265,6 +265,11 @@ class NodeNetwork:
         if self._catalogs.on_provisional(update):
             self._changed.set()
 
+    def set_cut_off(self, is_cut_off: bool) -> None:
+        """Note that the node has lost or regained the quorum."""
+        if self._catalogs.set_cut_off(is_cut_off):
+            self._changed.set()
+
     def drop_provisional_catalog(self) -> None:
         """Forget the rest of a fork's overlay."""
         if self._catalogs.drop_overlay():

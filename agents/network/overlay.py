@@ -57,6 +57,14 @@ class NodeCatalog:
         self.overlay, self._pages = join_pages(self._pages), []
         return self._combine()
 
+    def set_cut_off(self, is_cut_off: bool) -> bool:
+        """Note that the node has lost or regained the quorum, and return whether `current` may have changed."""
+        delta = self.committed.restarting_delta(is_cut_off=is_cut_off)
+        if not delta.endpoints:
+            return False
+        self.replay(delta)
+        return self.overlay is None or self._combine()
+
     def drop_overlay(self) -> bool:
         """Go back to the committed catalog alone, and return whether `current` may have changed."""
         if self.overlay is None:

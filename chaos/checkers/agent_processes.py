@@ -16,6 +16,7 @@ from chaos.trace.faults import FaultInterval, fault_intervals, timing_fault
 from chaos.trace.migrations import is_destination, stopped_epochs, surplus_copies
 from chaos.trace.provisional import NOT_ADOPTED, fork_events, is_adopted_between, log_position
 from scheduler.model.provisional import is_provisional
+from scheduler.state.apply.surplus import DEFERRAL_MS_MAX
 
 SHUTDOWN_NOTE = "sandboxer stops its workloads"
 """The note that a sandboxer traces before it stops all workloads on shutdown."""
@@ -102,7 +103,7 @@ def surplus_copy_stops(trace: Trace) -> Finding:
     """An `on_disconnect: replace` attempt that was replaced stops soon after its node reconnects.
 
     The deadline is the job's grace period plus `SURPLUS_STOP_S`. It restarts after every fault that could delay the
-    stop order.
+    stop order. A copy that has been ready may first wait for a ready replacement, for at most `DEFERRAL_MS_MAX`.
     """
     verdict = Verdict("surplus-copy-stops")
     binds: dict[str, list[Event]] = {}
@@ -122,7 +123,8 @@ def surplus_copy_stops(trace: Trace) -> Finding:
         if back is None or old.end_ms < back.ms:
             continue
         allowed_s = SURPLUS_STOP_S + grace_s.get(old.allocation.rpartition(".")[0], 0)
-        deadline_s = _fault_free_until(trace, old.node, max(back.t, old.started.t), allowed_s)
+        due_s = max(back.t, old.started.t, _deferred_until(trace, old, back))
+        deadline_s = _fault_free_until(trace, old.node, due_s, allowed_s)
         overdue = (old.ended or trace.events[-1]).t > deadline_s
         if not old.certain or (old.ended is None and not overdue):
             verdict.unknown(f"the end of {old.allocation} epoch {old.epoch} on {old.node} is not in the trace")
@@ -132,6 +134,26 @@ def surplus_copy_stops(trace: Trace) -> Finding:
             text = f"{old.allocation} (epoch {old.epoch}) was replaced, but still ran on {old.node}"
             verdict.violated(f"{text} {deadline_s - back.t:.0f} s after it reconnected", old.started, bind, back)
     return verdict.finding("no node reconnected with a surplus copy")
+
+
+def _ready_reports(trace: Trace) -> dict[str, dict[int, Event]]:
+    """Return the first committed report of each attempt as ready, by allocation and epoch."""
+    reports: dict[str, dict[int, Event]] = {}
+    for event in trace.kind("status"):
+        for allocation, epoch, _, state in event.rows("reports", str, int, int, str):
+            if state == "running":
+                reports.setdefault(allocation, {}).setdefault(epoch, event)
+    return reports
+
+
+def _deferred_until(trace: Trace, old: Attempt, back: Event) -> float:
+    """Return until when the stop of a surplus copy may be deferred, if its node returned with the event `back`."""
+    ready = trace.derive(_ready_reports).get(old.allocation, {})
+    if old.epoch not in ready and not is_provisional(old.epoch):
+        return back.t
+    placed = log_position(trace, old.allocation, old.epoch)
+    replaced_s = [event.t for epoch, event in ready.items() if log_position(trace, old.allocation, epoch) > placed]
+    return min([_fault_free_until(trace, old.node, back.t, DEFERRAL_MS_MAX / 1000), *replaced_s])
 
 
 def _bound_at(bind: Event) -> int:

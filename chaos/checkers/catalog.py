@@ -47,6 +47,9 @@ class _Attempt:
         changed: The event that set `state`.
         stopped: An event that ordered it to stop. Not every stop order can be derived from the trace.
         was_ready: Whether its last report said so. An adopted attempt may have been reported to a fork.
+        unready_index: The index of the report with which it last ceased to be ready.
+        restart_indexes: Where exits and restarts were reported, since a probe last stopped one of its containers.
+        is_surplus: Whether it was replaced while its node was lost.
     """
 
     bound: Event
@@ -54,6 +57,9 @@ class _Attempt:
     changed: Event
     stopped: Event | None = None
     was_ready: bool = False
+    unready_index: int = 0
+    restart_indexes: tuple[int, ...] = ()
+    is_surplus: bool = False
 
 
 def published_endpoints(trace: Trace) -> Finding:
@@ -61,7 +67,7 @@ def published_endpoints(trace: Trace) -> Finding:
 
     An endpoint is ready only if its attempt was reported as ready, has no stop order and is not on a lost node. It has
     the node and ports of its placement, and the address with which its process started. It is last known only if it was
-    ready when its node was lost, and has not been reported since.
+    ready or restarting when its node was lost and has not been reported since, or if it is a ready surplus copy.
     """
     verdict = Verdict("published-endpoints")
     addresses: dict[AttemptId, list[str]] = {}
@@ -69,7 +75,7 @@ def published_endpoints(trace: Trace) -> Finding:
         if event.get("do") == "began" and event.text("address"):
             addresses.setdefault(attempt_of(event), []).append(event.text("address"))
     live: dict[AttemptId, _Attempt] = {}
-    changes = committed_changes(trace, "place", "status", "node", "job", "preempt", "migrate")
+    changes = committed_changes(trace, "place", "status", "node", "job", "preempt", "migrate", "restart")
     for catalog, due in _replay(trace, verdict, changes):
         for change in due:
             _apply(live, change)
@@ -111,11 +117,13 @@ def _endpoint_problem(endpoint: _Endpoint | None, attempt: _Attempt | None, addr
 
 
 def _last_known_problem(attempt: _Attempt) -> str:
-    if attempt.state not in ("lost", "unknown"):
+    if attempt.state not in ("lost", "unknown") and not (attempt.is_surplus and attempt.state == "running"):
         return f"is last known, although its state is {attempt.state}"
     if attempt.stopped is not None and attempt.stopped.k == "job":
         return "is last known, although its job was stopped"
-    return "" if attempt.was_ready else "is last known, although it was not ready when its node was lost"
+    if attempt.was_ready or attempt.unready_index in attempt.restart_indexes:
+        return ""
+    return "is last known, although it was not ready when its node was lost"
 
 
 def fenced_never_last_known(trace: Trace) -> Finding:
@@ -137,6 +145,9 @@ def _apply(live: dict[AttemptId, _Attempt], event: Event) -> None:
     match event.k:
         case "place" if event.get("do") == "bind":
             state = "adopted" if is_provisional(event.number("epoch")) else "placed"
+            for (allocation, _), older in live.items():
+                if allocation == event.text("allocation") and older.state == "lost":
+                    older.is_surplus = True
             live[attempt_of(event)] = _Attempt(event, state, event, was_ready=state == "adopted")
         case "place" if event.get("do") == "release":
             live.pop(attempt_of(event), None)
@@ -144,7 +155,14 @@ def _apply(live: dict[AttemptId, _Attempt], event: Event) -> None:
             for allocation, epoch, _, state in event.rows("reports", str, int, int, str):
                 if (attempt := live.get((allocation, epoch))) is not None:
                     attempt.state, attempt.changed = state, event
+                    if attempt.was_ready:
+                        attempt.unready_index = event.number("index")
                     attempt.was_ready = state == "running"
+        case "restart":
+            for (allocation, _), attempt in live.items():
+                if (allocation, attempt.bound.text("node")) == (event.text("allocation"), event.text("node")):
+                    is_unhealthy = event.get("why") == "unhealthy"
+                    attempt.restart_indexes = () if is_unhealthy else (*attempt.restart_indexes, event.number("index"))
         case "node" if event.get("do") == "lost":
             for attempt in live.values():
                 if attempt.bound.text("node") == event.text("node"):

@@ -29,6 +29,7 @@ from chaos.fuzz.workloads.clients import Clients
 from chaos.fuzz.workloads.generator import Call
 from chaos.sim.cluster import SimCluster
 from chaos.sim.membership import Membership
+from scheduler.state.apply.surplus import DEFERRAL_MS_MAX
 
 QUIET_WINDOW_S: Final = 1.5
 """The length of one observation window in the quiescence check."""
@@ -192,7 +193,10 @@ class Phases:
         loop = asyncio.get_running_loop()
         deadline = loop.time() + within_s
         problem = self._first_problem(replicas, agents, at_end=at_end)
+        extended = deadline + DEFERRAL_MS_MAX / 1000
         while problem and loop.time() < deadline:
+            if any(view.state.store.attempts.deferred_ms for view in self._cluster.views(replicas)):
+                deadline = extended  # the replacement of a surplus copy may never become ready
             await asyncio.sleep(POLL_S)
             problem = self._first_problem(replicas, agents, at_end=at_end)
         self._trace.emit("note", text=f"{checker}: {problem or 'holds'}")

@@ -312,6 +312,11 @@ ALL = (
         _REPLICA, "scheduler.state.store", "StateStore.order_stops", state.cpus_freed_at_once, "capacity",
     ),
     Mutation(
+        "deferred-stop-never-sent",
+        "a surplus copy may serve only until its replacement is ready, and for a bounded time",
+        _REPLICA, "scheduler.state.apply.surplus", "is_stop_due", state.stop_never_due, "surplus-copy-stops",
+    ),
+    Mutation(
         "surplus-keeps-running",
         "a replaced workload still runs on its lost node; without a stop record both copies run after a reconnect",
         _REPLICA, "scheduler.state.store", "StateStore._inherit_from", state.inherit_without_stop, "surplus-copy-stops",

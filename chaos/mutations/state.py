@@ -150,6 +150,11 @@ def stopping_members_ignored(self: StateStore, job: JobRecord) -> bool:
     return False
 
 
+def stop_never_due(store: StateStore, row: int, now_ms: int) -> bool:
+    """`deferred-stop-never-sent`: a surplus copy whose stop was deferred runs on beside its ready replacement."""
+    return False
+
+
 def inherit_without_stop(self: StateStore, job: JobRecord, before: int, row: int, index: int) -> None:
     """`surplus-keeps-running`: placing a replacement records no stop for the copy on the lost node."""
     stop_index = self.attempts.stop_index[before]

@@ -53,7 +53,7 @@ class CatalogTracer:
 def _row(endpoint: Endpoint) -> tuple[str, int, str, str, str, str]:
     ports = sorted(str(format_port(port_key(port.host_port, port.protocol))) for port in endpoint.ports)
     state = "ready" if endpoint.ready else "terminating" if endpoint.terminating else "unready"
-    if endpoint.last_known:
+    if endpoint.last_known and not endpoint.restarting:  # the trace has what the replicas published
         state = "last-known"
     return endpoint.allocation, endpoint.epoch, endpoint.node, endpoint.address, ",".join(ports), state
 
@@ -97,6 +97,10 @@ class SimNodeNetwork:
     async def probe(self, request: ProbeRequest) -> ProbeReply:
         """Refuse: no packets flow between simulated workloads."""
         return ProbeReply(request.id, failure="the simulator has no workload traffic")
+
+    def set_cut_off(self, is_cut_off: bool) -> None:
+        """Note that the node has lost or regained the quorum."""
+        self._catalogs.set_cut_off(is_cut_off)
 
     def drop_provisional_catalog(self) -> None:
         """Forget the rest of a fork's overlay."""

@@ -1,4 +1,4 @@
-"""The controller that evicts allocations whose toleration of a NoExecute taint has expired."""
+"""The controller that evicts allocations whose toleration of a NoExecute taint has expired, and surplus copies."""
 
 from __future__ import annotations
 
@@ -6,6 +6,8 @@ import asyncio
 from math import inf
 
 from scheduler.controllers.leader import Controller
+from scheduler.model.commands import Evict
+from scheduler.state.apply import surplus
 from scheduler.state.apply.labels_taints import eviction_due
 
 IDLE_S = 30.0
@@ -14,14 +16,18 @@ PAUSE_S = 0.2
 """Minimum time between two passes."""
 NODES_PER_BATCH = 64
 """Nodes checked before yielding to the event loop."""
+COPIES_PER_BATCH = 256
+"""The same for surplus copies."""
+SURPLUS_POLL_S = 1.0
 
 
 class EvictionController(Controller):
-    """Propose evictions when ``tolerationSeconds`` runs out."""
+    """Propose evictions when ``tolerationSeconds`` runs out, or when a deferred stop is due."""
 
     def applied(self, index: int) -> None:
-        """Wake the loop if there are both tainted nodes and jobs with time-limited tolerations."""
-        if self._state.store.jobs.with_timed_tolerations and self._state.store.nodes.evicting:
+        """Wake the loop if a stop is deferred, or there are tainted nodes and jobs with time-limited tolerations."""
+        store = self._state.store
+        if store.attempts.deferred_ms or (store.jobs.with_timed_tolerations and store.nodes.evicting):
             self._woken.set()
 
     async def run(self) -> None:
@@ -35,5 +41,21 @@ class EvictionController(Controller):
                     await self._propose(command, "an eviction was not committed")
                 soonest_ms = min(soonest_ms, next_ms)
                 await asyncio.sleep(0)
+            await self._stop_surplus_copies()
             await asyncio.sleep(PAUSE_S)
-            await self._woken.wait(min(IDLE_S, max(0.0, (soonest_ms - self._wall_ms()) / 1000)))
+            idle_s = SURPLUS_POLL_S if store.attempts.deferred_ms else IDLE_S
+            await self._woken.wait(min(idle_s, max(0.0, (soonest_ms - self._wall_ms()) / 1000)))
+
+    async def _stop_surplus_copies(self) -> None:
+        store = self._state.store
+        rows = [row for row, _ in store.attempts.deferred_ms.items()]
+        for first in range(0, len(rows), COPIES_PER_BATCH):
+            now_ms = self._wall_ms()
+            nodes = {
+                store.nodes.names[store.attempts.node[row]]: None
+                for row in rows[first : first + COPIES_PER_BATCH]
+                if row in store.attempts.deferred_ms and surplus.is_stop_due(store, row, now_ms)
+            }
+            if nodes:
+                await self._propose(Evict(tuple(nodes), now_ms), "the stop of a surplus copy was not committed")
+            await asyncio.sleep(0)

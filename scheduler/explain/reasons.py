@@ -79,7 +79,7 @@ def reason(
     """
     store = state.store
     counts = views.counts(store, job)
-    surplus = _surplus(state, job)
+    surplus = _surplus(state, job) + _deferred_stops(store, job)
     whys = describe_drain(store, job), describe_evictions(store, job, now_ms), _describe_rollout(store, job, now_ms)
     eviction_note = "".join(f"; {why}" for why in (*whys, progress.describe(store, job)) if why) + surplus
     notes = f"; {lost}{eviction_note}" if (lost := describe_unknown(state, job)) else eviction_note
@@ -305,6 +305,12 @@ def describe_unknown(state: ClusterState, job: JobRecord) -> str:
     shown = _format_nodes(nodes)
     where = "its node is lost" if len(nodes) == 1 else "their nodes are lost"
     return f"{len(kept)} unknown, not replaced: {where}; on_disconnect keep ({shown})"
+
+
+def _deferred_stops(store: StateStore, job: JobRecord) -> str:
+    """Describe the job's surplus copies that go on serving, or return "" if there are none."""
+    count = sum(store.attempts.job[row] == job.number for row, _ in store.attempts.deferred_ms.items())
+    return f"; {count} on reconnected nodes will be stopped once the replacement is ready" if count else ""
 
 
 def _surplus(state: ClusterState, job: JobRecord) -> str:

@@ -164,8 +164,8 @@ class Service(Struct, frozen=True):
 
     def publishes(self, endpoint: Endpoint, *, fallback: bool = False) -> bool:
         """Return whether an endpoint of one of its jobs may get traffic. Pass `fallback` if none is ready."""
-        if endpoint.last_known:
-            return fallback and self.includes(endpoint)
+        if endpoint.last_known and fallback:
+            return self.includes(endpoint)
         return (endpoint.ready or (self.publish_not_ready and not endpoint.terminating)) and self.includes(endpoint)
 
 
@@ -185,10 +185,12 @@ class Endpoint(Struct, frozen=True, gc=False):
     canary: bool = False
     """It is a canary of a rollout that has not been promoted."""
     last_known: bool = False
-    """It was ready when its node was lost, and may still run. It gets traffic only while no endpoint is ready.
+    """It was ready or restarting when contact was lost, and may still run. It gets traffic only while none is ready.
 
     This overrides `terminating`, which stays set for the agents and gateways that do not know this field.
     """
+    restarting: bool = False
+    """It was ready until a container exited, and its node is restarting that. See `Catalog.restarting_delta`."""
 
     @property
     def job(self) -> str:
@@ -354,6 +356,19 @@ class Catalog(Struct, eq=False):
     def endpoint(self, key: tuple[str, int]) -> Endpoint | None:
         """Return the endpoint of an (allocation, epoch), if it has one."""
         return self.endpoints.get(key[0].rpartition(".")[0], {}).get(key)
+
+    def restarting_delta(self, *, is_cut_off: bool) -> CatalogUpdate:
+        """Return the delta that makes the restarting endpoints last known, or that undoes this.
+
+        A reader that is cut off from the replicas would never learn that they are ready again.
+        """
+        endpoints = tuple(
+            replace(endpoint, last_known=is_cut_off)
+            for of_job in self.endpoints.values()
+            for endpoint in of_job.values()
+            if endpoint.restarting and endpoint.last_known != is_cut_off
+        )
+        return CatalogUpdate(self.generation, self.index, self.index, endpoints=endpoints)
 
     def job(self, job: str) -> JobEntry:
         """Return a job's entry, or the defaults."""

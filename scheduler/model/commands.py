@@ -423,7 +423,7 @@ class SetNodeImages(Struct, frozen=True, gc=False, array_like=True, tag=96):
 
 
 class Evict(Struct, frozen=True, gc=False, array_like=True, tag=28):
-    """Stop the allocations on these nodes whose ``tolerationSeconds`` has run out."""
+    """Stop the allocations on these nodes whose ``tolerationSeconds`` has run out, or whose deferred stop is due."""
 
     nodes: tuple[Identity, ...]
     time_ms: TimeMs

@@ -131,10 +131,12 @@ class DesiredStateTracker:
         return gone, changed
 
     def _is_outdated(self, store: StateStore, row: int) -> bool:
-        """Return whether the migration, the volumes or `hand_back` of a sent assignment have changed."""
+        """Return whether a sent assignment has a stop order now, or another migration, volumes or `hand_back`."""
         sent = self._sent[row]
         if not isinstance(sent, Assignment):
             return False
+        if store.attempts.stop_index[row] and row not in store.attempts.deferred_ms:
+            return True
         if sent.volumes and sent.volumes != store.volumes.assigned({each.volume: False for each in sent.volumes}):
             return True
         if sent.hand_back != store.failures.wants_back(store.job_of(row), row):

@@ -27,7 +27,7 @@ def assigned_workload(store: StateStore, node: str, allocation: str, epoch: int)
     if not store.is_live(row) or store.attempts.node[row] != store.nodes.slot_of.get(node):
         return None
     order = instruction_for(store, row)
-    return order.workload if isinstance(order, Assignment) and not store.attempts.stop_index[row] else None
+    return order.workload if isinstance(order, Assignment) else None
 
 
 def _assigned_spec(store: StateStore, node: str, request: PinnedRequest) -> ResolvedJob | None:

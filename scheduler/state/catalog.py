@@ -362,6 +362,7 @@ class CatalogFeed:
             terminating=bool(attempts.stop_index[row] or node.lost_index),
             canary=job.id in self._canaries and attempts.version[row] in self._canaries[job.id],
             last_known=attempts.is_last_known(row) and not job.stopped,
+            restarting=attempts.is_restarting(row),
         )
 
     def _job(self, store: StateStore, name: str) -> JobEntry | None:

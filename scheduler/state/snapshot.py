@@ -28,7 +28,7 @@ from msgspec.structs import astuple
 from scheduler.errors import SnapshotTooNew, SnapshotTooOld
 from scheduler.state.deduplication import Loader, SharedValue, digest_of, encode
 from scheduler.state.pages import PAGE_BYTES_MAX, Int64s, Objects, Page, packed, unpacked
-from scheduler.state.store import VERSION_SECTION, StateStore
+from scheduler.state.store import SECTIONS_SINCE_0_2, StateStore
 from scheduler.state.tables.allocations import IS_HOLDING, IS_LIVE, NONE
 from skerry.base.decoding import DECODE_ERRORS
 
@@ -227,8 +227,9 @@ class FrozenState:
         self.term = term
         sections = store.sections()
         if not store.log_version:
-            # Release 0.1.0 rejects a snapshot with this section. That is right only once it cannot follow the log.
-            del sections[VERSION_SECTION]
+            # Release 0.1.0 rejects a snapshot with these sections. That is right only once it cannot follow the log.
+            for name in SECTIONS_SINCE_0_2:
+                del sections[name]
         self._sections: Sections = tuple((name, section.freeze()) for name, section in sections.items())
         self._hash: str | None = None
 

@@ -8,7 +8,7 @@ never has two attempts that are both wanted, apart from the destination of a mig
 from __future__ import annotations
 
 import weakref
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any, Final, Protocol, TypeVar, cast
 
@@ -85,6 +85,7 @@ class Table(Protocol):
 
 
 VERSION_SECTION: Final = "log/version"
+SECTIONS_SINCE_0_2: Final = (VERSION_SECTION, "attempts/restarting", "attempts/deferred_ms")
 
 
 def _holdings(spec: ResolvedJob) -> tuple[object, ...]:
@@ -434,12 +435,22 @@ class StateStore:
             # An update also stops attempts this way, but their allocations are still wanted.
             unwanted = self.attempts.chains(rows if job.stopped else job.newest[max(first, job.wanted) :])
             self._end_last_known(unwanted[self.attempts.states(unwanted) == UNKNOWN_CODE].tolist())
+            if self.attempts.deferred_ms:
+                self.end_deferral(unwanted.tolist(), index)
+
+    def end_deferral(self, rows: Iterable[int], index: int) -> None:
+        """Send the stop orders of those attempts for which they were deferred."""
+        for row in rows:
+            if row in self.attempts.deferred_ms:
+                self.attempts.deferred_ms.discard(row)
+                self.nodes.touch_stops(self.attempts.node[row], index)
 
     def _end_last_known(self, rows: Sequence[int]) -> None:
         """Keep traffic away from these attempts for good. A dead node may stay registered for months."""
         for row in filter(self.attempts.is_last_known, rows):
             if self.command_version >= VERSION_0_2:
                 self.attempts.ready_ms[row] = 0
+                self.attempts.restarting.discard(row)
             self.nodes.touch_endpoint(self.attempts.node[row], row)
 
     def order_stop_rows(self, rows: Int64s, index: int) -> None:
@@ -448,6 +459,8 @@ class StateStore:
             return
         self.jobs.unblock_events += 1
         attempts, states = self.attempts, self.attempts.states(rows)
+        if attempts.deferred_ms:
+            self.end_deferral(rows.tolist(), index)
         unknown = rows[states == UNKNOWN_CODE]  # they keep their state, and get the order if their node returns
         if len(unknown):
             attempts.stop_index.scatter(unknown[attempts.stop_index.gather(unknown) == 0], index)
@@ -536,6 +549,8 @@ class StateStore:
         attempts.set_state(row, after)
         attempts.lost_index[row] = 0
         attempts.exits[row] = end
+        attempts.restarting.discard(row)
+        attempts.deferred_ms.discard(row)
         attempts.ended_ms[row] = time_ms
         self._count_end(row, after, time_ms)
         self.failures.record(job, row)

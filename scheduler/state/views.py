@@ -797,7 +797,7 @@ def instruction_for(store: StateStore, row: int) -> Assignment | StopOrder:
     attempts, job = store.attempts, store.job_of(row)
     name, epoch = job.allocation(attempts.ordinal[row]), attempts.epoch[row]
     stop_index = attempts.stop_index[row]
-    if stop_index and attempts.effective_state(row) is AllocationState.STOPPING:
+    if stop_index and attempts.effective_state(row) is AllocationState.STOPPING and row not in attempts.deferred_ms:
         return StopOrder(name, epoch, stop_index)
     gpus = attempts.gpus.get(row)
     spec = store.jobs.spec_of(job, attempts.version[row])

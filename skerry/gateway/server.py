@@ -26,6 +26,7 @@ from cluster.telemetry.metrics import CONTENT_TYPE, Metrics
 from cluster.telemetry.trace import Tracer, file_tracer, new_incarnation
 from scheduler.model.catalog import Catalog, CatalogUpdate
 from scheduler.model.features.traffic import REPORT_INTERVAL_S
+from scheduler.model.provisional import is_provisional
 from scheduler.model.responses.catalog import CatalogResponse
 from skerry.base.errors import SkerryError
 from skerry.base.files import write_private
@@ -251,6 +252,8 @@ class Gateway:
                 index = 0  # a restored cluster may be at a lower index
                 if self.proxy.catalog is None:
                     await self._use_stale_catalog()
+                if await self._use_restarting_endpoints():
+                    content = None  # the next response undoes that, even if it is unchanged
                 await asyncio.sleep(RETRY_S)
                 continue
             self._note("reading the catalog", None)
@@ -260,7 +263,20 @@ class Gateway:
             if changed is not None:
                 await self.proxy.update(changed)
                 await self._save_catalog(newest)
+            if is_provisional(response.index) and await self._use_restarting_endpoints():
+                content = None  # a replica without a quorum follows only the available jobs
             await asyncio.sleep(len(newest.endpoints) / ENDPOINTS_PER_S)
+
+    async def _use_restarting_endpoints(self) -> bool:
+        """Make the restarting endpoints of the frozen catalog last known, and return whether there were any."""
+        if self.proxy.catalog is None:
+            return False
+        delta = self.proxy.catalog.restarting_delta(is_cut_off=True)
+        if delta.endpoints:
+            catalog = self.proxy.catalog.copy()
+            catalog.merge(delta)
+            await self.proxy.update(catalog)
+        return bool(delta.endpoints)
 
     async def _use_stale_catalog(self) -> None:
         """Start with what a replica without a quorum knows, which is better than rejecting every request."""

@@ -84,7 +84,9 @@ def _skip_gap(store: StateStore, by_ms: int, now_ms: int) -> None:
 
 
 def _move_expiring(store: StateStore, move: Callable[[int], int]) -> None:
-    """Move the starts of retention periods, of the jobs' timers and of tolerations."""
+    """Move the starts of retention periods, of the jobs' timers, of deferred stops and of tolerations."""
+    for row, since_ms in list(store.attempts.deferred_ms.items()):
+        store.attempts.deferred_ms[row] = move(since_ms)
     for number in sorted(store.jobs.timers):
         job = store.jobs.by_number[number]
         job.progress = replace(job.progress, since_ms=move(job.progress.since_ms))

@@ -22,6 +22,7 @@ from msgspec.structs import replace
 from scheduler.engine.rules.taints import is_tolerated, tolerated_s
 from scheduler.model.commands import Evict, SetNodeImages, SetNodeLabels, SetNodeTaints
 from scheduler.model.types import LABELS_MAX, NODE_LABEL, OUT_OF_SERVICE, TAINTS_MAX, Taint, TaintEffect, format_taint
+from scheduler.state.apply.surplus import send_due_stops
 from scheduler.state.results import Change, NodeResult, Result
 from scheduler.state.store import StateStore
 from scheduler.state.tables.jobs import JobRecord
@@ -29,7 +30,9 @@ from scheduler.state.tables.nodes import Registration
 
 
 def evict_expired(store: StateStore, index: int, command: Evict) -> Result:
-    """Apply Evict: stop the attempts on these nodes whose `tolerationSeconds` have run out."""
+    """Apply Evict: stop the attempts on these nodes whose `tolerationSeconds` have run out, or whose stop is due."""
+    slots = {store.nodes.slot_of[node]: None for node in command.nodes if node in store.nodes.slot_of}
+    send_due_stops(store, slots, index, command.time_ms)
     changes = []
     for node in command.nodes:
         slot = store.nodes.slot_of.get(node)

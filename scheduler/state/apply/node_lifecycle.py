@@ -26,6 +26,7 @@ from scheduler.model.provisional import is_provisional
 from scheduler.model.resources import capacity_fields
 from scheduler.model.types import AllocationState, Exit, NodeState
 from scheduler.state.apply.labels_taints import evict, labels_taints_event, no_such_node, with_taint_times
+from scheduler.state.apply.surplus import defer_stops
 from scheduler.state.apply.volumes import lose_volumes
 from scheduler.state.moves import LIVE_DRAIN
 from scheduler.state.results import Change, LossResult, NodeResult
@@ -113,10 +114,11 @@ def awaits_lost_nodes(store: StateStore, except_slot: int = NONE) -> bool:
     """Return whether a lost node has a last known endpoint that will be replaced as soon as a node has room."""
     attempts = store.attempts
     (rows,) = attempts.lost_index.dense(attempts.table.rows).nonzero()
-    for column in (attempts.replaceable, attempts.ready_ms, attempts.address):
+    for column in (attempts.replaceable, attempts.address):
         rows = rows[column.gather(rows) != 0]
     rows = rows[(attempts.stop_index.gather(rows) == 0) & (attempts.node.gather(rows) != except_slot)]
-    return any(attempts.ordinal[row] in store.job_of(row).pending for row in rows.tolist())
+    serving = (row for row in rows.tolist() if attempts.ready_ms[row] or row in attempts.restarting)
+    return any(attempts.ordinal[row] in store.job_of(row).pending for row in serving)
 
 
 def reset_attempts(store: StateStore, slot: int) -> None:
@@ -211,6 +213,7 @@ def register(store: StateStore, index: int, command: RegisterNode) -> NodeResult
     nodes.put(slot, entry)
     nodes.touch(slot, index)
     if old.lost_index:
+        defer_stops(store, slot, command.time_ms)
         reset_attempts(store, slot)
     evicted = evict(store, slot, index)
     changes.append(_node_event("register", entry, index))

@@ -72,7 +72,10 @@ def nominate(store: StateStore, job: JobRecord, ordinal: int, placement: Placeme
     # the others are stopping already
     names = [store.allocation_of(row) for row in rows if not store.attempts.stop_index[row]]
     store.attempts.note_cause(rows, f"it was preempted by {placement.allocation} (priority {job.spec.priority})")
-    store.order_stop_rows(np.array(rows, dtype=np.int64), index)
+    # Any job may wait for a stopping attempt, but only a more important one may hasten a deferred stop.
+    deferred, priority = store.attempts.deferred_ms, job.spec.priority
+    stopped = [row for row in rows if row not in deferred or store.job_of(row).spec.priority < priority]
+    store.order_stop_rows(np.array(stopped, dtype=np.int64), index)
     store.holds.nominate(job, ordinal, store.nodes.slot_of[placement.node])
     return "preempt", {
         "index": index,

@@ -139,6 +139,10 @@ class AttemptTable:
         self.probe_failures: Objects[str] = Objects(str)
         self.containers: Objects[tuple[ContainerStatus, ...]] = Objects(tuple[ContainerStatus, ...])
         """The containers of pods, as their nodes last reported them."""
+        self.restarting: Objects[bool] = Objects(bool)
+        """The live attempts that were ready until a container exited, and have not passed or failed a probe since."""
+        self.deferred_ms: Objects[int] = Objects(int)
+        """Since when the stop order of a surplus copy is deferred, in Unix milliseconds. See `apply.surplus`."""
         self.causes: dict[int, str] = {}
         """Why the cluster stopped an attempt. Not in snapshots, so no decision may depend on it."""
         self.dropped = 0
@@ -220,13 +224,21 @@ class AttemptTable:
         return self._state[row] == RUNNING_CODE and self.ready_ms[row] > 0
 
     def is_last_known(self, row: int) -> bool:
-        """Return whether the attempt was ready when its node was lost, and presumably still runs.
+        """Return whether the attempt was ready or restarting when its node was lost, and presumably still runs.
 
-        A stop order from after the loss, such as for a replacement, has no effect until the node returns.
+        A stop order from after the loss, such as for a replacement, has no effect until the node returns, or for
+        as long as it is deferred.
         """
-        if self._state[row] != UNKNOWN_CODE or not self.ready_ms[row] or self.fence[row]:
+        is_deferred = row in self.deferred_ms
+        if self._state[row] != UNKNOWN_CODE:
+            return is_deferred and self.ready_ms[row] > 0
+        if self.fence[row] or not (self.ready_ms[row] or row in self.restarting):
             return False
-        return not self.stop_index[row] or 0 < self.lost_index[row] < self.stop_index[row]
+        return is_deferred or not self.stop_index[row] or 0 < self.lost_index[row] < self.stop_index[row]
+
+    def is_restarting(self, row: int) -> bool:
+        """Return `Endpoint.restarting`."""
+        return row in self.restarting and self._state[row] == RUNNING_CODE and not self.fence[row]
 
     def ready_since_ms(self, rows: Int64s) -> Int64s:
         """Return since when each attempt `is_ready`, in Unix milliseconds, or 0 if it is not."""
@@ -436,6 +448,7 @@ class AttemptTable:
         frozen.drivers = self.drivers.snapshot()
         frozen.mappings = self.mappings.snapshot()
         frozen.cpus = self.cpus.snapshot()
+        frozen.restarting, frozen.deferred_ms = self.restarting.snapshot(), self.deferred_ms.snapshot()
         return frozen
 
     def sections(self) -> dict[str, Section]:
@@ -451,6 +464,8 @@ class AttemptTable:
             "attempts/exits": self.exits,
             "attempts/probe_failures": self.probe_failures,
             "attempts/containers": self.containers,
+            "attempts/restarting": self.restarting,
+            "attempts/deferred_ms": self.deferred_ms,
         }
         return {**self.table.sections("attempts"), **objects}
 

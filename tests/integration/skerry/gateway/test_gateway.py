@@ -25,6 +25,7 @@ from cluster.runtime.clock import SystemClock
 from cluster.telemetry.trace import file_tracer
 from scheduler.api.exports import traefik_config
 from scheduler.errors import ObjectNotFound
+from skerry.base.errors import SkerryError
 from skerry.errors import UnexpectedResponse, Unreachable
 from skerry.gateway import filters
 from skerry.gateway.server import Gateway, Options, read_catalog
@@ -624,6 +625,21 @@ async def test_request_waits_for_the_replacement_if_the_last_known_endpoint_is_d
     await eventually(lambda: rig.proxy.table.routes["default/web"].queued)
     await rig.route(await rig.script(OK))
     assert await request == 200
+
+
+async def test_restarting_endpoint_is_used_only_while_the_catalog_cannot_be_read(rig):
+    async def targets_after(response):
+        before = rig.proxy.catalog
+        rig.catalogs.put_nowait(response)
+        await eventually(lambda: rig.proxy.catalog is not before)
+        return rig.proxy.table.routes["default/web"].targets
+
+    ready = catalog_response([{}], {"web": [await rig.script(OK)]})
+    restarting = replace(ready, endpoints=(replace(ready.endpoints[0], ready=False, restarting=True),))
+    assert not await targets_after(restarting)
+    assert await targets_after(SkerryError("no replica responds"))
+    assert await rig.status() == 200
+    assert not await targets_after(restarting)
 
 
 async def test_shutdown_finishes_requests_in_progress(bare):
