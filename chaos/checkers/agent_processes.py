@@ -511,9 +511,20 @@ def no_orphan(trace: Trace) -> Finding:
         verdict.checked += 1
         termination = terminations.of(attempt, log_position(trace, *attempt))
         if termination is not None and termination.t < settled_s:
+            if termination.get("do") == "bind" and not settled and _may_be_deferred(trace, attempt, settled_s):
+                continue
             verdict.violated(f"{attempt[0]} (epoch {attempt[1]}) still runs on {start.n}", termination, start)
     verdict.checked += len(terminations.freed)
     return verdict.finding("nothing ran")
+
+
+def _may_be_deferred(trace: Trace, key: AttemptId, at_s: float) -> bool:
+    """Return whether a replaced attempt may still wait for a ready replacement at this time."""
+    for old in attempts(trace).get(key[0], ()):
+        if old.epoch == key[1] and old.replaceable:
+            registrations = trace.derive(_node_changes).get((old.node, "register"), ())
+            return any(_deferred_until(trace, old, back) >= at_s for back in registrations[-1:])
+    return False
 
 
 class _Terminations:

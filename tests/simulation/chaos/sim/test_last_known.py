@@ -46,8 +46,8 @@ def start(cluster: SimCluster, *command: str, delay_s: int = 0, **fields: Any) -
 
 def violated(cluster: SimCluster) -> list[str]:
     trace = trace_of(cluster.world.recording.records_by_process)
-    names = ("published-endpoints", "surplus-copy-stops", "no-unrequested-stop", "at-most-one-process")
-    return [name for name in names if not CHECKERS[name](trace).ok]
+    names = ("published-endpoints", "surplus-copy-stops", "no-unrequested-stop", "at-most-one-process", "no-orphan")
+    return [name for name in names if CHECKERS[name](trace).ok is False]
 
 
 def replace_and_heal(cluster: SimCluster) -> tuple[str, str]:
@@ -77,7 +77,7 @@ def test_checker_catches_a_stop_that_is_deferred_for_ever(cluster: SimCluster) -
     with apply_mutations(["deferred-stop-never-sent"]):
         replace_and_heal(cluster)
         cluster.world.run_for(32)
-    assert violated(cluster) == [MUTATIONS["deferred-stop-never-sent"].checker]
+    assert violated(cluster) == [MUTATIONS["deferred-stop-never-sent"].checker, "no-orphan"]
 
 
 @pytest.mark.parametrize(("shape", "counter"), [({}, "failures"), ({}, "restarts"), (POD, "failures")])

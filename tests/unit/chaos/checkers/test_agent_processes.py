@@ -4,7 +4,13 @@ from typing import Any
 
 import pytest
 
-from chaos.checkers.agent_processes import at_most_one_process, freed_by_exit, no_unrequested_stop, surplus_copy_stops
+from chaos.checkers.agent_processes import (
+    at_most_one_process,
+    freed_by_exit,
+    no_orphan,
+    no_unrequested_stop,
+    surplus_copy_stops,
+)
 from chaos.checkers.base import RuleChecker
 from chaos.checkers.node_leases import Fencing
 from chaos.checkers.raft.elections import TermMonotonic
@@ -100,6 +106,19 @@ def test_surplus_copy_must_stop_soon_after_reconnect_unless_a_fault_delays_it(en
     run.at(1_000, "n1", "node", do="register", node="a1", index=12)
     if isolated:
         run.at(1_001, "chaos", "fault", id="f", kind="isolate", target=isolated).at(20_000, "chaos", "heal", id="f")
+    assert surplus_copy_stops(run.end(end_ms, "a1", 5).trace).ok is ok
+
+
+@pytest.mark.parametrize(
+    ("ready", "end_ms", "ok"), [([5], 100_000, True), ([5], 200_000, False), ([5, 9], 100_000, False)]
+)
+def test_ready_surplus_copy_may_wait_a_bounded_time_for_its_replacement(ready, end_ms, ok):
+    run = Run().start(10, "a1", 5, on_disconnect="replace")
+    run.at(50, "n1", "place", do="bind", allocation="default/r-0.0", epoch=9, index=9)
+    run.at(60, "n1", "status", index=10, reports=[["default/r-0.0", epoch, 1, "running"] for epoch in ready])
+    run.at(1_000, "n1", "node", do="register", node="a1", index=12)
+    run.at(end_ms, "n1", "apply", first=1, index=13)
+    assert no_orphan(run.trace).ok is ok
     assert surplus_copy_stops(run.end(end_ms, "a1", 5).trace).ok is ok
 
 
