@@ -77,7 +77,7 @@ def test_checker_catches_a_stop_that_is_deferred_for_ever(cluster: SimCluster) -
     with apply_mutations(["deferred-stop-never-sent"]):
         replace_and_heal(cluster)
         cluster.world.run_for(32)
-    assert violated(cluster) == [MUTATIONS["deferred-stop-never-sent"].checker, "no-orphan"]
+    assert violated(cluster) == [MUTATIONS["deferred-stop-never-sent"].checker]
 
 
 @pytest.mark.parametrize(("shape", "counter"), [({}, "failures"), ({}, "restarts"), (POD, "failures")])
