@@ -137,7 +137,7 @@ MergeEdits(state, decided, rest) ==
 Adoptable(a, job, wanted) ==
     /\ Has("adopt-current-only") => a.spec = job.id
     /\ Has("adopt-if-room") => On(wanted \ Copies(wanted), a.node) = {}
-    /\ \A copy \in Copies(wanted) : a.id < copy.id      \* the older copy survives
+    /\ \A copy \in Copies(wanted) : a.id < copy.id      \* the older copy survives (readiness is not modelled)
 
 \* The code has more reasons to evict, such as taints and quotas. So it adopts any subset, `accepted`.
 MergeFork(o, accepted) ==

@@ -27,7 +27,7 @@ from msgspec.structs import replace
 
 from scheduler.engine.rules.taints import untolerated
 from scheduler.model.catalog import DYNAMIC_PORTS
-from scheduler.model.commands import MergeProvisional, Placement, Plan, StopJob, SubmitJob
+from scheduler.model.commands import VERSION_0_2, MergeProvisional, Placement, Plan, StopJob, SubmitJob
 from scheduler.model.provisional import Decision, Edit, JobMerge, MergeDecision, ProvisionalAttempt, origin_replica
 from scheduler.model.types import ALL_POOLS, AllocationState, ExitReason, ResolvedJob, TaintEffect, format_taint, job_id
 from scheduler.state.apply import job_lifecycle, pinning, plan_apply, preemption, services
@@ -330,7 +330,12 @@ class _JobMerger:
             is_up = attempt.started_ms and attempt.exit is None and entry is not None and not entry.lost_index
             if not is_up:
                 return "the allocation has a committed copy, and this one is not known to be running"
-            if attempts.version[row] >= job.revision_start and attempts.placed_ms[row] <= attempt.placed_ms:
+            # Between servers, readiness comes first: stopping the only ready copy would take the service down.
+            is_server = job.spec.workload.kind == "service" and store.command_version >= VERSION_0_2
+            if is_server and bool(attempts.ready_ms[row]) != bool(attempt.ready_ms):
+                if not attempt.ready_ms:
+                    return "the allocation has a ready copy, and this one is not ready"
+            elif attempts.version[row] >= job.revision_start and attempts.placed_ms[row] <= attempt.placed_ms:
                 return "the allocation has an older copy"
         return "" if attempt.exit is not None else check_node(store, job, attempt)
 

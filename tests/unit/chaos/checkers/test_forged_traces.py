@@ -1155,6 +1155,7 @@ def test_follower_may_grant_a_pre_vote_once_its_leader_refuses_connections(is_le
     made = full_run()
     helps_to_depose(made)
     heard = last(made, "recv", "n1", m="n2/z/1")
+    last(made, "send", "n1", m="n1/z/2")["hlc"] += 1
     made.insert("n1", "conn", heard, peer=heard["fr"] if is_leader else "n9", what="refused", why="connection refused")
     assert finding(made, "leader-stickiness").ok is is_leader
 

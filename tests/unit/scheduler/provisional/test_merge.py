@@ -259,11 +259,27 @@ def test_older_of_two_copies_survives(delay_ms: int, survivor: str) -> None:
     world.submit(available())
     side = Side(world, 1, "a2")
     world.plan(world.at(WEB_0, "a1"))
+    world.runs(WEB_0)
     side.now_ms += delay_ms
     side.start(WEB_0)
     side.merge()
     assert world.formatted(WEB_0).node == survivor
     assert bool(world.state.desired_for("a1")[1]) == (survivor == "a2")
+
+
+@pytest.mark.parametrize("delay_ms", [-1_000, 1_000])
+@pytest.mark.parametrize("ready", ["a1", "a2"])
+def test_ready_copy_of_a_server_survives_whatever_its_age(delay_ms: int, ready: str) -> None:
+    world, spec = World("a1", "a2", network=ClusterNetwork()), available()
+    world.submit(replace(spec, workload=replace(spec.workload, ports=(("http", 0),), container_ports=(80,))))
+    side = Side(world, 1, "a2")
+    world.plan(world.at(WEB_0, "a1"))
+    world.report(WEB_0, "running", ready=ready == "a1")
+    side.now_ms += delay_ms
+    side.start()
+    side.report(WEB_0, "running", ready=ready == "a2")
+    side.merge()
+    assert world.formatted(WEB_0).node == ready
 
 
 @pytest.mark.parametrize("ran", [True, False])
