@@ -58,6 +58,10 @@ class LeasedFault(Struct, frozen=True):
         ttl_ms: The fault ends this long after the last renewal.
         is_renewal: Whether the fault should be in place already.
         events: The (id, kind, target) of its `fault` events. If the harness does not heal it, the agent traces that.
+        jobs: Patterns such as ``default/etcd*``. The fault also covers later allocations of these jobs on this node.
+        announced: The (allocation, address) pairs that the harness has sent to every node. An allocation that a network
+            fault covers does not start until it is listed. Its own node cannot enforce the fault alone: the sender's
+            node applies delay and loss, and the other end of a link may be new as well.
     """
 
     name: Name
@@ -66,6 +70,8 @@ class LeasedFault(Struct, frozen=True):
     processes: ProcessFault | None = None
     is_renewal: bool = False
     events: Annotated[tuple[tuple[Name, Name, Name], ...], Meta(max_length=64)] = ()
+    jobs: Annotated[tuple[Name, ...], Meta(max_length=ALLOCATIONS_MAX)] = ()
+    announced: frozenset[tuple[Name, Name]] = frozenset()
 
     def __post_init__(self) -> None:
         if (self.network is None) == (self.processes is None):

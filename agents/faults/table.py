@@ -11,6 +11,7 @@ import contextlib
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from fnmatch import fnmatchcase
 from typing import Final
 
 import structlog
@@ -46,7 +47,18 @@ class _Entry:
     touched: dict[Key, int] = field(default_factory=dict)
 
     def holds(self, name: str) -> bool:
-        return self.fault.processes is not None and split_name(name)[0] in self.fault.processes.allocations
+        allocation, held = split_name(name)[0], self.fault.processes
+        return held is not None and (allocation in held.allocations or self._covers_job(allocation))
+
+    def awaits_announcement(self, launch: Launch) -> bool:
+        allocation, address = split_name(launch.assignment.allocation)[0], launch.spec.get("address")
+        if self.fault.network is None or not address:
+            return False
+        is_covered = allocation in self.fault.network.addresses or self._covers_job(allocation)
+        return is_covered and (allocation, address) not in self.fault.announced
+
+    def _covers_job(self, allocation: str) -> bool:
+        return any(fnmatchcase(allocation.rpartition(".")[0], pattern) for pattern in self.fault.jobs)
 
     def report(self, packets: dict[Pair, int]) -> FaultReport:
         counts: dict[str, int] = {}
@@ -127,9 +139,9 @@ class FaultTable:
                     await self._enforce()
 
     async def prestart(self, launch: Launch) -> None:
-        """Wait until no fault kills or pauses the allocation."""
+        """Wait until no fault kills or pauses the allocation, and the network faults on its job include it."""
         allocation = launch.assignment.allocation
-        while any(entry.holds(allocation) for entry in self._entries.values()):
+        while any(entry.holds(allocation) or entry.awaits_announcement(launch) for entry in self._entries.values()):
             launch.progress("held back by a chaos fault")
             await asyncio.sleep(HOLD_POLL_S)
 

@@ -218,6 +218,18 @@ class Program(Protocol):
         ...
 
 
+class FaultScope(Protocol):
+    """The allocations that a fault covers if they appear while it lasts."""
+
+    def jobs(self, node: str) -> tuple[str, ...]:
+        """Return patterns, such as ``default/etcd*``, for the jobs whose new allocations on a node may be covered."""
+        ...
+
+    def extend(self, allocations: Sequence[Allocation]) -> tuple[Pair, ...]:
+        """Add those allocations that are new and covered. Return all of the fault's links between workloads."""
+        ...
+
+
 class Workloads(Protocol):
     """Faults on allocations, and commands in them. All requests go directly to the agents.
 
@@ -233,11 +245,15 @@ class Workloads(Protocol):
         """Return the nodes whose allocations are unknown, because they have no endpoint or it has never responded."""
         ...
 
-    async def impair(self, fault: str, pairs: Sequence[Pair], effect: LinkEffect) -> None:
+    async def impair(
+        self, fault: str, pairs: Sequence[Pair], effect: LinkEffect, scope: FaultScope | None = None
+    ) -> None:
         """Apply `effect` to the packets from the first member of each pair to the second."""
         ...
 
-    async def hold(self, fault: str, allocations: Sequence[str], effect: NodeEffect) -> None:
+    async def hold(
+        self, fault: str, allocations: Sequence[str], effect: NodeEffect, scope: FaultScope | None = None
+    ) -> None:
         """Apply `effect` to the allocations' processes, and keep the allocations from starting on any node."""
         ...
 

@@ -2,6 +2,7 @@
 
 Every agent gets every fault, so that the fault is already in place where an allocation moves to. Each renewal repeats
 the whole fault with the latest addresses, which also restores the fault on an agent that has restarted.
+An allocation that is new or has moved waits until a renewal has told every agent its address.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ import os
 import time
 from collections.abc import AsyncIterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
@@ -23,7 +25,16 @@ import msgspec
 from agents.errors import FaultHealed
 from agents.faults import protocol as wire
 from chaos.backends.leases import LeaseHolder
-from chaos.backends.protocols import AgentEndpoint, Allocation, Completed, Evidence, NoResponse, NotSent, WorkloadFault
+from chaos.backends.protocols import (
+    AgentEndpoint,
+    Allocation,
+    Completed,
+    Evidence,
+    FaultScope,
+    NoResponse,
+    NotSent,
+    WorkloadFault,
+)
 from chaos.errors import AgentRefused, AgentUnreachable, ChaosError, SelectorUnresolved
 from cluster.http.problems import Problem, refusal_of
 from cluster.net.interfaces import DialRefused
@@ -115,12 +126,14 @@ class _Held:
 
     fault: WorkloadFault
     path: str
+    scope: FaultScope | None
     is_injected: bool = False
     """Until then, a renewal could overtake the injection, and the agent would report a lapse."""
     involved: set[str] = field(default_factory=set)
     """The nodes that are members of the fault, or have run one of its allocations."""
     addresses: dict[str, str] = field(default_factory=dict)
     """The last address of each member. It outlives an attempt, because the next one on that node gets it again."""
+    announced: frozenset[tuple[str, str]] = frozenset()
     lapsed: set[str] = field(default_factory=set)
     expires_s: dict[str, float] = field(default_factory=dict)
     touched: dict[str, dict[Pair | str, int]] = field(default_factory=dict)
@@ -128,6 +141,28 @@ class _Held:
     @property
     def members(self) -> set[str]:
         return {*self.fault.allocations, *itertools.chain.from_iterable(self.fault.pairs)}
+
+    def jobs(self, node: str) -> tuple[str, ...]:
+        return self.scope.jobs(node) if self.scope else ()
+
+    def follow(self, allocations: Sequence[Allocation]) -> None:
+        """Extend the fault to new allocations, and record where its allocations are."""
+        pairs = self.scope.extend(allocations) if self.scope else self.fault.pairs
+        if len(pairs) > wire.LINKS_MAX:
+            self.lapsed |= self.involved
+        else:
+            self.fault = msgspec.structs.replace(self.fault, pairs=pairs)
+        members = self.members
+        for allocation in allocations:
+            job = allocation.id.rpartition(".")[0]
+            is_held_back = any(fnmatchcase(job, pattern) for pattern in self.jobs(allocation.node))
+            if allocation.id in members or (is_held_back and not pairs):
+                self.involved.add(allocation.node)
+            if allocation.address and (allocation.id in members or allocation.id in self.addresses or is_held_back):
+                self.addresses[allocation.id] = allocation.address
+            on_host_network = allocation.state == "running" and allocation.id not in self.addresses
+            if pairs and on_host_network and allocation.id in members:
+                self.lapsed.add(allocation.node)
 
     def record(self, node: str, report: wire.FaultReport) -> None:
         """Keep the highest counts, because a restarted agent may have lost its own."""
@@ -172,22 +207,31 @@ class AgentWorkloads:
             if each.state != "stopped"
         }
 
-    async def impair(self, fault: str, pairs: Sequence[Pair], effect: LinkEffect) -> None:
+    async def impair(
+        self, fault: str, pairs: Sequence[Pair], effect: LinkEffect, scope: FaultScope | None = None
+    ) -> None:
         """See `Workloads.impair`."""
-        await self._inject(WorkloadFault(fault, "network", tuple(pairs), effect))
+        await self._inject(WorkloadFault(fault, "network", tuple(pairs), effect), scope)
 
-    async def hold(self, fault: str, allocations: Sequence[str], effect: NodeEffect) -> None:
+    async def hold(
+        self, fault: str, allocations: Sequence[str], effect: NodeEffect, scope: FaultScope | None = None
+    ) -> None:
         """See `Workloads.hold`."""
-        await self._inject(WorkloadFault(fault, "kill" if effect.killed else "pause", allocations=tuple(allocations)))
+        await self._inject(
+            WorkloadFault(fault, "kill" if effect.killed else "pause", allocations=tuple(allocations)), scope
+        )
 
-    async def _inject(self, fault: WorkloadFault) -> None:
+    async def _inject(self, fault: WorkloadFault, scope: FaultScope | None) -> None:
         assert fault.id not in self._held, "a fault is injected once"
-        held = _Held(fault, f"/v1/faults/{self._holder.id}-{next(self._numbers)}")
+        held = _Held(fault, f"/v1/faults/{self._holder.id}-{next(self._numbers)}", scope)
         if not held.members:
             raise SelectorUnresolved(f"fault {fault.id} affects no workload", hint="check its selectors")
-        await self.allocations()
+        listed = await self.allocations()
         self._held[fault.id] = held
         errors = await self._put(held, is_renewal=False)
+        # An allocation may have started after that listing, but before its agent knew to hold it back.
+        if fault.pairs and scope is not None and await self.allocations() != listed:
+            errors = await self._put(held, is_renewal=False)
         held.is_injected = True
         # Other nodes can cut the links of a dead agent's workloads, but only that agent can reach their processes.
         is_tolerant = fault.kind == "network" and len(errors) < len(self._agents)
@@ -207,18 +251,27 @@ class AgentWorkloads:
             )
 
     async def _put(self, held: _Held, *, is_renewal: bool) -> dict[str, ChaosError]:
-        """Send a fault to all agents, and return their errors."""
-        members = held.members
-        located = [each for each in self._known().values() if each.id in members]
-        held.involved |= (members & self._agents.keys()) | {each.node for each in located}
+        """Bring a fault up to date, send it to all agents, and return their errors."""
+        held.follow(list(self._known().values()))
+        held.involved |= held.members & self._agents.keys()
+        addresses = frozenset(item for item in held.addresses.items() if item[0] not in self._agents)
         held.addresses |= {name: agent.report.subnet for name, agent in self._agents.items()}
-        held.addresses |= {each.id: each.address for each in located if each.address}
+        if is_renewal and held.fault.pairs and addresses != held.announced:
+            # Every node gets the new addresses before any node lets their allocations start.
+            uninformed = await self._broadcast(held, is_renewal=True)
+            if held.fault.effect.loss or held.fault.effect.holds_packets:  # a cut needs only one of its ends
+                held.lapsed.update(uninformed if held.fault.id in self._held else ())
+        held.announced = addresses
+        return await self._broadcast(held, is_renewal=is_renewal)
+
+    async def _broadcast(self, held: _Held, *, is_renewal: bool) -> dict[str, ChaosError]:
         body = self._encode(held.fault, dict(held.addresses), is_renewal)
         errors: dict[str, ChaosError] = {}
 
         async def put(node: str) -> None:
             # An unrelated agent loses its lease when another fault pauses it. It must not trace this fault as healed.
-            sent = body if node in held.involved else msgspec.structs.replace(body, events=())
+            events = body.events if node in held.involved else ()
+            sent = msgspec.structs.replace(body, events=events, jobs=held.jobs(node), announced=held.announced)
             sent_s = time.monotonic()
             try:
                 held.record(node, await self._agents[node].request("PUT", held.path, wire.FaultReport, sent))

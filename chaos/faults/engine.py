@@ -87,6 +87,7 @@ class Engine:
 
     Attributes:
         proofs: What each fault did to workloads, by the fault's ID.
+        delay_s: How long the schedule has stood still while faults waited for their allocations and roles.
     """
 
     def __init__(
@@ -100,6 +101,7 @@ class Engine:
         keep_majority: bool = False,
     ) -> None:
         self.proofs: dict[str, Proof] = {}
+        self.delay_s = 0.0
         self.first_leader: str | None = None
         """The leader at the first injection, if that selected replicas by role."""
         self._keep_majority = keep_majority
@@ -177,27 +179,41 @@ class Engine:
     ) -> None:
         """Inject and heal each fault at its time, counted from now. A slow step does not delay the later ones.
 
+        The exception is a wait for allocations or roles. It postpones the fault's end and all later faults, so that
+        each keeps its duration, and faults that follow each other do not overlap.
+
         `on_change` is called with True after an injection, and with False when a heal leaves no fault active.
 
         Raises:
             SkerryError: A step failed. The faults that are active stay so until `heal_all`.
         """
         origin_s = _now_s()
+        turn = asyncio.Lock()
 
         def tell(at_s: float, text: str) -> None:
             # The real time, which is later than planned if a role was slow to appear or the machine is busy.
             say(f"{round(at_s - origin_s, 2):g} s: {text}")
 
-        async def start(at_s: float, faults: list[ScheduledFault]) -> None:
+        async def start_on_time(at_s: float, faults: list[ScheduledFault]) -> None:
             await asyncio.sleep(origin_s + at_s - _now_s())
-            await asyncio.sleep(0)  # let the heals that are due at the same time begin first
+            async with turn:
+                if self.delay_s:
+                    await asyncio.sleep(origin_s + at_s + self.delay_s - _now_s())
+                await asyncio.sleep(0)  # let the heals that are due at the same time begin first
+                with _blaming(faults, "injected"):
+                    members = await self._current_members(faults)
+                if members:
+                    self.delay_s = _now_s() - origin_s - at_s
+            await start(faults, members, self.delay_s)
+
+        async def start(faults: list[ScheduledFault], members: tuple[Member, ...], delay_s: float) -> None:
             with _blaming(faults, "injected"):
-                descriptions = await self.inject_together(faults)
+                descriptions = await self.inject_together(faults, members)
             for fault, description in zip(faults, descriptions, strict=True):
                 tell(self._active[fault.id].began_s if fault.id in self._active else _now_s(), description)
             if begun := [fault for fault in faults if fault.id in self._active]:
                 on_change(True)
-                await _all(end(fault) for fault in begun)
+                await _all(end(fault, delay_s) for fault in begun)
 
         async def start_on_trigger(fault: ScheduledFault, name: str) -> None:
             assert self._backend.events is not None, "every backend that runs scenarios has a trace"
@@ -210,17 +226,20 @@ class Engine:
             tell(_now_s(), f"trigger {name}: {subject}")
             at_s = _now_s() - origin_s
             end_s = at_s + fault.end_s - fault.start_s
-            await start(at_s, [ScheduledFault(fault.id, fault.step.aimed_at(subject), at_s, end_s)])
+            aimed = [ScheduledFault(fault.id, fault.step.aimed_at(subject), at_s, end_s)]
+            with _blaming(aimed, "injected"):
+                members = await self._current_members(aimed)
+            await start(aimed, members, _now_s() - origin_s - at_s)
 
-        async def end(fault: ScheduledFault) -> None:
-            await asyncio.sleep(origin_s + fault.end_s - _now_s())
+        async def end(fault: ScheduledFault, delay_s: float) -> None:
+            await asyncio.sleep(origin_s + fault.end_s + delay_s - _now_s())
             with _blaming([fault], "healed"):
                 description = await self.heal(fault.id)
             tell(_now_s(), f"healed: {description}")
             if not self._active:
                 on_change(False)
 
-        timed = [start(at_s, faults) for at_s, faults in _by_start(schedule).items()]
+        timed = [start_on_time(at_s, faults) for at_s, faults in _by_start(schedule).items()]
         await _all([*timed, *(start_on_trigger(fault, fault.step.on) for fault in schedule if fault.step.on)])
 
     async def inject(self, scheduled: ScheduledFault) -> str:
@@ -231,7 +250,7 @@ class Engine:
         """
         return (await self.inject_together([scheduled]))[0]
 
-    async def inject_together(self, faults: Sequence[ScheduledFault]) -> list[str]:
+    async def inject_together(self, faults: Sequence[ScheduledFault], members: tuple[Member, ...] = ()) -> list[str]:
         """Resolve all faults against the same roles, and then inject them concurrently. Return their descriptions."""
         for each in faults:
             check_fault(each.step, each.id)
@@ -241,7 +260,7 @@ class Engine:
         if self._keep_majority:
             # A fault that is being healed still takes its members away, but not for long.
             await _all(self.heal(id) for id, active in list(self._active.items()) if active.ending.is_set())
-        members = await self._current_members(faults)
+        members = members or await self._current_members(faults)
         selects_by_role = any(uses_leader(each.step) for each in faults)
         roles = await self._status.known_roles(refresh_leader=selects_by_role)
         if selects_by_role and not self.proofs:
@@ -250,7 +269,10 @@ class Engine:
         if repeated := [each.id for each in faults if each.id in self._active]:
             raise ScenarioInvalid(f"fault {repeated[0]} is already active")
         faulty = tuple(node for each in self._active.values() for node in each.fault.nodes)
-        resolved = resolve_together(faults, replace(roles, faulty=faulty, members=members), matrix, self._rng)
+        jobs = self._members.patterns if self._members is not None else ()
+        resolved = resolve_together(
+            faults, replace(roles, faulty=faulty, members=members, jobs=jobs), matrix, self._rng
+        )
         has_system = self._members is not None and bool(self._members.jobs)
         started: dict[str, _Active] = {}
         descriptions = []
@@ -371,7 +393,7 @@ class Engine:
         if fault.effect is not None:
             await self._impair(active, phase)
         elif fault.workloads_only and workloads is not None:
-            await workloads.hold(phase, fault.nodes, fault.definition.effect())
+            await workloads.hold(phase, fault.nodes, fault.definition.effect(), fault.selection)
         else:
             await _all(self._recompute(node, fault.definition.action()) for node in fault.nodes)
         active.effective_since_s = _now_s()
@@ -413,7 +435,9 @@ class Engine:
             active.proof.unreachable = backend.workloads_unavailable
             return
         try:
-            await backend.workloads.impair(_workload_id(fault, phase), fault.workload_links, fault.effect)
+            await backend.workloads.impair(
+                _workload_id(fault, phase), fault.workload_links, fault.effect, fault.selection
+            )
             active.proof.observe(await backend.workloads.allocations())
         except SkerryError as error:
             if fault.workloads_only:

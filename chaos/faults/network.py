@@ -15,6 +15,8 @@ from skerry.base.effects import LinkEffect, Pair
 RESET_PULSE_S: Final = 0.04
 """How long a periodic `reset` holds each time. It is below the shortest period."""
 RING_MIN: Final = 4
+PAIRED_TARGETS_MAX: Final = 16
+"""The most targets whose packets to each other are counted by pair."""
 
 Groups = Sequence[Sequence[str]]
 
@@ -52,21 +54,28 @@ class NetworkFault(Fault, frozen=True):
         return self.shape(groups, [name for name in nodes if name not in groups[0]])
 
     def workload_links(self, groups: Groups, agents: Sequence[str]) -> tuple[Pair, ...]:
-        """Return the links between workloads that the fault affects, sorted.
+        """Return the links between workloads that the fault affects. A packet counts for the first that it matches.
 
         Each end is an allocation, or an agent that stands for all workloads of its node. So an allocation that is the
         target of `isolate` is cut from every agent, including its own, and thereby from workloads that start later.
         """
+        paired: tuple[Pair, ...] = ()
         if len(groups) == 1 and not isinstance(self, Ring):
             allocations = [name for name in groups[0] if is_allocation(name)]
             nodes = [name for name in groups[0] if not is_allocation(name)]
-            # The links to the agents already cover the links between two targets.
             pairs = [pair for name in allocations for pair in self.links([[name]], agents)]
             pairs += self.links([nodes], agents)
+            # Those links cover a packet between two targets too, but it would count as proof for only one of them.
+            # Each link has a bandwidth of its own, so more links would weaken such a limit.
+            is_two_way = pairs and pairs[0][::-1] in pairs
+            if is_two_way and not self.link_effect().bytes_per_s:
+                paired = towards(allocations[:PAIRED_TARGETS_MAX], allocations[:PAIRED_TARGETS_MAX])
         else:
             pairs = list(self.links(groups, agents))
         known = set(agents)
-        return tuple(sorted({pair for pair in pairs if all(end in known or is_allocation(end) for end in pair)}))
+        return paired + tuple(
+            sorted({pair for pair in pairs if all(end in known or is_allocation(end) for end in pair)})
+        )
 
 
 class Isolate(NetworkFault, frozen=True):

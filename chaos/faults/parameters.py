@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
+from functools import lru_cache
 from typing import Annotated, Final
 
 from msgspec import Meta, Struct
 
 from chaos.errors import ScenarioInvalid
+from cluster.config.quantities import duration
 
 DURATION_S_MAX: Final = 3600.0
 OFFSET_S_MAX: Final = 400 * 86_400.0
@@ -19,13 +21,12 @@ CRASH_POINTS: Final = 5
 """The number of the sandboxer's crash points (`chaos.sim.os.syscalls.CRASH_POINTS`)."""
 
 _NUMBER = r"([0-9]{1,12}(?:\.[0-9]{1,9})?)"
-_DURATION = re.compile(rf"{_NUMBER}(ms|s|m)")
-_SECONDS = {"ms": 0.001, "s": 1.0, "m": 60.0}
+_DURATION = r"(?:[0-9]+|[0-9.]+(?:[eE][+-]?[0-9]+)? *(?:ns|us|ms|s|m|min|h|d))"
 _PERCENT = re.compile(rf"([+-]?){_NUMBER}%")
 _BANDWIDTH = re.compile(rf"{_NUMBER} ?(KB|kB|MB|KiB|MiB)/s")
 _BYTES = {"KB": 1_000, "kB": 1_000, "MB": 1_000_000, "KiB": 1 << 10, "MiB": 1 << 20}
 
-DURATION_SCHEMA: Final = {"type": "string", "pattern": rf"^{_DURATION.pattern}( \+ {_DURATION.pattern})*$"}
+DURATION_SCHEMA: Final = {"type": "string", "pattern": rf"^{_DURATION}( \+ {_DURATION})*$"}
 Duration = Annotated[str, Meta(extra_json_schema=DURATION_SCHEMA)]
 """The pattern is only for editors. `parse_seconds` checks the value, and has a better message."""
 Rate = Annotated[str, Meta(extra_json_schema={"pattern": f"^{_NUMBER}/s$"})]
@@ -59,19 +60,25 @@ def as_duration(milliseconds: int) -> str:
 
 
 def parse_seconds(text: str, where: str, seconds_max: float = DURATION_S_MAX) -> float:
-    """Parse a duration such as ``500ms``, ``5s`` or ``2m + 5s``. Raise ScenarioInvalid if it is malformed."""
-    value = 0.0
-    for term in text.split(" + "):
-        found = _DURATION.fullmatch(term)
-        if found is None:
-            raise ScenarioInvalid(f"{where}: {text!r} is not a duration", hint='write it like "500ms", "5s" or "2m"')
-        value += float(found.group(1)) * _SECONDS[found.group(2)]
+    """Parse a duration as in a job file, or a sum such as ``2m + 5s``. Raise ScenarioInvalid if it is malformed."""
+    try:
+        value = sum(map(_nanoseconds, text.split(" + "))) / 1e9
+    except ValueError:
+        hint = 'write it like "500ms", "5s" or "2m"'
+        raise ScenarioInvalid(f"{where}: {text!r} is not a duration", hint=hint) from None
     if value > seconds_max:
         raise ScenarioInvalid(f"{where}: {text} is longer than {seconds_max:.0f} s")
     return value
 
 
+@lru_cache(1024)  # the parser's exact arithmetic is slow, and a step parses its values at each use
+def _nanoseconds(text: str) -> int:
+    return duration(text if text.rstrip()[-1:].isalpha() else f"{text}s", "ns")
+
+
 def _milliseconds(value: Value, where: str) -> int:
+    if not str(value).rstrip()[-1:].isalpha():  # nobody who writes a latency of 100 means seconds
+        raise ScenarioInvalid(f"{where}: {value!r} is not a duration with a unit", hint='write it like "100ms"')
     return round(parse_seconds(str(value), where) * 1000)
 
 

@@ -7,15 +7,17 @@ to each other.
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterable
 from typing import Final
 
 from chaos.backends.protocols import Allocation, Evidence
 from chaos.faults.links import is_allocation
-from chaos.faults.resolution import ResolvedFault
+from chaos.faults.network import PAIRED_TARGETS_MAX, Ring
+from chaos.faults.resolution import ResolvedFault, list_names
 from chaos.trace.events import Trace
 from chaos.trace.faults import fault_intervals
+from skerry.base.effects import Pair
 
 LINES_MAX: Final = 12
 
@@ -46,6 +48,7 @@ class Proof:
         self._fault = fault
         self._has_system = has_system
         self._lapsed: set[str] = set()
+        self._proven: set[str] = set()
         self._on_host: set[str] = set()
         self._ends = {end for pair in fault.workload_links for end in pair}
         self._missed: list[str] = []
@@ -53,6 +56,9 @@ class Proof:
     def add(self, evidence: Evidence) -> None:
         """Add the evidence of one heal."""
         self.counts.update(evidence.counts)
+        for subject, count in evidence.touched.items():
+            if count:
+                self._proven.update([subject] if isinstance(subject, str) else subject)
         self._lapsed.update(evidence.lapsed)
 
     def observe(self, allocations: Iterable[Allocation]) -> None:
@@ -72,6 +78,41 @@ class Proof:
         return self.counts.total()
 
     @property
+    def untouched(self) -> list[str]:
+        """The targets for which the healed fault counted nothing between workloads. ``rest`` is not a target."""
+        fault = self._fault
+        if not self.healed or not (fault.workloads_only or self._has_system):
+            return []
+        affected = self._ends if fault.effect or not fault.workloads_only else set(fault.nodes)
+        targets = {name for group in fault.groups for name in group if not is_allocation(name)}
+        targets.update(*(fault.selection.targets.values() if fault.selection else ()))
+        return sorted((targets & affected) - self._proven)
+
+    @property
+    def _unproven_parts(self) -> list[str]:
+        """The allocations of each part of `target` that was not touched at all, although it was healthy.
+
+        So ``a+b`` is judged like one fault on each. Other untouched targets are normal, and get a note: a job may have
+        an idle allocation, and a follower need not send anything across a partition or a ring.
+        """
+        fault, selection = self._fault, self._fault.selection
+        if selection is None or len(fault.groups) > 1 or isinstance(fault.definition, Ring):
+            return []
+        if fault.effect and (fault.effect.loss or fault.effect.bytes_per_s or len(fault.nodes) > PAIRED_TARGETS_MAX):
+            return []  # not every packet of a target is counted for it
+        idle = (part for part in selection.targets.values() if self._proven.isdisjoint(part))
+        return sorted({name for part in idle for name in part} & selection.healthy)
+
+    def describe_idle(self, nodes: set[str]) -> str:
+        """Return a note on the targets among `nodes`, whose control links met no traffic, or ""."""
+        targets = self._fault.nodes if len(self._fault.groups) == 1 else ()
+        return self._not_proven_for(sorted(nodes.intersection(targets) - self._proven))
+
+    def _not_proven_for(self, targets: list[str]) -> str:
+        cause = "no packet was counted" if self._fault.effect else "no process was running"
+        return f"{self.description} is not proven for {list_names(targets)}: {cause} there" if targets else ""
+
+    @property
     def problem(self) -> str:
         """Why the healed fault proves nothing, or ""."""
         if not self.healed:
@@ -82,7 +123,7 @@ class Proof:
         if self._ends.intersection(self._missed) and self._fault.workloads_only and not self._has_system:
             return f"{self.description} is incomplete: {self._gap}"
         if self.touched:
-            return ""
+            return self._not_proven_for(self._unproven_parts)
         if not self._fault.workloads_only:
             if self._has_system and self._ends:
                 return f"{self.description} touched nothing of the system: it affected only control links"
@@ -94,6 +135,8 @@ class Proof:
     def notes(self) -> list[str]:
         """What the fault did not reach, apart from `problem`."""
         notes = [self._lapse] if self._lapse and not self.problem else []
+        if self.touched and self.untouched and self._not_proven_for(self.untouched) != self.problem:
+            notes.append(self._not_proven_for(self.untouched))
         if self._missed and self._gap not in self.problem:
             notes.append(self._gap)
         if self._has_system and not self._ends and not self._fault.workloads_only:
@@ -111,6 +154,8 @@ class Proof:
         counts = (+self.counts).most_common(LINES_MAX)
         lines = [f"touched: {self.touched} {unit}"] if counts else []
         lines += [f"  {name}: {count}" for name, count in counts]
+        if self._fault.selection and self._fault.selection.added:
+            lines.append(f"also covered: {list_names(self._fault.selection.added)}")
         return [*lines, *(f"note: {note}" for note in self.notes), *filter(None, [self.problem])]
 
     @property
@@ -135,20 +180,24 @@ def idle_cuts(trace: Trace, proofs: Iterable[Proof]) -> tuple[list[str], list[st
         The reasons why the run cannot pass, and notes. An agent uses one replica at a time, so a fault that only cuts
         agents from some of the replicas can meet no traffic by design. It gets a note.
     """
-    arrived: Counter[str] = Counter()
+    arrived: defaultdict[str, Counter[Pair]] = defaultdict(Counter)
     for fault in trace.derive(fault_intervals):
         if fault.link_effect.cut or fault.link_effect.loss:
             for traffic in fault.traffic:
                 if traffic.dropped_bytes is not None:
-                    arrived[fault.fault.text("id").partition(":")[0]] += traffic.dropped_bytes + (traffic.crossed or 0)
+                    phase = fault.fault.text("id").partition(":")[0]
+                    arrived[phase][traffic.link] += traffic.dropped_bytes + (traffic.crossed or 0)
     problems: list[str] = []
     notes: list[str] = []
     replicas = set(trace.voters)
     for proof in proofs:
-        counted = [arrived[phase] for phase in proof.phases if phase in arrived]
-        if counted and not any(counted) and not proof.touched:
+        counted = [item for phase in proof.phases for item in arrived[phase].items()]
+        busy = {end for link, size in counted if size for end in link}
+        if counted and not busy and not proof.touched:
             only_agents = not any(replicas.issuperset(link) for link in proof.control_links)
             spared = replicas.difference(*proof.control_links)
             text = f"{proof.description} touched nothing: no traffic was sent on its links"
             (notes if only_agents and spared else problems).append(text)
+        elif note := proof.describe_idle({end for link, _ in counted for end in link} - busy):
+            notes.append(note)
     return problems, notes

@@ -14,7 +14,8 @@ from chaos.faults.base import Fault
 from chaos.faults.links import LinkMatrix
 from chaos.faults.network import NetworkFault
 from chaos.faults.parameters import PARAMETERS
-from chaos.faults.selectors import Roles, job_selectors, needs_leader, resolve, resolve_groups, singled_out
+from chaos.faults.selection import Selection
+from chaos.faults.selectors import Roles, job_selectors, needs_leader, resolve, resolve_groups, singled_out, terms_of
 from chaos.faults.steps import ScheduledFault, Step
 from skerry.base.effects import LinkEffect, Pair
 
@@ -31,6 +32,7 @@ class ResolvedFault(Struct, frozen=True):
         links: The control links.
         workload_links: The links between workloads.
         workloads_only: The fault affects neither a control link nor a replica or agent.
+        selection: Follows the allocations that the fault selects, if it selects any.
     """
 
     id: str
@@ -40,6 +42,7 @@ class ResolvedFault(Struct, frozen=True):
     links: tuple[Pair, ...] = ()
     workload_links: tuple[Pair, ...] = ()
     workloads_only: bool = False
+    selection: Selection | None = None
 
     @property
     def nodes(self) -> tuple[str, ...]:
@@ -90,7 +93,9 @@ def _resolve(fault: ScheduledFault, roles: Roles, matrix: LinkMatrix, rng: Rando
     step, spec = fault.step, fault.step.definition
     if not job_selectors(step.selectors):
         roles = replace(roles, members=())  # so that `rest` means replicas
-    groups, subject = _groups(step, roles, rng, picked)
+    bridge = resolve(step.bridge, roles, rng, picked=picked) if step.bridge else ()
+    groups, subject = _groups(step, bridge, roles, rng, picked)
+    selection = _selection(step, groups, bridge, roles) if roles.members else None
     nodes = groups[0]
     values = ", ".join(f"{name} {value}" for name, value in step.parameters.items() if PARAMETERS[name].parse)
     description = " ".join(filter(None, (spec.name, subject, values and f"({values})")))
@@ -99,14 +104,34 @@ def _resolve(fault: ScheduledFault, roles: Roles, matrix: LinkMatrix, rng: Rando
         if wrong := [node for node in nodes if node not in allowed]:
             raise SelectorUnresolved(f"{spec.name} acts on {spec.acts_on}s, but {step.target!r} matches {wrong[0]}")
     if not isinstance(spec, NetworkFault):
-        return ResolvedFault(fault.id, spec, description, groups, workloads_only=step.workloads_only)
+        return ResolvedFault(
+            fault.id, spec, description, groups, workloads_only=step.workloads_only, selection=selection
+        )
     links, between_workloads = _links(spec, step, groups, roles, matrix)
     if not links and not between_workloads:
         hint = "the cluster has nothing on the other side"
         if spec.name == "ring":
             hint = "a ring needs at least four replicas, agents or allocations"
         raise SelectorUnresolved(f"{description} affects no link", hint=hint)
-    return ResolvedFault(fault.id, spec, description, groups, links, between_workloads, workloads_only=not links)
+    return ResolvedFault(
+        fault.id, spec, description, groups, links, between_workloads, workloads_only=not links, selection=selection
+    )
+
+
+def _selection(step: Step, groups: Sequence[Sequence[str]], bridge: Sequence[str], roles: Roles) -> Selection:
+    fault = step.definition
+
+    def links(current: Sequence[Sequence[str]]) -> tuple[Pair, ...]:
+        return fault.workload_links(current[1:], _agents(roles)) if isinstance(fault, NetworkFault) else ()
+
+    # The bridge comes first, because its members belong to no side even if they match one.
+    selectors = (step.bridge or "", *(step.groups or step.selectors))
+    return Selection(selectors, (bridge, *groups), roles, links, is_disjoint=bool(step.groups))
+
+
+def _agents(roles: Roles) -> list[str]:
+    # The agents that `roles` lists may be out of date while the replicas have no quorum.
+    return sorted({*roles.agents, *(member.node for member in roles.members)})
 
 
 def _links(
@@ -122,32 +147,32 @@ def _links(
         )
     replicas = sorted({*roles.replicas, *(listener for _, listener in matrix.dialled)})
     control = () if step.workloads_only else matrix.existing(fault.links(groups, (*replicas, *roles.agents)))
-    # The agents that `roles` lists may be out of date while the replicas have no quorum.
-    agents = sorted({*roles.agents, *(member.node for member in roles.members)})
-    return tuple(control), () if step.traffic == "control" else fault.workload_links(groups, agents)
+    return tuple(control), () if step.traffic == "control" else fault.workload_links(groups, _agents(roles))
 
 
-def _groups(step: Step, roles: Roles, rng: Random, picked: list[str]) -> tuple[list[tuple[str, ...]], str]:
+def _groups(
+    step: Step, bridge: Sequence[str], roles: Roles, rng: Random, picked: list[str]
+) -> tuple[list[tuple[str, ...]], str]:
     """Resolve a step's selectors. Return the groups of nodes and their description."""
     if step.groups:
-        bridge = resolve(step.bridge, roles, rng, picked=picked) if step.bridge else ()
         groups = resolve_groups(step.groups, roles, rng, bridge=bridge, picked=picked)
-        subject = (" -> " if step.fault == "one-way-partition" else " | ").join(map(_names, groups))
-        subject += f", bridged by {_names(bridge)}" if bridge else ""
+        subject = (" -> " if step.fault == "one-way-partition" else " | ").join(map(list_names, groups))
+        subject += f", bridged by {list_names(bridge)}" if bridge else ""
         return groups, subject
     if step.from_ and step.to:
-        if "rest" in step.from_.split("+"):
+        if "rest" in terms_of(step.from_):
             receivers = resolve(step.to, roles, rng, picked=picked)
             senders = resolve(step.from_, roles, rng, taken=receivers, picked=picked)
         else:
             senders = resolve(step.from_, roles, rng, picked=picked)
             receivers = resolve(step.to, roles, rng, taken=senders, picked=picked)
-        return [senders, receivers], f"{_names(senders)} -> {_names(receivers)}"
+        return [senders, receivers], f"{list_names(senders)} -> {list_names(receivers)}"
     target = step.target or step.definition.implied_target
     nodes = resolve(target, roles, rng, picked=picked) if target else ()
-    return [nodes], _names(nodes)
+    return [nodes], list_names(nodes)
 
 
-def _names(nodes: Sequence[str]) -> str:
+def list_names(nodes: Sequence[str]) -> str:
+    """Return the first few names, and the number of the others."""
     more = f" and {len(nodes) - NAMES_MAX} more" if len(nodes) > NAMES_MAX else ""
     return ", ".join(nodes[:NAMES_MAX]) + more

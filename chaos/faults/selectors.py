@@ -7,16 +7,20 @@ A selector is one or more of these parts, joined by ``+``:
 - ``rest`` (the replicas that no other selector of the fault matches)
 - ``replica:n1``, ``agent:a1``, ``agent:2`` (the second agent) or ``agent:*``
 - a number of additional followers, as in ``leader+1``
-- ``job:[NAMESPACE:]NAME[/INDEX or /ROLE][/any or /minority][@NODE]``: allocations. The seed chooses ``any`` (one of
-  them) and ``minority`` (the largest minority). Beside such a part, ``rest`` means the other allocations.
+- ``job:[NAMESPACE:]NAME[/INDEX or /ROLE][@NODE]``: allocations. The name may contain ``*`` and ``?``. Beside such a
+  part, ``rest`` means the other allocations.
+- ``role:[NAMESPACE:]ROLE[@NODE]``: the allocations of any job that have the role
+- a sample of a part, or of a union in parentheses: ``agent:*/any``, ``(job:a+job:b)/minority``, ``job:m*/majority``
 
-Followers that are chosen at the same time are distinct, and followers with the fewest active faults are chosen first.
+The seed chooses followers and samples, and prefers members with the fewest active faults. Members that are chosen at
+the same time are distinct, so the ``minority`` and the ``majority`` of one selection are complementary.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
+from fnmatch import fnmatchcase
 from random import Random
 
 from msgspec import Struct
@@ -27,12 +31,16 @@ _KEYWORDS = ("leader", "follower", "followers", "replicas", "minority", "majorit
 _NAMED = re.compile(r"(replica|agent):([a-z][a-z0-9-]{0,30}|[1-9][0-9]{0,3}|\*)")
 _FOLLOWER_COUNT = re.compile(r"[1-9]")
 _LABEL = r"[a-z0-9][a-z0-9-]{0,62}"
-_ROLE = re.compile(r"(?!(?:any|minority)(?![a-z0-9_-]))[a-z][a-z0-9_-]{0,31}")
+_ROLE = re.compile(r"(?!(?:any|minority|majority)(?![a-z0-9_-]))[a-z][a-z0-9_-]{0,31}")
+_NAMESPACE = rf"(?:(?P<namespace>{_LABEL}):)?"
+_NODE = rf"(?:@(?P<node>{_LABEL}))?"
 _JOB = re.compile(
-    rf"job:(?:(?P<namespace>{_LABEL}):)?(?P<name>{_LABEL})"
-    rf"(?:/(?P<index>0|[1-9][0-9]{{0,5}})|/(?P<role>{_ROLE.pattern}))?"
-    rf"(?:/(?P<sample>any|minority))?(?:@(?P<node>{_LABEL}))?"
+    rf"job:{_NAMESPACE}(?P<name>[a-z0-9*?][a-z0-9*?-]{{0,62}})"
+    rf"(?:/(?P<index>0|[1-9][0-9]{{0,5}})|/(?P<role>{_ROLE.pattern}))?{_NODE}"
 )
+_ANY_JOB = re.compile(rf"role:{_NAMESPACE}(?P<role>{_ROLE.pattern}){_NODE}")
+_SAMPLE = re.compile(r"(?:\((?P<union>[^()]+)\)|(?P<part>[^()]+))/(?P<size>any|minority|majority)(?P<node>@[^/]+)?")
+_PLUS_OUTSIDE_PARENTHESES = re.compile(r"\+(?![^()]*\))")
 
 
 class Member(Struct, frozen=True):
@@ -53,29 +61,26 @@ class Member(Struct, frozen=True):
 
 
 class JobSelector(Struct, frozen=True):
-    """One ``job:`` part of a selector. `job` is ``NAMESPACE/NAME``, and a field that the part omits is ""."""
+    """A ``job:`` or ``role:`` term. `job` is a pattern for ``NAMESPACE/NAME``, and an omitted field is ""."""
 
     text: str
     job: str
     index: str
     role: str
-    sample: str
     node: str
 
-    def matches(self, member: Member) -> bool:
-        """Return whether the member is selected or, with `sample`, is a candidate.
+    def among(self, names: Iterable[str]) -> list[str]:
+        """Return the job names that match, ignoring the namespace."""
+        return [name for name in names if fnmatchcase(name, self.job.partition("/")[2])]
 
-        An agent lists an exited allocation even after its job has shrunk. As a candidate, it would waste an ``any``,
-        and could make a ``minority`` include most of the allocations that run.
-        """
-        job, _, index = member.id.rpartition(".")
-        return (
-            job == self.job
-            and self.index in ("", index)
-            and self.role in ("", *member.roles)
-            and self.node in ("", member.node)
-            and not (self.sample and member.state == "exited")
-        )
+    def names(self, allocation: str) -> bool:
+        """Return whether the allocation has the right job and index, whatever its role and node."""
+        job, _, index = allocation.rpartition(".")
+        return fnmatchcase(job, self.job) and self.index in ("", index)
+
+    def matches(self, member: Member) -> bool:
+        """Return whether the member is selected."""
+        return self.names(member.id) and self.role in ("", *member.roles) and self.node in ("", member.node)
 
 
 class Roles(Struct, frozen=True):
@@ -84,6 +89,7 @@ class Roles(Struct, frozen=True):
     Attributes:
         faulty: The nodes and allocations of each active fault.
         members: The allocations. Empty unless the fault selects some.
+        jobs: Patterns for the jobs of `members`, and so for the later allocations that belong to ``rest``.
     """
 
     leader: str | None
@@ -91,6 +97,7 @@ class Roles(Struct, frozen=True):
     agents: tuple[str, ...]
     faulty: tuple[str, ...] = ()
     members: tuple[Member, ...] = ()
+    jobs: tuple[str, ...] = ()
 
     @property
     def followers(self) -> tuple[str, ...]:
@@ -103,58 +110,103 @@ def job_of(allocation: str) -> str:
     return allocation.rpartition(".")[0]
 
 
+def parts_of(selector: str) -> list[str]:
+    """Split a union: ``a+(b+c)/any`` has the parts ``a`` and ``(b+c)/any``."""
+    return _PLUS_OUTSIDE_PARENTHESES.split(selector)
+
+
+def _split_sample(part: str) -> tuple[str, str]:
+    """Return the selector that a part samples and the sample's size, or else the part and ""."""
+    match = _SAMPLE.fullmatch(part)
+    if match is None or (match["union"] and match["node"]):
+        return part, ""
+    return match["union"] or match["part"] + (match["node"] or ""), match["size"]
+
+
+def terms_of(*selectors: str) -> list[str]:
+    """Return what the selectors are built from: ``a+(b+c)/any`` has the terms ``a``, ``b`` and ``c``."""
+    parts = (part for selector in selectors for part in parts_of(selector))
+    return [term for part in parts for term in _split_sample(part)[0].split("+")]
+
+
+def map_terms(selector: str, change: Callable[[str], str]) -> str:
+    """Return the selector with each of its terms changed."""
+    parts = []
+    for part in parts_of(selector):
+        selection, size = _split_sample(part)
+        changed = "+".join(map(change, selection.split("+")))
+        if size:
+            changed = f"({changed})/{size}" if "+" in changed else f"{changed}/{size}"
+        parts.append(changed)
+    return "+".join(parts)
+
+
+def is_sample(part: str) -> bool:
+    """Return whether the part ends in ``/any``, ``/minority`` or ``/majority``."""
+    return bool(_split_sample(part)[1])
+
+
+def job_selector(term: str) -> JobSelector | None:
+    """Parse a term that selects allocations. Return None for anything else, including a sample."""
+    if match := _JOB.fullmatch(term):
+        job = f"{match['namespace'] or 'default'}/{match['name']}"
+        return JobSelector(term, job, match["index"] or "", match["role"] or "", match["node"] or "")
+    if match := _ANY_JOB.fullmatch(term):
+        return JobSelector(term, f"{match['namespace'] or '*'}/*", "", match["role"], match["node"] or "")
+    return None
+
+
 def job_selectors(selectors: Iterable[str]) -> list[JobSelector]:
-    """Return the ``job:`` parts of these selectors."""
-    parsed = []
-    for part in (part for selector in selectors for part in selector.split("+")):
-        if match := _JOB.fullmatch(part):
-            fields = match.groupdict("")
-            job = f"{fields.pop('namespace') or 'default'}/{fields.pop('name')}"
-            parsed.append(JobSelector(part, job, **fields))
-    return parsed
+    """Return the terms of these selectors that select allocations."""
+    return list(filter(None, map(job_selector, terms_of(*selectors))))
 
 
 def in_namespace(selector: str, namespace: str) -> str:
-    """Return the selector with `namespace` in each ``job:`` part that names none."""
-    parts = []
-    for part in selector.split("+"):
-        match = _JOB.fullmatch(part)
-        parts.append(part.replace(":", f":{namespace}:") if match and not match["namespace"] else part)
-    return "+".join(parts)
+    """Return the selector with `namespace` in each ``job:`` or ``role:`` term that names none."""
+
+    def qualify(term: str) -> str:
+        return term.replace(":", f":{namespace}:") if job_selector(term) and term.count(":") == 1 else term
+
+    return map_terms(selector, qualify)
 
 
 def check_role(name: str, where: str) -> None:
     """Raise ScenarioInvalid unless a selector can name this role."""
     if not _ROLE.fullmatch(name):
-        hint = "use a lowercase word such as leader; `any` and `minority` are reserved"
+        hint = "use a lowercase word such as leader; `any`, `minority` and `majority` are reserved"
         raise ScenarioInvalid(f"{where}: {name!r} is not a valid name for a role", hint=hint)
 
 
 def check_selector(selector: str, where: str) -> None:
     """Raise ScenarioInvalid unless the selector is well formed."""
-    for number, part in enumerate(selector.split("+")):
-        if part in _KEYWORDS or _NAMED.fullmatch(part) or (number and _FOLLOWER_COUNT.fullmatch(part)):
+    for number, term in enumerate(terms_of(selector)):
+        if term in _KEYWORDS or _NAMED.fullmatch(term) or (number and _FOLLOWER_COUNT.fullmatch(term)):
             continue
-        if _JOB.fullmatch(part):
+        if job_selector(term):
             continue
         raise ScenarioInvalid(
             f"{where}: {selector!r} is not a valid selector",
             hint=f"use {', '.join(_KEYWORDS)}, replica:ID, agent:ID, agent:*, leader+1, "
-            "job:NAME, job:NAME/INDEX, job:NAME/ROLE, job:NAME/any or job:NAME@NODE",
+            "job:NAME, job:NAME/INDEX, job:NAME/ROLE, job:NAME@NODE or role:ROLE; "
+            "/any, /minority or /majority may follow one of them, or a union such as (job:a+job:b)",
         )
 
 
 def needs_leader(selector: str) -> bool:
     """Return whether the nodes that a selector matches depend on which replica leads."""
-    return any(part not in ("replicas", "rest") and ":" not in part for part in selector.split("+"))
+    return any(term not in ("replicas", "rest") and ":" not in term for term in terms_of(selector))
 
 
 def singled_out(selectors: Iterable[str], roles: Roles) -> list[str]:
-    """Return the members that the selectors name or put in the minority. ``follower`` and ``any`` avoid them."""
-    parts = [part for selector in selectors for part in selector.split("+")]
-    fixed = [part for part in parts if part == "minority" or (part.startswith("replica:") and part != "replica:*")]
-    fixed += [each.text for each in job_selectors(parts) if (each.index or each.role) and not each.sample]
-    return [node for part in fixed for node in _part(part, roles, ())]
+    """Return the members that the selectors name or put in the minority. ``follower`` and samples avoid them."""
+
+    def is_specific(part: str) -> bool:
+        if job := job_selector(part):
+            return bool(job.index or job.role)
+        return part in ("leader", "minority") or (bool(_NAMED.fullmatch(part)) and not part.endswith("*"))
+
+    parts = [part for selector in selectors for part in parts_of(selector) if is_specific(part)]
+    return [node for part in parts for node in _part(part, roles, ())]
 
 
 def resolve(
@@ -172,21 +224,29 @@ def resolve(
     Raises:
         SelectorUnresolved: No node matches.
     """
+    found = _union(selector, roles, rng, taken, [] if picked is None else picked)
+    if not found:
+        if job_selectors([selector]):
+            raise SelectorUnresolved(f"{selector} matches no allocation")
+        raise SelectorUnresolved(f"{selector!r} matches no node", hint="check the cluster's leader and nodes")
+    return tuple(found)
+
+
+def _union(selector: str, roles: Roles, rng: Random, taken: Sequence[str], picked: list[str]) -> list[str]:
     found: list[str] = []
-    picked = [] if picked is None else picked
-    for part in selector.split("+"):
-        if part == "follower" or part.isdigit():
-            nodes = _pick_followers(1 if part == "follower" else int(part), roles, rng, [*found, *picked])
+    for part in parts_of(selector):
+        selection, size = _split_sample(part)
+        if size:
+            candidates = _union(selection, roles, rng, taken, list(picked))
+            nodes = _pick_sample(part, candidates, roles, rng, [*found, *picked])
             picked += nodes
-        elif (jobs := job_selectors([part])) and jobs[0].sample:
-            nodes = _pick_allocations(jobs[0], roles, rng, [*found, *picked])
+        elif part == "follower" or part.isdigit():
+            nodes = _pick_followers(1 if part == "follower" else int(part), roles, rng, [*found, *picked])
             picked += nodes
         else:
             nodes = list(_part(part, roles, taken))
         found += [node for node in nodes if node not in found]
-    if not found:
-        raise SelectorUnresolved(f"{selector!r} matches no node", hint="check the cluster's leader and nodes")
-    return tuple(found)
+    return found
 
 
 def _pick_followers(count: int, roles: Roles, rng: Random, excluded: Sequence[str]) -> list[str]:
@@ -201,13 +261,20 @@ def _pick_followers(count: int, roles: Roles, rng: Random, excluded: Sequence[st
     return _least_faulty(others, count, roles, rng)
 
 
-def _pick_allocations(selector: JobSelector, roles: Roles, rng: Random, excluded: Sequence[str]) -> list[str]:
-    candidates = _allocations(selector, roles)
-    count = 1 if selector.sample == "any" else (len(candidates) - 1) // 2
-    others = [allocation for allocation in candidates if allocation not in excluded]
+def _pick_sample(part: str, selection: Sequence[str], roles: Roles, rng: Random, excluded: Sequence[str]) -> list[str]:
+    # An agent lists an exited allocation even after its job has shrunk. As a candidate, it would waste an `any`, and
+    # could make a `minority` include most of the allocations that run.
+    exited = {member.id for member in roles.members if member.state == "exited"}
+    candidates = [name for name in selection if name not in exited]
+    if not candidates:
+        return []
+    majority = len(candidates) // 2 + 1
+    counts = {"any": 1, "minority": len(candidates) - majority, "majority": majority}
+    count = counts[_split_sample(part)[1]]
+    others = [name for name in candidates if name not in excluded]
     if not 0 < count <= len(others):
         raise SelectorUnresolved(
-            f"{selector.text} has too few allocations to choose from",
+            f"{part} has too few members to choose from",
             hint="a minority needs at least three, and selectors that apply at the same time pick distinct ones",
         )
     return sorted(_least_faulty(others, count, roles, rng))
@@ -218,15 +285,9 @@ def _least_faulty(candidates: Sequence[str], count: int, roles: Roles, rng: Rand
     return rng.sample([node for node in candidates if roles.faulty.count(node) <= faults_max], count)
 
 
-def _allocations(selector: JobSelector, roles: Roles) -> list[str]:
-    if not (allocations := [member.id for member in roles.members if selector.matches(member)]):
-        raise SelectorUnresolved(f"{selector.text} matches no allocation")
-    return allocations
-
-
 def _part(part: str, roles: Roles, taken: Sequence[str]) -> Sequence[str]:
-    if jobs := job_selectors([part]):
-        return _allocations(jobs[0], roles)
+    if job := job_selector(part):
+        return [member.id for member in roles.members if job.matches(member)]
     if part == "rest" and roles.members:
         others = (member for member in roles.members if member.id not in taken and member.node not in taken)
         return [member.id for member in others if not member.on_host_network]
@@ -267,7 +328,7 @@ def resolve_groups(
     """Resolve the groups of a partition, without the `bridge` nodes. Raise SelectorUnresolved if they overlap."""
     resolved: dict[int, tuple[str, ...]] = {}
     picked = singled_out(groups, roles) if picked is None else picked
-    order = sorted(range(len(groups)), key=lambda number: "rest" in groups[number].split("+"))
+    order = sorted(range(len(groups)), key=lambda number: "rest" in terms_of(groups[number]))
     for number in order:
         taken = [node for nodes in resolved.values() for node in nodes]
         matched = resolve(groups[number], roles, rng, taken=taken, picked=picked)

@@ -13,7 +13,7 @@ from chaos.errors import FaultUnsupported, ScenarioInvalid
 from chaos.faults.base import Fault
 from chaos.faults.parameters import PARAMETERS, Duration, parse_seconds
 from chaos.faults.registry import FAULTS, check_supported, find_fault
-from chaos.faults.selectors import check_selector, job_selectors
+from chaos.faults.selectors import check_selector, job_selectors, map_terms, terms_of
 from chaos.faults.triggers import SUBJECT, TRIGGERS
 
 Id = Annotated[str, Meta(pattern=r"^[a-z0-9][a-z0-9-]{0,31}$(?!\n)")]
@@ -86,7 +86,7 @@ class Step(
     @property
     def names_subject(self) -> bool:
         """Whether the step uses the selector ``trigger``."""
-        return self.aimed_at("") != replace(self, on=None, within=None)
+        return self.aimed_at("") != self.aimed_at(SUBJECT)
 
     def map_selectors(self, change: Callable[[str], str]) -> Step:
         """Return the step with `change` applied to each of its selectors."""
@@ -98,14 +98,14 @@ class Step(
         """Return the step as it is injected once its trigger has fired for the selector `subject`."""
 
         def aim(selector: str) -> str:
-            return "+".join(subject if part == SUBJECT else part for part in selector.split("+"))
+            return map_terms(selector, lambda term: subject if term == SUBJECT else term)
 
         return replace(self.map_selectors(aim), on=None, within=None)
 
     @property
     def workloads_only(self) -> bool:
         """Whether the fault acts on nothing but workloads. Agents have no control links to each other."""
-        parts = [part for selector in self.selectors for part in selector.split("+")]
+        parts = terms_of(*self.selectors)
         among_selected = bool(self.groups or self.from_ or self.fault == "ring")
         among_agents = among_selected and all(part.startswith("agent:") for part in parts)
         return bool(job_selectors(parts)) or self.traffic == "workloads" or among_agents
@@ -175,8 +175,8 @@ def _check_workload_fault(step: Step, where: str) -> None:
         raise ScenarioInvalid(f'{where}: traffic is "control", but the fault selects no control link', hint=hint)
     if not job_selectors(step.selectors):
         return
-    others = ("job:", "agent:", "rest") if spec.group == "network" else ("job:",)
-    for part in (part for selector in step.selectors for part in selector.split("+")):
+    others = ("job:", "role:", "agent:", "rest") if spec.group == "network" else ("job:", "role:")
+    for part in terms_of(*step.selectors):
         if not part.startswith(others):
             hint = "use two faults with the same t; a job's own leader is written job:NAME/leader"
             raise ScenarioInvalid(f"{where}: fault {spec.name} cannot select both allocations and {part}", hint=hint)

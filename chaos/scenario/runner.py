@@ -175,7 +175,7 @@ class Run:
                         self._time_recovery(is_faulty=False)
                     for name, recovery_s in self._recoveries.items():
                         tasks.create_task(self._expect_eventually(name, recovery_s))
-                    await asyncio.sleep(max(0.0, end - loop.time()))
+                    await asyncio.sleep(max(0.0, end + self._engine.delay_s - loop.time()))
                 stop.set()
         finally:
             self._time_recovery(is_faulty=True)

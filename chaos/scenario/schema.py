@@ -25,7 +25,7 @@ from chaos.errors import FaultUnsupported, ScenarioInvalid
 from chaos.faults.parameters import Duration, Rate
 from chaos.faults.parameters import parse_seconds as parse_seconds
 from chaos.faults.registry import FAULTS
-from chaos.faults.selectors import check_role, check_selector, in_namespace, job_selectors
+from chaos.faults.selectors import check_role, check_selector, in_namespace, job_selectors, terms_of
 from chaos.faults.steps import Id, ScheduledFault, Step, check_fault, check_steps_supported
 from chaos.faults.triggers import TRIGGERS
 from chaos.scenario.params import apply_params
@@ -430,12 +430,12 @@ def _check_system_selectors(scenario: Scenario, jobs: list[str], roles: list[str
     selectors = [selector for step in scenario.at for selector in step.selectors]
     if scenario.clients is not None:
         per = scenario.clients.per
-        if len(job_selectors([per])) != len(per.split("+")):
+        if len(job_selectors([per])) != len(terms_of(per)):
             raise ScenarioInvalid(f"{source}: clients.per must select allocations", hint=f"for example, job:{jobs[0]}")
         selectors.append(per)
     for selector in job_selectors(selectors):
         names_namespace = selector.text.count(":") > 1
-        if not names_namespace and selector.job.partition("/")[2] not in jobs:
+        if not names_namespace and not selector.among(jobs):
             hint = f"its jobs are {', '.join(jobs)}; for another job, write job:NAMESPACE:NAME"
             raise ScenarioInvalid(f"{source}: {selector.text} names no job of the system", hint=hint)
         if selector.role and selector.role not in roles:

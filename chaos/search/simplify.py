@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from msgspec.structs import replace
 
 from chaos.faults.parameters import as_duration
+from chaos.faults.selectors import parts_of
 from chaos.faults.steps import Step
 from chaos.search.space import rounded_ms
 
@@ -25,7 +26,7 @@ def fewer_targets(step: Step) -> Iterator[Step]:
 
 
 def _without_one_part(selector: str) -> Iterator[str]:
-    parts = selector.split("+")
+    parts = parts_of(selector)
     for position in range(len(parts) if len(parts) > 1 else 0):
         yield "+".join(parts[:position] + parts[position + 1 :])
 

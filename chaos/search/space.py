@@ -17,7 +17,7 @@ from chaos.faults.base import Family, MemberKind
 from chaos.faults.parameters import parse_seconds
 from chaos.faults.registry import FAULTS, find_fault
 from chaos.faults.schedules import SHORT_MS, Schedule, Scope, Timing
-from chaos.faults.selectors import check_selector, job_selectors
+from chaos.faults.selectors import check_selector, is_sample, job_selector, parts_of, terms_of
 from chaos.scenario.schema import Scenario
 
 FIRST_MS: Final = 500
@@ -112,11 +112,6 @@ def _families(scenario: Scenario, selectors: Sequence[str]) -> list[Family]:
     replicas = tuple(f"replica:{number + 1}" for number in range(size.replicas))
     agents = tuple(f"agent:{number + 1}" for number in range(size.agents))
     allocations = {job["name"]: [f"job:{job['name']}/{n}" for n in range(job.get("replicas", 1))] for job in jobs}
-    # A role may belong to any of the jobs. Without asking the cluster, it can be attributed only if there is one.
-    by_job = {
-        f"job:{name}": [*members, *(f"job:{name}/{role}" for role in roles if len(jobs) == 1)]
-        for name, members in allocations.items()
-    }
     meanings: dict[str, Sequence[str]] = {
         "replicas": (*replicas, "leader"),
         "replica:*": (*replicas, "leader"),
@@ -126,36 +121,47 @@ def _families(scenario: Scenario, selectors: Sequence[str]) -> list[Family]:
         **{selector: (selector,) for selector in (*replicas, *agents)},
         **{selector.replace(":", ":n"): (selector,) for selector in replicas},
         **{selector.replace(":", ":a"): (selector,) for selector in agents},
-        **by_job,
     }
     allowed: list[str] = []
-    for selector in selectors or list(by_job) or ["replicas", "agent:*"]:
+    for selector in selectors or (["job:*"] if jobs else ["replicas", "agent:*"]):
         check_selector(selector, "--target")
-        for part in selector.split("+"):
-            allowed += meanings[part] if part in meanings else [_of_system(part, allocations, list(roles))]
+        for part in parts_of(selector):
+            targets = [
+                meanings[term] if term in meanings else _of_system(term, allocations, list(roles))
+                for term in terms_of(part)
+            ]
+            allowed += [part] if is_sample(part) else targets[0]
 
-    def family(kind: MemberKind, members: Sequence[str], role_prefixes: tuple[str, ...]) -> Family:
-        own_roles = (name for name in dict.fromkeys(allowed) if name.startswith(role_prefixes) and name not in members)
-        return Family(kind, tuple(members), tuple(name for name in members if name in allowed), tuple(own_roles))
+    def family(kind: MemberKind, members: Sequence[str], prefixes: tuple[str, ...]) -> Family:
+        own = (name for name in dict.fromkeys(allowed) if terms_of(name)[0].startswith(prefixes))
+        own_roles = tuple(name for name in own if name not in members)
+        return Family(kind, tuple(members), tuple(name for name in members if name in allowed), own_roles)
 
     families = [
-        family("replica", replicas, ("leader", "follower")),
-        family("agent", agents, ()),
-        family("allocation", [member for members in allocations.values() for member in members], ("job:",)),
+        family("replica", replicas, ("leader", "follower", "replica")),
+        family("agent", agents, ("agent:",)),
+        family("allocation", [member for members in allocations.values() for member in members], ("job:", "role:")),
     ]
     if not (families := [each for each in families if each.targets or each.roles]):
         raise SearchInvalid("the targets match nothing in the scenario", hint="check its [cluster] table")
     return families
 
 
-def _of_system(part: str, allocations: dict[str, list[str]], roles: Sequence[str]) -> str:
-    """Return a ``job:`` selector unchanged. Raise SearchInvalid unless it selects allocations of the system."""
-    for selector in job_selectors([part]):
-        name = selector.job.partition("/")[2]
-        is_known = part in allocations.get(name, ()) if selector.index else selector.role in ("", *roles)
-        if part.count(":") == 1 and name in allocations and is_known:
-            return part
+def _of_system(term: str, allocations: dict[str, list[str]], roles: Sequence[str]) -> list[str]:
+    """Return the targets that a term stands for. Raise SearchInvalid unless it selects allocations of the system."""
+    selector = job_selector(term)
+    if selector and term.count(":") == 1 and selector.role in ("", *roles):
+        jobs = selector.among(allocations)
+        members = [member for job in jobs for member in allocations[job]]
+        members = [member for member in members if selector.index in ("", member.rpartition("/")[2])]
+        if members and (selector.role or selector.node):
+            return [term]
+        # Which job has a role is only known at run time, so a role is a target only if all jobs are.
+        if members and not selector.index and len(jobs) == len(allocations):
+            return [*members, *(f"job:{jobs[0]}/{role}" if len(jobs) == 1 else f"role:{role}" for role in roles)]
+        if members:
+            return members
     raise SearchInvalid(
-        f"--target {part} is not a target in this scenario",
+        f"--target {term} is not a target in this scenario",
         hint="use replicas, leader, followers, replica:N, agent:*, agent:N, or a job, allocation or role of [system]",
     )

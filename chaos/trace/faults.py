@@ -179,8 +179,15 @@ def _fault_interval(fault: Event, heal: Event | None) -> FaultInterval:
         heal=heal,
         link_effect=fault.typed("link_effect", LinkEffect),
         links=fault.typed("links", tuple[Pair, ...]),
-        workload_links=fault.typed("workload_links", tuple[Pair, ...]),
+        workload_links=_workload_links(fault, heal),
         period_ms=fault.typed("period_ms", int),
         node_effect=fault.typed("node_effect", NodeEffect),
         action=fault.typed("action", NodeAction),
     )
+
+
+def _workload_links(fault: Event, heal: Event | None) -> tuple[Pair, ...]:
+    """Return a fault's links between workloads. Only its heal lists those of allocations that appeared later."""
+    counted = (str(link).partition(" -> ") for link in (heal.mapping("touched") if heal else ()))
+    later = [(source, target) for source, _, target in counted if target]
+    return tuple(dict.fromkeys((*fault.typed("workload_links", tuple[Pair, ...]), *later)))

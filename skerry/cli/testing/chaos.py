@@ -675,7 +675,7 @@ def fault_options(command: Callable[..., Any]) -> Callable[..., Any]:
     "roles",
     multiple=True,
     metavar="NAME=COMMAND",
-    help="Define job:JOB/NAME as the allocations in which this shell command exits with 0. Repeatable.",
+    help="Define role:NAME as the allocations in which this shell command exits with 0. Repeatable.",
 )
 @remote_options
 @directory_option
@@ -703,7 +703,8 @@ def inject(
 
     `skerry chaos faults --backend proxy` lists the faults. A selector is leader, follower, followers, replicas,
     minority, majority, rest, replica:ID, agent:ID or agent:*, or several of them joined by +. Allocations are
-    job:NAME, job:NAME/INDEX, job:NAME/ROLE, job:NAME/any, job:NAME/minority or job:NAME@NODE.
+    job:NAME, job:NAME/INDEX, job:NAME/ROLE, job:NAME@NODE or role:ROLE, and NAME may be a pattern. Add /any,
+    /minority or /majority for a sample, as in replicas/any or (job:a+job:b)/any.
 
     Exits with 6 if a fault on workloads touched no packet or process, or was not in place throughout.
     """
@@ -734,7 +735,8 @@ def inject(
         proof = run_with_cleanup(hold(Path(scratch)), progress)
     if output == "json":
         result = {"ok": not proof.problem, "fault": fault, "description": proof.description, "duration_s": duration_s}
-        print_json(result | {"touched": proof.counts, "problem": proof.problem, "notes": proof.notes})
+        result |= {"touched": proof.counts, "untouched": proof.untouched}
+        print_json(result | {"problem": proof.problem, "notes": proof.notes})
     return UNKNOWN if proof.problem else OK
 
 

@@ -70,6 +70,14 @@ for = "300ms"
 always = ["no-lost-elements"]
 check = "grep -h starting $RUN_DIRECTORY/output/store.0.log && test -s $HISTORY"
 """
+MEMBERS = """
+name = "members"
+duration = "0.01min"
+cluster = {replicas = 1, agents = 1}
+system = {files = ["members.yaml"], roles.leader = "sleep 2.1; test $NAME = m2"}
+at = [{t = "0s", fault = "pause", target = "role:leader", for = "300ms"}]
+expect.check = "true"
+"""
 
 
 @pytest.fixture(scope="module")
@@ -129,6 +137,14 @@ def test_fault_waits_for_an_allocation_to_gain_a_role(cluster, scenario, tmp_pat
     Path(scenario).write_text(text.replace('"2500ms"', '"6s"'))
     result = cluster.json("chaos", "run", scenario, "--out", str(tmp_path / "run"))
     assert result["injected"] == {"f1": f"pause {result['run']}/store.0"}
+
+
+def test_slow_probe_selects_a_role_across_jobs(cluster, tmp_path):
+    job = 'name: {0}\ncommand: [sleep, "600"]\nenv: {{NAME: {0}}}\nterminationGracePeriodSeconds: 0\n'
+    (tmp_path / "members.yaml").write_text("---\n".join(map(job.format, ("m1", "m2"))))
+    (tmp_path / "members.toml").write_text(MEMBERS)
+    result = cluster.json("chaos", "run", str(tmp_path / "members.toml"), "--out", str(tmp_path / "run"))
+    assert result["injected"] == {"f1": f"pause {result['run']}/m2.0"}
 
 
 @pytest.mark.soak

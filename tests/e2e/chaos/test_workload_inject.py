@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
-from pathlib import Path
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
 
 import pytest
 
-from tests.support.isolated_cluster import isolated_cluster
+from tests.support.isolated_cluster import IsolatedCluster, isolated_cluster
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
 
@@ -28,18 +33,100 @@ while True:
     except OSError:
         pass
 """
+# From its first moment, it sends its name to the first addresses of the given subnets, and prints the names it hears.
+GREETER = """
+import socket, sys, time
+sock = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
+sock.bind(("", 7001))
+sock.setblocking(False)
+heard = {socket.gethostname()}
+while True:
+    for address in (f"{subnet}.{host}" for subnet in sys.argv[1:] for host in range(2, 20)):
+        try:
+            with socket.socket(type=socket.SOCK_DGRAM) as sender:
+                sender.sendto(socket.gethostname().encode(), (address, 7001))
+            name = sock.recv(99).decode()
+        except OSError:
+            continue
+        if name not in heard:
+            heard.add(name)
+            print("heard", name, flush=True)
+    time.sleep(0.05)
+"""
 
 
-def test_inject_reports_what_a_fault_on_allocations_touched(tmp_path: Path) -> None:
-    job = {"name": "peer", "replicas": 2, "command": ["python3", "-c", PEER], "minReadySeconds": 0}
-    (tmp_path / "peer.json").write_text(json.dumps(job))
-    with isolated_cluster(tmp_path, agents=2) as cluster:
-        cluster.json("run", str(tmp_path / "peer.json"), "--wait")
-        inject = ("chaos", "inject", "--for", "500ms", "--role", "chosen=test -e chosen")
-        result = cluster.json(*inject, "one-way-partition", "--group", "job:peer/chosen", "--group", "rest")
-        assert list(result["touched"]) == ["default/peer.1 -> default/peer.0"]
-        assert result["touched"]["default/peer.1 -> default/peer.0"] > 0
+def job(name: str, *command: str, **fields: object) -> str:
+    spec = {"name": name, "command": command, "minReadySeconds": 0, "terminationGracePeriodSeconds": 0}
+    return json.dumps(spec | fields)
 
-        idle = cluster.run(*inject, "reset", "--target", "job:peer/0")  # resets affect only TCP
-        assert idle.returncode == 6
-        assert "touched nothing" in idle.stderr
+
+def submit(cluster: IsolatedCluster, *jobs: str, wait: bool = True) -> None:
+    ran = cluster.run("run", "-", *["--wait"] * wait, stdin="\n---\n".join(jobs))
+    assert ran.returncode == 0, ran.stdout + ran.stderr
+
+
+@contextlib.contextmanager
+def injected(cluster: IsolatedCluster, *arguments: str) -> Iterator[None]:
+    command = [sys.executable, "-m", "skerry", "chaos", "inject", "--for", "2m", *arguments]
+    with subprocess.Popen(command, env=cluster.environment, stderr=subprocess.PIPE, text=True) as process:
+        try:
+            assert any("injected" in line for line in process.stderr)
+            yield
+        finally:
+            process.send_signal(signal.SIGINT)
+            process.communicate(timeout=60)
+
+
+def output_with(cluster: IsolatedCluster, text: str, *arguments: str) -> str:
+    deadline_s = time.monotonic() + 40
+    while text not in (output := cluster.run(*arguments).stdout):
+        assert time.monotonic() < deadline_s, output
+    return output
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory) -> Iterator[IsolatedCluster]:
+    with isolated_cluster(tmp_path_factory.mktemp("inject"), agents=2) as running:
+        idle = [
+            job(name, "sleep", "600", nodeSelector={"skerry/node": node})
+            for name, node in (("left", "a1"), ("right", "a2"))
+        ]
+        submit(running, job("peer", "python3", "-c", PEER, replicas=2), *idle)
+        yield running
+
+
+def test_inject_reports_what_a_fault_on_allocations_touched(cluster: IsolatedCluster) -> None:
+    inject = ("chaos", "inject", "--for", "500ms", "--role", "chosen=test -e chosen")
+    result = cluster.json(*inject, "one-way-partition", "--group", "role:chosen", "--group", "rest")
+    assert [link for link, count in result["touched"].items() if count] == ["default/peer.1 -> default/peer.0"]
+
+    idle = cluster.run(*inject, "reset", "--target", "job:pe*/any")  # resets affect only TCP
+    assert idle.returncode == 6
+    assert "touched nothing" in idle.stderr
+
+    partial = cluster.json(*inject, "isolate", "--target", "job:peer/0+job:peer/1+job:left", code=6)
+    assert partial["untouched"] == ["default/left.0"]
+
+
+def test_no_packet_passes_between_two_allocations_that_start_during_a_partition(cluster: IsolatedCluster) -> None:
+    addresses = [cluster.json("job", "show", name)["allocations"][0]["address"] for name in ("left", "right")]
+    subnets = [address.rpartition(".")[0] for address in addresses]
+    greeters = [
+        job(name, "python3", "-c", GREETER, *subnets, nodeSelector={"skerry/node": node})
+        for name, node in (("left-new", "a1"), ("left-far", "a2"), ("other", "a2"))
+    ]
+    with injected(cluster, "partition", "--group", "job:left*", "--group", "rest"):
+        submit(cluster, *greeters)
+        assert "heard other" not in output_with(cluster, "heard left-far", "logs", "left-new")
+        assert "heard" not in cluster.run("logs", "other").stdout
+    output_with(cluster, "heard left-new", "logs", "other")
+    cluster.run("stop", "left-new", "left-far", "other")
+
+
+def test_allocation_does_not_start_while_its_pattern_is_paused(cluster: IsolatedCluster) -> None:
+    with injected(cluster, "pause", "--target", "job:right*"):
+        submit(cluster, job("right-new", "sh", "-c", "echo started; exec sleep 600"), wait=False)
+        output_with(cluster, "starting", "job", "show", "right-new")
+        time.sleep(1)
+        assert cluster.json("job", "show", "right-new")["state"] == "starting"
+    output_with(cluster, "started", "logs", "right-new")

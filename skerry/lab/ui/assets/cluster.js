@@ -37,6 +37,7 @@ async function faultDialog(state) {
   const { faults, parameters } = await api('faults');
   const chosen = (values) => faults.find(({ name }) => name === values.fault) ?? faults[0];
   const selectors = ['leader', 'follower', 'followers', 'replicas', 'minority', 'majority', 'rest', 'agent:*',
+    'replicas/any', 'agent:*/any', 'agent:*/minority', 'agent:*/majority', 'job:*', 'job:*/any',
     ...[...state.replicas, ...state.nodes.slice(0, 32)].map(({ id }) => selector(state, id))];
   function input(fault, name) {
     const control = h('input', { name, key: fault.name, value: [fault.example[name] ?? []].flat().join(', '), required: fault.required.includes(name), list: parameters[name].selector ? 'selectors' : null, autocomplete: 'off' });

@@ -44,7 +44,9 @@ async def test_fault_keeps_the_address_of_an_allocation_between_two_attempts(clu
     for address, state in (("", "exited"), ("10.0.0.3", "starting")):
         cluster.listed = wire.LocalAllocation(WEB, 1, 1, address, state)
         await cluster.workloads.renew()
-    assert [fault.network.addresses[WEB] for fault in cluster.faults["a3"]] == ["10.0.0.2", "10.0.0.2", "10.0.0.3"]
+    sent = [(fault.network.addresses[WEB], dict(fault.announced)[WEB]) for fault in cluster.faults["a3"]]
+    old, new = "10.0.0.2", "10.0.0.3"
+    assert sent == [(old, old), (old, old), (new, old), (new, new)], "an address is sent before it is announced"
 
 
 async def test_only_the_nodes_that_a_fault_concerns_may_trace_its_end(cluster):

@@ -76,7 +76,7 @@ def test_heal_step_ends_a_fault_before_its_duration(healed: str) -> None:
         ('name = "mine"', 'name = "Mine!"', "name"),
         ('name = "mine"', 'name = "mine"\ncolour = 1', "colour"),
         ('name = "mine"', "name = ", "not TOML"),
-        ('duration = "10s"', 'duration = "10"', "duration"),
+        ('duration = "10s"', 'duration = "10x"', "duration"),
         ('duration = "10s"', 'duration = "3s"', "after the end of the scenario"),
         ('rate = "2.5/s"', 'rate = "fast"', "load.rate"),
         ('rate = "2.5/s"', 'rate = "0/s"', "load.rate"),

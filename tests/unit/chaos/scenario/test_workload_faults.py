@@ -45,16 +45,13 @@ class FakeWorkloads:
     async def allocations(self):
         return list(self.listed)
 
-    async def impair(self, fault, pairs, effect):
-        await self.kill(fault, pairs)
-
-    async def kill(self, fault, allocations):
+    async def hold(self, fault, allocations, effect, scope):
         if self.error:
             raise self.error
         self.faults[fault], self.last_id = allocations, fault
         self.injected.append(set(allocations))
 
-    pause = kill
+    impair = hold
 
     async def heal(self, fault):
         return Evidence(dict.fromkeys(self.faults.pop(fault, ()), self.packets), self.lapsed)
@@ -148,7 +145,7 @@ async def test_fault_affects_the_selected_workloads_and_no_control_link(fault, f
     assert await harness.apply(fault, **fields) == expected
     assert harness.control == harness.nemesis.unproven == harness.nemesis.notes == []
     assert [event["id"] for event in harness.traced("fault")] == [event["id"] for event in harness.traced("heal")]
-    assert sum(event["args"]["touched"] for event in harness.traced("heal")) == 5 * len(expected)
+    assert sum(sum(event["touched"].values()) for event in harness.traced("heal")) == 5 * len(expected)
 
 
 async def test_rest_stays_within_the_system_under_test():
@@ -246,6 +243,19 @@ async def test_cut_of_a_node_must_meet_some_traffic(on_control_links, between_wo
             assert list(map(len, idle_cuts(trace, harness.nemesis.proofs.values()))) == counts
 
 
+async def test_cut_of_several_nodes_is_not_proven_for_one_without_traffic():
+    harness = Harness()
+    await harness.apply("isolate", target="agent:a1+agent:a2", traffic="control")
+    traffic = [{"link": ["a1", "n1"], "dropped_bytes": 9}, {"link": ["a2", "n1"], "dropped_bytes": 0}]
+    (fault,), (heal,) = harness.traced("fault"), harness.traced("heal")
+    trace = trace_of(
+        {("client", "x"): [(1, 0, 1, 1, "fault", fault), (2, 0, 2, 2, "heal", heal | {"traffic": traffic})]}
+    )
+    problems, (note,) = idle_cuts(trace, harness.nemesis.proofs.values())
+    assert not problems
+    assert "not proven for a2:" in note
+
+
 async def test_flap_is_proven_by_any_of_its_cuts():
     harness = Harness()
     flapping = asyncio.create_task(harness.apply("flap", 0.3, groups=["job:etcd/0", "job:etcd/1"], period="50ms"))
@@ -253,7 +263,7 @@ async def test_flap_is_proven_by_any_of_its_cuts():
         await asyncio.sleep(0.01)
     harness.workloads.packets = 0
     await flapping
-    assert [event["args"]["touched"] for event in harness.traced("heal")][:2] == [10, 0]
+    assert [sum(event["touched"].values()) for event in harness.traced("heal")][:2] == [10, 0]
     assert harness.nemesis.unproven == []
 
 
@@ -263,7 +273,7 @@ async def test_unreachable_workloads_are_an_error_or_for_a_fault_on_nodes_a_note
     harness = Harness(reachable=False)
     await harness.apply("isolate", target="agent:a1")
     assert harness.nemesis.notes == ["traffic between workloads was not affected: no root"]
-    assert "workload_links" not in harness.traced("fault")[0]["args"]
+    assert "workload_links" not in harness.traced("fault")[0]
 
 
 async def test_host_network_is_an_error_or_for_a_fault_on_nodes_a_note():
@@ -308,7 +318,7 @@ async def test_slow_probe_does_not_overwrite_a_newer_answer():
     slow = asyncio.create_task(harness.watcher.refresh())
     await asyncio.sleep(0.01)
     harness.workloads.gate, harness.workloads.leader = None, E0
-    await harness.watcher.refresh()
+    await harness.watcher.refresh(restart=True)
     gate.set()
     await slow
     assert [member.id for member in harness.watcher.select("job:etcd/leader")] == [E0]

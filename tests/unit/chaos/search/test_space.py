@@ -68,6 +68,22 @@ def test_fault_that_reaches_beyond_its_target_cannot_escape_a_limit(kind):
             Space(scenario, Limits((kind,), targets), "sim")
 
 
+@pytest.mark.parametrize(
+    ("targets", "expected"),
+    [
+        ((), {"job:m1/0", "job:m2/0", "job:web/0", "role:primary"}),
+        (("job:m*",), {"job:m1/0", "job:m2/0"}),
+        (("role:primary+(job:m1+job:web)/any",), {"role:primary", "(job:m1+job:web)/any"}),
+        (("agent:*/minority", "replicas/any"), {"agent:*/minority", "replicas/any"}),
+    ],
+)
+def test_targets_in_a_system_of_several_jobs(tmp_path, targets, expected):
+    (tmp_path / "jobs.yaml").write_text("---\n".join(f"name: {name}\ncommand: [x]\n" for name in ("m1", "m2", "web")))
+    scenario = replace(REDIS, system=replace(REDIS.system, files=(str(tmp_path / "jobs.yaml"),)))
+    drawn = schedules(scenario, Limits(("kill",), targets), "proxy", 20)
+    assert {step.target for schedule in drawn for step in schedule} == expected
+
+
 def test_system_is_the_default_target_if_there_is_one():
     selected = {part for schedule in schedules(REDIS, Limits(), "proxy") for step in schedule for part in parts(step)}
     assert selected == {"rest", "job:redis/primary", *(f"job:redis/{index}" for index in range(3))}

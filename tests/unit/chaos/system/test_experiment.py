@@ -64,7 +64,7 @@ class Cluster:
     def unreached(self, nodes):
         return []
 
-    async def hold(self, fault, allocations, effect):
+    async def hold(self, fault, allocations, effect, scope):
         self.killed = set(allocations)
 
     async def heal(self, fault):

@@ -54,6 +54,16 @@ def test_files_get_the_parameters_and_the_namespace_of_the_run(tmp_path):
     assert (moved.clients.per, moved.at[0].groups) == ("job:c1:db", ("job:c1:db/leader+job:prod:web", "rest"))
 
 
+def test_patterns_and_roles_stay_within_the_system_and_must_name_something(tmp_path):
+    def per(selector):
+        return parse(tmp_path, SCENARIO.replace('"job:db"', f'"{selector}"')).in_namespace("c1").clients.per
+
+    assert per("(job:d*+role:leader)/any") == "(job:c1:d*+role:c1:leader)/any"
+    for misspelt in ("job:db+job:x*", "(job:db+role:laeder)/any", "(job:db+agent:a1)/any"):
+        with pytest.raises(ScenarioInvalid):
+            per(misspelt)
+
+
 def test_manifests_move_to_the_namespace_and_mount_the_scripts(tmp_path):
     manifest = Path(__file__).parents[4] / "examples" / "clustered" / "redis-sentinel.yaml"
     (tmp_path / "client.py").write_bytes(b"\xff ${size}")

@@ -139,7 +139,7 @@ def test_dotted_keys_and_parameters_of_a_scenario_are_valid(text):
         'duration = "5s"',
         'name = "My Test"',
         SCENARIO + "duration = 15",
-        SCENARIO + 'duration = "15"',
+        SCENARIO + 'duration = "15x"',
         SCENARIO + 'durations = "15s"',
         SCENARIO + 'load.rate = "20"',
         SCENARIO + 'cluster.replicas = "3"',
