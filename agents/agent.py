@@ -60,6 +60,7 @@ from cluster.identity.certificates import Credentials
 from cluster.identity.principal import Role
 from cluster.runtime.collector import collect_regularly
 from cluster.runtime.host import Host, SystemHost
+from cluster.runtime.readiness import report_ready
 from cluster.telemetry import span_export
 from cluster.telemetry.trace import Tracer, lease_sample
 from scheduler.model.agent_protocol import (
@@ -289,6 +290,7 @@ class Agent:
         self._client, self._runner = client, runner
         settings = self._settings
         log.info("sandboxer connected", incarnation=client.incarnation, isolation=client.hello.isolation)
+        report_ready()
         try:
             async with asyncio.TaskGroup() as tasks:
                 if self._network is not None:

@@ -92,6 +92,8 @@ class ShaperProcess:
         """Replace the rules, and wait until they apply. Raises OSError."""
         assert self._process.stdin is not None
         assert self._process.stdout is not None
+        if self.has_exited:
+            raise OSError("the process that delays packets exited")
         answer = b""
         try:
             with contextlib.suppress(TimeoutError):

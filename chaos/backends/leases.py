@@ -105,8 +105,9 @@ class LeaseTable:
         task.add_done_callback(self._undoing.discard)
 
     async def _undo(self, entry: _Entry) -> None:
-        await entry.undo()
-        self._trace_heals(entry.lease, EXPIRED)
+        with contextlib.suppress(SkerryError):  # a fault that could not be undone gets no `heal` event
+            await entry.undo()
+            self._trace_heals(entry.lease, EXPIRED)
 
     def _trace_heals(self, lease: Lease, by: str) -> None:
         for event in lease.events:

@@ -236,7 +236,8 @@ async def open_backend(cluster: Cluster, *, lease_ms: int = LEASE_MS, **meta: An
             topology = msgspec.convert(cluster.netns, Topology)
             hub = stack.enter_context(contextlib.closing(Namespace(topology.hub)))
             stack.enter_context(hub.entered())  # only inside the hub do the replicas' addresses lead to the replicas
-            yield backend("netns", links=NftLinks(hub, topology, tracer))
+            async with contextlib.aclosing(NftLinks(hub, topology)) as nft_links:
+                yield backend("netns", links=nft_links)
         else:
             links = ProxyLinks(ToxiproxyClient(cluster.chaos_api, token=cluster.chaos_token), holder)
             await stack.enter_async_context(holder.renewing(links.renew))

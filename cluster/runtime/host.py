@@ -17,6 +17,7 @@ from cluster.net.tcp import AiohttpNetwork
 from cluster.runtime.bounded_clock import kernel_error_us
 from cluster.runtime.clock import SystemClock, WallClock
 from cluster.runtime.collector import Collector
+from cluster.runtime.readiness import report_ready
 from cluster.runtime.rng import SystemRng
 from cluster.runtime.version import build_version
 from cluster.telemetry.metrics import Durations
@@ -134,5 +135,6 @@ class SystemHost:
         )
 
     def startup_complete(self) -> None:
-        """Start to schedule garbage collections. Needs a running event loop."""
+        """Start to schedule garbage collections, and notify the supervisor. Needs a running event loop."""
         self._collector.start()
+        report_ready()

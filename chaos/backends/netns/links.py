@@ -1,7 +1,7 @@
-"""Cut links and drop packets with nftables.
+"""Cut links and drop packets with nftables, and delay packets with the agents' shaper.
 
-All rules are in one table on the hub's bridge, which every packet between two nodes crosses. So a partition is one
-atomic transaction, and the sender's kernel does not learn of a drop, as it would from a rule in its own namespace.
+All rules are in one table in the hub, which routes every packet between two nodes. So a partition is one atomic
+transaction, and the sender's kernel does not learn of a drop, as it would from a rule in its own namespace.
 
 A one-way cut of a→b must leave b→a working, as on the other backends. It therefore lets through what b's traffic needs
 from a: empty TCP segments, and a's end of the connection on which replica b sends. Loss and two-way cuts spare nothing.
@@ -12,22 +12,27 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import Sequence
+from ipaddress import IPv4Address
 from itertools import count
 from typing import Final
 
 from msgspec import Struct
 
-from chaos.backends.links import proxy_name
-from chaos.backends.netns.namespaces import Namespace
-from chaos.backends.protocols import Emitter
-from chaos.errors import FaultUnsupported, SelectorUnresolved
+from agents.faults.netfilter import ShaperProcess
+from agents.faults.shaper import Rule
 from chaos.faults.links import LinkMatrix
-from skerry.base.effects import LinkEffect, Pair
+from chaos.backends.netns.namespaces import Namespace
+from chaos.errors import FaultUnsupported, NetnsUnavailable, SelectorUnresolved
+from skerry.base.effects import LinkEffect, LinkTraffic, Pair
 
-TABLE: Final = "bridge skerry_faults"
+TABLE: Final = "skerry_faults"
+QUEUE_CHAIN: Final = "enqueue"
 PPM: Final = 1_000_000
-CHAINS: Final = {"arrived": -10, "faults": 0, "forwarded": 10}
-"""The priority of each chain. Counting in chains of its own checks the fault rules, instead of trusting them."""
+CHAINS: Final = {"delays": -20, "arrived": -10, "faults": 0, "forwarded": 10}
+"""The priority of each chain. Counting in chains of its own checks the fault rules, instead of trusting them.
+
+Delays come first, so that a cut also drops the packets that were already waiting when it began.
+"""
 COUNTERS: Final = ("arrived", "forwarded", "data")
 ACCEPT_EMPTY_SEGMENTS: Final = tuple(
     f"tcp flags & (fin | rst) == 0 tcp doff {words} ip length {20 + 4 * words} accept" for words in range(5, 16)
@@ -59,20 +64,14 @@ class _Impairment(Struct, frozen=True):
 
 
 class NftLinks:
-    """Impair the links of a cluster that runs in namespaces.
+    """Impair the links of a cluster that runs in namespaces."""
 
-    Emits a `fault` and a `heal` event for each link, as the proxy does. The `heal` event has the kernel's counters.
-
-    Args:
-        hub: The hub's namespace.
-        topology: The cluster's addresses.
-        trace: Receives the events.
-    """
-
-    def __init__(self, hub: Namespace, topology: Topology, trace: Emitter) -> None:
+    def __init__(self, hub: Namespace, topology: Topology) -> None:
         self._hub = hub
         self._topology = topology
-        self._trace = trace
+        self._shaper: ShaperProcess | None = None
+        self._traffic: dict[str, list[LinkTraffic]] = {}
+        """The final counts of each fault, until its `heal` returns them."""
         self._wanted: list[_Impairment] = []
         self._applied: list[_Impairment] = []
         self._interrupted = False
@@ -89,30 +88,39 @@ class NftLinks:
         """Return the combined impairment of each impaired link."""
         found: dict[Pair, LinkEffect] = {}
         for each in self._applied:
-            before = found.get(each.pair, LinkEffect())
-            loss = before.loss + each.effect.loss - before.loss * each.effect.loss
-            found[each.pair] = LinkEffect(cut=before.cut or each.effect.cut, loss=loss)
+            found[each.pair] = found.get(each.pair, LinkEffect()).combined(each.effect)
         return found
 
     async def impair(self, fault: str, pairs: Sequence[Pair], effect: LinkEffect) -> None:
         """Apply `effect` to all of these links at once, until `heal`.
 
         Raises:
-            FaultUnsupported: The effect is neither a cut nor loss.
+            FaultUnsupported: The effect resets or holds connections.
             SelectorUnresolved: `pairs` is empty.
-            NetnsUnavailable: nft failed.
+            NetnsUnavailable: nft or the shaper failed.
         """
-        if effect != LinkEffect(cut=effect.cut, loss=effect.loss):
-            raise FaultUnsupported("the netns backend can only cut links and drop packets", hint="use --backend proxy")
+        if effect.reset or effect.hold:
+            raise FaultUnsupported("the netns backend cannot reset or hold connections", hint="use --backend proxy")
         if not pairs:
             raise SelectorUnresolved(f"fault {fault} affects no link", hint="name two different groups of nodes")
         self._wanted += [_Impairment(fault, pair, effect, next(self._numbers)) for pair in pairs]
         await self._apply()
 
-    async def heal(self, fault: str) -> None:
-        """Remove the rules of `fault`. Connections stay open, and TCP retransmits the dropped packets."""
+    async def heal(self, fault: str) -> Sequence[LinkTraffic]:
+        """Remove the rules of `fault`, and return the kernel's counts. TCP retransmits the dropped packets.
+
+        Raises:
+            NetnsUnavailable: nft failed, or the shaper has exited, so that packets were not delayed throughout.
+        """
         self._wanted = [each for each in self._wanted if each.fault != fault]
         await self._apply()
+        return self._traffic.pop(fault, [])
+
+    async def aclose(self) -> None:
+        """Stop the shaper. Packets then bypass its queue."""
+        if self._shaper is not None:
+            await self._shaper.kill()
+            self._shaper = None
 
     async def _apply(self) -> None:
         """Bring the rules up to date. Changes that are requested at the same time share one transaction."""
@@ -126,17 +134,39 @@ class NftLinks:
             needed = {f"{name}{each.number}" for each in wanted for name in COUNTERS}
             deletions = [f"delete counter {TABLE} {name}" for name in counters if name not in needed]
             self._interrupted = True
+            # First, so that packets which no longer enter the queue cannot overtake the queued packets.
+            await self._shape([self._shaper_rule(each) for each in wanted if each.effect.holds_packets])
             await self._hub.run("nft", "-f", "-", lines=[*self._ruleset(wanted), *deletions])
             self._applied, self._interrupted = wanted, False
             for each in healed:
                 if f"data{each.number}" in counters:  # an interrupted transaction may have deleted it
-                    arrived, forwarded, data = (counters[f"{name}{each.number}"] for name in COUNTERS)
-                    fields = {"bytes_forwarded": data["bytes"], "bytes_since_fault": data["bytes"]}
-                    fields |= {"packets_arrived": arrived["packets"], "packets_forwarded": forwarded["packets"]}
-                    self._emit("heal", each, fields)
-            for each in wanted:
-                if each not in applied:
-                    self._emit("fault", each, {"bytes_forwarded": 0})
+                    arrived, forwarded, data = (counters[f"{name}{each.number}"]["bytes"] for name in COUNTERS)
+                    dropped = max(0, arrived - forwarded)  # the counters are not read at the same instant
+                    traffic = LinkTraffic(link=each.pair, crossed=data, dropped_bytes=dropped)
+                    self._traffic.setdefault(each.fault, []).append(traffic)
+
+    async def _shape(self, rules: list[Rule]) -> None:
+        """Replace the shaper's rules. It starts with the first rule."""
+        try:
+            if rules and self._shaper is None:
+                await self._hub.run("nft", f"add table {TABLE}; add chain {TABLE} {QUEUE_CHAIN}")
+                with self._hub.entered():
+                    self._shaper = await ShaperProcess.start()
+                    self._shaper.connect(TABLE, QUEUE_CHAIN)
+            if self._shaper is not None:
+                await self._shaper.configure(rules)
+        except asyncio.CancelledError:
+            await self.aclose()  # `configure` has killed it, and the next change needs a new one
+            raise
+        except OSError as error:
+            await self.aclose()
+            raise NetnsUnavailable(str(error), hint="--backend proxy can delay traffic too") from None
+
+    def _shaper_rule(self, impairment: _Impairment) -> Rule:
+        source, target = (int(IPv4Address(self._topology.addresses[node])) for node in impairment.pair)
+        number, effect = impairment.number, impairment.effect
+        timing = effect.latency_ms / 1000, effect.jitter_ms / 1000, effect.bytes_per_s
+        return Rule(number, str(number), (source, source), (target, target), *timing)
 
     async def _counters(self) -> dict[str, dict[str, int]]:
         listed = json.loads(await self._hub.run("nft", "--json", "list counters"))["nftables"]
@@ -144,7 +174,9 @@ class NftLinks:
 
     def _ruleset(self, impairments: Sequence[_Impairment]) -> list[str]:
         """Return the commands that replace all rules. Existing counters keep their values."""
+        delayed = dict.fromkeys(each.pair for each in impairments if each.effect.holds_packets)
         rules = {
+            "delays": [f"{self._packets(pair)} goto {QUEUE_CHAIN}" for pair in delayed],
             "arrived": [f"{self._packets(each.pair)} counter name arrived{each.number}" for each in impairments],
             "faults": self._fault_rules(impairments),
             "forwarded": [
@@ -181,11 +213,3 @@ class NftLinks:
         ports = self._topology.link_ports
         between_replicas = all(node in ports for node in pair)
         return self._packets(pair) + (f" tcp sport != {ports[pair[0]]}" if between_replicas else "")
-
-    def _emit(self, event: str, impairment: _Impairment, counters: dict[str, int]) -> None:
-        """Trace a cut as the proxy's equivalent toxic, so that the same checkers verify it."""
-        link, effect = proxy_name(impairment.pair), impairment.effect
-        kind, args = ("timeout", {"timeout": 0, "toxicity": 1.0}) if effect.cut else ("loss", {"loss": effect.loss})
-        by = {"proxy": link, "stream": "upstream", "rule": "nftables"}
-        id = f"{impairment.fault}@{link}"
-        self._trace.emit(event, id=id, kind=kind, target=link, args=args, by=by, counters=counters)

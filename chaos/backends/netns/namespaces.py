@@ -12,6 +12,7 @@ import contextlib
 import os
 import shutil
 from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
 from typing import Final
 
 from agents.sandboxer.linux import syscalls
@@ -114,7 +115,7 @@ class Namespace:
         if process.returncode != 0:
             raise NetnsUnavailable(
                 f"`{command[0]}` failed: {errors.decode(errors='replace').strip()[:500]}",
-                hint="the kernel needs veth, bridge and nftables with its bridge family; or use --backend proxy",
+                hint="the kernel needs veth, bridge and nftables; or use --backend proxy",
             )
         return output.decode()
 
@@ -150,7 +151,7 @@ class PrivateNetwork:
 
     async def connect(self) -> None:
         """Create the bridge and connect every node to it. Raise NetnsUnavailable if the kernel lacks a feature."""
-        await self.hub.run("nft", "--check", "add table bridge probe")
+        await self.hub.run("nft", "--check", "add table probe")
         hub = ["link set lo up", "link add hub up type bridge"]
         hub += [f"address add {self._hub_address}/24 dev hub"] if self._hub_address else []
         for number, namespace in enumerate(self.nodes.values()):
@@ -164,6 +165,23 @@ class PrivateNetwork:
                 "link set eth0 gso_max_segs 1 up",
             ]
             await namespace.run("ip", "-batch", "-", lines=lines)
+
+    async def route_through_hub(self) -> None:
+        """Make the hub route the packets between nodes, so that faults can act on them. Raise NetnsUnavailable.
+
+        A packet that is only bridged still counts against its sender's socket. If it were delayed there, TCP would hold
+        back the packets after it (TCP small queues).
+        """
+        settings = {"ip_forward": "1", "conf/all/send_redirects": "0", "conf/hub/send_redirects": "0"}
+        try:
+            with self.hub.entered():
+                for name, value in settings.items():
+                    Path("/proc/sys/net/ipv4", name).write_text(value)  # noqa: ASYNC240 - only this thread is in the hub
+        except OSError as error:
+            raise NetnsUnavailable(f"cannot enable forwarding: {error}", hint="/proc/sys must be writable") from None
+        route = f"route replace {SUBNET}.0/24 via {self._hub_address} dev eth0 onlink"
+        for namespace in self.nodes.values():
+            await namespace.run("ip", *route.split())
 
     async def remove_faults(self) -> None:
         """Remove the hub's firewall rules, if possible, so that the nodes can shut down in order."""

@@ -1,4 +1,4 @@
-"""Supervised processes, and the control protocol that kills, starts, pauses and resumes them.
+"""Supervised processes, and the control protocol that kills, stops, starts, pauses and resumes them.
 
 The supervisors of `skerry dev` and of the Compose containers share this code. The protocol is one JSON object per line
 in each direction. `skerry.lab.dev.control` has the clients.
@@ -10,11 +10,12 @@ import asyncio
 import contextlib
 import hmac
 import os
+import select
 import signal
 import sys
 from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 from msgspec import Struct
@@ -22,22 +23,29 @@ from msgspec import Struct
 from chaos.backends.leases import Lease, LeaseTable
 from chaos.backends.protocols import ProcessState
 from cluster.runtime.clock import SystemClock
+from cluster.runtime.readiness import READY_FD_VARIABLE
 from cluster.runtime.rng import SystemRng
 from cluster.telemetry.trace import Tracer, file_tracer, new_incarnation
 from skerry.errors import DevError
 
 LINE_BYTES_MAX = 64 << 10
 IDLE_S = 30.0
-UNDO = {"kill": "start", "pause": "resume"}
+POLL_S = 0.02
+STOP_GRACE_S = 20.0
+"""How long a graceful shutdown may take before the process is killed."""
+RESTART_TIMEOUT_S = STOP_GRACE_S + 30.0
+FAULT_OPS = ("kill", "terminate", "pause")
 
 
 class Request(Struct, frozen=True, omit_defaults=True):
     """A request to a supervisor.
 
     Attributes:
-        op: One of kill, start, pause, resume, renew, pids and states. `skerry dev` also accepts stop.
+        op: kill, terminate and pause begin a fault. end-kill, end-terminate and end-pause end the sender's own fault.
+            start ends all faults on the process, and resume all pauses. The others are renew, pids and states.
+            `skerry dev` also accepts stop.
         name: The process.
-        lease: Makes a kill or pause end when the lease expires. On other operations it identifies the holder.
+        lease: Makes a fault end when the lease expires. On other operations it identifies the holder.
         token: Required over TCP.
     """
 
@@ -52,15 +60,12 @@ class Reply(Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     Attributes:
         error, hint: Why the request was rejected, unless it is `ok`.
-        pid, was_paused: The process of a kill, start, pause or resume.
         others: For stop, the replicas and agents that were started manually and keep running.
     """
 
     ok: bool
     error: str = ""
     hint: str = ""
-    pid: int | None = None
-    was_paused: bool = False
     pids: dict[str, int] = {}
     states: dict[str, ProcessState] = {}
     others: list[str] = []
@@ -97,7 +102,10 @@ async def _respond(handler: Handler, token: str | None, line: bytes) -> Reply:
 
 
 class Child:
-    """One supervised process. Its output is appended to `log`, if any. `launcher` is a prefix for its command."""
+    """One supervised process. Its output is appended to `log`, if any. `launcher` is a prefix for its command.
+
+    With `reports_ready`, the process counts as ready only once it has called `report_ready`.
+    """
 
     def __init__(
         self,
@@ -106,11 +114,16 @@ class Child:
         log: Path | None,
         environment: dict[str, str],
         launcher: Sequence[str] = (),
+        *,
+        reports_ready: bool = False,
     ) -> None:
         self.name = name
         self.paused = False
-        self.killed = False
-        """Whether the last run was ended by `kill`."""
+        self.awaits_restart = False
+        """Whether a fault has ended the last run, or is ending it."""
+        self._reports_ready = reports_ready
+        self._ready_fd = -1
+        self._kill_timer: asyncio.TimerHandle | None = None
         self._arguments = tuple(arguments)
         self._launcher = tuple(launcher)
         self._log = log
@@ -130,6 +143,15 @@ class Child:
         return self._process is not None and self._process.returncode is None
 
     @property
+    def is_ready(self) -> bool:
+        """Whether the process is running and has finished starting."""
+        if not (self.running and self._reports_ready):
+            return self.running
+        poll = select.poll()
+        poll.register(self._ready_fd, select.POLLIN)
+        return bool(poll.poll(0))
+
+    @property
     def state(self) -> ProcessState:
         """One of "running", "paused" and "stopped"."""
         if not self.running:
@@ -143,8 +165,13 @@ class Child:
 
     async def start(self, pass_fds: Sequence[int] = ()) -> None:
         """Start the process in its own session, so that Ctrl-C reaches only the supervisor."""
-        if self.running:
-            raise DevError(f"{self.name} is already running", hint="kill it first")
+        assert not self.running, "a process has one run at a time"
+        self.close()
+        environment = self._environment
+        if self._reports_ready:
+            self._ready_fd = os.eventfd(0)
+            environment = environment | {READY_FD_VARIABLE: str(self._ready_fd)}
+            pass_fds = (*pass_fds, self._ready_fd)
         with self._log.open("ab") if self._log else contextlib.nullcontext() as log:
             self._log_start = log.tell() if log else 0
             self._process = await asyncio.create_subprocess_exec(
@@ -157,21 +184,25 @@ class Child:
                 stdin=asyncio.subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
-                env=self._environment,
+                env=environment,
                 start_new_session=True,
                 pass_fds=pass_fds,
             )
-        self.close()
         with contextlib.suppress(ProcessLookupError):
             self._pidfd = os.pidfd_open(self._process.pid)
-        self.paused = self.killed = False
+        self.paused = self.awaits_restart = False
 
     async def kill(self) -> None:
         """Send SIGKILL and wait for the process to exit."""
         if self.running:
-            self.killed = True
+            self.awaits_restart = True
             self.send_signal(signal.SIGKILL)
             await self.wait()
+
+    def set_paused(self, paused: bool) -> None:
+        """Send SIGSTOP or SIGCONT."""
+        self.paused = paused
+        self.send_signal(signal.SIGSTOP if paused else signal.SIGCONT)
 
     def send_signal(self, number: signal.Signals) -> None:
         """Send a signal through the pidfd, if the process is running."""
@@ -184,24 +215,28 @@ class Child:
         assert self._process is not None, "wait() follows start()"
         return await self._process.wait()
 
+    def begin_shutdown(self, grace_s: float) -> None:
+        """Send SIGTERM once, and SIGKILL after `grace_s`. A paused process is resumed, as systemd does."""
+        if self._kill_timer is None:
+            self.send_signal(signal.SIGTERM)
+            self.set_paused(False)
+            self._kill_timer = asyncio.get_running_loop().call_later(grace_s, self.send_signal, signal.SIGKILL)
+
     async def terminate(self, grace_s: float) -> None:
-        """Send SIGTERM, then SIGKILL after `grace_s`."""
-        if not self.running:
-            return
-        self.send_signal(signal.SIGCONT)
-        self.send_signal(signal.SIGTERM)
-        try:
-            async with asyncio.timeout(grace_s):
-                await self.wait()
-        except TimeoutError:
-            self.send_signal(signal.SIGKILL)
+        """Shut the process down, and wait for it to exit."""
+        if self.running:
+            self.begin_shutdown(grace_s)
             await self.wait()
 
     def close(self) -> None:
-        """Release the pidfd."""
-        if self._pidfd >= 0:
-            os.close(self._pidfd)
-            self._pidfd = -1
+        """Release the descriptors and the timer of the last run."""
+        for descriptor in (self._pidfd, self._ready_fd):
+            if descriptor >= 0:
+                os.close(descriptor)
+        self._pidfd = self._ready_fd = -1
+        if self._kill_timer is not None:
+            self._kill_timer.cancel()
+            self._kill_timer = None
 
     def log_tail(self, lines: int = 12) -> str:
         """Return the last lines logged since the most recent start."""
@@ -230,8 +265,19 @@ class _HealTrace:
             self._tracer.close()
 
 
+class _Fault(NamedTuple):
+    """One of `FAULT_OPS` on one process. `holder` is None for a client without leases."""
+
+    name: str
+    op: str
+    holder: str | None
+
+
 class ProcessTable:
-    """Carries out control requests, and undoes a kill or pause whose lease expires.
+    """Keeps each process in the state that follows from the faults of all injectors.
+
+    A kill prevails over a graceful shutdown, and both over a pause. A process that may start while a pause is still
+    active is paused at once.
 
     Args:
         children: The processes, by name.
@@ -244,6 +290,7 @@ class ProcessTable:
         self._on_change = on_change
         self._trace = _HealTrace(trace)
         self._leases = LeaseTable(self._trace)
+        self._faults: set[_Fault] = set()
         self._lock = asyncio.Lock()
         self._closed = False
 
@@ -264,14 +311,21 @@ class ProcessTable:
         if name not in self._children:
             raise DevError(f"there is no process {name!r}", hint=f"one of: {', '.join(self._children)}")
         child = self._children[name]
-        async with self._lock:
-            was_paused = child.state == "paused"
-            await self._apply(op, child)
-            if op not in UNDO:
-                self._leases.release(f"{op} {name}", lease.holder if lease else None)
-            elif lease is not None:
-                self._leases.grant(f"{UNDO[op]} {name}", lease, lambda: self._undo(UNDO[op], child))
-        return Reply(ok=True, pid=child.pid, was_paused=was_paused)
+        fault = _Fault(name, op.removeprefix("end-"), lease.holder if lease else None)
+        if op in ("start", "resume"):
+            await self._heal_by_hand(child, op)
+        elif op in FAULT_OPS:
+            self._faults.add(fault)
+            if lease is not None:
+                self._leases.grant(str(fault), lease, lambda: self._end(fault, " (the fault's lease expired)"))
+            await self._settle(child, f"{op} {name}")
+        elif fault.op in FAULT_OPS:
+            self._leases.release(str(fault), fault.holder)
+            await self._end(fault)
+        else:
+            hint = "kill, terminate, start, pause, resume, pids or states"
+            raise DevError(f"unknown operation {op!r}", hint=hint)
+        return Reply(ok=True)
 
     async def close(self) -> None:
         """Refuse further operations and drop the leases, so that nothing is restarted during shutdown."""
@@ -280,22 +334,60 @@ class ProcessTable:
         await self._leases.close()
         self._trace.close()
 
-    async def _undo(self, op: str, child: Child) -> None:
-        async with self._lock:
-            with contextlib.suppress(DevError):  # already started, or shutting down
-                await self._apply(op, child, " (the fault's lease expired)")
+    async def _end(self, fault: _Fault, reason: str = "") -> None:
+        self._faults.discard(fault)
+        description = f"end the {fault.op} of {fault.name}{reason}"
+        await self._settle(self._children[fault.name], description, start=fault.op != "pause")
 
-    async def _apply(self, op: str, child: Child, reason: str = "") -> None:
-        if self._closed:
-            raise DevError("the supervisor is shutting down")
-        match op:
-            case "kill":
+    async def _heal_by_hand(self, child: Child, op: str) -> None:
+        ended = {fault for fault in self._faults if fault.name == child.name and (op == "start" or fault.op == "pause")}
+        self._faults -= ended
+        await self._settle(child, f"{op} {child.name}", start=op == "start")
+        for fault in ended - self._faults:  # only now, because this traces the heals
+            self._leases.release(str(fault), None)
+
+    async def _settle(self, child: Child, description: str, *, start: bool = False) -> None:
+        """Bring a process into the state that its faults require. With `start`, that includes one that has crashed.
+
+        The lock is free while a process starts or shuts down, so that another fault can hit it meanwhile.
+
+        Raises:
+            DevError: The process has no fault, but does not become ready.
+        """
+        if start and not child.running:
+            child.awaits_restart = True
+        loop = asyncio.get_running_loop()
+        deadline_s = loop.time() + RESTART_TIMEOUT_S
+        try:
+            while not await self._advance(child):
+                if loop.time() > deadline_s:
+                    raise DevError(f"{child.name} is not ready after {RESTART_TIMEOUT_S:g} s", hint="see its log")
+                await asyncio.sleep(POLL_S)
+        finally:
+            self._on_change(f"{description}: {'pid ' + str(child.pid) if child.running else 'not running'}")
+
+    async def _advance(self, child: Child) -> bool:
+        """Take the next step towards a process's required state, and return whether none is left."""
+        async with self._lock:
+            if self._closed:
+                raise DevError("the supervisor is shutting down")
+            ops = {fault.op for fault in self._faults if fault.name == child.name}
+            if "kill" in ops:
                 await child.kill()
-            case "start":
-                await child.start()
-            case "pause" | "resume":
-                child.paused = op == "pause"
-                child.send_signal(signal.SIGSTOP if child.paused else signal.SIGCONT)
-            case _:
-                raise DevError(f"unknown operation {op!r}", hint="kill, start, pause, resume, pids or states")
-        self._on_change(f"{op} {child.name}{reason}: {'pid ' + str(child.pid) if child.running else 'not running'}")
+                return True
+            if "terminate" in ops:
+                child.awaits_restart = True
+                child.begin_shutdown(STOP_GRACE_S)
+                return True
+            if child.awaits_restart:
+                if child.running:
+                    return False  # still shutting down
+                try:
+                    await child.start()
+                except OSError as error:
+                    raise DevError(f"cannot start {child.name}: {error}") from None
+            child.set_paused("pause" in ops)
+            if not (child.running or child.paused):
+                message = f"{child.name} did not come back: it exited with code {child.returncode}"
+                raise DevError(f"{message}\n{child.log_tail(3)[-2000:]}".strip(), hint="see its log")
+            return child.paused or child.is_ready

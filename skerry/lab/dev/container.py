@@ -1,6 +1,6 @@
 """The supervisor of one Compose container: ``python -m skerry.lab.dev.container replica|agent [ARGUMENT…]``.
 
-It runs one replica or agent, and lets holders of its token kill, start, pause and resume it. Faults therefore need
+It runs one replica or agent, and lets holders of its token kill, restart and pause it. Faults therefore need
 no access to Docker. If the process exits for any other reason, the supervisor exits with its code.
 """
 
@@ -19,6 +19,7 @@ from skerry.lab.dev.child_process import LINE_BYTES_MAX, Child, ProcessTable, se
 GRACE_S = 60.0
 """Longer than Compose's `stop_grace_period`, so that Docker decides when to give up."""
 CONNECTIONS_MAX = 64
+LAST_REPLY_S = 0.2
 
 
 async def supervise(child: Child, listen: tuple[str, int], token: str, trace: Path | None) -> int:
@@ -41,9 +42,11 @@ async def supervise(child: Child, listen: tuple[str, int], token: str, trace: Pa
             connections.remove(writer)
 
     async def watch() -> None:
-        while child.running or child.killed:
+        while child.running or child.awaits_restart:
             changed.clear()
             await (child.wait() if child.running else changed.wait())
+        if connections:  # a heal that started the process should get to report that it has exited
+            await asyncio.sleep(LAST_REPLY_S)
         stopping.set()
 
     for number in (signal.SIGINT, signal.SIGTERM):
@@ -58,7 +61,7 @@ async def supervise(child: Child, listen: tuple[str, int], token: str, trace: Pa
         watching.cancel()
         await table.close()
         await child.terminate(GRACE_S)
-    code = 0 if child.killed else await child.wait()
+    code = 0 if child.awaits_restart else await child.wait()
     return code if code >= 0 else 128 - code
 
 
@@ -74,7 +77,8 @@ def main(arguments: Sequence[str], environment: Mapping[str, str]) -> int | str:
     if not token:
         return "the supervisor's token is empty"
     trace = Path(directory) if (directory := environment.get("SKERRY_TRACE_DIR")) else None
-    return asyncio.run(supervise(Child(name, arguments, None, dict(environment)), listen, token, trace))
+    child = Child(name, arguments, None, dict(environment), reports_ready=True)
+    return asyncio.run(supervise(child, listen, token, trace))
 
 
 if __name__ == "__main__":

@@ -24,11 +24,11 @@ from skerry.client.client import Client
 from skerry.client.connection import CA_VARIABLE, Connection
 from skerry.client.trace_fetch import fetch_trace
 from skerry.errors import DevError, NoProcessControl, Unreachable, UsageError
-from skerry.lab.dev.child_process import LINE_BYTES_MAX, Handler, Reply, Request, serve_requests
+from skerry.lab.dev.child_process import LINE_BYTES_MAX, RESTART_TIMEOUT_S, Handler, Reply, Request, serve_requests
 from skerry.lab.ui.access import agent_chaos_token, chaos_token, supervisor_token
 
 SOCKET = "control.sock"
-RESPONSE_TIMEOUT_S = 30.0
+RESPONSE_TIMEOUT_S = RESTART_TIMEOUT_S + 5.0
 QUERY_TIMEOUT_S = 4.0
 """For requests to all supervisors. It is well below a lease, so that a dead container cannot hold up renewals."""
 SUPERVISORS_VARIABLE = "SKERRY_SUPERVISORS"
@@ -94,16 +94,16 @@ class ProcessControl(abc.ABC):
         await self.request("kill", name)
 
     async def start(self, name: str) -> None:
-        """Start a process that is not running."""
+        """End all faults on a process, and wait until it is ready."""
         await self.request("start", name)
 
     async def pause(self, name: str) -> None:
         """Send SIGSTOP to a process."""
         await self.request("pause", name)
 
-    async def resume(self, name: str) -> bool:
-        """Send SIGCONT to a process, and return whether it was paused."""
-        return (await self.request("resume", name)).was_paused
+    async def resume(self, name: str) -> None:
+        """Send SIGCONT to a process."""
+        await self.request("resume", name)
 
     async def pids(self) -> dict[str, int]:
         """Return the PIDs of the running processes, by name."""

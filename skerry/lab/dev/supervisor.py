@@ -185,7 +185,8 @@ class Supervisor:
         environment = {k: v for k, v in os.environ.items() if not k.startswith("SKERRY_")}
         network = self._network or self._nodes
         launcher = network.nodes[name].launcher if network and name in network.nodes else ()
-        return Child(name, arguments, self._directory / "logs" / f"{name}.log", environment, launcher)
+        log = self._directory / "logs" / f"{name}.log"
+        return Child(name, arguments, log, environment, launcher, reports_ready=name != "proxy")
 
     async def run(self, ready: Callable[[dict[str, Any]], None]) -> None:
         """Start the cluster, call `ready`, and run until told to stop. Always cleans up.
@@ -202,6 +203,7 @@ class Supervisor:
             self._registry = DevRegistry(self._directory)  # before this thread leaves the user's network namespace
             if self._network:
                 await self._network.connect()
+                await self._network.route_through_hub()
                 self._network.hub.enter()
             if self._nodes:
                 await self._remove_nodes()  # a killed cluster's nodes are in unreachable namespaces

@@ -63,9 +63,8 @@ async def proxied_network() -> AsyncIterator[ProbedNetwork]:
 class NamespacedNetwork(ProbedNetwork):
     def __init__(self, namespaces: PrivateNetwork) -> None:
         self.namespaces = namespaces
-        self.trace = Events()
         topology = Topology(namespaces.hub.path, ADDRESSES, dict.fromkeys(REPLICAS, PORT))
-        links = NftLinks(namespaces.hub, topology, self.trace)
+        links = NftLinks(namespaces.hub, topology)
         super().__init__(Backend("netns", FixedRoles(), links, NO_PROCESSES, Events()))
 
     async def on(self, node: str, action: Callable[[], Awaitable[Any]]) -> Any:
@@ -77,7 +76,7 @@ class NamespacedNetwork(ProbedNetwork):
 
     async def loss_rate(self, pair: Pair, packets: int) -> float:
         """Count UDP datagrams, which are never retransmitted."""
-        with self._datagram_socket(pair[0]) as sender, self._datagram_socket(pair[1]) as receiver:
+        with self.datagram_socket(pair[0]) as sender, self.datagram_socket(pair[1]) as receiver:
             received = 0
             for number in range(1, packets + 1):
                 sender.sendto(b"probe", receiver.getsockname())
@@ -89,7 +88,7 @@ class NamespacedNetwork(ProbedNetwork):
                     received += _drain(receiver)
         return 1 - received / packets
 
-    def _datagram_socket(self, node: str) -> socket.socket:
+    def datagram_socket(self, node: str) -> socket.socket:
         with self.namespaces.nodes[node].entered():
             made = socket.socket(type=socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
         made.bind((ADDRESSES[node], 0))
@@ -108,9 +107,11 @@ def _drain(receiver: socket.socket) -> int:
 async def namespaced_network() -> AsyncIterator[NamespacedNetwork]:
     with contextlib.closing(PrivateNetwork(ADDRESSES)) as namespaces:
         await namespaces.connect()
+        await namespaces.route_through_hub()
         network = NamespacedNetwork(namespaces)
         try:
             await network.listen()
             yield network
         finally:
             await network.close()
+            await network.backend.links.aclose()

@@ -7,6 +7,7 @@ import contextlib
 import errno
 import json
 import os
+import select
 import socket
 import subprocess
 import sys
@@ -19,7 +20,7 @@ from chaos.backends.netns import links as nft_links
 from chaos.backends.netns.namespaces import SUBNET, check_requirements
 from chaos.errors import FaultUnsupported, NetnsUnavailable
 from chaos.trace.reader import read_trace
-from skerry.base.effects import LinkEffect
+from skerry.base.effects import LinkEffect, LinkTraffic
 from tests.support.cgroups import find_cgroups
 from tests.support.dev_cluster import Cluster
 from tests.support.faults.live_networks import NamespacedNetwork, namespaced_network
@@ -127,7 +128,7 @@ async def test_overlapping_faults_heal_independently_and_leave_no_rules() -> Non
         assert "drop" not in ruleset
         assert "counter" not in ruleset
         with pytest.raises(FaultUnsupported):
-            await links.impair("slow", [("n1", "n2")], LinkEffect(latency_ms=10))
+            await links.impair("reset", [("n1", "n2")], LinkEffect(reset=True))
 
 
 @pytest.mark.netns
@@ -155,27 +156,55 @@ async def test_simultaneous_faults_share_a_transaction_and_a_cancelled_one_heals
         await network.delays(LINKS)
 
 
-async def counters_of(network: NamespacedNetwork, effect: LinkEffect) -> dict[str, int]:
-    """Send on the link from n1 to a1 during a fault, and return the counters of its heal event."""
+async def traffic_during(network: NamespacedNetwork, effect: LinkEffect) -> LinkTraffic:
+    """Send 1,000 datagrams of 33 bytes from n1 to a1 during a fault, and return what its heal reports."""
     await network.backend.links.impair("fault", [("n1", "a1")], effect)
     await network.loss_rate(("n1", "a1"), 1_000)
-    await network.backend.links.heal("fault")
-    event, fields = network.trace.events[-1]
-    assert (event, fields["target"]) == ("heal", "n1~a1")
-    return fields["counters"]
+    (traffic,) = await network.backend.links.heal("fault")
+    return traffic
 
 
 @pytest.mark.netns
 async def test_counters_report_what_crossed_a_link(monkeypatch: pytest.MonkeyPatch) -> None:
     async with namespaced_network() as network:
-        await network.connect()
-        cut = await counters_of(network, CUT)
-        assert cut["packets_arrived"] >= 1_000
-        assert cut["bytes_since_fault"] == 0
-        assert (await counters_of(network, LinkEffect(loss=1.0)))["packets_forwarded"] == 0
-        assert 350 < (await counters_of(network, LinkEffect(loss=0.5)))["packets_forwarded"] < 650
+        for effect in (CUT, LinkEffect(loss=1.0)):
+            traffic = await traffic_during(network, effect)
+            assert traffic == LinkTraffic(link=("n1", "a1"), crossed=0, dropped_bytes=33_000)
+        lossy = await traffic_during(network, LinkEffect(loss=0.5))
+        assert (lossy.crossed, lossy.dropped_bytes) == pytest.approx((16_500, 16_500), rel=0.3)
         monkeypatch.setattr(nft_links.NftLinks, "_fault_rules", lambda *_: [])
-        assert (await counters_of(network, CUT))["bytes_since_fault"] >= 1_000, "a cut that leaks is noticed"
+        assert (await traffic_during(network, CUT)).crossed == 33_000, "a cut that leaks is noticed"
+
+
+@pytest.mark.netns
+async def test_delay_jitter_bandwidth_and_loss_apply_together_while_the_harness_is_busy() -> None:
+    effects = LinkEffect(latency_ms=200), LinkEffect(jitter_ms=20), LinkEffect(bytes_per_s=50_000), LinkEffect(loss=0.5)
+    async with namespaced_network() as network:
+        for number, effect in enumerate(effects):
+            await network.backend.links.impair(f"f{number}", [("n1", "n2")], effect)
+        with network.datagram_socket("n1") as sender, network.datagram_socket("n2") as receiver:
+            began_s, delays_s = time.monotonic(), {}
+            for number in range(100):  # 250 bytes with their headers, or 5 ms each
+                sender.sendto(bytes([number]) * 222, receiver.getsockname())
+            while select.select([receiver], [], [], 0.8)[0]:  # blocks the event loop
+                delays_s[receiver.recv(1)[0]] = time.monotonic() - began_s
+    assert 20 <= len(delays_s) <= 80
+    assert 0.2 <= min(delay_s - 0.005 * number for number, delay_s in delays_s.items()) < 0.3
+
+
+@pytest.mark.netns
+async def test_cut_drops_delayed_packets_and_a_dead_shaper_is_an_error() -> None:
+    async with namespaced_network() as network:
+        links, pairs = network.backend.links, [("n1", "a1")]
+        await links.impair("delay", pairs, LinkEffect(latency_ms=60_000))
+        await network.loss_rate(pairs[0], 1)
+        await links.impair("cut", pairs, CUT)
+        await links.heal("delay")
+        assert await links.heal("cut") == [LinkTraffic(link=pairs[0], crossed=0, dropped_bytes=33)]
+        await links.impair("delay", pairs, LinkEffect(latency_ms=10))
+        await links._shaper.kill()
+        with pytest.raises(NetnsUnavailable, match="delays packets exited"):
+            await links.heal("delay")
 
 
 @pytest.mark.netns

@@ -1,11 +1,13 @@
-"""The supervisor of a Compose container, driven through `RemoteCluster`. Its child is `sleep`."""
+"""The supervisor of a Compose container, driven through `RemoteCluster`. Its child is a small script."""
 
 from __future__ import annotations
 
 import asyncio
 import os
 import signal
+import sys
 from collections.abc import AsyncIterator
+from itertools import product
 from pathlib import Path
 
 import pytest
@@ -13,12 +15,25 @@ import pytest
 from chaos.backends.leases import FaultEvent, Lease
 from chaos.trace.reader import read_trace
 from skerry.errors import DevError, UsageError
-from skerry.lab.dev.child_process import Child
+from skerry.lab.dev import child_process
+from skerry.lab.dev.child_process import FAULT_OPS, Child
 from skerry.lab.dev.container import main, supervise
 from skerry.lab.dev.control import RemoteCluster, named_addresses
 from skerry.lab.dev.layout import free_ports
 from skerry.lab.ui.access import supervisor_token
 from tests.support.polling import eventually
+
+CHILD = """
+import os, signal, sys, time
+flags = os.listdir(sys.argv[1])
+if "broken" in flags:
+    sys.exit(3)
+if "stubborn" in flags:
+    signal.signal(signal.SIGTERM, signal.SIG_IGN)
+if "hung" not in flags:
+    os.eventfd_write(int(os.environ["SUPERVISOR_READY_FD"]), 1)
+time.sleep(600)
+"""
 
 
 def remote(token: str = "secret") -> RemoteCluster:
@@ -29,9 +44,11 @@ def remote(token: str = "secret") -> RemoteCluster:
 async def supervisor(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[asyncio.Task[int]]:
     port, unused = free_ports(2)
     monkeypatch.setenv("SKERRY_SUPERVISORS", f"n1=127.0.0.1:{port}, down=127.0.0.1:{unused}")
-    child = Child("n1", [], None, dict(os.environ), launcher=["sh", "-c", "exec sleep 600"])
+    launcher = sys.executable, "-S", "-c", CHILD, str(tmp_path)
+    child = Child("n1", [], None, dict(os.environ), launcher, reports_ready=True)
     task = asyncio.create_task(supervise(child, ("127.0.0.1", port), supervisor_token("secret", "n1"), tmp_path))
     await eventually(remote().pids)
+    await eventually(lambda: child.is_ready)
     yield task
     task.cancel()
     await asyncio.gather(task, return_exceptions=True)
@@ -58,15 +75,75 @@ async def test_wrong_token_and_unreachable_supervisor_are_errors(supervisor: asy
     assert (await remote().states())["n1"] == "running"
 
 
-@pytest.mark.parametrize("op", ["kill", "pause"])
+async def reaches(state: str) -> None:
+    """Wait until the kernel shows n1 as sleeping (S), stopped (T) or gone ("")."""
+
+    async def matches() -> bool:
+        pid = (await remote().pids()).get("n1")
+        return state == ((await asyncio.to_thread(Path(f"/proc/{pid}/stat").read_text)).split()[2] if pid else "")
+
+    await eventually(matches, f"state {state!r}", 10, ignoring=(OSError,))
+
+
+async def test_one_injector_does_not_end_the_fault_of_another(supervisor: asyncio.Task[int]) -> None:
+    cluster = remote()
+    for first, second, order in product(FAULT_OPS, FAULT_OPS, ("ab", "ba")):
+        ops, (healed, kept), pids = {"a": first, "b": second}, order, await cluster.pids()
+        for holder, op in ops.items():
+            await cluster.request(op, "n1", Lease(holder))
+        await cluster.request(f"end-{ops[healed]}", "n1", Lease(healed))
+        await reaches("T" if ops[kept] == "pause" else "")
+        await cluster.request(f"end-{ops[kept]}", "n1", Lease(kept))
+        await reaches("S")
+        assert (await cluster.pids() == pids) == (first == second == "pause")
+    await cluster.request("kill", "n1", Lease("alive"))
+    await cluster.request("kill", "n1", Lease("dead", 1))
+    await asyncio.sleep(0.1)
+    assert await cluster.pids() == {}
+
+
+async def test_restart_waits_for_the_shutdown_until_its_grace_period_ends(
+    supervisor: asyncio.Task[int], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(child_process, "STOP_GRACE_S", 0.3)
+    cluster, loop = remote(), asyncio.get_running_loop()
+    (tmp_path / "stubborn").touch()
+    await cluster.kill("n1")
+    await cluster.start("n1")
+    (tmp_path / "stubborn").unlink()
+    pids, began_s = await cluster.pids(), loop.time()
+    for op in ("terminate", "end-terminate"):
+        await cluster.request(op, "n1", Lease("h"))
+    assert loop.time() - began_s >= 0.3
+    assert await cluster.pids() not in ({}, pids)
+
+
+@pytest.mark.parametrize(("flag", "message"), [("broken", "exited with code 3"), ("hung", "is not ready")])
+async def test_process_that_does_not_come_back_is_an_error(
+    supervisor: asyncio.Task[int], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, flag: str, message: str
+) -> None:
+    monkeypatch.setattr(child_process, "RESTART_TIMEOUT_S", 0.2 if flag == "hung" else 30)
+    (tmp_path / flag).touch()
+    await remote().request("kill", "n1", Lease("h"))
+    with pytest.raises(DevError, match=message):
+        await remote().request("end-kill", "n1", Lease("h"))
+
+
+async def test_no_heal_is_traced_if_the_process_does_not_come_back(
+    supervisor: asyncio.Task[int], tmp_path: Path
+) -> None:
+    (tmp_path / "broken").touch()
+    await remote().request("kill", "n1", Lease("h", 1, (FaultEvent("f:n1", "kill", "n1"),)))
+    assert await asyncio.wait_for(supervisor, 30) == 3
+    assert os.listdir(tmp_path) == ["broken"]
+
+
+@pytest.mark.parametrize("op", FAULT_OPS)
 async def test_expired_fault_is_undone_and_traced(supervisor: asyncio.Task[int], tmp_path: Path, op: str) -> None:
     cluster = remote()
     await cluster.request(op, "n1", Lease("h", 50, (FaultEvent("f:n1", op, "n1"),)))
-
-    async def running() -> bool:
-        return (await cluster.states())["n1"] == "running"
-
-    await eventually(running)
+    await eventually(lambda: os.listdir(tmp_path), "the trace file")
+    assert (await cluster.states())["n1"] == "running"
     supervisor.cancel()
     await asyncio.gather(supervisor, return_exceptions=True)
     [heal] = read_trace(tmp_path).kind("heal")
