@@ -122,18 +122,25 @@ class LeaseHolder:
         self._tracer = tracer
         self._ttl_ms = ttl_ms
         self._open: dict[str, FaultEvent] = {}
+        self._node_effects: dict[str, dict[str, Any]] = {}
 
     def emit(self, kind: str, /, **fields: Any) -> object:
         """Trace an event."""
         if kind == "fault":
             self._open[fields["id"]] = FaultEvent(fields["id"], fields["kind"], fields["target"])
+            self._node_effects[fields["id"]] = fields.get("node_effect", {})
         elif kind == "heal":
             self._open.pop(fields["id"], None)
+            self._node_effects.pop(fields["id"], None)
         return self._tracer.emit(kind, **fields)
 
     def lease(self, covers: Callable[[FaultEvent], bool] = lambda _: False) -> Lease:
         """Return a lease for the fault whose open events `covers` selects."""
         return Lease(self.id, self._ttl_ms, tuple(filter(covers, self._open.values()))[-EVENTS_MAX:])
+
+    def lease_on_node(self, node: str, field: str) -> Lease:
+        """Return a lease for the faults that set this field of a node's `NodeEffect`."""
+        return self.lease(lambda event: event.target == node and field in self._node_effects[event.id])
 
     @contextlib.asynccontextmanager
     async def renewing(self, renew: Callable[[], Awaitable[object]]) -> AsyncIterator[None]:

@@ -38,6 +38,8 @@ from skerry.base.encoding import without_defaults
 from skerry.base.errors import SkerryError
 
 FOLLOW_INTERVAL_S = 0.05
+SUPERVISOR_OPS = {"killed": "kill", "stopped": "terminate", "paused": "pause"}
+"""The supervisor's operation for each field of `NodeEffect`."""
 
 
 class Cluster(Protocol):
@@ -160,26 +162,26 @@ class LiveEvents:
 
 
 class LeasedProcesses:
-    """Process control in which every kill and pause is a lease."""
+    """Process control in which every effect is a lease. The supervisor combines the effects of all injectors."""
 
     def __init__(self, cluster: Cluster, holder: LeaseHolder) -> None:
         self._cluster = cluster
         self._holder = holder
-        self._held: set[tuple[str, str]] = set()
+        self._held: dict[tuple[str, str], Lease] = {}
 
     async def set_effect(self, name: str, effect: NodeEffect) -> None:
         """See `Nodes.set_effect`."""
-        if effect.killed:
-            await self._inject("kill", name)
-        elif ("kill", name) in self._held:
-            if (await self.states()).get(name) == "stopped":
-                await self._cluster.request("start", name, self._holder.lease())
-            self._held.discard(("kill", name))
-        if effect.paused:
-            await self._inject("pause", name)
-        elif ("pause", name) in self._held:
-            await self._cluster.request("resume", name, self._holder.lease())
-            self._held.discard(("pause", name))
+        wanted = {op: field for field, op in SUPERVISOR_OPS.items() if getattr(effect, field)}
+        for op, field in wanted.items():  # first, so that the process does not run between two effects
+            lease, earlier = self._holder.lease_on_node(name, field), self._held.get((op, name))
+            # Only for a new fault: `skerry chaos heal` may have ended the earlier ones, and they must stay ended.
+            if earlier is None or set(lease.events) - set(earlier.events):
+                self._held[op, name] = lease
+                await self._cluster.request(op, name, lease)
+        for op in SUPERVISOR_OPS.values():
+            if op not in wanted and (op, name) in self._held:
+                await self._cluster.request(f"end-{op}", name, self._holder.lease())
+                del self._held[op, name]
 
     async def states(self) -> dict[str, ProcessState]:
         """Return the state of each replica and agent that can be controlled."""
@@ -189,10 +191,6 @@ class LeasedProcesses:
         """Extend the leases of the active faults."""
         if self._held:
             await self._cluster.request("renew", lease=self._holder.lease())
-
-    async def _inject(self, op: str, name: str) -> None:
-        self._held.add((op, name))
-        await self._cluster.request(op, name, self._holder.lease(lambda e: e.kind.startswith(op) and e.target == name))
 
 
 @contextlib.asynccontextmanager
@@ -258,9 +256,8 @@ async def heal_everything(cluster: Cluster) -> list[str]:
     """
 
     async def heal_process(name: str, state: ProcessState) -> list[str]:
-        op, done = ("start", "started") if state == "stopped" else ("resume", "resumed")
-        await cluster.request(op, name)
-        return [f"{name} {done}"]
+        await cluster.request("start", name)  # which ends every fault on it
+        return [f"{name} {'started' if state == 'stopped' else 'resumed'}"]
 
     async def heal_processes() -> list[str]:
         states = await cluster.states()

@@ -10,12 +10,12 @@ from typing import Final
 from skerry.base.effects import LinkEffect, NodeAction, NodeEffect
 
 _SHAPING: Final = ("latency_ms", "jitter_ms", "bytes_per_s")
-_PROCESS: Final = ("killed", "paused")
+_PROCESS: Final = ("killed", "stopped", "paused")
 
 ON_NODES: Final = {
     "sim": frozenset(name for effect in (LinkEffect, NodeEffect, NodeAction) for name in effect.__struct_fields__),
     "proxy": frozenset(("cut", "reset", *_SHAPING, *_PROCESS)),
-    "netns": frozenset(("cut", "loss", *_PROCESS)),
+    "netns": frozenset(("cut", "loss", *_SHAPING, *_PROCESS)),
 }
 """The effects on replicas, agents and their control links, by backend."""
 BACKENDS: Final = tuple(ON_NODES)

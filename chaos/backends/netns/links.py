@@ -20,9 +20,9 @@ from msgspec import Struct
 
 from agents.faults.netfilter import ShaperProcess
 from agents.faults.shaper import Rule
-from chaos.faults.links import LinkMatrix
 from chaos.backends.netns.namespaces import Namespace
 from chaos.errors import FaultUnsupported, NetnsUnavailable, SelectorUnresolved
+from chaos.faults.links import LinkMatrix
 from skerry.base.effects import LinkEffect, LinkTraffic, Pair
 
 TABLE: Final = "skerry_faults"

@@ -153,8 +153,8 @@ class Child:
 
     @property
     def state(self) -> ProcessState:
-        """One of "running", "paused" and "stopped"."""
-        if not self.running:
+        """One of "running", "paused" and "stopped". A process that a fault is shutting down counts as stopped."""
+        if not self.running or (self.awaits_restart and not self.paused):
             return "stopped"
         return "paused" if self.paused else "running"
 
@@ -216,15 +216,15 @@ class Child:
         return await self._process.wait()
 
     def begin_shutdown(self, grace_s: float) -> None:
-        """Send SIGTERM once, and SIGKILL after `grace_s`. A paused process is resumed, as systemd does."""
+        """Send SIGTERM once, and SIGKILL after `grace_s`."""
         if self._kill_timer is None:
             self.send_signal(signal.SIGTERM)
-            self.set_paused(False)
             self._kill_timer = asyncio.get_running_loop().call_later(grace_s, self.send_signal, signal.SIGKILL)
 
     async def terminate(self, grace_s: float) -> None:
         """Shut the process down, and wait for it to exit."""
         if self.running:
+            self.set_paused(False)
             self.begin_shutdown(grace_s)
             await self.wait()
 
@@ -276,8 +276,7 @@ class _Fault(NamedTuple):
 class ProcessTable:
     """Keeps each process in the state that follows from the faults of all injectors.
 
-    A kill prevails over a graceful shutdown, and both over a pause. A process that may start while a pause is still
-    active is paused at once.
+    A paused process shuts down only when it is resumed. One that starts during a pause is paused at once.
 
     Args:
         children: The processes, by name.
@@ -375,18 +374,19 @@ class ProcessTable:
             if "kill" in ops:
                 await child.kill()
                 return True
+            child.set_paused("pause" in ops)
             if "terminate" in ops:
                 child.awaits_restart = True
                 child.begin_shutdown(STOP_GRACE_S)
                 return True
             if child.awaits_restart:
                 if child.running:
-                    return False  # still shutting down
+                    return child.paused  # still shutting down; the end of a pause takes over from here
                 try:
                     await child.start()
                 except OSError as error:
                     raise DevError(f"cannot start {child.name}: {error}") from None
-            child.set_paused("pause" in ops)
+                child.set_paused("pause" in ops)
             if not (child.running or child.paused):
                 message = f"{child.name} did not come back: it exited with code {child.returncode}"
                 raise DevError(f"{message}\n{child.log_tail(3)[-2000:]}".strip(), hint="see its log")

@@ -1,4 +1,4 @@
-"""Measure the effect of every fault in the registry on the `sim` backend.
+"""Measure the effect of every fault in the registry on the `sim` backend, alone and in overlapping pairs.
 
 Network faults must meet the same expectations as on the live backends. The others are injected into a running cluster.
 """
@@ -8,7 +8,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import errno
-from collections.abc import AsyncIterator, Awaitable, Callable
+import json
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from functools import partial
 from itertools import count
 from random import Random
@@ -17,6 +18,8 @@ from typing import Any
 import pytest
 
 from chaos.backends.protocols import Api, Backend, NoResponse, NotSent
+from chaos.backends.support import ON_NODES
+from chaos.faults.base import Fault, WatchingFault
 from chaos.faults.engine import Engine
 from chaos.faults.registry import FAULTS
 from chaos.scenario.cluster_status import StatusReader
@@ -34,8 +37,8 @@ from chaos.sim.scenarios import scenario_profile
 from chaos.sim.world import ProcessHost, SimHost, World
 from chaos.trace.coverage import COVERAGE_POINTS
 from chaos.trace.events import trace_of
-from skerry.base.effects import LinkEffect, Pair
-from tests.support.faults.network_effects import MEASUREMENTS, measure, network_faults
+from skerry.base.effects import LinkEffect, NodeAction, Pair
+from tests.support.faults.network_effects import LINK_EFFECTS, MEASUREMENTS, measure, network_faults
 from tests.support.faults.probes import PORT, REPLICAS, FixedRoles, ProbedNetwork, scheduled
 from tests.support.polling import eventually
 
@@ -147,7 +150,8 @@ class Lab:
         self.status = StatusReader(api)
         self.node = cluster.nodes["a1"]
         self.leader = ""
-        self._nemesis = Engine(sim_backend(cluster, api, tracer), self.status, Random(1), "run")
+        steps = [scheduled('fault = "add-member"').step] * 2  # for their spare machines
+        self._engine = Engine(sim_backend(cluster, api, tracer, steps), self.status, Random(1), "run")
         self._fault = fault
         self._numbers = count()
 
@@ -160,10 +164,10 @@ class Lab:
 
     @contextlib.asynccontextmanager
     async def fault(self, parameters: str = 'target = "leader"') -> AsyncIterator[None]:
-        step = scheduled(f'fault = "{self._fault}"; {parameters}')
-        await self._nemesis.inject(step)
+        step = scheduled(f'fault = "{self._fault}"; {parameters}', f"f{next(self._numbers)}")
+        await self._engine.inject(step)
         yield
-        await self._nemesis.heal(step.id)
+        await self._engine.heal(step.id)
 
     def host(self, name: str = "") -> SimHost:
         return self.cluster.world.hosts[name or self.leader]
@@ -299,7 +303,10 @@ async def clocks_change(lab: Lab, parameter: str, *, wall_s: float, monotonic_s:
 
 async def writes_slow_down(lab: Lab) -> None:
     async with lab.fault('target = "replicas"; latency = "40ms"'):
-        assert 0.04 <= await lab.submit() <= 0.13
+        async with lab.fault('target = "replicas"; latency = "200ms"'):
+            assert await lab.submit() >= 0.24
+        await asyncio.sleep(1)
+        assert 0.04 <= await lab.submit() <= 0.13, "a short fault does not end a longer one"
     await asyncio.sleep(1)
     assert await lab.submit() < 0.02
 
@@ -497,3 +504,201 @@ def test_fault_has_its_effect_on_a_cluster(fault: str) -> None:
             await CLUSTER_MEASUREMENTS[fault](lab)
 
     simulate(3, test)
+
+
+def test_every_claimed_effect_has_a_measurement() -> None:
+    measured = {effect for fault in CLUSTER_MEASUREMENTS for effect in FAULTS[fault].needs}
+    measured.add("hold")  # by `delay-across-elections`, whose parts have this effect
+    assert ON_NODES["sim"] - {*measured, *LINK_EFFECTS} == set()
+
+
+# -- pairs of faults ----------------------------------------------------------------------------
+
+PEER = "n3"
+PAIR_VALUES = {"latency": "20ms", "jitter": "60ms", "loss": "30%", "rate": "100KB/s", "period": "50s", "offset": "1h"}
+"""Values that a short measurement tells apart. A `flap` stays in its first cut."""
+LINK_SAMPLES = 20
+
+
+def reversible_faults(target: str) -> list[Fault]:
+    """Return the faults without an action that can hit `target`."""
+    kind = target.partition(":")[0]
+    implied = (None, "agent:*") if kind == "agent" else (None, "replicas", "leader")
+    suited = [fault for fault in FAULTS.values() if fault.acts_on in ("node", kind) and fault.implied_target in implied]
+    return [fault for fault in suited if fault.action() == NodeAction()]
+
+
+def step_on(target: str, fault: Fault, id: str) -> Any:
+    """Return a step that hits `target`. A network fault hits its link with `PEER`."""
+    peer = f"replica:{PEER}"
+    values = {"target": target, "from": target, "to": peer, "groups": [target, peer], "bridge": "replica:n2"}
+    if fault.name == "ring":
+        values["target"] = f"{target}+replica:n2+{peer}+replica:n4"
+    fields = {name: (values | PAIR_VALUES).get(name, value) for name, value in fault.example.items()}
+    lines = [f"{name} = {json.dumps(value)}" for name, value in fields.items()]
+    return scheduled(";".join([f'fault = "{fault.name}"', *lines]), id)
+
+
+class Symptoms:
+    """Measures one machine with probe processes. The results are rounded, so that equal states compare equal."""
+
+    def __init__(self, cluster: SimCluster, name: str) -> None:
+        self._cluster = cluster
+        self._world = cluster.world
+        self._name = name
+        self._host = cluster.world.hosts[name]
+
+    async def measure(self) -> dict[str, object]:
+        if not self._host.powered:
+            return {"machine": "off"}
+        if not await self._run(self._name, lambda _: asyncio.sleep(0, True)):
+            return {"machine": "frozen"}
+        probes = {
+            "process": self._process(),
+            "clock": self._clock(),
+            "disk": self._run(self._name, self._disk),
+            "outbound": self._link(self._name, PEER),
+            "inbound": self._link(PEER, self._name),
+        }
+        return dict(zip(probes, await asyncio.gather(*probes.values()), strict=True))
+
+    async def _run(self, machine: str, main: Callable[[ProcessHost], Awaitable[Any]]) -> Any:
+        """Return the result of a probe, or None if it takes long enough for a retransmission."""
+        probe = self._world.hosts[machine].spawn("probe", main)
+        await asyncio.wait([probe.exited], timeout=0.95 * RTO_FIRST_NS / 1e9)
+        probe.crash()
+        return probe.exited.result()
+
+    async def _process(self) -> str:
+        process, handled = self._cluster.process(self._name), asyncio.Event()
+        if process is None or not process.alive:
+            return "down"
+        process.post(handled.set)
+        await asyncio.sleep(0.001)
+        return "running" if handled.is_set() else "paused"
+
+    async def _clock(self) -> tuple[float, int]:
+        """Return the rate, and the offset in hours. Each drift leaves an offset of a few seconds for good."""
+        clock = self._host.clock
+        began_ns = clock.now_ns()
+        await asyncio.sleep(0.1)
+        return round((clock.now_ns() - began_ns) / 1e8, 2), round(
+            (clock.wall_ns() / 1e6 - self._cluster.wall_ms()) / 3.6e6
+        )
+
+    async def _disk(self, machine: ProcessHost) -> object:
+        try:
+            replace_file(machine.disk("/scratch"), "file", b"data")
+        except OSError:
+            return "full"
+        done, began_ns = asyncio.Event(), self._world.now_ns
+        worker = machine.threads.worker("sync", asyncio.get_running_loop().call_soon_threadsafe, lambda: None)
+        worker.start()
+        worker.submit(done.set)
+        await done.wait()
+        return round((self._world.now_ns - began_ns) / 1e9, 2)
+
+    async def _link(self, source: str, target: str) -> object:
+        """Send 1 KB on each of several new connections, and summarise the outcomes."""
+
+        async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+            with contextlib.closing(writer), contextlib.suppress(OSError, EOFError):
+                sent_ns = int(await reader.readexactly(1000))
+                writer.write(b"%20d" % (self._world.now_ns - sent_ns))
+
+        async def listen(_: ProcessHost) -> None:
+            await asyncio.start_server(answer, target, 9)
+            await asyncio.Event().wait()
+
+        async def send(_: ProcessHost) -> object:
+            try:
+                reader, writer = await asyncio.open_connection(target, 9)
+                with contextlib.closing(writer):
+                    writer.write(b"%1000d" % self._world.now_ns)
+                    return int(await reader.readexactly(20)) / 1e9
+            except (OSError, EOFError):
+                return "refused"
+
+        listener, samples = self._world.hosts[target].spawn("probe", listen), []
+        for _ in range(LINK_SAMPLES):
+            await asyncio.sleep(0.015)
+            samples.append(asyncio.create_task(self._run(source, send)))
+        outcomes = await asyncio.gather(*samples)
+        listener.crash()
+        delays_s = [outcome for outcome in outcomes if isinstance(outcome, float)]
+        if len(delays_s) < len(outcomes):
+            return "lossy" if delays_s else outcomes[0] or "silent"
+        return "varying" if max(delays_s) - min(delays_s) > 0.02 else round(min(delays_s), 2)
+
+
+def measure_pairs(target: str, pairs: list[tuple[Fault, Fault]]) -> None:
+    """For each pair (kept, other), check that `kept` has the same symptoms after the other's heal as it has alone."""
+
+    async def test(cluster: SimCluster, machine: ProcessHost, tracer: Any) -> None:
+        symptoms = Symptoms(cluster, target.partition(":")[2])
+
+        async def expect(wanted: dict[str, object], when: str) -> None:
+            for _ in range(10):  # a shutdown takes time
+                await asyncio.sleep(0.1)
+                if (measured := await symptoms.measure()) == wanted:
+                    return
+                await asyncio.sleep(1)
+            assert measured == wanted, when
+
+        async with machine.network.client(reuse=False) as client:
+            api = SimApi(client, {name: api_address(name) for name in cluster.replicas}, API_TOKEN)
+            backend = sim_backend(cluster, api, tracer)
+            engine = Engine(backend, backend.nodes, Random(1), "run")
+            cluster.start()
+            await eventually(cluster.leader, "a leader")
+            healthy, alone = await symptoms.measure(), {}
+            for kept, other in pairs:
+                if kept.name not in alone:
+                    await engine.inject(step_on(target, kept, "kept"))
+                    await asyncio.sleep(1)
+                    alone[kept.name] = await symptoms.measure()
+                    assert alone[kept.name] != healthy, f"{kept.name} has no measured effect"
+                    await engine.heal("kept")
+                for order in ("before", "after"):
+                    await engine.inject(step_on(target, other, "other"))
+                    if order == "before":
+                        await engine.inject(step_on(target, kept, "kept"))
+                    await asyncio.sleep(1 if isinstance(other, WatchingFault) else 0.1)
+                    await engine.heal("other")
+                    await expect(alone[kept.name], f"{kept.name}, after healing a {other.name} that began {order} it")
+                await engine.heal("kept")
+                await expect(healthy, f"after healing both {other.name} and {kept.name}")
+            assert cluster.unexpected_exits == []
+
+    simulate(4, test)
+
+
+def pair_cases() -> Iterator[Any]:
+    """CI pairs each fault with itself and with one other. A watching fault has no steady effect to keep."""
+    for target in ("replica:n1", "agent:a1"):
+        faults = reversible_faults(target)
+        steady = [fault for fault in faults if not isinstance(fault, WatchingFault)]
+        rng = Random(target)
+        yield pytest.param(
+            target, [(kept, other) for kept in steady for other in (kept, rng.choice(faults))], id=target
+        )
+        for kept in steady:
+            pairs = [(kept, other) for other in faults]
+            yield pytest.param(target, pairs, id=f"{target}-{kept.name}", marks=pytest.mark.soak)
+
+
+@pytest.mark.parametrize(("target", "pairs"), list(pair_cases()))
+def test_healing_one_fault_of_a_pair_leaves_the_other(target: str, pairs: list[tuple[Fault, Fault]]) -> None:
+    measure_pairs(target, pairs)
+
+
+def test_pair_measurement_rejects_a_heal_that_ends_both_faults(monkeypatch: pytest.MonkeyPatch) -> None:
+    heal = Engine.heal
+
+    async def heal_both(engine: Engine, _: str) -> None:
+        for id in ("kept", "other"):
+            await heal(engine, id)
+
+    monkeypatch.setattr(Engine, "heal", heal_both)
+    with pytest.raises(AssertionError, match="slow-disk, after healing a slow-disk"):
+        measure_pairs("replica:n1", [(FAULTS["slow-disk"], FAULTS["slow-disk"])])

@@ -1,11 +1,12 @@
-"""Probed networks on the live backends: real sockets, behind the chaos proxy or in network namespaces."""
+"""Probed networks on the live backends: real sockets, behind the chaos proxy, in network namespaces or in workloads."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
 import socket
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from pathlib import Path
 from typing import Any
 
 from aiohttp import web
@@ -13,12 +14,13 @@ from aiohttp import web
 from chaos.backends.leases import LeaseHolder
 from chaos.backends.links import ProxyLinks, proxy_name
 from chaos.backends.netns.links import NftLinks, Topology
-from chaos.backends.netns.namespaces import PrivateNetwork, node_addresses
-from chaos.backends.protocols import Backend
+from chaos.backends.netns.namespaces import Namespace, PrivateNetwork, node_addresses
+from chaos.backends.protocols import Backend, Workloads
 from chaos.backends.proxy.proxies import Registry
 from chaos.backends.proxy.server import application
 from chaos.backends.toxiproxy_client import ToxiproxyClient
-from skerry.base.effects import Pair
+from chaos.faults.links import LinkMatrix
+from skerry.base.effects import LinkEffect, Pair
 from tests.support.faults.probes import DIALLED, NODES, PORT, REPLICAS, Events, FixedRoles, ProbedNetwork
 
 ADDRESSES = node_addresses(NODES)
@@ -61,18 +63,19 @@ async def proxied_network() -> AsyncIterator[ProbedNetwork]:
 
 
 class NamespacedNetwork(ProbedNetwork):
-    def __init__(self, namespaces: PrivateNetwork) -> None:
-        self.namespaces = namespaces
-        topology = Topology(namespaces.hub.path, ADDRESSES, dict.fromkeys(REPLICAS, PORT))
-        links = NftLinks(namespaces.hub, topology)
-        super().__init__(Backend("netns", FixedRoles(), links, NO_PROCESSES, Events()))
+    namespaces: PrivateNetwork
+
+    def __init__(self, name: str, links: Any, nodes: dict[str, Namespace], addresses: dict[str, str]) -> None:
+        self._nodes = nodes
+        self._addresses = addresses
+        super().__init__(Backend(name, FixedRoles(), links, NO_PROCESSES, Events()))
 
     async def on(self, node: str, action: Callable[[], Awaitable[Any]]) -> Any:
-        with self.namespaces.nodes[node].entered():
+        with self._nodes[node].entered():
             return await action()
 
     def listen_address(self, replica: str) -> tuple[str, int]:
-        return ADDRESSES[replica], PORT
+        return self._addresses[replica], PORT
 
     async def loss_rate(self, pair: Pair, packets: int) -> float:
         """Count UDP datagrams, which are never retransmitted."""
@@ -89,9 +92,9 @@ class NamespacedNetwork(ProbedNetwork):
         return 1 - received / packets
 
     def datagram_socket(self, node: str) -> socket.socket:
-        with self.namespaces.nodes[node].entered():
+        with self._nodes[node].entered():
             made = socket.socket(type=socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
-        made.bind((ADDRESSES[node], 0))
+        made.bind((self._addresses[node], 0))
         return made
 
 
@@ -108,10 +111,56 @@ async def namespaced_network() -> AsyncIterator[NamespacedNetwork]:
     with contextlib.closing(PrivateNetwork(ADDRESSES)) as namespaces:
         await namespaces.connect()
         await namespaces.route_through_hub()
-        network = NamespacedNetwork(namespaces)
+        links = NftLinks(namespaces.hub, Topology(namespaces.hub.path, ADDRESSES, dict.fromkeys(REPLICAS, PORT)))
+        network = NamespacedNetwork("netns", links, namespaces.nodes, ADDRESSES)
+        network.namespaces = namespaces
         try:
             await network.listen()
             yield network
         finally:
             await network.close()
-            await network.backend.links.aclose()
+            await links.aclose()
+
+
+class _WorkloadLinks:
+    """Lets one allocation stand for each probed node."""
+
+    def __init__(self, workloads: Workloads, allocations: dict[str, str]) -> None:
+        self._workloads = workloads
+        self._allocations = allocations
+
+    async def matrix(self) -> LinkMatrix:
+        return LinkMatrix(DIALLED)
+
+    async def impair(self, fault: str, pairs: Sequence[Pair], effect: LinkEffect) -> None:
+        await self._workloads.impair(fault, [(self._allocations[a], self._allocations[b]) for a, b in pairs], effect)
+
+    async def heal(self, fault: str) -> tuple[()]:
+        assert (await self._workloads.heal(fault)).lapsed == ()
+        return ()
+
+
+def workload_pid(marker: str, address: str) -> int | None:
+    """Find the shell that has `marker` as an argument, in the workload with this address."""
+    for process in Path("/proc").glob("[0-9]*"):
+        with contextlib.suppress(OSError):
+            if marker.encode() in (process / "cmdline").read_bytes().split(b"\0"):
+                if address in (process / "net/fib_trie").read_text().split():
+                    return int(process.name)
+    return None
+
+
+@contextlib.asynccontextmanager
+async def workload_network(workloads: Workloads, marker: str) -> AsyncIterator[NamespacedNetwork]:
+    """Open the probes' sockets in the namespaces of running workloads. See `workload_pid` for `marker`."""
+    allocations = dict(zip(NODES, await workloads.allocations(), strict=True))
+    addresses = {node: allocation.address for node, allocation in allocations.items()}
+    links = _WorkloadLinks(workloads, {node: allocation.id for node, allocation in allocations.items()})
+    async with contextlib.AsyncExitStack() as stack:
+        nodes = {node: Namespace(f"/proc/{workload_pid(marker, addresses[node])}/ns/net") for node in NODES}
+        for namespace in nodes.values():
+            stack.callback(namespace.close)
+        network = NamespacedNetwork("sim", links, nodes, addresses)  # the name under which the engine refuses no effect
+        stack.push_async_callback(network.close)
+        await network.listen()
+        yield network

@@ -153,21 +153,40 @@ MEASUREMENTS: dict[str, list[tuple[str, Set[Pair], Check]]] = {
 """For each fault: the rest of a step, the links that it must affect, and the check of its effect."""
 
 
+LINK_EFFECTS = {
+    "cut": "cut",
+    "latency_ms": "delay",
+    "jitter_ms": "jitter",
+    "loss": "loss",
+    "bytes_per_s": "bandwidth",
+    "reset": "reset",
+}
+"""For each field of `LinkEffect`, the fault whose check measures it."""
+
+
 def network_faults(backend: str) -> list[str]:
     """Return the network faults that the registry claims for a backend."""
     return [name for name, spec in FAULTS.items() if spec.group == "network" and backend in spec.backends]
 
 
-async def measure(network: ProbedNetwork, fault: str) -> None:
-    """Inject each of a fault's steps, check its effect, and check that healing removes it."""
+async def measure(network: ProbedNetwork, fault: str, overlapped_by: str = "") -> None:
+    """Inject each of a fault's steps, check its effect, and check that healing removes it.
+
+    With `overlapped_by`, only the first step is measured, after that other fault has begun and ended on its links.
+    """
     assert MEASUREMENTS.get(fault), f"{fault} claims the {network.backend.name} backend, but has no measurement"
     await network.connect()
-    for parameters, links, check in MEASUREMENTS[fault]:
-        step = scheduled(f'fault = "{fault}"; {parameters}')
-        await network.nemesis.inject(step)
+    for parameters, links, check in MEASUREMENTS[fault][: 1 if overlapped_by else None]:
+        await network.engine.inject(scheduled(f'fault = "{fault}"; {parameters}', "kept"))
+        if overlapped_by:
+            other = f'fault = "{overlapped_by}"; {MEASUREMENTS[overlapped_by][0][0]}'
+            await network.engine.inject(scheduled(other, "other"))
+            await network.engine.heal("other")
+            if not FAULTS[fault].needs & {"cut", "reset", "loss"}:
+                await network.connect()  # the other fault may have closed the connections
         await check(network, links)
-        await network.nemesis.heal(step.id)
+        await network.engine.heal("kept")
         await network.connect()
         await takes(0.1, math.inf, 10_000, network, frozenset())
-        if fault == "loss":
+        if "loss" in (fault, overlapped_by):
             assert await network.loss_rate(min(links), 200) == 0

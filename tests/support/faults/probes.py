@@ -35,9 +35,17 @@ HEADER = struct.Struct("!III")
 """A message's size, its number, and the number of its connection."""
 
 
-def scheduled(step: str) -> ScheduledFault:
+def scheduled(step: str, id: str = "f1") -> ScheduledFault:
     """Parse a step as a scenario file would contain it, with ``;`` for line breaks."""
-    lines = ['name = "measure"', 'duration = "60s"', "[[at]]", 't = "0s"', 'for = "60s"', *step.split(";")]
+    lines = [
+        'name = "measure"',
+        'duration = "60s"',
+        "[[at]]",
+        't = "0s"',
+        'for = "60s"',
+        f'id = "{id}"',
+        *step.split(";"),
+    ]
     return fault_schedule(parse_scenario("\n".join(lines), "measure.toml"))[0]
 
 
@@ -104,7 +112,7 @@ class ProbedNetwork:
 
     def __init__(self, backend: Backend) -> None:
         self.backend = backend
-        self.nemesis = Engine(backend, StatusReader(backend.api), Random(1), "run")
+        self.engine = Engine(backend, StatusReader(backend.api), Random(1), "run")
         self.ends: list[_End] = []
         self.accepted: dict[int, _End] = {}
         self.arrived_s: dict[int, float] = {}
@@ -188,7 +196,7 @@ class ProbedNetwork:
         return {pair for pair, (_, end) in self._dialled.items() if end.closed}
 
     async def close(self) -> None:
-        await self.nemesis.heal_all()
+        await self.engine.heal_all()
         for server in self._servers:
             server.close()
         await asyncio.sleep(0.01)  # lets connections that are being accepted get their transport

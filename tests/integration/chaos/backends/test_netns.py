@@ -19,6 +19,7 @@ import pytest
 from chaos.backends.netns import links as nft_links
 from chaos.backends.netns.namespaces import SUBNET, check_requirements
 from chaos.errors import FaultUnsupported, NetnsUnavailable
+from chaos.trace.faults import fault_intervals
 from chaos.trace.reader import read_trace
 from skerry.base.effects import LinkEffect, LinkTraffic
 from tests.support.cgroups import find_cgroups
@@ -42,6 +43,24 @@ t = "0s"
 fault = "loss"
 target = "replicas"
 loss = "2%"
+for = "3s"
+[[at]]
+t = "0s"
+fault = "delay"
+target = "replicas"
+latency = "20ms"
+for = "3s"
+[[at]]
+t = "0s"
+fault = "jitter"
+target = "replicas"
+jitter = "5ms"
+for = "3s"
+[[at]]
+t = "0s"
+fault = "bandwidth"
+target = "replicas"
+rate = "200KB/s"
 for = "3s"
 [[at]]
 t = "1s"
@@ -208,13 +227,14 @@ async def test_cut_drops_delayed_packets_and_a_dead_shaper_is_an_error() -> None
 
 
 @pytest.mark.netns
-def test_a_scenario_with_loss_and_a_partition_passes(tmp_path: Path) -> None:
+def test_a_scenario_with_loss_delay_jitter_bandwidth_and_a_partition_passes(tmp_path: Path) -> None:
     (tmp_path / "run.toml").write_text(RUN)
     arguments = ("chaos", "run", str(tmp_path / "run.toml"), "--backend=netns", f"--out={tmp_path / 'run'}")
     result = Cluster(tmp_path / "unused").json(*arguments)
     assert result["verdict"] == "pass"
-    lossy = [heal.mapping("counters") for heal in read_trace(Path(result["trace"])).kind("heal")]
-    assert sum(counters.get("packets_arrived", 0) for counters in lossy) > 0
+    assert result["metrics"]["write_p50_ms"] >= 40, "a commit takes a round trip"
+    faults = fault_intervals(read_trace(Path(result["trace"])))
+    assert sum(traffic.dropped_bytes for fault in faults for traffic in fault.traffic) > 0
 
 
 def namespaces_by_process() -> dict[int, set[str]]:
