@@ -97,7 +97,10 @@ class Pipe:
 
     def remove(self, stage: Stage) -> None:
         """Remove a stage, flushing the data that it buffered."""
-        stage.release()
+        if stage.toxic.is_blackhole() and sum(other.toxic.is_blackhole() for other in self._stages) > 1:
+            stage.close()  # releasing it would close the connection, and both ends would see that through the other cut
+        else:
+            stage.release()
         if stage in self._stages:
             self._stages.remove(stage)
         self._link()

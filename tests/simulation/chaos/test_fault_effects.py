@@ -515,7 +515,7 @@ def test_every_claimed_effect_has_a_measurement() -> None:
 # -- pairs of faults ----------------------------------------------------------------------------
 
 PEER = "n3"
-PAIR_VALUES = {"latency": "20ms", "jitter": "60ms", "loss": "30%", "rate": "100KB/s", "period": "50s", "offset": "1h"}
+PAIR_VALUES = {"latency": "20ms", "jitter": "60ms", "loss": "30%", "rate": "100KB/s", "period": "50s", "offset": "60m"}
 """Values that a short measurement tells apart. A `flap` stays in its first cut."""
 LINK_SAMPLES = 20
 

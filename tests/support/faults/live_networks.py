@@ -144,9 +144,9 @@ def workload_pid(marker: str, address: str) -> int | None:
     """Find the shell that has `marker` as an argument, in the workload with this address."""
     for process in Path("/proc").glob("[0-9]*"):
         with contextlib.suppress(OSError):
-            if marker.encode() in (process / "cmdline").read_bytes().split(b"\0"):
-                if address in (process / "net/fib_trie").read_text().split():
-                    return int(process.name)
+            arguments = (process / "cmdline").read_bytes().split(b"\0")
+            if marker.encode() in arguments and address in (process / "net/fib_trie").read_text().split():
+                return int(process.name)
     return None
 
 

@@ -86,7 +86,7 @@ class Lab:
 
     def clean_exits(self, name: str) -> int:
         log = (self.cluster.trace.parent / "logs" / f"{name}.log").read_text()
-        return log.count('"agent stopped"' if name == "a1" else '"stopped"')
+        return log.count("] agent stopped" if name == "a1" else "] stopped")
 
     async def shows(self, name: str, fault: str) -> None:
         """Check that a process is as `fault` leaves it, according to the kernel and, for n1, to a client."""
@@ -178,7 +178,7 @@ SHELL = "trap 'echo shut down; exit' TERM; trap : USR1; sleep 6000 & while :; do
 @pytest.fixture(scope="module")
 def agents(tmp_path_factory: pytest.TempPathFactory) -> Iterator[IsolatedCluster]:
     """Agents apply the effects on workloads in the same way for both backends, so one cluster measures them."""
-    with isolated_cluster(tmp_path_factory.mktemp("workloads"), "--no-gateway", "--agents=2") as cluster:
+    with isolated_cluster(tmp_path_factory.mktemp("workloads"), "--no-gateway", agents=2) as cluster:
         job = {"name": "probe", "kind": "service", "replicas": len(NODES), "command": ["sh", "-c", SHELL, MARKER]}
         spec = cluster.directory.with_name("probe.json")
         spec.write_text(json.dumps(job))
