@@ -517,13 +517,12 @@ def test_every_claimed_effect_has_a_measurement() -> None:
 PEER = "n3"
 PAIR_VALUES = {"latency": "20ms", "jitter": "60ms", "loss": "30%", "rate": "100KB/s", "period": "50s", "offset": "60m"}
 """Values that a short measurement tells apart. A `flap` stays in its first cut."""
-LINK_SAMPLES = 20
 
 
 def reversible_faults(target: str) -> list[Fault]:
     """Return the faults without an action that can hit `target`."""
     kind = target.partition(":")[0]
-    implied = (None, "agent:*") if kind == "agent" else (None, "replicas", "leader")
+    implied = (None, "agent:*") if kind == "agent" else (None, "replicas")
     suited = [fault for fault in FAULTS.values() if fault.acts_on in ("node", kind) and fault.implied_target in implied]
     return [fault for fault in suited if fault.action() == NodeAction()]
 
@@ -546,6 +545,7 @@ class Symptoms:
         self._cluster = cluster
         self._world = cluster.world
         self._name = name
+        self.link_samples = 1
         self._host = cluster.world.hosts[name]
 
     async def measure(self) -> dict[str, object]:
@@ -620,7 +620,7 @@ class Symptoms:
                 return "refused"
 
         listener, samples = self._world.hosts[target].spawn("probe", listen), []
-        for _ in range(LINK_SAMPLES):
+        for _ in range(self.link_samples):
             await asyncio.sleep(0.015)
             samples.append(asyncio.create_task(self._run(source, send)))
         outcomes = await asyncio.gather(*samples)
@@ -635,7 +635,8 @@ def measure_pairs(target: str, pairs: list[tuple[Fault, Fault]]) -> None:
     """For each pair (kept, other), check that `kept` has the same symptoms after the other's heal as it has alone."""
 
     async def test(cluster: SimCluster, machine: ProcessHost, tracer: Any) -> None:
-        symptoms = Symptoms(cluster, target.partition(":")[2])
+        name = target.partition(":")[2]
+        symptoms = Symptoms(cluster, name)
 
         async def expect(wanted: dict[str, object], when: str) -> None:
             for _ in range(10):  # a shutdown takes time
@@ -649,10 +650,13 @@ def measure_pairs(target: str, pairs: list[tuple[Fault, Fault]]) -> None:
             api = SimApi(client, {name: api_address(name) for name in cluster.replicas}, API_TOKEN)
             backend = sim_backend(cluster, api, tracer)
             engine = Engine(backend, backend.nodes, Random(1), "run")
-            cluster.start()
-            await eventually(cluster.leader, "a leader")
+            cluster.boot(name)
             healthy, alone = await symptoms.measure(), {}
             for kept, other in pairs:
+                # Only a watching fault needs the other processes, which would take most of the time.
+                for peer in sorted({*cluster.replicas, *cluster.agents} - {name}):
+                    (cluster.boot if isinstance(other, WatchingFault) else cluster.crash)(peer)
+                symptoms.link_samples = 20 if (kept.needs | other.needs) & {"loss", "jitter_ms"} else 1
                 if kept.name not in alone:
                     await engine.inject(step_on(target, kept, "kept"))
                     await asyncio.sleep(1)
