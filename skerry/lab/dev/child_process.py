@@ -290,6 +290,7 @@ class ProcessTable:
         self._trace = _HealTrace(trace)
         self._leases = LeaseTable(self._trace)
         self._faults: set[_Fault] = set()
+        self._exit_watchers: dict[str, asyncio.Task[None]] = {}
         self._lock = asyncio.Lock()
         self._closed = False
 
@@ -345,6 +346,12 @@ class ProcessTable:
         for fault in ended - self._faults:  # only now, because this traces the heals
             self._leases.release(str(fault), None)
 
+    async def _restart_after_exit(self, child: Child) -> None:
+        await child.wait()
+        del self._exit_watchers[child.name]
+        with contextlib.suppress(DevError):  # the end of the pause reports it
+            await self._settle(child, f"restart {child.name}")
+
     async def _settle(self, child: Child, description: str, *, start: bool = False) -> None:
         """Bring a process into the state that its faults require. With `start`, that includes one that has crashed.
 
@@ -380,8 +387,10 @@ class ProcessTable:
                 child.begin_shutdown(STOP_GRACE_S)
                 return True
             if child.awaits_restart:
-                if child.running:
-                    return child.paused  # still shutting down; the end of a pause takes over from here
+                if child.running:  # still shutting down, which a pause can hold up for longer than a request may take
+                    if child.paused and child.name not in self._exit_watchers:
+                        self._exit_watchers[child.name] = asyncio.create_task(self._restart_after_exit(child))
+                    return child.paused
                 try:
                     await child.start()
                 except OSError as error:
