@@ -97,10 +97,14 @@ class ContainerRecords:
         """Return the sandboxer's names for the attempt's containers that may have started."""
         return list(self._records.get(key, ()))
 
-    def has_started(self, key: Key, name: str) -> bool:
-        """Return whether the sandboxer has accepted the container's start."""
-        record = self._records.get(key, {}).get(name)
-        return record is not None and record.state != "starting"  # a start that is not durable may be rolled back
+    def due_run(self, key: Key, container: str) -> int | None:
+        """Return the number of earlier runs if an init container must be started now, or else None."""
+        record = self.of(key).get(container)
+        if record is None:
+            return 0
+        if record.state == "starting":  # a start that is not durable may be rolled back
+            return record.restarts
+        return record.restarts + 1 if record.awaits_restart else None
 
     def live_names(self, key: Key) -> list[str]:
         """Return the names of the attempt's containers that have started and not exited."""

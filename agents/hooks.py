@@ -94,6 +94,8 @@ class Launch:
     """How CUDA refers to its GPUs, if not by their indexes on the node."""
     uid_base: int = 0
     """The host UID and GID of the workload's root, or 0 if the node has no range."""
+    is_exposed_to_faults: bool = False
+    """Whether a chaos fault can kill it. The node must then be able to restart it under any restart policy."""
     is_loopback_only: bool = False
     """Whether a function must listen only on 127.0.0.1, because no firewall rule keeps other machines out."""
 

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from functools import partial
 
 import msgspec
@@ -147,17 +147,27 @@ async def stop_containers(key: Key, records: ContainerRecords, health: HealthMon
 
     All `preStop` hooks run at once, and the time that a sidecar waits counts against its grace period.
     """
-    running = [each for each in records.of(key).values() if each.state in (events.RUNNING, events.STOPPING)]
-    ranks = {each.allocation: decode_checks(each.checks).stop_rank for each in running if each.history}
-
-    async def wait_for_lower(rank: int) -> None:
-        for name in ranks:
-            if ranks[name] < rank:
-                await records.wait(key, name)
 
     async def stop(name: str) -> None:
-        await health.stop((name, key[1]), partial(wait_for_lower, ranks[name]) if ranks[name] else None)
+        await health.stop((name, key[1]), turn_to_stop(key, name, records))
         await records.wait(key, name)
 
-    if ranks:
-        await asyncio.wait([tasks.create_task(stop(name)) for name in ranks])
+    if names := _stop_ranks(key, records):
+        await asyncio.wait([tasks.create_task(stop(name)) for name in names])
+
+
+def turn_to_stop(key: Key, name: str, records: ContainerRecords) -> Callable[[], Awaitable[None]] | None:
+    """Return a function that waits for the containers that stop before a sidecar, or None for any other container."""
+    ranks = _stop_ranks(key, records)
+
+    async def wait_for_lower() -> None:
+        for other, rank in ranks.items():
+            if rank < ranks[name]:
+                await records.wait(key, other)
+
+    return wait_for_lower if ranks.get(name) else None
+
+
+def _stop_ranks(key: Key, records: ContainerRecords) -> dict[str, int]:
+    running = [each for each in records.of(key).values() if each.state in (events.RUNNING, events.STOPPING)]
+    return {each.allocation: decode_checks(each.checks).stop_rank for each in running if each.history}

@@ -99,7 +99,9 @@ def members_of(assignment: Assignment, records: Mapping[str, WorkloadRecord], no
         ended, wants_restart = None, False
         if record is not None and record.exit is not None:
             ended = end_state(record.exit)
-            if isinstance(container, InitContainer):
+            if record.exit.reason == ExitReason.KILLED:
+                wants_restart = True
+            elif isinstance(container, InitContainer):
                 wants_restart = not runs_to_completion(container)
             else:
                 wants_restart = should_restart(assignment.restart_policy, ended, 0, -1)
@@ -128,7 +130,7 @@ def deciding_member(members: list[Member], retries: int) -> Member | None:
         reason = member.record.exit.reason
         if reason == ExitReason.EVICTED or (reason in _START_FAILURES and not member.record.restarts):
             return member
-        if runs_to_completion(member.container) and member.ended is not AllocationState.COMPLETE:
+        if runs_to_completion(member.container) and member.is_done and member.ended is not AllocationState.COMPLETE:
             return member
         if member.is_regular and member.ended is AllocationState.FAILED and is_over_limit:
             return member
@@ -157,6 +159,8 @@ def hands_back(assignment: Assignment, members: list[Member], member: Member) ->
 
 def starts_of(members: list[Member]) -> list[Start]:
     """Return the starts that are due. A start may be listed again until the sandboxer has announced it."""
+    if any(member.record and member.record.is_stopping_for_fault for member in members):
+        return []  # or a new run would lose the sidecars that are still waiting for their turn to stop
     reached = max((position for position, each in enumerate(members) if each.record), default=0)
     starts = []
     for position, member in enumerate(members):

@@ -2,7 +2,8 @@
 
 The replicas decide where an attempt runs, and its node keeps it running there, as the kubelet does. The rules:
 
-1. A container follows the job's restart policy, after the backoff. A sidecar is always restarted.
+1. A container follows the job's restart policy, after the backoff. A sidecar is always restarted, and so is a
+   container that a chaos fault has killed or stopped.
 2. Only a failure of the job's own work uses up a retry: not a sidecar's exit, a chaos fault or a fault of the node.
 3. If the node may be the cause of the failures, it *hands the allocation back*: it ends the attempt instead of
    restarting it, so that the replicas can try another node. A node that reaches no quorum goes on restarting it.
@@ -104,8 +105,7 @@ def single_run_fields(assignment: Assignment, restarts: int = 0, history: Histor
         for ending, state in _ENDINGS.items()
         if should_restart(assignment.restart_policy, state, history.failures + 1, assignment.retries)
     ]
-    if not restart_on:
-        return {}
+    restart_on.append(events.KILLED)
     return {"restart_on": " ".join(restart_on), "restarts": restarts, "history": msgspec.json.encode(history).decode()}
 
 

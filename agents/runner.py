@@ -25,7 +25,7 @@ from agents.hooks import POD, Hook, Launch, NodeFault, PrestartDelayed, Prestart
 from agents.metrics import MetricsTracker
 from agents.migration.migrator import Migrator
 from agents.migration.transfer import Endpoint, TlsEndpoint
-from agents.pod import PodSupervisor, stop_containers
+from agents.pod import PodSupervisor, stop_containers, turn_to_stop
 from agents.pod_rules import statuses_of
 from agents.reconcile import (
     EXITED,
@@ -81,7 +81,11 @@ RESTART_WAIT_S = 120.0
 TRACED_RETRIES_MAX = 3
 """How many retries of a rejected start get spans. Without a lease, a start is retried indefinitely."""
 _STATES = {"starting": STARTING, "running": RUNNING, "stopping": RUNNING, "exited": EXITED}
-_REFUSAL_REASONS = {events.JOURNAL_FAILED: ExitReason.NODE_FAULT, events.STALE_EPOCH: ExitReason.LOST}
+_REFUSAL_REASONS = {
+    events.JOURNAL_FAILED: ExitReason.NODE_FAULT,
+    events.STALE_EPOCH: ExitReason.LOST,
+    events.NOT_RUNNING: ExitReason.LOST,
+}
 """The exit reasons of rejected starts that are not the job's fault. A fenced epoch may have run before."""
 
 
@@ -238,7 +242,7 @@ class AllocRunner:
                 self._health = HealthMonitor(self._client, tasks, self._clock, self._run_action, self._metrics)
                 self._metrics.forget_readiness()
                 while self._adopted:
-                    self._health.observe(record := self._adopted.pop())
+                    self._watch_health(record := self._adopted.pop())
                     if not split_name(record.allocation)[1]:
                         self._note_readiness(record)
                         self._migrator.observe(record)
@@ -384,7 +388,8 @@ class AllocRunner:
 
     async def _request_start(self, order: StartWorkload, launch: Launch) -> WorkloadRecord | None:
         """Start a prepared process. Return None if the agent is shutting down. Raises SandboxerRefused."""
-        if is_pod(order.assignment.workload.task) or order.assignment.restart_policy is not RestartPolicy.NEVER:
+        may_restart = order.assignment.restart_policy is not RestartPolicy.NEVER or launch.is_exposed_to_faults
+        if may_restart or is_pod(order.assignment.workload.task):
             self._inputs.keep(launch, order.generation)
         async with self._start_slots.hold(order.assignment.allocation):
             if not self.starts_allowed:
@@ -406,22 +411,27 @@ class AllocRunner:
         """
         assignment = order.assignment
         key, name = (assignment.allocation, assignment.epoch), join_name(assignment.allocation, container.name)
-        if not self._containers.has_started(key, name):
-            try:
-                launch = await self._prepare(assignment, container, span)
-            except PrestartFailed as error:
-                raise type(error)(f"init container {container.name}: {error}") from None
-            launch.spec |= {"allocation": name, "ports": []}
-            self._containers.starting(key, name)
-            started = await self._request_start(order, launch)
-            if started is None:
-                return False
-            self._containers.observe(started)
-            if started.address:  # it may wait for a peer whose policy must first learn this address
-                self.submit([Report(AllocationStatus(*key, 0, STARTING, 0, "", None, address=started.address))])
-        self._initializing[key] = assignment
-        self._progress[key] = f"init container {container.name}"
-        record = await self._containers.wait(key, name)
+        while True:
+            restarts = self._containers.due_run(key, container.name)
+            if restarts is not None:
+                try:
+                    launch = await self._prepare(assignment, container, span)
+                except PrestartFailed as error:
+                    raise type(error)(f"init container {container.name}: {error}") from None
+                launch.spec |= {"allocation": name, "ports": [], "restart_on": events.KILLED}
+                launch.spec |= {"restarts": restarts} if restarts else {}
+                self._containers.starting(key, name)
+                started = await self._request_start(order, launch)
+                if started is None:
+                    return False
+                self._containers.observe(started)
+                if started.address:  # it may wait for a peer whose policy must first learn this address
+                    self.submit([Report(AllocationStatus(*key, 0, STARTING, 0, "", None, address=started.address))])
+            self._initializing[key] = assignment
+            self._progress[key] = f"init container {container.name}"
+            record = await self._containers.wait(key, name)
+            if not record.awaits_restart:
+                break
         if record.exit is None or (record.exit.reason, record.exit.code) != (ExitReason.EXITED, 0):
             raise InitFailed(record, confidential=sees_secrets(assignment.workload.task))
         return True
@@ -620,7 +630,7 @@ class AllocRunner:
     async def _watch_events(self) -> None:
         async for event in self._client.events():
             await self._event_pacer.wait()  # a backlog arrives without yielding, and each exit plans the whole node
-            self._health.observe(event.record)
+            self._watch_health(event.record)
             self._migrator.observe(event.record)
             if event.kind == "oom":
                 log.warning("out of memory", allocation=event.record.allocation, epoch=event.record.epoch)
@@ -631,6 +641,14 @@ class AllocRunner:
                 self._expect_restart(event.record)
                 self.submit(self._reconciler.observe(to_status(event.record)))
                 self._supervise(event.record)
+
+    def _watch_health(self, record: WorkloadRecord) -> None:
+        """Probe a container, or carry out the graceful stop for which a chaos fault has marked it."""
+        self._health.observe(record)
+        if record.is_stopping_for_fault:
+            name, epoch = record.allocation, record.epoch
+            wait_for_turn = turn_to_stop((split_name(name)[0], epoch), name, self._containers)
+            self._health.stop_for_fault((name, epoch), wait_for_turn)
 
     def _note_readiness(self, record: WorkloadRecord) -> None:
         """Tell the metrics whether an attempt's usage shows demand. Saving or restoring it for a migration does not."""

@@ -28,7 +28,7 @@ from agents.hardware import gpus
 from agents.health.probes import encode_checks
 from agents.hooks import POD, Launch, expand
 from agents.sandboxer import protocol
-from agents.sandboxer.events import STOPPED, Health
+from agents.sandboxer.events import KILLED, STOPPED, Health
 from scheduler.model.agent_protocol import Assignment
 from scheduler.model.drivers import PROCESS, WASM
 from scheduler.model.provisional import is_provisional
@@ -358,6 +358,14 @@ class WorkloadRecord(Struct, frozen=True):
     """Whether the attempt goes on although its only container has exited. It keeps its `address` meanwhile."""
     ran_ms: int | None = None
     """After the exit, how long the run lasted. A sandboxer of 0.1.0 does not say."""
+    stop_reason: str = ""
+    """The first reason for which it was sent its stop signal, if any."""
+
+    @property
+    def is_stopping_for_fault(self) -> bool:
+        """Whether a chaos fault is ending this run."""
+        is_announced = self.health is not None and self.health.fault_stop
+        return self.exit is None and (is_announced or self.stop_reason == KILLED)
 
 
 class WorkloadEvent(Struct, frozen=True):

@@ -19,7 +19,7 @@ import hmac
 import os
 import re
 import socket
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Final
@@ -29,17 +29,19 @@ from aiohttp import WSMsgType, web
 
 from agents.errors import NotRunning
 from agents.exec import ExecSession
-from agents.faults.protocol import Command, LeasedFault, LocalAllocation, NodeReport, Output
+from agents.faults.protocol import STILL_STOPPING, Command, LeasedFault, LocalAllocation, NodeReport, Output
 from agents.faults.table import FaultTable
 from agents.network.addresses import AddressPool
 from agents.reconcile import RUNNING, Reconciler
 from agents.sandboxer import events
+from agents.sandboxer.core import OWN_EXITS
 from agents.sandboxer.protocol import MAIN, join_name, split_name
+from agents.sandboxer_client import WorkloadRecord
 from cluster.errors import BadRequest, BodyTooLarge, ListenFailed, NotFound, TooManyRequests, Unauthorized
 from cluster.http.problems import problem_of, problem_response, refusal_response
 from cluster.net.interfaces import ListenLimits
 from cluster.net.tcp import listen, web_response
-from scheduler.model.agent_protocol import EXEC_CHUNK_BYTES, ExecStep
+from scheduler.model.agent_protocol import EXEC_CHUNK_BYTES, ExecStep, Key
 from skerry.base.errors import SkerryError
 
 KEY: Final = "agent.chaos_listen"
@@ -107,6 +109,9 @@ class ChaosEndpoint:
         newest: dict[str, LocalAllocation] = {}
         records = await self._table.sandboxer().list()
         by_key = {(record.allocation, record.epoch): record for record in records}
+        by_attempt: defaultdict[Key, list[WorkloadRecord]] = defaultdict(list)
+        for record in records:
+            by_attempt[split_name(record.allocation)[0], record.epoch].append(record)
         own = [record for record in records if not split_name(record.allocation)[1]]
         for attempt in sorted(own, key=lambda record: (record.exit is None or record.awaits_restart, record.epoch)):
             # Probes and clients run in a pod's main container, so its state is the allocation's.
@@ -132,6 +137,9 @@ class ChaosEndpoint:
                 newest[each.allocation] = LocalAllocation(
                     each.allocation, each.epoch, each.attempt, address, "starting"
                 )
+        for name, listed in newest.items():
+            not_started = _why_not_started(by_key.get((name, listed.epoch)), by_attempt[name, listed.epoch])
+            newest[name] = msgspec.structs.replace(listed, not_started=not_started, is_held=self._table.holds(name))
         return NodeReport(str(self._addresses.subnet or ""), tuple(newest.values()))
 
     async def _exec(self, request: web.BaseRequest) -> web.StreamResponse:
@@ -157,6 +165,26 @@ class ChaosEndpoint:
         finally:
             self._commands -= Counter([allocation])
         return channel
+
+
+def _why_not_started(attempt: WorkloadRecord | None, records: list[WorkloadRecord]) -> str:
+    """See `LocalAllocation.not_started`. `records` are those of the attempt and of its containers."""
+    preparing = "its node is still preparing it"
+    if attempt is not None and attempt.exit is not None and not attempt.awaits_restart:
+        end = attempt.exit
+        if end.reason in (events.KILLED, events.STOPPED, events.LEASE):
+            return "it was stopped or fenced"
+        # A failed probe may have been stopping the first run already when the fault hit it.
+        has_run = end.reason in OWN_EXITS and (end.reason != events.UNHEALTHY or any(run.restarts for run in records))
+        return "" if has_run else end.detail or f"it ended as {end.reason}"
+    if any(record.is_stopping_for_fault for record in records):
+        return STILL_STOPPING
+    for record in records:
+        if record.exit is not None and record.exit.reason in (events.START_FAILED, events.NODE_FAULT):
+            return record.exit.detail or "its start failed"
+        if record.state == events.STARTING or (record.exit is not None and record.exit.reason == events.KILLED):
+            return preparing
+    return preparing if all(record.is_pod for record in records) else ""
 
 
 async def _relay(channel: web.WebSocketResponse, session: ExecSession, timeout_s: float) -> None:

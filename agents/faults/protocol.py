@@ -14,6 +14,8 @@ LINKS_MAX: Final = 16_384
 DELAY_MS_MAX: Final = 3_600_000
 ALLOCATIONS_MAX: Final = 1024
 COMMAND_S_MAX: Final = 86_400.0
+STILL_STOPPING: Final = "it is still stopping"
+"""A value of `LocalAllocation.not_started`."""
 
 Name = Annotated[str, Meta(max_length=1024)]
 
@@ -44,9 +46,9 @@ class NetworkFault(Struct, frozen=True):
 
 
 class ProcessFault(Struct, frozen=True):
-    """Kill or pause allocations. Every node gets the fault, because none may start them while it lasts."""
+    """Kill, stop or pause allocations. Every node gets the fault, because none may start them while it lasts."""
 
-    kind: Literal["kill", "pause"]
+    kind: Literal["kill", "restart", "pause"]
     allocations: Annotated[tuple[Name, ...], Meta(max_length=ALLOCATIONS_MAX)]
 
 
@@ -96,6 +98,10 @@ class LocalAllocation(Struct, frozen=True):
     state: Literal["starting", "running", "paused", "exited", "stopped"]
     restarts: int = 0
     """How often the node has restarted its main container within the attempt."""
+    not_started: str = ""
+    """Why one of its containers has not been started (again), or "". A program that exited by itself has started."""
+    is_held: bool = False
+    """Whether a fault forbids its start."""
 
 
 class NodeReport(Struct, frozen=True):

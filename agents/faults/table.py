@@ -10,7 +10,7 @@ import asyncio
 import contextlib
 import time
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from fnmatch import fnmatchcase
 from typing import Final
 
@@ -19,6 +19,7 @@ import structlog
 from agents.errors import FaultFailed, FaultHealed
 from agents.faults.packets import PacketFaults
 from agents.faults.protocol import FaultReport, LeasedFault
+from agents.health.monitor import health_of
 from agents.hooks import Launch
 from agents.sandboxer import events
 from agents.sandboxer.cgroups.base import processes
@@ -69,7 +70,7 @@ class _Entry:
 
 
 class FaultTable:
-    """The node's faults by ID. It is also the last prestart hook, which holds back killed and paused allocations.
+    """The node's faults by ID. It is also the last prestart hook, which holds back the allocations of a fault.
 
     `sandboxer` returns the current connection to the sandboxer, or raises SandboxerGone.
     """
@@ -138,9 +139,14 @@ class FaultTable:
                             await self._end(fault_id, "lease-expired")
                     await self._enforce()
 
+    def holds(self, allocation: str) -> bool:
+        """Return whether a fault kills, stops or pauses the allocation."""
+        return any(entry.holds(allocation) for entry in self._entries.values())
+
     async def prestart(self, launch: Launch) -> None:
-        """Wait until no fault kills or pauses the allocation, and the network faults on its job include it."""
+        """Wait until no fault holds the allocation, and the network faults on its job include it."""
         allocation = launch.assignment.allocation
+        launch.is_exposed_to_faults = True
         while any(entry.holds(allocation) or entry.awaits_announcement(launch) for entry in self._entries.values()):
             launch.progress("held back by a chaos fault")
             await asyncio.sleep(HOLD_POLL_S)
@@ -165,35 +171,53 @@ class FaultTable:
         return FaultReport(tuple(packets.items()), lapsed=True) if entry is None else entry.report(packets)
 
     async def _enforce(self, *, resume: bool = False) -> None:
-        """Kill and pause the workloads that a fault holds. With `resume`, resume the other workloads."""
+        """Kill, stop and pause the workloads that a fault holds. With `resume`, resume the other workloads."""
         if not resume and not any(entry.fault.processes for entry in self._entries.values()):
             return
         client = self.sandboxer()
-        for record in await client.list():
-            if record.state not in (events.RUNNING, events.STOPPING):
-                continue
-            holding = [entry for entry in self._entries.values() if entry.holds(record.allocation)]
-            try:
-                if holding:
-                    await self._apply(client, record, holding)
-                elif resume and record.paused:
-                    await client.pause(record.allocation, record.epoch, 0)
-            except SandboxerRefused as error:
-                if error.reason != events.NOT_RUNNING:
-                    raise
+        records = [record for record in await client.list() if record.state in (events.RUNNING, events.STOPPING)]
+        # All at once, or a container could see another one die, and fail by itself before its own turn.
+        await asyncio.gather(*(self._apply(client, record, resume=resume) for record in records))
 
-    async def _apply(self, client: SandboxClient, record: WorkloadRecord, holding: list[_Entry]) -> None:
+    async def _apply(self, client: SandboxClient, record: WorkloadRecord, *, resume: bool) -> None:
+        """Apply all faults to one container. If it is paused, it handles a stop signal only once it is resumed."""
         key = (record.allocation, record.epoch)
-        count = len(processes(record.cgroup)) or 1  # without cgroups, only the main process is known
-        kills = [entry for entry in holding if entry.fault.processes and entry.fault.processes.kind == "kill"]
-        if kills:
-            if record.is_pod:  # only its containers are killed, so that the node can restart them without a replica
-                return
-            await client.stop(*key, grace_s=0, reason=events.KILLED)
-        else:
-            left_s = max(entry.deadline_s for entry in holding) - time.monotonic()
-            await client.pause(*key, max(1, int(left_s * 1000)))
-        for entry in kills or holding:
-            if not record.paused and (entry.is_late or (not kills and key in entry.touched)):
-                entry.lapsed = True
-            entry.touched.setdefault(key, count)
+        kills, restarts, pauses = (self._holding(record, kind) for kind in ("kill", "restart", "pause"))
+        count = len(processes(record.cgroup)) if kills or restarts or pauses else 0
+        count = count or 1  # without cgroups, only the main process is known
+        # Only a pod's containers are stopped, so that the node can restart them without a replica.
+        if (kills or restarts) and not record.is_pod:
+            if kills:
+                await client.stop(*key, grace_s=0, reason=events.KILLED)
+            elif not record.is_stopping_for_fault:
+                await _stop_gracefully(client, record)
+            for entry in (*kills, *restarts):
+                entry.lapsed |= entry.is_late and not record.paused and not record.is_stopping_for_fault
+                entry.touched.setdefault(key, count)
+        if pauses:
+            left_s = max(entry.deadline_s for entry in pauses) - time.monotonic()
+            try:
+                await client.pause(*key, max(1, int(left_s * 1000)))
+            except SandboxerRefused as error:
+                if error.reason == events.NOT_RUNNING:
+                    return
+                raise
+            for entry in pauses:
+                entry.lapsed |= not record.paused and (entry.is_late or key in entry.touched)
+                entry.touched.setdefault(key, count)
+        elif resume and record.paused:
+            await client.pause(*key, 0)
+
+    def _holding(self, record: WorkloadRecord, kind: str) -> list[_Entry]:
+        holding = [entry for entry in self._entries.values() if entry.holds(record.allocation)]
+        return [entry for entry in holding if entry.fault.processes and entry.fault.processes.kind == kind]
+
+
+async def _stop_gracefully(client: SandboxClient, record: WorkloadRecord) -> None:
+    """Begin a graceful stop. Any hook or delay is left to the runner, so the stop outlives the fault and the agent."""
+    health = health_of(record)
+    is_old_sandboxer = record.ran_ms is None
+    if record.checks and not health.migration and not is_old_sandboxer:
+        await client.set_health(record.allocation, record.epoch, replace(health, ready=False, fault_stop=True))
+    else:
+        await client.stop(record.allocation, record.epoch, reason=events.KILLED)

@@ -94,9 +94,16 @@ class HealthMonitor:
             watched.wait_for_turn = wait_for_turn
             await asyncio.wait([self._begin_stop(watched, events.STOPPED)])
 
+    def stop_for_fault(self, key: Key, wait_for_turn: Callable[[], Awaitable[None]] | None) -> None:
+        """Begin the same steps as `stop`, but end only the current run."""
+        watched = self._watched.get(key)
+        if watched is not None and watched.stopping is None:
+            watched.wait_for_turn = wait_for_turn
+            self._begin_stop(watched, events.KILLED)
+
     def _begin_stop(self, watched: _Watched, reason: str, verdict: events.Health | None = None) -> asyncio.Task[None]:
         if watched.stopping is None:
-            was_ready = health_of(watched.record).ready
+            was_ready = health_of(watched.record).ready or reason == events.KILLED  # the fault has made it unready
             watched.stopping = self._tasks.create_task(self._stop(watched, reason, was_ready, verdict))
             if watched.probing is not None:
                 watched.probing.cancel()

@@ -118,6 +118,11 @@ class Attempt:
         """The attempt's state in a live migration, or ""."""
         return self.health.migration if self.health else ""
 
+    @property
+    def fault_stop(self) -> bool:
+        """See `Health.fault_stop`."""
+        return self.health is not None and self.health.fault_stop
+
 
 def client_record(attempt: Attempt) -> ClientRecord:
     """Return the record that clients see for an attempt."""
@@ -158,6 +163,8 @@ def exit_reason(attempt: Attempt) -> str:
         return events.STOPPED  # reported only if the pod has no outcome
     if attempt.stop_reason:
         return attempt.stop_reason
+    if attempt.fault_stop:
+        return events.KILLED
     if status is None or not status.known:
         return "lost"
     may_have_run = attempt.migration == events.SENDING and status.signal != SIGKILL
@@ -171,7 +178,9 @@ def is_restartable(attempt: Attempt) -> bool:
     never_ran = bool(attempt.failure) and not attempt.meta.restarts
     if never_ran or attempt.migration or attempt.stop_reason not in ("", *RUN_STOPS):
         return False
-    if attempt.reason in ("lost", events.KILLED, events.NODE_FAULT):
+    if attempt.reason == events.KILLED:
+        return events.KILLED in attempt.meta.restart_on
+    if attempt.reason in ("lost", events.NODE_FAULT):
         return events.INTERRUPTION in attempt.meta.restart_on
     succeeded = attempt.reason == "exited" and attempt.status is not None and attempt.status.code == 0
     return (events.SUCCESS if succeeded else events.FAILURE) in attempt.meta.restart_on
@@ -232,7 +241,10 @@ def meta_to_record(meta: AttemptMeta) -> MetaRecord:
 
 
 def _health_fields(health: events.Health) -> HealthFields:
-    return cast(HealthFields, asdict(health))
+    fields = cast(HealthFields, asdict(health))
+    if not health.fault_stop:  # after a downgrade, a sandboxer of 0.1.0 could not read the journal record
+        del fields["fault_stop"]
+    return fields
 
 
 def health_to_record(key: Key, health: events.Health) -> HealthRecord:
@@ -315,6 +327,13 @@ class SandboxCore:
             return None
         has_lease = fence.may_run(self._lease, attempt.meta.on_disconnect, self._lease.registration, now_ns)
         return attempt.migration if has_lease else None
+
+    def may_pause(self, key: Key, now_ns: int) -> bool:
+        """Return whether an attempt may be frozen. Any stop ends a pause, except the graceful stop of another fault."""
+        attempt = self._attempts.get(key)
+        if attempt is not None and attempt.state is AttemptState.STOPPING:
+            return attempt.stop_reason == events.KILLED and not attempt.killed
+        return self.migration_state(key, now_ns) is not None
 
     def floor(self, scope: str) -> int:
         """Return the highest fenced epoch of a `fence_scope`. Only higher epochs may start."""
@@ -507,7 +526,7 @@ class SandboxCore:
             attempt.health = event.health  # the stop that follows announces it
         if attempt is None or attempt.state is not AttemptState.RUNNING or attempt.health == event.health:
             return [reply]
-        if attempt.migration:
+        if attempt.migration or attempt.fault_stop:
             return [reply]
         attempt.health = event.health
         return [self._journal(health_to_record(event.key, event.health)), self._announce("health", attempt), reply]

@@ -34,7 +34,7 @@ START_FAILED: Final = "start-failed"
 NODE_FAULT: Final = "node-fault"
 """The node is to blame, so the cluster repeats the attempt under every restart policy."""
 
-# The kinds of exit that `AttemptMeta.restart_on` can list.
+# The kinds of exit that `AttemptMeta.restart_on` can list, besides KILLED.
 SUCCESS: Final = "success"
 FAILURE: Final = "failure"
 INTERRUPTION: Final = "interruption"
@@ -97,6 +97,8 @@ class Health:
     """For a pod, or an attempt that is handed back, the agent's description of its containers."""
     outcome: ExitFields | None = None
     """For a pod whose containers have ended it: the exit to report, whatever then ends its own process."""
+    fault_stop: bool = False
+    """Whether a chaos fault has begun a graceful stop. The run then ends as KILLED, even if `preStop` makes it exit."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -29,6 +29,7 @@ class HealthFields(TypedDict):
     post_start_pending: bool
     containers: str
     outcome: ExitFields | None
+    fault_stop: NotRequired[bool]
 
 
 class ClientRecord(TypedDict):

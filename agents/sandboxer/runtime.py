@@ -380,7 +380,7 @@ class Runtime:
         name = protocol.directory_name(*key)
         if not duration_ms:
             self._pauses.resume(name)
-        elif self._core.migration_state(key, self._loop.now_ns()) is None:  # a stop must be able to finish
+        elif not self._core.may_pause(key, self._loop.now_ns()):  # a stop must be able to finish
             self._notify(events.Reject(caller, events.NOT_RUNNING, "it was stopped or lost its lease", "", False))
             return
         else:
@@ -645,7 +645,8 @@ class Runtime:
         handle = self._handles.get(key)
         if handle is not None and not handle.main_gone:
             self._kernel.signal(handle.pidfd, number)
-            self._pauses.resume(handle.name)  # a frozen process cannot handle the signal
+            if not self._core.may_pause(key, self._loop.now_ns()):
+                self._pauses.resume(handle.name)  # a frozen process cannot handle the signal
 
     def _kill(self, key: Key) -> None:
         handle = self._handles.get(key)

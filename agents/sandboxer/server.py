@@ -192,6 +192,7 @@ class RequestHandler:
             post_start_pending=pending,
             containers=parse_stored(message, "containers"),
             outcome=cast(ExitFields | None, outcome),
+            fault_stop=message.get("fault_stop") is True,
         )
         self._runtime.dispatch(events.HealthReported(caller, _key(message), health))
 
