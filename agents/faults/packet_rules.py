@@ -15,8 +15,8 @@ its own table to see what has changed.
 
 from __future__ import annotations
 
-from collections import defaultdict
-from collections.abc import Iterable, Iterator, Sequence
+from collections import Counter, defaultdict
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from ipaddress import IPv4Address, IPv4Network
 from itertools import product
@@ -24,8 +24,9 @@ from typing import Final, NamedTuple
 
 from agents.faults.protocol import NetworkFault
 from agents.network.policy import LocalWorkload
-from agents.network.ruleset import Node
+from agents.network.ruleset import MASQUERADED_PORTS, Node, is_ipv4
 from agents.sandboxer.linux.network import FIRST_OFFSET
+from scheduler.model.network import NodeSubnet
 from skerry.base.effects import Pair
 
 QUEUE_CHAIN: Final = "enqueue"
@@ -58,6 +59,8 @@ class Span(NamedTuple):
     first: int
     last: int
     is_local: bool
+    is_masqueraded: bool = False
+    """Whether it is another node's own address, and stands only for the connections of that node's workloads."""
 
     def __str__(self) -> str:
         return "-".join(str(IPv4Address(number)) for number in sorted({self.first, self.last}))
@@ -107,6 +110,24 @@ def find_routes(fault: NetworkFault, node: Node, workloads: Iterable[LocalWorklo
         for link in fault.links
         for source, target in product(spans[link[0]], spans[link[1]])
         if source.is_local or target.is_local
+    ]
+
+
+def masqueraded_routes(routes: list[Route], node: Node, others: Collection[NodeSubnet]) -> list[Route]:
+    """Repeat the routes from and to a whole node with that node's own address.
+
+    A node that is cut off does not learn of new host ports, so it masquerades its workloads' calls to them.
+    """
+    nodes_at = Counter(other.address for other in others)
+    machines = {}
+    for other in others:
+        if is_ipv4(other.address) and node.is_remote(other.address) and nodes_at[other.address] == 1:
+            number = int(IPv4Address(other.address))
+            machines[other.node] = Span(number, number, is_local=False, is_masqueraded=True)
+    return [
+        Route(link, machines.get(link[0], source), machines.get(link[1], target))
+        for link, source, target in routes
+        if link[0] in machines or link[1] in machines
     ]
 
 
@@ -162,6 +183,10 @@ def _objects(active: ActiveFault) -> Iterator[tuple[str, str, str]]:
 def _rules(active: ActiveFault, route: Route) -> Iterator[tuple[str, str]]:
     """Yield phases and rules. A packet that matches several links of one fault belongs to the first."""
     effect, match = active.fault.effect, f"ip saddr {route.source} ip daddr {route.target}"
+    if route.source.is_masqueraded:
+        match += f" ct direction original th sport < {MASQUERADED_PORTS.stop}"
+    elif route.target.is_masqueraded:
+        match += f" ct direction reply th dport < {MASQUERADED_PORTS.stop}"
     counter = active.counters.setdefault(route.link, f"link_{active.token}_{len(active.counters)}")
     count = f"counter name {counter}"
     if effect.cut:

@@ -11,7 +11,7 @@ from typing import Final
 
 from agents.faults import packet_rules
 from agents.faults.netfilter import ShaperProcess, read_counters
-from agents.faults.packet_rules import ROUTES_MAX, ActiveFault, Route, find_routes
+from agents.faults.packet_rules import ROUTES_MAX, ActiveFault, Route, find_routes, masqueraded_routes
 from agents.faults.protocol import NetworkFault
 from agents.faults.shaper import Rule
 from agents.hooks import Launch, NodeFault
@@ -156,11 +156,19 @@ class PacketFaults:
                 if active.fault.effect.holds_packets:
                     active.lapse = "the process that delays packets exited"
         node, workloads = self._node, self._network.workloads
-        wanted = node, workloads, [(active.token, active.fault, active.ttl_ms) for active in self._faults.values()]
+        others = tuple(self._network.catalog.nodes.values())
+        wanted = (
+            node,
+            others,
+            workloads,
+            [(active.token, active.fault, active.ttl_ms) for active in self._faults.values()],
+        )
         if wanted == self._applied:
             return
         self._applied = None
         faults = [(active, find_routes(active.fault, node, workloads)) for active in self._faults.values()]
+        for _, routes in faults:
+            routes.extend(masqueraded_routes(routes, node, others))
         needs_shaper = any(active.fault.effect.holds_packets for active in self._faults.values())
         if needs_shaper and self._shaper is None:
             self._shaper = await ShaperProcess.start()

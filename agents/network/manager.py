@@ -465,6 +465,7 @@ class NodeNetwork:
             http_gateways=settings.gateway_addresses,
             replicas=tuple(sorted(set(itertools.chain(*self._replica_addresses.values())))),
             namespace_entries=settings.namespace_entries,
+            translates_remote_ports=bool(settings.chaos_listen),
         )
 
     async def _write_table(self, rules: Ruleset) -> None:

@@ -83,6 +83,11 @@ class Node(Struct, frozen=True, kw_only=True):
     """The IPv4 addresses of replicas. A gateway there may report through loopback, so the catalog does not list it."""
     namespace_entries: int = 65_536
     """The budget of each namespace for its services, and for its policies."""
+    translates_remote_ports: bool = False
+    """Whether its workloads' calls to the published ports of other nodes go straight to the backend.
+
+    They are otherwise masqueraded, so that no node sees both real addresses, and no chaos fault can match them.
+    """
 
     @property
     def gateway(self) -> str:
@@ -167,6 +172,8 @@ class Ruleset:
             # The address's next owner could continue these flows. TCP connections end with their process.
             if endpoint := self.catalog.endpoint(key):
                 stale[key[0].partition("/")[0]] += [("-p", "udp", *each) for each in flows_of(endpoint.address)]
+        if self.node.translates_remote_ports:
+            self._update_remote_ports(delta, stale)
         self.catalog.merge(delta)
         before, self._workloads = self._workloads, {(each.allocation, each.epoch): each for each in workloads}
         changed: defaultdict[str, list[Key]] = defaultdict(list)
@@ -194,6 +201,31 @@ class Ruleset:
             if is_ipv4(each.address):
                 self._node_addresses[each.address] += 1
                 self.table.put("nodes", each.address)
+
+    def _update_remote_ports(self, delta: CatalogUpdate, stale: defaultdict[str, list[ConntrackFilter]]) -> None:
+        keys = (*delta.gone_endpoints, *((endpoint.allocation, endpoint.epoch) for endpoint in delta.endpoints))
+        before = self._remote_ports(filter(None, map(self.catalog.endpoint, keys)))
+        after = self._remote_ports(delta.endpoints)
+        for entry in (*sorted(before - after), *sorted(after - before)):
+            namespace, address, protocol, port, backend = entry
+            key = f"{address} . {protocol} . {port}"
+            if entry in after:
+                self.table.put("remote_ports", key, backend)
+            elif self.table.elements("remote_ports").get(key) == backend:
+                self.table.drop("remote_ports", key)
+            if protocol == "udp" and len(stale[namespace]) < STALE_FLOWS_MAX:
+                stale[namespace].append(("-p", "udp", "--orig-dst", address, "--dport", str(port)))
+
+    def _remote_ports(self, endpoints: Iterable[Endpoint]) -> set[tuple[str, str, str, int, str]]:
+        """Return the (namespace, node address, protocol, port, backend) of each host port on another machine."""
+        entries = set()
+        for endpoint in endpoints:
+            namespace, address = endpoint.allocation.partition("/")[0], endpoint.node_address
+            if endpoint.is_bridged and is_ipv4(endpoint.address) and is_ipv4(address) and self.node.is_remote(address):
+                for port in endpoint.ports:
+                    backend = f"{endpoint.address} . {port.container_port}"
+                    entries.add((namespace, address, port.protocol.lower(), port.host_port, backend))
+        return entries
 
     def _publish_host_ports(self, stale: defaultdict[str, list[ConntrackFilter]]) -> None:
         published = self.table.elements("host_ports")
@@ -309,7 +341,14 @@ class Ruleset:
             # A neighbour can send packets for 127.0.0.1, and they would be translated before routing rejects them.
             # Workloads have a loopback of their own, so they use the node's address in its subnet instead.
             arriving = f"iifname {ANY_NODE} ip daddr {node.network.range} fib daddr type local jump published"
-        table.put_chain("nat_in", f"iifname {ours} jump virtual", arriving, hook="nat hook prerouting priority -100")
+        incoming = [f"iifname {ours} jump virtual", arriving]
+        if node.translates_remote_ports:
+            table.put_set("remote_ports", "type ipv4_addr . inet_proto . inet_service : ipv4_addr . inet_service")
+            incoming += (
+                f"iifname {ours} {_TCP_OR_UDP} dnat ip addr . port to ip daddr . {_TO_PORT} map @remote_ports",
+                f"iifname {ours} ip daddr @nodes {_TO_PORT} vmap @node_ports",
+            )
+        table.put_chain("nat_in", *incoming, hook="nat hook prerouting priority -100")
         table.put_chain("nat_out", "jump virtual", published, hook="nat hook output priority -100")
         low_ports = f"{MASQUERADED_PORTS[0]}-{MASQUERADED_PORTS[-1]}"
         table.put_chain("outbound", f"{_TCP_OR_UDP} masquerade to :{low_ports}", "masquerade")

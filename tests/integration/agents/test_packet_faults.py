@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+import select
 import signal
 import socket
 import statistics
@@ -22,6 +23,7 @@ from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
 
 import pytest
+from msgspec.structs import replace
 
 from agents.faults import netfilter
 from agents.faults.packets import PacketFaults
@@ -36,6 +38,7 @@ from agents.settings import AgentSettings
 from chaos.backends.netns.namespaces import Namespace
 from scheduler.model.catalog import CatalogUpdate, Endpoint, Service, ServicePort
 from scheduler.model.network import NodeSubnet
+from scheduler.model.types import PortMapping
 from skerry.base.effects import LinkEffect, Pair
 from tests.integration.agents.test_node_network import HERE, NETWORK, SILENCE_S, THERE, TIMEOUT_S, VIP, Place, shell
 from tests.integration.sandbox_rig import CLUSTER, assignment
@@ -45,7 +48,10 @@ pytestmark = [pytest.mark.root, pytest.mark.netns]
 
 CLIENT, NEAR, FAR = "n/client.0", "n/near.0", "n/far.0"
 PORT = 7
-SERVICE = Service("n", "far", VIP, (ServicePort(port=PORT), ServicePort(port=PORT, protocol="UDP")), ("n/far",))
+HOST_PORT, NODE_PORT = 7007, 30007
+PORTS = PortMapping("", "TCP", PORT, HOST_PORT), PortMapping("", "UDP", PORT, HOST_PORT)
+SERVICE_PORTS = tuple(ServicePort(port=PORT, protocol=port.protocol, node_port=NODE_PORT) for port in PORTS)
+SERVICE = Service("n", "far", VIP, SERVICE_PORTS, ("n/far",))
 CUT = LinkEffect(cut=True)
 SO_TIMESTAMPNS = 35
 T = TypeVar("T")
@@ -62,7 +68,14 @@ class Node:
             Bridge(CLUSTER, self.name),
         )
         self._settings = AgentSettings(
-            node=self.name, directory=directory / self.name, cluster=CLUSTER, replicas=(), token="", address=address
+            node=self.name,
+            directory=directory / self.name,
+            cluster=CLUSTER,
+            replicas=(),
+            token="",
+            address=address,
+            chaos_listen="/unused",
+            chaos_token="unused",
         )
         self.loop = asyncio.new_event_loop()
         self._thread = threading.Thread(target=self.loop.run_forever)
@@ -100,7 +113,7 @@ class World:
         self.addresses = {node.name: node.subnet for node in nodes}
         self._epoch = 0
         self.publish()
-        self.client, self.near, self.far = self.run(0, CLIENT), self.run(0, NEAR), self.run(1, FAR)
+        self.client, self.near, self.far = self.run(0, CLIENT), self.run(0, NEAR), self.run(1, FAR, PORTS)
         self.addresses |= {CLIENT: self.client.address, NEAR: self.near.address, FAR: self.far.address}
         self.publish(self.far.endpoint)
 
@@ -114,13 +127,14 @@ class World:
             node.call(node.network._update())
             assert node.network.problems == []
 
-    def run(self, number: int, allocation: str) -> Place:
+    def run(self, number: int, allocation: str, ports: tuple[PortMapping, ...] = ()) -> Place:
         self._epoch += 1
-        node, launch = self.nodes[number], Launch.of(assignment(allocation, "true", epoch=self._epoch))
+        node = self.nodes[number]
+        launch = Launch.of(replace(assignment(allocation, "true", epoch=self._epoch), ports=ports))
         for hook in (node.network.addresses, node.network, node.faults):
             node.call(hook.prestart(launch))
         place = Place(Namespace.create(), self.cleanup, launch.spec["address"])
-        place.endpoint = Endpoint(allocation, self._epoch, place.address, node.name, node.address, (), ready=True)
+        place.endpoint = Endpoint(allocation, self._epoch, place.address, node.name, node.address, ports, ready=True)
         with node.namespace.entered():
             netlink = Netlink()
         with place.namespace.entered():
@@ -182,14 +196,21 @@ class Arrival(NamedTuple):
 
 
 def send(
-    source: Place, target: Place, count: int = 5, *, via: str = "", gap_s: float = 0.0, silence_s: float = SILENCE_S
+    source: Place,
+    target: Place,
+    count: int = 5,
+    *,
+    via: str = "",
+    port: int = PORT,
+    gap_s: float = 0.0,
+    silence_s: float = SILENCE_S,
 ) -> list[Arrival]:
     """Send numbered datagrams in a new flow. The kernel notes when they arrive, so a busy test does not add delay."""
     with source.socket(socket.SOCK_DGRAM) as sender, target.socket(socket.SOCK_DGRAM, PORT) as receiver:
         receiver.setsockopt(socket.SOL_SOCKET, SO_TIMESTAMPNS, 1)
         receiver.setsockopt(socket.SOL_SOCKET, netfilter._SO_RCVBUFFORCE, 32 << 20)
         for number in range(count):
-            sender.sendto(struct.pack("qq", number, time.time_ns()), (via or target.address, PORT))
+            sender.sendto(struct.pack("qq", number, time.time_ns()), (via or target.address, port))
             time.sleep(gap_s)
         receiver.settimeout(silence_s)
         arrivals: list[Arrival] = []
@@ -208,10 +229,10 @@ def delay_ms(source: Place, target: Place, count: int = 20, via: str = "") -> fl
     return statistics.median(arrival.delay_ms for arrival in arrivals)
 
 
-def connect(source: Place, target: Place, via: str = "") -> tuple[socket.socket, socket.socket]:
+def connect(source: Place, target: Place, via: str = "", port: int = PORT) -> tuple[socket.socket, socket.socket]:
     with target.namespace.entered(), socket.create_server(("", PORT)) as listener:
         caller = source.socket()
-        caller.connect((via or target.address, PORT))
+        caller.connect((via or target.address, port))
         accepted = target._cleanup.enter_context(listener.accept()[0])
     accepted.settimeout(TIMEOUT_S)
     for end in (caller, accepted):  # no connection may linger, and send packets during a later test
@@ -267,6 +288,68 @@ def test_cut_stalls_open_connections_until_the_heal_and_reset_ends_them(world: W
         assert (world.client.connect(VIP, PORT), world.near.connect(VIP, PORT)) == ("refused", "open")
     assert len(send(world.client, world.far)) == 5
     assert world.heal("reset")[CLIENT, FAR] >= 2
+
+
+@both_layouts
+def test_faults_cover_the_published_ports_of_every_node(world: World) -> None:
+    far, (first, second) = world.far, world.nodes
+    callers = {CLIENT: world.client, "n/beside.0": world.run(1, "n/beside.0")}
+    world.addresses |= {name: place.address for name, place in callers.items()}
+    published = dict.fromkeys([(second.address, HOST_PORT), (second.address, NODE_PORT), (first.address, NODE_PORT)])
+    paths = [(name, address, port) for name in callers for address, port in published]
+    connections = [connect(callers[name], far, address, port) for name, address, port in paths]
+    escaped = []
+
+    world.put("delay", LinkEffect(latency_ms=50), *((name, FAR) for name in callers))
+    for name, address, port in paths:
+        (arrival,) = send(callers[name], far, 1, via=address, port=port, silence_s=TIMEOUT_S)
+        if arrival.delay_ms < 50:
+            escaped.append(("delay", name, address, port))
+
+    world.put("cut", CUT, *((FAR, name) for name in callers))
+    for _, accepted in connections:
+        accepted.send(b"reply")
+    time.sleep(SILENCE_S)
+    for path, (caller, accepted) in zip(paths, connections, strict=True):
+        if select.select([caller], [], [], 0)[0]:
+            escaped.append(("cut", *path))
+        caller.close()
+        accepted.close()
+    assert escaped == []
+
+
+@separate_layout
+def test_cut_of_a_node_covers_a_host_port_that_its_catalog_lacks(world: World) -> None:
+    (first, second), port = world.nodes, HOST_PORT + 1
+    unlisted = world.run(1, "n/unlisted.0", (PortMapping("", "TCP", PORT, port),))
+    caller, accepted = connect(world.client, unlisted, second.address, port)
+    world.put("cut", CUT, (first.name, second.name), (second.name, first.name))
+    for sender, receiver in ((caller, accepted), (accepted, caller)):
+        sender.send(b"data")
+        assert is_silent(receiver)
+    machine = Place(Namespace(first.namespace.path), world.cleanup)
+    for end in (*connect(machine, unlisted, second.address, port), caller, accepted):
+        end.close()
+
+
+@separate_layout
+def test_no_broadcast_multicast_or_ipv6_can_bypass_a_fault(world: World) -> None:
+    """The faults match only IPv4 unicast, which suffices as long as nothing else gets from one workload to another."""
+    receiver, sender = world.near.socket(socket.SOCK_DGRAM, PORT), world.client.socket(socket.SOCK_DGRAM)
+    receiver.setsockopt(socket.IPPROTO_IP, socket.IP_ADD_MEMBERSHIP, socket.inet_aton("239.1.1.1") + bytes(4))
+    sender.setsockopt(socket.SOL_SOCKET, socket.SO_BROADCAST, 1)
+    sender.setsockopt(socket.IPPROTO_IP, socket.IP_MULTICAST_TTL, 8)
+    for address in ("255.255.255.255", "10.200.1.255", "224.0.0.1", "239.1.1.1"):
+        sender.sendto(b"all", (address, PORT))
+    assert is_silent(receiver)
+    with world.near.namespace.entered(), socket.socket(socket.AF_INET6, socket.SOCK_DGRAM) as receiver:
+        shell("ip address add fe80::2/64 dev eth0 nodad")
+        receiver.bind(("::", PORT + 1))
+        with world.client.namespace.entered(), socket.socket(socket.AF_INET6, socket.SOCK_DGRAM) as sender:
+            shell("ip address add fe80::1/64 dev eth0 nodad")
+            for address in ("fe80::2", "ff02::1"):
+                sender.sendto(b"link-local", (address, PORT + 1, 0, socket.if_nametoindex("eth0")))
+        assert is_silent(receiver)
 
 
 @both_layouts
