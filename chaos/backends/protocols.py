@@ -96,7 +96,7 @@ class WorkloadFault(Struct, frozen=True):
     """A fault on workloads that is in effect. A network fault has `pairs` and `effect`, the others `allocations`."""
 
     id: str
-    kind: Literal["network", "kill", "pause"]
+    kind: Literal["network", "kill", "restart", "pause"]
     pairs: tuple[Pair, ...] = ()
     effect: LinkEffect = LinkEffect()
     allocations: tuple[str, ...] = ()
@@ -259,6 +259,14 @@ class Workloads(Protocol):
 
     async def heal(self, fault: str) -> Evidence:
         """Undo the fault with this ID, and return what it affected."""
+        ...
+
+    async def wait_for_start(self, allocations: Sequence[str]) -> dict[str, str | None]:
+        """Wait, for a limited time, until those of the allocations that a healed fault took down have started again.
+
+        Returns:
+            Why each of the others has not started, or None if another fault still holds it.
+        """
         ...
 
     async def active(self) -> list[WorkloadFault]:

@@ -20,6 +20,6 @@ ON_NODES: Final = {
 """The effects on replicas, agents and their control links, by backend."""
 BACKENDS: Final = tuple(ON_NODES)
 
-ON_WORKLOADS: Final = frozenset(("cut", "loss", "reset", *_SHAPING, "killed", "paused"))
+ON_WORKLOADS: Final = frozenset(("cut", "loss", "reset", *_SHAPING, "killed", "stopped", "paused"))
 WORKLOAD_BACKENDS: Final = ("proxy", "netns")
 """The backends that run real workloads. Agents apply the effects, so both backends have the same ones."""

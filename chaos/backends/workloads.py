@@ -45,6 +45,10 @@ SILENT_AFTER_S: Final = 2.0
 """An agent that has not listed its allocations after this long gets no other request until it has."""
 LIST_TIMEOUT_S: Final = 60.0
 REQUEST_TIMEOUT_S: Final = 5.0
+START_TIMEOUT_S: Final = 30.0
+STOP_TIMEOUT_S: Final = 300.0
+"""How long a graceful stop can postpone the beginning of `START_TIMEOUT_S`."""
+START_POLL_S: Final = 0.1
 CLOSE_TIMEOUT_S: Final = 0.1
 """How long the end of a command waits for its agent, which may be paused."""
 OUTPUT_BYTES_MAX: Final = 16 << 20
@@ -61,7 +65,8 @@ class _Agent:
     def __init__(self, name: str, endpoint: AgentEndpoint, stack: contextlib.AsyncExitStack) -> None:
         self.name = name
         self.report = wire.NodeReport()
-        self.has_responded = False
+        self.listed_s = 0.0
+        """When `report` was requested, or 0 if the agent has never responded."""
         self._listing: asyncio.Task[None] | None = None
         self._silent_at_s = 0.0
         connector: aiohttp.BaseConnector
@@ -92,9 +97,10 @@ class _Agent:
         return await self._send(method, path, result, body, REQUEST_TIMEOUT_S)
 
     async def _list(self) -> None:
+        requested_s = time.monotonic()
         with contextlib.suppress(AgentUnreachable):
             self.report = await self._send("GET", "/v1/allocations", wire.NodeReport, None, LIST_TIMEOUT_S)
-            self.has_responded = True
+            self.listed_s = requested_s
 
     async def _send(self, method: str, path: str, result: type[T], body: object, timeout_s: float) -> T:
         data = None if body is None else io.BytesIO(msgspec.json.encode(body))
@@ -164,6 +170,10 @@ class _Held:
             if pairs and on_host_network and allocation.id in members:
                 self.lapsed.add(allocation.node)
 
+    @property
+    def ends_processes(self) -> bool:
+        return self.fault.kind in ("kill", "restart")
+
     def record(self, node: str, report: wire.FaultReport) -> None:
         """Keep the highest counts, because a restarted agent may have lost its own."""
         touched = self.touched.setdefault(node, {})
@@ -183,6 +193,8 @@ class AgentWorkloads:
         self._agents = {name: _Agent(name, endpoint, stack) for name, endpoint in endpoints.items()}
         self._holder = holder
         self._held: dict[str, _Held] = {}
+        self._down: set[str] = set()
+        """The allocations that a healed fault took down, and that have not been seen to start since."""
         self._numbers = itertools.count(1)
         self._unhealed: dict[tuple[str, str], float] = {}
         """The (node, path) of each heal that is still to be delivered, and when its lease ends anyway."""
@@ -194,16 +206,18 @@ class AgentWorkloads:
 
     def unreached(self, nodes: Sequence[str]) -> list[str]:
         """See `Workloads.unreached`."""
-        return [node for node in nodes if node not in self._agents or not self._agents[node].has_responded]
+        return [node for node in nodes if node not in self._agents or not self._agents[node].listed_s]
 
-    def _known(self) -> dict[str, Allocation]:
-        """Return the newest attempt of each allocation, but prefer one that has not exited."""
+    def _newest(self) -> dict[str, tuple[str, wire.LocalAllocation]]:
+        """Return the node and the newest attempt of each allocation, but prefer an attempt that has not exited."""
         attempts = [(node, each) for node, agent in self._agents.items() for each in agent.report.allocations]
         attempts.sort(key=lambda pair: (pair[1].state not in ("exited", "stopped"), pair[1].epoch))
-        newest = {each.id: (node, each) for node, each in attempts}
+        return {each.id: (node, each) for node, each in attempts}
+
+    def _known(self) -> dict[str, Allocation]:
         return {
             each.id: Allocation(each.id, node, each.attempt, each.address, each.state, each.restarts)
-            for node, each in newest.values()
+            for node, each in self._newest().values()
             if each.state != "stopped"
         }
 
@@ -217,9 +231,8 @@ class AgentWorkloads:
         self, fault: str, allocations: Sequence[str], effect: NodeEffect, scope: FaultScope | None = None
     ) -> None:
         """See `Workloads.hold`."""
-        await self._inject(
-            WorkloadFault(fault, "kill" if effect.killed else "pause", allocations=tuple(allocations)), scope
-        )
+        kind: Final = "kill" if effect.killed else "restart" if effect.stopped else "pause"
+        await self._inject(WorkloadFault(fault, kind, allocations=tuple(allocations)), scope)
 
     async def _inject(self, fault: WorkloadFault, scope: FaultScope | None) -> None:
         assert fault.id not in self._held, "a fault is injected once"
@@ -279,7 +292,7 @@ class AgentWorkloads:
             except ChaosError as error:
                 errors[node] = error
                 # A dead agent starts nothing, so a kill needs no lease meanwhile.
-                has_expired = held.fault.kind != "kill" and held.expires_s.get(node, 0) < time.monotonic()
+                has_expired = not held.ends_processes and held.expires_s.get(node, 0) < time.monotonic()
                 is_ours = error.details.get("reason") == FaultHealed.code and held.fault.id not in self._held
                 if not is_ours and (has_expired or isinstance(error, AgentRefused)):
                     held.lapsed.add(node)
@@ -308,12 +321,38 @@ class AgentWorkloads:
             return Evidence()
         reports = await asyncio.gather(*(self._remove(node, held.path) for node in self._agents))
         for node, report in zip(self._agents, reports, strict=True):
-            held.record(node, report or wire.FaultReport(lapsed=held.fault.kind != "kill"))
+            held.record(node, report or wire.FaultReport(lapsed=not held.ends_processes))
         touched: dict[Pair | str, int] = dict.fromkeys((*held.fault.pairs, *held.fault.allocations), 0)
         for counts in held.touched.values():
             for subject, count in counts.items():
                 touched[subject] = touched.get(subject, 0) + count
+        if held.ends_processes:
+            self._down.update(str(allocation) for allocation, count in touched.items() if count)
         return Evidence(touched, tuple(sorted(held.lapsed & held.involved)))
+
+    async def wait_for_start(self, allocations: Sequence[str]) -> dict[str, str | None]:
+        """See `Workloads.wait_for_start`."""
+        began_s = stopped_s = time.monotonic()
+        down: dict[str, str | None] = dict.fromkeys(sorted(self._down.intersection(allocations)), "unknown")
+        while any(down.values()) and time.monotonic() < stopped_s + START_TIMEOUT_S:
+            await asyncio.sleep(START_POLL_S)
+            await self.allocations()
+            reasons = {allocation: self._why_down(allocation, began_s) for allocation in down}
+            down = {allocation: reason for allocation, reason in reasons.items() if reason != ""}
+            self._down -= reasons.keys() - down.keys()
+            if wire.STILL_STOPPING in down.values():
+                stopped_s = min(time.monotonic(), began_s + STOP_TIMEOUT_S)
+        return down
+
+    def _why_down(self, allocation: str, healed_s: float) -> str | None:
+        """Return "" if the allocation has started, None if another fault holds it, or else the reason."""
+        node, attempt = self._newest().get(allocation, ("", None))
+        if attempt is None:
+            return "no node has it any more"
+        has_missed_heal = any(node == unhealed for unhealed, _ in self._unhealed)
+        if has_missed_heal or self._agents[node].listed_s < healed_s:  # an old list may show it before the fault
+            return f"the agent of {node} does not respond"
+        return None if attempt.not_started and attempt.is_held else attempt.not_started
 
     async def _remove(self, node: str, path: str) -> wire.FaultReport | None:
         """Heal a fault on one node, or else leave that to `renew` and return None."""

@@ -234,10 +234,11 @@ class Engine:
         async def end(fault: ScheduledFault, delay_s: float) -> None:
             await asyncio.sleep(origin_s + fault.end_s + delay_s - _now_s())
             with _blaming([fault], "healed"):
-                description = await self.heal(fault.id)
-            tell(_now_s(), f"healed: {description}")
-            if not self._active:
-                on_change(False)
+                await self.heal(fault.id)
+                if not self._active:
+                    on_change(False)
+                await self.proofs[fault.id].confirm_starts(self._backend.workloads)
+            tell(_now_s(), self.proofs[fault.id].ending)
 
         timed = [start_on_time(at_s, faults) for at_s, faults in _by_start(schedule).items()]
         await _all([*timed, *(start_on_trigger(fault, fault.step.on) for fault in schedule if fault.step.on)])

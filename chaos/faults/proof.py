@@ -11,7 +11,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable
 from typing import Final
 
-from chaos.backends.protocols import Allocation, Evidence
+from chaos.backends.protocols import Allocation, Evidence, Workloads
 from chaos.faults.links import is_allocation
 from chaos.faults.network import PAIRED_TARGETS_MAX, Ring
 from chaos.faults.resolution import ResolvedFault, list_names
@@ -34,6 +34,7 @@ class Proof:
         unreachable: Why the backend cannot reach the workloads of a fault on nodes.
         failure: Why the agents did not apply a fault on nodes to their workloads.
         phases: The names under which the backend applied the fault. A `flap` has one for each cut.
+        down: The result of `Workloads.wait_for_start` after the heal.
         healed: The fault has ended, so the counts are final.
     """
 
@@ -44,6 +45,7 @@ class Proof:
         self.unreachable = ""
         self.failure = ""
         self.phases: set[str] = set()
+        self.down: dict[str, str | None] = {}
         self.healed = False
         self._fault = fault
         self._has_system = has_system
@@ -60,6 +62,11 @@ class Proof:
             if count:
                 self._proven.update([subject] if isinstance(subject, str) else subject)
         self._lapsed.update(evidence.lapsed)
+
+    async def confirm_starts(self, workloads: Workloads | None) -> None:
+        """Wait for the allocations to start after the heal. It is no part of the heal, so that no other step waits."""
+        if workloads is not None and self._fault.workloads_only and self._fault.effect is None:
+            self.down = await workloads.wait_for_start(list(self.counts))
 
     def observe(self, allocations: Iterable[Allocation]) -> None:
         """Record the allocations on the fault's nodes that escape the fault by using the host's network."""
@@ -113,10 +120,24 @@ class Proof:
         return f"{self.description} is not proven for {list_names(targets)}: {cause} there" if targets else ""
 
     @property
+    def ending(self) -> str:
+        """The line that announces the fault's end. It says "healed" only if all that it took down has started."""
+        if not self.down:
+            return f"healed: {self.description}"
+        return f"ended: {self.description}, but {self._failed_starts or 'another fault holds ' + ', '.join(self.down)}"
+
+    @property
+    def _failed_starts(self) -> str:
+        failures = [f"{allocation} did not start again: {why}" for allocation, why in self.down.items() if why]
+        return "; ".join(failures[:LINES_MAX])
+
+    @property
     def problem(self) -> str:
         """Why the healed fault proves nothing, or ""."""
         if not self.healed:
             return ""
+        if self._failed_starts:
+            return f"after {self.description}, {self._failed_starts}"
         if self._lapse and (self._fault.workloads_only or self._has_system or self.touched):
             return self._lapse
         # A system is ready only if none of its allocations is on such a node.

@@ -76,8 +76,9 @@ async def hold_fault(
             say(f"injected: {description}; it ends in {duration_s:g} s, or on Ctrl-C")
             await asyncio.sleep(duration_s)
         finally:
-            if healed := await engine.heal("f1"):
-                say(f"healed: {healed}")
+            if await engine.heal("f1"):
+                await engine.proofs["f1"].confirm_starts(backend.workloads)
+                say(engine.proofs["f1"].ending)
                 for line in engine.proofs["f1"].describe():
                     say(line)
     return engine.proofs["f1"]

@@ -199,8 +199,10 @@ class Run:
         """Inject and heal on schedule. Returns True after the last heal, or False as soon as a step fails."""
         # If a later fault may never begin, any heal can turn out to be the last one.
         may_omit = self._scenario.keep_majority or any(step.on for step in self._scenario.at)
+        # The timers must not wait until the engine has seen killed allocations start.
+        may_wait = any(step.workloads_only for step in self._scenario.at)
         try:
-            on_change = self._time_recovery if may_omit else lambda _: None
+            on_change = self._time_recovery if may_omit or may_wait else lambda _: None
             await self._engine.run(fault_schedule(self._scenario), self._say, on_change)
         except SkerryError as error:
             self.unknowns.append(str(error))

@@ -227,7 +227,7 @@ class Monitor(StatusReader):
         if (workloads := self._backend.workloads) is None:
             return {"unavailable": self._backend.workloads_unavailable}
         allocations, faults = await asyncio.gather(workloads.allocations(), workloads.active())
-        killed = {id for fault in faults if fault.kind == "kill" for id in fault.allocations}
+        killed = {id for fault in faults if fault.kind in ("kill", "restart") for id in fault.allocations}
         found = [each for each in allocations if each.id.rpartition(".")[0] == job]
         found = [each for each in found if each.state != "exited" or each.id in killed]
         drawn = sorted(found, key=lambda each: int(each.id.rpartition(".")[2]))[:ALLOCATIONS_DRAWN_MAX]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import io
+import itertools
 import json
 import os
 import signal
@@ -19,7 +20,9 @@ from agents.sandboxer_client import SandboxClient
 from chaos.backends.live import heal_everything, open_backend
 from chaos.backends.protocols import AgentEndpoint, Allocation, Completed, NoResponse, NotSent, Workloads
 from chaos.errors import AgentRefused
-from skerry.base.effects import LinkEffect
+from chaos.faults.steps import Step
+from chaos.scenario.live import hold_fault
+from skerry.base.effects import LinkEffect, NodeEffect
 from skerry.lab.dev.control import DevCluster
 from tests.support.isolated_cluster import IsolatedCluster, isolated_cluster
 from tests.support.polling import eventually
@@ -31,12 +34,13 @@ LEASE_MS = 1_000
 HARNESS = """
 import asyncio, json, sys
 from chaos.backends.live import open_backend
+from skerry.base.effects import NodeEffect
 from skerry.lab.dev.control import DevCluster
 
 async def main():
     async with open_backend(DevCluster(json.loads(sys.argv[1])), lease_ms=1000) as backend:
-        await backend.workloads.pause("f1", ["default/idle.0"])
-        await backend.workloads.kill("f2", ["default/idle.1"])
+        await backend.workloads.hold("f1", ["default/idle.0"], NodeEffect(paused=True))
+        await backend.workloads.hold("f2", ["default/idle.1"], NodeEffect(killed=True))
         print("injected", flush=True)
         await asyncio.sleep(60)
 
@@ -112,7 +116,7 @@ async def test_requests_need_the_nodes_own_token_and_a_valid_body(cluster: Isola
     async with open_backend(target) as backend:
         assert backend.workloads is not None
         with pytest.raises(AgentRefused, match="token"):
-            await backend.workloads.kill("f1", [FIRST])
+            await backend.workloads.hold("f1", [FIRST], NodeEffect(killed=True))
 
 
 async def test_disabled_endpoint_does_not_listen_and_the_backend_says_so(cluster: IsolatedCluster) -> None:
@@ -126,7 +130,7 @@ async def test_disabled_endpoint_does_not_listen_and_the_backend_says_so(cluster
 async def test_kill_holds_the_allocation_back_until_the_heal(cluster: IsolatedCluster) -> None:
     async with harness(cluster) as workloads:
         before = await in_state(workloads, FIRST, "running")
-        await workloads.kill("f1", [FIRST])
+        await workloads.hold("f1", [FIRST], NodeEffect(killed=True))
         await in_state(workloads, FIRST, "starting")
         await asyncio.sleep(0.5)
         with pytest.raises(NotSent, match="starting"):
@@ -136,9 +140,118 @@ async def test_kill_holds_the_allocation_back_until_the_heal(cluster: IsolatedCl
         assert (await in_state(workloads, FIRST, "running")).incarnation == (before.attempt, before.restarts + 1)
 
 
+def logging_container(name: str, then: str = "") -> dict[str, object]:
+    """Return a container that appends its starts and its SIGTERMs to /log/all, and then exits with 0."""
+    script = f"trap 'echo {name}-term >>/log/all; exit 0' TERM; echo {name} >>/log/all; {then or 'sleep 600 & wait'}"
+    return {"name": name, "command": ["sh", "-c", script], "volumeMounts": [{"name": "log", "mountPath": "/log"}]}
+
+
+async def run_once(cluster: IsolatedCluster, *jobs: dict[str, object]) -> list[str]:
+    """Submit jobs that are never restarted, and return their first allocations."""
+    common = {"kind": "batch", "restartPolicy": "Never", "backoffLimit": 0}
+    volumes = {"volumes": [{"name": "log", "emptyDir": {}}]}
+    text = "\n---\n".join(json.dumps(common | volumes | job) for job in jobs)
+    ran = await asyncio.to_thread(cluster.run, "run", "-", stdin=text)
+    assert ran.returncode == 0, ran.stderr
+    return [f"default/{job['name']}.0" for job in jobs]
+
+
+async def log_of(workloads: Workloads, allocation: str, length: int) -> list[str]:
+    async with asyncio.timeout(30):
+        while True:
+            with contextlib.suppress(NotSent):
+                lines = (await workloads.run(allocation, ["cat", "/log/all"])).stdout.decode().split()
+                if len(lines) >= length:
+                    return lines
+            await asyncio.sleep(0.05)
+
+
+async def test_killed_and_restarted_jobs_start_again_whatever_their_policy(cluster: IsolatedCluster) -> None:
+    hook = {"lifecycle": {"preStop": {"exec": {"command": ["sh", "-c", "echo hook >>/log/all; sleep 0.5"]}}}}
+    sidecar = logging_container("side") | {"restartPolicy": "Always"}
+    gang, quits, pod = names = await run_once(
+        cluster,
+        logging_container("gang") | {"gang": True, "replicas": 2},
+        logging_container("quits", "until tail -n1 /log/all | grep -q hook; do sleep 0.05; done") | hook,
+        logging_container("pod") | hook | {"initContainers": [sidecar]},
+    )
+    async with harness(cluster) as workloads:
+        for effect, lengths in ((NodeEffect(killed=True), (1, 1, 2)), (NodeEffect(stopped=True), (2, 2, 4))):
+            for name, length in zip(names, lengths, strict=True):
+                await log_of(workloads, name, length)
+            await workloads.hold("f1", names, effect)
+            await in_state(workloads, gang, "starting")  # the others may still be stopping at the heal
+            assert all((await workloads.heal("f1")).touched.values())
+            assert await workloads.wait_for_start(names) == {}
+        assert await log_of(workloads, gang, 4) == ["gang", "gang", "gang-term", "gang"]
+        assert await log_of(workloads, quits, 4) == ["quits", "quits", "hook", "quits"]
+        assert (await log_of(workloads, pod, 9))[4:7] == ["hook", "pod-term", "side-term"]
+        assert {(await in_state(workloads, name, "running")).incarnation for name in names} == {(1, 2)}
+        assert (await in_state(workloads, "default/gang.1", "running")).incarnation == (1, 0)
+
+
+async def test_killed_init_container_runs_again(cluster: IsolatedCluster) -> None:
+    init = logging_container("init", "[ $(wc -l </log/all) = 2 ] || { echo blocked; sleep 600; }")
+    alone = logging_container("alone") | {"initContainers": [init]}
+    names = await run_once(cluster, alone, alone | {"name": "pair", "containers": [logging_container("second")]})
+    outputs = "a?/**/*init*/stdout"
+    await eventually(lambda: sum("blocked" in file.read_text() for file in cluster.directory.glob(outputs)) == 2)
+    async with harness(cluster) as workloads:
+        await workloads.hold("f1", names, NodeEffect(killed=True))
+        await workloads.heal("f1")
+        assert await workloads.wait_for_start(names) == {}
+        for name in names:
+            assert (await log_of(workloads, name, 3))[:2] == ["init", "init"]
+
+
+async def test_healing_one_process_fault_leaves_the_other_in_place(cluster: IsolatedCluster) -> None:
+    effects = {name: NodeEffect(**{name: True}) for name in ("killed", "stopped", "paused")}
+    async with harness(cluster) as workloads:
+        for order in itertools.permutations(effects, 2):
+            for healed, remaining in (order, reversed(order)):
+                before = await in_state(workloads, FIRST, "running")
+                for name in order:
+                    await workloads.hold(name, [FIRST], effects[name])
+                if order == ("paused", "stopped"):
+                    await eventually(lambda: is_frozen(cluster, FIRST))
+                assert not (await workloads.heal(healed)).lapsed
+                assert await workloads.wait_for_start([FIRST]) in ({}, {FIRST: None})
+                (held,) = (each for each in await workloads.allocations() if each.id == FIRST)
+                assert held.incarnation == before.incarnation
+                assert not (await workloads.heal(remaining)).lapsed
+                assert await workloads.wait_for_start([FIRST]) == {}
+                assert (await in_state(workloads, FIRST, "running")).restarts == before.restarts + 1
+
+
+async def test_allocation_that_does_not_start_is_not_called_healed(
+    cluster: IsolatedCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("chaos.backends.workloads.START_TIMEOUT_S", 1.5)
+    install = logging_container("install", "cp /bin/sh /log/sh")
+    command = ["/log/sh", "-c", "rm /log/sh; echo removed >>/log/all; sleep 600"]
+    deletes_itself = logging_container("broken") | {"initContainers": [install], "command": command}
+    broken, unwanted = await run_once(cluster, deletes_itself, logging_container("unwanted"))
+    async with harness(cluster) as workloads:
+        await log_of(workloads, broken, 2)
+        await log_of(workloads, unwanted, 1)
+    lines = []
+
+    def say(line: str) -> None:
+        lines.append(line)
+        if line.startswith("injected"):
+            cluster.json("stop", "unwanted")
+
+    proof = await hold_fault(
+        DevCluster(cluster.info), Step(t="0s", fault="kill", target="job:broken+job:unwanted"), 0.2, {}, say
+    )
+    assert not any("healed" in line for line in lines)
+    assert f"{unwanted} did not start again: it was stopped" in proof.problem
+    assert f"{broken} did not start again" in proof.problem
+
+
 async def test_cut_holds_from_the_first_packet_when_both_ends_restart(cluster: IsolatedCluster) -> None:
     async with harness(cluster, lease_ms=600_000) as workloads:  # no renewal brings the new addresses
-        await workloads.kill("f1", [FIRST, SECOND])
+        await workloads.hold("f1", [FIRST, SECOND], NodeEffect(killed=True))
         for allocation in (FIRST, SECOND):
             await in_state(workloads, allocation, "starting")
         await asyncio.sleep(0.5)
@@ -157,8 +270,8 @@ async def test_cut_holds_from_the_first_packet_when_both_ends_restart(cluster: I
 
 async def test_pause_freezes_until_its_last_fault_is_healed(cluster: IsolatedCluster) -> None:
     async with harness(cluster) as workloads:
-        await workloads.pause("f1", [FIRST, "default/absent.0"])
-        await workloads.pause("f2", [FIRST])
+        await workloads.hold("f1", [FIRST, "default/absent.0"], NodeEffect(paused=True))
+        await workloads.hold("f2", [FIRST], NodeEffect(paused=True))
         await eventually(lambda: is_frozen(cluster, FIRST))
         assert not is_frozen(cluster, SECOND)
         with pytest.raises(NotSent, match="paused"):
@@ -197,7 +310,7 @@ async def test_pause_ends_with_a_killed_agent_and_returns_after_its_restart(clus
     control = DevCluster(cluster.info)
     async with harness(cluster, LEASE_MS) as workloads:
         node = (await in_state(workloads, FIRST, "running")).node
-        await workloads.pause("f1", [FIRST])
+        await workloads.hold("f1", [FIRST], NodeEffect(paused=True))
         await eventually(lambda: is_frozen(cluster, FIRST))
         await control.kill(node)
         await eventually(lambda: not is_frozen(cluster, FIRST))
@@ -211,7 +324,7 @@ async def test_pause_ends_with_a_killed_agent_and_returns_after_its_restart(clus
 async def test_pause_survives_a_killed_sandboxer_and_does_not_block_a_stop(cluster: IsolatedCluster) -> None:
     async with harness(cluster) as workloads:
         node = (await in_state(workloads, FIRST, "running")).node
-        await workloads.pause("f1", [FIRST])
+        await workloads.hold("f1", [FIRST], NodeEffect(paused=True))
         client = await SandboxClient.connect(cluster.directory / node, start_if_absent=False)
         await asyncio.to_thread(cluster.on_node, node, "kill", f"-{signal.SIGKILL}", str(client.hello.pid))
         await client.close()
@@ -228,7 +341,7 @@ async def test_pause_ends_when_a_node_that_lost_both_agent_and_sandboxer_restart
     control = DevCluster(cluster.info)
     async with harness(cluster) as workloads:
         node = (await in_state(workloads, FIRST, "running")).node
-        await workloads.pause("f1", [FIRST])
+        await workloads.hold("f1", [FIRST], NodeEffect(paused=True))
         await eventually(lambda: is_frozen(cluster, FIRST))
         client = await SandboxClient.connect(cluster.directory / node, start_if_absent=False)
         await client.close()
@@ -242,8 +355,11 @@ async def test_pause_ends_when_a_node_that_lost_both_agent_and_sandboxer_restart
 
 
 async def test_commands_and_cuts_work_without_a_control_plane(cluster: IsolatedCluster) -> None:
-    await DevCluster(cluster.info).kill("n1")
+    (once,) = await run_once(cluster, logging_container("once"))
+    control = DevCluster(cluster.info)
     async with harness(cluster) as workloads:
+        node = (await in_state(workloads, once, "running")).node
+        await control.kill("n1")
         script = 'cat; echo "$KEY $SKERRY_ALLOCATION" >&2; exit 3'
         data = bytes(range(256)) * 1000
         completed = await workloads.run(FIRST, ["sh", "-c", script], {"KEY": "k"}, data)
@@ -274,7 +390,10 @@ async def test_commands_and_cuts_work_without_a_control_plane(cluster: IsolatedC
         assert not evidence.lapsed
         assert b"refused" in (await workloads.run(FIRST, connect)).stderr
 
-        await workloads.kill("f2", [FIRST])
-        await in_state(workloads, FIRST, "starting")
+        await workloads.hold("f2", [FIRST, once], NodeEffect(killed=True))
+        await in_state(workloads, once, "starting")
+        await control.kill(node)  # the next agent cannot ask a replica for the job
         await workloads.heal("f2")
-        await in_state(workloads, FIRST, "running")
+        await control.start(node)
+        assert await workloads.wait_for_start([FIRST, once]) == {}
+        assert await log_of(workloads, once, 2) == ["once", "once"]

@@ -22,6 +22,7 @@ GUIDE = Path(__file__).parents[3] / "docs" / "guides" / "own-software.md"
 STORE = """
 name: store
 command: [sh, -c, "echo starting with ${directory}; exec sleep 600"]
+restartPolicy: Never
 terminationGracePeriodSeconds: 0
 volumes: [{name: disk, local: {name: disk}}]
 volumeMounts: [{name: disk, mountPath: /disk}]

@@ -13,7 +13,7 @@ from chaos.backends import workloads as module
 from chaos.backends.leases import LeaseHolder
 from chaos.backends.protocols import AgentEndpoint
 from chaos.errors import AgentUnreachable
-from skerry.base.effects import LinkEffect
+from skerry.base.effects import LinkEffect, NodeEffect
 
 WEB = "default/web.0"
 
@@ -22,13 +22,15 @@ WEB = "default/web.0"
 async def cluster(monkeypatch):
     """Agent a1 runs `WEB`, a2 is dead, and a3 is idle. `faults` has the faults that each agent got."""
     cluster = mock.Mock(listed=wire.LocalAllocation(WEB, 1, 1, "10.0.0.2", "running"), faults=defaultdict(list))
+    cluster.dead, cluster.report = {"a2"}, wire.FaultReport()
 
     async def send(agent, method, path, result, body, timeout_s):
-        if agent.name == "a2":
+        if agent.name in cluster.dead:
             raise AgentUnreachable("refused")
         if method == "PUT":
             cluster.faults[agent.name].append(body)
-            return wire.FaultReport()
+        if method != "GET":
+            return cluster.report
         return wire.NodeReport("10.0.0.0/24", (cluster.listed,)) if agent.name == "a1" else wire.NodeReport()
 
     monkeypatch.setattr(module._Agent, "_send", send)
@@ -51,8 +53,19 @@ async def test_fault_keeps_the_address_of_an_allocation_between_two_attempts(clu
 
 async def test_only_the_nodes_that_a_fault_concerns_may_trace_its_end(cluster):
     cluster.holder.emit("fault", id=f"f:{WEB}", kind="pause", target=WEB)
-    await cluster.workloads.pause("f", [WEB])
+    await cluster.workloads.hold("f", [WEB], NodeEffect(paused=True))
     assert {node: len(faults[0].events) for node, faults in cluster.faults.items()} == {"a1": 1, "a3": 0}
+
+
+async def test_list_from_before_a_kill_does_not_prove_a_start(cluster, monkeypatch):
+    monkeypatch.setattr(module, "START_TIMEOUT_S", 0.05)
+    cluster.report = wire.FaultReport(processes={WEB: 1})
+    await cluster.workloads.hold("f", [WEB], NodeEffect(killed=True))
+    await cluster.workloads.heal("f")
+    cluster.dead.add("a1")
+    assert await cluster.workloads.wait_for_start([WEB]) == {WEB: "the agent of a1 does not respond"}
+    cluster.dead.remove("a1")
+    assert await cluster.workloads.wait_for_start([WEB]) == {}
 
 
 async def test_agents_without_an_endpoint_or_a_first_response_are_unreached(cluster):

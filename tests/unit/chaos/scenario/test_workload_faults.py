@@ -39,6 +39,9 @@ class FakeWorkloads:
         self.gate = None
         self.without_endpoint = ()
 
+    async def wait_for_start(self, allocations):
+        return {}
+
     def unreached(self, nodes):
         return [node for node in nodes if node in self.without_endpoint]
 

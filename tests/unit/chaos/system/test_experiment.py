@@ -61,6 +61,9 @@ class Cluster:
         states = {id: "exited" if id in self.killed else "running" for id in IDS}
         return [Allocation(id, "a1", self.attempts[id], f"10.0.0.{id[-1]}", state) for id, state in states.items()]
 
+    async def wait_for_start(self, allocations):
+        return {}
+
     def unreached(self, nodes):
         return []
 
