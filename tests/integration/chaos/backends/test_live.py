@@ -81,9 +81,9 @@ from skerry.client.discovery import read_cluster_info
 
 async def main():
     async with open_backend(DevCluster(read_cluster_info(Path(sys.argv[1]))), lease_ms=3000) as backend:
-        nemesis = Engine(backend, StatusReader(backend.api), Random(1), "doomed")
+        engine = Engine(backend, StatusReader(backend.api), Random(1), "doomed")
         for fault, target in (("isolate", "replica:n3"), ("pause", "agent:a1"), ("kill", "replica:n3")):
-            await nemesis.inject(ScheduledFault(fault, Step("0s", fault=fault, target=target), 0, 600))
+            await engine.inject(ScheduledFault(fault, Step("0s", fault=fault, target=target), 0, 600))
         await asyncio.sleep(4)  # longer than the lease
         print("injected", flush=True)
         await asyncio.sleep(600)
@@ -164,9 +164,9 @@ async def test_process_without_a_supervisor_is_rejected_before_any_fault(cluster
     remote = RemoteCluster(cluster.apis, token=cluster.token, chaos_api="", chaos_token=None, trace=tmp_path)
     remote.ca_file = cluster.ca_file
     async with open_backend(remote) as backend:
-        nemesis = Engine(backend, StatusReader(backend.api), Random(1), "r")
+        engine = Engine(backend, StatusReader(backend.api), Random(1), "r")
         with pytest.raises(SelectorUnresolved, match="no supervisor controls n2"):
-            await nemesis.check([ScheduledFault("f", Step("0s", fault="kill", target="replica:n2"), 0, 1)])
+            await engine.check([ScheduledFault("f", Step("0s", fault="kill", target="replica:n2"), 0, 1)])
 
 
 @pytest.mark.soak

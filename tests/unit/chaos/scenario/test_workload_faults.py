@@ -71,7 +71,7 @@ class FakeWorkloads:
 
 
 class Harness:
-    """A nemesis on fake workloads and fake control links."""
+    """An engine on fake workloads and fake control links."""
 
     def __init__(self, *, jobs=(), probe="is-leader", reachable=True, seed=1):
         self.workloads, self.events, self.control = FakeWorkloads(), [], []
@@ -79,7 +79,7 @@ class Harness:
         workloads = self.workloads if reachable else None
         backend = Backend("proxy", None, links, None, self, workloads=workloads, workloads_unavailable="no root")
         self.watcher = MemberWatcher(self.workloads, jobs, {"leader": probe}, self, "r") if probe else None
-        self.nemesis = Engine(backend, self, Random(seed), "r", self.watcher if reachable else None)
+        self.engine = Engine(backend, self, Random(seed), "r", self.watcher if reachable else None)
 
     async def known_roles(self, refresh_leader):
         return Roles("n1", ("n1",), AGENTS)
@@ -100,10 +100,10 @@ class Harness:
     async def apply(self, fault, hold_s=0, **fields):
         """Inject and heal a fault, and return its links or allocations."""
         try:
-            await self.nemesis.inject(ScheduledFault("f", step(fault, **fields), 0, 1))
+            await self.engine.inject(ScheduledFault("f", step(fault, **fields), 0, 1))
             await asyncio.sleep(hold_s)
         finally:
-            assert await self.nemesis.heal_all() == []
+            assert await self.engine.heal_all() == []
         assert not self.workloads.faults
         return self.workloads.injected[-1] if self.workloads.injected else set()
 
@@ -146,7 +146,7 @@ def _short_waits(monkeypatch):
 async def test_fault_affects_the_selected_workloads_and_no_control_link(fault, fields, expected):
     harness = Harness()
     assert await harness.apply(fault, **fields) == expected
-    assert harness.control == harness.nemesis.unproven == harness.nemesis.notes == []
+    assert harness.control == harness.engine.unproven == harness.engine.notes == []
     assert [event["id"] for event in harness.traced("fault")] == [event["id"] for event in harness.traced("heal")]
     assert sum(sum(event["touched"].values()) for event in harness.traced("heal")) == 5 * len(expected)
 
@@ -155,10 +155,10 @@ async def test_rest_stays_within_the_system_under_test():
     assert await Harness(jobs=["etcd"]).apply("partition", groups=["job:etcd/0", "rest"]) == both([E0], [E1, E2])
 
 
-async def test_nemesis_without_a_watcher_resolves_jobs_but_no_roles():
+async def test_engine_without_a_watcher_resolves_jobs_but_no_roles():
     assert await Harness(probe=None).apply("kill", target="job:etcd/2") == {E2}
     with pytest.raises(SelectorUnresolved, match="no probe detects the role 'leader'"):
-        await Harness(probe=None).nemesis.check([ScheduledFault("f", step("kill", target="job:etcd/leader"), 0, 1)])
+        await Harness(probe=None).engine.check([ScheduledFault("f", step("kill", target="job:etcd/leader"), 0, 1)])
 
 
 async def test_seed_chooses_an_allocation_that_the_fault_does_not_name():
@@ -188,14 +188,15 @@ async def test_agent_without_an_endpoint_matters_only_to_faults_that_could_conce
         harness = Harness()
         harness.workloads.without_endpoint = ("a3",)
         await harness.apply("partition", groups=groups)
-        assert (len(harness.nemesis.unproven), harness.nemesis.notes) == (problems, [])
+        assert (len(harness.engine.unproven), harness.engine.notes) == (problems, [])
 
 
 async def test_fault_on_an_agent_includes_its_workloads_unless_limited_to_control_links():
     harness = Harness()
     assert await harness.apply("isolate", target="agent:a1") == both(["a1"], ["a2", "a3"])
-    args = harness.traced("fault")[0]["args"]
-    assert (args["links"], args["workload_links"]) == (["a1~n1", "n1~a1"], ["a1~a2", "a1~a3", "a2~a1", "a3~a1"])
+    traced = harness.traced("fault")[0]
+    assert set(map(tuple, traced["links"])) == both(["a1"], ["n1"])
+    assert set(map(tuple, traced["workload_links"])) == both(["a1"], ["a2", "a3"])
     # Otherwise an agent whose lease expires would trace the heal of control links that are still cut.
     assert not harness.traced("fault")[0]["id"].startswith(f"{harness.workloads.last_id}:")
     harness = Harness()
@@ -227,7 +228,7 @@ async def test_fault_that_touched_nothing_or_lapsed_is_unproven(fault, target, j
     harness = Harness(jobs=jobs)
     vars(harness.workloads).update(outcome)
     await harness.apply(fault, target=target)
-    for expected, reported in ((problem, harness.nemesis.unproven), (note, harness.nemesis.notes)):
+    for expected, reported in ((problem, harness.engine.unproven), (note, harness.engine.notes)):
         assert [expected in text for text in reported] == [True] * bool(expected)
 
 
@@ -236,14 +237,13 @@ async def test_cut_of_a_node_must_meet_some_traffic(on_control_links, between_wo
     harness = Harness()
     harness.workloads.packets = between_workloads
     await harness.apply("isolate", target="agent:a1")
-    netns = {"id": "r-f@a1~n1", "counters": {"packets_arrived": on_control_links}}
-    proxy = {"kind": "timeout", "by": {"toxic": "r-f_timeout_upstream"}, "counters": {"bytes_discarded": 0}}
-    proxy["counters"]["bytes_discarded"] = on_control_links
-    for heal, expected in ((netns, idle), (proxy, idle), ({"id": "r-f@a1~n1", "kind": "timeout"}, 0)):
-        trace = trace_of({("client", "x"): [(1, 0, 1, 1, "heal", heal)]})
+    for dropped_bytes, expected in ((on_control_links, idle), (None, 0)):
+        heal = harness.traced("heal")[0] | {"traffic": [{"link": ["a1", "n1"], "dropped_bytes": dropped_bytes}]}
+        records = [(1, 0, 1, 1, "fault", harness.traced("fault")[0]), (2, 0, 2, 2, "heal", heal)]
+        trace = trace_of({("client", "x"): records})
         for replicas, counts in ((("n1",), [expected, 0]), (("n1", "n2"), [0, expected])):
             trace.voters = replicas  # an agent that can use n2 need not send anything to n1
-            assert list(map(len, idle_cuts(trace, harness.nemesis.proofs.values()))) == counts
+            assert list(map(len, idle_cuts(trace, harness.engine.proofs.values()))) == counts
 
 
 async def test_cut_of_several_nodes_is_not_proven_for_one_without_traffic():
@@ -254,7 +254,7 @@ async def test_cut_of_several_nodes_is_not_proven_for_one_without_traffic():
     trace = trace_of(
         {("client", "x"): [(1, 0, 1, 1, "fault", fault), (2, 0, 2, 2, "heal", heal | {"traffic": traffic})]}
     )
-    problems, (note,) = idle_cuts(trace, harness.nemesis.proofs.values())
+    problems, (note,) = idle_cuts(trace, harness.engine.proofs.values())
     assert not problems
     assert "not proven for a2:" in note
 
@@ -267,7 +267,7 @@ async def test_flap_is_proven_by_any_of_its_cuts():
     harness.workloads.packets = 0
     await flapping
     assert [sum(event["touched"].values()) for event in harness.traced("heal")][:2] == [10, 0]
-    assert harness.nemesis.unproven == []
+    assert harness.engine.unproven == []
 
 
 async def test_unreachable_workloads_are_an_error_or_for_a_fault_on_nodes_a_note():
@@ -275,7 +275,7 @@ async def test_unreachable_workloads_are_an_error_or_for_a_fault_on_nodes_a_note
         await Harness(reachable=False).apply("isolate", target="job:etcd/0")
     harness = Harness(reachable=False)
     await harness.apply("isolate", target="agent:a1")
-    assert harness.nemesis.notes == ["traffic between workloads was not affected: no root"]
+    assert harness.engine.notes == ["traffic between workloads was not affected: no root"]
     assert "workload_links" not in harness.traced("fault")[0]
 
 
@@ -286,7 +286,7 @@ async def test_host_network_is_an_error_or_for_a_fault_on_nodes_a_note():
         await harness.apply("isolate", target="job:etcd/0")
     assert await harness.apply("kill", target="job:etcd/0") == {E0}
     await harness.apply("isolate", target="agent:a1")
-    assert harness.nemesis.notes == [f"workloads on the host's network were not affected: {E0}"]
+    assert harness.engine.notes == [f"workloads on the host's network were not affected: {E0}"]
 
 
 async def test_roles_are_probed_afresh_and_a_fault_waits_for_an_election():
