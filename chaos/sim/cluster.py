@@ -158,11 +158,6 @@ class SimCluster:
         """Return each agent's configured CPU capacity."""
         return {name: node.settings.cpu_millicores or 0 for name, node in self.nodes.items()}
 
-    def set_cpu_capacity(self, name: str, millicores: int) -> None:
-        """Set the CPU capacity that the node's agent reports after its next start."""
-        node = self.nodes[name]
-        node.settings = msgspec.structs.replace(node.settings, cpu_millicores=millicores)
-
     def process(self, name: str) -> SimProcess | None:
         """Return the latest replica or agent process of a machine, if any."""
         return self.nodes[name].agent if name in self.nodes else self._processes.get(name)
@@ -221,14 +216,6 @@ class SimCluster:
             self.nodes[name].power_off()
         else:
             self._host(name).power_off()
-
-    def pause(self, name: str) -> None:
-        """Pause a machine."""
-        self._host(name).pause()
-
-    def resume(self, name: str) -> None:
-        """Resume a paused machine."""
-        self._host(name).resume()
 
     def _replica_main(self, name: str) -> Callable[[ProcessHost], Any]:
         async def main(machine: ProcessHost) -> None:
@@ -332,7 +319,8 @@ class SimCluster:
         if action.crash_point is not None:
             self.nodes[name].crash_sandboxer_at(CRASH_POINTS[action.crash_point])
         if action.cpu_millicores:
-            self.set_cpu_capacity(name, action.cpu_millicores)
+            node = self.nodes[name]
+            node.settings = msgspec.structs.replace(node.settings, cpu_millicores=action.cpu_millicores)
         if action.wipe:
             self.wipe(name)
         if action.flip_bit:
