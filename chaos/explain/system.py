@@ -9,7 +9,7 @@ from itertools import pairwise
 from chaos.explain.faults import DescribedFault, described_faults
 from chaos.explain.sentence import TimedSentence, duration, join_names, join_some, pluralise, sentence_at
 from chaos.trace.events import Event, Trace
-from chaos.trace.members import member_histories, member_name, member_restarts, member_roles
+from chaos.trace.members import member_histories, member_name, member_restarts, member_roles, member_starts
 from chaos.trace.operations import ClientOperation, ClientOutage, client_operations, measured_outages
 
 ITEMS_MAX = 5
@@ -21,22 +21,27 @@ OUTAGES_MAX = 20
 
 def member_changes(trace: Trace) -> list[TimedSentence]:
     """Tell when an allocation gained or lost a role, exited or restarted."""
-    narration = []
+    restarts = trace.derive(member_restarts)
+    narration = [_restart(trace, before, after) for after, before in restarts.items()]
     for (_, allocation), events in trace.derive(member_histories).items():
         for before, after in zip([None, *events], events, strict=False):
-            if changes := _changes(trace, before, after):
+            if changes := _changes(before, after, has_restarted=after in restarts):
                 text = f"{member_name(allocation)} {join_names(changes)}."
                 narration.append(sentence_at(after, text, [after], rank=1, topic=text))
     return narration
 
 
-def _changes(trace: Trace, before: Event | None, after: Event) -> list[str]:
+def _restart(trace: Trace, before: Event, after: Event) -> TimedSentence:
+    attempt = f" (attempt {after.number('attempt')})" if after.get("attempt") != before.get("attempt") else ""
+    text = f"{member_name(after.text('allocation'))} restarted on {after.text('node')}{attempt}."
+    start = trace.derive(member_starts).get(after, after)
+    return sentence_at(start, text, [start, after], rank=1, topic=text)
+
+
+def _changes(before: Event | None, after: Event, *, has_restarted: bool) -> list[str]:
     had, has = member_roles(before) if before else [], member_roles(after)
     changes = []
-    if (previous := trace.derive(member_restarts).get(after)) is not None:
-        attempt = f" (attempt {after.number('attempt')})" if after.get("attempt") != previous.get("attempt") else ""
-        changes.append(f"restarted on {after.text('node')}{attempt}")
-    if after.text("state") == "exited" and (before is None or before.text("state") != "exited" or changes):
+    if after.text("state") == "exited" and (before is None or before.text("state") != "exited" or has_restarted):
         changes.append("exited")
     # A probe that times out looks the same as a lost role, so the sentence claims only what was seen.
     changes += [f"was no longer seen as {role}" for role in had if role not in has]

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections import Counter
+from signal import Signals
 
 from chaos.checkers.client_requests import WRITES
 from chaos.explain.sentence import TimedSentence, duration, elapsed, join_names, join_some, pluralise, sentence_at
 from chaos.trace.attempts import Attempt, gap_ms, overlap_ms, placed_attempts, successions
 from chaos.trace.events import Event, Trace
 from chaos.trace.faults import ROUNDING_S, fault_intervals
+from chaos.trace.members import member_name, member_starts
 from chaos.trace.nodes import node_changes
 from chaos.trace.provisional import is_provisional_ack
 from chaos.trace.writes import writes
@@ -16,6 +18,7 @@ from chaos.trace.writes import writes
 EXIT_REASONS = {"lease": "the node's lease expired", "timeout": "the deadline was exceeded"}
 """Descriptions of the exit reasons that are not self-explanatory."""
 NODES_MAX = 5
+SIGNAL_NAMES = {signal.value: signal.name for signal in Signals}
 
 
 def _job_label(trace: Trace, job: str) -> str:
@@ -155,10 +158,11 @@ def workloads(trace: Trace) -> list[TimedSentence]:
 
 
 def _restarts(trace: Trace) -> list[TimedSentence]:
-    """Describe the restarts within attempts, with one sentence per job."""
+    """Describe the restarts within attempts, with one sentence per job, unless `member_changes` tells them."""
+    told = {_run_of(start) for start in trace.derive(member_starts).values()}
     by_job: dict[str, dict[tuple[str, int, int], Event]] = {}
     for event in trace.kind("run"):
-        if event.get("do") == "start" and event.number("restarts") > 0:
+        if event.get("do") == "start" and event.number("restarts") > 0 and _run_of(event) not in told:
             by_job.setdefault(_job_label_of(trace, event.text("allocation")), {}).setdefault(_run_of(event), event)
     narration = []
     for job, runs in by_job.items():
@@ -200,7 +204,7 @@ def _ooms(trace: Trace) -> list[TimedSentence]:
 
 
 def _exits(trace: Trace) -> list[TimedSentence]:
-    """Describe exits, with one sentence per job and reason."""
+    """Describe exits, with one sentence per job and reason. An exit that a fault caused has its own sentence."""
     ends: dict[tuple[str, str], dict[tuple[str, int, int], Event]] = {}
     for event in trace.kind("run"):
         if event.get("do") != "exit" or _is_oom(event):
@@ -217,10 +221,25 @@ def _exits(trace: Trace) -> list[TimedSentence]:
     narration = []
     for (job, reason), found in ends.items():
         events = list(found.values())
+        if reason == "killed":
+            narration += map(_exit_by_fault, events)
+            continue
         unit = "run" if any(event.has("awaits_restart") for event in events) else "attempt"
         text = f"{pluralise(len(events), unit)} of {job} ended: {reason}."
         narration.append(sentence_at(events[-1], text, events))
     return narration
+
+
+def _exit_by_fault(event: Event) -> TimedSentence:
+    """Give the exit status, because a graceful `restart` has the same exit reason as a `kill`."""
+    result = event.mapping("exit")
+    code, signal = result.get("code"), result.get("signal")
+    text = f"{member_name(event.text('allocation'))} exited"
+    if isinstance(signal, int):
+        text += f" on {SIGNAL_NAMES.get(signal, f'signal {signal}')}"
+    elif isinstance(code, int):
+        text += f" with code {code}"
+    return sentence_at(event, f"{text}.", [event])
 
 
 def lease_expiries(trace: Trace) -> list[TimedSentence]:

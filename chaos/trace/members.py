@@ -39,6 +39,20 @@ def member_restarts(trace: Trace) -> dict[Event, Event]:
     return restarts
 
 
+def member_starts(trace: Trace) -> dict[Event, Event]:
+    """Return the node's own `run` event for each of the `member_restarts` that has one. Polling sees a start late."""
+    starts: dict[str, list[Event]] = {}
+    for event in trace.kind("run"):
+        if event.text("do") == "start":
+            starts.setdefault(event.text("allocation"), []).append(event)
+    return {
+        after: start
+        for after, before in trace.derive(member_restarts).items()
+        for start in starts.get(after.text("allocation"), ())
+        if before.hlc < start.hlc < after.hlc
+    }
+
+
 def member_roles(member: Event) -> list[str]:
     """Return the roles in a `member` event."""
     return [str(role) for role in member.sequence("roles")]

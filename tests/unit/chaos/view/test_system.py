@@ -121,6 +121,25 @@ def test_member_has_restarted_only_when_its_process_runs(counter):
     assert "restarted on a1: running" in report(made.trace())
 
 
+def test_story_tells_each_restart_once_and_at_the_time_that_the_node_recorded():
+    made = system()
+    run = {"allocation": "r/db.1", "attempt": 1, "epoch": 7}
+    for restarts, status in enumerate([{"signal": 9}, {"signal": 15}, {"code": 0}]):
+        ms = 10_000 * restarts
+        made.at(ms + 1000, "a1", "run", do="exit", exit={"reason": "killed"} | status, restarts=restarts, **run)
+        made.at(ms + 2000, "a1", "run", do="start", restarts=restarts + 1, **run)
+        member(made, ms + 3000, 1, restarts=restarts + 1)
+    assert re.findall(r"[\d.]+ s  .*db.*", story(made)) == [
+        "0.010 s  db.0 was seen as leader.",
+        "1.000 s  db.1 exited on SIGKILL.",
+        "2.000 s  db.1 restarted on a1.",
+        "11.000 s  db.1 exited on SIGTERM.",
+        "12.000 s  db.1 restarted on a1.",
+        "21.000 s  db.1 exited with code 0.",
+        "22.000 s  db.1 restarted on a1.",
+    ]
+
+
 def test_story_says_when_a_cut_spared_the_workloads():
     made = system()
     fault(made, "isolate", "a0", on_links("a0=n1"), {})
