@@ -108,12 +108,12 @@ class MemberWatcher:
     def _is_watched(self, allocation: str) -> bool:
         return any(fnmatchcase(job_of(allocation), pattern) for pattern in self._watched)
 
-    def select(self, selector: str) -> tuple[Member, ...]:
+    def select(self, selector: str, rng: Random) -> tuple[Member, ...]:
         """Return the members that a ``job:`` selector matched at the last refresh. Raise SelectorUnresolved if none."""
         self.watch([selector])
         members = {member.id: member for member in self.members}
         roles = Roles(None, (), (), members=tuple(members.values()))
-        return tuple(members[id] for id in resolve(selector, roles, Random(self._run)))  # noqa: S311
+        return tuple(members[id] for id in resolve(selector, roles, rng))
 
     def watch(self, selectors: Iterable[str]) -> None:
         """Watch the jobs that these selectors name. Raise SelectorUnresolved if one names a role without a probe."""

@@ -57,6 +57,7 @@ class SystemExperiment:
         self._run = run
         self._say = say
         self._deployment = Deployment(system, bundle, backend.api, backend.workloads, run)
+        self._per_rng = Random(f"per:{scenario.seed}")  # noqa: S311
         self._pool = None
         if scenario.clients is not None:
             rng = Random(f"clients:{scenario.seed}")  # noqa: S311
@@ -78,7 +79,7 @@ class SystemExperiment:
         if self._clients is not None:
             try:
                 await self.members.wait_for([self._clients.per])
-                self._allocations = [member.id for member in self.members.select(self._clients.per)]
+                self._allocations = [member.id for member in self.members.select(self._clients.per, self._per_rng)]
             except SelectorUnresolved as unresolved:
                 self.unknowns.append(f"clients.per could not be resolved: {unresolved}")
                 return False

@@ -292,7 +292,7 @@ async def test_host_network_is_an_error_or_for_a_fault_on_nodes_a_note():
 async def test_roles_are_probed_afresh_and_a_fault_waits_for_an_election():
     harness = Harness(jobs=["etcd"])
     await harness.watcher.refresh()
-    assert [member.id for member in harness.watcher.select("job:etcd/leader")] == [E1]
+    assert [member.id for member in harness.watcher.select("job:etcd/leader", Random(0))] == [E1]
     harness.workloads.leader = None
     asyncio.get_running_loop().call_later(0.02, setattr, harness.workloads, "leader", E2)
     assert await harness.apply("kill", target="job:etcd/leader") == {E2}
@@ -324,7 +324,7 @@ async def test_slow_probe_does_not_overwrite_a_newer_answer():
     await harness.watcher.refresh(restart=True)
     gate.set()
     await slow
-    assert [member.id for member in harness.watcher.select("job:etcd/leader")] == [E0]
+    assert [member.id for member in harness.watcher.select("job:etcd/leader", Random(0))] == [E0]
 
 
 async def test_restarted_allocation_has_no_role_until_it_is_probed():

@@ -148,14 +148,15 @@ def run(tmp_path, monkeypatch):
     monkeypatch.setattr(clients, "FINAL_READ_TIMEOUT_S", 0)
     (tmp_path / "db.yaml").write_text("name: db\nreplicas: 2\ncommand: [db]")
 
-    async def run(cluster, table=REGISTER, rest=""):
+    async def run(cluster, table=REGISTER, rest="", *, per="job:db", seed=0):
         text = f"""
             name = "own"
+            seed = {seed}
             duration = "400ms"
             cluster = {{replicas = 1, agents = 1}}
             system = {{files = ["db.yaml"], ready = "ready", timeout = "200ms"}}
             [clients]
-            per = "job:db"
+            per = "{per}"
             rate = "100/s"
             timeout = "50ms"
             {table}
@@ -204,6 +205,12 @@ async def test_wrong_result_fails(run, table, operation, output, reason):
     result = await run(Cluster(once(operation, Completed(0, output, b""))), table)
     assert (result.verdict, result.reasons[0].partition(":")[0]) == ("fail", reason)
     assert result.history.operations
+
+
+@pytest.mark.parametrize(("seed", "chosen"), [(1, IDS[0]), (2, IDS[1])])
+async def test_seed_chooses_the_sample_in_which_clients_run(run, tmp_path, seed, chosen):
+    await run(Cluster(), per="job:d*/any", seed=seed)
+    assert {op["node"] for op in history(tmp_path)} == {chosen}
 
 
 async def test_poller_that_misses_the_first_entry_fails(run):
