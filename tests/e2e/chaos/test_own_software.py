@@ -76,7 +76,12 @@ name = "members"
 duration = "0.01min"
 cluster = {replicas = 1, agents = 1}
 system = {files = ["members.yaml"], roles.leader = "sleep 2.1; test $NAME = m2"}
-at = [{t = "0s", fault = "pause", target = "role:leader", for = "300ms"}]
+clients = {model = "set", per = "job:m?", add = "true", read = "true", timeout = "10s"}
+at = [
+    {t = "0s", fault = "pause", target = "role:leader", for = "300ms"},
+    {t = "0s", fault = "pause", target = "job:m*/minority", for = "300ms"},
+    {t = "0s", fault = "pause", target = "(job:m1+job:m2+job:m3)/majority", for = "300ms"},
+]
 expect.check = "true"
 """
 
@@ -140,12 +145,17 @@ def test_fault_waits_for_an_allocation_to_gain_a_role(cluster, scenario, tmp_pat
     assert result["injected"] == {"f1": f"pause {result['run']}/store.0"}
 
 
-def test_slow_probe_selects_a_role_across_jobs(cluster, tmp_path):
+def test_slow_role_probe_patterns_and_samples_select_across_jobs(cluster, tmp_path):
     job = 'name: {0}\ncommand: [sleep, "600"]\nenv: {{NAME: {0}}}\nterminationGracePeriodSeconds: 0\n'
-    (tmp_path / "members.yaml").write_text("---\n".join(map(job.format, ("m1", "m2"))))
+    (tmp_path / "members.yaml").write_text("---\n".join(map(job.format, ("m1", "m2", "m3", "other"))))
     (tmp_path / "members.toml").write_text(MEMBERS)
     result = cluster.json("chaos", "run", str(tmp_path / "members.toml"), "--out", str(tmp_path / "run"))
-    assert result["injected"] == {"f1": f"pause {result['run']}/m2.0"}
+    leader, minority, majority = (re.findall(r"/(\w+)\.0", result["injected"][id]) for id in ("f1", "f2", "f3"))
+    assert leader == ["m2"]
+    assert len(minority) == 1
+    assert sorted(minority + majority) == ["m1", "m2", "m3"]
+    history = (tmp_path / "run" / "history.jsonl").read_text().splitlines()
+    assert {json.loads(line)["node"].rpartition("/")[2] for line in history} == {"m1.0", "m2.0", "m3.0"}
 
 
 @pytest.mark.soak
