@@ -130,6 +130,8 @@ class Ruleset:
         self.probe_interfaces = f"{table.name}-src", f"{table.name}-dst"
         self._workloads: dict[Key, LocalWorkload] = {}
         self._node_addresses = Counter[str]()
+        self._remote_backends: defaultdict[str, set[tuple[int, str]]] = defaultdict(set)
+        """The (epoch, backend) of each attempt with a host port. An attempt may be listed beside its successor."""
         self._ours, self._tunnel = f'"{table.name}-*"', f'"{tunnel_name(node.cluster)}"'
         self._is_vxlan = f"udp dport {node.network.vxlan_port} @th,96,24 {node.vni}"
         self._balancer = Balancer(table, self.catalog, node.name, node.namespace_entries, self._find_target)
@@ -207,24 +209,27 @@ class Ruleset:
         before = self._remote_ports(filter(None, map(self.catalog.endpoint, keys)))
         after = self._remote_ports(delta.endpoints)
         for entry in (*sorted(before - after), *sorted(after - before)):
-            namespace, address, protocol, port, backend = entry
+            namespace, address, protocol, port, epoch, backend = entry
             key = f"{address} . {protocol} . {port}"
-            if entry in after:
-                self.table.put("remote_ports", key, backend)
-            elif self.table.elements("remote_ports").get(key) == backend:
+            backends = self._remote_backends[key]
+            (backends.add if entry in after else backends.discard)((epoch, backend))
+            if backends:
+                self.table.put("remote_ports", key, max(backends)[1])
+            else:
+                del self._remote_backends[key]
                 self.table.drop("remote_ports", key)
             if protocol == "udp" and len(stale[namespace]) < STALE_FLOWS_MAX:
                 stale[namespace].append(("-p", "udp", "--orig-dst", address, "--dport", str(port)))
 
-    def _remote_ports(self, endpoints: Iterable[Endpoint]) -> set[tuple[str, str, str, int, str]]:
-        """Return the (namespace, node address, protocol, port, backend) of each host port on another machine."""
+    def _remote_ports(self, endpoints: Iterable[Endpoint]) -> set[tuple[str, str, str, int, int, str]]:
+        """Return the (namespace, node address, protocol, port, epoch, backend) of each host port on another machine."""
         entries = set()
         for endpoint in endpoints:
             namespace, address = endpoint.allocation.partition("/")[0], endpoint.node_address
             if endpoint.is_bridged and is_ipv4(endpoint.address) and is_ipv4(address) and self.node.is_remote(address):
                 for port in endpoint.ports:
                     backend = f"{endpoint.address} . {port.container_port}"
-                    entries.add((namespace, address, port.protocol.lower(), port.host_port, backend))
+                    entries.add((namespace, address, port.protocol.lower(), port.host_port, endpoint.epoch, backend))
         return entries
 
     def _publish_host_ports(self, stale: defaultdict[str, list[ConntrackFilter]]) -> None:

@@ -272,3 +272,19 @@ async def test_node_without_a_bridge_uses_host_ports_and_refuses_policies(tmp_pa
         with pytest.raises(PrestartFailed, match=r"cannot enforce network policies.*nft is missing"):
             await network.prestart(launch)
     assert "network policies do not restrict" in network.problems[0]
+
+
+@pytest.mark.parametrize("address", ["10.200.1.2", "10.200.1.3"])
+@pytest.mark.parametrize("gone", [0, 1])
+def test_remote_host_port_leads_to_the_attempt_that_remains(address, gone):
+    old = replace(
+        endpoint("n/web", 2), ports=(PortMapping(name="", protocol="TCP", container_port=80, host_port=8080),)
+    )
+    attempts = [old, replace(old, epoch=2, address=address)]
+    rules = made(replace(NODE, translates_remote_ports=True), endpoints=(old,))
+    rules.update(CatalogUpdate(1, 2, endpoints=(attempts[1],)), ())
+    assert list(rules.table.elements("remote_ports").values()) == [f"{address} . 80"]
+    for index, attempt in enumerate((attempts[gone], attempts[1 - gone]), start=2):
+        attempts.remove(attempt)
+        rules.update(CatalogUpdate(index, index + 1, gone_endpoints=((attempt.allocation, attempt.epoch),)), ())
+        assert list(rules.table.elements("remote_ports").values()) == [f"{each.address} . 80" for each in attempts]
