@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 import re
 import tomllib
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from importlib import resources
 from itertools import pairwise
 from pathlib import Path
@@ -322,8 +322,12 @@ class Scenario(Struct, frozen=True, forbid_unknown_fields=True):
 
     def in_namespace(self, namespace: str) -> Scenario:
         """Return the scenario in which ``job:NAME`` selects the job in the system's namespace."""
-        steps = tuple(step.map_selectors(lambda selector: in_namespace(selector, namespace)) for step in self.at)
-        clients = self.clients and replace(self.clients, per=in_namespace(self.clients.per, namespace))
+        return self.map_selectors(lambda selector: in_namespace(selector, namespace))
+
+    def map_selectors(self, change: Callable[[str], str]) -> Scenario:
+        """Return the scenario with `change` applied to the selectors of its steps and clients."""
+        steps = tuple(step.map_selectors(change) for step in self.at)
+        clients = self.clients and replace(self.clients, per=change(self.clients.per))
         return replace(self, at=steps, clients=clients)
 
 
@@ -375,7 +379,7 @@ def parse_scenario(
         if has_parameters or scenario_directory(source) != _BUILTIN_DIRECTORY:
             hint = "run the scenario with `skerry chaos run`"
             raise ScenarioInvalid(f"{source}: the dashboard does not run expect.check commands", hint=hint)
-    scenario = _with_system(scenario, source, confined)
+    scenario = _with_system(_rename_majority_role(scenario), source, confined)
     _check_http(scenario, source)
     _check_expect(scenario, source)
     _check_side_budgets(scenario, source)
@@ -391,6 +395,17 @@ def scenario_directory(name_or_path: str) -> Path:
 
 def _is_path(name_or_path: str) -> bool:
     return name_or_path.endswith(_SUFFIX) or "/" in name_or_path
+
+
+def _rename_majority_role(scenario: Scenario) -> Scenario:
+    """Accept a role named ``majority``, as 0.1.0 did. ``job:db/majority`` then means that role, and not a sample."""
+    system = scenario.system
+    if system is None or "majority" not in system.roles or "majority_" in system.roles:
+        return scenario
+    roles = {"majority_" if role == "majority" else role: probe for role, probe in system.roles.items()}
+    as_role = re.compile(r"(?:job:[^/+()@]+/|role:(?:[a-z0-9-]+:)?)majority(?=$|[/+)@])")
+    renamed = scenario.map_selectors(lambda selector: as_role.sub(r"\g<0>_", selector))
+    return replace(renamed, system=replace(system, roles=roles))
 
 
 def _with_system(scenario: Scenario, source: str, confined: bool) -> Scenario:

@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from chaos.errors import FaultUnsupported, ScenarioInvalid
+from chaos.faults.selectors import job_selectors
 from chaos.scenario.schema import Scenario, parse_scenario, scenario_directory
 
 JOB = 'name: db\nnamespace: prod\nreplicas: "${size}"\ncommand: [sh, -c, "echo ${size} ${other} db.${namespace}"]\n'
@@ -62,6 +63,14 @@ def test_patterns_and_roles_stay_within_the_system_and_must_name_something(tmp_p
     for misspelt in ("job:db+job:x*", "(job:db+role:laeder)/any", "(job:db+agent:a1)/any"):
         with pytest.raises(ScenarioInvalid):
             per(misspelt)
+
+
+def test_role_named_majority_is_not_taken_for_a_sample(tmp_path):
+    text = SCENARIO.replace("leader", "majority").replace('"job:db"', '"job:db/majority/any@a1"')
+    scenario = parse(tmp_path, text)
+    (role,) = scenario.system.roles
+    for selector in (scenario.clients.per, scenario.at[0].groups[0]):
+        assert job_selectors([selector])[0].role == role
 
 
 def test_manifests_move_to_the_namespace_and_mount_the_scripts(tmp_path):
