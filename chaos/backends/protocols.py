@@ -16,6 +16,8 @@ from chaos.faults.links import LinkMatrix
 from chaos.trace.events import Event
 from skerry.base.effects import LinkEffect, LinkTraffic, NodeEffect, Pair
 
+FAILURES_SHOWN_MAX = 12
+
 ProcessState = Literal["running", "paused", "stopped"]
 AllocationState = Literal["starting", "running", "paused", "exited"]
 
@@ -273,10 +275,6 @@ class Workloads(Protocol):
         """Return the faults that are in effect, from any injector."""
         ...
 
-    async def heal_all(self) -> list[str]:
-        """Undo every fault, from any injector. Return the actions taken."""
-        ...
-
     async def run(
         self,
         allocation: str,
@@ -301,6 +299,12 @@ class Workloads(Protocol):
         If the program does not exist, it appears to exit with code 127, and `stderr` has the reason.
         """
         ...
+
+
+def failed_starts(down: Mapping[str, str | None]) -> str:
+    """Describe the first failures in a result of `Workloads.wait_for_start`, or return ""."""
+    failures = [f"{allocation} did not start again: {why}" for allocation, why in down.items() if why]
+    return "; ".join(failures[:FAILURES_SHOWN_MAX])
 
 
 class Gateway(Protocol):

@@ -44,8 +44,8 @@ class Simulator(Protocol):
     def take_spare(self) -> str:
         """Return the name of a machine that has never been part of the cluster."""
 
-    def act(self, name: str, action: NodeAction) -> None:
-        """Do something to a node once."""
+    def act(self, name: str, action: NodeAction) -> bool:
+        """Do something to a node once. Return False if its disk has too little data to damage."""
 
     def reset(self, pairs: Sequence[Pair]) -> int:
         """Reset the connections that the first machine of each pair opened to the second. Return their number."""

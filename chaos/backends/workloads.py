@@ -34,6 +34,7 @@ from chaos.backends.protocols import (
     NoResponse,
     NotSent,
     WorkloadFault,
+    failed_starts,
 )
 from chaos.errors import AgentRefused, AgentUnreachable, ChaosError, SelectorUnresolved
 from cluster.http.problems import Problem, refusal_of
@@ -151,6 +152,9 @@ class _Held:
     def jobs(self, node: str) -> tuple[str, ...]:
         return self.scope.jobs(node) if self.scope else ()
 
+    def holds_back(self, allocation: str, node: str) -> bool:
+        return any(fnmatchcase(allocation.rpartition(".")[0], pattern) for pattern in self.jobs(node))
+
     def follow(self, allocations: Sequence[Allocation]) -> None:
         """Extend the fault to new allocations, and record where its allocations are."""
         pairs = self.scope.extend(allocations) if self.scope else self.fault.pairs
@@ -160,8 +164,7 @@ class _Held:
             self.fault = msgspec.structs.replace(self.fault, pairs=pairs)
         members = self.members
         for allocation in allocations:
-            job = allocation.id.rpartition(".")[0]
-            is_held_back = any(fnmatchcase(job, pattern) for pattern in self.jobs(allocation.node))
+            is_held_back = self.holds_back(allocation.id, allocation.node)
             if allocation.id in members or (is_held_back and not pairs):
                 self.involved.add(allocation.node)
             if allocation.address and (allocation.id in members or allocation.id in self.addresses or is_held_back):
@@ -265,7 +268,15 @@ class AgentWorkloads:
 
     async def _put(self, held: _Held, *, is_renewal: bool) -> dict[str, ChaosError]:
         """Bring a fault up to date, send it to all agents, and return their errors."""
+        members = held.members
         held.follow(list(self._known().values()))
+        added = held.members - members
+        for node, attempt in self._newest().values():
+            is_on_old_agent = attempt.not_started is None  # which does not hold a new allocation back
+            if is_on_old_agent and attempt.id not in members and attempt.state in ("starting", "running"):
+                has_escaped = attempt.id in added if held.fault.pairs else held.holds_back(attempt.id, node)
+                if is_renewal and has_escaped:
+                    held.lapsed.add(node)
         held.involved |= held.members & self._agents.keys()
         addresses = frozenset(item for item in held.addresses.items() if item[0] not in self._agents)
         held.addresses |= {name: agent.report.subnet for name, agent in self._agents.items()}
@@ -352,6 +363,8 @@ class AgentWorkloads:
         has_missed_heal = any(node == unhealed for unhealed, _ in self._unhealed)
         if has_missed_heal or self._agents[node].listed_s < healed_s:  # an old list may show it before the fault
             return f"the agent of {node} does not respond"
+        if attempt.not_started is None:
+            return "" if attempt.state in ("running", "paused") else f"it is {attempt.state}"
         return None if attempt.not_started and attempt.is_held else attempt.not_started
 
     async def _remove(self, node: str, path: str) -> wire.FaultReport | None:
@@ -370,11 +383,16 @@ class AgentWorkloads:
         return [_decode(fault) for fault in faults.values()]
 
     async def heal_all(self) -> list[str]:
-        """See `Workloads.heal_all`."""
+        """Undo the faults of all injectors, and list them. Raise ChaosError if a killed allocation does not start."""
         listed = await self._listed()
-        await asyncio.gather(
+        reports = await asyncio.gather(
             *(agent.request("DELETE", f"/v1/faults/{each}?by-hand", wire.FaultReport) for agent, each, _ in listed)
         )
+        for (_, _, fault), report in zip(listed, reports, strict=True):
+            if fault.processes is not None and fault.processes.kind != "pause":
+                self._down.update(report.processes)
+        if failures := failed_starts(await self.wait_for_start(list(self._down))):
+            raise ChaosError(f"the faults have ended, but {failures}", hint="see `skerry status`")
         faults = {fault_id: _decode(fault) for _, fault_id, fault in listed}
         return [f"{fault.kind} of {' and '.join(fault.allocations) or 'workloads'}" for fault in faults.values()]
 

@@ -94,6 +94,8 @@ def _machine_fault(trace: Trace, each: FaultInterval) -> DescribedFault:
     labels = _member_labels(members_at(trace, each.fault, each.fault.ms))
     offset_ms, drift_ppm = each.node_effect.clock_offset_ms, each.node_effect.clock_drift_ppm
     sentence = FAULTS[each.kind].sentence if each.kind in FAULTS else ""
+    if each.heal is not None and each.heal.has("undamaged"):
+        sentence = "The {kind} fault hit {node}, but found too little data to damage"
     text = (sentence or "The fault {kind} hit {node}").format(
         kind=each.kind,
         node=_names([labels.get(node, node) for node in each.nodes], leader_at(trace, each.fault)),

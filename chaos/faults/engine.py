@@ -17,7 +17,7 @@ from dataclasses import dataclass, field
 from functools import reduce
 from itertools import count, groupby
 from random import Random
-from typing import Any, Protocol, TypeVar
+from typing import Any, Final, Protocol, TypeVar
 
 import msgspec
 from msgspec.structs import replace
@@ -39,6 +39,9 @@ from chaos.faults.triggers import TRIGGERS, wait_for_trigger
 from skerry.base.effects import LinkTraffic, NodeAction, NodeEffect
 from skerry.base.errors import SkerryError
 
+LATE_S: Final = 0.05
+"""A fault that begins later than this postpones the rest of the schedule."""
+
 T = TypeVar("T")
 
 
@@ -57,10 +60,9 @@ class _Active:
     name: str
     """The fault's ID in the trace and in the backend."""
     proof: Proof
-    began_s: float
-    """When its targets had been resolved, and its injection began."""
     parent: _Active | None = None
     """The fault that injected this one as its part."""
+    began_s: float = 0.0
     effective_since_s: float | None = None
     busy: asyncio.Lock = field(default_factory=asyncio.Lock)
     """Held while the fault is injected or healed."""
@@ -87,7 +89,7 @@ class Engine:
 
     Attributes:
         proofs: What each fault did to workloads, by the fault's ID.
-        delay_s: How long the schedule has stood still while faults waited for their allocations and roles.
+        delay_s: How long the schedule has stood still while faults waited to begin.
     """
 
     def __init__(
@@ -177,10 +179,10 @@ class Engine:
         say: Callable[[str], None] = lambda _: None,
         on_change: Callable[[bool], None] = lambda _: None,
     ) -> None:
-        """Inject and heal each fault at its time, counted from now. A slow step does not delay the later ones.
+        """Inject and heal each fault at its time, counted from now.
 
-        The exception is a wait for allocations or roles. It postpones the fault's end and all later faults, so that
-        each keeps its duration, and faults that follow each other do not overlap.
+        A fault may have to wait for a role, or for its node to start after an earlier fault. The schedule stands still
+        meanwhile, so that no fault is cut short, and the faults overlap as planned.
 
         `on_change` is called with True after an injection, and with False when a heal leaves no fault active.
 
@@ -188,32 +190,38 @@ class Engine:
             SkerryError: A step failed. The faults that are active stay so until `heal_all`.
         """
         origin_s = _now_s()
-        turn = asyncio.Lock()
+        begun = {at_s: asyncio.Event() for at_s in _by_start(schedule)}
 
         def tell(at_s: float, text: str) -> None:
             # The real time, which is later than planned if a role was slow to appear or the machine is busy.
             say(f"{round(at_s - origin_s, 2):g} s: {text}")
 
-        async def start_on_time(at_s: float, faults: list[ScheduledFault]) -> None:
+        async def reach(at_s: float) -> None:
             await asyncio.sleep(origin_s + at_s - _now_s())
-            async with turn:
-                if self.delay_s:
-                    await asyncio.sleep(origin_s + at_s + self.delay_s - _now_s())
-                await asyncio.sleep(0)  # let the heals that are due at the same time begin first
-                with _blaming(faults, "injected"):
-                    members = await self._current_members(faults)
-                if members:
-                    self.delay_s = _now_s() - origin_s - at_s
-            await start(faults, members, self.delay_s)
+            for start_s, event in begun.items():
+                if round(at_s - start_s, 6) > 0:
+                    await event.wait()
+            if self.delay_s:
+                await asyncio.sleep(origin_s + at_s + self.delay_s - _now_s())
 
-        async def start(faults: list[ScheduledFault], members: tuple[Member, ...], delay_s: float) -> None:
+        async def start_on_time(at_s: float, faults: list[ScheduledFault]) -> None:
+            def on_begin() -> None:
+                if _now_s() > origin_s + at_s + self.delay_s + LATE_S:
+                    self.delay_s = _now_s() - origin_s - at_s
+                begun[at_s].set()
+
+            await reach(at_s)
+            await asyncio.sleep(0)  # let the heals that are due at the same time begin first
+            await _all(end_on_time(fault) for fault in await start(faults, on_begin))
+
+        async def start(faults: list[ScheduledFault], on_begin: Callable[[], None]) -> list[ScheduledFault]:
             with _blaming(faults, "injected"):
-                descriptions = await self.inject_together(faults, members)
+                descriptions = await self._inject_together(faults, on_begin)
             for fault, description in zip(faults, descriptions, strict=True):
                 tell(self._active[fault.id].began_s if fault.id in self._active else _now_s(), description)
-            if begun := [fault for fault in faults if fault.id in self._active]:
+            if started := [fault for fault in faults if fault.id in self._active]:
                 on_change(True)
-                await _all(end(fault, delay_s) for fault in begun)
+            return started
 
         async def start_on_trigger(fault: ScheduledFault, name: str) -> None:
             assert self._backend.events is not None, "every backend that runs scenarios has a trace"
@@ -224,15 +232,17 @@ class Engine:
                 self._untriggered.append(f"{fault.step.fault} never began: there was no {name} {period}")
                 return
             tell(_now_s(), f"trigger {name}: {subject}")
-            at_s = _now_s() - origin_s
-            end_s = at_s + fault.end_s - fault.start_s
-            aimed = [ScheduledFault(fault.id, fault.step.aimed_at(subject), at_s, end_s)]
-            with _blaming(aimed, "injected"):
-                members = await self._current_members(aimed)
-            await start(aimed, members, _now_s() - origin_s - at_s)
+            at_s, duration_s = _now_s() - origin_s, fault.end_s - fault.start_s
+            aimed = ScheduledFault(fault.id, fault.step.aimed_at(subject), at_s, at_s + duration_s)
+            if await start([aimed], lambda: None):
+                await asyncio.sleep(self._active[fault.id].began_s + duration_s - _now_s())
+                await end(aimed)
 
-        async def end(fault: ScheduledFault, delay_s: float) -> None:
-            await asyncio.sleep(origin_s + fault.end_s + delay_s - _now_s())
+        async def end_on_time(fault: ScheduledFault) -> None:
+            await reach(fault.end_s)
+            await end(fault)
+
+        async def end(fault: ScheduledFault) -> None:
             with _blaming([fault], "healed"):
                 await self.heal(fault.id)
                 if not self._active:
@@ -249,10 +259,10 @@ class Engine:
         Raises:
             SkerryError: The fault is invalid or unsupported, a selector matches nothing, or the backend failed.
         """
-        return (await self.inject_together([scheduled]))[0]
+        return (await self._inject_together([scheduled], lambda: None))[0]
 
-    async def inject_together(self, faults: Sequence[ScheduledFault], members: tuple[Member, ...] = ()) -> list[str]:
-        """Resolve all faults against the same roles, and then inject them concurrently. Return their descriptions."""
+    async def _inject_together(self, faults: Sequence[ScheduledFault], on_begin: Callable[[], None]) -> list[str]:
+        """Resolve all faults against the same roles, call `on_begin`, and inject them. Return their descriptions."""
         for each in faults:
             check_fault(each.step, each.id)
             if each.step.on:
@@ -261,7 +271,7 @@ class Engine:
         if self._keep_majority:
             # A fault that is being healed still takes its members away, but not for long.
             await _all(self.heal(id) for id, active in list(self._active.items()) if active.ending.is_set())
-        members = members or await self._current_members(faults)
+        members = await self._current_members(faults)
         selects_by_role = any(uses_leader(each.step) for each in faults)
         roles = await self._status.known_roles(refresh_leader=selects_by_role)
         if selects_by_role and not self.proofs:
@@ -285,15 +295,26 @@ class Engine:
                 self._skipped.append(f"skipped to keep a majority: {fault.description}")
                 descriptions.append(self._skipped[-1])
             else:
-                started[fault.id] = _Active(fault, f"{self._run}-{fault.id}", Proof(fault, has_system), _now_s())
+                started[fault.id] = _Active(fault, f"{self._run}-{fault.id}", Proof(fault, has_system))
                 descriptions.append(fault.description)
         self.proofs |= {id: each.proof for id, each in started.items()}
         self._active |= started
+        await self._wait_for_heals(
+            {node for each in started.values() if each.fault.effect is None for node in each.fault.nodes}
+        )
+        on_begin()
         await _all(self._inject(started[fault.id], fault.step.t) for fault in faults if fault.id in started)
         if self._backend.workloads is not None:
             for active in started.values():
                 active.proof.miss(self._backend.workloads.unreached(roles.agents))
         return descriptions
+
+    async def _wait_for_heals(self, nodes: set[str]) -> None:
+        """Wait for the heals under way on these nodes. A node takes no new effect until its process has started."""
+        for active in list(self._active.values()):
+            if active.ending.is_set() and active.fault.effect is None and not nodes.isdisjoint(active.fault.nodes):
+                async with active.busy:
+                    pass
 
     @property
     def _simulator(self) -> Simulator:
@@ -355,6 +376,7 @@ class Engine:
         async with active.busy:
             if active.ending.is_set():
                 return
+            active.began_s = _now_s()
             await self._apply(active, active.name)
             if isinstance(definition, WatchingFault):
                 rng = self._simulator.stream(f"{definition.name}:{planned}")
@@ -371,7 +393,7 @@ class Engine:
             matrix = await self._backend.links.matrix()
             everyone = sorted({sender for sender, _ in matrix.pairs})
             fault = replace(fault, links=tuple(matrix.existing(definition.links(fault.groups, everyone))))
-        self._active[id] = _Active(fault, f"{self._run}-{id}", Proof(fault, has_system=False), _now_s(), parent)
+        self._active[id] = _Active(fault, f"{self._run}-{id}", Proof(fault, has_system=False), parent)
         await self._inject(self._active[id])
 
     async def heal_parts(self, parent: _Active) -> None:
@@ -396,7 +418,7 @@ class Engine:
         elif fault.workloads_only and workloads is not None:
             await workloads.hold(phase, fault.nodes, fault.definition.effect(), fault.selection)
         else:
-            await _all(self._recompute(node, fault.definition.action()) for node in fault.nodes)
+            await _all(self._recompute(node, fault.definition.action(), active.proof) for node in fault.nodes)
         active.effective_since_s = _now_s()
 
     async def _undo(self, active: _Active) -> None:
@@ -408,18 +430,18 @@ class Engine:
         if fault.effect is not None or fault.workloads_only:
             traffic, evidence = await self._restore(active, active.phase)
         else:
-            await _all(self._recompute(node, NodeAction()) for node in fault.nodes)
+            await _all(self._recompute(node, NodeAction(), active.proof) for node in fault.nodes)
         self._trace_heal(active, healing_s, traffic, evidence)
         active.phase = None
 
-    async def _recompute(self, node: str, action: NodeAction) -> None:
+    async def _recompute(self, node: str, action: NodeAction, proof: Proof) -> None:
         """Set a node to the combined effect of the faults that hold it now, and then carry out an action."""
         async with self._node_locks[node]:
             holding = (active.fault for active in self._active.values() if active.phase and not active.ending.is_set())
             effects = (fault.definition.effect() for fault in holding if node in fault.nodes)
             await self._backend.nodes.set_effect(node, reduce(NodeEffect.combined, effects, NodeEffect()))
-            if action != NodeAction():
-                self._simulator.act(node, action)
+            if action != NodeAction() and not self._simulator.act(node, action):
+                proof.undamaged.append(node)
 
     async def _impair(self, active: _Active, phase: str) -> None:
         """Apply a network fault to its control links, and then to its links between workloads."""
@@ -495,7 +517,8 @@ class Engine:
                 counts = evidence.counts if _flaps(fault) else dict(active.proof.counts)  # a reset has many pulses
                 touched = counts if fault.effect is not None else {target: counts.get(target, 0)}
                 fields |= {"touched": touched, "lapsed": list(evidence.lapsed)}
-            self._emit("heal", active, target, fields)
+            undamaged = {"undamaged": True} if target in active.proof.undamaged else {}
+            self._emit("heal", active, target, fields | undamaged)
 
     def _emit(self, event: str, active: _Active, target: str, fields: dict[str, Any]) -> None:
         kind = active.fault.definition.name

@@ -11,13 +11,14 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable
 from typing import Final
 
-from chaos.backends.protocols import Allocation, Evidence, Workloads
+from chaos.backends.protocols import Allocation, Evidence, Workloads, failed_starts
+from chaos.faults.base import WatchingFault
 from chaos.faults.links import is_allocation
 from chaos.faults.network import PAIRED_TARGETS_MAX, Ring
 from chaos.faults.resolution import ResolvedFault, list_names
 from chaos.trace.events import Trace
 from chaos.trace.faults import fault_intervals
-from skerry.base.effects import Pair
+from skerry.base.effects import LinkEffect, Pair
 
 LINES_MAX: Final = 12
 
@@ -35,6 +36,7 @@ class Proof:
         failure: Why the agents did not apply a fault on nodes to their workloads.
         phases: The names under which the backend applied the fault. A `flap` has one for each cut.
         down: The result of `Workloads.wait_for_start` after the heal.
+        undamaged: The nodes on which the fault's action did nothing.
         healed: The fault has ended, so the counts are final.
     """
 
@@ -46,6 +48,7 @@ class Proof:
         self.failure = ""
         self.phases: set[str] = set()
         self.down: dict[str, str | None] = {}
+        self.undamaged: list[str] = []
         self.healed = False
         self._fault = fault
         self._has_system = has_system
@@ -124,20 +127,25 @@ class Proof:
         """The line that announces the fault's end. It says "healed" only if all that it took down has started."""
         if not self.down:
             return f"healed: {self.description}"
-        return f"ended: {self.description}, but {self._failed_starts or 'another fault holds ' + ', '.join(self.down)}"
+        why = failed_starts(self.down) or f"another fault holds {', '.join(self.down)}"
+        return f"ended: {self.description}, but {why}"
 
     @property
-    def _failed_starts(self) -> str:
-        failures = [f"{allocation} did not start again: {why}" for allocation, why in self.down.items() if why]
-        return "; ".join(failures[:LINES_MAX])
+    def _is_baseline(self) -> bool:
+        """Whether the fault asks for nothing, like the delay of 0 ms with which a sweep may begin."""
+        if self._fault.effect is not None:
+            return self._fault.effect == LinkEffect()
+        return not self._fault.definition.needs and not isinstance(self._fault.definition, WatchingFault)
 
     @property
     def problem(self) -> str:
         """Why the healed fault proves nothing, or ""."""
         if not self.healed:
             return ""
-        if self._failed_starts:
-            return f"after {self.description}, {self._failed_starts}"
+        if failures := failed_starts(self.down):
+            return f"after {self.description}, {failures}"
+        if self.undamaged:
+            return f"{self.description} found too little data to damage on {list_names(self.undamaged)}"
         if self._lapse and (self._fault.workloads_only or self._has_system or self.touched):
             return self._lapse
         # A system is ready only if none of its allocations is on such a node.
@@ -150,12 +158,14 @@ class Proof:
                 return f"{self.description} touched nothing of the system: it affected only control links"
             return ""
         cause = "no packet was sent on its links" if self._fault.effect else "no process was running"
-        return f"{self.description} touched nothing: {cause}"
+        return f"{self.description} touched nothing" + ("" if self._is_baseline else f": {cause}")
 
     @property
     def notes(self) -> list[str]:
         """What the fault did not reach, apart from `problem`."""
         notes = [self._lapse] if self._lapse and not self.problem else []
+        if self._is_baseline:
+            notes.append(f"{self.description} has no effect: its values are zero, or round to zero")
         if self.touched and self.untouched and self._not_proven_for(self.untouched) != self.problem:
             notes.append(self._not_proven_for(self.untouched))
         if self._missed and self._gap not in self.problem:

@@ -278,11 +278,6 @@ class SimCluster:
             return
         self._host(name).disks.wipe(DATA)
 
-    def corrupt_log_of(self, name: str) -> bool:
-        """Corrupt one synced byte of a powered-off replica's log. Return False if the log is too short."""
-        disks = self._host(name).disks
-        return DATA in disks.names() and corrupt_log(disks.handle(DATA), self._rng)
-
     # -- effects ------------------------------------------------------------------------------
 
     def set_effect(self, name: str, effect: NodeEffect) -> None:
@@ -312,8 +307,8 @@ class SimCluster:
         else:
             self.boot(name)
 
-    def act(self, name: str, action: NodeAction) -> None:
-        """Do something to a machine once."""
+    def act(self, name: str, action: NodeAction) -> bool:
+        """Do something to a machine once. Return False if its disk has too little data to damage."""
         if action.kill_sandboxer:
             self.crash(name, "sandboxer")
         if action.crash_point is not None:
@@ -323,12 +318,13 @@ class SimCluster:
             node.settings = msgspec.structs.replace(node.settings, cpu_millicores=action.cpu_millicores)
         if action.wipe:
             self.wipe(name)
-        if action.flip_bit:
-            self.corrupt_log_of(name)
         disks, directory = self._host(name).disks, JOURNAL if name in self.nodes else DATA
-        if action.fail_write and directory in disks.names():
+        if directory not in disks.names():
+            return not (action.fail_write or action.flip_bit)
+        if action.fail_write:
             self._disk_failed.add(name)
             disks.fail(directory, "write" if self._rng.random() < 0.5 else "sync")
+        return not action.flip_bit or corrupt_log(disks.handle(DATA), self._rng)
 
     def _host(self, name: str) -> SimHost:
         return self.world.hosts[name]

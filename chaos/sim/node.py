@@ -248,14 +248,6 @@ class SimNode:
         elif self.agent is not None and self.agent.alive:
             self._stop.set()
 
-    def pause(self) -> None:
-        """Pause the machine, including its workloads."""
-        self.host.pause()
-
-    def resume(self) -> None:
-        """Resume the machine."""
-        self.host.resume()
-
     def power_off(self) -> None:
         """Cut the power, killing everything and dropping unsynced data. `start` boots the machine again."""
         self.should_run = False

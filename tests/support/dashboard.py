@@ -12,7 +12,7 @@ from aiohttp.test_utils import TestClient, TestServer
 
 from chaos.backends.protocols import ApiResponse, LiveBackend, NotSent
 from chaos.faults.links import LinkMatrix
-from skerry.base.effects import LinkEffect, Pair
+from skerry.base.effects import LinkEffect, NodeEffect, Pair
 from skerry.lab.ui.access import login_token
 from skerry.lab.ui.server import Dashboard
 from tests.support.traces.emits import validate
@@ -96,17 +96,8 @@ class FakeCluster:
     async def pids(self) -> dict[str, int]:
         return {name: 1 for name, state in self.processes.items() if state != "stopped"}
 
-    async def kill(self, name: str) -> None:
-        self.processes[name] = "stopped"
-
-    async def start(self, name: str) -> None:
-        self.processes[name] = "running"
-
-    async def pause(self, name: str) -> None:
-        self.processes[name] = "paused"
-
-    async def resume(self, name: str) -> None:
-        self.processes[name] = "running"
+    async def set_effect(self, name: str, effect: NodeEffect) -> None:
+        self.processes[name] = "stopped" if effect.is_down else "paused" if effect.paused else "running"
 
     async def collect_trace(self) -> None:
         pass

@@ -50,6 +50,8 @@ class Heal(_Fault, frozen=True, tag="heal"):
     """The affected processes of each allocation, or packets of each link between workloads."""
     lapsed: list[str] = []
     """The nodes on whose workloads the fault was not in place throughout."""
+    undamaged: bool = False
+    """The fault's action found too little data on the disk, and did nothing."""
 
 
 class Window(Declaration, frozen=True, tag="window"):

@@ -15,7 +15,8 @@ from typing import Any
 import structlog
 from msgspec import Struct
 
-from chaos.backends.protocols import Backend
+from chaos.backends.protocols import Backend, failed_starts
+from chaos.errors import ChaosError
 from chaos.faults.engine import Engine
 from chaos.faults.parameters import DURATION_S_MAX, parse_seconds
 from chaos.faults.steps import ScheduledFault, Step, check_fault
@@ -47,6 +48,8 @@ class Injected(Struct):
     end_s: float | None = None
     notes: tuple[str, ...] = ()
     """What the fault did not reach."""
+    is_healed: bool = False
+    """Whether it has ended, and the allocations that it took down have started again."""
 
 
 class ManualFaults:
@@ -59,6 +62,7 @@ class ManualFaults:
     def __init__(self, backend: Backend, status: StatusReader) -> None:
         self.history: list[Injected] = []
         self._engine = Engine(backend, status, Random(), f"ui{secrets.token_hex(3)}")  # noqa: S311
+        self._workloads = backend.workloads
         self._timers: dict[str, asyncio.Task[None]] = {}
         self._lock = asyncio.Lock()
         self._count = 0
@@ -94,15 +98,28 @@ class ManualFaults:
         await asyncio.sleep(duration_s)
         del self._timers[id]
         try:
-            await self.heal(id)
+            await self.confirm(await self.end(id))
         except (SkerryError, OSError) as error:
             log.warning("a fault could not be healed", fault=id, error=str(error))
 
-    async def heal(self, id: str | None = None) -> None:
-        """Heal one fault, or all of them. A fault that cannot be healed stays active, and its error is raised last."""
+    async def confirm(self, faults: Sequence[Injected]) -> None:
+        """Wait for the allocations that these ended faults took down. Raise ChaosError if one does not start."""
+        await asyncio.gather(*map(self._confirm, faults))
+
+    async def _confirm(self, fault: Injected) -> None:
+        proof = self._engine.proofs[fault.id]
+        await proof.confirm_starts(self._workloads)
+        fault.notes = tuple(filter(None, (*proof.notes, proof.problem)))
+        fault.is_healed = not proof.down
+        if failed_starts(proof.down):
+            raise ChaosError(proof.problem, hint="see the job's page")
+
+    async def end(self, id: str | None = None) -> list[Injected]:
+        """End one fault or all, and return them. One that cannot be ended stays active, and its error is raised last."""
         failure: Exception | None = None
         async with self._lock:
-            for fault in [each for each in self.active if id in (None, each.id)]:
+            faults = [each for each in self.active if id in (None, each.id)]
+            for fault in faults:
                 try:
                     await self._engine.heal(fault.id)
                 except (SkerryError, OSError) as error:
@@ -113,6 +130,7 @@ class ManualFaults:
                     timer.cancel()
         if failure is not None:
             raise failure
+        return faults
 
     def clear(self) -> None:
         """Forget the healed faults."""

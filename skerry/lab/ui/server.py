@@ -266,7 +266,7 @@ class Dashboard(_Pages):
 
     async def _close(self, _: web.Application) -> None:
         async with contextlib.AsyncExitStack() as stack:  # in reverse order, and each even if another fails
-            for close in (self._monitor.close, self._runner.close, self._load.close, self._faults.heal):
+            for close in (self._monitor.close, self._runner.close, self._load.close, self._faults.end):
                 stack.push_async_callback(close)
             self._runner.cancel()
 
@@ -390,9 +390,10 @@ class Dashboard(_Pages):
         id = (await _body(request, _Heal)).id
         self._check_no_live_run()
         try:
-            await self._faults.heal(id)
+            ended = await self._faults.end(id)
             if id is None:
                 await heal_everything(self._cluster)
+            await self._faults.confirm(ended)
         finally:
             self._monitor.invalidate()
         return {}

@@ -61,7 +61,7 @@ export function faultList(state, network) {
   const none = !state.faults.length && 'Inject a fault first.';
   const row = (fault) => h('li', { key: fault.id }, h('div', fault.description,
     h('small', [clock(fault.start_s), seconds((fault.end_s ?? state.time_s) - fault.start_s), ...fault.notes].join(' · '))),
-    fault.end_s === null ? [h('span.badge.bad', 'active'), button('Heal', () => post('heal', { id: fault.id }), { 'aria-label': `Heal ${fault.description}` })] : h('span.badge.plain', 'healed'));
+    fault.end_s === null ? [h('span.badge.bad', 'active'), button('Heal', () => post('heal', { id: fault.id }), { 'aria-label': `Heal ${fault.description}` })] : h('span.badge.plain', fault.is_healed ? 'healed' : 'ended'));
   return card('Faults',
     [button('Clear list', () => post('recording/clear'), { unless: !state.faults.some((fault) => fault.end_s) && 'No fault has been healed yet.' }),
       button('Heal all', async () => { await post('heal'); toast('All faults are healed.'); }, { kind: (broken || active.length > 0) && 'primary', 'data-key': 'h', unless: state.run?.running && state.locked })],

@@ -175,11 +175,11 @@ def test_a_paused_machine_may_run_two_processes_but_has_no_second_effect() -> No
     with World(5) as world:
         cluster = SimCluster(world, nodes=3)
         epoch, name = placed(cluster, "one", *words, on_disconnect="stop")
-        cluster.nodes[name].pause()
+        cluster.nodes[name].host.pause()
         cluster.until(lambda: [each for each in cluster.running() if each[1] > epoch])
         world.run_for(3.0)
         before = cluster.store.accepted
-        cluster.nodes[name].resume()
+        cluster.nodes[name].host.resume()
         cluster.until(lambda: cluster.store.rejected)
         assert cluster.store.accepted >= before
         cluster.until(lambda: [each[1] > epoch for each in cluster.running()] == [True])
@@ -194,10 +194,10 @@ def test_a_sandboxer_and_a_session_lost_at_the_same_moment_are_both_replaced(see
         _, name = placed(cluster, "web", *FOREVER)
         node = cluster.nodes[name]
         before = node.sandboxer
-        node.pause()
+        node.host.pause()
         world.run_for(6.0)
         node.crash("sandboxer")
-        node.resume()
+        node.host.resume()
         cluster.until(lambda: node.sandboxer is not before and node.sandboxer.ready.done())
         world.run_for(5.0)
         [allocation] = cluster.allocations("web")

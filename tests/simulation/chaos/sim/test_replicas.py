@@ -265,10 +265,10 @@ def test_a_paused_leader_wakes_up_deposed() -> None:
     async def story(bed: Bed) -> None:
         paused = await bed.leader()
         rest = tuple(name for name in NAMES if name != paused)
-        bed.cluster.set_effect(paused, NodeEffect(frozen=True))
+        bed.cluster.world.hosts[paused].pause()
         await bed.leader(rest)
         assert await bed.submit("while-it-slept", rest[0])
-        bed.cluster.set_effect(paused, NodeEffect())
+        bed.cluster.world.hosts[paused].resume()
         assert not await bed.submit("late", paused, timeout_s=0.001)
         await bed.alike()
         assert await bed.leader() in rest

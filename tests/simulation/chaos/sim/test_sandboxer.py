@@ -319,10 +319,10 @@ def test_resumed_machine_fences_expired_workloads_before_handling_a_late_renewal
     with World(10) as world:
         bed = SimNodeRig(world)
         bed.drive(begin)
-        bed.node.pause()
+        bed.node.host.pause()
         world.run_for(5.0)
         assert bed.node.running() == [(WEB, 10)]
-        bed.node.resume()
+        bed.node.host.resume()
         ended = bed.drive(late)
         assert ended.exit.reason == "lease"
 

@@ -100,7 +100,7 @@ def test_mesh_avoids_a_slow_link_and_returns_to_it():
 def test_request_through_a_relay_that_dies_has_an_unknown_outcome():
     async def story(bed: Mesh) -> None:
         leader, relay, far = await bed.bridge()
-        bed.cluster.set_effect(far, NodeEffect(frozen=True))
+        bed.cluster.world.hosts[far].pause()
         request = asyncio.create_task(bed.replica(leader).links.request(far, "row", b"", timeout_s=60))
         await asyncio.sleep(0.1)
         bed.cluster.crash(relay)

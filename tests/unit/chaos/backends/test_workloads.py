@@ -12,7 +12,7 @@ from agents.faults import protocol as wire
 from chaos.backends import workloads as module
 from chaos.backends.leases import LeaseHolder
 from chaos.backends.protocols import AgentEndpoint
-from chaos.errors import AgentUnreachable
+from chaos.errors import AgentUnreachable, ChaosError
 from skerry.base.effects import LinkEffect, NodeEffect
 
 WEB = "default/web.0"
@@ -31,6 +31,8 @@ async def cluster(monkeypatch):
             cluster.faults[agent.name].append(body)
         if method != "GET":
             return cluster.report
+        if path == "/v1/faults":
+            return {fault.name: fault for fault in cluster.faults[agent.name]}
         return wire.NodeReport("10.0.0.0/24", (cluster.listed,)) if agent.name == "a1" else wire.NodeReport()
 
     monkeypatch.setattr(module._Agent, "_send", send)
@@ -71,3 +73,23 @@ async def test_list_from_before_a_kill_does_not_prove_a_start(cluster, monkeypat
 async def test_agents_without_an_endpoint_or_a_first_response_are_unreached(cluster):
     await cluster.workloads.allocations()
     assert cluster.workloads.unreached(["a1", "a2", "a3", "a4"]) == ["a2", "a4"]
+
+
+@pytest.mark.parametrize(("fields", "why"), [({"not_started": "no image"}, "no image"), ({}, "it is exited")])
+async def test_healing_by_hand_fails_if_a_killed_allocation_does_not_start(cluster, monkeypatch, fields, why):
+    monkeypatch.setattr(module, "START_TIMEOUT_S", 0.05)
+    cluster.report = wire.FaultReport(processes={WEB: 1})
+    await cluster.workloads.hold("f", [WEB], NodeEffect(killed=True))
+    assert await cluster.workloads.heal_all() == [f"kill of {WEB}"]
+    cluster.listed = wire.LocalAllocation(WEB, 1, 1, "", "exited", **fields)  # an agent of 0.1.0 gives no reason
+    with pytest.raises(ChaosError, match=f"{WEB} did not start again: {why}"):
+        await cluster.workloads.heal_all()
+
+
+@pytest.mark.parametrize(("fields", "lapsed"), [({"not_started": ""}, ()), ({}, ("a1",))])
+async def test_later_allocation_escapes_a_fault_on_an_old_agent(cluster, fields, lapsed):
+    scope = mock.Mock(jobs=lambda node: ("default/web",), extend=lambda allocations: ())
+    await cluster.workloads.hold("f", [WEB], NodeEffect(killed=True), scope)
+    cluster.listed = wire.LocalAllocation("default/web.1", 1, 1, "10.0.0.3", "starting", **fields)
+    await cluster.workloads.renew()
+    assert (await cluster.workloads.heal("f")).lapsed == lapsed

@@ -31,8 +31,8 @@ class Recorder:
 
     stream = Random
 
-    def __init__(self, *, campaign_s=99.0, lookup_s=0.0):
-        self._campaign_s, self._lookup_s = campaign_s, lookup_s
+    def __init__(self, *, campaign_s=99.0, lookup_s=0.0, start_s=0.0):
+        self._campaign_s, self._lookup_s, self._start_s = campaign_s, lookup_s, start_s
         self.log, self.events, self.said = [], [], []
         self.fails_to_start = False
         self.engine = Engine(Backend("sim", None, self, self, self, simulator=self), self, Random(1), "r")
@@ -53,9 +53,12 @@ class Recorder:
         if self.fails_to_start and not effect.is_down:
             raise ChaosError(f"{name} did not start")
         self._record(effect)
+        if effect == NodeEffect():
+            await asyncio.sleep(self._start_s)
 
     def act(self, name, action):
         self._record(action)
+        return not action.flip_bit
 
     async def matrix(self):
         return LinkMatrix(permutations(REPLICAS, 2))
@@ -110,6 +113,41 @@ def test_progress_tells_when_a_late_fault_really_began_and_ended():
     recorder = Recorder(lookup_s=0.5)
     log = recorder.run(on_leader("pause", "0s", "100ms"))
     assert [float(line.partition(" s: ")[0]) for line in recorder.said] == [0.5, log[1][0]]
+
+
+def test_fault_that_begins_late_keeps_its_duration_and_its_overlap():
+    log = Recorder(lookup_s=3).run(on_leader("isolate", "0s", "2s"), on_leader("pause", "1s", "2s"))
+    assert log == [(3, "impair"), (7, NodeEffect(paused=True)), (8, "heal"), (9, NodeEffect())]
+
+
+@pytest.mark.parametrize("t", ["2s", "3s"])
+def test_fault_on_a_node_that_is_still_starting_begins_after_that_heal_and_keeps_its_duration(t):
+    recorder = Recorder(start_s=4)
+    log = recorder.run(on_leader("kill", "1s", "1s"), on_leader("pause", t, "1s"))
+    assert log[2:] == [(6, NodeEffect(paused=True)), (7, NodeEffect())]
+    assert [event["kind"] for event in recorder.events] == ["kill", "kill", "pause", "pause"]
+
+
+def test_slow_start_does_not_delay_a_fault_on_links():
+    log = Recorder(start_s=4).run(on_leader("kill", "1s", "1s"), on_leader("isolate", "3s", "1s"))
+    assert log[2:] == [(3, "impair"), (4, "heal")]
+
+
+def test_action_that_found_nothing_to_damage_is_unproven():
+    recorder = Recorder()
+    recorder.run(on_leader("bit-rot", "1s", "1s"))
+    assert recorder.engine.unproven == ["bit-rot n1 found too little data to damage on n1"]
+    assert recorder.events[-1]["undamaged"]
+
+
+@pytest.mark.parametrize(
+    ("fault", "values"), [("delay", {"latency": "400us"}), ("loss", {"loss": "0%"}), ("slow-disk", {"latency": "0s"})]
+)
+def test_fault_with_zero_values_is_a_baseline_and_says_so(fault, values):
+    recorder = Recorder()
+    recorder.run(on_leader(fault, "1s", "1s", **values))
+    assert recorder.engine.unproven == []
+    assert "has no effect" in recorder.engine.notes[0]
 
 
 @pytest.mark.parametrize(("campaign_s", "isolated_s"), [(1.05, 1.05), (9, 1 + TRANSFER_WAIT_S)])

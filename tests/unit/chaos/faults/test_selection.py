@@ -54,6 +54,9 @@ class System:
     async def heal(self, fault):
         return Evidence({subject: int(not any(id in subject for id in self.idle)) for subject in self.faults[fault]})
 
+    async def wait_for_start(self, allocations):
+        return {}
+
     async def run(self, allocation, command, timeout_s):
         await asyncio.sleep(min(timeout_s, self.probe_s.get(allocation, 0)))
         if self.probe_s.get(allocation, 0) > timeout_s:
