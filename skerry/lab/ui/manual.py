@@ -115,7 +115,7 @@ class ManualFaults:
             raise ChaosError(proof.problem, hint="see the job's page")
 
     async def end(self, id: str | None = None) -> list[Injected]:
-        """End one fault or all, and return them. One that cannot be ended stays active, and its error is raised last."""
+        """End one fault or all, and return them. One that cannot be ended stays active; its error is raised last."""
         failure: Exception | None = None
         async with self._lock:
             faults = [each for each in self.active if id in (None, each.id)]

@@ -40,6 +40,8 @@ MARKS = {
     "refuse": "reset",
     "kill": "✕ killed",
     "pause": "‖ paused",
+    "restart": "✕ killed",
+    "kill-agent": "killed",
 }
 
 # The smallest distance on the screen between a link and the edge of any replica.
@@ -96,6 +98,7 @@ async def test_every_live_fault_is_marked_before_the_cluster_notices(browser, tm
             await wait_for_script(page, f"{drawn(mark)} && document.querySelector('.top .tag')")
             await page.wait_for_selector(f".comparison dd:has-text('{name}')")
             assert await page.locator(".comparison dd").last.inner_text() == "healthy"
+            assert "killed" not in await page.locator(".comparison dd").first.inner_text(), "it is listed twice"
             await page.click(".faults button")
 
 
@@ -105,7 +108,7 @@ async def test_faults_of_other_clients_are_drawn_and_named(browser, tmp_path):
         view["nodes"][:0] = [view["nodes"][0] | {"id": f"a0{number}"} for number in range(10)]
     async with opened(browser, cluster) as page:
         await cluster.impair("other", both_ways(["a1"], cluster.replicas), LinkEffect(cut=True))
-        await cluster.kill("n3")
+        cluster.processes["n3"] = "stopped"
         await shows(page, "n3 killed; a1 isolated")
         await press(page, "Node a1: isolated, still seen as ready")
         await shows(page, "Session with")

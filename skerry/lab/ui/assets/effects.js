@@ -58,7 +58,7 @@ export function effectOn(state, { id, process }) {
 export function injected(state) {
   const own = state.faults.filter((fault) => fault.end_s === null).map((fault) => fault.description);
   // A partition names a process too, but does not explain why it is down.
-  const isExplained = (id, effect) => own.some((text) => text.split(/[ ,]+/).includes(id) && text.startsWith({ killed: 'kill', paused: 'pause' }[effect] ?? ''));
+  const isExplained = (id, effect) => own.some((text) => text.split(/[ ,]+/).includes(id) && text.match({ killed: /^(kill|restart)/, paused: /^pause/ }[effect] ?? ''));
   const effects = [...state.replicas, ...state.nodes].map((each) => [each.id, effectOn(state, each)]).filter(([, effect]) => effect);
   const listed = effects.filter(([id, effect]) => !isExplained(id, effect)).map(([id, effect]) => `${id} ${effect}`);
   if (own.length) return [...own, ...listed];
