@@ -35,7 +35,8 @@ from skerry.base.errors import SkerryError
 STEADY_TIMEOUT_S = 15.0
 REGISTRATION_TIMEOUT_S = 5.0
 """How long agents may take to register, once the replicas are healthy."""
-HEAL_TIMEOUT_S = 30.0
+HEAL_TIMEOUT_S = 60.0
+"""Longer than a supervisor waits for a process to shut down and start again."""
 RECHECK_TIMEOUT_S = 10.0
 """Minimum time for an `eventually` condition to hold again after the load has stopped."""
 CLEANUP_TIMEOUT_S = 30.0

@@ -16,6 +16,7 @@ from msgspec import Struct
 
 from chaos.trace import declared
 from skerry.base.effects import NodeEffect
+from skerry.base.trace_events.experiments import Fault, Heal
 
 Derived = TypeVar("Derived")
 Value = TypeVar("Value")
@@ -28,6 +29,9 @@ FLUSH_MS = 250
 
 Incarnation = tuple[str, str]
 """(node, incarnation ID): one process, from start to exit."""
+
+# Traces are read in threads, and two threads that make msgspec inspect a struct at once can crash the interpreter.
+_INSPECTED = [msgspec.json.Decoder(declaration) for declaration in (Fault, Heal)]
 
 _BY_HLC = attrgetter("hlc")
 _ORDER = attrgetter("hlc", "n", "inc", "i")

@@ -22,8 +22,8 @@ IN_THREADS = sorted(
         ROOT / "chaos" / "fuzz" / "soak.py",
     )
 )
-CONVERT_KNOWN_TYPES = ("scheduler/state/deduplication.py",)
-"""Modules that convert only to row types, for which the replica's own store has made a decoder on the main thread."""
+CONVERT_KNOWN_TYPES = ("scheduler/state/deduplication.py", "chaos/trace/events.py")
+"""Modules that convert only to types for which a decoder has been made on the main thread."""
 
 
 @pytest.mark.parametrize("name", IN_THREADS)

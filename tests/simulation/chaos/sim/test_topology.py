@@ -19,7 +19,7 @@ from chaos.sim.scenarios import scenario_profile
 from chaos.sim.world import ProcessHost, World
 from cluster.errors import PeerUnreachable
 from scheduler.model.commands import VERSION
-from skerry.base.effects import LinkEffect, NodeEffect
+from skerry.base.effects import LinkEffect
 from tests.simulation.chaos.sim.test_replicas import NAMES, Bed
 from tests.support.sim.cluster import quiet
 

@@ -33,7 +33,7 @@ def fails_with(*names):
     """A run that fails exactly when the schedule has a fault of each of these kinds."""
 
     def run(plan, digest):
-        guilty = set(names) <= {fault.kind for fault in plan.faults}
+        guilty = set(names) <= {fault.fault for fault in plan.faults}
         return outcome(plan, failures=(Failure("log-matching", "they differ"),) if guilty else ())
 
     return run
@@ -80,7 +80,7 @@ def test_inconclusive_result_is_neither_a_failure_nor_clean():
 
 
 def seed_with(*kinds):
-    return next(seed for seed in range(1000) if set(kinds) <= {fault.kind for fault in draw_plan(seed).faults})
+    return next(seed for seed in range(1000) if set(kinds) <= {fault.fault for fault in draw_plan(seed).faults})
 
 
 def test_a_failing_seed_is_shrunk_to_the_faults_that_matter():
@@ -90,7 +90,7 @@ def test_a_failing_seed_is_shrunk_to_the_faults_that_matter():
     words = failed.shrunk.split()
     numbers = parse_faults(words[words.index("--faults") + 1])
     kept = RunOptions(faults=numbers).apply(draw_plan(seed)).faults
-    assert sorted(fault.kind for fault in kept) == ["isolate", "kill"]
+    assert sorted(fault.fault for fault in kept) == ["isolate", "kill"]
     assert ("--policy" in words) == (draw_plan(seed).profile.policy != "fifo")
 
 
