@@ -56,7 +56,7 @@ def test_slow_links_appear_in_the_summary(tmp_path):
     run_scenario(parse_scenario(text, "x.toml"), out=tmp_path)
     story = "\n".join(sentence.text for sentence in explain_trace(read_trace(tmp_path)))
     assert "(the leader) to n2 and n3 was delayed by 40 ms one way" in story
-    assert "The delay fault on n1 ended after 4.0 s" in story
+    assert "The delay fault (n1 -> n2, n3) ended after 4.0 s" in story
 
 
 def test_unknown_node_is_rejected_before_the_first_fault(tmp_path):
