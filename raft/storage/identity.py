@@ -7,6 +7,8 @@ presence means that the store may have voted or acknowledged entries.
 
 from __future__ import annotations
 
+from collections.abc import Collection
+
 import google_crc32c
 import msgspec
 from msgspec import Struct
@@ -179,6 +181,7 @@ def retire(
     rng: Rng,
     segment_bytes: int,
     accept_copy: bool = False,
+    keep: Collection[str] = (),
 ) -> Retirement:
     """Move a corrupt store's files to ``retired-<store id>/`` and create an empty store with a new id.
 
@@ -196,7 +199,7 @@ def retire(
     check_identity(identity, node=node_id, cluster=cluster_name, inode=identity.inode if accept_copy else disk.inode())
     directory = retired_directory(identity.store)
     for name in disk.names():
-        if name != IDENTITY_NAME:
+        if name != IDENTITY_NAME and name not in keep:
             disk.set_aside(name, directory)
     disk.sync_directory()
     fresh = new_identity(node=node_id, cluster=cluster_name, inode=disk.inode(), rng=rng, replaces=identity.store)

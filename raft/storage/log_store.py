@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import errno
 import threading
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 
 from msgspec import Struct
 
@@ -143,6 +143,7 @@ class LogStore:
         rng: Rng,
         segment_bytes: int = SEGMENT_BYTES,
         retire_damaged: bool = False,
+        keep: Collection[str] = (),
         accept_copy: bool = False,
     ) -> LogStore:
         """Lock the directory, check its identity and recover the log. Create a new store if there is none.
@@ -150,6 +151,7 @@ class LogStore:
         Args:
             segment_bytes: Maximum segment size. Tests use small values.
             retire_damaged: Replace a corrupt store with an empty one that has a new id (see `retired`).
+            keep: The caller's own files in the directory, which stay there if the store is replaced.
             accept_copy: Open a copied directory too. It must not vote before `force_new_cluster`.
 
         Raises:
@@ -172,6 +174,7 @@ class LogStore:
                     rng=rng,
                     segment_bytes=segment_bytes,
                     accept_copy=accept_copy,
+                    keep=keep,
                 )
                 store = cls._recover(disk, node_id, cluster_name, rng, segment_bytes, accept_copy)
                 store.retired = retired

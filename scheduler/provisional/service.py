@@ -306,6 +306,8 @@ class ProvisionalService:
 
     async def _merge(self, fork: Fork) -> None:
         """Commit the fork's changes and delete it. Raises SkerryError, after which it can be repeated."""
+        if not self._membership().cluster_id:
+            raise NoQuorum("this replica has lost its log, and has not rejoined yet")
         if fork.ledger.cluster_id != self._membership().cluster_id:
             self._log.error("dropping provisional work of another cluster", jobs=list(fork.ledger.changed))
         else:

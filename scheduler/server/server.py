@@ -68,6 +68,7 @@ from scheduler.model.commands import VERSION, Command, RegisterNode
 from scheduler.model.network import ClusterNetwork
 from scheduler.protocols import NoTrace
 from scheduler.provisional.catalog import ForkFeed
+from scheduler.provisional.journal import FILE_NAME as JOURNAL_NAME
 from scheduler.provisional.journal import Journal
 from scheduler.provisional.service import QUORUM_TIMEOUT_S, Membership, ProvisionalService
 from scheduler.replication import health, members, presence, proposals
@@ -207,6 +208,7 @@ class Replica:
             segment_bytes=config.raft.segment_bytes,
             # A single replica has no peer to recover from.
             retire_damaged=len(settings.peers) > 1 or bool(settings.join),
+            keep=[JOURNAL_NAME],  # peers can replace the log, but no peer has the provisional edits
         )
         self.tracer = host.tracer(
             settings.id,

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from chaos.faults.base import Fault
+from chaos.faults.steps import Step
 from chaos.fuzz.faults import step_on
 from chaos.fuzz.plan import Plan
 from chaos.fuzz.run import runner
@@ -25,7 +25,7 @@ MINORITY, MAJORITY = ("n1", "a1", "a2"), ("n2", "n3", "a3")
 SPLIT = step_on("partition", SPLIT_MS, HEAL_MS - SPLIT_MS, MINORITY, MAJORITY)
 
 
-def plan_of(faults: list[Fault], calls: list[Call], **more: Any) -> Plan:
+def plan_of(faults: list[Step], calls: list[Call], **more: Any) -> Plan:
     """Three replicas, and three nodes with one CPU each."""
     drawn = draw_profile(0, "direct")
     profile = replace(
@@ -145,6 +145,14 @@ def test_three_way_split_keeps_processes_and_the_later_edit_wins(tmp_path: Path)
 def test_interrupted_fork_is_merged_once(plan: Plan, reached: str, tmp_path: Path) -> None:
     trace = run(plan, tmp_path, reached)
     assert (decisions(trace, "web"), processes(trace, "web")) == ([("submit", "applied")], (1, 1))
+
+
+def test_provisional_edit_survives_a_damaged_log(tmp_path: Path) -> None:
+    filler = submit(0, "n2", "old", replicas=0, env={"PADDING": "x" * 5_000})  # a short log is not damaged
+    steps = [SPLIT, step_on("bit-rot", FORKED_MS + 1_500, 100, ("n1",))]
+    trace = run(plan_of(steps, [filler, submit(FORKED_MS, "n1", "web")]), tmp_path)
+    assert len({store.text("id") for store in trace.kind("store") if store.n == "n1"}) == 2
+    assert decisions(trace, "web") == [("submit", "applied")]
 
 
 def test_agent_evicts_only_what_committed_work_needs_before_the_merge(tmp_path: Path) -> None:
