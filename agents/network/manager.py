@@ -22,7 +22,7 @@ import structlog
 from agents.hooks import POD, Launch, NodeFault, PrestartDelayed
 from agents.network import files, host, routing
 from agents.network.addresses import AddressPool
-from agents.network.forwarding import probe_forwarding
+from agents.network.forwarding import PATHS, probe_forwarding
 from agents.network.policy import LocalWorkload, policies_of
 from agents.network.probe import probe_peers
 from agents.network.resolv_conf import DOMAIN, resolv_conf
@@ -641,17 +641,16 @@ class NodeNetwork:
             used = {workload.address for workload in self.workloads}
             passed = await probe_forwarding(self._rules, used, "".join(chain.table_rules for chain in chains))
         self._firewall_changed |= bool(chains) and not passed
-        if chains and self._rules is None and (untested := await host.blocking_chains(self._bridge.name)):
-            # The test needs a subnet, but `skerry dev` prints the problems with which a node first registers.
-            self._warn("firewall", f"the host's firewall may drop workload traffic (chain {untested[0]}): {remedy}")
-            self._is_blocked = False
-            return
         dropped = " or ".join(path for path in passed if not passed[path])
+        if chains and self._rules is None and await host.blocking_chains(self._bridge.name):
+            # The test needs a subnet, but `skerry dev` prints the problems with which a node first registers. The text
+            # is the same as after the test, because a node registers again whenever its problems change.
+            dropped = " or ".join(PATHS)
         suspects = [chain for chain in chains if chain.drops_by_default] or chains
         names = " or ".join(chain.name for chain in suspects[:3])
-        problem = f"the host's firewall drops forwarded traffic (chain {names}), so workloads cannot reach {dropped}"
+        problem = f"the host's firewall drops forwarded traffic (chain {names}), so workloads may not reach {dropped}"
         self._warn("firewall", dropped and f"{problem}: {remedy}")
-        self._is_blocked = bool(dropped) and not any(passed.values())
+        self._is_blocked = bool(passed) and not any(passed.values())
 
     async def _delete_stale_flows(self) -> None:
         while True:

@@ -296,11 +296,14 @@ class Fork:
             for row, epoch in committed.nodes.rows[committed.nodes.slot_of[node]].items()
         )
 
-    def merge_commands(self, now_ms: int) -> list[MergeProvisional]:
-        """Return the commands that merge the fork, in order. There are none if it has changed nothing."""
+    def merge_commands(self, now_ms: int, *, is_member: bool = True) -> list[MergeProvisional]:
+        """Return the commands that merge the fork, in order. There are none if it has changed nothing.
+
+        If the fork's origin is no longer a member, the cluster stops its live attempts. They are then left out.
+        """
         batches: list[list[JobMerge]] = []
         size = attempts = 0
-        for part in (part for name in self.ledger.changed for part in self._parts(name)):
+        for part in (part for name in self.ledger.changed for part in self._parts(name, is_member)):
             length = len(msgspec.msgpack.encode(part))
             size, attempts = size + length, attempts + len(part.attempts)
             if not batches or size > MERGE_BYTES_MAX or attempts > MERGE_ATTEMPTS_MAX:
@@ -313,14 +316,14 @@ class Fork:
             for batch in batches
         ]
 
-    def _parts(self, name: str) -> Iterator[JobMerge]:
+    def _parts(self, name: str, is_member: bool) -> Iterator[JobMerge]:
         """Yield a job's merge in parts that each fit in a command. The attempts go with the last edits."""
         store, job = self.state.store, self.state.store.jobs.by_id[name]
         service = store.services.named.get(name)
         virtual_ip = service.address if service and service.has_job else 0
         empty = JobMerge(name, self.ledger.changed[name], virtual_ip=virtual_ip)
         rows = [row for row in job.newest.tolist() if row != NONE and store.attempts.epoch[row] >= self.ledger.first]
-        attempts = tuple(self._attempt(job, row) for row in rows)
+        attempts = tuple(self._attempt(job, row) for row in rows if is_member or not store.is_live(row))
         last = replace(empty, attempts=attempts, runtime_digest=runtime_digest(job.spec), pins=job.spec.pins)
         groups, size = [list[Edit]()], len(msgspec.msgpack.encode(last))
         for edit in reversed(self.ledger.edits.get(name, [])):

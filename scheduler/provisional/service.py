@@ -315,7 +315,8 @@ class ProvisionalService:
                 async with asyncio.timeout(REGISTRATION_WAIT_S):
                     while fork.awaited_nodes(self._committed.store):  # noqa: ASYNC110
                         await asyncio.sleep(RETRY_S / 2)
-            for command in fork.merge_commands(self._wall_ms()):
+            is_member = fork.ledger.origin == self._membership().origin
+            for command in fork.merge_commands(self._wall_ms(), is_member=is_member):
                 (await self._proposer.propose(command, timeout_s=PROPOSE_S)).checked_result()
             await self._proposer.barrier(timeout_s=PROPOSE_S)  # so that the next fork starts after the merge
         self._last_index = self.state.index

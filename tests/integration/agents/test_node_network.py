@@ -741,7 +741,7 @@ async def test_node_is_unhealthy_only_if_the_firewall_really_drops_its_traffic(w
         node.network._firewall_changed = True
         await node.network._check_firewall()
         assert bool(node.network.fault()) == (unreachable == EVERYTHING), command
-        reported = [re.sub(r".*cannot reach (.*?):.*", r"\1", problem) for problem in node.network.problems]
+        reported = [re.sub(r".*may not reach (.*?):.*", r"\1", problem) for problem in node.network.problems]
         assert "".join(reported) == unreachable, command
         shell("nft 'add table inet own; delete table inet own; add table ip filter; delete table ip filter'")
     assert not select.select([leaked], [], [], 0)[0], "test packets stay on the machine"
