@@ -87,6 +87,7 @@ class LeadershipTransfer:
             return
         if state.leader is not None and state.leader != state.id:
             state.effects += [LeadershipTransferred(each, state.leader) for each in self._call_ids]
+            self._unfit_retry_ns = 0  # only a failed attempt calls for a pause, and this replica may be elected again
             self._finish()
         elif state.now_ns >= self.deadline_ns:
             self._reject(self._call_ids, "no-successor")
