@@ -1,5 +1,6 @@
 from __future__ import annotations
 
+import asyncio
 import json
 import os
 import select
@@ -15,6 +16,8 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from chaos.backends.toxiproxy_client import ToxicCall, ToxiproxyClient
+from skerry.lab.dev.control import DevCluster
 from skerry.lab.dev.layout import ClusterLayout, make_layout
 from tests.support.dev_cluster import COMMAND_S, EXAMPLES, Cluster
 from tests.support.polling import until
@@ -108,11 +111,17 @@ def test_logs_are_rotated_while_their_processes_run(tmp_path):
 
 def test_trace_limit_applies_to_the_chaos_proxy(tmp_path):
     cluster = Cluster(tmp_path / "c")
-    cluster.start("--replicas", "3", "--agents", "0", "--set", "trace.roll_bytes=4096")
+    dev = DevCluster(cluster.start("--replicas", "3", "--agents", "0", "--set", "trace.roll_bytes=4096"))
+    proxy = ToxiproxyClient(dev.chaos_api, token=dev.chaos_token)
+
+    def has_rolled() -> bool:
+        toxics = [ToxicCall("n1~n2", f"slow{number}", "latency", "upstream", {"latency": 1}) for number in range(4)]
+        asyncio.run(proxy.add_toxics(toxics))
+        asyncio.run(proxy.reset())
+        return any(cluster.directory.glob("trace/proxy-*.[0-9]*.jsonl"))
+
     try:
-        for _ in range(3):
-            cluster.json("chaos", "inject", "isolate", "--target", "replica:n3", "--for", "200ms")
-        until(lambda: any(cluster.directory.glob("trace/proxy-*.1.jsonl")), "the proxy starts a second trace file")
+        until(has_rolled, "the proxy starts a second trace file")
     finally:
         cluster.json("dev", "stop")
 

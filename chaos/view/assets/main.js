@@ -233,19 +233,21 @@ async function open() {
   }
 
   function save() {
+    if (location.hash !== lastHash) return; // a new address is waiting for its `hashchange` event
     const parts = [`t=${toSeconds(view.first).toFixed(6)}`, `w=${((view.span * view.scale) / 1e6).toFixed(6)}`];
     if (state.picked >= 0) parts.push(`ev=${encodeURIComponent(run.ref(state.picked))}`);
     else parts.push(`at=${toSeconds(state.cursor).toFixed(6)}`);
     if (state.query) parts.push(`q=${encodeURIComponent(state.query)}`);
     const off = run.messages.classes.filter((_, c) => !state.classes[c]);
     if (off.length) parts.push(`off=${off.join(',')}`);
-    lastHash = `#${parts.join('&')}`;
-    try { history.replaceState(null, '', lastHash); } catch { /* some browsers refuse this for local files; the view still works */ }
+    try { history.replaceState(null, '', `#${parts.join('&')}`); } catch { /* some browsers refuse this for local files; the view still works */ }
+    lastHash = location.hash;
   }
 
   let lastHash = '';
   function load() {
     if (location.hash === lastHash) return;
+    lastHash = location.hash;
     const asked = new URLSearchParams(location.hash.slice(1).replaceAll('+', '%2B'));
     const off = (asked.get('off') || '').split(',');
     run.messages.classes.forEach((name, c) => { state.classes[c] = !off.includes(name); });
