@@ -218,7 +218,7 @@ def _exits(trace: Trace) -> list[TimedSentence]:
             reason += ", exit status unknown"
         job = _job_label_of(trace, event.text("allocation"))
         ends.setdefault((job, reason), {}).setdefault(_run_of(event), event)
-    narration = []
+    narration: list[TimedSentence] = []
     for (job, reason), found in ends.items():
         events = list(found.values())
         if reason == "killed":
