@@ -139,7 +139,14 @@ class ChaosEndpoint:
                 )
         for name, listed in newest.items():
             not_started = _why_not_started(by_key.get((name, listed.epoch)), by_attempt[name, listed.epoch])
-            newest[name] = msgspec.structs.replace(listed, not_started=not_started, is_held=self._table.holds(name))
+            assignment = self._reconciler.assignment((name, listed.epoch))
+            ports = assignment.ports if assignment and listed.address else ()
+            newest[name] = msgspec.structs.replace(
+                listed,
+                not_started=not_started,
+                is_held=self._table.holds(name),
+                host_ports=tuple((port.protocol.lower(), port.host_port) for port in ports if port.host_port),
+            )
         return NodeReport(str(self._addresses.subnet or ""), tuple(newest.values()))
 
     async def _exec(self, request: web.BaseRequest) -> web.StreamResponse:

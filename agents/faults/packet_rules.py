@@ -8,6 +8,11 @@ Both ends of a link enforce a cut or a reset, so it holds as long as one of them
 that sees a packet drops it, so no other table counts it. Loss and delay would add up, so only the sender's node applies
 them. None of this depends on whether the nodes share a network namespace.
 
+A call to another node's published port is normally translated on the caller's node. If it was not, because the catalog
+lacked the port when the connection began, only the caller's node knows both ends, and applies the fault in both
+directions. A gateway, or an untranslated node port, chooses the backend out of that node's sight. Blocking such a relay
+would also cut links that the fault does not name, so its calls are counted, and the harness does not trust the fault.
+
 A fault's rules apply only while its lease, a set element with a timeout, exists. The agent renews the lease by sending
 a datagram that a rule recognizes. A transaction would cost a process, and would make every agent in the namespace list
 its own table to see what has changed.
@@ -22,10 +27,11 @@ from ipaddress import IPv4Address, IPv4Network
 from itertools import product
 from typing import Final, NamedTuple
 
-from agents.faults.protocol import NetworkFault
+from agents.faults.protocol import RELAY, HostPort, NetworkFault
 from agents.network.policy import LocalWorkload
 from agents.network.ruleset import MASQUERADED_PORTS, Node, is_ipv4
 from agents.sandboxer.linux.network import FIRST_OFFSET
+from scheduler.model.catalog import NODE_PORTS
 from scheduler.model.network import NodeSubnet
 from skerry.base.effects import Pair
 
@@ -40,6 +46,7 @@ _PHASES: Final = {
     "count_blocked": "forwarded",
     "block": "forwarded",
     "lose": "forwarded",
+    "count_relayed": "relays",
     "count_held": "delays",
     "hold": "delays",
 }
@@ -49,6 +56,7 @@ next phase. Overlapping faults therefore all count it, although only one of them
 _BASE_CHAINS: Final = {
     "renewals": "output priority -400",
     "forwarded": "forward priority 10",
+    "delivered": "input priority 10",
     "translated": "postrouting priority 110",
 }
 
@@ -61,6 +69,8 @@ class Span(NamedTuple):
     is_local: bool
     is_masqueraded: bool = False
     """Whether it is another node's own address, and stands only for the connections of that node's workloads."""
+    host_ports: tuple[HostPort, ...] = ()
+    """If there are any, it is another node's own address, and stands only for these ports."""
 
     def __str__(self) -> str:
         return "-".join(str(IPv4Address(number)) for number in sorted({self.first, self.last}))
@@ -72,6 +82,11 @@ class Route(NamedTuple):
     link: Pair
     source: Span
     target: Span
+
+    @property
+    def is_shaped_here(self) -> bool:
+        """Whether this is the one node that applies loss and delay."""
+        return bool(self.source.host_ports) or (self.source.is_local and not self.target.is_masqueraded)
 
 
 @dataclass(slots=True)
@@ -88,7 +103,9 @@ class ActiveFault:
     """Why the fault was not in place at some time, until that has been reported."""
 
 
-def find_routes(fault: NetworkFault, node: Node, workloads: Iterable[LocalWorkload]) -> list[Route]:
+def find_routes(
+    fault: NetworkFault, node: Node, workloads: Iterable[LocalWorkload], others: Collection[NodeSubnet]
+) -> list[Route]:
     """Return the routes that begin or end on this node. Raises ValueError if an address is invalid."""
     spans: defaultdict[str, list[Span]] = defaultdict(list)
     spans[node.name].append(_span(node.subnet, is_local=True))
@@ -96,6 +113,8 @@ def find_routes(fault: NetworkFault, node: Node, workloads: Iterable[LocalWorklo
         if workload.address:
             spans[workload.allocation].append(_span(IPv4Network(workload.address), is_local=True))
     cluster_range = IPv4Network(node.network.range)
+    machines = {other.subnet: other.address for other in others if _is_remote(other.address, node)}
+    nodes_at = Counter(machines.values())
     for member, address in fault.addresses.items():
         if not address or member == node.name:
             continue
@@ -103,8 +122,17 @@ def find_routes(fault: NetworkFault, node: Node, workloads: Iterable[LocalWorklo
         if not network.subnet_of(cluster_range):
             raise ValueError(f"the address {address} of {member} is outside the cluster's range {cluster_range}")
         # The harness's view of this subnet may be outdated, and the address may belong to another workload by now.
-        if not network.overlaps(node.subnet):
-            spans[member].append(_span(network, is_local=False))
+        if network.overlaps(node.subnet):
+            continue
+        spans[member].append(_span(network, is_local=False))
+        subnet = IPv4Network((network.network_address, node.subnet.prefixlen), strict=False)
+        if machine := machines.get(str(subnet)):
+            number = int(IPv4Address(machine))
+            if ports := fault.host_ports.get(member):
+                spans[member].append(Span(number, number, is_local=False, host_ports=ports))
+            if network == subnet and nodes_at[machine] == 1:
+                # The cut of a whole node holds even for a port that the harness has not announced yet.
+                spans[member].append(Span(number, number, is_local=False, is_masqueraded=True))
     return [
         Route(link, source, target)
         for link in fault.links
@@ -113,22 +141,24 @@ def find_routes(fault: NetworkFault, node: Node, workloads: Iterable[LocalWorklo
     ]
 
 
-def masqueraded_routes(routes: list[Route], node: Node, others: Collection[NodeSubnet]) -> list[Route]:
-    """Repeat the routes from and to a whole node with that node's own address.
+def find_relays(node: Node, others: Iterable[NodeSubnet], gateways: Iterable[str]) -> list[str]:
+    """Return the matches for calls that go on to a workload which this node cannot identify."""
+    relays = []
+    if addresses := sorted(address for address in gateways if is_ipv4(address) and not address.startswith("127.")):
+        relays.append(f"ip daddr {_set(addresses)} meta l4proto tcp")
+    if machines := sorted({other.address for other in others if _is_remote(other.address, node)}):
+        relays.append(
+            f"ip daddr {_set(machines)} meta l4proto {{ tcp, udp }} th dport {NODE_PORTS[0]}-{NODE_PORTS[-1]}"
+        )
+    return relays
 
-    A node that is cut off does not learn of new host ports, so it masquerades its workloads' calls to them.
-    """
-    nodes_at = Counter(other.address for other in others)
-    machines = {}
-    for other in others:
-        if is_ipv4(other.address) and node.is_remote(other.address) and nodes_at[other.address] == 1:
-            number = int(IPv4Address(other.address))
-            machines[other.node] = Span(number, number, is_local=False, is_masqueraded=True)
-    return [
-        Route(link, machines.get(link[0], source), machines.get(link[1], target))
-        for link, source, target in routes
-        if link[0] in machines or link[1] in machines
-    ]
+
+def _is_remote(address: str, node: Node) -> bool:
+    return is_ipv4(address) and node.is_remote(address)
+
+
+def _set(elements: Iterable[str]) -> str:
+    return f"{{ {', '.join(elements)} }}"
 
 
 def _span(network: IPv4Network, *, is_local: bool) -> Span:
@@ -137,19 +167,27 @@ def _span(network: IPv4Network, *, is_local: bool) -> Span:
     return Span(min(int(network.network_address) + FIRST_OFFSET, last), last, is_local)
 
 
-def render(table: str, faults: Sequence[tuple[ActiveFault, list[Route]]], healed: Iterable[ActiveFault]) -> str:
+def render(
+    table: str, faults: Sequence[tuple[ActiveFault, list[Route]]], healed: Iterable[ActiveFault], relays: Sequence[str]
+) -> str:
     """Return a script that brings the table up to date from any state, and name the counters that are new.
 
     Base chains are flushed but never replaced, because the kernel drops all queued packets when a hook is removed.
     """
-    chains: dict[str, list[str]] = {name: [] for name in (*_BASE_CHAINS, "delays")}
+    chains: dict[str, list[str]] = {name: [] for name in (*_BASE_CHAINS, "relays", "delays")}
     lines = [f"add table ip {table}", f"add chain ip {table} {QUEUE_CHAIN}"]
     lines += (f"add chain ip {table} {name} {{ type filter hook {hook}; }}" for name, hook in _BASE_CHAINS.items())
     chains["delays"].append(f"meta mark & {_HELD_MARK} != 0 return")
+    # A link from an allocation to its own node does not include the allocation, which may call its own service.
+    ends = {end for _, routes in faults for route in routes for end in (route.source, route.target)}
+    if hairpins := sorted(f"{end} . {end}" for end in ends if end.is_local and end.first == end.last):
+        chains["forwarded"].append(f"ip saddr . ip daddr {_set(hairpins)} accept")
     for phase, caller in _PHASES.items():
         for active, _ in faults:
             chains[f"{phase}_{active.token}"] = []
             chains[caller].append(f"meta protocol @lease_{active.token} jump {phase}_{active.token}")
+    for name in ("forwarded", "delivered"):
+        chains[name].append("ct direction original ct status & dnat == 0 jump relays")
     # Conntrack records a flow only when its first packet leaves. If that packet were held before source NAT, the next
     # ones would pass for a second flow and get another source port. Replies must be held earlier, while they still have
     # their real source address.
@@ -163,6 +201,7 @@ def render(table: str, faults: Sequence[tuple[ActiveFault, list[Route]]], healed
         for route in routes:
             for phase, rule in _rules(active, route):
                 chains[f"{phase}_{active.token}"].append(rule)
+        chains[f"count_relayed_{active.token}"] += _relay_rules(active, routes, relays)
         lines += (f"add {kind} ip {table} {name} {body}" for kind, name, body in _objects(active))
     for name in chains:
         lines += (f"add chain ip {table} {name}", f"flush chain ip {table} {name}")
@@ -180,24 +219,48 @@ def _objects(active: ActiveFault) -> Iterator[tuple[str, str, str]]:
     yield from (("counter", name, "") for name in active.counters.values())
 
 
+def _count(active: ActiveFault, link: Pair) -> str:
+    name = active.counters.setdefault(link, f"link_{active.token}_{len(active.counters)}")
+    return f"counter name {name}"
+
+
+def _relay_rules(active: ActiveFault, routes: list[Route], relays: Sequence[str]) -> list[str]:
+    """Count the relayed calls of both ends of each link, because a response travels in the other direction."""
+    ends = {end for route in routes for end in zip(route.link, (route.source, route.target), strict=True)}
+    return [
+        f"ip saddr {span} {relay} {_count(active, (member, RELAY))} return"
+        for member, span in sorted(ends)
+        if span.is_local
+        for relay in relays
+    ]
+
+
+def _match(source: Span, target: Span) -> str:
+    addresses = f"ip saddr {source} ip daddr {target}"
+    ports = _set(f"{protocol} . {port}" for protocol, port in source.host_ports or target.host_ports)
+    if source.is_masqueraded:
+        return f"{addresses} ct direction original th sport < {MASQUERADED_PORTS.stop}"
+    if target.is_masqueraded:
+        return f"{addresses} ct direction reply th dport < {MASQUERADED_PORTS.stop}"
+    if source.host_ports:
+        return f"{addresses} ct direction reply meta l4proto . th sport {ports}"
+    if target.host_ports:  # a flow's first packet is held after it has been masqueraded
+        return f"ct original ip saddr {source} ip daddr {target} meta l4proto . th dport {ports}"
+    return addresses
+
+
 def _rules(active: ActiveFault, route: Route) -> Iterator[tuple[str, str]]:
     """Yield phases and rules. A packet that matches several links of one fault belongs to the first."""
-    effect, match = active.fault.effect, f"ip saddr {route.source} ip daddr {route.target}"
-    if route.source.is_masqueraded:
-        match += f" ct direction original th sport < {MASQUERADED_PORTS.stop}"
-    elif route.target.is_masqueraded:
-        match += f" ct direction reply th dport < {MASQUERADED_PORTS.stop}"
-    counter = active.counters.setdefault(route.link, f"link_{active.token}_{len(active.counters)}")
-    count = f"counter name {counter}"
+    effect, match, count = active.fault.effect, _match(route.source, route.target), _count(active, route.link)
     if effect.cut:
         yield "count_blocked", f"{match} {count} return"
         yield "block", f"{match} drop"
     elif effect.reset:
         yield "count_blocked", f"{match} meta l4proto tcp {count} return"
         yield "block", f"{match} meta l4proto tcp reject with tcp reset"
-    if effect.loss and route.source.is_local:
+    if effect.loss and route.is_shaped_here:
         yield "lose", f"{match} numgen random mod {_LOSS_STEPS} < {round(effect.loss * _LOSS_STEPS)} {count} drop"
         yield "lose", f"{match} return"
-    if effect.holds_packets and route.source.is_local:
+    if effect.holds_packets and route.is_shaped_here:
         yield "count_held", f"{match} {count} return"
         yield "hold", f"{match} meta mark set meta mark | {_HELD_MARK} jump {QUEUE_CHAIN}"

@@ -6,12 +6,14 @@ import asyncio
 import contextlib
 import secrets
 import socket
+from collections.abc import Iterator
+from ipaddress import IPv4Address
 from pathlib import Path
 from typing import Final
 
 from agents.faults import packet_rules
 from agents.faults.netfilter import ShaperProcess, read_counters
-from agents.faults.packet_rules import ROUTES_MAX, ActiveFault, Route, find_routes, masqueraded_routes
+from agents.faults.packet_rules import ROUTES_MAX, ActiveFault, Route, find_relays, find_routes
 from agents.faults.protocol import NetworkFault
 from agents.faults.shaper import Rule
 from agents.hooks import Launch, NodeFault
@@ -66,7 +68,7 @@ class PacketFaults:
             else:
                 self._check_table(active)
             if is_new or fault != active.fault:
-                routes = find_routes(fault, self._node, self._network.workloads)
+                routes = find_routes(fault, self._node, self._network.workloads, others=())
                 if max(len(routes), len({route.link for route in routes}.union(active.counters))) > ROUTES_MAX:
                     raise ValueError(f"a fault can have at most {ROUTES_MAX} links on one node: name nodes instead")
             self._faults[fault_id], active.fault, active.ttl_ms = active, fault, ttl_ms
@@ -157,8 +159,10 @@ class PacketFaults:
                     active.lapse = "the process that delays packets exited"
         node, workloads = self._node, self._network.workloads
         others = tuple(self._network.catalog.nodes.values())
+        relays = find_relays(node, others, self._network.catalog.gateways)
         wanted = (
             node,
+            relays,
             others,
             workloads,
             [(active.token, active.fault, active.ttl_ms) for active in self._faults.values()],
@@ -166,30 +170,28 @@ class PacketFaults:
         if wanted == self._applied:
             return
         self._applied = None
-        faults = [(active, find_routes(active.fault, node, workloads)) for active in self._faults.values()]
-        for _, routes in faults:
-            routes.extend(masqueraded_routes(routes, node, others))
+        faults = [(active, find_routes(active.fault, node, workloads, others)) for active in self._faults.values()]
         needs_shaper = any(active.fault.effect.holds_packets for active in self._faults.values())
         if needs_shaper and self._shaper is None:
             self._shaper = await ShaperProcess.start()
         try:
             # First, so that packets which no longer enter the queue cannot overtake the queued packets.
             if self._shaper is not None:
-                await self._shaper.configure([rule for fault in faults for rule in _shaper_rules(*fault)])
-            await self._write_table(faults)
+                await self._shaper.configure([rule for fault in faults for rule in _shaper_rules(*fault, node)])
+            await self._write_table(faults, relays)
         finally:
             if self._shaper is not None and not needs_shaper:
                 await self._shaper.kill()
                 self._shaper = None
         self._healed, self._applied = [], wanted
 
-    async def _write_table(self, faults: list[tuple[ActiveFault, list[Route]]]) -> None:
+    async def _write_table(self, faults: list[tuple[ActiveFault, list[Route]]], relays: list[str]) -> None:
         if not faults:
             await asyncio.to_thread(firewall.remove_faults, self._bridge)
             return
         table = firewall.fault_table(self._bridge)
         await asyncio.to_thread(Path(firewall.state_path(self._bridge, firewall.FAULTS)).touch)
-        await host.run("nft", "-f", "-", script=packet_rules.render(table, faults, self._healed))
+        await host.run("nft", "-f", "-", script=packet_rules.render(table, faults, self._healed, relays))
         if self._shaper is not None:
             await asyncio.to_thread(self._shaper.connect, table, packet_rules.QUEUE_CHAIN)
 
@@ -211,11 +213,22 @@ def _report_lapse(active: ActiveFault) -> None:
         raise OSError(f"the fault was interrupted: {lapse}")
 
 
-def _shaper_rules(active: ActiveFault, routes: list[Route]) -> list[Rule]:
+def _shaper_rules(active: ActiveFault, routes: list[Route], node: Node) -> Iterator[Rule]:
     effect = active.fault.effect
     timing = effect.latency_ms / 1000, effect.jitter_ms / 1000, effect.bytes_per_s
-    return [
-        Rule(active.token, f"{active.token} {route.link}", route.source[:2], route.target[:2], *timing)
-        for route in routes
-        if effect.holds_packets and route.source.is_local
-    ]
+    for route in routes:
+        if not effect.holds_packets or not route.is_shaped_here:
+            continue
+        rule = Rule(
+            active.token,
+            f"{active.token} {route.link}",
+            route.source[:2],
+            route.target[:2],
+            *timing,
+            source_ports=[port for _, port in route.source.host_ports],
+            target_ports=[port for _, port in route.target.host_ports],
+        )
+        yield rule
+        if rule.target_ports:  # a flow's first packet has been masqueraded already
+            own = int(IPv4Address(node.private_address or node.address))
+            yield rule._replace(source=(own, own))

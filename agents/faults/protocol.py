@@ -16,8 +16,11 @@ ALLOCATIONS_MAX: Final = 1024
 COMMAND_S_MAX: Final = 86_400.0
 STILL_STOPPING: Final = "it is still stopping"
 """A value of `LocalAllocation.not_started`."""
+RELAY: Final = "(relay)"
+"""In `FaultReport.packets`, the link from a member to this name counts calls that may have bypassed the fault."""
 
 Name = Annotated[str, Meta(max_length=1024)]
+HostPort = tuple[Literal["tcp", "udp"], Annotated[int, Meta(ge=1, le=65_535)]]
 
 
 class NetworkFault(Struct, frozen=True):
@@ -28,11 +31,13 @@ class NetworkFault(Struct, frozen=True):
         effect: What happens on each of them.
         addresses: The latest address of each allocation, and the subnet of each node, such as ``10.192.1.0/24``. A
             member without one is missing or "". A node's knowledge of its own subnet and workloads takes precedence.
+        host_ports: The ports that each member publishes at its node's address. A node has those of its allocations.
     """
 
     links: tuple[Pair, ...]
     effect: LinkEffect
     addresses: dict[str, str]
+    host_ports: dict[str, tuple[HostPort, ...]] = {}
 
     def __post_init__(self) -> None:
         if len(self.links) > LINKS_MAX or len(self.addresses) > 2 * LINKS_MAX:
@@ -105,6 +110,7 @@ class LocalAllocation(Struct, frozen=True):
     """
     is_held: bool = False
     """Whether a fault forbids its start."""
+    host_ports: tuple[HostPort, ...] = ()
 
 
 class NodeReport(Struct, frozen=True):

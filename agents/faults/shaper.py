@@ -21,7 +21,7 @@ import socket
 import struct
 import sys
 import time
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
@@ -33,8 +33,8 @@ BACKLOG_BYTES_MIN: Final = 32 << 10
 """Like a router, a slow link drops a packet if more than `BACKLOG_S` and more than this many bytes are waiting."""
 BATCH: Final = 64
 PATHS_MAX: Final = 65_536
-IP_HEADER: Final = struct.Struct("!2xH8xII")
-"""The total length, the source and the destination."""
+IP_HEADER: Final = struct.Struct("!2xH8xIIHH")
+"""The total length, the source and the destination. In TCP and UDP without IP options, both ports follow."""
 # From linux/netfilter/nfnetlink_queue.h.
 _PACKET, _VERDICT = 0x300, 0x301
 _PACKET_HEADER, _VERDICT_HEADER, _PAYLOAD = 1, 2, 10
@@ -53,6 +53,18 @@ class Rule(NamedTuple):
     latency_s: float
     jitter_s: float
     bytes_per_s: int
+    source_ports: Collection[int] = ()
+    target_ports: Collection[int] = ()
+    """No ports means any port."""
+
+    def matches(self, source: int, target: int, ports: tuple[int, int]) -> bool:
+        """Return whether the rule applies to a packet."""
+        return (
+            self.source[0] <= source <= self.source[1]
+            and self.target[0] <= target <= self.target[1]
+            and (not self.source_ports or ports[0] in self.source_ports)
+            and (not self.target_ports or ports[1] in self.target_ports)
+        )
 
 
 @dataclass(slots=True)
@@ -88,7 +100,7 @@ class Shaper:
         self._rng = rng
         self._rules: list[Rule] = []
         self._stages: dict[str, _Stage] = {}
-        self._paths: dict[tuple[int, int], tuple[str, ...]] = {}
+        self._paths: dict[tuple[int, int, tuple[int, int]], tuple[str, ...]] = {}
         self._held: list[_Held] = []
         self._held_bytes = 0
         self._order = itertools.count()
@@ -111,17 +123,20 @@ class Shaper:
             if entry.path[0] not in self._stages:
                 self._hand_on(entry, now_s)
 
-    def add(self, packet: int, size: int, source: int, target: int, now_s: float) -> None:
+    def add(
+        self, packet: int, size: int, source: int, target: int, now_s: float, ports: tuple[int, int] = (0, 0)
+    ) -> None:
         """Take a packet from the kernel."""
-        if (source, target) not in self._paths:
+        flow = source, target, ports
+        if flow not in self._paths:
             if len(self._paths) >= PATHS_MAX:
                 self._paths.clear()
             links: dict[int, str] = {}
             for rule in self._rules:
-                if rule.source[0] <= source <= rule.source[1] and rule.target[0] <= target <= rule.target[1]:
+                if rule.matches(*flow):
                     links.setdefault(rule.fault, rule.link)
-            self._paths[source, target] = tuple(links.values())
-        self._enter(packet, size, self._paths[source, target], now_s)
+            self._paths[flow] = tuple(links.values())
+        self._enter(packet, size, self._paths[flow], now_s)
 
     def advance(self, now_s: float) -> None:
         """Hand on the packets that are due."""
@@ -163,8 +178,10 @@ def _receive(queue: socket.socket, shaper: Shaper) -> None:
             # Anything else is an error about a packet that the kernel dropped when its interface went away.
             if int.from_bytes(data[4:6], sys.byteorder) == _PACKET:
                 fields = dict(attributes(data[HEADERS_BYTES:]))
-                size, source, target = IP_HEADER.unpack_from(fields[_PAYLOAD])
-                shaper.add(int.from_bytes(fields[_PACKET_HEADER][:4]), size, source, target, time.monotonic())
+                header = fields[_PAYLOAD].ljust(IP_HEADER.size, b"\0")
+                size, source, target, source_port, target_port = IP_HEADER.unpack_from(header)
+                packet = int.from_bytes(fields[_PACKET_HEADER][:4])
+                shaper.add(packet, size, source, target, time.monotonic(), (source_port, target_port))
 
 
 def _send_verdicts(queue: socket.socket, number: int, shaper: Shaper) -> None:

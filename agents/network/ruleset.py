@@ -14,6 +14,7 @@ asking for it, so it is *internal*: only the cluster's own machines may connect.
 from __future__ import annotations
 
 import zlib
+from bisect import bisect_left, bisect_right
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
 from functools import lru_cache
@@ -35,6 +36,7 @@ from scheduler.model.catalog import (
     CatalogChanges,
     CatalogUpdate,
     Endpoint,
+    Policy,
     ServicePort,
 )
 from scheduler.model.network import ClusterNetwork
@@ -86,7 +88,7 @@ class Node(Struct, frozen=True, kw_only=True):
     translates_remote_ports: bool = False
     """Whether its workloads' calls to the published ports of other nodes go straight to the backend.
 
-    They are otherwise masqueraded, so that no node sees both real addresses, and no chaos fault can match them.
+    They are otherwise masqueraded, and a chaos fault cannot tell which backend of a node port they reach.
     """
 
     @property
@@ -177,6 +179,8 @@ class Ruleset:
         if self.node.translates_remote_ports:
             self._update_remote_ports(delta, stale)
         self.catalog.merge(delta)
+        if self.node.translates_remote_ports and (delta.policies or delta.gone_policies or delta.nodes):
+            self._translate_remote_ports()
         before, self._workloads = self._workloads, {(each.allocation, each.epoch): each for each in workloads}
         changed: defaultdict[str, list[Key]] = defaultdict(list)
         started_or_ended = sorted(before.keys() ^ self._workloads.keys())
@@ -203,6 +207,19 @@ class Ruleset:
             if is_ipv4(each.address):
                 self._node_addresses[each.address] += 1
                 self.table.put("nodes", each.address)
+
+    def _translate_remote_ports(self) -> None:
+        """Send calls to other nodes' ports straight to the backend, unless a policy might then deny them."""
+        nodes = sorted(map(IPv4Address, self._node_addresses))
+        cluster_range = IPv4Network(self.node.network.range)
+        if any(_relies_on_node_addresses(policy, nodes, cluster_range) for policy in self.catalog.policies.values()):
+            self.table.put_chain("to_remote_port", "return")
+            return
+        self.table.put_chain(
+            "to_remote_port",
+            f"{_TCP_OR_UDP} dnat ip addr . port to ip daddr . {_TO_PORT} map @remote_ports",
+            f"ip daddr @nodes {_TO_PORT} vmap @node_ports",
+        )
 
     def _update_remote_ports(self, delta: CatalogUpdate, stale: defaultdict[str, list[ConntrackFilter]]) -> None:
         keys = (*delta.gone_endpoints, *((endpoint.allocation, endpoint.epoch) for endpoint in delta.endpoints))
@@ -349,10 +366,8 @@ class Ruleset:
         incoming = [f"iifname {ours} jump virtual", arriving]
         if node.translates_remote_ports:
             table.put_set("remote_ports", "type ipv4_addr . inet_proto . inet_service : ipv4_addr . inet_service")
-            incoming += (
-                f"iifname {ours} {_TCP_OR_UDP} dnat ip addr . port to ip daddr . {_TO_PORT} map @remote_ports",
-                f"iifname {ours} ip daddr @nodes {_TO_PORT} vmap @node_ports",
-            )
+            self._translate_remote_ports()
+            incoming.append(f"iifname {ours} jump to_remote_port")
         table.put_chain("nat_in", *incoming, hook="nat hook prerouting priority -100")
         table.put_chain("nat_out", "jump virtual", published, hook="nat hook output priority -100")
         low_ports = f"{MASQUERADED_PORTS[0]}-{MASQUERADED_PORTS[-1]}"
@@ -439,6 +454,21 @@ class Ruleset:
             f"oifname {ours} goto to_workload",
             hook="filter hook forward priority 0",
         )
+
+
+def _relies_on_node_addresses(policy: Policy, nodes: Sequence[IPv4Address], cluster_range: IPv4Network) -> bool:
+    """Return whether a policy allows one of the sorted `nodes` by a range, but perhaps not its workloads."""
+    for direction in (INGRESS, EGRESS):
+        for rule in getattr(policy, direction) or ():
+            if not rule.cidr:
+                continue
+            allowed = IPv4Network(rule.cidr, strict=False)
+            has_node = bisect_left(nodes, allowed[0]) < bisect_right(nodes, allowed[-1])
+            has_workloads = cluster_range.subnet_of(allowed) and not rule.excluded
+            names_published_ports = direction == EGRESS and rule.ports  # translation changes the port too
+            if has_node and (names_published_ports or not has_workloads):
+                return True
+    return False
 
 
 def _removed_flows(flow: Flow) -> list[ConntrackFilter]:

@@ -78,10 +78,12 @@ class Evidence(Struct, frozen=True):
         touched: The packets affected on each link, or the processes killed or paused in each allocation.
         lapsed: The nodes on which the fault was not in place throughout, or which did not confirm the heal. Only
             nodes that are members of the fault or have run one of its allocations count.
+        relayed: The members whose calls may have reached the other side through a gateway or a node port.
     """
 
     touched: dict[Pair | str, int] = {}
     lapsed: tuple[str, ...] = ()
+    relayed: tuple[str, ...] = ()
 
     @property
     def counts(self) -> dict[str, int]:

@@ -13,7 +13,7 @@ import io
 import itertools
 import os
 import time
-from collections.abc import AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
 from pathlib import Path
@@ -317,13 +317,21 @@ class AgentWorkloads:
         network = processes = None
         if fault.kind == "network":
             try:
-                network = wire.NetworkFault(fault.pairs, fault.effect, addresses)
+                network = wire.NetworkFault(fault.pairs, fault.effect, addresses, self._host_ports(addresses))
             except ValueError as error:
                 del self._held[fault.id]
                 raise ChaosError(f"fault {fault.id} is invalid: {error}", hint="change the fault") from None
         else:
             processes = wire.ProcessFault(fault.kind, fault.allocations)
         return wire.LeasedFault(fault.id, lease.ttl_ms, network, processes, is_renewal, events)
+
+    def _host_ports(self, members: Collection[str]) -> dict[str, tuple[wire.HostPort, ...]]:
+        ports: dict[str, set[wire.HostPort]] = {member: set() for member in members}
+        for node, attempt in self._newest().values():
+            if attempt.state != "stopped":
+                for member in ports.keys() & {node, attempt.id}:
+                    ports[member].update(attempt.host_ports)
+        return {member: tuple(sorted(published)) for member, published in ports.items() if published}
 
     async def heal(self, fault: str) -> Evidence:
         """See `Workloads.heal`."""
@@ -339,7 +347,8 @@ class AgentWorkloads:
                 touched[subject] = touched.get(subject, 0) + count
         if held.ends_processes:
             self._down.update(str(allocation) for allocation, count in touched.items() if count)
-        return Evidence(touched, tuple(sorted(held.lapsed & held.involved)))
+        relayed = [member for member in sorted(held.members) if touched.pop((member, wire.RELAY), 0)]
+        return Evidence(touched, tuple(sorted(held.lapsed & held.involved)), tuple(relayed))
 
     async def wait_for_start(self, allocations: Sequence[str]) -> dict[str, str | None]:
         """See `Workloads.wait_for_start`."""

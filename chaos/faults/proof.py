@@ -53,6 +53,7 @@ class Proof:
         self._fault = fault
         self._has_system = has_system
         self._lapsed: set[str] = set()
+        self._relayed: set[str] = set()
         self._proven: set[str] = set()
         self._on_host: set[str] = set()
         self._ends = {end for pair in fault.workload_links for end in pair}
@@ -65,6 +66,7 @@ class Proof:
             if count:
                 self._proven.update([subject] if isinstance(subject, str) else subject)
         self._lapsed.update(evidence.lapsed)
+        self._relayed.update(evidence.relayed)
 
     async def confirm_starts(self, workloads: Workloads | None) -> None:
         """Wait for the allocations to start after the heal. It is no part of the heal, so that no other step waits."""
@@ -198,6 +200,12 @@ class Proof:
     def _lapse(self) -> str:
         if self.failure:
             return f"{self.description} was not applied to workloads: {self.failure}"
+        if self._relayed:
+            callers = list_names(sorted(self._relayed))
+            return (
+                f"{self.description} may have been bypassed: calls from {callers} were relayed by a gateway or by "
+                "another node's node port; call the service by its name instead"
+            )
         nodes = ", ".join(sorted(self._lapsed))
         return f"{self.description} was not in place throughout for the workloads of {nodes}" if nodes else ""
 

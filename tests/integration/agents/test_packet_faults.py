@@ -27,7 +27,7 @@ from msgspec.structs import replace
 
 from agents.faults import netfilter
 from agents.faults.packets import PacketFaults
-from agents.faults.protocol import NetworkFault
+from agents.faults.protocol import RELAY, HostPort, NetworkFault
 from agents.hooks import Launch
 from agents.network import host
 from agents.network.manager import NodeNetwork
@@ -36,9 +36,9 @@ from agents.sandboxer.linux.netlink import Netlink
 from agents.sandboxer.linux.network import Bridge, VethConfig, configure_namespace
 from agents.settings import AgentSettings
 from chaos.backends.netns.namespaces import Namespace
-from scheduler.model.catalog import CatalogUpdate, Endpoint, Service, ServicePort
+from scheduler.model.catalog import CatalogUpdate, Endpoint, Policy, Service, ServicePort
 from scheduler.model.network import NodeSubnet
-from scheduler.model.types import PortMapping
+from scheduler.model.types import NetworkRule, PortMapping
 from skerry.base.effects import LinkEffect, Pair
 from tests.integration.agents.test_node_network import HERE, NETWORK, SILENCE_S, THERE, TIMEOUT_S, VIP, Place, shell
 from tests.integration.sandbox_rig import CLUSTER, assignment
@@ -111,16 +111,18 @@ class World:
     def __init__(self, nodes: list[Node], cleanup: contextlib.ExitStack) -> None:
         self.nodes, self.cleanup = nodes, cleanup
         self.addresses = {node.name: node.subnet for node in nodes}
-        self._epoch = 0
+        self.host_ports: dict[str, tuple[HostPort, ...]] = {}
+        self._epoch = self._index = 0
         self.publish()
         self.client, self.near, self.far = self.run(0, CLIENT), self.run(0, NEAR), self.run(1, FAR, PORTS)
         self.addresses |= {CLIENT: self.client.address, NEAR: self.near.address, FAR: self.far.address}
         self.publish(self.far.endpoint)
 
-    def publish(self, *endpoints: Endpoint) -> None:
+    def publish(self, *endpoints: Endpoint, **more: Any) -> None:
+        self._index += 1
         subnets = tuple(NodeSubnet(node.name, node.address, node.subnet) for node in self.nodes)
         update = CatalogUpdate(
-            0, 1 + len(endpoints), services=(SERVICE,), endpoints=endpoints, nodes=subnets, network=NETWORK
+            0, self._index, services=(SERVICE,), endpoints=endpoints, nodes=subnets, network=NETWORK, **more
         )
         for node in self.nodes:
             node.network.on_catalog(update)
@@ -143,8 +145,9 @@ class World:
         return place
 
     def put(self, name: str, effect: LinkEffect, *links: Pair, ttl_ms: int = 60_000) -> None:
+        fault = NetworkFault(links, effect, dict(self.addresses), dict(self.host_ports))
         for node in self.nodes:
-            node.call(node.faults.put(name, NetworkFault(links, effect, dict(self.addresses)), ttl_ms))
+            node.call(node.faults.put(name, fault, ttl_ms))
 
     def heal(self, name: str) -> Counter[Pair]:
         return sum((Counter(node.call(node.faults.remove(name))) for node in self.nodes), Counter())
@@ -186,6 +189,8 @@ def world(_world: World) -> Iterator[World]:
         yield _world
     for node in _world.nodes:
         node.call(node.faults.aclose())
+    _world.host_ports.clear()
+    _world.publish(_world.far.endpoint)
     assert _world.leftovers() == []
 
 
@@ -330,6 +335,66 @@ def test_cut_of_a_node_covers_a_host_port_that_its_catalog_lacks(world: World) -
     machine = Place(Namespace(first.namespace.path), world.cleanup)
     for end in (*connect(machine, unlisted, second.address, port), caller, accepted):
         end.close()
+
+
+@separate_layout
+def test_faults_cover_a_connection_that_began_before_the_catalog_had_the_host_port(world: World) -> None:
+    client, far, (first, second) = world.client, world.far, world.nodes
+    world.publish()
+    world.host_ports = {FAR: (("tcp", HOST_PORT), ("udp", HOST_PORT)), "n/other.0": (("udp", HOST_PORT + 9),)}
+    world.addresses["n/other.0"] = "10.200.2.99"
+    caller, accepted = connect(client, far, second.address, HOST_PORT)
+    assert accepted.getpeername()[0] == first.address
+
+    world.put("other", LinkEffect(latency_ms=60_000), (CLIENT, "n/other.0"))
+    world.put("delay", LinkEffect(latency_ms=50), (CLIENT, FAR), (FAR, first.name))
+    (arrival,) = send(client, far, 1, via=second.address, port=HOST_PORT, silence_s=TIMEOUT_S)
+    assert arrival.delay_ms >= 50
+    for sender, receiver in ((caller, accepted), (accepted, caller)):
+        sent_s = time.monotonic()
+        sender.send(b"late")
+        assert receiver.recv(9) == b"late"
+        assert time.monotonic() - sent_s >= 0.05
+    assert not second.call(second.faults.counters("delay"))[FAR, first.name], "only one node delays the responses"
+    world.heal("delay")
+
+    world.put("cut", CUT, (CLIENT, FAR), (FAR, CLIENT))
+    for sender, receiver in ((caller, accepted), (accepted, caller)):
+        sender.send(b"data")
+        assert is_silent(receiver)
+    assert len(send(world.near, far, via=second.address, port=HOST_PORT)) == 5
+    assert world.heal("cut").keys() == {(CLIENT, FAR), (FAR, CLIENT)}
+
+
+@separate_layout
+def test_chaos_endpoint_does_not_deny_calls_that_a_policy_allows_by_node_address(world: World) -> None:
+    nodes = (NetworkRule(cidr="198.18.0.0/24"),)
+    ports = (NetworkRule(cidr="0.0.0.0/0", ports=(HOST_PORT, NODE_PORT)),)
+    for policy in (Policy("n/far", nodes), Policy("n/client", egress=nodes), Policy("n/client", egress=ports)):
+        world.publish(world.far.endpoint, policies=(policy,))
+        for port in (HOST_PORT, NODE_PORT):
+            assert len(send(world.client, world.far, via=THERE, port=port)) == 5, (policy, port)
+    world.put("cut", CUT, (CLIENT, FAR))
+    send(world.client, world.far, via=THERE, port=NODE_PORT)
+    assert world.heal("cut") == {(CLIENT, RELAY): 5}
+
+
+@separate_layout
+@pytest.mark.parametrize("gateway", [HERE, THERE])
+def test_calls_of_members_to_a_gateway_are_reported(world: World, gateway: str) -> None:
+    world.publish(world.far.endpoint, gateways=(gateway,))
+    for caller, expected in ((world.near, {}), (world.client, {(CLIENT, RELAY): 1})):
+        world.put("cut", CUT, (FAR, CLIENT))
+        assert caller.connect(gateway, 7280) == "refused"
+        assert world.heal("cut") == expected
+
+
+@both_layouts
+def test_isolated_allocation_reaches_itself_through_its_service(world: World) -> None:
+    links = [link for node in world.nodes for link in ((FAR, node.name), (node.name, FAR))]
+    world.put("cut", CUT, *links)
+    assert len(send(world.far, world.far, via=VIP)) == 5
+    assert world.heal("cut") == {}
 
 
 @separate_layout

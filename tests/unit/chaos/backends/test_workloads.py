@@ -13,6 +13,7 @@ from chaos.backends import workloads as module
 from chaos.backends.leases import LeaseHolder
 from chaos.backends.protocols import AgentEndpoint
 from chaos.errors import AgentUnreachable, ChaosError
+from chaos.faults.proof import Proof
 from skerry.base.effects import LinkEffect, NodeEffect
 
 WEB = "default/web.0"
@@ -51,6 +52,19 @@ async def test_fault_keeps_the_address_of_an_allocation_between_two_attempts(clu
     sent = [(fault.network.addresses[WEB], dict(fault.announced)[WEB]) for fault in cluster.faults["a3"]]
     old, new = "10.0.0.2", "10.0.0.3"
     assert sent == [(old, old), (old, old), (new, old), (new, new)], "an address is sent before it is announced"
+
+
+async def test_host_ports_are_announced_and_relayed_calls_spoil_the_proof(cluster):
+    ports, link, cut = (("tcp", 8080),), ("a3", WEB), LinkEffect(cut=True)
+    cluster.listed = wire.LocalAllocation(WEB, 1, 1, "10.0.0.2", "running", host_ports=ports)
+    cluster.report = wire.FaultReport(packets=((link, 1), ((WEB, wire.RELAY), 1)))
+    await cluster.workloads.impair("f", [link], cut)
+    assert cluster.faults["a3"][0].network.host_ports == {WEB: ports, "a1": ports}
+    proof = Proof(mock.Mock(description="the cut", workload_links=[link]), has_system=True)
+    proof.add(await cluster.workloads.heal("f"))
+    proof.healed = True
+    assert proof.touched == 2
+    assert proof.problem.startswith("the cut may have been bypassed")
 
 
 async def test_only_the_nodes_that_a_fault_concerns_may_trace_its_end(cluster):
