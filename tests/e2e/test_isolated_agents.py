@@ -5,31 +5,33 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 
+from chaos.faults.engine import Engine
 from chaos.scenario.live import run_scenario
 from chaos.scenario.results import RunResult
 from chaos.scenario.schema import parse_scenario
 from skerry.lab.dev.control import DevCluster
 from tests.support.dev_cluster import Cluster
+from tests.support.polling import eventually
 
 pytestmark = pytest.mark.root
 
 LEASE_MS, GRACE_S = 1500, 1
-SOON_MS = LEASE_MS + GRACE_S * 1000 + 12_000
-"""A last guard: on a busy machine each step takes its time."""
+WORKLOADS = 4
 
 START = f"""
 name = "isolated-agents"
-duration = "8500ms"
+duration = "7500ms"
 [cluster]
 replicas = 3
 agents = 4
 [load]
 rate = "6/s"
 jobs = 1
-replicas = 4
+replicas = {WORKLOADS}
 kind = "service"
 command = ["/bin/sleep", "3600"]
 on_disconnect = "stop"
@@ -38,9 +40,9 @@ grace = {GRACE_S}
 always = ["at-most-one-process", "no-unrequested-stop", "fencing", "election-safety", "no-acknowledged-placement-lost"]
 eventually = {{ leader = "5s" }}
 sometimes = ["replaced", "link-cut"]
-budget = {{ acked_lost = 0, overlap_ms = 0, double_run_ms = 0, replaced_ms = {SOON_MS} }}
+budget = {{ acked_lost = 0, overlap_ms = 0, double_run_ms = 0 }}
 [[at]]
-t = "1500ms"
+t = "500ms"
 fault = "isolate"
 id = "i"
 for = "6s"
@@ -50,13 +52,13 @@ ALIVE_STOPPED_AND_KILLED = (
     + """
 target = "agent:1+agent:2+agent:3"
 [[at]]
-t = "1700ms"
+t = "700ms"
 fault = "pause"
 target = "agent:2"
 id = "p"
 for = "5500ms"
 [[at]]
-t = "1700ms"
+t = "700ms"
 fault = "kill"
 target = "agent:3"
 id = "k"
@@ -71,6 +73,37 @@ async def home(tmp_path: Path) -> AsyncIterator[Cluster]:
     dev = Cluster(tmp_path / "cluster")
     yield dev
     await asyncio.to_thread(dev.run, "dev", "stop")
+
+
+@pytest.fixture(autouse=True)
+def _faults_wait_for_the_workloads(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Begin the faults once every node runs a workload, and end them once the isolated workloads run elsewhere.
+
+    Fixed times do not work on a busy machine: workloads start late, and a leader that is behind declares no node lost.
+    """
+    run, heal = Engine.run, Engine.heal
+
+    async def nodes(engine: Engine) -> list[str]:
+        allocations = await engine._backend.workloads.allocations()
+        return [allocation.node for allocation in allocations if allocation.state == "running"]
+
+    async def run_when_started(engine: Engine, *arguments: Any) -> None:
+        async def have_started() -> bool:
+            return len(await nodes(engine)) == WORKLOADS
+
+        await eventually(have_started, "the workloads run", pause_s=0.1)
+        await run(engine, *arguments)
+
+    async def heal_when_replaced(engine: Engine, id: str) -> str | None:
+        async def are_replaced() -> bool:
+            isolation = engine._active.get("i")
+            return not isolation or sum(node not in isolation.fault.nodes for node in await nodes(engine)) == WORKLOADS
+
+        await eventually(are_replaced, "the workloads run on the connected nodes", pause_s=0.1)
+        return await heal(engine, id)
+
+    monkeypatch.setattr(Engine, "run", run_when_started)
+    monkeypatch.setattr(Engine, "heal", heal_when_replaced)
 
 
 async def _run(dev: Cluster, scenario: str, *more: str) -> RunResult:

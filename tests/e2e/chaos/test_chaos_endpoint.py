@@ -31,6 +31,7 @@ pytestmark = [pytest.mark.root, pytest.mark.netns]
 
 FIRST, SECOND = "default/idle.0", "default/idle.1"
 LEASE_MS = 1_000
+NODE_LEASE_S = 4
 HARNESS = """
 import asyncio, json, sys
 from chaos.backends.live import open_backend
@@ -188,6 +189,33 @@ async def test_killed_and_restarted_jobs_start_again_whatever_their_policy(clust
         assert (await log_of(workloads, pod, 9))[4:7] == ["hook", "pod-term", "side-term"]
         assert {(await in_state(workloads, name, "running")).incarnation for name in names} == {(1, 2)}
         assert (await in_state(workloads, "default/gang.1", "running")).incarnation == (1, 0)
+
+
+@pytest.fixture
+def own_cluster(tmp_path: Path) -> Iterator[IsolatedCluster]:
+    with isolated_cluster(tmp_path, "--no-gateway", "--agents=1", f"--set=lease.duration_ms={NODE_LEASE_S}000") as made:
+        yield made
+
+
+async def test_end_of_a_kill_does_not_start_a_fenced_workload(own_cluster: IsolatedCluster) -> None:
+    cluster = own_cluster
+    job = logging_container("fenced") | {"on_disconnect": "stop", "nodeSelector": {"skerry/node": "a1"}}
+    (name,) = await run_once(cluster, job)
+    async with open_backend(DevCluster(cluster.info)) as backend:
+        workloads = backend.workloads
+        await in_state(workloads, name, "running")
+        await workloads.hold("kill", [name], NodeEffect(killed=True))
+        await in_state(workloads, name, "starting")
+        links = [link for link in (await backend.links.matrix()).pairs if "a1" in link]
+        await backend.links.impair("cut", links, LinkEffect(cut=True))
+        try:
+            await asyncio.sleep(NODE_LEASE_S + 0.5)
+            await workloads.heal("kill")
+            for _ in range(10):
+                await asyncio.sleep(0.1)
+                assert (name, "running") not in {(listed.id, listed.state) for listed in await workloads.allocations()}
+        finally:
+            await backend.links.heal("cut")
 
 
 async def test_killed_init_container_runs_again(cluster: IsolatedCluster) -> None:
