@@ -85,16 +85,16 @@ class SimLinks:
                 self._cuts.setdefault(fault, []).append((pair, link, link.arrived))
         elif effect.reset:
             both = list(dict.fromkeys([*pairs, *((b, a) for a, b in pairs)]))
-            self._cluster.impair(fault, both, effect)
+            self._network.impair(fault, both, effect)
             self._cluster.reset(both)
         else:
-            self._cluster.impair(fault, pairs, effect)
+            self._network.impair(fault, pairs, effect)
 
     async def heal(self, fault: str) -> list[LinkTraffic]:
         """Remove the effect of `fault`. For a cut, return what crossed each link meanwhile."""
         cuts = self._cuts.pop(fault, ())
         traffic = [LinkTraffic(link=pair, crossed=link.arrived - before) for pair, link, before in cuts]
-        self._cluster.heal(fault)
+        self._network.heal(fault)
         return traffic
 
 
@@ -140,11 +140,11 @@ class SimNodes:
     @contextmanager
     def observing_disk(self, machine: str, observe: Callable[[str, str], None]) -> Iterator[None]:
         observers = self._cluster.world.hosts[machine].disks.observers
-        observers[observe] = observe
+        observers.append(observe)
         try:
             yield
         finally:
-            del observers[observe]
+            observers.remove(observe)
 
     def trace_window(self, window: str, node: str, when: str) -> None:
         self._trace.emit("window", window=window, node=node, when=when)

@@ -35,7 +35,7 @@ from raft.core.events import Role
 from raft.errors import DiskFull, Removed, StoreError
 from scheduler.model.agent_protocol import ValuesRequest
 from scheduler.server.server import Replica
-from skerry.base.effects import LinkEffect, NodeAction, NodeEffect
+from skerry.base.effects import NodeAction, NodeEffect
 
 RESTART_S: Final = 1.0
 SEGMENT_SUFFIX: Final = ".seg"
@@ -257,14 +257,6 @@ class SimCluster:
 
     # -- links --------------------------------------------------------------------------------
 
-    def impair(self, name: str, pairs: Sequence[tuple[str, str]], impairment: LinkEffect) -> None:
-        """Apply a named impairment to links."""
-        self.world.network.impair(name, pairs, impairment)
-
-    def heal(self, name: str) -> None:
-        """Remove a named impairment."""
-        self.world.network.heal(name)
-
     def reset(self, pairs: Sequence[tuple[str, str]]) -> int:
         """Reset the connections that the first machine of each pair opened to the second. Return their number."""
         return sum(self.world.network.reset(source, target) for source, target in pairs)
@@ -323,7 +315,7 @@ class SimCluster:
             return not (action.fail_write or action.flip_bit)
         if action.fail_write:
             self._disk_failed.add(name)
-            disks.fail(directory, "write" if self._rng.random() < 0.5 else "sync")
+            disks.handle(directory).fail("write" if self._rng.random() < 0.5 else "sync")
         return not action.flip_bit or corrupt_log(disks.handle(DATA), self._rng)
 
     def _host(self, name: str) -> SimHost:

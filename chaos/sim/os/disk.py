@@ -79,8 +79,7 @@ class DiskState:
         self.locked = False
         self.operations = 0
         self.crash_at: int | None = None
-        self.on_crash: Callable[[], None] | None = None
-        self.observers: dict[object, Observer] = {}
+        self.observers: list[Observer] = []
         self.faults: list[InjectedError] = []
         self.counts: dict[str, int] = {}
         self.mutex = threading.RLock()
@@ -186,13 +185,9 @@ class FaultyDisk:
             self._begin_operation("open", name)
             if not name or "/" in name or name in {".", ".."}:
                 raise OSError(errno.EINVAL, "the file name must not contain path separators", name)
-            content = self._state.names.get(name)
-            if content is None:
-                if not create:
-                    raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), name)
-                content = FileContent()
-                self._state.change_names(create_entry(name, content))
-            return FaultyFile(self, content, name)
+            if create and name not in self._state.names:
+                self._state.change_names(create_entry(name, FileContent()))
+            return FaultyFile(self, self._existing(name), name)
 
     def names(self) -> list[str]:
         """All file names, sorted."""
@@ -204,18 +199,14 @@ class FaultyDisk:
         """Atomically replace `new` by `old`; durable after `sync_directory`."""
         with self._state.mutex:
             self._begin_operation("rename", old)
-            content = self._state.names.get(old)
-            if content is None:
-                raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), old)
+            content = self._existing(old)
             self._state.change_names(rename_entry(old, new, content))
 
     def set_aside(self, name: str, directory: str) -> None:
         """Move a file into the subdirectory `directory`; durable after `sync_directory`."""
         with self._state.mutex:
             self._begin_operation("rename", name)
-            content = self._state.names.get(name)
-            if content is None:
-                raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), name)
+            content = self._existing(name)
             taken = [
                 each.removeprefix(f"{directory}/") for each in self._state.names if each.startswith(f"{directory}/")
             ]
@@ -290,10 +281,6 @@ class FaultyDisk:
         assert operations_from_now >= 1, "the crash point must be in the future"
         self._state.crash_at = self._state.operations + operations_from_now
 
-    def on_crash(self, then: Callable[[], None]) -> None:
-        """Call `then` when the next crash point is reached, before the operation fails."""
-        self._state.on_crash = then
-
     def stored(self) -> list[str]:
         """Return all file names, sorted. Works on a dead handle."""
         return sorted(self._state.names)
@@ -333,6 +320,11 @@ class FaultyDisk:
         if self._generation != self._state.generation:
             raise PowerLost
 
+    def _existing(self, name: str) -> FileContent:
+        if name not in self._state.names:
+            raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), name)
+        return self._state.names[name]
+
     def _begin_operation(self, operation: Operation, name: str, *, partly: Callable[[], None] | None = None) -> None:
         """Count one operation, and crash or fail if one is scheduled here.
 
@@ -340,7 +332,7 @@ class FaultyDisk:
         """
         self._check_alive()
         state = self._state
-        for observer in state.observers.values():
+        for observer in state.observers:
             observer(operation, name)
             self._check_alive()
         state.operations += 1
@@ -349,8 +341,6 @@ class FaultyDisk:
             if partly is not None:
                 partly()
             state.lose_power(torn=self.torn)
-            if state.on_crash is not None:
-                state.on_crash()
             raise PowerLost
         for fault in state.faults:
             if fault.operation != operation:
@@ -441,8 +431,8 @@ class Disks:
     """
 
     def __init__(self, stream: Callable[[str], Random], *, torn: bool = False) -> None:
-        self.observers: dict[object, Observer] = {}
-        """The observers of all directories, by their owners."""
+        self.observers: list[Observer] = []
+        """The observers of all directories."""
         self._stream = stream
         self._torn = torn
         self._capacity_bytes: int | None = None
@@ -482,12 +472,6 @@ class Disks:
         for handle in self._handles.values():
             handle.crash()
 
-    def lose_power_at(self, directory: str, operations: int, then: Callable[[], None]) -> None:
-        """Lose power in the middle of the n-th operation from now; `then` is called at that moment."""
-        handle = self._handles[directory]
-        handle.crash_at(operations)
-        handle.on_crash(then)
-
     @property
     def full(self) -> bool:
         """Whether no file can grow."""
@@ -500,10 +484,6 @@ class Disks:
     def free(self) -> None:
         """Undo `fill`."""
         self._limit(None)
-
-    def fail(self, directory: str, operation: Operation, number: int = errno.EIO, *, count: int = 1) -> None:
-        """Fail the next `count` operations of one kind."""
-        self._handles[directory].fail(operation, number, count=count)
 
     def wipe(self, directory: str) -> None:
         """Delete a directory with all its contents."""

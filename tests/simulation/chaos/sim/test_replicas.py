@@ -83,7 +83,7 @@ class Bed:
 
     def cut_off(self, name: str) -> None:
         pairs = [pair for other in NAMES if other != name for pair in ((name, other), (other, name))]
-        self.cluster.impair("cut", pairs, CUT)
+        self.cluster.world.network.impair("cut", pairs, CUT)
 
 
 def run(
@@ -219,7 +219,7 @@ def test_isolated_leader_acknowledges_nothing_and_rejoins_without_disruption(tra
         second = await bed.leader(rest)
         assert await bed.submit("together", rest[1])
         term = bed.cluster.views(rest)[0].term
-        bed.cluster.heal("cut")
+        bed.cluster.world.network.heal("cut")
         await bed.until(lambda: not check_leader(bed.cluster.views(NAMES), 3))
         await bed.alike()
         assert bed.has_group(lonely, "together")
@@ -321,7 +321,7 @@ def test_replacing_every_member_under_faults_loses_no_acknowledged_write() -> No
         writes = asyncio.create_task(write())
         everybody = (*NAMES, *LATER)
         pairs = [(one, other) for one in everybody for other in everybody if one != other]
-        cluster.impair("loss", pairs, LinkEffect(loss=0.1))
+        cluster.world.network.impair("loss", pairs, LinkEffect(loss=0.1))
         for come, go in zip(LATER, NAMES, strict=True):
             members.add(come)
             await bed.until(lambda come=come: come in voters(cluster, come))

@@ -330,7 +330,7 @@ def test_resumed_machine_fences_expired_workloads_before_handling_a_late_renewal
 def test_journal_failure_rejects_starts_but_not_stops_until_it_recovers() -> None:
     async def work(client: SandboxClient):
         await client.start(assignment())
-        bed.host.disks.fail("sandboxer", "write")
+        bed.host.disks.handle("sandboxer").fail("write")
         with pytest.raises(SandboxerRefused, match="journal"):
             await client.start(assignment(allocation="default/two.0"))
         await client.stop(WEB, 10, 1.0)

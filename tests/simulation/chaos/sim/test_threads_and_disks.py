@@ -178,7 +178,12 @@ def test_power_loss_can_interrupt_an_operation() -> None:
 
     async def main(host: ProcessHost) -> None:
         file = host.disk("data").open("file", create=True)
-        host.machine.disks.lose_power_at("data", 3, host.machine.power_off)
+
+        def interrupt_third_write(operation: str, name: str) -> None:
+            if len(heard) == 2:
+                host.machine.power_off()
+
+        host.machine.disks.observers.append(interrupt_third_write)
         try:
             for number in range(10):
                 file.write_at(number, b"x")
@@ -214,7 +219,7 @@ def test_full_failing_corrupt_and_wiped_disks() -> None:
                 outcomes.append(error.errno)
         disks.free()
         file.write_at(100, b"y")
-        disks.fail("data", "sync")
+        disks.handle("data").fail("sync")
         with pytest.raises(OSError, match="Input/output"):
             file.sync()
         file.sync()

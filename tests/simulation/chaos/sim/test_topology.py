@@ -39,7 +39,7 @@ class Mesh(Bed):
         """Impair the link between the leader and a follower. Return the leader, the relay and that follower."""
         leader = await self.leader()
         relay, far = (name for name in NAMES if name != leader)
-        self.cluster.impair("bridge", both_ways([leader], [far]), impairment)
+        self.cluster.world.network.impair("bridge", both_ways([leader], [far]), impairment)
         await self.until(lambda: self.via(leader, far) == self.via(far, leader) == (relay,))
         return leader, relay, far
 
@@ -91,7 +91,7 @@ def test_mesh_avoids_a_slow_link_and_returns_to_it():
     async def story(bed: Mesh) -> None:
         leader, _, far = await bed.bridge(LinkEffect(latency_ms=100))
         await bed.until(lambda: bed.replica(leader).links.round_trip_s(far) < 0.02)
-        bed.cluster.heal("bridge")
+        bed.cluster.world.network.heal("bridge")
         await bed.until(lambda: bed.via(leader, far) == ())
 
     run(story)
@@ -133,7 +133,7 @@ def test_replica_joins_and_leaves_without_a_link_to_the_leader():
         leader, membership = await bed.leader(), Membership(bed.api, bed.cluster)
         membership.add("g1")
         await membership.settled(10)
-        bed.cluster.impair("apart", both_ways([leader], ["g1"]), CUT)
+        bed.cluster.world.network.impair("apart", both_ways([leader], ["g1"]), CUT)
         await bed.until(lambda: "g1" in bed.cluster.views([leader])[0].voters)
         assert bed.via(leader, "g1")
         membership.remove("g1")
@@ -148,7 +148,7 @@ def test_replica_in_a_star_is_reached_directly_and_never_used_as_a_relay():
         await bed.until(lambda: all(bed.via(*pair) == () for pair in permutations(NAMES, 2)))
         status = (await bed.api.request("n2", "/v1/status", timeout_s=2)).document
         assert "links.topology differs between replicas: n1 mesh, n2 star, n3 mesh" in status["warnings"]
-        bed.cluster.impair("cut", both_ways(["n1"], ["n3"]), CUT)
+        bed.cluster.world.network.impair("cut", both_ways(["n1"], ["n3"]), CUT)
         await asyncio.sleep(3)
         assert (bed.via("n1", "n2"), bed.replica("n1").links.router.paths) == ((), {})
 

@@ -200,7 +200,7 @@ def test_observer_that_cuts_the_power_fails_the_operation_before_it_has_an_effec
         if operation == "rename":
             disks.lose_power()
 
-    disks.observers["test"] = observe
+    disks.observers.append(observe)
     with pytest.raises(PowerLost):
         replace_file(disk, "file", b"new")
     assert seen == [(operation, "file.new") for operation in ("open", "write", "sync", "rename")]
