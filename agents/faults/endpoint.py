@@ -126,7 +126,7 @@ class ChaosEndpoint:
                 found = msgspec.structs.replace(found, state="starting")
             elif record.exit is not None:
                 state = "stopped" if record.exit.reason == events.STOPPED else "exited"
-                found = msgspec.structs.replace(found, state=state)
+                found = msgspec.structs.replace(found, state=state, is_backing_off=goes_on)
             elif record.paused or record.state == events.STARTING:
                 found = msgspec.structs.replace(found, state="paused" if record.paused else "starting")
             newest[attempt.allocation] = found

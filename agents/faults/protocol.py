@@ -111,6 +111,8 @@ class LocalAllocation(Struct, frozen=True):
     is_held: bool = False
     """Whether a fault forbids its start."""
     host_ports: tuple[HostPort, ...] = ()
+    is_backing_off: bool = False
+    """Whether it has exited, and its node will start it again."""
 
 
 class NodeReport(Struct, frozen=True):

@@ -518,7 +518,8 @@ class Runtime:
     def _trace_run(self, do: str, record: ClientRecord, **more: Any) -> None:
         allocation, container = protocol.split_name(record["allocation"])
         if container:  # the cluster did not place it, so it is not a run
-            self._tracer.emit("note", text=f"container {container} of {allocation}: {do}")
+            ending = {"allocation": allocation, "container": container, "exit": more["exit"]} if "exit" in more else {}
+            self._tracer.emit("note", text=f"container {container} of {allocation}: {do}", **ending)
             return
         described = self.describe(record)
         fields = {name: described[name] for name in RUN_FIELDS}

@@ -27,10 +27,16 @@ class NotSent(ConnectionError):
 
 
 class NoResponse(ConnectionError):
-    """The request got no response, so its outcome is unknown. `code` names the failure."""
+    """The request got no response, so its outcome is unknown.
 
-    def __init__(self, code: str) -> None:
+    Attributes:
+        code: Names the failure.
+        stderr: What a command had written to its standard error until then.
+    """
+
+    def __init__(self, code: str, stderr: bytes = b"") -> None:
         super().__init__(code)
+        self.stderr = stderr
         self.code = code
 
 
@@ -64,6 +70,7 @@ class Allocation(Struct, frozen=True):
     address: str
     state: AllocationState
     restarts: int = 0
+    is_backing_off: bool = False
 
     @property
     def incarnation(self) -> tuple[int, int]:
@@ -193,14 +200,12 @@ class LiveNodes(Nodes, Protocol):
 class Program(Protocol):
     """A command that is running in an allocation."""
 
+    stderr: bytes
+    """The end of what the command has written to its standard error. The caller may empty it."""
+
     @property
     def code(self) -> int | None:
         """The exit code, once `readline` has returned the end of the output."""
-        ...
-
-    @property
-    def stderr(self) -> bytes:
-        """The end of what the command has written to its standard error."""
         ...
 
     async def write(self, data: bytes) -> None:

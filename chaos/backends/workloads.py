@@ -219,7 +219,9 @@ class AgentWorkloads:
 
     def _known(self) -> dict[str, Allocation]:
         return {
-            each.id: Allocation(each.id, node, each.attempt, each.address, each.state, each.restarts)
+            each.id: Allocation(
+                each.id, node, each.attempt, each.address, each.state, each.restarts, each.is_backing_off
+            )
             for node, each in self._newest().values()
             if each.state != "stopped"
         }
@@ -433,7 +435,7 @@ class AgentWorkloads:
                 async with asyncio.timeout_at(deadline):
                     return await program.communicate(stdin)
             except TimeoutError:
-                raise NoResponse("timeout") from None
+                raise NoResponse("timeout", program.stderr) from None
 
     def open(
         self, allocation: str, command: Sequence[str], env: Mapping[str, str] | None = None

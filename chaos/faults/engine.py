@@ -334,6 +334,7 @@ class Engine:
             if self._active.get(id) is not active:
                 return None
             active.ending.set()
+            active.proof.ended_s = _now_s()
             try:
                 await self._stop_task(active)
             except (SkerryError, OSError, TimeoutError):
@@ -378,6 +379,7 @@ class Engine:
                 return
             active.began_s = _now_s()
             await self._apply(active, active.name)
+            active.proof.began_s = _now_s()
             if isinstance(definition, WatchingFault):
                 rng = self._simulator.stream(f"{definition.name}:{planned}")
                 control = _Control(self, active, self._simulator, active.fault.nodes, rng)

@@ -38,6 +38,8 @@ class Proof:
         down: The result of `Workloads.wait_for_start` after the heal.
         undamaged: The nodes on which the fault's action did nothing.
         healed: The fault has ended, so the counts are final.
+        began_s: When the fault was first fully in effect, on the event loop's clock.
+        ended_s: When its heal began.
     """
 
     def __init__(self, fault: ResolvedFault, has_system: bool) -> None:
@@ -50,6 +52,7 @@ class Proof:
         self.down: dict[str, str | None] = {}
         self.undamaged: list[str] = []
         self.healed = False
+        self.began_s = self.ended_s = 0.0
         self._fault = fault
         self._has_system = has_system
         self._lapsed: set[str] = set()
@@ -83,6 +86,11 @@ class Proof:
         """Record the nodes that no fault reaches. Any of them may run allocations that a selector should match."""
         selects_allocations = any(map(is_allocation, (*self._fault.nodes, *self._ends)))
         self._missed = [node for node in nodes if selects_allocations or node in self._ends]
+
+    @property
+    def stopped(self) -> tuple[str, ...]:
+        """The allocations or nodes that the fault killed, stopped or paused."""
+        return self._fault.nodes if self._fault.effect is None else ()
 
     @property
     def touched(self) -> int:

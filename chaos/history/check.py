@@ -4,27 +4,20 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Hashable, Sequence
-from typing import Any
+from typing import Any, Final
 
 from msgspec.structs import replace
 
 from chaos.errors import HistoryInvalid
-from chaos.history.jepsen import FUNCTIONS, Call, ModelName, Op, Verdict, hashable, pair_calls
-from chaos.history.models.logs import check_log
-from chaos.history.models.registers import RegisterChecker
-from chaos.history.models.sets import check_set
+from chaos.history.jepsen import Call, ModelName, Op, Verdict, hashable, pair_calls
+from chaos.history.models.base import Model
+from chaos.history.models.logs import LogModel
+from chaos.history.models.registers import RegisterModel
+from chaos.history.models.sets import SetModel
 from chaos.history.wording import abbreviate, show
 
-_PASSED = {
-    "register": "The history is linearizable, with {checked:,} reads and compare-and-sets of written values.",
-    "set": "All {checked:,} acknowledged elements are in the final read, and no element is unexpected.",
-    "log": "The readers saw {checked:,} entries in one valid order, without gaps or duplicates.",
-}
-_NOTHING_CHECKED = {
-    "register": "no read or compare-and-set observed a written value",
-    "set": "no add was acknowledged before a final read",
-    "log": "no read returned an entry, and no poller received two",
-}
+MODELS: Final[dict[ModelName, type[Model]]] = {"register": RegisterModel, "set": SetModel, "log": LogModel}
+STDERR_SHOWN: Final = 200
 
 
 def check_history(ops: Sequence[Op], model: ModelName, initial: Any = None) -> Verdict:
@@ -39,9 +32,8 @@ def check_history(ops: Sequence[Op], model: ModelName, initial: Any = None) -> V
     by_key: dict[Hashable, list[Call]] = {}
     for call in calls:
         by_key.setdefault(hashable(call.invocation.key), []).append(call)
-    check_register = RegisterChecker(hashable(initial)).check
-    check_key = {"register": check_register, "set": check_set, "log": check_log}[model]
-    verdicts = [check_key(key_calls) for key_calls in by_key.values()]
+    checker = MODELS[model](hashable(initial))
+    verdicts = [checker.check(key_calls) for key_calls in by_key.values()]
     counts = Counter({"operations": len(calls), "ok": 0, "fail": 0, "info": 0, "keys": len(by_key), "checked": 0})
     counts.update(call.outcome for call in calls)
     for verdict in verdicts:
@@ -51,13 +43,10 @@ def check_history(ops: Sequence[Op], model: ModelName, initial: Any = None) -> V
             if verdict.ok is ok:
                 summary = verdict.summary
                 summary = "P" + summary[1:] if summary.startswith("process ") else summary
-                return Verdict(ok, model, summary, _events(verdict.calls), dict(counts))
+                return Verdict(ok, model, summary, _events(verdict.calls), dict(counts), verdict.anomaly)
     if not counts["checked"]:
-        return Verdict(None, model, f"Nothing was checked: {_NOTHING_CHECKED[model]}.", (), dict(counts))
-    summary = _PASSED[model].format_map(counts)
-    if counts["unread"]:
-        summary = f"{summary[:-1]}, but did not reach {counts['unread']:,} acknowledged entries."
-    return Verdict(True, model, summary, (), dict(counts))
+        return Verdict(None, model, f"Nothing was checked: {checker.nothing_checked}.", (), dict(counts))
+    return Verdict(True, model, checker.describe_pass(counts), (), dict(counts))
 
 
 def valid_calls(ops: Sequence[Op], model: ModelName) -> list[Call]:
@@ -66,18 +55,13 @@ def valid_calls(ops: Sequence[Op], model: ModelName) -> list[Call]:
     Raises:
         HistoryInvalid: `details["position"]` is the index of the offending event.
     """
-    calls = pair_calls(ops)
+    calls, checker = pair_calls(ops), MODELS[model]()
+    functions = (*checker.writes, *checker.reads)
     for call in calls:
-        is_list = isinstance(call.value, tuple)
-        if call.f not in FUNCTIONS[model]:
-            known = ", ".join(FUNCTIONS[model])
+        if call.f not in functions:
+            known = ", ".join(functions)
             raise HistoryInvalid(f"the {model} model has no {show(call.f)}, only {known}", position=call.start)
-        if call.f == "cas" and not (is_list and len(call.value) == 2):
-            raise HistoryInvalid(f"a cas needs [old, new], not {show(call.value)}", position=call.start)
-        if model != "register" and call.f in ("read", "poll") and call.outcome == "ok" and not is_list:
-            if call.value is not None:
-                raise HistoryInvalid(f"a {call.f} must return a list, not {show(call.value)}", position=call.end)
-            call.value = ()  # Clojure's nil is also an empty collection
+        checker.validate(call)
     return calls
 
 
@@ -86,4 +70,7 @@ def _events(calls: Sequence[Call]) -> tuple[Op, ...]:
     events: dict[float, Op] = {call.start: call.invocation for call in calls}
     events |= {call.end: call.completion for call in calls if call.completion}
     ordered = (events[position] for position in sorted(events))
-    return tuple(replace(op, value=abbreviate(op.value), error=abbreviate(op.error)) for op in ordered)
+    return tuple(
+        replace(op, value=abbreviate(op.value), error=abbreviate(op.error), stderr=op.stderr[-STDERR_SHOWN:])
+        for op in ordered
+    )

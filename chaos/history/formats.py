@@ -49,6 +49,7 @@ def write_histories(ops: Sequence[Op], directory: Path) -> None:
             fields = {"index": index, "type": Keyword(op.type), "process": op.process, "f": Keyword(op.f)}
             fields["value"] = [op.key, op.value] if independent else op.value
             optional = {"key": None if independent else op.key, "time": op.time, "node": op.node, "error": op.error}
+            optional["stderr"] = op.stderr
             fields |= {name: value for name, value in optional.items() if value not in (None, "")}
             file.write("{" + ", ".join(f":{name} {edn_format.dumps(value)}" for name, value in fields.items()) + "}\n")
 
@@ -96,7 +97,7 @@ def read_history(path: Path, model: ModelName) -> list[Op]:
 
 
 def _op(fields: dict[str, Any]) -> Op:
-    for name in ("error", "node"):
+    for name in ("error", "node", "stderr"):
         text = fields.get(name) or ""
         fields[name] = text if isinstance(text, str) else json.dumps(text)
     if isinstance(fields.get("time"), float):

@@ -12,13 +12,8 @@ from chaos.errors import HistoryInvalid
 from chaos.history.operations import NEVER
 
 ModelName = Literal["register", "set", "log"]
-
-FUNCTIONS: dict[ModelName, tuple[str, ...]] = {
-    "register": ("read", "write", "cas"),
-    "set": ("add", "read"),
-    "log": ("append", "read", "poll"),
-}
-"""The values of `Op.f` that each model knows."""
+Anomaly = Literal["", "loss", "divergence"]
+"""A problem that rests only on the final reads: all of them lack an element, or some do. Later reads could end it."""
 
 
 class Op(Struct, frozen=True):
@@ -32,6 +27,7 @@ class Op(Struct, frozen=True):
         key: The register, set or log, if there are several.
         time: Nanoseconds since the start of the run, if known. Only explanations use the time.
         node: Where the client ran.
+        stderr: The end of what the client wrote to its standard error during the operation.
     """
 
     process: int | str
@@ -42,6 +38,7 @@ class Op(Struct, frozen=True):
     time: int | None = None
     error: str = ""
     node: str = ""
+    stderr: str = ""
 
 
 class Verdict(Struct, frozen=True):
@@ -59,6 +56,7 @@ class Verdict(Struct, frozen=True):
     summary: str
     operations: tuple[Op, ...] = ()
     counts: dict[str, int] = {}
+    anomaly: Anomaly = ""
 
 
 class Call(Struct, eq=False):
@@ -89,6 +87,7 @@ class KeyVerdict(Struct, frozen=True):
     counts: dict[str, int]
     summary: str = ""
     calls: Sequence[Call] = ()
+    anomaly: Anomaly = ""
 
 
 def pair_calls(ops: Sequence[Op]) -> list[Call]:

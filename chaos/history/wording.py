@@ -24,6 +24,8 @@ def operation_rows(ops: Sequence[Op]) -> list[tuple[str, ...]]:
             outcome += f": {show(call.value)}"
         elif call.completion and call.completion.error:
             outcome += f": {call.completion.error}"
+        if call.completion and call.completion.stderr not in outcome:
+            outcome += f" (stderr: {call.completion.stderr})"
         rows.append((_time(call.invocation), _time(call.completion), client(call), operation + key_of(call), outcome))
     return rows
 

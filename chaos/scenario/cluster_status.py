@@ -159,7 +159,7 @@ class StatusReader:
         found = await self.get_all("jobs")
         return found is not None and not any(job["job"] in jobs and job["state"] == "stopping" for job in found["jobs"])
 
-    async def until_any(self, condition: Callable[[str], Awaitable[bool]], timeout_s: float) -> bool:
+    async def until_any(self, condition: Callable[[str], Awaitable[bool]], timeout_s: float | None = None) -> bool:
         """Poll all replicas concurrently, so that a slow one cannot use up the time. True once one confirms."""
         async with asyncio.TaskGroup() as tasks:
             polls = [tasks.create_task(until(partial(condition, name), timeout_s)) for name in self._api.replicas]
@@ -183,7 +183,7 @@ def _has_started(job: dict[str, Any]) -> bool:
     )
 
 
-async def until(condition: Callable[[], Awaitable[Any]], timeout_s: float) -> Any:
+async def until(condition: Callable[[], Awaitable[Any]], timeout_s: float | None) -> Any:
     """Poll `condition` every 100 ms. Return its first truthy result, or None on timeout."""
     try:
         async with asyncio.timeout(timeout_s):

@@ -12,6 +12,7 @@ from chaos.faults.steps import ScheduledFault
 from chaos.scenario.cluster_status import StatusReader, until
 from chaos.scenario.load import is_set_within
 from chaos.scenario.schema import CRASH_LEAD_S, HttpLoad, parse_seconds
+from chaos.verdict.claims import Claim, Status
 
 READY_TIMEOUT_S = 120.0
 """Includes pulling the service's image."""
@@ -29,7 +30,7 @@ class HttpLoadGenerator:
 
     Attributes:
         job: The ID of the service's job.
-        failures: The expectations of ``crash`` that did not hold.
+        claims: The claims of ``crash``.
     """
 
     def __init__(self, load: HttpLoad, api: Api, gateway: Gateway, trace: Emitter, run: str) -> None:
@@ -43,7 +44,7 @@ class HttpLoadGenerator:
         self._host = f"{run}.chaos.test"
         self._route = load.route_spec(self._spec["name"], self._spec.get("namespace", "default"), self._host)
         self.job = self._route.id
-        self.failures: list[str] = []
+        self.claims: list[Claim] = []
         self._crashes = 0
 
     async def deploy(self) -> str:
@@ -99,15 +100,18 @@ class HttpLoadGenerator:
                 return
             crashed_s = clock()
             if error := await self._gateway.get(self._host, "/crash", self._timeout_s):
-                self.failures.append(f"server-restarted: no server was reachable during {fault.step.fault}: {error}")
+                self._claim_restart("violated", f"no server was reachable during {fault.step.fault}: {error}")
                 continue
             self._crashes += 1
             if await until(partial(self._has_started_since, crashed_s), heal_s - clock()):
-                say(
-                    f"{crashed_s - origin_s:.0f} s: a server exited, and served again {clock() - crashed_s:.1f} s later"
-                )
+                summary = f"a server exited, and served again {clock() - crashed_s:.1f} s later"
+                say(f"{crashed_s - origin_s:.0f} s: {summary}")
+                self._claim_restart("held", summary)
             else:
-                self.failures.append(f"server-restarted: a server that exited during {fault.step.fault} stayed down")
+                self._claim_restart("violated", f"a server that exited during {fault.step.fault} stayed down")
+
+    def _claim_restart(self, status: Status, summary: str) -> None:
+        self.claims.append(Claim("server-restarted", "liveness", status, summary))
 
     async def _has_started_since(self, since_s: float) -> bool:
         """Ask one of the servers. It compares its age, because its node may have another clock."""
@@ -129,10 +133,9 @@ class HttpLoadGenerator:
             last = f"{restarts} restart(s) for {self._crashes} exit(s), and {ready} of {job['replicas']} servers ready"
             return (restarts, ready) == (self._crashes, job["replicas"])
 
-        if await until(is_right, REPORT_TIMEOUT_S):
+        if is_counted := await until(is_right, REPORT_TIMEOUT_S):
             say(last)
-        else:
-            self.failures.append(f"restart-count: {last}")
+        self.claims.append(Claim("restart-count", "liveness", "held" if is_counted else "violated", last))
 
     async def remove(self) -> bool:
         """Try to remove the route and stop the service. Return whether both are gone."""

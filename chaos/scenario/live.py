@@ -48,7 +48,8 @@ async def run_scenario(
         await cluster.collect_trace()  # so that a trigger does not wait for the download of a long trace
     async with open_backend(cluster, scenario=scenario.name, seed=chosen) as backend:
         run = Run(replace(scenario, seed=chosen), backend, id, Random(f"scenario:{chosen}"), say)  # noqa: S311
-        await run.execute()
+        with run.stalls.measuring():
+            await run.execute()
     if out is not None and run.system is not None:
         run.system.export(out)
     await asyncio.sleep(FLUSH_MS / 1000)  # let the running cluster flush its last events

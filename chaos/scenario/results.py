@@ -16,16 +16,18 @@ from __future__ import annotations
 import itertools
 import tempfile
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Final
 
 import msgspec
 from msgspec import Struct, field
+from msgspec.structs import replace
 
 from chaos.checkers import Finding
 from chaos.errors import RunDirectoryError
 from chaos.history.jepsen import Verdict
+from chaos.verdict.claims import Claim, decide, objections
 
 RUNS: Final = "runs"
 SCENARIO_FILE: Final = "scenario.toml"
@@ -35,8 +37,6 @@ REPORT_FILE: Final = "report.html"
 JUNIT_FILE: Final = "junit.xml"
 RESULT_FILE: Final = "result.json"
 RESULT_BYTES_MAX: Final = 8 << 20
-NOT_HEALED: Final = "not healed"
-"""The entry of `RunResult.failed` if a fault may still be in place."""
 
 Value = str | int | float | bool
 """The value of a scenario parameter or a cluster setting."""
@@ -60,9 +60,9 @@ class RunResult(Struct, frozen=True):
         report: The path of ``report.html``.
         history: What the model says about the history of the ``[clients]``.
         notes: Remarks that do not change the verdict, such as traffic that a fault could not reach.
-        failed: The names of the expectations that did not hold. ``check`` stands for the check command.
+        failed: The names of the violated claims that are not waived.
         injected: The faults that began, by ID, such as ``{"f1": "isolate n2"}``.
-        conditions: What a pass requires, in words.
+        claims: What the run had to show. `verdict`, `reasons` and `failed` follow from them.
     """
 
     scenario: str
@@ -88,7 +88,23 @@ class RunResult(Struct, frozen=True):
     history: Verdict | None = None
     failed: tuple[str, ...] = ()
     injected: dict[str, str] = field(default_factory=dict)
-    conditions: tuple[str, ...] = ()
+    claims: tuple[Claim, ...] = ()
+
+    def is_shown_apart(self, claim: Claim) -> bool:
+        """Return whether `history` or `invariants` has the claim's evidence in a richer form."""
+        is_history = self.history is not None and claim.summary == self.history.summary
+        return is_history or any(finding.name == claim.name for finding in self.invariants)
+
+    def with_claims(self, claims: Sequence[Claim]) -> RunResult:
+        """Return the result with these claims, and with the verdict that follows from them."""
+        unmet = objections(claims)
+        return replace(
+            self,
+            claims=tuple(claims),
+            verdict=decide(claims),
+            reasons=tuple(claim.reason for claim in unmet),
+            failed=tuple(dict.fromkeys(claim.name for claim in unmet if claim.status == "violated")),
+        )
 
 
 def worst_verdict(results: Iterable[RunResult]) -> str:

@@ -12,24 +12,28 @@ import copy
 from collections.abc import Awaitable, Callable, Mapping
 from random import Random
 
+from msgspec.structs import replace
+
 from chaos.backends.leases import BY_HAND, EXPIRED
-from chaos.backends.protocols import Backend
+from chaos.backends.protocols import Backend, failed_starts
 from chaos.checkers.runner import check_trace
 from chaos.errors import FaultUnsupported, SelectorUnresolved
 from chaos.faults.engine import Engine
 from chaos.faults.proof import Proof, idle_cuts
 from chaos.faults.selectors import Roles, needs_leader, resolve_groups
+from chaos.history.check import MODELS
 from chaos.scenario.cluster_status import StatusReader, until
+from chaos.scenario.expectations import budget_claim, invariant_claims
 from chaos.scenario.http_load import HttpLoadGenerator
 from chaos.scenario.load import LoadGenerator
 from chaos.scenario.metrics import client_recoveries, metrics, recovery, sides, sometimes
-from chaos.scenario.recovery import Recovery
-from chaos.scenario.results import NOT_HEALED, RunResult
-from chaos.scenario.schema import MINIMUMS, ClusterSize, Scenario, fault_schedule, parse_seconds
+from chaos.scenario.results import RunResult
+from chaos.scenario.schema import ClusterSize, Scenario, fault_schedule, parse_seconds
 from chaos.system.experiment import SystemExperiment
-from chaos.system.schema import PROPERTIES
 from chaos.trace.events import Trace
 from chaos.trace.writes import LOAD_STARTED, LOAD_STOPPED, load_note
+from chaos.verdict.claims import EXERCISED, HARNESS, HEALED, Claim, validity_claim
+from chaos.verdict.stalls import Deadline, StallMeter, now_s
 from skerry.base.errors import SkerryError
 
 STEADY_TIMEOUT_S = 15.0
@@ -62,17 +66,22 @@ class Run:
 
     Attributes:
         system: The deployment and clients of the scenario's ``[system]``, if it has one.
-        failures: Expectations that did not hold.
-        unknowns: Reasons why the run is inconclusive.
+        stalls: The stalls of the machine. The caller of a live run has them measured.
+        load_s: When the load began and ended, on the event loop's clock.
+        claims: The claims that are decided while the scenario runs.
+        unknowns: Reasons why the harness could not carry out the scenario as written.
+        unproven: Reasons why a fault proves nothing.
         notes: Remarks that do not change the verdict.
     """
 
     def __init__(self, scenario: Scenario, backend: Backend, id: str, rng: Random, say: Progress = no_progress) -> None:
         scenario.check_backend(backend.name)
+        self.stalls = StallMeter()
+        self.load_s = (0.0, 0.0)
         self.system: SystemExperiment | None = None
         if (system := scenario.system) is not None:
             scenario = scenario.in_namespace(id)
-            self.system = SystemExperiment(scenario, system, backend, id, say)
+            self.system = SystemExperiment(scenario, system, backend, id, say, self.stalls)
         self._scenario = scenario
         self._say = say
         self._status = StatusReader(backend.api)
@@ -91,10 +100,11 @@ class Run:
         self.id = id
         self._side_rng = copy.copy(rng)  # so that declaring sides does not change which nodes the faults choose
         self._sides: dict[str, tuple[str, ...]] = {}
-        self._held: list[str] = []
-        self._recoveries: dict[str, asyncio.Task[float | None]] = {}
-        """For each `eventually` condition, the seconds from the latest heal until it held, or None if it was late."""
-        self.failures: list[str] = []
+        self._recoveries: dict[str, asyncio.Task[Claim]] = {}
+        """For each `eventually` condition, the wait since the latest heal."""
+        self._eventually: dict[str, Claim] = {}
+        self.claims: list[Claim] = []
+        self.unproven: list[str] = []
         self.unknowns: list[str] = []
         self.notes: list[str] = []
 
@@ -164,7 +174,8 @@ class Run:
     async def _run_load(self, stop: asyncio.Event) -> None:
         """Run the load and the faults. The `eventually` timers start at the last heal, while the load continues."""
         loop = asyncio.get_running_loop()
-        end = loop.time() + self._duration_s
+        began_s = loop.time()
+        end = began_s + self._duration_s
         try:
             async with asyncio.TaskGroup() as tasks:
                 tasks.create_task(self._load.run(stop, self._sides))
@@ -174,11 +185,12 @@ class Run:
                 if await self._faults():
                     if not self._recoveries:
                         self._time_recovery(is_faulty=False)
-                    for name, recovery_s in self._recoveries.items():
-                        tasks.create_task(self._expect_eventually(name, recovery_s))
+                    for name, waiting in self._recoveries.items():
+                        tasks.create_task(self._expect_eventually(name, waiting))
                     await asyncio.sleep(max(0.0, end + self._engine.delay_s - loop.time()))
                 stop.set()
         finally:
+            self.load_s = began_s, now_s()
             self._time_recovery(is_faulty=True)
             await self._heal_shielded()
 
@@ -191,10 +203,12 @@ class Run:
             name: asyncio.create_task(self._time_until(name, each)) for name, each in conditions.items()
         }
 
-    async def _time_until(self, name: str, condition: Condition) -> float | None:
-        loop = asyncio.get_running_loop()
-        healed_s, limit_s = loop.time(), parse_seconds(self._scenario.expect.eventually[name], name)
-        return loop.time() - healed_s if await self._status.until_any(condition, limit_s) else None
+    async def _time_until(self, name: str, condition: Condition) -> Claim:
+        limit = self._scenario.expect.eventually[name]
+        deadline = Deadline(parse_seconds(limit, name), self.stalls)
+        if await deadline.wait_for(self._status.until_any(condition)):
+            return deadline.claim(name, f"{name} held {deadline.elapsed_s:.1f} s after the last heal", is_met=True)
+        return deadline.claim(name, f"{name} did not hold within {limit} after the last heal", is_met=False)
 
     async def _faults(self) -> bool:
         """Inject and heal on schedule. Returns True after the last heal, or False as soon as a step fails."""
@@ -221,8 +235,9 @@ class Run:
             raise
         except TimeoutError:
             failed = [f"healing took more than {HEAL_TIMEOUT_S:g} s"]
-        self.failures += [f"{NOT_HEALED}: {each}" for each in failed]
-        self.unknowns += self._engine.unproven
+        if failed:
+            self.claims.append(Claim(HEALED, "validity", "violated", f"not healed: {failed[0]}", tuple(failed[1:])))
+        self.unproven += self._engine.unproven
         self.notes += self._engine.notes
 
     def _conditions(self, *, under_load: bool) -> dict[str, Condition]:
@@ -237,15 +252,13 @@ class Run:
         }
         return {name: conditions[name] for name in self._scenario.expect.eventually}
 
-    async def _expect_eventually(self, name: str, recovery_s: Awaitable[float | None]) -> None:
-        limit = self._scenario.expect.eventually[name]
+    async def _expect_eventually(self, name: str, waiting: Awaitable[Claim]) -> None:
         if name == "all-placed" and not self._load.has_allocations:
-            self.unknowns.append("all-placed had nothing to check: load.replicas is 0")
-        elif (elapsed_s := await recovery_s) is not None:
-            self._held.append(name)
-            self._say(f"{name} held {elapsed_s:.1f} s after the last heal")
-        else:
-            self.failures.append(f"{name} did not hold within {limit} after the last heal")
+            self._eventually[name] = _nothing_placed("load.replicas is 0")
+            return
+        claim = self._eventually[name] = await waiting
+        if claim.status == "held":
+            self._say(claim.summary)
 
     async def _settle(self) -> None:
         """Resolve open requests, then check that the recovery lasted and covers the rest of the load."""
@@ -254,18 +267,22 @@ class Run:
         if self._scenario.load.per_second and not self._load.acknowledged:
             self.unknowns.append("no write was acknowledged")
         for name, condition in self._conditions(under_load=False).items():
-            limit_s = max(RECHECK_TIMEOUT_S, parse_seconds(self._scenario.expect.eventually[name], name))
-            if name in self._held and not await self._status.until_any(condition, limit_s):
-                self.failures.append(f"{name} held after the last heal, but not at the end of the run")
-            elif name in self._held and name == "all-placed":
-                await self._expect_started(limit_s)
+            if claim := self._eventually.get(name):
+                self.claims.append(await self._recheck(claim, condition) if claim.status == "held" else claim)
         if self._http is not None:
             await self._http.check_restart_count(self._say)
-            self.failures += self._http.failures
+            stall = self.stalls.describe_if_severe(self.load_s[0], now_s())
+            self.claims += [claim.excused(stall) for claim in self._http.claims]
 
-    async def _expect_started(self, limit_s: float) -> None:
-        if jobs := await self._status.never_started(self._load.accepted, limit_s):
-            self.unknowns.append(f"all-placed had nothing to check: {len(jobs)} job(s) never started a process")
+    async def _recheck(self, claim: Claim, condition: Condition) -> Claim:
+        name = claim.name
+        limit_s = max(RECHECK_TIMEOUT_S, parse_seconds(self._scenario.expect.eventually[name], name))
+        deadline = Deadline(limit_s, self.stalls)
+        if not await deadline.wait_for(self._status.until_any(condition)):
+            return deadline.claim(name, f"{name} held after the last heal, but not at the end of the run", is_met=False)
+        if name == "all-placed" and (jobs := await self._status.never_started(self._load.accepted, limit_s)):
+            return _nothing_placed(f"{len(jobs)} job(s) never started a process")
+        return claim
 
     async def _clean_up(self) -> None:
         """Remove the system, stop the load's jobs, and wait for their allocations to exit."""
@@ -289,6 +306,10 @@ class Run:
 
     async def _large_enough(self) -> bool:
         return _too_small(self._scenario.cluster, await self._status.roles()) is None
+
+
+def _nothing_placed(why: str) -> Claim:
+    return Claim("all-placed", "liveness", "undecided", f"all-placed had nothing to check: {why}")
 
 
 async def _uninterrupted(cleanup: Awaitable[None]) -> None:
@@ -322,28 +343,6 @@ def _resolve_sides(selectors: Mapping[str, str], roles: Roles, rng: Random) -> d
     return found
 
 
-def _check_budgets(
-    budget: Mapping[str, int], measured: Mapping[str, int | None], recoveries: Mapping[str, Recovery | None]
-) -> tuple[list[str], list[str]]:
-    """Return the budgets that were missed, and the budgets that could not be checked."""
-    failed, inconclusive = [], []
-    for name, limit in budget.items():
-        value, recovered = measured.get(name), recoveries.get(name)
-        if recovered is not None and recovered.missing:
-            text = f"{name}: {recovered.observed_ms} ms after the last heal, {' and '.join(recovered.missing)}"
-            if recovered.observed_ms > limit:
-                failed.append(f"{text}; its budget is {limit}")
-            else:
-                inconclusive.append(f"{text}; the scenario ended before the budget of {limit} did")
-        elif value is None:
-            inconclusive.append(f"{name} has a budget, but the run produced nothing to measure")
-        elif name.partition(".")[0] in MINIMUMS:
-            failed += [f"{name} is {value}, under its minimum of {limit}"] if value < limit else []
-        elif value > limit:
-            failed.append(f"{name} is {value}, over its budget of {limit}")
-    return failed, inconclusive
-
-
 def ended_early(trace: Trace, run: str) -> list[str]:
     """Describe the faults of a run that were not healed by the run itself, and so did not last as planned."""
     causes = {EXPIRED: "its lease expired because the harness stalled", BY_HAND: "another client healed it"}
@@ -354,66 +353,44 @@ def ended_early(trace: Trace, run: str) -> list[str]:
     ]
 
 
-def _expectation_of(failure: str) -> str:
-    """Return the name of the expectation, with which every failure begins."""
-    return NOT_HEALED if failure.startswith(NOT_HEALED) else failure.split()[0].removesuffix(":")
-
-
-def _conditions(scenario: Scenario, history_property: str | None) -> tuple[str, ...]:
-    """Describe what `evaluate_run` requires for a pass."""
-    expect, http = scenario.expect, scenario.load.http
-    conditions = [f"the clients' history satisfies {history_property}"] if history_property else []
-    if expect.check is not None:
-        conditions.append("the check command succeeds")
-    if http is not None and http.crash:
-        conditions.append("a server that exits during a fault serves again before the heal, and counts one restart")
-    conditions.append("none of Skerry's invariants is violated")
-    for name, limit in expect.budget.items():
-        conditions.append(f"{name} is at {'least' if name.partition('.')[0] in MINIMUMS else 'most'} {limit}")
-    if expect.eventually:
-        deadlines = ", ".join(f"{name} within {limit}" for name, limit in expect.eventually.items())
-        conditions.append(f"after the last heal, {deadlines}")
-    if expect.sometimes:
-        conditions.append(f"the run covers {', '.join(expect.sometimes)}")
-    return tuple(conditions)
-
-
 def evaluate_run(scenario: Scenario, trace: Trace, run: Run, where: str) -> RunResult:
     """Compute the result of a finished run. `where` is the location of its trace."""
     checked = check_trace(trace)
     measured = metrics(trace, run.id)
     reached = sometimes(trace, run.id)
     expect = scenario.expect
-    failed = [*run.failures, *(f"{finding.name}: {finding.detail}" for finding in checked.violated)]
+    stall = run.stalls.describe_if_severe(*run.load_s)
+    started, ended = (load_note(trace, run.id, text) for text in (LOAD_STARTED, LOAD_STOPPED))
+
+    unstarted = next(filter(None, (failed_starts(proof.down) for proof in run.proofs)), "")
+    history, defaults = run.system.judge(trace, stall, unstarted) if run.system else (None, [])
     idle, idle_by_design = idle_cuts(trace, run.proofs)
-    inconclusive = [*run.unknowns, *ended_early(trace, run.id), *idle]
+    if run.proofs or run.unproven:
+        unexercised = run.system.unexercised(run.proofs) if run.system else []
+        problems = [*run.unproven, *ended_early(trace, run.id), *idle, *unexercised]
+        summary = "each fault that began took effect" + (", and met client operations" if scenario.clients else "")
+        defaults.append(validity_claim(EXERCISED, summary, problems))
+    claims = [replace(claim, waived=claim.name in expect.waive) for claim in defaults]
+
     # With clients, `linearizable` is about their register, and not about Skerry's own API.
-    own_property = PROPERTIES[scenario.clients.model] if scenario.clients else None
-    history = run.system.check() if run.system else None
-    history_decides = expect.check is None or own_property in expect.always
-    if history is not None and not history.ok and history_decides:
-        if history.ok is None:
-            inconclusive.append(f"{own_property} could not be decided: {history.summary}")
-        else:
-            failed.insert(0, f"{own_property}: {history.summary}")
-    for finding in checked.invariants:
-        if finding.name in expect.always and finding.name != own_property and finding.ok is None:
-            inconclusive.append(f"{finding.name} could not be decided: {finding.detail}")
+    required = set(expect.always) - ({MODELS[scenario.clients.model].claim} if scenario.clients else set())
+    claims += [*run.claims, *invariant_claims(checked, required, stall)]
     recoveries = {"recovery_ms": recovery(trace, run.id), **client_recoveries(trace, run.id)}
-    missed, unchecked = _check_budgets(expect.budget, measured, recoveries)
+    for name, limit in expect.budget.items():
+        claims.append(budget_claim(name, limit, measured.get(name), recoveries.get(name), run.stalls, run.load_s))
+    for name in expect.sometimes:
+        problems = [] if reached.get(name) else [f"the run never reached: {name}"]
+        claims.append(validity_claim(name, "the run reached this", problems))
+    claims.append(validity_claim(HARNESS, "the scenario ran as written", run.unknowns))
+
     if not scenario.load.per_second:  # without load, Skerry's own figures would only be a list of zeros
         measured = {
             name: value for name, value in measured.items() if name.startswith("client_") or name in expect.budget
         }
-    failed += missed
-    inconclusive += unchecked
-    inconclusive += [f"the run never reached: {name}" for name in expect.sometimes if not reached.get(name)]
-    verdict = "fail" if failed else "unknown" if inconclusive else "pass"
-    started, ended = (load_note(trace, run.id, text) for text in (LOAD_STARTED, LOAD_STOPPED))
     return RunResult(
         scenario=scenario.name,
-        verdict=verdict,
-        reasons=(*failed, *inconclusive),
+        verdict="unknown",
+        reasons=(),
         invariants=checked.invariants,
         sometimes=reached,
         metrics=measured,
@@ -428,8 +405,6 @@ def evaluate_run(scenario: Scenario, trace: Trace, run: Run, where: str) -> RunR
         settings=scenario.settings,
         breaks=scenario.breaks,
         history=history,
-        failed=tuple(dict.fromkeys(map(_expectation_of, failed))),
         injected=run.injected,
-        conditions=_conditions(scenario, own_property if history_decides else None),
         notes=tuple(dict.fromkeys([*run.notes, *idle_by_design])),
-    )
+    ).with_claims(claims)

@@ -28,10 +28,12 @@ from chaos.faults.registry import FAULTS
 from chaos.faults.selectors import check_role, check_selector, in_namespace, job_selectors, terms_of
 from chaos.faults.steps import Id, ScheduledFault, Step, check_fault, check_steps_supported
 from chaos.faults.triggers import TRIGGERS
+from chaos.history.check import MODELS
 from chaos.scenario.params import apply_params
 from chaos.scenario.results import Value
 from chaos.scenario.settings import check_settings, flatten
-from chaos.system.schema import PROPERTIES, Clients, Command, System
+from chaos.system.schema import Clients, Command, System
+from chaos.verdict.claims import EXERCISED, WAIVABLE
 from scheduler.errors import RouteInvalid
 from scheduler.jobspec.local_files import FileRefused, check_path
 from scheduler.jobspec.resolve import parse_job, resolve
@@ -259,6 +261,8 @@ class Expect(Struct, frozen=True, forbid_unknown_fields=True):
     budget: dict[str, Annotated[int, Meta(ge=0, le=(1 << 63) - 1)]] = field(default_factory=dict)
     check: Command | None = None
     """A shell command that judges the run. It runs on the harness's machine, in the scenario's directory."""
+    waive: tuple[str, ...] = ()
+    """Default claims that do not count for the verdict, such as `no-crash`."""
 
 
 class Scenario(Struct, frozen=True, forbid_unknown_fields=True):
@@ -425,15 +429,18 @@ def _with_system(scenario: Scenario, source: str, confined: bool) -> Scenario:
     if confined and system.compose_files():  # it can read any file or variable of this machine, and run a build
         raise ScenarioInvalid(f"{source}: a Compose file is not allowed here", hint="use `skerry chaos run`")
     jobs = [job["name"] for job in system.bundle(scenario.params).jobs]
-    if isinstance(system.ready, dict) and (unknown := sorted(system.ready.keys() - jobs)):
-        raise ScenarioInvalid(f"{source}: system.ready names no job: {unknown[0]}", hint=f"jobs: {', '.join(jobs)}")
+    for name, commands in (("ready", system.ready), ("setup", system.setup)):
+        if isinstance(commands, dict) and (unknown := sorted(commands.keys() - jobs)):
+            hint = f"jobs: {', '.join(jobs)}"
+            raise ScenarioInvalid(f"{source}: system.{name} names no job: {unknown[0]}", hint=hint)
+    if isinstance(system.setup, str) and len(jobs) > 1:
+        hint = f'name the job in which it runs, as in setup.{jobs[0]} = "..."'
+        raise ScenarioInvalid(f"{source}: system.setup is ambiguous, because the system has several jobs", hint=hint)
     _check_system_selectors(scenario, jobs, list(system.roles), source)
     if clients is not None:
         clients.check(source)
         if not 0 < parse_rate(clients.rate, f"{source}: clients.rate") <= CLIENT_RATE_MAX:
             raise ScenarioInvalid(f"{source}: clients.rate must be above 0/s and at most {CLIENT_RATE_MAX}/s")
-    elif scenario.expect.check is None and not scenario.load.per_second:
-        raise ScenarioInvalid(f"{source}: nothing would judge the system", hint="add [clients], or expect.check")
     cluster = scenario.cluster if scenario.cluster.agents else replace(scenario.cluster, agents=SYSTEM_AGENTS)
     return replace(scenario, system=system, cluster=cluster)
 
@@ -543,14 +550,18 @@ def _check_side_budgets(scenario: Scenario, source: str) -> None:
 
 def _check_expect(scenario: Scenario, source: str) -> None:
     expect = scenario.expect
-    properties = [PROPERTIES[scenario.clients.model]] if scenario.clients else []
-    for model, name in PROPERTIES.items():
+    properties = [MODELS[scenario.clients.model].claim] if scenario.clients else []
+    if both := set(expect.always) & set(expect.waive):
+        raise ScenarioInvalid(f"{source}: {min(both)} is in both expect.always and expect.waive", hint="remove one")
+    for model, definition in MODELS.items():
+        name = definition.claim
         if name in expect.always and name not in (*properties, *CHECKERS):
             raise ScenarioInvalid(
                 f"{source}: {name} is a property of the {model} model", hint=f'set model = "{model}" in [clients]'
             )
     for kind, names, known in (
         ("always", expect.always, (*properties, *CHECKERS)),
+        ("waive", expect.waive, (*properties, *WAIVABLE) if scenario.system else (EXERCISED,)),
         ("eventually", tuple(expect.eventually), EVENTUALLY),
         ("sometimes", expect.sometimes, SOMETIMES),
         ("budget", tuple(name.partition(".")[0] for name in expect.budget), (*BUDGET, *MINIMUMS)),

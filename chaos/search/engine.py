@@ -16,11 +16,11 @@ from chaos.errors import SearchStopped
 from chaos.faults.schedules import Schedule
 from chaos.faults.steps import Step
 from chaos.fuzz.shrink import shrink
-from chaos.scenario.results import NOT_HEALED
 from chaos.scenario.schema import EVENTUALLY
 from chaos.search.results import Finding, SearchState, Trial, describe_step
 from chaos.search.simplify import fewer_targets, shorter
 from chaos.search.space import Space
+from chaos.verdict.claims import HEALED
 
 SIMULATED_CANDIDATES_MAX: Final = 80
 LIVE_CANDIDATES_MAX: Final = 16
@@ -72,8 +72,8 @@ class Search:
                 self.state.runs += 1
                 self._is_tainted |= trial.taints_cluster
                 return trial
-            if NOT_HEALED in trial.failed:
-                reason = next(reason for reason in trial.reasons if reason.startswith(NOT_HEALED))
+            if HEALED in trial.failed:
+                reason = next(reason for reason in trial.reasons if reason.startswith(f"not {HEALED}"))
                 raise SearchStopped(f"a fault was {reason}", hint="run `skerry chaos heal`, and resume the search")
         raise SearchStopped(f"a run did not begin: {trial.reasons[0]}", hint="fix the cause, and resume the search")
 
@@ -105,7 +105,10 @@ class Search:
         for kind in trial.injected:
             state.injected[kind] = state.injected.get(kind, 0) + 1
         if trial.verdict == "unknown":
-            reason = re.sub(r"\b[0-9][0-9.]*", "N", trial.reasons[0])  # so that similar reasons are counted together
+            if state.undecided_run is None:
+                state.undecided_run = trial.number
+            # Without numbers and the run's namespace, similar reasons are counted together.
+            reason = re.sub(r"\b[0-9][0-9.]*", "N", re.sub(r"\bc[0-9a-f]+f/", "", trial.reasons[0]))
             if reason in state.unchecked or len(state.unchecked) < REASONS_MAX:
                 state.unchecked[reason] = state.unchecked.get(reason, 0) + 1
 

@@ -6,8 +6,8 @@ runs/20260102T030405-availability-search/
     base.toml       the scenario with its overrides applied, and without faults
     trials.jsonl    one `Trial` for each run, from which the search is resumed
     minimal.toml    the smallest failing scenario so far
-    report.html     its report
-    runs/NNNN/      the run directories of the runs that failed
+    report.html     its report or, without a failure, that of the first inconclusive trial
+    runs/NNNN/      the run directories of the runs that failed, and of that trial
 ```
 """
 
@@ -24,8 +24,9 @@ from msgspec import Struct, field
 from chaos.errors import ScenarioInvalid
 from chaos.faults.schedules import Schedule, in_order
 from chaos.faults.steps import Step
-from chaos.scenario.results import NOT_HEALED, RESULT_BYTES_MAX
+from chaos.scenario.results import RESULT_BYTES_MAX
 from chaos.search.space import Limits
+from chaos.verdict.claims import HEALED
 
 STATE_FILE: Final = "search.json"
 LOCK_FILE: Final = "search.lock"
@@ -77,7 +78,7 @@ class Trial(Struct, frozen=True, kw_only=True):
     @property
     def is_result(self) -> bool:
         """Whether it says something about its schedule. Other runs are not recorded, so that they can be retried."""
-        return NOT_HEALED not in self.failed and (self.began or bool(self.failed))
+        return HEALED not in self.failed and (self.began or bool(self.failed))
 
 
 class Finding(Struct, kw_only=True):
@@ -107,6 +108,7 @@ class SearchState(Struct, kw_only=True):
         trials: The number of schedules tried.
         passed: How many of them met every expectation.
         unchecked: How many trials were inconclusive for each reason.
+        undecided_run: The number of the first inconclusive trial's run, whose report is kept.
         injected: How many faults of each kind the trials injected.
         omitted: How many faults of their schedules did not begin.
         runs: The number of all runs, including those that confirm and shrink.
@@ -120,6 +122,7 @@ class SearchState(Struct, kw_only=True):
     trials: int = 0
     passed: int = 0
     unchecked: dict[str, int] = {}
+    undecided_run: int | None = None
     injected: dict[str, int] = {}
     omitted: int = 0
     runs: int = 0
@@ -131,7 +134,7 @@ class SearchState(Struct, kw_only=True):
         """The result so far."""
         if self.finding is not None:
             return "found" if self.finding.trial.schedule else "fails-without-faults"
-        return "nothing-found" if self.passed else "inconclusive"
+        return "nothing-found" if self.passed and 2 * self.passed >= self.trials else "inconclusive"
 
 
 def describe_step(step: Step) -> str:
@@ -172,6 +175,8 @@ def _describe_trials(state: SearchState) -> list[str]:
         lines = ["no trial has finished"]
     elif not state.passed:
         lines = [f"no schedule could be checked in {trials}"]
+    elif state.outcome == "inconclusive":
+        lines = [f"most schedules could not be checked in {trials} ({counts})"]
     else:
         lines = [f"no failure in {trials} ({counts})"]
     if state.injected:
@@ -180,6 +185,8 @@ def _describe_trials(state: SearchState) -> list[str]:
     if state.omitted:
         lines.append(f"Faults not injected ({state.omitted}): skipped to keep a majority, or a selector did not match.")
     lines += [f"Inconclusive ({count}): {reason}" for reason, count in Counter(state.unchecked).most_common(3)]
+    if state.undecided_run is not None:
+        lines.append("The report shows the first inconclusive trial.")
     if state.passed:
         lines.append("This does not show that the system is safe. Other schedules, or longer ones, may still fail.")
     return lines

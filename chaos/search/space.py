@@ -16,9 +16,11 @@ from chaos.errors import SearchInvalid
 from chaos.faults.base import Family, MemberKind
 from chaos.faults.parameters import parse_seconds
 from chaos.faults.registry import FAULTS, find_fault
-from chaos.faults.schedules import SHORT_MS, Schedule, Scope, Timing
+from chaos.faults.schedules import SHORT_MS, Schedule, Scope, Timing, in_order
 from chaos.faults.selectors import check_selector, is_sample, job_selector, parts_of, terms_of
+from chaos.faults.steps import Step
 from chaos.scenario.schema import Scenario
+from chaos.search.masking import Masking
 
 FIRST_MS: Final = 500
 """No fault starts earlier, so that the load has written something that can be lost."""
@@ -28,6 +30,9 @@ GRAIN_MS: Final = 50
 """All times are multiples of this, so that schedules are easy to read."""
 CUT_WEIGHT: Final = 4
 """How much more often a fault that cuts links is drawn than another. It has far more shapes to try."""
+PROCESS_SHARE: Final = 1 / 3
+"""The least share of process faults in the schedules for a system. There are only three kinds of them."""
+REDRAWS_MAX: Final = 12
 
 
 class Limits(Struct, frozen=True):
@@ -72,12 +77,14 @@ class Space:
                 election_ms=SHORT_MS[1] // 2,
                 lease_ms=last_ms,
                 grain_ms=GRAIN_MS,
-                short_share=0.2,
-                overlap_share=0.6,
+                short_share=0 if scenario.system else 0.2,
+                overlap_share=0.3 if scenario.system else 0.6,
             ),
             is_unlimited=not limits.targets and scenario.system is None,
             keep_majority=scenario.keep_majority,
         )
+        self._has_system = scenario.system is not None
+        self._masking = Masking(scenario)
         self.allows = self._scope.allows
         wanted = [find_fault(kind, "--fault").name for kind in dict.fromkeys(limits.faults or _default_kinds())]
         examples = (self._scope.draw_step(Random(0), kind) for kind in wanted)  # noqa: S311  a dry run
@@ -96,8 +103,21 @@ class Space:
     def draw_schedule(self, rng: Random) -> Schedule:
         """Draw a schedule. Most have as many faults as allowed, because shrinking removes the needless ones."""
         count = max(1, self._faults_max - rng.choice((0, 0, 0, 1, 2)))
-        weights = [CUT_WEIGHT if "cut" in FAULTS[kind].needs else 1 for kind in self.kinds]
-        return self._scope.draw_schedule(rng, rng.choices(self.kinds, weights, k=count))
+        steps: list[Step] = []
+        for kind in rng.choices(self.kinds, self._weights(), k=count):
+            candidates = filter(None, (self._scope.draw_step(rng, kind) for _ in range(REDRAWS_MAX)))
+            if step := next((step for step in candidates if self._masking.is_useful([*steps, step])), None):
+                steps.append(step)
+        return in_order(steps) or self._scope.draw_schedule(rng, [rng.choice(self.kinds)])
+
+    def _weights(self) -> list[float]:
+        weights: dict[str, float] = {kind: CUT_WEIGHT if "cut" in FAULTS[kind].needs else 1 for kind in self.kinds}
+        processes = [kind for kind in self.kinds if FAULTS[kind].group == "process"]
+        if self._has_system and processes:
+            others = sum(weights.values()) - len(processes)
+            total = others * PROCESS_SHARE / (1 - PROCESS_SHARE)
+            weights |= dict.fromkeys(processes, max(1, total / len(processes)))
+        return list(weights.values())
 
 
 def _default_kinds() -> list[str]:

@@ -29,6 +29,7 @@ from chaos.sim.profile import (
 from chaos.sim.recording import Recording
 from chaos.sim.world import ProcessHost, World
 from chaos.trace.events import trace_of
+from chaos.verdict.claims import Claim
 from cluster.config.settings import AgentSection, LeaseSection, RaftSection
 
 CLIENT: Final = "client"
@@ -87,12 +88,12 @@ def run_scenario(
             await world.loop.sleep_until(world.now_ns + int(SETTLE_S * 1e9))
 
         world.run(harness())
-        crashes = [f"no-unexpected-exit: {crash}" for crash in unexpected_exits]
+        crashes = [Claim("no-unexpected-exit", "safety", "violated", str(crash)) for crash in unexpected_exits]
         crashes += [
-            f"no-uncaught-exception: {name}: {text}: {describe_error(error)}"
+            Claim("no-uncaught-exception", "safety", "violated", f"{name}: {text}: {describe_error(error)}")
             for _, name, text, error in world.loop.failures
         ]
-        runs[0].failures[:0] = crashes  # first, as the likely cause of any other failure
+        runs[0].claims[:0] = crashes  # first, as the likely cause of any other failure
     recording.write(out)
     return evaluate_run(scenario, trace_of(recording.records_by_process), runs[0], str(out))
 

@@ -9,10 +9,9 @@ import signal
 from pathlib import Path
 from typing import Final
 
-from msgspec.structs import replace
-
 from chaos.scenario.results import RunResult
 from chaos.system.connections import EXCERPT_LENGTH_MAX, excerpt
+from chaos.verdict.claims import Claim
 
 TIMEOUT_S: Final = 60.0
 
@@ -22,13 +21,13 @@ async def apply_check(result: RunResult, command: str, home: Path, directory: Pa
     code, output = await _run(command, home, directory)
     last_line = excerpt(output.rstrip().rpartition(b"\n")[2])
     if code == 0:
-        return replace(result, notes=(*result.notes, f"the check passed: {last_line}"))
-    if code == 1:
-        reasons = (f"the check failed: {last_line}", *result.reasons)
-        return replace(result, verdict="fail", reasons=reasons, failed=("check", *result.failed))
-    ending = f"did not finish within {TIMEOUT_S:g} s" if code is None else f"exited with {code}"
-    verdict = "fail" if result.verdict == "fail" else "unknown"
-    return replace(result, verdict=verdict, reasons=(*result.reasons, f"the check {ending}: {last_line}"))
+        claim = Claim("check", "safety", "held", f"the check passed: {last_line}")
+    elif code == 1:
+        claim = Claim("check", "safety", "violated", f"the check failed: {last_line}")
+    else:
+        ending = f"did not finish within {TIMEOUT_S:g} s" if code is None else f"exited with {code}"
+        claim = Claim("check", "safety", "undecided", f"the check {ending}: {last_line}")
+    return result.with_claims((claim, *result.claims))
 
 
 async def _run(command: str, home: Path, directory: Path) -> tuple[int | None, bytes]:

@@ -1,60 +1,95 @@
-"""Generate operations for a model, run them in client processes, and record the history."""
+"""Run a model's operations in client processes, and record the history.
+
+Before and after the load, the processes *probe*: they repeat each kind of operation until it has succeeded. They keep
+their connections from one phase to the next, so that no program is still starting when the first fault begins.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import itertools
-import time
-from collections.abc import Sequence
+import math
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass, field
 from random import Random
-from typing import Any, Final, Literal
+from typing import Any, Final, NamedTuple
 
-from msgspec.structs import asdict
+from msgspec.structs import asdict, replace
 
 from chaos.backends.protocols import Emitter, Workloads
+from chaos.faults.parameters import parse_seconds
+from chaos.faults.proof import Proof
+from chaos.history.check import MODELS
 from chaos.history.jepsen import Op
 from chaos.history.wording import abbreviate
 from chaos.scenario.load import is_set_within
 from chaos.scenario.schema import parse_rate
 from chaos.system.connections import Connection, Outcome, Request
-from chaos.system.schema import WRITES, Clients
+from chaos.system.schema import Clients
+from chaos.system.waiting import Obstacle, Wait
+from chaos.trace.members import member_name
+from chaos.verdict.stalls import now_s
 
 HISTORY_SIZE_MAX: Final = 500_000
-"""Invocations and completions, plus the entries that were polled."""
-FINAL_READ_TIMEOUT_S: Final = 15.0
-FINAL_READ_RETRY_S: Final = 0.5
+"""Invocations and completions, plus the entries that were polled, plus error output in units of 100 characters."""
+PROBE_RETRY_S: Final = 0.2
+STRAGGLER_S: Final = 5.0
+"""How long a probe waits for the other members once a read works at one. A standby may never serve reads."""
+TIMEOUT_FACTOR_MAX: Final = 8
+"""Outside the load, each timeout doubles the next one. A slow start or a large read is no failure of the system."""
+DEFECTS_MAX: Final = 3
+"""After this many defects in a row, there is no point in waiting for a client."""
+JUST_BEFORE_S: Final = 1.0
 
 
-class Generator:
-    """Choose the key and value of each operation. Values are unique, so a read identifies the write that it saw."""
+@dataclass(eq=False)
+class Process:
+    """A client that runs one operation at a time. After an `info`, it goes on with a new connection and number.
 
-    def __init__(self, clients: Clients) -> None:
-        self._clients = clients
-        self._requests = 0
-        self._values = itertools.count(1)
-        self._latest: dict[str, int] = {}
-        self.keys = ["k0"]
+    Attributes:
+        functions: What it does during the load.
+        last: The outcome of its latest operation.
+        failures: How many operations in a row have not succeeded. `timeouts` and `defects` count likewise.
+        received: The entries that its polls returned, on any connection.
+        received_s: When a poll last returned an entry for the first time.
+    """
 
-    def request(self, function: str, key: str | None = None) -> Request:
-        """Return the next request, by default for the current key."""
-        if key is None:
-            # The search for a linearization is exponential in the unanswered writes of one key.
-            is_full = self._requests >= len(self.keys) * self._clients.operations_per_key
-            if self._clients.model == "register" and is_full:
-                self.keys.append(f"k{len(self.keys)}")
-            key = self.keys[-1]
-        self._requests += 1
-        value: Any = next(self._values) if function in WRITES else None
-        if function == "cas" and key in self._latest:
-            value = [self._latest[key], value]
-        elif function == "cas":
-            function = "write"
-        return Request(self._requests, function, key, value)
+    allocation: str
+    functions: tuple[str, ...]
+    connection: Connection | None = None
+    incarnation: tuple[int, int] | None = None
+    last: Outcome | None = None
+    failures: int = 0
+    timeouts: int = 0
+    defects: int = 0
+    received: set[int] = field(default_factory=set)
+    received_s: float = -math.inf
 
-    def observe(self, key: str, function: str, value: Any) -> None:
-        """Remember a register's value after a successful operation, so that the next `cas` can succeed."""
-        if self._clients.model == "register" and value is not None:
-            self._latest[key] = value[1] if function == "cas" else value
+    @property
+    def has_answered(self) -> bool:
+        """Whether the client responded to its latest operation."""
+        return self.last is not None and self.last.delivery == "answered"
+
+    @property
+    def excuse(self) -> str:
+        """Why its latest operation says nothing about the system, or ""."""
+        if self.last is None or self.last.delivery in ("answered", "timeout"):
+            return ""
+        return f"the client in {member_name(self.allocation)} did not work: {self.last.error}"
+
+    def describe_failure(self) -> str:
+        """Say where and why its latest operation did not succeed."""
+        why = "no response yet" if self.last is None else self.last.describe()
+        return f"in {member_name(self.allocation)}: {why}"
+
+
+class _Attempt(NamedTuple):
+    """The period in which an operation was in the hands of a running client."""
+
+    allocation: str
+    began_s: float
+    ended_s: float
 
 
 class ClientPool:
@@ -62,144 +97,302 @@ class ClientPool:
 
     Attributes:
         history: The invocations and completions, in the order in which they happened.
+        readers: One process for each allocation, which does its `read` probes and its final reads.
+        pollers: The processes that poll.
+        serving: At how many allocations each operation worked before the faults.
     """
 
     def __init__(self, clients: Clients, workloads: Workloads, tracer: Emitter, run: str, rng: Random) -> None:
+        self.model = MODELS[clients.model]()
+        self.history: list[Op] = []
+        self.readers: list[Process] = []
+        self.pollers: list[Process] = []
+        self.serving: dict[str, int] = {}
         self._clients = clients
         self._workloads = workloads
         self._tracer = tracer
         self._run = run
         self._rng = rng
-        self._generator = Generator(clients)
         self._period_s = 1 / parse_rate(clients.rate, "clients.rate")
-        self._processes = itertools.count()
-        self._origin_ns = time.monotonic_ns()
+        self._timeout_s = parse_seconds(clients.timeout, "clients.timeout")
+        self._writes = tuple(function for function in clients.functions if function in self.model.writes)
+        self._processes: list[Process] = []
+        self._writers: list[Process] = []
+        self._process_numbers = itertools.count()
+        self._request_numbers = itertools.count(1)
+        self._load_requests = 0
+        self._origin_s = now_s()
+        self._has_begun = False
         self._size = 0
+        self._working: defaultdict[str, set[str]] = defaultdict(set)
+        """The allocations at which each operation has succeeded in the current phase."""
+        self._attempts: list[_Attempt] = []
+        self._start_s: float | None = None
+        """The shortest time in which the program has started and answered."""
         self._problems: dict[str, str] = {}
         """The first problem of each kind."""
-        self._crashes: dict[tuple[str, tuple[int, int] | None], str] = {}
-        """The first exit of a program in each incarnation of each allocation."""
-        self.history: list[Op] = []
+        self._crashes: dict[Process, tuple[tuple[int, int] | None, str]] = {}
+        """The incarnation and the description of each exit of a program that has not been judged."""
 
-    async def run(self, allocations: Sequence[str], stop: asyncio.Event, stop_polling: asyncio.Event) -> None:
-        """Run the processes until they are stopped. Polling lasts longer, to see what arrives during the recovery."""
-        functions = self._clients.functions
-        writes = [function for function in functions if function in WRITES]
-        # A set or log is read only at the end, because each read returns everything.
-        reads = ["read"] if self._clients.model == "register" else ["poll"] if "poll" in functions else []
-        self._origin_ns = time.monotonic_ns()
-        async with asyncio.TaskGroup() as tasks:
-            for allocation in [*allocations] * self._clients.concurrency:
-                tasks.create_task(self._run_process(allocation, writes, stop))
-                if reads:
-                    tasks.create_task(self._run_process(allocation, reads, stop_polling if "poll" in reads else stop))
+    @property
+    def is_full(self) -> bool:
+        """Whether the history has reached its limit, which ends the load and the polling."""
+        return self._size > HISTORY_SIZE_MAX
 
-    async def _run_process(self, allocation: str, functions: Sequence[str], stop: asyncio.Event) -> None:
-        clock = asyncio.get_running_loop().time
-        due_s = clock() + self._rng.random() * self._period_s
-        crashed_in = None
-        while not stop.is_set():
-            incarnation = await self._incarnation(allocation) if self._clients.program else None
-            connection = self._connect(allocation)
-            try:
-                while not await is_set_within(stop, due_s - clock()):
-                    if self._size > HISTORY_SIZE_MAX:
-                        self._problems["size"] = "the history grew too large; lower clients.rate or the duration"
-                        return
-                    due_s = max(due_s, clock()) + self._period_s
-                    request = self._generator.request(self._rng.choice(functions))
-                    outcome = await self._perform(connection, allocation, request)
-                    if outcome.crashed:
-                        self._crashes.setdefault((allocation, incarnation), outcome.defect)
-                        crashed_in = incarnation
-                    elif crashed_in is not None and outcome.type == "ok":
-                        # A later kill would hide that the allocation has outlived the program.
-                        await self._judge_crash(allocation, crashed_in)
-                        crashed_in = None
-                    if outcome.type == "info":
-                        break
-            finally:
-                await connection.aclose()
+    def place(self, allocations: Sequence[str]) -> None:
+        """Create the processes. Writers and readers are separate, so that a blocked write delays no read."""
+        places, read = [*allocations] * self._clients.concurrency, self.model.read_under_load
+        self._writers = [Process(allocation, self._writes) for allocation in places]
+        reading = [Process(allocation, (read,)) for allocation in places if read and read in self._clients.functions]
+        self._processes = [*self._writers, *reading]
+        self.pollers = reading if read == "poll" else []
+        self.readers = (reading if read == "read" else self._writers)[: len(allocations)]
 
-    async def read_final_state(self, allocations: Sequence[str]) -> None:
-        """Let every client read the current key, and its share of the earlier ones."""
-        *earlier, current = self._generator.keys
-        async with asyncio.TaskGroup() as tasks:
-            for number, allocation in enumerate(allocations):
-                tasks.create_task(self._read_keys(allocation, [*earlier[number :: len(allocations)], current]))
+    async def aclose(self) -> None:
+        """Kill the programs."""
+        await asyncio.gather(*map(self._disconnect, self._processes))
 
-    async def _read_keys(self, allocation: str, keys: list[str]) -> None:
-        clock = asyncio.get_running_loop().time
-        connection, deadline_s = self._connect(allocation), clock() + FINAL_READ_TIMEOUT_S
-        try:
-            while keys:
-                outcome = await self._perform(connection, allocation, self._generator.request("read", keys[-1]))
-                if outcome.type == "ok":
-                    keys.pop()
-                    deadline_s = clock() + FINAL_READ_TIMEOUT_S
-                    continue
-                if outcome.defect or clock() > deadline_s:
-                    problem = f"the client in {allocation} could not read the final state: {outcome.error}"
-                    self._problems.setdefault("final read", problem)
+    # Before and after the load.
+
+    async def warm_up(self, wait: Wait) -> bool:
+        """Probe until every client has answered, and each operation has succeeded somewhere.
+
+        Returns False if a client is defective. The caller sets the time limit.
+        """
+        # Writes come first, because some clients cannot read a key that does not exist.
+        steps = [(function, self._writers) for function in self._writes]
+        steps.append(("read", [process for process in self._processes if "read" in process.functions] or self.readers))
+        steps += [("poll", self.pollers)] if self.pollers else []
+        for function, processes in steps:
+            members = 1 if function in self._writes else len(self.readers)
+            if not await self._probe(function, processes, wait, members):
+                return False
+        while silent := self._silent_processes():
+            wait.report(Obstacle(f"a client has not answered {silent[0].describe_failure()}"))
+            if any(process.defects >= DEFECTS_MAX for process in silent):
+                return False
+            await asyncio.sleep(PROBE_RETRY_S)
+            await asyncio.gather(*(self.probe_once(process, process.functions[0], wait) for process in silent))
+        self.serving = {function: len(allocations) for function, allocations in self._working.items()}
+        # A client may well have tripped over a server that was still starting.
+        self._problems.clear()
+        self._crashes.clear()
+        return True
+
+    def _silent_processes(self) -> list[Process]:
+        """Return the processes that have not answered, except those that block beside one that works."""
+        answering = {process.allocation for process in self._processes if process.has_answered}
+        return [
+            process
+            for process in self._processes
+            if not process.has_answered and not (process.timeouts > 1 and process.allocation in answering)
+        ]
+
+    async def recover(self, wait: Wait) -> bool:
+        """Probe until each operation has succeeded somewhere. Returns as `warm_up` does."""
+        self._working.clear()
+        # Reads come first, because a new write would hide the loss of a register's last value.
+        if self.model.read_under_load == "read":
+            key = next(key for key in reversed(self.model.keys) if self.model.is_written(key))
+            if not await self._probe("read", self.readers, wait, self.serving["read"], key):
+                return False
+        for function in self._writes:
+            if not await self._probe(function, self._writers, wait):
+                return False
+        if not self._working["read"] and not await self._probe("read", self.readers, wait):
+            return False
+        while self.pollers and not self._working["poll"] and not self.is_full:
+            wait.report(_no_success("poll", self.pollers))
+            await asyncio.sleep(PROBE_RETRY_S / 4)
+        return True
+
+    async def _probe(
+        self, function: str, processes: Sequence[Process], wait: Wait, members: int = 1, key: str | None = None
+    ) -> bool:
+        """Repeat an operation until it has succeeded at `members` allocations, or for a while at only some."""
+        working, give_up_s = self._working[function], math.inf
+
+        def is_done() -> bool:
+            nonlocal give_up_s
+            if working:
+                give_up_s = min(give_up_s, now_s() + min(STRAGGLER_S, wait.deadline.remaining_s / 4))
+            return len(working) >= members or now_s() >= give_up_s
+
+        async def repeat(process: Process) -> None:
+            while True:
+                await self.probe_once(process, function, wait, key)
+                if not working:
+                    wait.report(_no_success(function, [process, *processes]))
+                if is_done() or process.allocation in working or process.defects >= DEFECTS_MAX:
                     return
-                await connection.aclose()
-                await asyncio.sleep(FINAL_READ_RETRY_S)
-                connection = self._connect(allocation)
-        finally:
-            await connection.aclose()
+                # The random pause keeps the processes from spoiling each other's `cas` every time.
+                await asyncio.sleep(PROBE_RETRY_S * self._rng.uniform(0.5, 1.5))
+                if function == "cas" and not is_done():  # an unanswered write may have changed the value
+                    await self.probe_once(process, "write", wait)
+                if is_done():
+                    return
 
-    def _connect(self, allocation: str) -> Connection:
-        return Connection(self._clients, self._workloads, allocation, next(self._processes))
+        wait.report(Obstacle(f"no {function} has finished"))
+        async with asyncio.TaskGroup() as tasks:
+            pending = {tasks.create_task(repeat(process)) for process in processes}
+            while pending and not is_done():
+                _, pending = await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
+            if pending:  # a member that blocks the operation must not use up the time of those that serve it
+                await asyncio.wait(pending, timeout=min(self._timeout_s, wait.deadline.remaining_s / 4))
+            for task in pending:
+                task.cancel()
+        return bool(working)
+
+    async def probe_once(self, process: Process, function: str, wait: Wait | None, key: str | None = None) -> Outcome:
+        """Perform an operation outside the load, where a failure of the client must not pass for the system's."""
+        if self._has_begun and process.failures > 1:  # the program may be holding on to a dead connection
+            await self._disconnect(process)
+        timeout_s = self._timeout_s * min(TIMEOUT_FACTOR_MAX, 1 << min(process.timeouts, TIMEOUT_FACTOR_MAX))
+        if wait is not None:  # leave time for another attempt
+            timeout_s = min(timeout_s, max(self._timeout_s, wait.deadline.remaining_s / 2))
+        return await self._perform(process, function, key or self.model.keys[-1], timeout_s)
+
+    async def keep_polling(self) -> None:
+        """Let the pollers catch up after the load, until cancelled."""
+
+        async def poll(process: Process) -> None:
+            while not self.is_full:
+                outcome = await self.probe_once(process, "poll", None)
+                # The harness's own pace must not keep a poller with small batches from reaching the end.
+                await asyncio.sleep(0 if outcome.value else PROBE_RETRY_S)
+
+        await _for_all(self.pollers, poll)
+
+    # The load.
+
+    async def run(self, stop: asyncio.Event) -> None:
+        """Start the run's clock, and run the processes at their rate until they are stopped."""
+        warm_up_ns = int((now_s() - self._origin_s) * 1e9)
+        self.history = [replace(op, time=(op.time or 0) - warm_up_ns) for op in self.history]
+        self._origin_s, self._has_begun = now_s(), True
+
+        async def work(process: Process) -> None:
+            due_s = now_s() + self._rng.random() * self._period_s
+            while not await is_set_within(stop, due_s - now_s()) and not self.is_full:
+                due_s = max(due_s, now_s()) + self._period_s
+                await self._perform(process, self._rng.choice(process.functions), self._next_key(), self._timeout_s)
+            process.timeouts = 0
+
+        await _for_all(self._processes, work)
+
+    def _next_key(self) -> str:
+        keys = self.model.keys
+        if self.model.has_many_keys and self._load_requests >= len(keys) * self._clients.operations_per_key:
+            keys.append(f"k{len(keys)}")
+        self._load_requests += 1
+        return keys[-1]
+
+    # One operation.
+
+    async def _perform(self, process: Process, function: str, key: str, timeout_s: float) -> Outcome:
+        if process.connection is None:
+            process.incarnation = await self._incarnation(process.allocation) if self._clients.program else None
+            number = next(self._process_numbers)
+            process.connection = Connection(self._clients, self._workloads, process.allocation, number)
+        connection = process.connection
+        function, argument = self.model.generate(function, key)
+        shown = connection.polled if function == "poll" else argument
+        invocation = Op(connection.process, "invoke", function, shown, key, node=process.allocation)
+        invoked_s, is_start = now_s(), connection.must_start_program
+        self._record(invocation)
+        outcome = Outcome("info", error="the harness stopped waiting", delivery="timeout")
+        try:
+            outcome = await connection.perform(Request(next(self._request_numbers), function, key, argument), timeout_s)
+        finally:
+            value = argument if function in self._writes else outcome.value
+            self._record(
+                replace(invocation, type=outcome.type, value=value, error=outcome.error, stderr=outcome.stderr)
+            )
+            self._note_outcome(process, outcome, invoked_s, is_start=is_start)
+            if outcome.type == "info":
+                await self._disconnect(process)
+        if outcome.type == "ok":
+            self.model.observe(function, key, value)
+            if function == "poll":
+                connection.polled += len(value)
+                self._size += len(value)
+                if not process.received.issuperset(value):
+                    process.received.update(value)
+                    process.received_s = now_s()
+            if function != "poll" or process.received:
+                self._working[function].add(process.allocation)
+            await self._judge_crash(process)  # now, as a later kill would hide that the allocation outlived the program
+        return outcome
+
+    def _record(self, op: Op) -> None:
+        op = replace(op, time=int((now_s() - self._origin_s) * 1e9))
+        self.history.append(op)
+        # A whole set can exceed the limit on a line, which would make the cluster's trace unreadable.
+        fields: dict[str, Any] = {"value": abbreviate(op.value), "time": op.time if self._has_begun else None}
+        self._tracer.emit("operation", run=self._run, **asdict(op) | fields)
+        self._size += 1 + len(op.stderr) // 100
+
+    def _note_outcome(self, process: Process, outcome: Outcome, invoked_s: float, *, is_start: bool) -> None:
+        process.last = outcome
+        process.failures = 0 if outcome.type == "ok" else process.failures + 1
+        process.timeouts = process.timeouts + 1 if outcome.delivery == "timeout" else 0
+        process.defects = process.defects + 1 if outcome.defect and not outcome.crashed else 0
+        if outcome.crashed:
+            self._crashes.setdefault(process, (process.incarnation, outcome.defect))
+        elif outcome.defect:
+            self._problems.setdefault("defect", f"the client in {process.allocation} {outcome.defect}")
+        ended_s = now_s()
+        took_s = ended_s - invoked_s
+        if is_start and process.has_answered:
+            self._start_s = took_s if self._start_s is None else min(self._start_s, took_s)
+        start_s = (self._start_s or 0) if is_start else 0
+        if outcome.delivery != "unsent" and start_s <= took_s:
+            self._attempts.append(_Attempt(process.allocation, invoked_s + start_s, ended_s))
+
+    async def _disconnect(self, process: Process) -> None:
+        connection, process.connection = process.connection, None
+        if connection is not None:
+            await connection.aclose()
 
     async def _incarnation(self, allocation: str) -> tuple[int, int] | None:
         """Return the allocation's running incarnation, if it has one."""
-        allocations = await self._workloads.allocations()
-        return next(
-            (each.incarnation for each in allocations if each.id == allocation and each.state == "running"), None
-        )
+        running = (member for member in await self._workloads.allocations() if member.state == "running")
+        return next((member.incarnation for member in running if member.id == allocation), None)
 
-    async def _perform(self, connection: Connection, allocation: str, request: Request) -> Outcome:
-        def record(type: Literal["invoke", "ok", "fail", "info"], value: Any, error: str = "") -> None:
-            elapsed_ns = time.monotonic_ns() - self._origin_ns
-            op = Op(connection.process, type, request.f, value, request.key, elapsed_ns, error, allocation)
-            self.history.append(op)
-            # A whole set can exceed the limit on a line, which would make the cluster's trace unreadable.
-            self._tracer.emit("operation", run=self._run, **asdict(op) | {"value": abbreviate(value)})
-            self._size += 1
-
-        record("invoke", connection.polled if request.f == "poll" else request.value)
-        outcome = await connection.perform(request)
-        value = request.value if request.f in WRITES else outcome.value
-        record(outcome.type, value, outcome.error)
-        if outcome.type == "ok":
-            self._generator.observe(request.key, request.f, value)
-            if request.f == "poll":
-                connection.polled += len(value)
-                self._size += len(value)
-        if outcome.defect and not outcome.crashed:
-            self._problems.setdefault("defect", f"the client in {allocation} {outcome.defect}")
-        return outcome
-
-    async def _judge_crash(self, allocation: str, incarnation: tuple[int, int] | None) -> None:
+    async def _judge_crash(self, process: Process) -> None:
         """Blame a program for its exit if the incarnation in which it ran is still running."""
-        if incarnation is not None and incarnation == await self._incarnation(allocation):
-            defect = self._crashes[allocation, incarnation]
-            self._problems.setdefault("crash", f"the client program in {allocation} {defect}")
+        incarnation, defect = self._crashes.pop(process, (None, ""))
+        if incarnation is not None and incarnation == await self._incarnation(process.allocation):
+            self._problems.setdefault("crash", f"the client program in {process.allocation} {defect}")
+
+    # The evidence.
 
     async def problems(self) -> list[str]:
         """Return the reasons why the history cannot show that the system is correct."""
-        for allocation, incarnation in self._crashes:
-            await self._judge_crash(allocation, incarnation)
-        for function in self._clients.functions:
-            completions = [op for op in self.history if op.f == function and op.type != "invoke"]
-            if completions and not any(op.type == "ok" for op in completions):
-                last = completions[-1]
-                self._problems[function] = f"no {function} succeeded; the last one, in {last.node}: {last.error}"
-            elif not completions and function != "read":  # a missing final read has its own reason
-                self._problems[function] = f"no {function} was attempted; raise clients.rate or the duration"
-        polls = [op for op in self.history if op.f == "poll" and op.type == "ok"]
-        polling = {poll.node for poll in polls}
-        receiving = {poll.node for poll in polls if poll.value}
-        if silent := polling - receiving:
-            self._problems["silent"] = f"no poll returned an entry in {min(silent)}"
-        return list(self._problems.values())
+        for process in self._processes:
+            await self._judge_crash(process)
+        too_large = ["the history grew too large; lower clients.rate or the duration"] if self.is_full else []
+        return [*too_large, *self._problems.values()]
+
+    def has_exercised(self, fault: Proof) -> bool:
+        """Return whether a client worked during a fault, or just before the fault stopped the client itself."""
+        just_before_s = fault.began_s - max(JUST_BEFORE_S, 2 * self._period_s)
+        return any(
+            attempt.began_s <= fault.ended_s
+            and attempt.ended_s >= (just_before_s if attempt.allocation in fault.stopped else fault.began_s)
+            for attempt in self._attempts
+        )
+
+
+def _no_success(function: str, processes: Sequence[Process]) -> Obstacle:
+    """Describe the first process's failure. Any client that does not work may be the one beside the primary."""
+    excuse = next((process.excuse for process in processes if process.excuse), "")
+    if function == "poll" and not processes[0].failures:
+        return Obstacle("no poll returned an entry", excuse)
+    return Obstacle(f"no {function} succeeded; the last one, {processes[0].describe_failure()}", excuse)
+
+
+async def _for_all(processes: Iterable[Process], work: Callable[[Process], Any]) -> None:
+    async with asyncio.TaskGroup() as tasks:
+        for process in processes:
+            tasks.create_task(work(process))

@@ -13,13 +13,18 @@ from typing import Any, Final, Literal
 
 import msgspec
 from msgspec import Struct
+from msgspec.structs import replace
 
-from chaos.backends.protocols import NoResponse, NotSent, Program, Workloads
-from chaos.faults.parameters import parse_seconds
-from chaos.system.schema import WRITES, Clients
+from chaos.backends.protocols import Completed, NoResponse, NotSent, Program, Workloads
+from chaos.history.check import MODELS
+from chaos.system.schema import Clients
 
 FAIL_CODE: Final = 111
 EXCERPT_LENGTH_MAX: Final = 200
+STDERR_LENGTH_MAX: Final = 1000
+"""For each operation."""
+COMMAND_SLACK_S: Final = 0.5
+"""A command's own timeout must expire first, because only that one returns the command's error output."""
 
 _NOT_EXECUTABLE: Final = (126, 127)
 _INTEGER: Final = re.compile(rb"-?[0-9]{1,18}")
@@ -41,6 +46,7 @@ class Outcome(Struct, frozen=True):
     Attributes:
         defect: What the client did wrong, as a predicate. A run with a defective client cannot pass.
         crashed: The defect is that a program exited, which is no defect if its allocation ended too.
+        delivery: `answered` if the client responded, whatever it said. `unsent` and `lost` are not the system's doing.
     """
 
     type: Literal["ok", "fail", "info"]
@@ -48,6 +54,14 @@ class Outcome(Struct, frozen=True):
     error: str = ""
     defect: str = ""
     crashed: bool = False
+    delivery: Literal["answered", "timeout", "unsent", "lost"] = "answered"
+    stderr: str = ""
+
+    def describe(self) -> str:
+        """Say why the operation did not succeed."""
+        error = self.error or self.type
+        stderr = self.stderr[-EXCERPT_LENGTH_MAX:]
+        return error if stderr in error else f"{error} (stderr: {stderr})"
 
 
 class _Response(Struct, frozen=True):
@@ -57,14 +71,14 @@ class _Response(Struct, frozen=True):
     error: str | None = None
 
 
-def excerpt(output: bytes) -> str:
+def excerpt(output: bytes, length_max: int = EXCERPT_LENGTH_MAX) -> str:
     """Return the end of a program's output as one printable line."""
-    text = " ".join(output[-EXCERPT_LENGTH_MAX:].decode(errors="replace").split())
+    text = " ".join(output[-length_max:].decode(errors="replace").split())
     return "".join(character if character.isprintable() else "?" for character in text) or "no output"
 
 
 def _defective(defect: str, *, crashed: bool = False) -> Outcome:
-    return Outcome("info", error=defect, defect=defect, crashed=crashed)
+    return Outcome("info", error=defect, defect=defect, crashed=crashed, delivery="lost")
 
 
 class Connection:
@@ -80,34 +94,49 @@ class Connection:
         self._clients = clients
         self._workloads = workloads
         self._allocation = allocation
-        self._timeout_s = parse_seconds(clients.timeout, "clients.timeout")
+        self._model = MODELS[clients.model]
         self._stack = contextlib.AsyncExitStack()
         self._program: Program | None = None
 
-    async def perform(self, request: Request) -> Outcome:
+    @property
+    def must_start_program(self) -> bool:
+        """Whether the next operation first has to start the client's program."""
+        return self._clients.program is not None and self._program is None
+
+    async def perform(self, request: Request, timeout_s: float) -> Outcome:
         """Perform one operation within the timeout."""
+        stderr = b""
         try:
-            async with asyncio.timeout(self._timeout_s):
-                if self._clients.program is None:
-                    return await self._run_command(request)
-                return await self._ask_program(self._clients.program, request)
+            if self._clients.program is None:
+                async with asyncio.timeout(timeout_s + COMMAND_SLACK_S):
+                    done = await self._run_command(request, timeout_s)
+                outcome, stderr = self._interpret(request, done), done.stderr
+            else:
+                async with asyncio.timeout(timeout_s):
+                    outcome = await self._ask_program(self._clients.program, request)
         except NotSent as error:
-            return Outcome("fail", error=f"not sent: {error}")
+            outcome = Outcome("fail", error=f"not sent: {error}", delivery="unsent")
         except TimeoutError:
-            return Outcome("info", error="timeout")
+            outcome = Outcome("info", error="timeout", delivery="timeout")
         except NoResponse as error:
-            return _defective("printed too much") if error.code == _TOO_LONG else Outcome("info", error=error.code)
+            outcome = Outcome("info", error=error.code, delivery="timeout" if error.code == "timeout" else "lost")
+            outcome, stderr = _defective("printed too much") if error.code == _TOO_LONG else outcome, error.stderr
+        if self._program is not None:
+            stderr, self._program.stderr = self._program.stderr, b""
+        return replace(outcome, stderr=excerpt(stderr, STDERR_LENGTH_MAX)) if stderr.strip() else outcome
 
     async def aclose(self) -> None:
         """Kill the program, if there is one."""
         await self._stack.aclose()
 
-    async def _run_command(self, request: Request) -> Outcome:
+    async def _run_command(self, request: Request, timeout_s: float) -> Completed:
         old, value = request.value if request.f == "cas" else (None, request.value)
         variables = {"KEY": request.key, "VALUE": value, "OLD": old, "OFFSET": self.polled, "PROCESS": self.process}
         env = {name: str(content) for name, content in variables.items() if content is not None}
         command = ("sh", "-c", self._clients.commands[request.f])
-        done = await self._workloads.run(self._allocation, command, env, timeout_s=self._timeout_s)
+        return await self._workloads.run(self._allocation, command, env, timeout_s=timeout_s)
+
+    def _interpret(self, request: Request, done: Completed) -> Outcome:
         for text in self._clients.fail_on:
             if text.encode() in done.stdout or text.encode() in done.stderr:
                 return Outcome("fail", error=text)
@@ -116,14 +145,14 @@ class Connection:
             return _defective(error)
         if done.code:
             return Outcome("fail" if done.code == FAIL_CODE else "info", error=error)
-        if request.f in WRITES:
+        if request.f in self._model.writes:
             return Outcome("ok")
         words = done.stdout.split()
-        is_register = self._clients.model == "register"
-        if not all(map(_INTEGER.fullmatch, words)) or (is_register and len(words) > 1):
+        is_list = self._model.result_type == list[int]
+        if not all(map(_INTEGER.fullmatch, words)) or (not is_list and len(words) > 1):
             return _defective(f"printed no result of a {request.f}: {excerpt(done.stdout)}")
         values = list(map(int, words))
-        return Outcome("ok", next(iter(values), None) if is_register else values)
+        return Outcome("ok", values if is_list else next(iter(values), None))
 
     async def _ask_program(self, program: str | tuple[str, ...], request: Request) -> Outcome:
         if self._program is None:
@@ -137,9 +166,8 @@ class Connection:
             return _defective(f"exited with {self._program.code}: {excerpt(self._program.stderr)}", crashed=True)
         try:
             response = msgspec.json.decode(line, type=_Response)
-            has_result = response.type == "ok" and request.f not in WRITES
-            result_type: Any = int | None if self._clients.model == "register" else list[int]
-            value = msgspec.convert(response.value, result_type) if has_result else None
+            has_result = response.type == "ok" and request.f in self._model.reads
+            value = msgspec.convert(response.value, self._model.result_type) if has_result else None
         except (msgspec.MsgspecError, ValueError, RecursionError) as error:
             return _defective(f"printed no valid response ({excerpt(str(error).encode())}): {excerpt(line)}")
         # Without the ID, one extra line would make every later operation appear to end before it had begun.

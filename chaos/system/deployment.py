@@ -3,18 +3,22 @@
 from __future__ import annotations
 
 import asyncio
-from collections import deque
-from collections.abc import Callable
+import contextlib
+from collections import defaultdict, deque
+from collections.abc import AsyncIterator
 from typing import Any, Final
 
 import msgspec
 from msgspec import Struct
 
-from chaos.backends.protocols import LiveApi, Workloads
-from chaos.faults.parameters import parse_seconds
+from chaos.backends.protocols import LiveApi, NoResponse, NotSent, Workloads
+from chaos.faults.parameters import DURATION_S_MAX
+from chaos.faults.selectors import job_of
 from chaos.scenario.cluster_status import StatusReader, until
 from chaos.system.connections import excerpt
 from chaos.system.schema import System
+from chaos.system.waiting import Obstacle, Wait
+from chaos.verdict.stalls import Deadline, now_s
 from scheduler.explain.reasons import describe_exit
 from scheduler.jobspec.manifest import Bundle
 from scheduler.jobspec.resolve import job_from_object
@@ -25,7 +29,10 @@ from skerry.base.encoding import without_defaults
 WRITE_TIMEOUT_S: Final = 10.0
 READY_COMMAND_TIMEOUT_S: Final = 10.0
 READY_POLL_S: Final = 0.3
-PROGRESS_S: Final = 10.0
+PAUSE_S_MAX: Final = 120.0
+"""How long image pulls and restart backoffs can postpone a deadline."""
+RESTARTS_EXCUSED: Final = 3
+"""A member that needs more restarts during one wait is in a crash loop, and its backoffs count."""
 REMOVE_TIMEOUT_S: Final = 30.0
 """In addition to the jobs' grace period."""
 LOGS_TIMEOUT_S: Final = 15.0
@@ -42,6 +49,7 @@ _COLLECTIONS: Final = {
     "Secret": "secrets",
     "ConfigMap": "config-maps",
 }
+_SKERRY_FAILED: Final = "Skerry could not run or observe the system"
 _DATA_KINDS: Final = ("Secret", "ConfigMap")
 
 Json = dict[str, Any]
@@ -73,6 +81,8 @@ class Deployment:
         self._workloads = workloads
         self._namespace = namespace
         self._resources = bundle.resources
+        self._handed_back: dict[str, object] = {}
+        """The jobs whose next attempt the replicas delay, as of the last check of readiness."""
         self.jobs: dict[str, Json] = {
             f"{namespace}/{job['name']}": without_defaults(job_from_object(job)) for job in bundle.jobs
         }
@@ -90,34 +100,86 @@ class Deployment:
             writes.append(("POST", "/v1/jobs", {"job": job, "request_id": f"{self._namespace}-system-{number}"}))
         return await self._write_all(writes)
 
-    async def wait_until_ready(self, say: Callable[[str], None]) -> str:
-        """Return "" once the system is ready, or the reason why it is not at the timeout."""
-        clock = asyncio.get_running_loop().time
-        reason, said_s = "the first check of its readiness did not finish", clock()
-        try:
-            async with asyncio.timeout(parse_seconds(self._system.timeout, "system.timeout")):
-                while reason := await self._why_not_ready():
-                    if clock() - said_s > PROGRESS_S:
-                        say(f"waiting for the system: {reason}")
-                        said_s = clock()
-                    await asyncio.sleep(READY_POLL_S)
-        except TimeoutError:
-            return reason
-        return ""
+    @contextlib.asynccontextmanager
+    async def pausing(self, deadline: Deadline) -> AsyncIterator[None]:
+        """Stop a deadline's clock whenever a member waits for Skerry: for its image, or for the end of a backoff."""
 
-    async def _why_not_ready(self) -> str:
+        async def watch() -> None:
+            delayed_starts: defaultdict[str, set[object]] = defaultdict(set)
+            while deadline.paused_s < PAUSE_S_MAX:
+                polled_s = now_s()
+                await asyncio.sleep(READY_POLL_S)
+                waiting = await self._waiting_for_skerry()
+                for name, start in waiting.items():
+                    delayed_starts[name].add(start)
+                if any(len(delayed_starts[name]) <= RESTARTS_EXCUSED for name in waiting):
+                    deadline.paused_s += now_s() - polled_s
+
+        async with asyncio.TaskGroup() as tasks:
+            watching = tasks.create_task(watch())
+            yield
+            watching.cancel()
+
+    async def _waiting_for_skerry(self) -> dict[str, object]:
+        """Return the members that are due to start, each with a value that tells this start from their others."""
+        waiting: dict[str, object] = {}
+        for allocation in await self._workloads.allocations():
+            if job_of(allocation.id) in self.jobs and (allocation.state == "starting" or allocation.is_backing_off):
+                waiting[allocation.id] = allocation.incarnation
+        return waiting | self._handed_back
+
+    async def set_up(self, wait: Wait) -> bool:
+        """Repeat each `setup` command until it succeeds. Return False if one may have run without succeeding."""
+        setup = self._system.setup
+        commands = setup if isinstance(setup, dict) else {job["name"]: setup for job in self.jobs.values()}
+        for job, command in commands.items():
+            allocation = f"{self._namespace}/{job}.0"
+            wait.report(Obstacle(f"the setup command did not finish in {allocation}"))
+            try:
+                while obstacle := await self._try_setup(allocation, command):
+                    wait.report(obstacle)
+                    await asyncio.sleep(READY_POLL_S)
+            except NoResponse as error:
+                wait.report(Obstacle(f"the outcome of the setup command in {allocation} is unknown: {error}"))
+                return False
+        return True
+
+    async def _try_setup(self, allocation: str, command: str) -> Obstacle | None:
+        # Readiness may depend on the setup, so this only waits for the members that have been placed to start.
+        for member in await self._workloads.allocations():
+            if job_of(member.id) in self.jobs and member.state == "starting":
+                return await self.why_not_ready() or Obstacle(f"{member.id} is starting")
+        try:
+            done = await self._workloads.run(allocation, ("sh", "-c", command), timeout_s=DURATION_S_MAX)
+        except NotSent as error:
+            return await self.why_not_ready() or Obstacle(f"the setup command could not start: {error}")
+        output = excerpt(done.stderr or done.stdout)
+        return Obstacle(f"the setup command exited with {done.code} in {allocation}: {output}") if done.code else None
+
+    async def wait_until_ready(self, wait: Wait) -> None:
+        """Return once the system is ready. The caller sets the time limit."""
+        wait.report(Obstacle("the first check of its readiness did not finish"))
+        while obstacle := await self.why_not_ready():
+            wait.report(obstacle)
+            await asyncio.sleep(READY_POLL_S)
+
+    async def why_not_ready(self) -> Obstacle | None:
+        """Check the system's readiness once."""
         commands = {}
         # The replicas learn of a kill or pause late or never, so the agents are asked too.
         running = {each.id for each in await self._workloads.allocations() if each.state == "running"}
         for id, spec in self.jobs.items():
             job = await self._status.get(f"/v1/jobs/{id}")
             if job is None:
-                return f"no replica returned the job {spec['name']}"
+                return Obstacle(f"no replica returned the job {spec['name']}", _SKERRY_FAILED)
+            self._handed_back.pop(id, None)
+            if job["counts"]["backing_off"]:
+                self._handed_back[id] = sum(allocation["attempt"] for allocation in job["allocations"])
             if job["state"] == "complete":  # Compose does not tell a one-off task from a server, so both are services
                 continue
             if spec.get("kind") == "batch":
                 if job["state"] != "scheduled":
-                    return f"the batch job {spec['name']} is {job['state']}, not complete"
+                    return Obstacle(f"the batch job {spec['name']} is {job['state']}, not complete")
                 continue
             for allocation in job["allocations"]:
                 if allocation["node"] and not (allocation["ready"] and allocation["id"] in running):
@@ -125,29 +187,35 @@ class Deployment:
                 if command := self._system.ready_command(spec["name"]):
                     commands[allocation["id"]] = command
             if sum(bool(allocation["node"]) for allocation in job["allocations"]) < job["replicas"]:
-                return f"the job {spec['name']} is not placed: {job.get('reason') or job['state']}"
+                text = f"the job {spec['name']} is not placed: {job.get('reason') or job['state']}"
+                return Obstacle(text, _SKERRY_FAILED)
         reasons = await asyncio.gather(*(self._run_ready_command(id, command) for id, command in commands.items()))
-        return next(filter(None, reasons), "")
+        return next(filter(None, reasons), None)
 
-    async def _describe(self, allocation: Json, job: Json) -> str:
+    async def _describe(self, allocation: Json, job: Json) -> Obstacle:
         """Say why an allocation is not ready."""
         if self._workloads.unreached([allocation["node"]]):
-            return f"{allocation['id']} is on {allocation['node']}, where no chaos endpoint responds"
+            text = f"{allocation['id']} is on {allocation['node']}, where no chaos endpoint responds"
+            return Obstacle(text, _SKERRY_FAILED)
         details = [allocation.get("probe_failure"), job.get("progress", {}).get(allocation["id"])]
         if ended := next((each["exit"] for each in (allocation, *allocation["previous"]) if each["exit"]), None):
             details.append(f"last exit: {describe_exit(msgspec.convert(ended, Exit))}")
             if lines := await self._read_logs(allocation, LAST_LINES):
                 details.append(f"last output: {' | '.join(excerpt(line.text.encode()) for line in lines)}")
-        return "; ".join([f"{allocation['id']} is {allocation['state']} and not ready", *filter(None, details)])
+        text = "; ".join([f"{allocation['id']} is {allocation['state']} and not ready", *filter(None, details)])
+        is_unplaced = job["counts"]["waiting"] > job["counts"]["backing_off"] and allocation["waiting"]
+        return Obstacle(text, _SKERRY_FAILED if is_unplaced or allocation["state"] == "lost" else "")
 
-    async def _run_ready_command(self, allocation: str, command: str) -> str:
+    async def _run_ready_command(self, allocation: str, command: str) -> Obstacle | None:
         try:
             done = await self._workloads.run(allocation, ("sh", "-c", command), timeout_s=READY_COMMAND_TIMEOUT_S)
         except ConnectionError as error:
-            return f"the ready command did not finish in {allocation}: {error}"
-        if done.code == 0:
-            return ""
-        return f"the ready command exited with {done.code} in {allocation}: {excerpt(done.stderr or done.stdout)}"
+            hangs = isinstance(error, NoResponse) and error.code == "timeout"
+            return Obstacle(
+                f"the ready command did not finish in {allocation}: {error}", "" if hangs else _SKERRY_FAILED
+            )
+        output = excerpt(done.stderr or done.stdout)
+        return Obstacle(f"the ready command exited with {done.code} in {allocation}: {output}") if done.code else None
 
     async def read_output(self) -> list[OutputLine] | None:
         """Return the last lines of every allocation's last two attempts, or None if that takes too long."""

@@ -1,27 +1,42 @@
-"""The part of a scenario run that concerns its ``[system]``: deployment, clients, final read and evidence."""
+"""The part of a scenario run that concerns its ``[system]``: its phases, and the claims that they support.
+
+1. Start: deploy, set up, wait until the system is ready, and warm up the clients. Only then does the run's clock start.
+2. Load: the clients work while the faults happen.
+3. Recovery: wait until the system is ready again, and each kind of operation has succeeded.
+4. Convergence: with no more writes, repeat the final reads until the members agree.
+"""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections import Counter
+from collections.abc import Awaitable, Callable, Iterable
 from pathlib import Path
 from random import Random
 from typing import Final
 
-from msgspec.structs import asdict
+from msgspec.structs import asdict, replace
 
 from chaos.backends.protocols import Backend, LiveBackend
 from chaos.errors import FaultUnsupported, SelectorUnresolved
 from chaos.faults.members import MemberWatcher
 from chaos.faults.parameters import parse_seconds
-from chaos.history.check import check_history
+from chaos.faults.proof import Proof
+from chaos.history.check import MODELS, check_history
 from chaos.history.formats import write_histories
 from chaos.history.jepsen import Verdict
+from chaos.history.wording import operation_rows
 from chaos.scenario.results import OUTPUT_DIRECTORY
 from chaos.scenario.schema import Scenario
 from chaos.system.clients import ClientPool
+from chaos.system.convergence import FinalReads
 from chaos.system.deployment import Deployment, OutputLine
 from chaos.system.schema import System
+from chaos.system.waiting import Wait
+from chaos.trace.events import Trace
+from chaos.verdict.claims import CONVERGED, RECOVERED, STATUS_OF, Claim
+from chaos.verdict.exits import OBSERVATION_ENDED, MemberExits
+from chaos.verdict.stalls import Deadline, StallMeter
 
 PROCESSES_MAX: Final = 128
 
@@ -43,7 +58,13 @@ class SystemExperiment:
     """
 
     def __init__(
-        self, scenario: Scenario, system: System, backend: Backend, run: str, say: Callable[[str], None]
+        self,
+        scenario: Scenario,
+        system: System,
+        backend: Backend,
+        run: str,
+        say: Callable[[str], None],
+        stalls: StallMeter,
     ) -> None:
         if backend.workloads is None or not isinstance(backend, LiveBackend):
             raise FaultUnsupported(
@@ -56,6 +77,9 @@ class SystemExperiment:
         self._tracer = backend.tracer
         self._run = run
         self._say = say
+        self._stalls = stalls
+        self._claims: list[Claim] = []
+        self._why_reads_not_final = "the final reads did not take place"
         self._deployment = Deployment(system, bundle, backend.api, backend.workloads, run)
         self._per_rng = Random(f"per:{scenario.seed}")  # noqa: S311
         self._pool = None
@@ -69,14 +93,16 @@ class SystemExperiment:
         self.notes = list(bundle.warnings)
 
     async def start(self) -> bool:
-        """Deploy the system, and choose the clients' allocations. Return whether the experiment can begin."""
+        """Deploy the system, and wait until it and its clients work. Return whether the experiment can begin."""
         self._say(f"deploying {', '.join(self._deployment.jobs)}")
         if error := await self._deployment.create():
             self.unknowns.append(f"the system could not be deployed: {error}")
             return False
-        if not await self._becomes_ready("of its deployment"):
+        if not await self._prepare(
+            self._set_up, f"the system was not ready within {self._system.timeout} of its deployment"
+        ):
             return False
-        if self._clients is not None:
+        if self._clients is not None and self._pool is not None:
             try:
                 await self.members.wait_for([self._clients.per])
                 self._allocations = [member.id for member in self.members.select(self._clients.per, self._per_rng)]
@@ -86,32 +112,80 @@ class SystemExperiment:
             if 2 * self._clients.concurrency * len(self._allocations) > PROCESSES_MAX:
                 self.unknowns.append(f"clients.per and concurrency ask for more than {PROCESSES_MAX} processes")
                 return False
+            self._pool.place(self._allocations)
+            if not await self._prepare(self._pool.warm_up, "the clients did not work before the first fault"):
+                return False
         self._say(f"the system is ready; clients run in {len(self._allocations)} allocations")
         return True
 
-    async def _becomes_ready(self, since: str) -> bool:
-        if reason := await self._deployment.wait_until_ready(self._say):
-            self.unknowns.append(f"the system was not ready within {self._system.timeout} {since}: {reason}")
-        return not reason
+    def _new_wait(self) -> Wait:
+        return Wait(Deadline(parse_seconds(self._system.timeout, "system.timeout"), self._stalls), self._say)
+
+    async def _prepare(self, step: Callable[[Wait], Awaitable[bool]], failure: str) -> bool:
+        wait = self._new_wait()
+        async with self._deployment.pausing(wait.deadline):
+            if await wait.deadline.wait_for(step(wait)):
+                return True
+        self.unknowns.append("; ".join(filter(None, (f"{failure}: {wait.obstacle.text}", wait.deadline.excuse))))
+        return False
+
+    async def _set_up(self, wait: Wait) -> bool:
+        if not await self._deployment.set_up(wait):
+            return False
+        await self._deployment.wait_until_ready(wait)
+        return True
 
     async def run(self, stop: asyncio.Event, healed: asyncio.Event) -> None:
-        """Run the clients until `stop` is set. Once `healed` is set too, wait for recovery and read the final state."""
-        recovered = asyncio.Event()
+        """Run the clients until `stop` is set. Once `healed` is set too, wait for recovery and convergence."""
+        pool, done = self._pool, asyncio.Event()
         async with asyncio.TaskGroup() as tasks:
-            tasks.create_task(self.members.run(recovered))
-            if self._pool is not None:
-                tasks.create_task(self._pool.run(self._allocations, stop, recovered))
+            tasks.create_task(self.members.run(done))
+            if pool is not None:
+                await pool.run(stop)
+                polling = tasks.create_task(pool.keep_polling())
             await healed.wait()
-            is_ready = await self._becomes_ready("after the faults")
-            if is_ready and self._clients is not None:
-                await asyncio.sleep(parse_seconds(self._clients.settle, "clients.settle"))
-            recovered.set()
-        if self._pool is not None:
-            # A system that is still recovering may lack data that it has not lost.
-            if is_ready:
-                self._say("reading the final state")
-                await self._pool.read_final_state(self._allocations)
-            self.unknowns += await self._pool.problems()
+            is_ready = await self._recover()
+            if pool is not None:
+                self._claims.append(await self._converge(pool, is_ready=is_ready))
+                polling.cancel()
+            done.set()
+        if pool is not None:
+            self.unknowns += await pool.problems()
+        self._tracer.emit("note", text=OBSERVATION_ENDED, run=self._run)
+
+    async def _recover(self) -> bool:
+        """Decide whether the system recovers. Return whether it at least became ready."""
+        wait, is_ready = self._new_wait(), False
+
+        async def recover() -> bool:
+            nonlocal is_ready
+            await self._deployment.wait_until_ready(wait)
+            is_ready = True
+            return self._pool is None or await self._pool.recover(wait)
+
+        async with self._deployment.pausing(wait.deadline):
+            has_recovered = bool(await wait.deadline.wait_for(recover()))
+        if has_recovered:
+            works = ", and each kind of operation worked" if self._pool else ""
+            summary = f"the system was ready{works} {wait.deadline.elapsed_s:.1f} s after the load ended"
+        else:
+            state = "did not work" if is_ready else "was not ready"
+            summary = f"the system {state} within {self._system.timeout} after the faults: {wait.obstacle.text}"
+        self._claims.append(wait.claim(RECOVERED, summary, is_met=has_recovered))
+        return is_ready
+
+    async def _converge(self, pool: ClientPool, *, is_ready: bool) -> Claim:
+        assert self._clients is not None, "there is a pool"
+        if not is_ready:  # a system that is still recovering may lack data that it has not lost
+            return Claim(CONVERGED, "liveness", "undecided", "there were no final reads, as the system was not ready")
+        await asyncio.sleep(parse_seconds(self._clients.settle, "clients.settle"))
+        self._say("reading the final state")
+        wait = self._new_wait()
+        reads = FinalReads(pool, wait)
+        async with self._deployment.pausing(wait.deadline):
+            claim = await reads.repeat()
+        self._why_reads_not_final = reads.why_not_final
+        return claim
 
     async def collect_output(self) -> None:
         """Read the allocations' logs, and trace them."""
@@ -124,15 +198,45 @@ class SystemExperiment:
     async def remove(self) -> None:
         """Remove the system from the cluster."""
         self._say("removing the system")
+        if self._pool is not None:
+            await self._pool.aclose()
         if not await self._deployment.remove():
             self.unknowns.append(f"the system was not removed; see `skerry job ls --namespace {self._run}`")
             self._say(self.unknowns[-1])  # an interrupted run prints no verdict
 
-    def check(self) -> Verdict | None:
-        """Check the history, if clients ran. This can take seconds of CPU."""
-        if self._clients is None or self._pool is None or not self._pool.history:
-            return None
-        return check_history(self._pool.history, self._clients.model)
+    def unexercised(self, proofs: Iterable[Proof]) -> list[str]:
+        """Describe the faults that no client operation met."""
+        return [
+            f"no client tried an operation during {proof.description}; make it longer, or raise clients.rate"
+            for proof in proofs
+            if self._pool is not None and not self._pool.has_exercised(proof)
+        ]
+
+    def judge(self, trace: Trace, stall: str, unstarted: str) -> tuple[Verdict | None, list[Claim]]:
+        """Return the verdict on the history, and the claims about the system. This can take seconds of CPU.
+
+        Args:
+            stall: Describes a severe stall of the machine, if there was one.
+            unstarted: Describes the members that Skerry did not start after a fault, if there are any.
+        """
+        if not self._claims:  # the run never began
+            return None, []
+        exits = MemberExits(trace, self._run, self._deployment.jobs, self._allocations)
+        excuse = exits.interference or unstarted
+        claims = [exits.claim(stall), *(claim.excused(excuse) for claim in self._claims)]
+        if self._clients is None or self._pool is None:
+            return None, claims
+        model = MODELS[self._clients.model]()
+        history = check_history(self._pool.history, self._clients.model)
+        if history.anomaly == "divergence":  # nothing is lost, and `converged` judges the member that lags
+            history = Verdict(True, history.model, model.describe_pass(Counter(history.counts)), counts=history.counts)
+        operations = tuple(" | ".join(row) for row in operation_rows(history.operations))
+        claim = Claim(model.claim, "safety", STATUS_OF[history.ok], history.summary, operations)
+        # An eviction takes a member's memory and files with it.
+        claim = claim.excused(exits.interference or (self._why_reads_not_final if history.anomaly == "loss" else ""))
+        if claim.status == "undecided":
+            history = replace(history, ok=None, summary=claim.summary)
+        return history, [claim, *claims]
 
     def export(self, directory: Path) -> None:
         """Write the history and the logs into the run's directory."""

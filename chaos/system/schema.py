@@ -5,14 +5,15 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, Literal, get_args
 
 import msgspec
 from msgspec import Meta, Struct, field
 
 from chaos.errors import ScenarioInvalid
 from chaos.faults.parameters import Duration, Rate, parse_seconds
-from chaos.history.jepsen import FUNCTIONS, ModelName
+from chaos.history.check import MODELS
+from chaos.history.jepsen import ModelName
 from chaos.scenario.params import substitute_known
 from chaos.scenario.results import Value
 from chaos.scenario.settings import as_text
@@ -28,9 +29,6 @@ from skerry.base.errors import SkerryError
 
 SCRIPTS_DIRECTORY = "/scripts"
 SCRIPTS_BYTES_MAX = 256 << 10
-PROPERTIES: dict[ModelName, str] = {"register": "linearizable", "set": "no-lost-elements", "log": "ordered-log"}
-"""The name of each model's property in ``expect.always``."""
-WRITES = ("write", "cas", "add", "append")
 
 Command = Annotated[str, Meta(min_length=1, max_length=16_384)]
 Function = Literal["read", "write", "cas", "add", "append", "poll"]
@@ -45,9 +43,12 @@ class System(Struct, frozen=True, forbid_unknown_fields=True):
     """Job files, Kubernetes manifests and Compose files, relative to the scenario."""
     scripts: Annotated[tuple[str, ...], Meta(max_length=16)] = ()
     """Files that appear in `SCRIPTS_DIRECTORY` of every allocation."""
+    setup: Command | dict[str, Command] = field(default_factory=dict)
+    """A shell command that must succeed once, in a job's first allocation, or one for each of several jobs."""
     ready: Command | dict[str, Command] = field(default_factory=dict)
     """A shell command that must succeed in every allocation, or one for each job."""
     timeout: Duration = "120s"
+    """The limit on each of the waits: for the start, for the recovery, and for the members to converge."""
     roles: Annotated[dict[str, Command], Meta(max_length=8)] = field(default_factory=dict)
 
     def ready_command(self, job: str) -> str | None:
@@ -158,17 +159,18 @@ class Clients(Struct, frozen=True, forbid_unknown_fields=True):
     timeout: Duration = "2s"
     operations_per_key: Annotated[int, Meta(ge=2, le=10_000)] = 60
     settle: Duration = "0s"
-    """How long to wait before the final read, once the system is ready again."""
+    """The least time between the recovery and the final reads."""
 
     @property
     def commands(self) -> dict[str, str]:
         """The shell commands that are set, by operation."""
-        return {name: command for name in (*WRITES, "read", "poll") if (command := getattr(self, name))}
+        return {name: command for name in get_args(Function) if (command := getattr(self, name))}
 
     @property
     def functions(self) -> tuple[str, ...]:
         """The operations that the clients perform."""
-        required = [name for name in FUNCTIONS[self.model] if name not in ("cas", "poll")]
+        model = MODELS[self.model]
+        required = [name for name in (*model.writes, *model.reads) if name not in model.optional]
         return tuple(dict.fromkeys((*required, *self.commands, *self.operations)))
 
     def check(self, source: str) -> None:
@@ -177,9 +179,10 @@ class Clients(Struct, frozen=True, forbid_unknown_fields=True):
             raise ScenarioInvalid(f"{source}: clients.program replaces {next(iter(self.commands), 'fail_on')}")
         if self.program is None and self.operations:
             raise ScenarioInvalid(f"{source}: clients.operations needs clients.program")
-        hint = f"a {self.model} has the operations {', '.join(FUNCTIONS[self.model])}"
+        known = (*MODELS[self.model].writes, *MODELS[self.model].reads)
+        hint = f"a {self.model} has the operations {', '.join(known)}"
         for name in self.functions:
-            if name not in FUNCTIONS[self.model]:
+            if name not in known:
                 raise ScenarioInvalid(f"{source}: the model {self.model} has no operation {name}", hint=hint)
             if self.program is None and name not in self.commands:
                 raise ScenarioInvalid(f"{source}: clients needs a command for `{name}`, or a program", hint=hint)

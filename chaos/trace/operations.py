@@ -6,6 +6,7 @@ clients' own results decide whether one client's trouble was shared by the other
 
 from __future__ import annotations
 
+import math
 from bisect import bisect_right
 from collections.abc import Sequence
 from itertools import groupby
@@ -17,7 +18,7 @@ from chaos.trace.events import Event, Trace
 from chaos.trace.faults import fault_intervals
 from chaos.trace.members import member_name
 from chaos.trace.outages import OUTAGE_MIN_MS, STALL_MS
-from chaos.trace.writes import LOAD_STOPPED, load_note
+from chaos.trace.writes import LOAD_STARTED, LOAD_STOPPED, load_note
 
 READS = ("read", "poll")
 STALL_FACTOR = 4
@@ -90,11 +91,12 @@ def by_client(operations: Sequence[ClientOperation]) -> dict[str, list[ClientOpe
 
 
 def measured_operations(trace: Trace) -> dict[str, dict[str, list[ClientOperation]]]:
-    """Return the operations that began before the load stopped, by run and client. The client "" stands for all."""
+    """Return the operations that began during the load, by run and client. The client "" stands for all."""
     by_run = {}
     for run, operations in trace.derive(client_operations).items():
-        stopped = load_note(trace, run, LOAD_STOPPED)
-        measured = [operation for operation in operations if stopped is None or operation.sent.hlc < stopped.hlc]
+        started, stopped = load_note(trace, run, LOAD_STARTED), load_note(trace, run, LOAD_STOPPED)
+        first_hlc, last_hlc = started.hlc if started else 0, stopped.hlc if stopped else math.inf
+        measured = [operation for operation in operations if first_hlc <= operation.sent.hlc < last_hlc]
         by_run[run] = {"": measured, **by_client(measured)}
     return by_run
 

@@ -6,6 +6,7 @@ A violation is a `failure`. An unknown verdict is an `error`, because CI systems
 from __future__ import annotations
 
 import re
+from collections import Counter
 from collections.abc import Sequence
 from pathlib import Path
 from xml.etree.ElementTree import Element, ElementTree, SubElement, indent
@@ -34,17 +35,23 @@ def write_history_junit(verdict: Verdict, name: str, path: Path) -> None:
 
 
 def write_run_junit(result: RunResult, path: Path) -> None:
-    """Write a suite with a test for the run's verdict, and one for each of Skerry's own invariants.
+    """Write a suite with a test for the run's verdict, for each claim, and for each of Skerry's own invariants.
 
     The invariants' names have a prefix, because Skerry's `linearizable` says nothing about a user's system.
     """
-    details = [*result.reasons, *(_history_lines(result.history) if result.history else ()), *result.notes]
-    if result.history and any(reason.endswith(result.history.summary) for reason in result.reasons):
-        details.remove(result.history.summary)
+    details = [*result.reasons, *result.notes]
     problem = {"pass": None, "fail": "failure", "unknown": "error"}[result.verdict]
     cases = [_Case("verdict", problem, "; ".join(result.reasons), details)]
+    numbers = Counter[str]()
+    for claim in result.claims:
+        problem = "skipped" if claim.waived else {"violated": "failure", "undecided": "error"}.get(claim.status)
+        numbers[claim.name] += 1
+        name = claim.name if numbers[claim.name] == 1 else f"{claim.name}-{numbers[claim.name]}"
+        cases.append(_Case(name, problem, f"{claim.label}: {claim.summary}", (claim.summary, *claim.evidence)))
     for finding in result.invariants:
-        problem = {True: None, False: "failure", None: "skipped"}[finding.ok]
+        if finding.ok is False:
+            continue  # it has a claim, which also knows whether a stall explains it
+        problem = None if finding.ok else "skipped"
         cases.append(_Case(f"skerry/{finding.name}", problem, finding.detail, finding.refs))
     # CI systems merge tests of the same name, so the name tells the runs of a sweep apart.
     variant = [f"{name}={value}" for name, value in (result.params | result.settings).items()]
@@ -63,7 +70,7 @@ def _write(path: Path, name: str, cases: Sequence[_Case], seconds: float) -> Non
     for attribute, problem in (("failures", "failure"), ("errors", "error"), ("skipped", "skipped")):
         suite.set(attribute, str(problems.count(problem)))
     for case in cases:
-        test = SubElement(suite, "testcase", classname=_text(name), name=case.name)
+        test = SubElement(suite, "testcase", classname=_text(name), name=_text(case.name))
         if case.problem:
             SubElement(test, case.problem, message=_text(case.message)).text = _text("\n".join(case.details))
         elif case.details:

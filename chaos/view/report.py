@@ -208,8 +208,8 @@ class Report:
         return _Violation(finding, _invariant(finding.name), ref, at_s)
 
     def _other_reasons(self) -> list[str]:
-        """Return the reasons for the verdict, except violated invariants and the history, which are shown apart."""
-        if (result := self._result) is None:
+        """Return the reasons of a result of 0.1.0, which has no claims, except those that are shown apart."""
+        if (result := self._result) is None or result.claims:
             return []
         invariants = tuple(f"{finding.name}: " for finding, _ in self._violations)
         history = (f": {result.history.summary}",) if result.history is not None else ()

@@ -9,6 +9,7 @@ from markupsafe import Markup
 from msgspec import Struct
 
 from chaos.explain.sentence import duration
+from chaos.history.check import STDERR_SHOWN
 from chaos.history.jepsen import Verdict, pair_calls
 from chaos.history.wording import show
 from chaos.trace.events import Event
@@ -86,7 +87,9 @@ class SystemReport:
         rows: list[tuple[str, Sequence[Span]]] = []
         for name in names[:LANES_MAX]:
             ticks = [Span(at_s, at_s, text, "soft", track=1) for at_s, text in self._logs.get(name, ())]
-            operations = [self._operation(operation) for operation in clients.get(name, ())]
+            operations = [
+                self._operation(operation) for operation in clients.get(name, ()) if self._s(operation.ended) >= 0
+            ]
             rows.append((name, self._states(self.members.get(name, ()), colours, axis.high or 0)))
             rows += [("↳ log", ticks)] if ticks else []
             rows += [("↳ client", operations + self._violation(name))] if operations else []
@@ -122,6 +125,8 @@ class SystemReport:
         outcome, colour, track = OUTCOMES.get(operation.outcome, OUTCOMES["info"])
         value = (sent if operation.is_write else ended).get("value")
         label = f"{sent.text('f')} {show(value)} on {show(sent.get('key'))}: {outcome} {ended.text('error')}"
+        if (stderr := ended.text("stderr")[-STDERR_SHOWN:]) not in label:
+            label += f" (stderr: {stderr})"
         return Span(self._s(sent), self._s(ended), label[:LINE_CHARACTERS_MAX], colour, track)
 
     def _violation(self, client: str) -> list[Span]:

@@ -23,10 +23,11 @@ from chaos.faults.base import Fault
 from chaos.faults.parameters import DURATION_SCHEMA, PARAMETERS
 from chaos.faults.registry import FAULTS
 from chaos.faults.triggers import TRIGGERS
+from chaos.history.check import MODELS
 from chaos.scenario import schema as scenarios
 from chaos.scenario.params import NAME_PATTERN
 from chaos.scenario.settings import RESERVED
-from chaos.system.schema import PROPERTIES
+from chaos.verdict.claims import WAIVABLE
 from cluster.config.settings import all_keys
 from scheduler.jobspec.schema import JobSpec, job_schemas
 from skerry.startup import PACKAGES
@@ -139,7 +140,9 @@ def _fault_parameters(fault: Fault) -> Schema:
 
 
 def _add_expectations(fields: Schema) -> None:
-    fields["always"]["items"] = _one_of([*PROPERTIES.values(), *CHECKERS])
+    properties = [model.claim for model in MODELS.values()]
+    fields["always"]["items"] = _one_of([*properties, *CHECKERS])
+    fields["waive"]["items"] = _one_of([*properties, *WAIVABLE])
     fields["sometimes"]["items"] = _one_of(scenarios.SOMETIMES)
     fields["eventually"] = _table({name: dict(DURATION_SCHEMA) for name in scenarios.EVENTUALLY}, {})
     limit = fields["budget"]["additionalProperties"]

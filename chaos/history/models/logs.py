@@ -11,11 +11,14 @@ other, as with the zones of Gibbons and Korach ("Testing shared memories", 1997)
 from __future__ import annotations
 
 from bisect import bisect_left
+from collections import Counter
 from collections.abc import Hashable, Iterator, Sequence
 from itertools import accumulate
 
+from msgspec.structs import replace
+
 from chaos.history.jepsen import Call, KeyVerdict
-from chaos.history.models.sets import check_losses, check_sources, final_reads
+from chaos.history.models.sets import SetModel, check_losses, check_sources
 from chaos.history.operations import NEVER
 from chaos.history.wording import client, interval, key_of, show
 
@@ -28,26 +31,43 @@ Stream = list[tuple[Hashable, Call]]
 Problem = tuple[str, list[Call]]
 
 
-def check_log(calls: Sequence[Call]) -> KeyVerdict:
-    """Check the calls on one log."""
-    appends = [call for call in calls if call.f == "append"]
-    unexpected = check_sources(calls, appends)
-    counts = {"checked": 0, **unexpected.counts}
-    if not unexpected.ok:
-        return KeyVerdict(False, counts, unexpected.summary, unexpected.calls)
-    by_entry: dict[Hashable, Call] = {}
-    for append in appends:
-        if append.outcome != "fail" and by_entry.setdefault(append.value, append) is not append:
-            summary = f"{show(append.value)} was appended twice, but the log model needs unique entries."
-            return KeyVerdict(None, counts, summary, [by_entry[append.value], append])
-    log = _Log(by_entry, list(_streams(calls)))
-    lost = check_losses(final_reads(calls), appends)
-    counts |= {"checked": len(log.before), "lost": lost.counts["lost"], "duplicates": log.duplicates}
-    counts["unread"] = sum(append.outcome == "ok" and append.value not in log.first_reader for append in appends)
-    problem = log.duplicate or log.disagreement or log.order_problem()
-    if problem:
-        return KeyVerdict(False, counts, *problem)
-    return KeyVerdict(lost.ok, counts, lost.summary, lost.calls)
+class LogModel(SetModel):
+    """An append-only log: a set whose elements also have one order, and which pollers can follow."""
+
+    claim = "ordered-log"
+    writes = ("append",)
+    reads = ("read", "poll")
+    optional = ("poll",)
+    read_under_load = "poll"
+    nothing_checked = "no read returned an entry, and no poller received two"
+
+    def describe_pass(self, counts: Counter[str]) -> str:
+        """See `Model.describe_pass`."""
+        summary = f"The readers saw {counts['checked']:,} entries in one valid order, without gaps or duplicates"
+        return summary + (
+            f", but did not reach {counts['unread']:,} acknowledged entries." if counts["unread"] else "."
+        )
+
+    def check(self, calls: Sequence[Call]) -> KeyVerdict:
+        """See `Model.check`."""
+        appends = [call for call in calls if call.f == "append"]
+        unexpected = check_sources(calls, appends)
+        counts = {"checked": 0, **unexpected.counts}
+        if not unexpected.ok:
+            return KeyVerdict(False, counts, unexpected.summary, unexpected.calls)
+        by_entry: dict[Hashable, Call] = {}
+        for append in appends:
+            if append.outcome != "fail" and by_entry.setdefault(append.value, append) is not append:
+                summary = f"{show(append.value)} was appended twice, but the log model needs unique entries."
+                return KeyVerdict(None, counts, summary, [by_entry[append.value], append])
+        log = _Log(by_entry, list(_streams(calls)))
+        lost = check_losses(calls, appends)
+        counts |= {"checked": len(log.before), "lost": lost.counts["lost"], "duplicates": log.duplicates}
+        counts["unread"] = sum(append.outcome == "ok" and append.value not in log.first_reader for append in appends)
+        problem = log.duplicate or log.disagreement or log.order_problem()
+        if problem:
+            return KeyVerdict(False, counts, *problem)
+        return replace(lost, counts=counts)
 
 
 def _streams(calls: Sequence[Call]) -> Iterator[Stream]:

@@ -12,14 +12,16 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections import Counter, defaultdict
-from collections.abc import Hashable, Sequence
+from collections.abc import Hashable, Mapping, Sequence
 from itertools import accumulate
 from typing import Any
 
 from msgspec.structs import replace
 
+from chaos.errors import HistoryInvalid
 from chaos.history.jepsen import Call, KeyVerdict
 from chaos.history.linearizability import STEPS_MAX, Outcome, check_key
+from chaos.history.models.base import Model
 from chaos.history.operations import NEVER, UNKNOWN, Operation
 from chaos.history.wording import client, interval, key_of, no_source, show
 
@@ -72,16 +74,56 @@ class _Key:
         return [call for call in self.writers.get(_observed(observer), ()) if call.start < observer.end][-1:]
 
 
-class RegisterChecker:
-    """Check registers one by one. Each has a step budget for its size, and all share a reserve for hard cases."""
+class RegisterModel(Model):
+    """Linearizable registers. Each key's check has a step budget for its size, and all share a reserve."""
+
+    claim = "linearizable"
+    writes = ("write", "cas")
+    optional = ("cas",)
+    read_under_load = "read"
+    result_type = int | None
+    has_many_keys = True  # the search for a linearization is exponential in the unanswered writes of one key
+    nothing_checked = "no read or compare-and-set observed a written value"
 
     def __init__(self, initial: Hashable = None) -> None:
-        self._initial = initial
+        super().__init__(initial)
+        self._latest: dict[str, int] = {}
         self._reserve = STEPS_MAX
         self._explained = False
 
+    def generate(self, function: str, key: str) -> tuple[str, Any]:
+        """See `Model.generate`. A `cas` expects the value that was seen last, so that it can succeed."""
+        if function == "cas" and key in self._latest:
+            return function, [self._latest[key], next(self._values)]
+        return super().generate("write" if function == "cas" else function, key)
+
+    def observe(self, function: str, key: str, value: Any) -> None:
+        """See `Model.observe`."""
+        if value is not None:
+            self._latest[key] = value[1] if function == "cas" else value
+
+    def is_written(self, key: str) -> bool:
+        """See `Model.is_written`."""
+        return key in self._latest
+
+    def disagreement(self, key: str, results: Mapping[str, Any]) -> str:
+        """See `Model.disagreement`."""
+        holders = {value: member for member, value in results.items()}
+        if len(holders) < 2:
+            return ""
+        return f"the key {key} is " + ", but ".join(f"{show(value)} at {member}" for value, member in holders.items())
+
+    def validate(self, call: Call) -> None:
+        """See `Model.validate`."""
+        if call.f == "cas" and not (isinstance(call.value, tuple) and len(call.value) == 2):
+            raise HistoryInvalid(f"a cas needs [old, new], not {show(call.value)}", position=call.start)
+
+    def describe_pass(self, counts: Counter[str]) -> str:
+        """See `Model.describe_pass`."""
+        return f"The history is linearizable, with {counts['checked']:,} reads and compare-and-sets of written values."
+
     def check(self, calls: Sequence[Call]) -> KeyVerdict:
-        """Check the calls on one key."""
+        """See `Model.check`."""
         key = _Key(calls, self._initial)
         checked = sum(len(observers) for value, observers in key.observers.items() if value in key.writers)
         stale = _stale_reads(key)

@@ -2,29 +2,83 @@
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Sequence
+from collections import Counter
+from collections.abc import Hashable, Mapping, Sequence
+from typing import Any, ClassVar
 
+from msgspec.structs import replace
+
+from chaos.errors import HistoryInvalid
 from chaos.history.jepsen import Call, KeyVerdict
+from chaos.history.models.base import Model
 from chaos.history.wording import client, interval, key_of, no_source, show
 
 LOST_SHOWN = 3
 
 
-def check_set(calls: Sequence[Call]) -> KeyVerdict:
-    """Check the calls on one set."""
-    adds = [call for call in calls if call.f == "add"]
-    finals = final_reads(calls)
-    unexpected = check_sources(calls, adds)
-    lost = check_losses(finals, adds)
-    present = {element for read in finals for element in read.value}
-    acknowledged = {add.value for add in adds if add.outcome == "ok"}
-    recovered = {add.value for add in adds if add.outcome == "info" and add.value in present} - acknowledged
-    counts = {**lost.counts, **unexpected.counts, "recovered": len(recovered)}
-    if unexpected.ok and acknowledged and not finals:
-        summary = f"There is no final read{key_of(calls[0], 'of')}, so lost elements cannot be detected."
-        return KeyVerdict(None, counts, summary)
-    worst = lost if lost.ok is False or unexpected.ok else unexpected
-    return KeyVerdict(worst.ok, counts, worst.summary, worst.calls)
+class SetModel(Model):
+    """A grow-only set, which may be eventually consistent. It is not read under load, as a read returns everything."""
+
+    claim = "no-lost-elements"
+    writes: ClassVar[tuple[str, ...]] = ("add",)
+    result_type = list[int]
+    nothing_checked = "no add was acknowledged before a final read"
+
+    def __init__(self, initial: Any = None) -> None:
+        super().__init__(initial)
+        self._written: set[int] = set()
+
+    def observe(self, function: str, key: str, value: Any) -> None:
+        """See `Model.observe`."""
+        self._written.update([value] if function in self.writes else value)
+
+    def is_written(self, key: str) -> bool:
+        """See `Model.is_written`."""
+        return bool(self._written)
+
+    def disagreement(self, key: str, results: Mapping[str, Any]) -> str:
+        """See `Model.disagreement`."""
+        present = {element for result in results.values() for element in result}
+        for member, result in results.items():
+            if missing := present.difference(result):
+                example = min(missing)
+                holder = next(other for other, elements in results.items() if example in elements)
+                return (
+                    f"{member} lacks {len(missing):,} of {len(present):,} values, such as {example}, which {holder} has"
+                )
+        return ""
+
+    def is_incomplete(self, result: Any) -> bool:
+        """See `Model.is_incomplete`."""
+        return not self._written.issubset(result)
+
+    def validate(self, call: Call) -> None:
+        """See `Model.validate`."""
+        if call.f in self.reads and call.outcome == "ok" and not isinstance(call.value, tuple):
+            if call.value is not None:
+                raise HistoryInvalid(f"a {call.f} must return a list, not {show(call.value)}", position=call.end)
+            call.value = ()  # Clojure's nil is also an empty collection
+
+    def describe_pass(self, counts: Counter[str]) -> str:
+        """See `Model.describe_pass`."""
+        return (
+            f"All {counts['checked']:,} acknowledged or observed elements are in a final read, and none is unexpected."
+        )
+
+    def check(self, calls: Sequence[Call]) -> KeyVerdict:
+        """See `Model.check`."""
+        adds = [call for call in calls if call.f == "add"]
+        finals = final_reads(calls)
+        unexpected = check_sources(calls, adds)
+        lost = check_losses(calls, adds)
+        present = {element for read in finals for element in read.value}
+        acknowledged = {add.value for add in adds if add.outcome == "ok"}
+        recovered = {add.value for add in adds if add.outcome == "info" and add.value in present} - acknowledged
+        counts = {**lost.counts, **unexpected.counts, "recovered": len(recovered)}
+        if unexpected.ok and acknowledged and not finals:
+            summary = f"There is no final read{key_of(calls[0], 'of')}, so lost elements cannot be detected."
+            return KeyVerdict(None, counts, summary)
+        return replace(lost if unexpected.ok else unexpected, counts=counts)
 
 
 def final_reads(calls: Sequence[Call]) -> list[Call]:
@@ -53,33 +107,50 @@ def check_sources(calls: Sequence[Call], writes: Sequence[Call]) -> KeyVerdict:
     return KeyVerdict(False, counts, summary, [*attempts, reader])
 
 
-def check_losses(finals: Sequence[Call], writes: Sequence[Call]) -> KeyVerdict:
-    """Check that the final reads contain every element that was acknowledged before they began.
+def check_losses(calls: Sequence[Call], writes: Sequence[Call]) -> KeyVerdict:
+    """Check that the final reads contain every element that was acknowledged or observed before they began.
 
-    If one final read is complete and another is not, the second member may only be slow. That is `unknown`.
+    An element is lost if no final read has it. If only some lack it, their members may be slow. That is `unknown`.
     """
-    acknowledged: dict[Hashable, Call] = {}
-    for write in sorted((write for write in writes if write.outcome == "ok"), key=lambda write: write.end):
-        acknowledged.setdefault(write.value, write)
-    if not finals:
+    finals = final_reads(calls)
+    if not finals or not writes:
         return KeyVerdict(True, {"checked": 0, "lost": 0})
-    # An early read has fewer elements to contain, so its completeness says nothing about the later ones.
-    last_start = max(read.start for read in finals)
-    due = {element: write for element, write in acknowledged.items() if write.end < last_start}
-    last_due = max((write.end for write in due.values()), default=-1)
-    contents = {read: set(read.value) for read in finals if read.start > last_due}
-    found = {read: sum(element in due for element in elements) for read, elements in contents.items()}
-    best, worst = max(found, key=found.__getitem__), min(found, key=found.__getitem__)
-    counts = {"checked": len(due), "lost": len(due) - found[best]}
-    if found[worst] == len(due):
-        return KeyVerdict(True, counts)
-    reader = best if counts["lost"] else worst
-    missing = [write for element, write in due.items() if element not in contents[reader]]
-    first = missing[0]
-    summary = f"The final read{key_of(reader, 'of')} by {client(reader)} lacks {len(missing):,} of {len(due):,} "
-    summary += f"acknowledged {first.f}s"
-    if not counts["lost"]:
-        summary += f", but that by {client(best)} has them all, so the members may not have converged yet."
-        return KeyVerdict(None, counts, summary, [first, worst, best])
-    summary += f", such as {show(first.value)}, which {client(first)} had written {interval(first, reader)}earlier."
-    return KeyVerdict(False, counts, summary, [*missing[: LOST_SHOWN - 1], missing[-1], reader])
+    last_read = max(finals, key=lambda read: read.start)
+    due = {element: proof for element, proof in _proofs(calls, writes).items() if proof.end < last_read.start}
+    contents = {read: set(read.value) for read in finals}
+    present = set().union(*contents.values())
+    lost = [element for element in due if element not in present]
+    counts = {"checked": len(due), "lost": len(lost)}
+
+    def describe(read: Call, missing: Sequence[Hashable]) -> str:
+        element, proof = missing[0], due[missing[0]]
+        are_acknowledged = all(due[element].f == writes[0].f for element in missing)
+        return (
+            f"The final read{key_of(read, 'of')} by {client(read)} lacks {len(missing):,} of {len(due):,} "
+            f"{'acknowledged' if are_acknowledged else 'acknowledged or observed'} {writes[0].f}s, "
+            f"such as {show(element)}, which {client(proof)} had {'written' if proof.f == writes[0].f else 'received'} "
+            f"{interval(proof, read)}earlier."
+        )
+
+    if lost:
+        shown = [due[element] for element in (*lost[: LOST_SHOWN - 1], lost[-1])]
+        return KeyVerdict(False, counts, describe(last_read, lost), [*shown, last_read], "loss")
+    for read, elements in contents.items():
+        if missing := [element for element, proof in due.items() if proof.end < read.start and element not in elements]:
+            holder = next(other for other in finals if missing[0] in contents[other])
+            summary = (
+                f"{describe(read, missing)} But {client(holder)} has it, so the members may not have converged yet."
+            )
+            return KeyVerdict(None, counts, summary, [due[missing[0]], read, holder], "divergence")
+    return KeyVerdict(True, counts)
+
+
+def _proofs(calls: Sequence[Call], writes: Sequence[Call]) -> dict[Hashable, Call]:
+    """Return the first completed call that shows each element to be written: its acknowledgement, or a reader."""
+    attempted = {write.value for write in writes if write.outcome != "fail"}
+    proofs: dict[Hashable, Call] = {}
+    for call in sorted((call for call in calls if call.outcome == "ok"), key=lambda call: call.end):
+        for element in call.value if call.f in ("read", "poll") else [call.value]:
+            if element in attempted:
+                proofs.setdefault(element, call)
+    return proofs

@@ -137,10 +137,11 @@ class Operation(Declaration, frozen=True, tag="operation"):
     value: Any
     key: Any
     time: int | None
-    """Nanoseconds since the start of the run."""
+    """Nanoseconds since the start of the run, or None before it."""
     error: str
     node: str
     """The allocation that the client used."""
+    stderr: str = ""
 
 
 class Output(Declaration, frozen=True, tag="output"):

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 from skerry.base.trace_events.base import Declaration
 
 
@@ -56,6 +58,10 @@ class Note(Declaration, frozen=True, tag="note"):
     step_ms: int = 0
     """How far the time in the log stepped at `step_index`."""
     step_index: int = 0
+    allocation: str = ""
+    container: str = ""
+    exit: dict[str, Any] = {}
+    """How that container of a pod exited."""
     phase: str = ""
     """The phase of a fuzzer run that begins."""
     core: list[str] = []

@@ -269,7 +269,7 @@ def run_scenario(scenario: str, runs: int, verbose: bool, **shared: Any) -> int:
 
     Each run writes report.html, result.json, junit.xml, the scenario and the trace to its own directory.
 
-    Exit codes: 0 all expectations held; 1 one failed; 6 one could not be checked. With --runs, the worst verdict
+    Exit codes: 0 all claims held; 1 one was violated; 6 one could not be decided. With --runs, the worst verdict
     counts, and each metric is reported as minimum, median and maximum.
 
     \b
@@ -402,8 +402,8 @@ def search_scenario(
     written to minimal.toml, which `chaos run` accepts, and to report.html. Ctrl-C heals all faults and keeps the
     results so far. The cluster is chosen as in `chaos run`.
 
-    Exit codes: 0 no schedule failed; 1 one failed, or the scenario fails without faults; 6 nothing could be checked;
-    130 interrupted.
+    Exit codes: 0 no schedule failed; 1 one failed, or the scenario fails without faults; 6 most trials were
+    inconclusive; 130 interrupted.
 
     \b
     Examples:
@@ -559,13 +559,19 @@ async def _remote_cluster(
     return await connect_remote(addresses, token=secret, chaos_api=chaos_api, trace=trace_dir, degraded=degraded)
 
 
+def _print_claims(result: RunResult) -> None:
+    width = max((len(claim.label) for claim in result.claims), default=0)
+    for claim in result.claims:
+        text = claim.summary if claim.summary.startswith(claim.name) else f"{claim.name}: {claim.summary}"
+        print(f"  {claim.label:{width}}  {escape_controls(text)}")
+        for line in () if result.is_shown_apart(claim) else claim.evidence:
+            print(f"  {'':{width}}    {escape_controls(line)}")
+
+
 def _print_result(result: RunResult, verbose: bool) -> None:
     print(f"{result.scenario}: {result.verdict}")
-    for reason in result.reasons:
-        print(f"  {reason}")
+    _print_claims(result)
     if (history := result.history) is not None:
-        if not any(reason.endswith(history.summary) for reason in result.reasons):
-            print(f"  history: {history.summary}")
         if history.operations:
             print_table(COLUMNS, operation_rows(history.operations))
         print(f"  {', '.join(f'{name}: {count}' for name, count in history.counts.items())}")

@@ -7,7 +7,7 @@ from pathlib import Path
 import click
 import msgspec
 
-from chaos.history.check import check_history
+from chaos.history.check import MODELS, check_history
 from chaos.history.formats import read_history
 from chaos.history.jepsen import ModelName
 from chaos.history.wording import COLUMNS, operation_rows
@@ -32,7 +32,7 @@ def history() -> None:
 @click.option(
     "--model",
     required=True,
-    type=click.Choice(["register", "set", "log"]),
+    type=click.Choice(list(MODELS)),
     help="register: linearizable read, write and cas. set: add and read. log: append, read and poll.",
 )
 @click.option("--initial", metavar="JSON", help="A register's value before its first write.  [default: null]")

@@ -9,7 +9,7 @@ import shutil
 import signal
 import statistics
 import tempfile
-from collections.abc import Callable, Coroutine, Mapping, Sequence
+from collections.abc import Callable, Collection, Coroutine, Mapping, Sequence
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -119,10 +119,12 @@ class Runner:
         """Whether all runs share one cluster, and so one trace."""
         return self._connect is not None
 
-    def run(self, experiment: Experiment, seed: int, directory: Path, *, always_report: bool = True) -> RunResult:
+    def run(
+        self, experiment: Experiment, seed: int, directory: Path, *, no_report_for: Collection[str] = ()
+    ) -> RunResult:
         """Run the experiment once, and write its trace, report and result to `directory`.
 
-        Without `always_report`, only a run that failed gets a report, which takes about as long as a simulated run.
+        `no_report_for` names verdicts that need no report. Writing one takes about as long as a simulated run.
         """
         scenario, traces = experiment.scenario, directory / TRACE_DIRECTORY
         copy = directory / SCENARIO_FILE
@@ -143,7 +145,7 @@ class Runner:
             self._say("running the check command")
             result = run_with_cleanup(apply_check(result, scenario.expect.check, experiment.home, directory), self._say)
         try:
-            if always_report or result.verdict == "fail":
+            if result.verdict not in no_report_for:
                 write_report(read_trace(traces), result, directory / REPORT_FILE)
             else:
                 result = replace(result, report="")

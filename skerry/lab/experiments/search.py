@@ -149,12 +149,14 @@ class SearchDirectory:
         # Parsing the text ensures that a trial is exactly what `skerry chaos run` would make of the file.
         text = format_scenario(replace(self._base, at=schedule, seed=seed))
         experiment = Experiment(parse_scenario(text, str(self._directory / BASE_FILE)), text, self._directory)
-        result = self._runner.run(experiment, seed, prepare_run_directory(directory), always_report=False)
+        lacks_undecided = self.state.phase == "searching" and self.state.undecided_run is None
+        discarded = ("pass",) if lacks_undecided else ("pass", "unknown")
+        result = self._runner.run(experiment, seed, prepare_run_directory(directory), no_report_for=discarded)
         trial = self._trial(result, schedule)
         if trial.is_result:
             with (self._directory / TRIALS_FILE).open("ab") as file:
                 file.write(msgspec.json.encode(trial) + b"\n")
-        if not trial.failed and trial.began:
+        if trial.verdict in discarded and trial.began:
             shutil.rmtree(directory)
         return trial
 
@@ -189,12 +191,16 @@ class SearchDirectory:
             minimal = replace(self._base, at=trial.schedule, seed=trial.seed, verdict="fail", lesson=lesson)
             heading = f"# Run it with: skerry chaos run {MINIMAL_FILE} --backend {self.state.options.backend}\n"
             _replace_file(self._directory / MINIMAL_FILE, (heading + format_scenario(minimal)).encode())
-            (self._directory / REPORT_FILE).unlink(missing_ok=True)
-            with contextlib.suppress(FileNotFoundError):  # the run could not write one, and said so
-                report = (self._run_directory(trial.number) / REPORT_FILE).read_bytes()
-                _replace_file(self._directory / REPORT_FILE, report)
+            self._publish_report(trial.number)
             self._published = trial
+        elif finding is None and self.state.undecided_run is not None and not (self._directory / REPORT_FILE).exists():
+            self._publish_report(self.state.undecided_run)
         _replace_file(self._directory / STATE_FILE, msgspec.json.format(msgspec.json.encode(self.state)) + b"\n")
+
+    def _publish_report(self, number: int) -> None:
+        (self._directory / REPORT_FILE).unlink(missing_ok=True)
+        with contextlib.suppress(FileNotFoundError):  # the run could not write one, and said so
+            _replace_file(self._directory / REPORT_FILE, (self._run_directory(number) / REPORT_FILE).read_bytes())
 
 
 def _replace_file(file: Path, data: bytes) -> None:

@@ -9,6 +9,7 @@ import sys
 from pathlib import Path
 
 from chaos.checkers.runner import check_trace
+from chaos.scenario.expectations import invariant_claims
 from chaos.scenario.metrics import metrics
 from chaos.scenario.results import REPORT_FILE, SCENARIO_FILE, TRACE_DIRECTORY, RunResult, write_result
 from chaos.trace.reader import read_trace
@@ -31,8 +32,8 @@ def record(source: Path, directory: Path, run: str) -> None:
     started = load_note(trace, run, LOAD_STARTED)
     result = RunResult(
         scenario="dashboard",
-        verdict="fail" if checked.violated else "pass" if checked.ok else "unknown",
-        reasons=tuple(f"{finding.name}: {finding.detail}" for finding in checked.violated),
+        verdict="unknown",
+        reasons=(),
         invariants=checked.invariants,
         sometimes={},
         metrics=metrics(trace, run) if run else {},
@@ -42,7 +43,7 @@ def record(source: Path, directory: Path, run: str) -> None:
         backend="proxy",
         started_s=None if started is None else started.t,
         report=str(directory / REPORT_FILE),
-    )
+    ).with_claims(invariant_claims(checked) if checked.ok or checked.violated else ())
     write_report(trace, result, directory / REPORT_FILE)
     write_result(directory, result)
 

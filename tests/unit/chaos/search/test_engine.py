@@ -9,11 +9,11 @@ import pytest
 
 from chaos.errors import SearchStopped
 from chaos.faults.schedules import Schedule
-from chaos.scenario.results import NOT_HEALED
 from chaos.scenario.schema import parse_scenario
 from chaos.search.engine import LIVE_CANDIDATES_MAX, Search
 from chaos.search.results import SearchOptions, SearchState, Trial, summarize
 from chaos.search.space import Limits, Space
+from chaos.verdict.claims import HEALED
 
 SCENARIO = parse_scenario('name = "nodes"\nduration = "10s"\ncluster = {replicas = 5, agents = 3}', "nodes.toml")
 LOST = {"verdict": "fail", "failed": ("acked_lost",), "reasons": ("acked_lost is 1, over its budget of 0",)}
@@ -104,7 +104,7 @@ def test_run_that_did_not_begin_is_retried_and_not_counted():
 @pytest.mark.parametrize(
     "broken",
     [
-        {"verdict": "fail", "failed": (NOT_HEALED,), "reasons": (f"{NOT_HEALED}: kill n1",)},
+        {"verdict": "fail", "failed": (HEALED,), "reasons": (f"not {HEALED}: kill n1",)},
         UNSTARTED,
     ],
 )

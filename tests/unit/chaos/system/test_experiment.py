@@ -7,6 +7,7 @@ import contextlib
 import json
 from collections import defaultdict
 from random import Random
+from types import SimpleNamespace
 
 import pytest
 
@@ -17,14 +18,17 @@ from chaos.scenario.runner import Run, evaluate_run
 from chaos.scenario.schema import parse_scenario
 from chaos.system import check_command, clients
 from chaos.trace.reader import read_trace
-from cluster.runtime.clock import SystemClock
+from chaos.verdict.claims import Claim, decide
+from chaos.verdict.stalls import now_s
 from cluster.telemetry.trace import file_tracer
+from tests.support.virtual_loop import run_virtually
 
 IDS = ("c1/db.0", "c1/db.1")
 REGISTER = 'model = "register"\nread = "read"\nwrite = "write"\ncas = "cas"\noperations_per_key = 10'
 SET = 'model = "set"\nread = "all"\nadd = "append"\nfail_on = ["READONLY"]'
 LOG = 'model = "log"\nread = "all"\nappend = "append"\npoll = "poll"'
 PROGRAM = 'model = "register"\nprogram = "client"'
+EMPTY, REFUSED = Completed(0, b"", b""), Completed(111, b"", b"")
 KILL = '[[at]]\nt = "100ms"\nfor = "150ms"\nfault = "kill"\ntarget = "job:db/1"\n'
 
 
@@ -41,15 +45,26 @@ class Cluster:
         self.killed = set()
         self.attempts = defaultdict(int)
         self.programs = 0
+        self.backing_off = lambda id: False
+        self.start_s = 0
+        self.on_heal = lambda: None
+
+    @property
+    def is_healed(self):
+        return any(self.attempts.values())
+
+    def trace_exit(self, **status):
+        self.tracer.emit("run", do="exit", pid=1, allocation=IDS[0], exit=status)
 
     async def request(self, replica, path, *, body=None, timeout_s, method=""):
         if method:
             self.writes.append(path)
         allocation = {"node": "a1", "ready": True, "attempt": 0, "epoch": 1, "waiting": False, "previous": []}
+        allocation |= {"state": "running", "exit": None}
         line = {"stream": "stdout", "text": "hello", "t": 1.0}
         document = {"available": True, "leader": "n1", "term": 1, "nodes": [{"id": "a1"}], "jobs": []}
         document |= {"allocations": [allocation | {"id": id} for id in IDS], "volumes": [{"name": "data"}]}
-        document["state"] = "running"
+        document |= {"state": "running", "counts": {"waiting": 0, "backing_off": 0}}
         return ApiResponse(
             200, document | {"replicas": 2 if "/jobs/" in path else [], "lines": [line], "current": True}
         )
@@ -58,8 +73,11 @@ class Cluster:
         return LinkMatrix([("a1", "n1")])
 
     async def allocations(self):
-        states = {id: "exited" if id in self.killed else "running" for id in IDS}
-        return [Allocation(id, "a1", self.attempts[id], f"10.0.0.{id[-1]}", state) for id, state in states.items()]
+        states = {id: "exited" if id in self.killed or self.backing_off(id) else "running" for id in IDS}
+        return [
+            Allocation(id, "a1", self.attempts[id], f"10.0.0.{id[-1]}", state, 0, self.backing_off(id))
+            for id, state in states.items()
+        ]
 
     async def wait_for_start(self, allocations):
         return {}
@@ -73,14 +91,17 @@ class Cluster:
     async def heal(self, fault):
         killed, self.killed = self.killed, set()
         self.attempts.update(dict.fromkeys(killed, 1))
+        self.on_heal()
         return Evidence(dict.fromkeys(killed, 1))
 
     async def run(self, allocation, command, env=None, stdin=b"", timeout_s=10.0):
         if allocation in self.killed:
             raise NotSent("not running")
         operation = command[2]
+        await asyncio.sleep(0.001)
         if (result := self.hook(allocation, operation)) == "hang":
-            await asyncio.Event().wait()
+            await asyncio.sleep(timeout_s)
+            raise NoResponse("timeout", b"still dialling")
         if isinstance(result, Exception):
             raise result
         return result or self.perform(operation, env or {})
@@ -102,13 +123,14 @@ class Cluster:
             raise NotSent("not running")
         self.programs += 1
         try:
+            await asyncio.sleep(self.start_s)
             yield Program(self, allocation)
         finally:
             self.programs -= 1
 
 
 class Program:
-    code, stderr = 1, b"Traceback"
+    code, stderr = 1, b""
 
     def __init__(self, cluster, allocation):
         self.cluster, self.allocation = cluster, allocation
@@ -122,13 +144,14 @@ class Program:
         if result == "hang":
             await asyncio.Event().wait()
         if result is not None:
+            self.stderr = b"Traceback"
             return result
         if op["f"] == "write":
             registers[op["key"]] = op["value"]
         return json.dumps(op | {"type": "ok", "value": registers.get(op["key"])}).encode() + b"\n"
 
 
-def once(wanted, result, after=2):
+def once(wanted, result, after=6):
     """Return a hook that replaces one result of an operation."""
     seen = []
 
@@ -144,17 +167,17 @@ def always(wanted, result):
 
 
 @pytest.fixture
-def run(tmp_path, monkeypatch):
-    monkeypatch.setattr(clients, "FINAL_READ_TIMEOUT_S", 0)
+def run(tmp_path):
     (tmp_path / "db.yaml").write_text("name: db\nreplicas: 2\ncommand: [db]")
 
-    async def run(cluster, table=REGISTER, rest="", *, per="job:db", seed=0):
+    async def run(cluster, table=REGISTER, rest="", *, per="job:db", seed=0, system="", stall=0):
+        cluster.task = asyncio.current_task()
         text = f"""
             name = "own"
             seed = {seed}
             duration = "400ms"
             cluster = {{replicas = 1, agents = 1}}
-            system = {{files = ["db.yaml"], ready = "ready", timeout = "200ms"}}
+            system = {{files = ["db.yaml"], ready = "ready", timeout = "5s"{system}}}
             [clients]
             per = "{per}"
             rate = "100/s"
@@ -162,10 +185,13 @@ def run(tmp_path, monkeypatch):
             {table}
             {rest}"""
         scenario = parse_scenario(text, str(tmp_path / "own.toml"))
-        tracer = file_tracer("client", tmp_path / "trace", SystemClock(), incarnation="00000001", meta={})
+        clock = SimpleNamespace(now_ns=lambda: int(now_s() * 1e9), wall_ns=lambda: int((1000 + now_s()) * 1e9))
+        tracer = cluster.tracer = file_tracer("client", tmp_path / "trace", clock, incarnation="00000001", meta={})
         execution = Run(
             scenario, LiveBackend("proxy", cluster, cluster, None, tracer, workloads=cluster), "c1", Random(1)
         )
+        execution.stalls.record(0, 0)
+        execution.stalls.record(1000, 1000 * stall)
         try:
             await execution.execute()
         finally:
@@ -176,7 +202,7 @@ def run(tmp_path, monkeypatch):
         execution.system.export(tmp_path)
         return evaluate_run(scenario, read_trace(tmp_path / "trace"), execution, "")
 
-    return run
+    return lambda *arguments, **options: run_virtually(run(*arguments, **options))
 
 
 def history(directory):
@@ -184,8 +210,8 @@ def history(directory):
 
 
 @pytest.mark.parametrize("table", [REGISTER, SET, LOG, PROGRAM])
-async def test_correct_system_passes_although_an_allocation_is_killed(run, tmp_path, table):
-    result = await run(Cluster(), table, KILL + "[expect.budget]\nclient_recovery_ms = 5000")
+def test_correct_system_passes_although_an_allocation_is_killed(run, tmp_path, table):
+    result = run(Cluster(), table, KILL + "[expect.budget]\nclient_recovery_ms = 5000")
     assert (result.verdict, result.history.ok) == ("pass", True), result.reasons
     assert result.metrics["client_availability_pct.db.1"] < result.metrics["client_availability_pct.db.0"]
     assert (tmp_path / "output" / "db.0.log").read_text() == "hello\n"
@@ -201,43 +227,43 @@ async def test_correct_system_passes_although_an_allocation_is_killed(run, tmp_p
         (LOG, "append", b"", "ordered-log"),
     ],
 )
-async def test_wrong_result_fails(run, table, operation, output, reason):
-    result = await run(Cluster(once(operation, Completed(0, output, b""))), table)
+def test_wrong_result_fails(run, table, operation, output, reason):
+    result = run(Cluster(once(operation, Completed(0, output, b""))), table)
     assert (result.verdict, result.reasons[0].partition(":")[0]) == ("fail", reason)
     assert result.history.operations
 
 
 @pytest.mark.parametrize(("seed", "chosen"), [(1, IDS[0]), (2, IDS[1])])
-async def test_seed_chooses_the_sample_in_which_clients_run(run, tmp_path, seed, chosen):
-    await run(Cluster(), per="job:d*/any", seed=seed)
+def test_seed_chooses_the_sample_in_which_clients_run(run, tmp_path, seed, chosen):
+    run(Cluster(), per="job:d*/any", seed=seed)
     assert {op["node"] for op in history(tmp_path)} == {chosen}
 
 
-async def test_poller_that_misses_the_first_entry_fails(run):
+def test_poller_that_misses_the_first_entry_fails(run):
     cluster = Cluster()
     perform = cluster.perform
     cluster.perform = lambda operation, env: perform(operation, env | {"OFFSET": int(env.get("OFFSET", 0)) + 1})
-    result = await run(cluster, LOG)
+    result = run(cluster, LOG)
     assert (result.verdict, "as the first entry" in result.reasons[0]) == ("fail", True)
 
 
-async def test_huge_result_does_not_make_the_trace_unreadable(run):
+def test_huge_result_does_not_make_the_trace_unreadable(run):
     huge = Completed(0, b"123456789012345678\n" * 60_000, b"")
-    assert (await run(Cluster(always("all", huge)), SET)).history.counts["unexpected"] == 1
+    assert run(Cluster(always("all", huge)), SET).history.counts["unexpected"] == 1
 
 
-async def test_crash_of_a_program_is_not_excused_by_a_later_kill(run):
+def test_crash_of_a_program_is_not_excused_by_a_later_kill(run):
     cluster = Cluster()
-    crash = once("write", b"", after=0)
+    crash = once("write", b"", after=2)
     cluster.hook = lambda allocation, operation: crash(allocation, operation) if allocation == IDS[1] else None
-    result = await run(cluster, PROGRAM, KILL.replace('"100ms"', '"200ms"'))
+    result = run(cluster, PROGRAM, KILL.replace('"100ms"', '"200ms"'))
     assert (result.verdict, "exited with 1: Traceback" in result.reasons[0]) == ("unknown", True)
 
 
-async def test_final_read_covers_keys_that_are_no_longer_used(run):
+def test_final_read_covers_keys_that_are_no_longer_used(run):
     cluster = Cluster()
     cluster.hook = lambda _, operation: cluster.registers.pop("k0", None) and None if operation == "ready" else None
-    assert (await run(cluster)).verdict == "fail"
+    assert run(cluster).verdict == "fail"
 
 
 @pytest.mark.parametrize(
@@ -251,8 +277,8 @@ async def test_final_read_covers_keys_that_are_no_longer_used(run):
         ("hang", "info"),
     ],
 )
-async def test_only_a_certain_failure_is_a_fail(run, tmp_path, result, outcome):
-    assert (await run(Cluster(once("append", result)), SET)).verdict == "pass"
+def test_only_a_certain_failure_is_a_fail(run, tmp_path, result, outcome):
+    assert run(Cluster(once("append", result)), SET).verdict == "pass"
     ops = history(tmp_path)
     (odd,) = [op for op in ops if op["type"] in ("fail", "info")]
     continues = any(op["process"] == odd["process"] for op in ops[ops.index(odd) + 1 :])
@@ -267,15 +293,15 @@ async def test_only_a_certain_failure_is_a_fail(run, tmp_path, result, outcome):
             always("ready", Completed(7, b"", b"no quorum")),
             "ready command exited with 7 in c1/db.0: no quorum",
         ),
-        (REGISTER, always("ready", "hang"), "was not ready within 200ms of its deployment"),
+        (REGISTER, always("ready", "hang"), "was not ready within 5s of its deployment"),
         (REGISTER, once("read", Completed(0, b"\x1b[1mfoo", b"")), "printed no result of a read: ?[1mfoo"),
         (REGISTER, once("read", Completed(0, b"1 2", b"")), "printed no result"),
         (REGISTER, once("read", NoResponse("too much output")), "printed too much"),
         (REGISTER, once("write", Completed(127, b"", b"put: not found")), "put: not found"),
         (SET, always("append", "hang"), "no add succeeded"),
-        (SET, always("all", Completed(1, b"", b"down")), "could not read the final state"),
+        (SET, always("all", Completed(1, b"", b"down")), "no read succeeded"),
         (LOG, always("poll", Completed(1, b"", b"down")), "no poll succeeded"),
-        (LOG, lambda *call: Completed(0, b"", b"") if call == (IDS[1], "poll") else None, "an entry in c1/db.1"),
+        (LOG, lambda *call: Completed(0, b"", b"") if call == (IDS[1], "poll") else None, "db.1 has received 0"),
         (PROGRAM, once("write", b""), "exited with 1: Traceback"),
         (PROGRAM, once("write", b"debug\n"), "printed no valid response"),
         (PROGRAM, once("write", b'{"id": 0, "type": "ok"}\n'), "with the id 0"),
@@ -283,40 +309,41 @@ async def test_only_a_certain_failure_is_a_fail(run, tmp_path, result, outcome):
         (PROGRAM, always("write", "hang"), "no write succeeded"),
     ],
 )
-async def test_broken_client_or_system_is_unknown(run, table, hook, reason):
-    result = await run(Cluster(hook), table)
+def test_broken_client_or_system_is_unknown(run, table, hook, reason):
+    result = run(Cluster(hook), table)
     assert result.verdict == "unknown"
     assert reason in "\n".join(result.reasons)
 
 
-async def test_system_that_does_not_recover_is_not_accused_of_losing_data(run):
+def test_system_that_does_not_recover_is_not_accused_of_losing_data(run):
     cluster = Cluster()
     answers = {"ready": Completed(1, b"", b"loading"), "all": Completed(0, b"", b"")}
-    cluster.hook = lambda _, operation: answers.get(operation) if cluster.entries else None
-    result = await run(cluster, SET)
-    assert (result.verdict, "after the faults" in result.reasons[0]) == ("unknown", True)
+    cluster.hook = lambda _, operation: answers.get(operation) if len(cluster.entries) > 9 else None
+    result = run(cluster, SET)
+    assert (result.verdict, "after the faults" in result.reasons[0]) == ("fail", True)
+    assert result.failed == ("recovered",)
 
 
-async def test_history_has_a_limit(run, monkeypatch):
+def test_history_has_a_limit(run, monkeypatch):
     monkeypatch.setattr(clients, "HISTORY_SIZE_MAX", 10)
-    assert "the history grew too large" in (await run(Cluster(), SET)).reasons[0]
+    assert "the history grew too large" in run(Cluster(), SET).reasons[0]
 
 
-async def test_budgets_fail_for_a_client_that_never_recovers(run):
+def test_budgets_fail_for_a_client_that_never_recovers(run):
     cluster = Cluster()
     refused = Completed(111, b"", b"")
     cluster.hook = lambda id, operation: refused if operation == "append" and cluster.attempts[id] else None
     budgets = {"client_recovery_ms.db.1": 1, "client_unavailable_ms.db.1": 100, "client_availability_pct.db.1": 90}
     budgets |= {"client_availability_pct.db.0": 100, "client_unavailable_ms.db.7": 1}
     table = "\n".join(f"{name} = {limit}" for name, limit in budgets.items())
-    result = await run(cluster, SET, f"{KILL}[expect.budget]\n{table}")
+    result = run(cluster, SET, f"{KILL}[expect.budget]\n{table}")
     assert result.verdict == "fail"
     named = [reason.split()[0].rstrip(":") for reason in result.reasons]
     assert sorted(named) == sorted(budgets.keys() - {"client_availability_pct.db.0"})
 
 
 @pytest.mark.parametrize("moment", ["deployment", "fault", "removal"])
-async def test_cancelled_run_removes_the_system(run, moment):
+def test_cancelled_run_removes_the_system(run, moment):
     cluster = Cluster()
     request = cluster.request
 
@@ -327,20 +354,147 @@ async def test_cancelled_run_removes_the_system(run, moment):
         return await request(replica, path, **arguments)
 
     def cancel():
-        if not task.cancelling():
-            task.cancel()
+        if not cluster.task.cancelling():
+            cluster.task.cancel()
 
     cluster.request = cancelling
     cluster.hook = lambda *_: cancel() if moment == "fault" and cluster.killed else None
-    task = asyncio.create_task(run(cluster, PROGRAM, KILL))
     with pytest.raises(asyncio.CancelledError):
-        await task
+        run(cluster, PROGRAM, KILL)
 
 
-@pytest.mark.parametrize(("always_listed", "verdict"), [("[]", "pass"), ('["no-lost-elements"]', "fail")])
-async def test_check_command_replaces_the_model_unless_both_are_expected(run, always_listed, verdict):
-    cluster = Cluster(once("append", Completed(0, b"", b"")))
-    assert (await run(cluster, SET, f'[expect]\ncheck = "true"\nalways = {always_listed}')).verdict == verdict
+def test_check_command_does_not_replace_the_model(run):
+    assert run(Cluster(once("append", EMPTY)), SET, '[expect]\ncheck = "true"').verdict == "fail"
+
+
+def after_heal(operation, result, allocations=IDS, until_s=1000):
+    """Return a cluster in which an operation has another result from the heal on."""
+    cluster = Cluster()
+    calls = [(allocation, operation) for allocation in allocations]
+    cluster.hook = lambda *call: result if call in calls and cluster.is_healed and now_s() < until_s else None
+    return cluster
+
+
+def exiting(cluster=None, **status):
+    cluster = cluster or Cluster()
+    cluster.on_heal = lambda: cluster.trace_exit(**status)
+    return cluster
+
+
+def claim_of(result, name):
+    return next(claim for claim in result.claims if claim.name == name)
+
+
+@pytest.mark.parametrize("is_waived", [False, True])
+@pytest.mark.parametrize(
+    ("name", "table", "make", "words"),
+    [
+        ("no-lost-elements", SET, lambda: Cluster(once("append", EMPTY)), "lacks 1 of"),
+        ("recovered", SET, lambda: after_heal("append", REFUSED), "no add succeeded"),
+        ("recovered", REGISTER, lambda: after_heal("cas", REFUSED), "no cas succeeded"),
+        ("recovered", REGISTER, lambda: after_heal("write", "hang"), "timeout (stderr: still dialling)"),
+        ("no-crash", SET, lambda: exiting(reason="signaled", signal=6), "db.0 exited with signal 6 (SIGABRT)"),
+        ("no-crash", SET, lambda: exiting(reason="exited", code=0), "db.0 exited with code 0"),
+        ("converged", SET, lambda: after_heal("all", EMPTY, IDS[1:]), "db.1 lacks"),
+        ("converged", SET, lambda: after_heal("all", REFUSED, IDS[1:]), "the final read of k0 fails in db.1"),
+        ("converged", LOG, lambda: after_heal("poll", EMPTY, IDS[1:]), "the poller in db.1 has received"),
+        ("converged", LOG, lambda: after_heal("poll", REFUSED, IDS[1:]), "its last poll failed"),
+    ],
+)
+def test_each_claim_alone_fails_a_run_unless_it_is_waived(run, name, table, make, words, is_waived):
+    result = run(make(), table, KILL + f'[expect]\nwaive = ["{name}"]' * is_waived)
+    claim = claim_of(result, name)
+    assert (claim.status, claim.waived, words in claim.summary) == ("violated", is_waived, True), claim
+    assert result.verdict == ("pass" if is_waived else "fail"), result.reasons
+    assert decide([other for other in result.claims if other is not claim]) == "pass"
+
+
+@pytest.mark.parametrize(("per", "reasons"), [("job:db/0", 1), ("job:db/1", 0)])
+def test_fault_must_meet_an_operation_or_stop_a_working_client(run, per, reasons):
+    result = run(Cluster(), PROGRAM, KILL.replace("150ms", "1ms"), per=per)
+    assert [reason[:35] for reason in result.reasons] == ["no client tried an operation during"] * reasons
+
+
+@pytest.mark.parametrize(
+    ("table", "operation", "result", "allocations"),
+    [
+        (SET, "all", EMPTY, IDS),
+        (SET, "all", EMPTY, IDS[1:]),
+        (SET, "append", "hang", IDS),
+        (LOG, "poll", EMPTY, IDS),
+        (REGISTER, "read", REFUSED, IDS[1:]),
+        (REGISTER, "ready", REFUSED, IDS),
+    ],
+)
+def test_system_may_use_its_whole_timeout(run, table, operation, result, allocations):
+    assert run(after_heal(operation, result, allocations, until_s=4.5), table, KILL).reasons == ()
+
+
+@pytest.mark.parametrize("refusal", [REFUSED, Completed(1, b"", b"standby"), "hang"])
+@pytest.mark.parametrize("table", [REGISTER, LOG])
+def test_standby_may_refuse_everything_and_change_places(run, table, refusal):
+    cluster = Cluster()
+    cluster.hook = lambda id, operation: refusal if operation != "ready" and id != IDS[cluster.is_healed] else None
+    assert run(cluster, table, KILL).verdict == ("unknown" if refusal == "hang" else "pass")
+
+
+@pytest.mark.parametrize(
+    ("stall", "until_s", "verdict"),
+    [(0.2, 1000, "fail"), (0.8, 1000, "unknown"), (0.8, 7, "unknown"), (0.8, 3, "pass")],
+)
+def test_stall_excuses_only_a_miss_that_it_explains(run, stall, until_s, verdict):
+    result = run(after_heal("append", REFUSED, until_s=until_s), SET, KILL, stall=stall)
+    assert (result.verdict, "stalled for" in "".join(result.reasons)) == (verdict, verdict == "unknown")
+
+
+def test_stall_never_excuses_lost_data_or_a_crash(run):
+    result = run(exiting(Cluster(once("append", EMPTY)), reason="exited", code=3), SET, KILL, stall=0.95)
+    assert result.failed == ("no-lost-elements", "no-crash")
+    assert claim_of(result, "no-crash").evidence[0] == "log: hello"
+
+
+@pytest.mark.parametrize("reason", ["evicted", "oom"])
+def test_what_skerry_did_is_not_the_systems_fault(run, reason):
+    result = run(exiting(after_heal("all", EMPTY), reason=reason, signal=9), SET, KILL)
+    assert (result.verdict, "Skerry disturbed" in result.reasons[0]) == ("unknown", True)
+
+
+@pytest.mark.parametrize("operation", ["append", "all", "ready"])
+def test_lost_connection_to_a_client_is_not_the_systems_fault(run, operation):
+    assert run(after_heal(operation, NoResponse("disconnected")), SET, KILL).verdict == "unknown"
+
+
+def test_restart_backoff_does_not_count_against_the_timeout(run):
+    cluster = Cluster()
+    cluster.backing_off = lambda id: cluster.is_healed and id == IDS[1] and now_s() < 30
+    assert claim_of(run(cluster, SET, KILL), "recovered").status == "held"
+
+
+def test_clock_starts_when_slow_clients_work(run):
+    cluster = Cluster()
+    cluster.start_s = 0.3
+    result = run(cluster, PROGRAM)
+    assert (result.reasons, result.metrics["client_availability_pct"]) == ((), 100)
+
+
+def test_setup_succeeds_once_before_the_system_must_be_ready(run):
+    calls = []
+    cluster = Cluster(lambda *call: calls.append(call) or (REFUSED if len(calls) == 1 else None))
+    assert run(cluster, SET, KILL, system=', setup = "setup"').verdict == "pass"
+    assert [call for call in calls if call[1] == "setup"] == calls[:2] == [(IDS[0], "setup")] * 2
+
+
+def test_every_key_is_read_at_every_member(run, tmp_path):
+    run(Cluster())
+    ops = history(tmp_path)
+    last_write = max(position for position, op in enumerate(ops) if op["f"] != "read")
+    assert {(op["key"], op["node"]) for op in ops[last_write + 1 :]} == {(op["key"], id) for op in ops for id in IDS}
+
+
+def test_error_output_is_kept_with_its_operation(run, tmp_path):
+    result = run(Cluster(once("append", Completed(0, b"", b"warning: not synced\n"))), SET)
+    assert [op["stderr"] for op in history(tmp_path) if op["stderr"]] == ["warning: not synced"]
+    assert "ok (stderr: warning: not synced)" in claim_of(result, "no-lost-elements").evidence[0]
 
 
 @pytest.mark.parametrize(
@@ -356,6 +510,8 @@ async def test_check_command_replaces_the_model_unless_both_are_expected(run, al
 )
 async def test_check_command_can_only_worsen_the_verdict(tmp_path, monkeypatch, before, command, after, text):
     monkeypatch.setattr(check_command, "TIMEOUT_S", 0.2 if command == "yes" else 30)
-    result = await check_command.apply_check(RunResult("own", before, (), (), {}, {}, ""), command, tmp_path, tmp_path)
+    status = {"pass": "held", "fail": "violated", "unknown": "undecided"}[before]
+    result = RunResult("own", "", (), (), {}, {}, "").with_claims([Claim("other", "safety", status, "")])
+    result = await check_command.apply_check(result, command, tmp_path, tmp_path)
     assert result.verdict == after
-    assert text in "".join((*result.reasons, *result.notes))
+    assert text in claim_of(result, "check").summary

@@ -1,0 +1,136 @@
+"""Read every key at every member, again and again, until the members agree and the pollers have caught up.
+
+Agreement alone does not end the wait while a write is missing everywhere. It may sit in a queue or an index that no
+read shows yet, so it is lost only at the deadline.
+
+A standby may refuse reads, and a failover changes which member that is. So the rule is a count: as many members must
+answer as did before the faults.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from typing import Any, Final
+
+from chaos.explain.sentence import pluralise
+from chaos.system.clients import DEFECTS_MAX, ClientPool, Process
+from chaos.system.waiting import Obstacle, Wait
+from chaos.trace.members import member_name
+from chaos.verdict.claims import CONVERGED, Claim
+from chaos.verdict.stalls import now_s
+
+PAUSE_S_MIN: Final = 0.1
+PAUSE_S_MAX: Final = 2.0
+VALUES_PER_S_MAX: Final = 20_000
+"""Limits how fast repeated reads of a large set make the history grow."""
+CATCHING_UP_S: Final = 1.0
+
+
+class FinalReads:
+    """The last phase of an experiment.
+
+    Attributes:
+        why_not_final: Why a write that the last reads lack may still exist, or "".
+    """
+
+    def __init__(self, pool: ClientPool, wait: Wait) -> None:
+        self.why_not_final = ""
+        self._pool = pool
+        self._model = pool.model
+        self._wait = wait
+        self._open: dict[str, dict[str, Any]] = {key: {} for key in pool.model.keys}
+        """The keys on which the members have yet to agree, each with the results so far, by member."""
+        self._compared: dict[str, dict[str, Any]] = {}
+        """The results that were compared last."""
+        self._changed_s = -math.inf
+
+    async def repeat(self) -> Claim:
+        """Read until the members have converged or the deadline has passed, and return the claim."""
+        pool, deadline, pause_s = self._pool, self._wait.deadline, PAUSE_S_MIN
+        while True:
+            # A round is never cut short: the number of keys is the harness's choice, not the system's.
+            is_last = deadline.has_passed
+            await asyncio.gather(*map(self._read_open_keys, pool.readers))
+            obstacles = [self._compare(key) for key in list(self._open)]
+            obstacle = next(filter(None, obstacles), None) or self._lagging_poller()
+            if obstacle is None and not self._open:
+                return self._agreed()
+            self._wait.report(obstacle or Obstacle("the members agree, but lack some writes"))
+            if is_last or any(reader.defects >= DEFECTS_MAX for reader in pool.readers):
+                break
+            results = (result for key in self._open for result in self._compared.get(key, {}).values())
+            values = sum(len(result) if isinstance(result, list) else 1 for result in results)
+            await asyncio.sleep(min(deadline.remaining_s, max(pause_s, values / VALUES_PER_S_MAX)))
+            pause_s = min(1.5 * pause_s, PAUSE_S_MAX)
+        is_changing = now_s() - self._changed_s < deadline.elapsed_s / 2
+        if not is_last or any(key not in self._compared for key in self._open):
+            self.why_not_final = "not every member could be read"
+        elif is_changing:
+            self.why_not_final = deadline.excuse
+        if obstacle is None:  # the model judges the missing writes
+            return Claim(CONVERGED, "liveness", "held", "the final reads agree, although they lack some writes")
+        claim = self._wait.claim(CONVERGED, f"after {deadline.elapsed_s:.0f} s, {obstacle.text}", is_met=False)
+        return claim.excused("" if is_last else "a client does not work")
+
+    def _agreed(self) -> Claim:
+        members = {member for results in self._compared.values() for member in results}
+        summary = f"{pluralise(len(members), 'member')} agreed on {pluralise(len(self._compared), 'key')}"
+        summary += ", and the pollers had caught up," if self._pool.pollers else ""
+        summary += f" after {self._wait.deadline.elapsed_s:.1f} s"
+        if unread := sorted({member_name(reader.allocation) for reader in self._pool.readers} - members):
+            summary += f"; {', '.join(unread)} served no read, like a standby before the faults"
+        return self._wait.claim(CONVERGED, summary, is_met=True)
+
+    async def _read_open_keys(self, reader: Process) -> None:
+        member = member_name(reader.allocation)
+        for key, results in self._open.items():
+            if member in results:
+                continue
+            outcome = await self._pool.probe_once(reader, "read", self._wait, key)
+            if outcome.type == "ok":
+                results[member] = outcome.value
+            elif self._model.is_written(key) or not reader.has_answered:
+                return
+
+    def _compare(self, key: str) -> Obstacle | None:
+        """Close a key if its results are final. If they are complete but not final, have them read again."""
+        results = dict(sorted(self._open[key].items()))
+        # Some clients report an error for a key that does not exist.
+        if self._model.is_written(key) and len(results) < self._pool.serving["read"]:
+            unread = [reader for reader in self._pool.readers if member_name(reader.allocation) not in results]
+            excuse = next((reader.excuse for reader in unread if reader.excuse), "")
+            return Obstacle(f"the final read of {key} fails {unread[0].describe_failure()}", excuse)
+        if self._compared.get(key, results) != results:
+            self._changed_s = now_s()
+        self._compared[key] = results
+        disagreement = self._model.disagreement(key, results)
+        # A poller that lags may yet receive an entry which the reads must then have too.
+        if disagreement or any(map(self._model.is_incomplete, results.values())) or self._lagging_poller():
+            self._open[key] = {}
+        else:
+            del self._open[key]
+        return Obstacle(disagreement) if disagreement else None
+
+    def _lagging_poller(self) -> Obstacle | None:
+        pollers = self._pool.pollers
+        if not pollers:
+            return None
+        entries = {entry for results in self._compared.values() for result in results.values() for entry in result}
+        lagging = [poller for poller in pollers if not entries <= poller.received]
+        caught_up = {poller.allocation for poller in pollers} - {poller.allocation for poller in lagging}
+        if len(caught_up) >= self._pool.serving["poll"]:
+            lagging = [poller for poller in lagging if not poller.failures]  # the others are on standbys
+        if not lagging:
+            return None
+        poller = lagging[0]
+        text = f"the poller in {member_name(poller.allocation)} has received "
+        text += f"{len(entries & poller.received):,} of {len(entries):,} entries"
+        text += f"; its last poll failed {poller.describe_failure()}" if poller.failures else ""
+        if self._pool.is_full:
+            return Obstacle(text, "the history grew too large")
+        if not poller.received and not poller.failures:
+            return Obstacle(text, "it did not work before the faults either")
+        return Obstacle(
+            text, "it was still catching up" if now_s() - poller.received_s < CATCHING_UP_S else poller.excuse
+        )

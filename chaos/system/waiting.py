@@ -1,0 +1,48 @@
+"""A wait for the system under test, which remembers what it is waiting for."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+from msgspec import Struct
+
+from chaos.verdict.claims import Claim
+from chaos.verdict.stalls import Deadline, now_s
+
+FIRST_PROGRESS_S: Final = 3.0
+PROGRESS_S: Final = 10.0
+
+
+class Obstacle(Struct, frozen=True):
+    """Why a wait goes on. `excuse` says why that may not be the system's fault."""
+
+    text: str
+    excuse: str = ""
+
+
+class Wait:
+    """One phase of an experiment.
+
+    Attributes:
+        obstacle: The latest one.
+    """
+
+    def __init__(self, deadline: Deadline, say: Callable[[str], None]) -> None:
+        self.deadline = deadline
+        self.obstacle = Obstacle("nothing has responded")
+        self._say = say
+        self._say_at_s = now_s() + FIRST_PROGRESS_S
+
+    def report(self, obstacle: Obstacle) -> None:
+        """Record why the wait goes on, and tell the user from time to time."""
+        self.obstacle = obstacle
+        if now_s() >= self._say_at_s:
+            self._say_at_s = now_s() + PROGRESS_S
+            self._say(
+                f"waiting for the system, {self.deadline.remaining_s:.0f} s of system.timeout left: {obstacle.text}"
+            )
+
+    def claim(self, name: str, summary: str, *, is_met: bool) -> Claim:
+        """Return the claim that the wait ended in time."""
+        return self.deadline.claim(name, summary, is_met=is_met).excused(self.obstacle.excuse)

@@ -1,0 +1,81 @@
+"""A verdict is a list of claims. A run passes if all of them held, fails if one is violated, and else is unknown."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from typing import Final, Literal
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+Status = Literal["held", "violated", "undecided"]
+Kind = Literal["safety", "liveness", "validity"]
+
+RECOVERED: Final = "recovered"
+NO_CRASH: Final = "no-crash"
+CONVERGED: Final = "converged"
+EXERCISED: Final = "exercised"
+HARNESS: Final = "harness"
+HEALED: Final = "healed"
+"""If this claim is violated, a fault may still be in place."""
+WAIVABLE: Final = (RECOVERED, NO_CRASH, CONVERGED, EXERCISED)
+"""The default claims that ``expect.waive`` can name, besides the model's property."""
+STATUS_OF: Final[dict[bool | None, Status]] = {True: "held", False: "violated", None: "undecided"}
+
+
+class Claim(Struct, frozen=True):
+    """One thing that a run must show.
+
+    Attributes:
+        kind: `safety` if something must never happen, `liveness` if something must happen in time, and `validity` if
+            the claim is about the experiment itself.
+        summary: What was observed, in one line.
+        evidence: Further lines, such as operations or the end of a log.
+        waived: The scenario waives the claim, so its status does not count.
+    """
+
+    name: str
+    kind: Kind
+    status: Status
+    summary: str
+    evidence: tuple[str, ...] = ()
+    waived: bool = False
+
+    @property
+    def label(self) -> str:
+        """The status, with the waiver if there is one."""
+        return f"waived ({self.status})" if self.waived else self.status
+
+    @property
+    def reason(self) -> str:
+        """The summary, so that it can be read without the claim's name beside it."""
+        if self.summary.startswith(self.name) or self.kind == "validity":
+            return self.summary
+        return f"{self.name}{' could not be decided' if self.status == 'undecided' else ''}: {self.summary}"
+
+    def excused(self, excuse: str) -> Claim:
+        """Return the claim as undecided if it is violated and `excuse` names a cause outside the system."""
+        if not excuse or self.status != "violated":
+            return self
+        return replace(self, status="undecided", summary=f"{self.summary.removesuffix('.')}; but {excuse}")
+
+
+def validity_claim(name: str, summary: str, problems: Sequence[str]) -> Claim:
+    """Return a claim about the experiment, which holds with `summary` unless there are problems."""
+    if problems:
+        return Claim(name, "validity", "undecided", problems[0], tuple(problems[1:]))
+    return Claim(name, "validity", "held", summary)
+
+
+def objections(claims: Iterable[Claim]) -> list[Claim]:
+    """Return the claims that prevent a pass: violations first, and then the likely causes of undecided claims."""
+    unmet = (claim for claim in claims if claim.status != "held" and not claim.waived)
+    return sorted(unmet, key=lambda claim: (claim.status != "violated", claim.name != HARNESS, claim.name != EXERCISED))
+
+
+def decide(claims: Sequence[Claim]) -> Literal["pass", "fail", "unknown"]:
+    """Return the verdict."""
+    statuses = {claim.status for claim in claims if not claim.waived}
+    if "violated" in statuses:
+        return "fail"
+    return "pass" if statuses == {"held"} else "unknown"

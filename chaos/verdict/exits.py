@@ -1,0 +1,133 @@
+"""Decide who is to blame for each exit of a system's members: the system, a fault or Skerry."""
+
+from __future__ import annotations
+
+import contextlib
+import signal
+from collections import Counter
+from collections.abc import Collection, Mapping
+from typing import Any, Final, Literal
+
+from agents.sandboxer.protocol import MAIN
+from chaos.faults.selectors import job_of
+from chaos.trace.events import Event, Trace
+from chaos.trace.faults import fault_intervals
+from chaos.trace.members import member_name, member_restarts
+from chaos.trace.writes import LOAD_STARTED, load_note
+from chaos.verdict.claims import NO_CRASH, Claim
+from scheduler.model.types import ExitReason
+
+OBSERVATION_ENDED: Final = "the observation of the system has ended"
+"""The text of the note after which the harness removes the system."""
+LOG_LINES: Final = 5
+LOG_DELAY_S: Final = 0.3
+"""A line gets its time when the node reads it, which can be just after the exit."""
+EXITS_SHOWN: Final = 5
+
+_NODE_LOSS: Final = (ExitReason.STOPPED, ExitReason.LOST, ExitReason.LEASE)
+_OWN: Final = (ExitReason.EXITED, ExitReason.SIGNALED, ExitReason.UNHEALTHY, ExitReason.TIMEOUT)
+
+
+class MemberExits:
+    """The exits between the start of a run's clock and the removal of its system.
+
+    Earlier exits do not count, because many systems start by crashing until their peers are up.
+
+    Args:
+        jobs: The specification of each job of the system, by ID.
+        clients: The allocations in which clients ran.
+    """
+
+    def __init__(self, trace: Trace, run: str, jobs: Mapping[str, dict[str, Any]], clients: Collection[str]) -> None:
+        self._trace, self._jobs, self._clients = trace, jobs, clients
+        self._start = load_note(trace, run, LOAD_STARTED) or trace.events[0]
+        self._end = load_note(trace, run, OBSERVATION_ENDED) or trace.events[-1]
+        self._faults = [fault for fault in trace.derive(fault_intervals) if fault.fault.hlc > self._start.hlc]
+        self._exits = [event for event in trace.kind("run", "note") if event.has("exit") and self._is_observed(event)]
+
+    @property
+    def interference(self) -> str:
+        """What Skerry did to a member although no fault asked for it, or ""."""
+        events = (event for event in self._exits if self._blame(event) == "skerry")
+        return next((f"Skerry disturbed the system: {self._describe(event)}" for event in events), "")
+
+    def claim(self, stall: str) -> Claim:
+        """Return the claim that no member crashed. `stall` describes a stall that can make probes time out."""
+        crashes = [event for event in self._exits if self._blame(event) == "system"]
+        if not crashes:
+            if member := self._restarted_without_exit():
+                return Claim(NO_CRASH, "safety", "undecided", f"{member} restarted, and the trace lacks its exit")
+            evidence = filter(None, [self.interference])
+            return Claim(NO_CRASH, "safety", "held", "no member exited by itself", tuple(evidence))
+        first, *others = crashes
+        lines = (
+            *(f"log: {line}" for line in self._last_lines(first)),
+            *map(self._describe, others[:EXITS_SHOWN]),
+            f'If members exit by design, set waive = ["{NO_CRASH}"] in [expect].',
+        )
+        summary = self._describe(first) + (f" (the first of {len(crashes)} exits)" if others else "")
+        claim = Claim(NO_CRASH, "safety", "violated", summary, lines)
+        reasons = {event.mapping("exit").get("reason") for event in crashes}
+        return claim.excused(stall if reasons <= {ExitReason.UNHEALTHY, ExitReason.TIMEOUT} else "")
+
+    def _is_observed(self, event: Event) -> bool:
+        return self._start.hlc < event.hlc < self._end.hlc and job_of(event.text("allocation")) in self._jobs
+
+    def _blame(self, event: Event) -> Literal["system", "skerry", "nobody"]:
+        allocation, name, status = event.text("allocation"), event.text("container"), event.mapping("exit")
+        job, reason = self._jobs[job_of(allocation)], status.get("reason")
+        earlier = [fault for fault in self._faults if fault.fault.hlc < event.hlc]
+        if reason == ExitReason.KILLED:
+            return "nobody"
+        if reason in _NODE_LOSS:
+            # A pod stops its sidecars when it is done. If the whole pod was stopped, it has an exit of its own.
+            is_aimed_at_skerry = any(fault.links or fault.touches(event.n) for fault in earlier)
+            return "nobody" if name or is_aimed_at_skerry else "skerry"
+        containers = (*job.get("initContainers", ()), *job.get("containers", ()))
+        container = next((container for container in containers if container["name"] == name), job)
+        if reason == ExitReason.OOM:
+            return "system" if container.get("resources", {}).get("limits", {}).get("memory") else "skerry"
+        if reason == ExitReason.EXITED and status.get("code") == 0 and self._may_complete(allocation, job, container):
+            return "nobody"
+        return "system" if reason in _OWN else "skerry"
+
+    def _may_complete(self, allocation: str, job: dict[str, Any], container: dict[str, Any]) -> bool:
+        if container in job.get("initContainers", ()):
+            return container.get("restartPolicy") != "Always"
+        if job.get("kind") == "batch":
+            return True
+        # Compose does not tell a one-off task from a server, and by default restarts neither.
+        is_target = any(fault.touches(allocation) for fault in self._faults)
+        is_server = is_target or allocation in self._clients or job.get("ports") or job.get("readinessProbe")
+        return job.get("restartPolicy", "Always") != "Always" and not (is_server and container is job)
+
+    def _restarted_without_exit(self) -> str:
+        """Return a member whose end the harness saw, although neither a fault nor its node's trace explains it."""
+        restarts = self._trace.derive(member_restarts).items()
+        seen = Counter(
+            after.text("allocation")
+            for after, before in restarts
+            if self._is_observed(after) and (before.text("state") == "running" or self._is_observed(before))
+        )
+        traced = Counter(event.text("allocation") for event in self._trace.kind("run", "note") if event.has("exit"))
+        killed = Counter(node for fault in self._faults if fault.node_effect.is_down for node in fault.nodes)
+        return member_name(min(seen - (traced | killed), default=""))
+
+    def _describe(self, event: Event) -> str:
+        status, subject = event.mapping("exit"), member_name(event.text("allocation"))
+        if (container := event.text("container")) not in ("", MAIN):
+            subject = f"the container {container} of {subject}"
+        how = "an unknown status" if status.get("code") is None else f"code {status['code']}"
+        if number := status.get("signal"):
+            how = f"signal {number}"
+            with contextlib.suppress(ValueError):
+                how += f" ({signal.Signals(number).name})"
+        text = f"{subject} exited with {how} at {event.t - self._start.t:.1f} s"
+        reason = "" if status.get("reason") in (ExitReason.EXITED, ExitReason.SIGNALED) else status.get("reason")
+        return ": ".join(filter(None, (text, reason, status.get("detail"))))
+
+    def _last_lines(self, event: Event) -> list[str]:
+        if event.text("container") not in ("", MAIN):
+            return []  # only the main container's log is collected
+        own = (line for line in self._trace.kind("output") if line.text("allocation") == event.text("allocation"))
+        return [line.text("text") for line in own if (line.get("at") or 0) <= event.t + LOG_DELAY_S][-LOG_LINES:]

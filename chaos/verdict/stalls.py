@@ -1,0 +1,193 @@
+"""Measure how much time the machine withheld from a run, so that a busy laptop is not taken for a slow system.
+
+The stall is the time that a process would have lost if it had always wanted a CPU. Two things show it:
+
+- A timer of the harness fires late, as when a virtual machine or a cgroup is stopped.
+- More threads are runnable than there are CPUs. With eight threads on two CPUs, each loses three quarters of its time.
+
+CPU pressure alone would overstate it: it is 100 % as soon as one thread always waits, which a system in a livelock
+achieves by itself. It serves as an upper bound. See Documentation/accounting/psi.rst in the kernel.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+import os
+from bisect import bisect_left
+from collections.abc import Awaitable, Iterator
+from pathlib import Path
+from typing import Final, TypeVar
+
+from chaos.verdict.claims import Claim
+
+SAMPLE_S: Final = 0.05
+TIMER_SLACK_S: Final = 0.005
+"""An idle machine's timers can be this late."""
+RESOLUTION_S: Final = 0.001
+
+T = TypeVar("T")
+
+
+def now_s() -> float:
+    """Return the event loop's time, on which stalls and deadlines are measured."""
+    return asyncio.get_running_loop().time()
+
+
+class StallMeter:
+    """The stall of the harness's machine over time. Outside `measuring`, as in the simulator, there is none."""
+
+    def __init__(self) -> None:
+        self._times_s: list[float] = []
+        self._totals_s: list[float] = []
+        self._pressure_s: float | None = None
+        self._timer: asyncio.TimerHandle | None = None
+
+    @contextlib.contextmanager
+    def measuring(self) -> Iterator[None]:
+        """Take samples on the running event loop."""
+        self.record(now_s(), 0)
+        self._pressure_s = _pressure_s()
+        self._timer = asyncio.get_running_loop().call_later(SAMPLE_S, self._sample)
+        try:
+            yield
+        finally:
+            self._timer.cancel()
+            self._timer = None
+
+    def record(self, at_s: float, stall_s: float) -> None:
+        """Add the stall since the previous sample."""
+        self._times_s.append(at_s)
+        self._totals_s.append(stall_s + (self._totals_s[-1] if self._totals_s else 0))
+
+    def since(self, start_s: float) -> float:
+        """Return the seconds of stall from a time until now."""
+        # After a long stall all timers are due at once, and the caller's may have fired before ours.
+        if self._timer is not None and now_s() > self._times_s[-1] + SAMPLE_S:
+            self._timer.cancel()
+            self._sample()
+        return self.between(start_s, now_s())
+
+    def between(self, start_s: float, end_s: float) -> float:
+        """Return the seconds of stall in a period."""
+        return self._total_s(end_s) - self._total_s(start_s)
+
+    def worst(self, length_s: float, start_s: float, end_s: float) -> float:
+        """Return the most stall in any `length_s` seconds of a period."""
+        ends_s = [end_s, *(at_s for at_s in self._times_s if start_s < at_s < end_s)]
+        return max(self.between(max(start_s, at_s - length_s), at_s) for at_s in ends_s)
+
+    def describe_if_severe(self, start_s: float, end_s: float) -> str:
+        """Describe a stall that can make the timeouts of any program expire, or return "".
+
+        This is for misses that have no size to compare with the stall, such as an additional election.
+        """
+        for length_s, share in ((1.0, 0.9), (5.0, 0.7)):
+            if (stall_s := self.worst(length_s, start_s, end_s)) >= share * length_s:
+                return describe_stall(stall_s, length_s)
+        return ""
+
+    def _total_s(self, at_s: float) -> float:
+        times_s, totals_s = self._times_s, self._totals_s
+        after = bisect_left(times_s, at_s)
+        if after == 0:
+            return 0.0
+        if after == len(times_s):
+            return totals_s[-1]
+        share = (at_s - times_s[after - 1]) / (times_s[after] - times_s[after - 1])
+        return totals_s[after - 1] + share * (totals_s[after] - totals_s[after - 1])
+
+    def _sample(self) -> None:
+        elapsed_s = now_s() - self._times_s[-1]
+        before_s, self._pressure_s = self._pressure_s, _pressure_s()
+        pressure_s = math.inf if before_s is None or self._pressure_s is None else self._pressure_s - before_s
+        queued_s = min(pressure_s, elapsed_s * _waiting_share())
+        late_s = elapsed_s - SAMPLE_S - TIMER_SLACK_S
+        self.record(now_s(), max(queued_s, late_s))
+        self._timer = asyncio.get_running_loop().call_later(SAMPLE_S, self._sample)
+
+
+def _waiting_share() -> float:
+    """Return the share of the runnable threads, apart from the caller, that have no CPU."""
+    try:
+        runnable = int(Path("/proc/loadavg").read_text().split()[3].partition("/")[0]) - 1
+    except (OSError, ValueError, IndexError):
+        return 0.0
+    cpus = len(os.sched_getaffinity(0))
+    return 1 - cpus / max(runnable, cpus)
+
+
+def _pressure_s() -> float | None:
+    """Return for how long some thread has waited for a CPU since boot, or None if the kernel does not say."""
+    try:
+        return int(Path("/proc/pressure/cpu").read_text().split()[4].removeprefix("total=")) / 1e6
+    except (OSError, ValueError, IndexError):
+        return None
+
+
+def describe_stall(stall_s: float, period_s: float) -> str:
+    """Describe a measured stall."""
+    return f"the machine was starved of CPU, and stalled for {stall_s:.2f} s of {period_s:.2f} s"
+
+
+class Deadline:
+    """A time limit that starts now. The wait is extended by the stall, up to twice the limit.
+
+    What still has not happened after the full extension is the system's failure. What happens only during the extension
+    is undecided, because starvation never earns a pass.
+
+    Attributes:
+        paused_s: Time that does not count, because Skerry itself kept the system waiting.
+    """
+
+    def __init__(self, limit_s: float, stalls: StallMeter) -> None:
+        self.paused_s = 0.0
+        self._limit_s = limit_s
+        self._stalls = stalls
+        self._started_s = now_s()
+
+    @property
+    def elapsed_s(self) -> float:
+        """The time that has counted so far."""
+        return now_s() - self._started_s - self.paused_s
+
+    @property
+    def remaining_s(self) -> float:
+        """The time left, unless the machine stalls again."""
+        return max(0.0, self._limit_s + min(self._stall_s, self._limit_s) - self.elapsed_s)
+
+    @property
+    def has_passed(self) -> bool:
+        """Whether it is time to give up."""
+        return self.remaining_s < RESOLUTION_S
+
+    @property
+    def excuse(self) -> str:
+        """The stall, if the limit was exceeded by less than that, and otherwise ""."""
+        excess_s = self.elapsed_s - self._limit_s
+        # The extension ends when both are equal, and one more sample must not tip the balance.
+        return describe_stall(self._stall_s, self.elapsed_s) if 0 < excess_s < self._stall_s - 2 * SAMPLE_S else ""
+
+    @property
+    def _stall_s(self) -> float:
+        return self._stalls.since(self._started_s)
+
+    async def wait_for(self, work: Awaitable[T]) -> T | None:
+        """Return the result of `work`, or cancel it at the deadline and return None."""
+        task = asyncio.ensure_future(work)
+        try:
+            while not task.done() and not self.has_passed:
+                await asyncio.wait([task], timeout=self.remaining_s)
+            return task.result() if task.done() else None
+        finally:
+            if task.cancel():
+                await asyncio.wait([task])
+
+    def claim(self, name: str, summary: str, *, is_met: bool) -> Claim:
+        """Return the claim that something happened in time. Call this as soon as the wait has ended."""
+        if not is_met:
+            return Claim(name, "liveness", "violated", summary).excused(self.excuse)
+        if excuse := self.excuse:
+            return Claim(name, "liveness", "violated", f"{summary}, over the limit").excused(excuse)
+        return Claim(name, "liveness", "held", summary)
