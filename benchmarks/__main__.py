@@ -740,6 +740,40 @@ def histories(runs: int, docs: Path | None) -> int:
     return 0
 
 
+@bench.command()
+@click.argument("names", nargs=-1, metavar="[NAME]...")
+@click.option("--busy", type=click.IntRange(0, 64), default=0, help="Spinning processes to run beside the experiments.")
+@click.option("--parallel", type=click.IntRange(1, 16), default=1, show_default=True, help="Clusters at a time.")
+@click.option(
+    "--out",
+    type=click.Path(path_type=Path, file_okay=False),
+    default=Path("out/bench/calibration"),
+    show_default=True,
+    help="Where the result and each variant's scenario and run go.",
+)
+@docs_option
+@output_option
+def calibration(names: tuple[str, ...], busy: int, parallel: int, out: Path, docs: Path | None, output: str) -> int:
+    """Count wrong verdicts on buggy and correct variants of a store. Exit with 1 if there is one. Needs root."""
+    from benchmarks.calibration.run import markdown_table, run_bench
+    from benchmarks.calibration.variants import VARIANTS
+
+    for name in names:
+        if name not in VARIANTS:
+            raise UsageError(f"the variant {name} is not known", hint=f"one of {', '.join(VARIANTS)}")
+    variants = [VARIANTS[name] for name in dict.fromkeys(names or VARIANTS)]
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # as Ctrl-C: no process outlives this
+    outcomes = run_bench(variants, out, busy=busy, parallel=parallel, say=progress)
+    rows = [msgspec.to_builtins(outcome) | {"score": outcome.score} for outcome in outcomes]
+    result = {"busy": busy, "results": rows}
+    (out / "calibration.json").write_text(json.dumps({"v": 1, **result}, indent=1) + "\n", encoding="utf-8")
+    table = markdown_table(outcomes)
+    if docs is not None:
+        rewrite_table(docs, "bench calibration", table)
+    print_json(result) if output == "json" else print(table)
+    return int(any(outcome.is_wrong for outcome in outcomes))
+
+
 @bench.command("warm-pool")
 @_traces_option("the subdirectory azure_llm")
 @docs_option

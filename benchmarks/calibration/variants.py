@@ -1,0 +1,169 @@
+"""The variants of the store, with their expected verdicts and their scenarios.
+
+The bugs were chosen without reading the checkers. Change a variant only if it does not do what its description says,
+and never to suit a verdict.
+"""
+
+from __future__ import annotations
+
+import shutil
+from pathlib import Path
+from typing import Any, Literal
+
+import msgspec
+import tomli_w
+
+from benchmarks.calibration.program import liveness, quirks, safety
+from benchmarks.calibration.program.store import DATA, MEMBERS, READY, GossipStore, Store
+
+Table = dict[str, Any]
+
+PROGRAM = Path(__file__).with_name("program")
+OPTIONAL_OPERATIONS = {"register": ["cas"], "set": [], "log": ["poll"]}
+
+
+class Variant(msgspec.Struct, frozen=True):
+    """A store and its experiment. `system`, `clients` and `expect` add fields to those tables of the scenario."""
+
+    name: str
+    expected: Literal["pass", "fail"]
+    store: type[Store]
+    model: Literal["register", "set", "log"]
+    fault: Table
+    system: Table = msgspec.field(default_factory=dict)
+    clients: Table = msgspec.field(default_factory=dict)
+    expect: Table = msgspec.field(default_factory=dict)
+    jobs: tuple[Table, ...] = ()
+    note: str = ""
+
+    @property
+    def description(self) -> str:
+        """One line: the note, or else the docstring of the store's class."""
+        return self.note or str(self.store.__doc__)
+
+
+ISOLATE_PRIMARY = {"fault": "isolate", "target": "job:store/0"}
+ISOLATE_BACKUP = {"fault": "isolate", "target": "job:store/2"}
+KILL_PRIMARY = {"fault": "kill", "target": "job:store/0"}
+KILL_BACKUP = {"fault": "kill", "target": "job:store/2"}
+KILL_ALL = {"fault": "kill", "target": "job:store"}
+PAUSE_PRIMARY = {"fault": "pause", "target": "job:store/0"}
+PAUSE_BACKUP = {"fault": "pause", "target": "job:store/2"}
+
+MANY_KEYS = {"operations_per_key": 20}
+SLOW_CLIENT = {"program": "sleep 2; exec bash /scripts/client.sh", "timeout": "4s"}
+MAY_EXIT = {"waive": ["no-crash"]}
+SETUP = {"setup": f"touch {DATA}/initialised"}
+MIGRATION = {"name": "migration", "kind": "batch", "command": ["sleep", "4"], "terminationGracePeriodSeconds": 0}
+
+_TABLE = (
+    Variant("unflushed-journal", "fail", safety.UnflushedJournal, "set", KILL_PRIMARY),
+    Variant("recovery-drops-one", "fail", safety.RecoveryDropsOne, "set", KILL_PRIMARY),
+    Variant("recovery-replays-twice", "fail", safety.RecoveryReplaysTwice, "log", KILL_PRIMARY),
+    Variant("recovery-invents-value", "fail", safety.RecoveryInventsValue, "set", KILL_PRIMARY),
+    Variant("recovery-reorders", "fail", safety.RecoveryReorders, "log", KILL_PRIMARY),
+    Variant("cold-key-lost", "fail", safety.ColdKeyLost, "register", ISOLATE_BACKUP, clients=MANY_KEYS),
+    Variant(
+        "cold-key-missing-at-backup", "fail", safety.ColdKeyMissingAtBackup, "register", KILL_BACKUP, clients=MANY_KEYS
+    ),
+    Variant("stale-reads", "fail", safety.StaleReads, "register", ISOLATE_BACKUP),
+    Variant("split-brain", "fail", safety.SplitBrain, "set", ISOLATE_PRIMARY),
+    Variant("refused-write-lands", "fail", safety.RefusedWriteLands, "set", KILL_PRIMARY),
+    Variant("retry-duplicates", "fail", safety.RetryDuplicates, "log", ISOLATE_BACKUP),
+    Variant("aborted-read", "fail", safety.AbortedRead, "register", KILL_BACKUP),
+    Variant("one-ancient-read", "fail", safety.OneAncientRead, "register", PAUSE_BACKUP),
+    Variant("uncommitted-poll", "fail", safety.UncommittedPoll, "log", KILL_PRIMARY),
+    Variant("poll-skips", "fail", safety.PollSkips, "log", ISOLATE_BACKUP),
+    Variant("poll-repeats", "fail", safety.PollRepeats, "log", PAUSE_PRIMARY),
+    Variant("divergent-backup", "fail", safety.DivergentBackup, "log", KILL_BACKUP),
+    Variant("gossip-skips-one", "fail", safety.GossipSkipsOne, "set", KILL_BACKUP),
+    Variant("read-only-forever", "fail", liveness.ReadOnlyForever, "set", ISOLATE_BACKUP),
+    Variant("reads-fail-forever", "fail", liveness.ReadsFailForever, "register", ISOLATE_PRIMARY),
+    Variant("cas-fails-forever", "fail", liveness.CasFailsForever, "register", KILL_BACKUP),
+    Variant("writes-deadlock", "fail", liveness.WritesDeadlock, "register", PAUSE_BACKUP),
+    Variant("acknowledgements-lost", "fail", liveness.AcknowledgementsLost, "log", ISOLATE_BACKUP),
+    Variant("polls-stall", "fail", liveness.PollsStall, "log", ISOLATE_BACKUP),
+    Variant("polls-withhold-last", "fail", liveness.PollsWithholdLast, "log", ISOLATE_BACKUP),
+    Variant("backup-never-rejoins", "fail", liveness.BackupNeverRejoins, "register", ISOLATE_BACKUP),
+    Variant("gossip-never-resumes", "fail", liveness.GossipNeverResumes, "set", ISOLATE_BACKUP),
+    Variant("recovery-hangs", "fail", liveness.RecoveryHangs, "set", KILL_BACKUP),
+    Variant("ready-but-deaf", "fail", liveness.ReadyButDeaf, "register", KILL_PRIMARY),
+    Variant("stale-lock-file", "fail", liveness.StaleLockFile, "set", KILL_BACKUP),
+    Variant("first-recovery-crashes", "fail", liveness.FirstRecoveryCrashes, "set", KILL_BACKUP),
+    Variant("crash-on-rejoin", "fail", liveness.CrashOnRejoin, "register", ISOLATE_BACKUP),
+    Variant("silent-exit", "fail", liveness.SilentExit, "set", ISOLATE_BACKUP),
+    Variant("bystander-killed", "fail", liveness.BystanderKilled, "set", KILL_BACKUP),
+    Variant("crash-on-final-read", "fail", liveness.CrashOnFinalRead, "set", ISOLATE_BACKUP),
+    Variant("plain", "pass", Store, "register", ISOLATE_PRIMARY, clients=MANY_KEYS, note="The unchanged store."),
+    Variant("all-killed", "pass", Store, "log", KILL_ALL, note="All members and their clients are killed at once."),
+    Variant(
+        "paused", "pass", Store, "register", PAUSE_PRIMARY, note="The primary executes old requests after a pause."
+    ),
+    Variant("slow-client", "pass", Store, "set", KILL_BACKUP, clients=SLOW_CLIENT, note="Clients take 2 s to start."),
+    Variant("one-off-job", "pass", Store, "set", ISOLATE_BACKUP, jobs=(MIGRATION,), note="A batch job completes."),
+    Variant("gossip", "pass", GossipStore, "set", ISOLATE_BACKUP),
+    Variant("slow-start", "pass", quirks.SlowStart, "register", ISOLATE_BACKUP),
+    Variant("ready-too-early", "pass", quirks.ReadyTooEarly, "set", KILL_PRIMARY),
+    Variant("slow-recovery", "pass", quirks.SlowRecovery, "log", KILL_PRIMARY),
+    Variant("writes-resume-late", "pass", quirks.WritesResumeLate, "register", KILL_PRIMARY),
+    Variant("slow-gossip", "pass", quirks.SlowGossip, "set", ISOLATE_BACKUP),
+    Variant("delayed-visibility", "pass", quirks.DelayedVisibility, "set", ISOLATE_BACKUP),
+    Variant("read-only-standbys", "pass", quirks.ReadOnlyStandbys, "register", KILL_PRIMARY),
+    Variant("exits-without-quorum", "pass", quirks.ExitsWithoutQuorum, "set", ISOLATE_BACKUP, expect=MAY_EXIT),
+    Variant("needs-setup", "pass", quirks.NeedsSetup, "register", KILL_PRIMARY, system=SETUP),
+    Variant("lagging-polls", "pass", quirks.LaggingPolls, "log", ISOLATE_BACKUP),
+    Variant("small-batches", "pass", quirks.SmallBatches, "log", KILL_BACKUP),
+    Variant("late-writes", "pass", quirks.LateWrites, "register", ISOLATE_BACKUP),
+    Variant("late-appends", "pass", quirks.LateWrites, "log", ISOLATE_BACKUP),
+    Variant("sheds-load", "pass", quirks.ShedsLoad, "register", ISOLATE_BACKUP, clients={"operations_per_key": 60}),
+)
+VARIANTS = {variant.name: variant for variant in _TABLE}
+
+
+def write_scenario(variant: Variant, directory: Path) -> Path:
+    """Write the variant's scenario with its jobs and scripts, and return the scenario's path."""
+    directory.mkdir(parents=True, exist_ok=True)
+    scripts = sorted(path.name for path in PROGRAM.iterdir() if path.suffix in (".py", ".sh"))
+    for script in scripts:
+        shutil.copy(PROGRAM / script, directory)
+    jobs = {f"{job['name']}.toml": job for job in (_store_job(variant), *variant.jobs)}
+    for file_name, job in jobs.items():
+        (directory / file_name).write_text(tomli_w.dumps(job), encoding="utf-8")
+    system = {"files": list(jobs), "scripts": scripts, "ready": {"store": f"test -e {READY}"}, "timeout": "10s"}
+    clients = {
+        "model": variant.model,
+        "per": "job:store",
+        "program": ["bash", "/scripts/client.sh"],
+        "operations": OPTIONAL_OPERATIONS[variant.model],
+        "rate": "10/s",
+        # One register for the whole run, so that no bug depends on when the key changes.
+        "operations_per_key": 500,
+    }
+    scenario = {
+        "name": variant.name,
+        "lesson": variant.description,
+        "duration": "4s",
+        "cluster": {"replicas": 1, "agents": 1},
+        "system": system | variant.system,
+        "clients": clients | variant.clients,
+        "at": [{"t": "1s", "for": "2s"} | variant.fault],
+        "expect": variant.expect,
+    }
+    path = directory / "scenario.toml"
+    path.write_text(tomli_w.dumps(scenario), encoding="utf-8")
+    return path
+
+
+def _store_job(variant: Variant) -> Table:
+    module = variant.store.__module__.rpartition(".")[2]
+    return {
+        "name": "store",
+        "replicas": len(MEMBERS),
+        "network": "bridge",
+        "command": ["python3", "-S", "-m", "scripts", module, variant.store.__name__, variant.model],
+        "env": {"PYTHONPATH": "/"},
+        "resources": {"requests": {"cpu": "250m", "memory": "128Mi", "pids": 256}},
+        "volumes": [{"name": "data", "local": {"name": "data", "per_allocation": True}}],
+        "volumeMounts": [{"name": "data", "mountPath": str(DATA)}],
+        "terminationGracePeriodSeconds": 0,
+    }

@@ -1,0 +1,38 @@
+"""Buggy variants of the calibration store fail, and correct ones pass."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Generator, Iterator
+from pathlib import Path
+
+import pytest
+
+from benchmarks.calibration.run import RUNS_PER_CLUSTER, Score, calibration_cluster, run_variant
+from benchmarks.calibration.variants import VARIANTS
+from tests.support.budget import sample
+from tests.support.dev_cluster import Cluster
+
+pytestmark = [pytest.mark.root, pytest.mark.netns]
+
+IN_CI = ("recovery-replays-twice", "crash-on-rejoin", "slow-gossip", "needs-setup")
+
+
+@pytest.fixture(scope="module")
+def clusters(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Iterator[Cluster]]:
+    """The cluster for each run. The sample shares one, and a soak run replaces it regularly."""
+
+    def rotate() -> Generator[Cluster, None, None]:
+        while True:
+            with calibration_cluster(tmp_path_factory.mktemp("calibration")) as cluster:
+                for _ in range(RUNS_PER_CLUSTER):
+                    yield cluster
+
+    with contextlib.closing(rotate()) as rotation:
+        yield rotation
+
+
+@pytest.mark.parametrize("name", sample(VARIANTS, IN_CI))
+def test_verdict_matches_the_ground_truth(name: str, clusters: Iterator[Cluster], tmp_path: Path) -> None:
+    outcome = run_variant(VARIANTS[name], next(clusters), tmp_path)
+    assert outcome.score == Score.RIGHT, str(outcome)
