@@ -2,7 +2,7 @@
 
     python -m tests.support.experiments                            # each experiment and its control
     python -m tests.support.experiments redis-lost-writes --runs 3
-    python -m tests.support.experiments mixed --runs 10            # etcd's default reads under random partitions
+    python -m tests.support.experiments mixed --runs 10            # etcd's default reads under partitions and kills
 
 All runs share one cluster, which has no route out of the machine. The exit code is 1 if a result is not as documented.
 """
@@ -60,7 +60,7 @@ def run(cluster: IsolatedCluster, scenario: str, runs: Path, *options: str) -> R
 
 
 def run_mixed(cluster: IsolatedCluster, seed: int, runs: Path) -> RunResult:
-    """Run the clients of ``etcd-stale-reads`` with default reads, under three partitions that `seed` chooses."""
+    """Run the clients of ``etcd-stale-reads`` with default reads, under random partitions and kills."""
     rng = Random(seed)
     text = scenario_text("etcd-stale-reads").partition("[[at]]")[0].partition("[params]")[2]
     for number, shape in enumerate(rng.sample(_SHAPES, 3)):
@@ -68,6 +68,8 @@ def run_mixed(cluster: IsolatedCluster, seed: int, runs: Path) -> RunResult:
         one = "job:etcd/any" if number else "job:etcd/leader"
         text += f'[[at]]\nt = "{1 + 4 * number}s"\nfor = "{rng.randint(2500, 4500)}ms"\n'
         text += shape.format(*rng.sample(range(3), 3), one=one) + "\n\n"
+    for at_s, target in ((7, rng.choice(["job:etcd/any", "job:etcd/majority"])), (13, "job:etcd/any")):
+        text += f'[[at]]\nt = "{at_s}s"\nfor = "{rng.randint(500, 1500)}ms"\nfault = "kill"\ntarget = "{target}"\n\n'
     with tempfile.TemporaryDirectory() as directory:
         shutil.copytree(scenario_directory("etcd-stale-reads") / "systems", Path(directory, "systems"))
         file = Path(directory, "etcd-mixed.toml")

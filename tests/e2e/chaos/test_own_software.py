@@ -54,6 +54,7 @@ params.directory = "tmp"
 files = ["store.yaml"]
 scripts = ["client.py"]
 ready = "test -w /${directory}"
+timeout = "8s"
 
 [clients]
 model = "set"
@@ -76,13 +77,13 @@ name = "members"
 duration = "0.01min"
 cluster = {replicas = 1, agents = 1}
 system = {files = ["members.yaml"], roles.leader = "sleep 2.1; test $NAME = m2"}
-clients = {model = "set", per = "job:m?", add = "true", read = "true", timeout = "10s"}
+clients = {model = "register", per = "job:m?", write = "true", read = "true", timeout = "10s"}
 at = [
     {t = "0s", fault = "pause", target = "role:leader", for = "300ms"},
     {t = "0s", fault = "pause", target = "job:m*/minority", for = "300ms"},
     {t = "0s", fault = "pause", target = "(job:m1+job:m2+job:m3)/majority", for = "300ms"},
 ]
-expect.check = "true"
+expect.waive = ["linearizable"]
 """
 
 
@@ -176,9 +177,9 @@ def test_interrupted_run_removes_the_system(cluster, scenario):
 @pytest.mark.soak
 def test_system_that_crashes_is_explained(cluster, scenario, tmp_path):
     (tmp_path / "store.yaml").write_text(STORE.replace("exec sleep 600", "echo bad flag >&2; exit 3"))
-    Path(scenario).write_text(SCENARIO.replace('ready = "test -w /${directory}"', 'ready = "sleep 1"\ntimeout = "6s"'))
+    Path(scenario).write_text(SCENARIO.replace('ready = "test -w /${directory}"', 'ready = "sleep 1"'))
     (reason,) = cluster.json("chaos", "run", scenario, code=6)["reasons"]
-    assert re.search("not ready within 6s.*store.0.*3.*(bad flag|starting)", reason)
+    assert re.search("not ready within 8s.*store.0.*3.*(bad flag|starting)", reason)
 
 
 @pytest.mark.soak

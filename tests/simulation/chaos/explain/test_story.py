@@ -165,7 +165,7 @@ def test_story_and_summary_agree_with_the_metrics(tmp_path: Path) -> None:
     workloads = {line.label: line.text for line in headlines(trace)}["Workloads"]
     assert f": {measured['placed_during_fault']} started while the fault lasted" in workloads
     assert workloads.endswith("did not (on a1). No node was declared lost.")
-    assert "unavailable_ms.west is at most 3000" in result.conditions
+    assert ("unavailable_ms.west", "held") in [(claim.name, claim.status) for claim in result.claims]
 
 
 def test_summary_of_a_violation_still_says_whether_a_write_was_lost(tmp_path: Path) -> None:

@@ -115,3 +115,13 @@ def test_star_stalls_although_a_replica_reaches_a_majority_and_mesh_does_not(cha
     again = ("run", tmp_path / "star" / "minimal.toml", "--backend", "sim", "--out")
     assert chaos(*again, tmp_path / "again")[0] == 1
     assert chaos(*again, tmp_path / "mesh", "--set", "links.topology=mesh")[0] == 0
+
+
+def test_mostly_undecided_search_exits_with_6_and_keeps_one_report(chaos, tmp_path):
+    # Only a fault on the leader causes an election, and without one the budget has nothing to measure.
+    (tmp_path / "elect.toml").write_text('name = "elect"\nduration = "2s"\nexpect.budget.elect_ms = 9000')
+    limits = ("--fault", "kill", "--target", "followers", "--max-faults", "1", "--trials", "2")
+    code, printed = chaos("search", tmp_path / "elect.toml", "--backend", "sim", *limits, "--out", tmp_path / "out")
+    assert code == 6, printed
+    assert [run.name for run in (tmp_path / "out" / "runs").iterdir()] == ["0001"]
+    assert "nothing to measure" in (tmp_path / "out" / "report.html").read_text()

@@ -40,7 +40,7 @@ def test_server_must_return_before_the_heal_and_be_counted_once(delay_s, restart
     load = HttpLoadGenerator(scenario.load.http, cluster, cluster, None, "run")
     run_virtually(load.crash_servers(faults, asyncio.Event(), print))
     run_virtually(load.check_restart_count(print))
-    assert [failure.partition(":")[0] for failure in load.failures] == failed
+    assert [claim.name for claim in load.claims if claim.status == "violated"] == failed
 
 
 def test_fault_that_would_begin_after_the_crash_is_rejected():

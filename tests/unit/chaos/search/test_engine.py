@@ -90,6 +90,13 @@ def test_search_without_a_conclusive_trial_is_inconclusive():
     assert (state.outcome, state.unchecked) == ("inconclusive", {"N requests could not be resolved": 4})
 
 
+@pytest.mark.parametrize(("trials", "outcome"), [(2, "nothing-found"), (3, "inconclusive")])
+def test_search_is_inconclusive_if_most_trials_are(trials, outcome):
+    outcomes = iter([PASSED, PASSED])
+    state = search(lambda _: next(outcomes, {"verdict": "unknown", "reasons": ("why",)}), trials=trials)
+    assert (state.outcome, state.undecided_run) == (outcome, 2)
+
+
 def test_system_that_never_starts_is_not_searched():
     with pytest.raises(SearchStopped, match="not ready"):
         search(lambda _: UNSTARTED)

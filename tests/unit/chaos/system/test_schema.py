@@ -100,7 +100,9 @@ def test_manifests_move_to_the_namespace_and_mount_the_scripts(tmp_path):
         ('write = "put"', 'write = "put"\nrate = "0/s"', "clients.rate"),
         ('write = "put"', 'write = "put"\ntimeout = "0s"', "clients.timeout"),
         ('"linearizable"', '"no-lost-elements"', "is a property of the set model"),
-        (SCENARIO[SCENARIO.index("[clients]") :], "", "nothing would judge"),
+        ("always =", 'waive = ["harness"]\nalways =', "expect.waive has no option"),
+        ("always =", 'waive = ["linearizable"]\nalways =', "in both expect.always and expect.waive"),
+        ("[clients]", 'setup.typo = "true"\n[clients]', "system.setup names no job"),
         (SCENARIO[SCENARIO.index("[system]") : SCENARIO.index("[clients]")], "", r"need a \[system\]"),
     ],
 )

@@ -8,21 +8,24 @@ from xml.etree import ElementTree
 import pytest
 
 from chaos.checkers import Finding
-from chaos.history.jepsen import Op, Verdict
 from chaos.scenario.results import RunResult
+from chaos.verdict.claims import Claim, Status
 from chaos.view.junit import write_run_junit
 from skerry.cli.main import run
 
 
-@pytest.mark.parametrize(("verdict", "failures", "errors"), [("pass", 0, 0), ("fail", 1, 0), ("unknown", 0, 1)])
-def test_only_a_passing_run_has_no_failure_or_error(tmp_path: Path, verdict: str, failures: int, errors: int) -> None:
+@pytest.mark.parametrize(("status", "failures", "errors"), [("held", 0, 0), ("violated", 2, 0), ("undecided", 0, 2)])
+def test_only_a_passing_run_has_no_failure_or_error(tmp_path: Path, status: Status, failures: int, errors: int) -> None:
     findings = (Finding("held", True, 3), Finding("unchecked", None, 0))
-    history = Verdict(False, "set", "Lost.", (Op(0, "invoke", "add", 7), Op(0, "ok", "add", 7)))
-    write_run_junit(RunResult("s", verdict, ("why",), findings, {}, {}, "", history=history), tmp_path / "junit.xml")
+    claims = (
+        Claim("model", "safety", status, "why", ("process 0 | add 7 | ok",)),
+        Claim("no-crash", "safety", "violated", "db.0 exited", waived=True),
+    )
+    write_run_junit(RunResult("s", "", (), findings, {}, {}, "").with_claims(claims), tmp_path / "junit.xml")
     (suite,) = ElementTree.parse(tmp_path / "junit.xml").getroot()
     counts = [int(suite.attrib[name]) for name in ("tests", "failures", "errors", "skipped")]
-    assert counts == [3, failures, errors, 1]
-    assert [case.get("name") for case in suite] == ["verdict", "skerry/held", "skerry/unchecked"]
+    assert counts == [5, failures, errors, 2]
+    assert [case.get("name") for case in suite] == ["verdict", "model", "no-crash", "skerry/held", "skerry/unchecked"]
     assert "process 0 | add 7 | ok" in "".join(suite.itertext())
 
 

@@ -9,6 +9,7 @@ from chaos.checkers.base import Verdict
 from chaos.scenario.results import RunResult
 from chaos.trace.outages import outages_by_side
 from chaos.trace.writes import LOAD_STARTED, LOAD_STOPPED
+from chaos.verdict.claims import Claim
 from chaos.view.report import Report, violations
 from tests.support.traces.faults import KILLED
 from tests.support.traces.view_runs import START_MS, Made, partitioned_run
@@ -41,11 +42,17 @@ def test_failed_run_shows_its_reasons_lesson_and_exceeded_budget():
     assert text.count("missed") == 1
 
 
-def test_passed_run_shows_its_conditions_and_the_side_with_the_longest_outage():
+def test_passed_run_shows_its_claims_and_the_side_with_the_longest_outage():
     metrics = {"unavailable_ms": 300, "unavailable_ms.east": 5000, "unavailable_ms.west": 300}
-    text = _text(partitioned_run(), _result(metrics=metrics, conditions=("acked_lost is at most 0",)))
+    text = _text(
+        partitioned_run(),
+        _result(
+            metrics=metrics,
+            claims=(Claim("no-crash", "safety", "violated", "db.0 exited", ("log: panic",), waived=True),),
+        ),
+    )
     assert "Longest full outage 300 ms via east: 5,000 ms" in text
-    assert "The run passes if acked_lost is at most 0." in text
+    assert "waived (violated) no-crash db.0 exited log: panic" in text
 
 
 def test_partition_is_told_per_side():
