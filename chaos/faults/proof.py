@@ -88,6 +88,11 @@ class Proof:
         self._missed = [node for node in nodes if selects_allocations or node in self._ends]
 
     @property
+    def impaired(self) -> tuple[str, ...]:
+        """The target, the senders or the first group of a network fault."""
+        return () if self._fault.effect is None else self._fault.nodes
+
+    @property
     def stopped(self) -> tuple[str, ...]:
         """The allocations or nodes that the fault killed, stopped or paused."""
         return self._fault.nodes if self._fault.effect is None else ()

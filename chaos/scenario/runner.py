@@ -154,7 +154,7 @@ class Run:
             stop, healed = asyncio.Event(), asyncio.Event()
             async with asyncio.TaskGroup() as tasks:
                 if self.system is not None:
-                    tasks.create_task(self.system.run(stop, healed))
+                    tasks.create_task(self.system.run(stop, healed, lambda: self.proofs))
                 await self._run_load(stop)
                 self._check_sides(roles.leader)
                 healed.set()

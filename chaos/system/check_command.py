@@ -14,6 +14,8 @@ from chaos.system.connections import EXCERPT_LENGTH_MAX, excerpt
 from chaos.verdict.claims import Claim
 
 TIMEOUT_S: Final = 60.0
+_SCRIPT_ERRORS: Final = ("ImportError:", "ModuleNotFoundError:", "NameError:", "SyntaxError:", "IndentationError:")
+"""Python also exits with 1 if the script itself is broken."""
 
 
 async def apply_check(result: RunResult, command: str, home: Path, directory: Path) -> RunResult:
@@ -21,8 +23,8 @@ async def apply_check(result: RunResult, command: str, home: Path, directory: Pa
     code, output = await _run(command, home, directory)
     last_line = excerpt(output.rstrip().rpartition(b"\n")[2])
     if code == 0:
-        claim = Claim("check", "safety", "held", f"the check passed: {last_line}")
-    elif code == 1:
+        claim = Claim("check", "safety", "held", "the check passed" + (f": {last_line}" if output.strip() else ""))
+    elif code == 1 and not last_line.startswith(_SCRIPT_ERRORS):
         claim = Claim("check", "safety", "violated", f"the check failed: {last_line}")
     else:
         ending = f"did not finish within {TIMEOUT_S:g} s" if code is None else f"exited with {code}"

@@ -34,13 +34,15 @@ from chaos.verdict.stalls import now_s
 HISTORY_SIZE_MAX: Final = 500_000
 """Invocations and completions, plus the entries that were polled, plus error output in units of 100 characters."""
 PROBE_RETRY_S: Final = 0.2
-STRAGGLER_S: Final = 5.0
+STRAGGLER_S: Final = 1.5
 """How long a probe waits for the other members once a read works at one. A standby may never serve reads."""
 TIMEOUT_FACTOR_MAX: Final = 8
 """Outside the load, each timeout doubles the next one. A slow start or a large read is no failure of the system."""
 DEFECTS_MAX: Final = 3
 """After this many defects in a row, there is no point in waiting for a client."""
 JUST_BEFORE_S: Final = 1.0
+READ_ATTEMPTS: Final = 3
+"""A member serves reads if one of this many in a row succeeds."""
 
 
 @dataclass(eq=False)
@@ -50,7 +52,8 @@ class Process:
     Attributes:
         functions: What it does during the load.
         last: The outcome of its latest operation.
-        failures: How many operations in a row have not succeeded. `timeouts` and `defects` count likewise.
+        failures: How many operations in a row have not succeeded. `defects` counts likewise.
+        timeouts: How many operations have timed out before the load, or since its end.
         received: The entries that its polls returned, on any connection.
         received_s: When a poll last returned an entry for the first time.
     """
@@ -99,7 +102,7 @@ class ClientPool:
         history: The invocations and completions, in the order in which they happened.
         readers: One process for each allocation, which does its `read` probes and its final reads.
         pollers: The processes that poll.
-        serving: At how many allocations each operation worked before the faults.
+        serving: At how many allocations each kind of read worked before the faults.
     """
 
     def __init__(self, clients: Clients, workloads: Workloads, tracer: Emitter, run: str, rng: Random) -> None:
@@ -122,10 +125,12 @@ class ClientPool:
         self._request_numbers = itertools.count(1)
         self._load_requests = 0
         self._origin_s = now_s()
-        self._has_begun = False
+        self._has_begun = self._has_followed = False
         self._size = 0
         self._working: defaultdict[str, set[str]] = defaultdict(set)
         """The allocations at which each operation has succeeded in the current phase."""
+        self._fastest_s: dict[str, float] = {}
+        """The shortest time in which each operation has succeeded."""
         self._attempts: list[_Attempt] = []
         self._start_s: float | None = None
         """The shortest time in which the program has started and answered."""
@@ -167,17 +172,44 @@ class ClientPool:
             members = 1 if function in self._writes else len(self.readers)
             if not await self._probe(function, processes, wait, members):
                 return False
+        if self.model.has_many_keys and not await self._keys_are_separate(wait):
+            return False
+        # The member that served the first read may have lost its role while the others were starting.
+        await _for_all(self.readers, lambda reader: self._confirm(reader, "read", wait))
+        await _for_all(self.pollers, lambda poller: self._confirm(poller, "poll", wait))
         while silent := self._silent_processes():
             wait.report(Obstacle(f"a client has not answered {silent[0].describe_failure()}"))
             if any(process.defects >= DEFECTS_MAX for process in silent):
                 return False
             await asyncio.sleep(PROBE_RETRY_S)
             await asyncio.gather(*(self.probe_once(process, process.functions[0], wait) for process in silent))
-        self.serving = {function: len(allocations) for function, allocations in self._working.items()}
         # A client may well have tripped over a server that was still starting.
         self._problems.clear()
         self._crashes.clear()
         return True
+
+    async def _keys_are_separate(self, wait: Wait) -> bool:
+        reader = next(reader for reader in self.readers if reader.allocation in self._working["read"])
+        key = f"k{len(self.model.keys)}"
+        if (value := (await self.probe_once(reader, "read", wait, key)).value) is not None:
+            wait.report(Obstacle(f"a read of the unused key {key} returned {value}; does the client ignore the key?"))
+        return value is None
+
+    async def _confirm(self, process: Process, function: str, wait: Wait) -> None:
+        for _ in range(READ_ATTEMPTS if process.allocation in self._working[function] else 0):
+            if (await self.probe_once(process, function, wait)).type == "ok":
+                return
+
+    def count_serving(self, first_fault_s: float) -> None:
+        """Set `serving` from each allocation's last reads before the first fault."""
+        # The fault's time is that of its full effect, which it may take a moment to reach.
+        until_ns = max(0, first_fault_s - self._origin_s - PROBE_RETRY_S) * 1e9
+        for function in self.model.reads:
+            outcomes: defaultdict[str, list[str]] = defaultdict(list)
+            for op in self.history:
+                if op.f == function and op.type != "invoke" and (op.time or 0) <= until_ns:
+                    outcomes[op.node].append(op.type)
+            self.serving[function] = max(1, sum("ok" in types[-READ_ATTEMPTS:] for types in outcomes.values()))
 
     def _silent_processes(self) -> list[Process]:
         """Return the processes that have not answered, except those that block beside one that works."""
@@ -203,14 +235,17 @@ class ClientPool:
             return False
         while self.pollers and not self._working["poll"] and not self.is_full:
             wait.report(_no_success("poll", self.pollers))
-            await asyncio.sleep(PROBE_RETRY_S / 4)
+            await asyncio.sleep(1.5 * PROBE_RETRY_S)
+            if not self._working["poll"]:  # a new connection may have received the last entry as part of its backlog
+                writer = min(self._writers, key=lambda writer: writer.failures)
+                await self.probe_once(writer, self._writes[0], wait)
         return True
 
     async def _probe(
         self, function: str, processes: Sequence[Process], wait: Wait, members: int = 1, key: str | None = None
     ) -> bool:
         """Repeat an operation until it has succeeded at `members` allocations, or for a while at only some."""
-        working, give_up_s = self._working[function], math.inf
+        working, give_up_s, turn = self._working[function], math.inf, asyncio.Lock()
 
         def is_done() -> bool:
             nonlocal give_up_s
@@ -218,19 +253,25 @@ class ClientPool:
                 give_up_s = min(give_up_s, now_s() + min(STRAGGLER_S, wait.deadline.remaining_s / 4))
             return len(working) >= members or now_s() >= give_up_s
 
-        async def repeat(process: Process) -> None:
-            while True:
+        async def retry(process: Process) -> None:
+            if function != "cas":
                 await self.probe_once(process, function, wait, key)
+                return
+            # A write makes the value known. The processes take turns, or they would spoil each other's `cas`.
+            async with turn:
+                if not working and (await self.probe_once(process, "write", wait)).type == "ok":
+                    await self.probe_once(process, function, wait)
+
+        async def repeat(process: Process) -> None:
+            await self.probe_once(process, function, wait, key)
+            while True:
                 if not working:
                     wait.report(_no_success(function, [process, *processes]))
                 if is_done() or process.allocation in working or process.defects >= DEFECTS_MAX:
                     return
-                # The random pause keeps the processes from spoiling each other's `cas` every time.
-                await asyncio.sleep(PROBE_RETRY_S * self._rng.uniform(0.5, 1.5))
-                if function == "cas" and not is_done():  # an unanswered write may have changed the value
-                    await self.probe_once(process, "write", wait)
-                if is_done():
-                    return
+                await asyncio.sleep(PROBE_RETRY_S)
+                if not is_done():
+                    await retry(process)
 
         wait.report(Obstacle(f"no {function} has finished"))
         async with asyncio.TaskGroup() as tasks:
@@ -273,16 +314,22 @@ class ClientPool:
 
         async def work(process: Process) -> None:
             due_s = now_s() + self._rng.random() * self._period_s
+            owes_read = process in self.readers and "read" not in process.functions
+            owes_read = owes_read and process.allocation not in self._working["read"]
             while not await is_set_within(stop, due_s - now_s()) and not self.is_full:
                 due_s = max(due_s, now_s()) + self._period_s
                 await self._perform(process, self._rng.choice(process.functions), self._next_key(), self._timeout_s)
+                if owes_read and not process.failures:  # a member that has started late, and is no standby
+                    await self._perform(process, "read", self._next_key(), self._timeout_s)
+                    owes_read = False
             process.timeouts = 0
 
         await _for_all(self._processes, work)
 
     def _next_key(self) -> str:
         keys = self.model.keys
-        if self.model.has_many_keys and self._load_requests >= len(keys) * self._clients.operations_per_key:
+        # The warm-up's key is never written again. On a busy key, the next write can hide that all data was lost.
+        if self.model.has_many_keys and self._load_requests % self._clients.operations_per_key == 0:
             keys.append(f"k{len(keys)}")
         self._load_requests += 1
         return keys[-1]
@@ -312,17 +359,24 @@ class ClientPool:
             if outcome.type == "info":
                 await self._disconnect(process)
         if outcome.type == "ok":
+            self._fastest_s[function] = min(now_s() - invoked_s, self._fastest_s.get(function, math.inf))
             self.model.observe(function, key, value)
-            if function == "poll":
-                connection.polled += len(value)
-                self._size += len(value)
-                if not process.received.issuperset(value):
-                    process.received.update(value)
-                    process.received_s = now_s()
-            if function != "poll" or process.received:
+            if function != "poll" or self._note_poll(process, connection, value):
                 self._working[function].add(process.allocation)
             await self._judge_crash(process)  # now, as a later kill would hide that the allocation outlived the program
         return outcome
+
+    def _note_poll(self, process: Process, connection: Connection, entries: list[int]) -> bool:
+        """Record what a poll returned, and return whether it shows that polling works."""
+        # A broken watch may still replay the log to each new connection, and then hang.
+        is_following = bool(entries and connection.polled)
+        self._has_followed |= is_following
+        connection.polled += len(entries)
+        self._size += len(entries)
+        if not process.received.issuperset(entries):
+            process.received.update(entries)
+            process.received_s = now_s()
+        return is_following if self._has_begun and self._has_followed else bool(entries)
 
     def _record(self, op: Op) -> None:
         op = replace(op, time=int((now_s() - self._origin_s) * 1e9))
@@ -335,7 +389,7 @@ class ClientPool:
     def _note_outcome(self, process: Process, outcome: Outcome, invoked_s: float, *, is_start: bool) -> None:
         process.last = outcome
         process.failures = 0 if outcome.type == "ok" else process.failures + 1
-        process.timeouts = process.timeouts + 1 if outcome.delivery == "timeout" else 0
+        process.timeouts += outcome.delivery == "timeout"
         process.defects = process.defects + 1 if outcome.defect and not outcome.crashed else 0
         if outcome.crashed:
             self._crashes.setdefault(process, (process.incarnation, outcome.defect))
@@ -372,7 +426,18 @@ class ClientPool:
         for process in self._processes:
             await self._judge_crash(process)
         too_large = ["the history grew too large; lower clients.rate or the duration"] if self.is_full else []
-        return [*too_large, *self._problems.values()]
+        too_slow = [
+            f"the fastest {function} took {took_s:.1f} s, so none could succeed during the load; raise clients.timeout"
+            for function, took_s in self._fastest_s.items()
+            if took_s > self._timeout_s and any(function in process.functions for process in self._processes)
+        ]
+        return [*too_large, *too_slow, *self._problems.values()]
+
+    def stopped_writing(self) -> list[str]:
+        """Return the members that accepted writes before the faults, and whose last write did not succeed."""
+        before = {op.node for op in self.history if (op.time or 0) <= 0 and op.type == "ok" and op.f in self._writes}
+        latest = {op.node: op.type for op in self.history if op.type != "invoke" and op.f == self._writes[0]}
+        return sorted(member_name(allocation) for allocation in before if latest.get(allocation) != "ok")
 
     def has_exercised(self, fault: Proof) -> bool:
         """Return whether a client worked during a fault, or just before the fault stopped the client itself."""

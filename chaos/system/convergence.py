@@ -11,10 +11,11 @@ from __future__ import annotations
 
 import asyncio
 import math
+from collections import Counter
 from typing import Any, Final
 
 from chaos.explain.sentence import pluralise
-from chaos.system.clients import DEFECTS_MAX, ClientPool, Process
+from chaos.system.clients import DEFECTS_MAX, READ_ATTEMPTS, ClientPool, Process
 from chaos.system.waiting import Obstacle, Wait
 from chaos.trace.members import member_name
 from chaos.verdict.claims import CONVERGED, Claim
@@ -25,6 +26,12 @@ PAUSE_S_MAX: Final = 2.0
 VALUES_PER_S_MAX: Final = 20_000
 """Limits how fast repeated reads of a large set make the history grow."""
 CATCHING_UP_S: Final = 1.0
+AGREEMENTS: Final = 3
+AGREEMENTS_IF_UNSTEADY: Final = 20
+"""How many rounds in a row must agree on a set or log: normally, and once a client's result has shrunk.
+
+Behind a load balancer, a single round can miss the member that lacks data. A stale register violates the model itself.
+"""
 
 
 class FinalReads:
@@ -44,52 +51,73 @@ class FinalReads:
         self._compared: dict[str, dict[str, Any]] = {}
         """The results that were compared last."""
         self._changed_s = -math.inf
+        self._agreements = Counter[str]()
+        self._agreements_needed = 1 if self._model.read_under_load == "read" else AGREEMENTS
+        self._answering: set[str] = set()
 
     async def repeat(self) -> Claim:
         """Read until the members have converged or the deadline has passed, and return the claim."""
         pool, deadline, pause_s = self._pool, self._wait.deadline, PAUSE_S_MIN
+        agreed_s = 0.0
         while True:
             # A round is never cut short: the number of keys is the harness's choice, not the system's.
-            is_last = deadline.has_passed
+            is_last, open_before = deadline.has_passed, len(self._open)
             await asyncio.gather(*map(self._read_open_keys, pool.readers))
             obstacles = [self._compare(key) for key in list(self._open)]
             obstacle = next(filter(None, obstacles), None) or self._lagging_poller()
             if obstacle is None and not self._open:
-                return self._agreed()
+                return self._agreed(agreed_s)
+            if obstacle is None and all(self._agreements[key] for key in self._open):
+                continue
             self._wait.report(obstacle or Obstacle("the members agree, but lack some writes"))
             if is_last or any(reader.defects >= DEFECTS_MAX for reader in pool.readers):
                 break
             results = (result for key in self._open for result in self._compared.get(key, {}).values())
             values = sum(len(result) if isinstance(result, list) else 1 for result in results)
             await asyncio.sleep(min(deadline.remaining_s, max(pause_s, values / VALUES_PER_S_MAX)))
-            pause_s = min(1.5 * pause_s, PAUSE_S_MAX)
+            pause_s = PAUSE_S_MIN if len(self._open) < open_before else min(1.5 * pause_s, PAUSE_S_MAX)
+            agreed_s = deadline.elapsed_s
         is_changing = now_s() - self._changed_s < deadline.elapsed_s / 2
         if not is_last or any(key not in self._compared for key in self._open):
             self.why_not_final = "not every member could be read"
-        elif is_changing:
+        elif is_changing or not self._shows_last_write():  # a starved system may only be behind
             self.why_not_final = deadline.excuse
         if obstacle is None:  # the model judges the missing writes
-            return Claim(CONVERGED, "liveness", "held", "the final reads agree, although they lack some writes")
+            return Claim(
+                CONVERGED,
+                "liveness",
+                "held",
+                f"the members agree with each other; for the missing writes, see {self._model.claim}",
+            )
         claim = self._wait.claim(CONVERGED, f"after {deadline.elapsed_s:.0f} s, {obstacle.text}", is_met=False)
         return claim.excused("" if is_last else "a client does not work")
 
-    def _agreed(self) -> Claim:
+    def _shows_last_write(self) -> bool:
+        last = next(op for op in reversed(self._pool.history) if op.type == "ok" and op.f in self._model.writes)
+        results = self._compared.get(last.key, {}).values()
+        return all(last.value in result for result in results if isinstance(result, list))
+
+    def _agreed(self, agreed_s: float) -> Claim:
         members = {member for results in self._compared.values() for member in results}
         summary = f"{pluralise(len(members), 'member')} agreed on {pluralise(len(self._compared), 'key')}"
         summary += ", and the pollers had caught up," if self._pool.pollers else ""
-        summary += f" after {self._wait.deadline.elapsed_s:.1f} s"
+        summary += f" after {agreed_s:.1f} s" if agreed_s else " at once"
         if unread := sorted({member_name(reader.allocation) for reader in self._pool.readers} - members):
             summary += f"; {', '.join(unread)} served no read, like a standby before the faults"
-        return self._wait.claim(CONVERGED, summary, is_met=True)
+        return self._wait.deadline.claim(CONVERGED, summary, is_met=True, met_after_s=agreed_s)
 
     async def _read_open_keys(self, reader: Process) -> None:
         member = member_name(reader.allocation)
         for key, results in self._open.items():
             if member in results:
                 continue
-            outcome = await self._pool.probe_once(reader, "read", self._wait, key)
+            for _ in range(READ_ATTEMPTS if member in self._answering else 1):
+                outcome = await self._pool.probe_once(reader, "read", self._wait, key)
+                if outcome.type == "ok" or not reader.has_answered:
+                    break
             if outcome.type == "ok":
                 results[member] = outcome.value
+                self._answering.add(member)
             elif self._model.is_written(key) or not reader.has_answered:
                 return
 
@@ -103,12 +131,17 @@ class FinalReads:
             return Obstacle(f"the final read of {key} fails {unread[0].describe_failure()}", excuse)
         if self._compared.get(key, results) != results:
             self._changed_s = now_s()
-        self._compared[key] = results
+        for member, before in self._compared.get(key, {}).items():
+            if isinstance(before, list) and len(results.get(member, before)) < len(before):
+                self._agreements_needed = AGREEMENTS_IF_UNSTEADY
+        self._compared[key], self._open[key] = results, {}
         disagreement = self._model.disagreement(key, results)
         # A poller that lags may yet receive an entry which the reads must then have too.
         if disagreement or any(map(self._model.is_incomplete, results.values())) or self._lagging_poller():
-            self._open[key] = {}
+            self._agreements[key] = 0
         else:
+            self._agreements[key] += 1
+        if self._agreements[key] >= self._agreements_needed:
             del self._open[key]
         return Obstacle(disagreement) if disagreement else None
 

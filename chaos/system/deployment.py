@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections import defaultdict, deque
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Collection
 from typing import Any, Final
 
 import msgspec
@@ -72,6 +72,7 @@ class Deployment:
 
     Attributes:
         jobs: The system's jobs, by ID.
+        servers: The jobs that must not complete. See `identify_servers`.
     """
 
     def __init__(self, system: System, bundle: Bundle, api: LiveApi, workloads: Workloads, namespace: str) -> None:
@@ -81,6 +82,7 @@ class Deployment:
         self._workloads = workloads
         self._namespace = namespace
         self._resources = bundle.resources
+        self.servers: set[str] = set()
         self._handed_back: dict[str, object] = {}
         """The jobs whose next attempt the replicas delay, as of the last check of readiness."""
         self.jobs: dict[str, Json] = {
@@ -113,7 +115,7 @@ class Deployment:
                 for name, start in waiting.items():
                     delayed_starts[name].add(start)
                 if any(len(delayed_starts[name]) <= RESTARTS_EXCUSED for name in waiting):
-                    deadline.paused_s += now_s() - polled_s
+                    deadline.pause_since(polled_s)
 
         async with asyncio.TaskGroup() as tasks:
             watching = tasks.create_task(watch())
@@ -163,6 +165,23 @@ class Deployment:
             wait.report(obstacle)
             await asyncio.sleep(READY_POLL_S)
 
+    async def incarnations(self) -> dict[str, tuple[int, int]]:
+        """Return the incarnation of each running member."""
+        members = (member for member in await self._workloads.allocations() if job_of(member.id) in self.jobs)
+        return {member.id: member.incarnation for member in members if member.state == "running"}
+
+    def identify_servers(self, running: Collection[str], called: Collection[str]) -> None:
+        """Tell servers from one-off tasks among the running allocations. Compose makes services of both.
+
+        `called` are the allocations that have clients, or at which a network fault aims.
+        """
+        for allocation in running:
+            job = self.jobs[job_of(allocation)]
+            is_probed = self._system.ready_command(job["name"]) or job.get("readinessProbe")
+            is_called = job.get("ports") or allocation in called
+            if job.get("kind") != "batch" and (is_probed or is_called or job.get("replicas", 1) > 1):
+                self.servers.add(job_of(allocation))
+
     async def why_not_ready(self) -> Obstacle | None:
         """Check the system's readiness once."""
         commands = {}
@@ -175,7 +194,9 @@ class Deployment:
             self._handed_back.pop(id, None)
             if job["counts"]["backing_off"]:
                 self._handed_back[id] = sum(allocation["attempt"] for allocation in job["allocations"])
-            if job["state"] == "complete":  # Compose does not tell a one-off task from a server, so both are services
+            if job["state"] == "complete" and id in self.servers:
+                return Obstacle(f"{spec['name']} has exited with 0, and its restart policy does not start it again")
+            if job["state"] == "complete":
                 continue
             if spec.get("kind") == "batch":
                 if job["state"] != "scheduled":
@@ -225,19 +246,26 @@ class Deployment:
                 jobs = [await self._status.get(f"/v1/jobs/{id}") for id in self.jobs]
                 placed = [each for job in jobs if job for each in job["allocations"] if each["node"]]
                 for allocation in placed:
-                    lines += await self._read_logs(allocation, LOG_LINES_MAX // len(placed))
+                    spec = self.jobs[job_of(allocation["id"])]
+                    others = [other["name"] for other in (*spec.get("initContainers", ()), *spec.get("containers", ()))]
+                    lines_max = LOG_LINES_MAX // len(placed) // (1 + len(others))
+                    for container in ("", *others):
+                        lines += await self._read_logs(allocation, lines_max, container)
         except TimeoutError:
             return None
-        return lines
+        return sorted(lines, key=lambda line: line.at)
 
-    async def _read_logs(self, allocation: Json, lines_max: int) -> list[OutputLine]:
+    async def _read_logs(self, allocation: Json, lines_max: int, container: str = "") -> list[OutputLine]:
         id, lines = allocation["id"], deque[OutputLine](maxlen=lines_max)
         earlier = [] if allocation["waiting"] else allocation["previous"][:1]
+        prefix, selection = (f"[{container}] ", f"&container={container}") if container else ("", "")
         for attempt in (*earlier, allocation):
-            query = path = f"/v1/logs/{id}?epoch={attempt['epoch']}"
+            query = path = f"/v1/logs/{id}?epoch={attempt['epoch']}{selection}"
             while page := await self._status.get(query):
                 lines.extend(
-                    OutputLine(id, attempt["attempt"], line["stream"], line["text"][:LOG_LINE_LENGTH_MAX], line["t"])
+                    OutputLine(
+                        id, attempt["attempt"], line["stream"], prefix + line["text"][:LOG_LINE_LENGTH_MAX], line["t"]
+                    )
                     for line in page["lines"]
                 )
                 if page["current"] or not page["lines"]:

@@ -9,6 +9,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable
 from pathlib import Path
@@ -19,6 +20,7 @@ from msgspec.structs import asdict, replace
 
 from chaos.backends.protocols import Backend, LiveBackend
 from chaos.errors import FaultUnsupported, SelectorUnresolved
+from chaos.explain.sentence import pluralise
 from chaos.faults.members import MemberWatcher
 from chaos.faults.parameters import parse_seconds
 from chaos.faults.proof import Proof
@@ -32,13 +34,15 @@ from chaos.system.clients import ClientPool
 from chaos.system.convergence import FinalReads
 from chaos.system.deployment import Deployment, OutputLine
 from chaos.system.schema import System
-from chaos.system.waiting import Wait
+from chaos.system.waiting import Obstacle, Wait
 from chaos.trace.events import Trace
 from chaos.verdict.claims import CONVERGED, RECOVERED, STATUS_OF, Claim
 from chaos.verdict.exits import OBSERVATION_ENDED, MemberExits
 from chaos.verdict.stalls import Deadline, StallMeter
 
 PROCESSES_MAX: Final = 128
+STABLE_S: Final = 5.0
+"""Without clients, a member that has restarted must stay up for this long. A crash loop is ready now and then."""
 
 
 class SystemExperiment:
@@ -87,6 +91,7 @@ class SystemExperiment:
             rng = Random(f"clients:{scenario.seed}")  # noqa: S311
             self._pool = ClientPool(scenario.clients, backend.workloads, backend.tracer, run, rng)
         self._allocations: list[str] = []
+        self._incarnations: dict[str, tuple[int, int]] = {}
         self._output: list[OutputLine] = []
         self.members = MemberWatcher(backend.workloads, self._deployment.jobs, system.roles, backend.tracer, run)
         self.unknowns: list[str] = []
@@ -115,7 +120,11 @@ class SystemExperiment:
             self._pool.place(self._allocations)
             if not await self._prepare(self._pool.warm_up, "the clients did not work before the first fault"):
                 return False
-        self._say(f"the system is ready; clients run in {len(self._allocations)} allocations")
+        self._incarnations = await self._deployment.incarnations()
+        self._say(
+            "the system is ready"
+            + (f"; clients run in {pluralise(len(self._allocations), 'allocation')}" if self._pool else "")
+        )
         return True
 
     def _new_wait(self) -> Wait:
@@ -135,7 +144,7 @@ class SystemExperiment:
         await self._deployment.wait_until_ready(wait)
         return True
 
-    async def run(self, stop: asyncio.Event, healed: asyncio.Event) -> None:
+    async def run(self, stop: asyncio.Event, healed: asyncio.Event, proofs: Callable[[], Iterable[Proof]]) -> None:
         """Run the clients until `stop` is set. Once `healed` is set too, wait for recovery and convergence."""
         pool, done = self._pool, asyncio.Event()
         async with asyncio.TaskGroup() as tasks:
@@ -144,6 +153,10 @@ class SystemExperiment:
                 await pool.run(stop)
                 polling = tasks.create_task(pool.keep_polling())
             await healed.wait()
+            impaired = (allocation for proof in proofs() for allocation in proof.impaired)
+            self._deployment.identify_servers(self._incarnations, {*self._allocations, *impaired})
+            if pool is not None:
+                pool.count_serving(min((proof.began_s for proof in proofs() if proof.began_s), default=math.inf))
             is_ready = await self._recover()
             if pool is not None:
                 self._claims.append(await self._converge(pool, is_ready=is_ready))
@@ -161,18 +174,33 @@ class SystemExperiment:
             nonlocal is_ready
             await self._deployment.wait_until_ready(wait)
             is_ready = True
-            return self._pool is None or await self._pool.recover(wait)
+            return await (self._pool.recover(wait) if self._pool else self._stays_up(wait))
 
         async with self._deployment.pausing(wait.deadline):
             has_recovered = bool(await wait.deadline.wait_for(recover()))
         if has_recovered:
             works = ", and each kind of operation worked" if self._pool else ""
             summary = f"the system was ready{works} {wait.deadline.elapsed_s:.1f} s after the load ended"
+            if self._pool and (members := self._pool.stopped_writing()):
+                self.notes.append(
+                    f"{', '.join(members)} accepted writes before the faults, but not the last one after them; "
+                    "unless a failover explains that, make `ready` test a write"
+                )
         else:
             state = "did not work" if is_ready else "was not ready"
             summary = f"the system {state} within {self._system.timeout} after the faults: {wait.obstacle.text}"
         self._claims.append(wait.claim(RECOVERED, summary, is_met=has_recovered))
         return is_ready
+
+    async def _stays_up(self, wait: Wait) -> bool:
+        before = self._incarnations
+        stable_s = min(STABLE_S, wait.deadline.remaining_s / 2)
+        while restarted := (current := await self._deployment.incarnations()).items() - before.items():
+            wait.report(Obstacle(f"{min(restarted)[0]} has not stayed up for {stable_s:.0f} s"))
+            await asyncio.sleep(stable_s)
+            await self._deployment.wait_until_ready(wait)
+            before = current
+        return True
 
     async def _converge(self, pool: ClientPool, *, is_ready: bool) -> Claim:
         assert self._clients is not None, "there is a pool"
@@ -221,8 +249,8 @@ class SystemExperiment:
         """
         if not self._claims:  # the run never began
             return None, []
-        exits = MemberExits(trace, self._run, self._deployment.jobs, self._allocations)
-        excuse = exits.interference or unstarted
+        exits = MemberExits(trace, self._run, self._deployment.jobs, self._deployment.servers)
+        excuse = exits.interference() or unstarted
         claims = [exits.claim(stall), *(claim.excused(excuse) for claim in self._claims)]
         if self._clients is None or self._pool is None:
             return None, claims
@@ -232,8 +260,11 @@ class SystemExperiment:
             history = Verdict(True, history.model, model.describe_pass(Counter(history.counts)), counts=history.counts)
         operations = tuple(" | ".join(row) for row in operation_rows(history.operations))
         claim = Claim(model.claim, "safety", STATUS_OF[history.ok], history.summary, operations)
-        # An eviction takes a member's memory and files with it.
-        claim = claim.excused(exits.interference or (self._why_reads_not_final if history.anomaly == "loss" else ""))
+        if not history.counts.get("unexpected"):  # an earlier eviction can take data with it, but cannot invent any
+            violated_s = max((op.time or 0 for op in history.operations), default=0) / 1e9
+            claim = claim.excused(exits.interference(until_s=violated_s))
+        if history.anomaly == "loss":
+            claim = claim.excused(self._why_reads_not_final)
         if claim.status == "undecided":
             history = replace(history, ok=None, summary=claim.summary)
         return history, [claim, *claims]

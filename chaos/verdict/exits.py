@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import math
 import signal
 from collections import Counter
 from collections.abc import Collection, Mapping
@@ -15,15 +16,20 @@ from chaos.trace.faults import fault_intervals
 from chaos.trace.members import member_name, member_restarts
 from chaos.trace.writes import LOAD_STARTED, load_note
 from chaos.verdict.claims import NO_CRASH, Claim
+from scheduler.model.task import GRACE_DEFAULT_S
 from scheduler.model.types import ExitReason
 
 OBSERVATION_ENDED: Final = "the observation of the system has ended"
 """The text of the note after which the harness removes the system."""
 LOG_LINES: Final = 5
+LOG_LINE_LENGTH_MAX: Final = 200
 LOG_DELAY_S: Final = 0.3
 """A line gets its time when the node reads it, which can be just after the exit."""
 EXITS_SHOWN: Final = 5
+PROBE_DELAY_S: Final = 2.0
 
+_CRASH_SIGNALS: Final = (signal.SIGSEGV, signal.SIGABRT, signal.SIGBUS, signal.SIGILL, signal.SIGFPE)
+"""These are a crash even during a graceful stop."""
 _NODE_LOSS: Final = (ExitReason.STOPPED, ExitReason.LOST, ExitReason.LEASE)
 _OWN: Final = (ExitReason.EXITED, ExitReason.SIGNALED, ExitReason.UNHEALTHY, ExitReason.TIMEOUT)
 
@@ -35,20 +41,20 @@ class MemberExits:
 
     Args:
         jobs: The specification of each job of the system, by ID.
-        clients: The allocations in which clients ran.
+        servers: The jobs that must keep running, whatever their restart policy.
     """
 
-    def __init__(self, trace: Trace, run: str, jobs: Mapping[str, dict[str, Any]], clients: Collection[str]) -> None:
-        self._trace, self._jobs, self._clients = trace, jobs, clients
+    def __init__(self, trace: Trace, run: str, jobs: Mapping[str, dict[str, Any]], servers: Collection[str]) -> None:
+        self._trace, self._jobs, self._servers = trace, jobs, servers
         self._start = load_note(trace, run, LOAD_STARTED) or trace.events[0]
         self._end = load_note(trace, run, OBSERVATION_ENDED) or trace.events[-1]
         self._faults = [fault for fault in trace.derive(fault_intervals) if fault.fault.hlc > self._start.hlc]
         self._exits = [event for event in trace.kind("run", "note") if event.has("exit") and self._is_observed(event)]
 
-    @property
-    def interference(self) -> str:
-        """What Skerry did to a member although no fault asked for it, or ""."""
-        events = (event for event in self._exits if self._blame(event) == "skerry")
+    def interference(self, until_s: float = math.inf) -> str:
+        """Say what Skerry did to a member although no fault asked for it, until a time on the run's clock."""
+        earlier = (event for event in self._exits if event.t - self._start.t <= until_s)
+        events = (event for event in earlier if self._blame(event) == "skerry")
         return next((f"Skerry disturbed the system: {self._describe(event)}" for event in events), "")
 
     def claim(self, stall: str) -> Claim:
@@ -57,13 +63,13 @@ class MemberExits:
         if not crashes:
             if member := self._restarted_without_exit():
                 return Claim(NO_CRASH, "safety", "undecided", f"{member} restarted, and the trace lacks its exit")
-            evidence = filter(None, [self.interference])
+            evidence = filter(None, [self.interference()])
             return Claim(NO_CRASH, "safety", "held", "no member exited by itself", tuple(evidence))
         first, *others = crashes
         lines = (
             *(f"log: {line}" for line in self._last_lines(first)),
             *map(self._describe, others[:EXITS_SHOWN]),
-            f'If members exit by design, set waive = ["{NO_CRASH}"] in [expect].',
+            f'Exits by design are allowed by waive = ["{NO_CRASH}"] in [expect].',
         )
         summary = self._describe(first) + (f" (the first of {len(crashes)} exits)" if others else "")
         claim = Claim(NO_CRASH, "safety", "violated", summary, lines)
@@ -78,6 +84,13 @@ class MemberExits:
         job, reason = self._jobs[job_of(allocation)], status.get("reason")
         earlier = [fault for fault in self._faults if fault.fault.hlc < event.hlc]
         if reason == ExitReason.KILLED:
+            return "system" if status.get("signal") in _CRASH_SIGNALS else "nobody"
+        pauses = (
+            fault for fault in earlier if fault.suspends and (fault.touches(allocation) or fault.touches(event.n))
+        )
+        # A paused program cannot answer its liveness probe. The stop that follows takes up to the grace period.
+        stop_s = PROBE_DELAY_S + job.get("terminationGracePeriodSeconds", GRACE_DEFAULT_S)
+        if reason == ExitReason.UNHEALTHY and any(event.t <= pause.until_s + stop_s for pause in pauses):
             return "nobody"
         if reason in _NODE_LOSS:
             # A pod stops its sidecars when it is done. If the whole pod was stopped, it has an exit of its own.
@@ -96,9 +109,7 @@ class MemberExits:
             return container.get("restartPolicy") != "Always"
         if job.get("kind") == "batch":
             return True
-        # Compose does not tell a one-off task from a server, and by default restarts neither.
-        is_target = any(fault.touches(allocation) for fault in self._faults)
-        is_server = is_target or allocation in self._clients or job.get("ports") or job.get("readinessProbe")
+        is_server = job_of(allocation) in self._servers
         return job.get("restartPolicy", "Always") != "Always" and not (is_server and container is job)
 
     def _restarted_without_exit(self) -> str:
@@ -127,7 +138,8 @@ class MemberExits:
         return ": ".join(filter(None, (text, reason, status.get("detail"))))
 
     def _last_lines(self, event: Event) -> list[str]:
-        if event.text("container") not in ("", MAIN):
-            return []  # only the main container's log is collected
+        container = event.text("container")
+        prefix = "" if container in ("", MAIN) else f"[{container}] "
         own = (line for line in self._trace.kind("output") if line.text("allocation") == event.text("allocation"))
-        return [line.text("text") for line in own if (line.get("at") or 0) <= event.t + LOG_DELAY_S][-LOG_LINES:]
+        texts = (line.text("text") for line in own if (line.get("at") or 0) <= event.t + LOG_DELAY_S)
+        return [text[:LOG_LINE_LENGTH_MAX] for text in texts if text.startswith(prefix)][-LOG_LINES:]

@@ -143,6 +143,7 @@ class Deadline:
 
     def __init__(self, limit_s: float, stalls: StallMeter) -> None:
         self.paused_s = 0.0
+        self._paused_stall_s = 0.0
         self._limit_s = limit_s
         self._stalls = stalls
         self._started_s = now_s()
@@ -171,7 +172,12 @@ class Deadline:
 
     @property
     def _stall_s(self) -> float:
-        return self._stalls.since(self._started_s)
+        return self._stalls.since(self._started_s) - self._paused_stall_s
+
+    def pause_since(self, start_s: float) -> None:
+        """Do not count the time from `start_s` until now, nor its stall."""
+        self.paused_s += now_s() - start_s
+        self._paused_stall_s += self._stalls.since(start_s)
 
     async def wait_for(self, work: Awaitable[T]) -> T | None:
         """Return the result of `work`, or cancel it at the deadline and return None."""
@@ -184,10 +190,12 @@ class Deadline:
             if task.cancel():
                 await asyncio.wait([task])
 
-    def claim(self, name: str, summary: str, *, is_met: bool) -> Claim:
-        """Return the claim that something happened in time. Call this as soon as the wait has ended."""
+    def claim(self, name: str, summary: str, *, is_met: bool, met_after_s: float | None = None) -> Claim:
+        """Return the claim that something happened in time: now, or when `elapsed_s` was `met_after_s`."""
         if not is_met:
             return Claim(name, "liveness", "violated", summary).excused(self.excuse)
-        if excuse := self.excuse:
-            return Claim(name, "liveness", "violated", f"{summary}, over the limit").excused(excuse)
+        excess_s = (self.elapsed_s if met_after_s is None else met_after_s) - self._limit_s
+        if min(excess_s, self._stall_s) > SAMPLE_S:
+            stall = describe_stall(self._stall_s, self.elapsed_s)
+            return Claim(name, "liveness", "undecided", f"{summary}, which is late; but {stall}")
         return Claim(name, "liveness", "held", summary)

@@ -34,6 +34,7 @@ from chaos.view.plot import COLOURS, Axis, Plot, Point, Series, Span, figure, st
 from chaos.view.system import SystemReport
 from chaos.view.timeline import Timeline, roles
 
+AFTER_LOAD_S = 5
 DRAWINGS_MAX = 6
 SIDES_MAX = 12
 OUTAGE_LABELS_MAX = 3
@@ -142,6 +143,8 @@ class Report:
         self._system_only = bool(system) and not any(write.run for write in self._writes)
         ends = [*(write.ended for write in self._writes), *(operation.ended for operation in self._system.operations)]
         self.until_s = max([stopped_s, *(self._s(end) for end in ends if end)])
+        if self._system.operations:  # minutes of repeated final reads would squeeze the faults into a corner
+            self.until_s = min(self.until_s, stopped_s + max(stopped_s, AFTER_LOAD_S))
         self._axis = Axis(low=0, high=self.until_s, unit="s")
         self._faults = self._visible(
             Span(self._seconds(band.start), self._seconds(band.end), band.label, "c4" if band.process else "warn")

@@ -92,7 +92,7 @@ class SystemReport:
             ]
             rows.append((name, self._states(self.members.get(name, ()), colours, axis.high or 0)))
             rows += [("↳ log", ticks)] if ticks else []
-            rows += [("↳ client", operations + self._violation(name))] if operations else []
+            rows += [("↳ client", operations + self._violation(name, axis.high or 0))] if operations else []
         outages = [
             Span(self._s(outage.began), self._s(outage.ended), f"outage {duration(outage.duration_ms)}", "bad")
             for outage in self._outages
@@ -101,6 +101,7 @@ class SystemReport:
         legend = [*colours.items(), *((name, colour) for name, colour, _ in OUTCOMES.values() if clients)]
         legend += [("example of the violation", "bad")] if self._cited else []
         note = "Roles are probed about once per second. Point at an operation or a log line to read it."
+        note += " A numbered operation outside the plot is drawn at its edge." if self._cited else ""
         if len(names) > LANES_MAX:
             note += f" Only the first {LANES_MAX} of {len(names)} allocations are shown."
         return strips("Allocations and clients", axis, rows, legend, note, faults)
@@ -129,9 +130,12 @@ class SystemReport:
             label += f" (stderr: {stderr})"
         return Span(self._s(sent), self._s(ended), label[:LINE_CHARACTERS_MAX], colour, track)
 
-    def _violation(self, client: str) -> list[Span]:
+    def _violation(self, client: str, until_s: float) -> list[Span]:
+        def clamped(event: Event) -> float:
+            return min(max(0, self._s(event)), until_s)
+
         return [
-            Span(self._s(operation.sent), self._s(operation.ended), f"#{number}", "bad cited")
+            Span(clamped(operation.sent), clamped(operation.ended), f"#{number}", "bad cited")
             for number, operation in enumerate(self._cited, 1)
             if operation is not None and operation.client == client
         ]

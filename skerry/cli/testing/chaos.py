@@ -569,12 +569,13 @@ def _print_claims(result: RunResult) -> None:
 
 
 def _print_result(result: RunResult, verbose: bool) -> None:
-    print(f"{result.scenario}: {result.verdict}")
+    waived = ", ".join(claim.name for claim in result.claims if claim.waived)
+    print(f"{result.scenario}: {result.verdict}" + (f" (waived: {waived})" if waived else ""))
     _print_claims(result)
     if (history := result.history) is not None:
         if history.operations:
             print_table(COLUMNS, operation_rows(history.operations))
-        print(f"  {', '.join(f'{name}: {count}' for name, count in history.counts.items())}")
+        print(f"  history: {', '.join(f'{name} {count}' for name, count in history.counts.items())}")
     for note in result.notes:
         print(f"  note: {note}")
     print_findings(

@@ -159,6 +159,33 @@ def test_slow_role_probe_patterns_and_samples_select_across_jobs(cluster, tmp_pa
     assert {json.loads(line)["node"].rpartition("/")[2] for line in history} == {"m1.0", "m2.0", "m3.0"}
 
 
+def test_system_without_clients_must_stay_up(cluster, tmp_path):
+    def second_run(then: str) -> dict[str, object]:
+        script = f"if [ -e /disk/started ]; then echo bad journal; {then}; fi; touch /disk/started; exec sleep 600"
+        return {"command": ["sh", "-c", script], "volumeMounts": [{"name": "disk", "mountPath": "/disk"}]}
+
+    common = {"volumes": [{"name": "disk", "emptyDir": {}}], "terminationGracePeriodSeconds": 0}
+    sidecar = second_run("rm /disk/started; exit 3") | {"name": "side", "restartPolicy": "Always"}
+    jobs = [
+        {"name": "quits", "restartPolicy": "Never"} | second_run("sleep 1; exit 0"),
+        {"name": "pod", "initContainers": [sidecar]} | second_run("true"),
+    ]
+    (tmp_path / "jobs.yaml").write_text("\n---\n".join(json.dumps(common | job) for job in jobs))
+    (tmp_path / "alone.toml").write_text("""
+        name = "alone"
+        duration = "300ms"
+        cluster = {replicas = 1, agents = 1}
+        system = {files = ["jobs.yaml"], ready = "test -e /disk/started", timeout = "8s"}
+        at = [{t = "0s", fault = "kill", target = "job:*", for = "300ms"}]
+    """)
+    result = cluster.json("chaos", "run", str(tmp_path / "alone.toml"), "--out", str(tmp_path / "run"), code=1)
+    claims = {claim["name"]: claim for claim in result["claims"]}
+    assert "quits.0 exited with code 0" in str(claims["no-crash"])
+    assert "the container side of pod.0 exited with code 3" in str(claims["no-crash"])
+    assert "[side] bad journal" in (tmp_path / "run" / "output" / "pod.0.log").read_text()
+    assert "quits has exited with 0" in claims["recovered"]["summary"]
+
+
 @pytest.mark.soak
 def test_store_that_remembers_passes(cluster, scenario):
     assert cluster.json("chaos", "run", scenario, "--param", "directory=disk")["history"]["ok"]

@@ -170,12 +170,12 @@ def always(wanted, result):
 def run(tmp_path):
     (tmp_path / "db.yaml").write_text("name: db\nreplicas: 2\ncommand: [db]")
 
-    async def run(cluster, table=REGISTER, rest="", *, per="job:db", seed=0, system="", stall=0):
+    async def run(cluster, table=REGISTER, rest="", *, per="job:db", seed=0, system="", stall=0, duration="400ms"):
         cluster.task = asyncio.current_task()
         text = f"""
             name = "own"
             seed = {seed}
-            duration = "400ms"
+            duration = "{duration}"
             cluster = {{replicas = 1, agents = 1}}
             system = {{files = ["db.yaml"], ready = "ready", timeout = "5s"{system}}}
             [clients]
@@ -477,6 +477,99 @@ def test_clock_starts_when_slow_clients_work(run):
     assert (result.reasons, result.metrics["client_availability_pct"]) == ((), 100)
 
 
+def slow(cluster, delay_s):
+    """Make each command take `delay_s(operation, env)` seconds to reach the store."""
+    perform = cluster.run
+
+    async def run(allocation, command, env=None, stdin=b"", timeout_s=10.0):
+        needed_s = delay_s(command[2], env)
+        await asyncio.sleep(min(needed_s, timeout_s))
+        if needed_s > timeout_s:
+            raise NoResponse("timeout")
+        return await perform(allocation, command, env, stdin, timeout_s)
+
+    cluster.run = run
+    return cluster
+
+
+@pytest.mark.parametrize("table", [SET, REGISTER, LOG])
+def test_client_that_is_slower_than_its_timeout_earns_no_pass(run, table):
+    result = run(slow(Cluster(), lambda *_: 0.07), table, KILL)
+    assert (result.verdict, "raise clients.timeout" in result.reasons[0]) == ("unknown", True)
+
+
+def test_watch_that_only_replays_after_the_heal_fails(run):
+    cluster = Cluster()
+    slow(cluster, lambda operation, env: 99 * (operation == "poll" and cluster.is_healed and env["OFFSET"] != "0"))
+    assert run(cluster, LOG, KILL).failed == ("recovered",)
+
+
+@pytest.mark.parametrize("table", [SET, REGISTER])
+def test_primary_may_move_during_the_warm_up(run, table):
+    cluster = Cluster(lambda id, operation: REFUSED if operation != "ready" and id != IDS[now_s() > 0.6] else None)
+    assert run(cluster, table, KILL).reasons == ()
+
+
+@pytest.mark.parametrize("table", [SET, REGISTER])
+def test_member_that_started_late_is_no_standby(run, table):
+    def hook(id, operation):
+        return REFUSED if operation != "ready" and id == IDS[1] and (now_s() < 2 or cluster.is_healed) else None
+
+    cluster = Cluster(hook)
+    assert run(cluster, table, KILL.replace("100ms", "1500ms"), duration="2s").failed == ("converged",)
+
+
+def test_final_reads_do_not_repeat_until_they_agree_by_chance(run):
+    cluster, rng = Cluster(), Random(1)
+    cluster.hook = lambda _, operation: EMPTY if operation == "all" and rng.random() < 1 / 3 else None
+    assert run(cluster, SET, KILL).verdict == "fail"
+
+
+def test_reads_may_fail_now_and_then(run):
+    rng = Random(1)
+    cluster = Cluster(lambda _, operation: REFUSED if operation == "read" and rng.random() < 0.15 else None)
+    assert run(cluster, duration="2s").reasons == ()
+
+
+@pytest.mark.parametrize(("stall", "until_s", "members"), [(0.2, 6.55, IDS[1:]), (0.8, 12.5, IDS)])
+def test_late_convergence_on_a_starved_machine_is_unknown(run, stall, until_s, members):
+    assert run(after_heal("all", EMPTY, members, until_s), SET, KILL, stall=stall).verdict == "unknown"
+
+
+def test_eviction_does_not_excuse_an_earlier_violation(run):
+    cluster = exiting(Cluster(once("read", Completed(0, b"99999", b""))), reason="oom", signal=9)
+    assert run(cluster, REGISTER, KILL).failed == ("linearizable",)
+
+
+@pytest.mark.parametrize(
+    ("fault", "reason", "signal", "verdict"),
+    [
+        ("pause", "unhealthy", 15, "pass"),
+        ("kill", "unhealthy", 15, "fail"),
+        ("restart", "killed", 15, "pass"),
+        ("restart", "killed", 11, "fail"),
+    ],
+)
+def test_fault_explains_only_the_exit_that_it_causes(run, fault, reason, signal, verdict):
+    step = KILL.replace("kill", fault).replace("db/1", "db/0")
+    assert run(exiting(reason=reason, signal=signal), SET, step).verdict == verdict
+
+
+def test_new_writes_do_not_hide_that_all_registers_were_lost(run):
+    cluster = Cluster()
+    cluster.on_heal = cluster.registers.clear
+    cluster.hook = lambda _, operation: REFUSED if operation == "read" and not cluster.registers else None
+    assert run(cluster, REGISTER.replace("= 10", "= 1000"), KILL).failed == ("linearizable",)
+
+
+def test_client_that_ignores_the_key_is_not_the_systems_fault(run):
+    cluster = Cluster()
+    perform = cluster.perform
+    cluster.perform = lambda operation, env: perform(operation, env | {"KEY": "only"})
+    result = run(cluster)
+    assert (result.verdict, "ignore the key" in result.reasons[0]) == ("unknown", True)
+
+
 def test_setup_succeeds_once_before_the_system_must_be_ready(run):
     calls = []
     cluster = Cluster(lambda *call: calls.append(call) or (REFUSED if len(calls) == 1 else None))
@@ -503,6 +596,7 @@ def test_error_output_is_kept_with_its_operation(run, tmp_path):
         ("pass", 'test "$HISTORY" = "$RUN_DIRECTORY/history.jsonl" && echo fine', "pass", "passed: fine"),
         ("unknown", "true", "unknown", "passed"),
         ("pass", "echo first; echo 3 lost; exit 1", "fail", "failed: 3 lost"),
+        ("pass", "echo 'ImportError: no yaml'; exit 1", "unknown", "exited with 1"),
         ("pass", "./missing", "unknown", "exited with 127"),
         ("fail", "exit 6", "fail", "exited with 6"),
         ("pass", "yes", "unknown", "did not finish"),
