@@ -184,7 +184,9 @@ def test_forgotten_lease_bound_is_caught_when_a_node_is_cut_off_as_the_leader_di
     faults = (step_on("isolate", 8_000, 12_000, ("a1",)), step_on("kill", 8_000, 3_000, ("leader",)))
     for breaks, expected in (((), set()), (("lease-bound-forgotten",), {"no-early-node-loss"})):
         with runner(breaks) as run:
-            assert {each.checker for each in run(replace(plan, faults=faults), False).failures} == expected
+            violated = {failure.checker for failure in run(replace(plan, faults=faults), False).failures}
+        # Depending on the timing, an early loss also lets two processes overlap.
+        assert violated - ({"at-most-one-process"} if breaks else set()) == expected
 
 
 @pytest.mark.soak
