@@ -8,8 +8,9 @@ from typing import Any, Final, Literal
 import msgspec
 from msgspec import Struct
 
+from chaos.faults.schedules import in_order
 from chaos.faults.steps import Step
-from chaos.fuzz.faults import draw_faults, named_in, replicas_losing_data, window_settings
+from chaos.fuzz.faults import draw_faults, named_in, replicas_losing_data, step_on, window_settings
 from chaos.fuzz.knobs import OVERRIDE_PROBABILITY
 from chaos.fuzz.splits import AvailableLoad, draw_available, has_available_jobs
 from chaos.fuzz.workloads.generator import START_MS, Call, draw_load, qualified_name
@@ -26,6 +27,8 @@ BACKUP_PERCENT: Final = 15
 """Percentage of seeds that take a backup."""
 ISOLATION_PERCENT: Final = 12
 APPLICATIONS_PERCENT: Final = 8
+SLOW_REPLACEMENT_PERCENT: Final = 3
+"""Percentage of seeds that aim at a surplus copy which must serve until its replacement is ready."""
 AUTOSCALED_PERCENT: Final = 12
 """Percentage of seeds with an autoscaled service."""
 AUTOSCALED_LEVEL_MS: Final = 3_000
@@ -440,6 +443,10 @@ def draw_plan(seed: int, transport: Transport | None = None, available: bool | N
     faults = draw_faults(profile)
     core = draw_core(profile, faults)
     calls = draw_load(profile)
+    if stream(seed, "slow replacement").randrange(100) < SLOW_REPLACEMENT_PERCENT:
+        submission, isolation = _slow_replacement(profile)
+        calls = tuple(sorted((*calls, submission), key=lambda call: call.at_ms))
+        faults = in_order((*faults, isolation))
     plan = Plan(
         with_drivers(profile, calls),
         faults,
@@ -467,6 +474,28 @@ def draw_plan(seed: int, transport: Transport | None = None, available: bool | N
     if stream(seed, "peer requests").random() < OVERRIDE_PROBABILITY:
         settings["links.requests_max"] = PEER_REQUESTS_MAX
     return msgspec.structs.replace(plan, settings=settings, migrations=draw_migrations(profile, faults, plan.load))
+
+
+def _slow_replacement(profile: Profile) -> tuple[Call, Step]:
+    """Return a service that is slow to become ready, and a cut that ends just after one of its copies was replaced."""
+    job = {
+        "name": "warming",
+        "kind": "service",
+        "replicas": len(profile.agents),
+        "command": ["/bin/sim-run", "forever", "0", "unhealthy=0-4500"],
+        "readinessProbe": {"tcpSocket": {"port": 80}, "periodSeconds": 1, "failureThreshold": 1},
+        "ports": [{"containerPort": 80}],
+        "resources": {"requests": {"cpu": "1m", "memory": "1Mi", "pids": 1}},
+        "nodeSelector": {},
+        "tolerations": [{"operator": "Exists"}],
+        "pool": "all",
+        "priority": 0,
+        "on_disconnect": "replace",
+        "terminationGracePeriodSeconds": 0,
+    }
+    # The cut comes last, because a node is declared lost only while the replicas have a quorum.
+    isolation = step_on("isolate", profile.safety_ms, profile.lease.duration_ms + 3_500, profile.agent_names[:2])
+    return Call(3_000, "submit", "warming", "warming.1", profile.replica_names[0], job=job), isolation
 
 
 def draw_core(profile: Profile, faults: tuple[Step, ...]) -> tuple[str, ...]:
