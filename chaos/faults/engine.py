@@ -41,6 +41,8 @@ from skerry.base.errors import SkerryError
 
 LATE_S: Final = 0.05
 """A fault that begins later than this postpones the rest of the schedule."""
+INJECTION_SHARE_MAX: Final = 0.1
+"""So does an injection that takes more than this share of a fault's duration. Every live one takes some time."""
 
 T = TypeVar("T")
 
@@ -181,8 +183,8 @@ class Engine:
     ) -> None:
         """Inject and heal each fault at its time, counted from now.
 
-        A fault may have to wait for a role, or for its node to start after an earlier fault. The schedule stands still
-        meanwhile, so that no fault is cut short, and the faults overlap as planned.
+        A fault may have to wait for a role, for a silent agent, or for its node to start after an earlier fault. The
+        schedule stands still meanwhile, so that no fault is cut short, and the faults overlap as planned.
 
         `on_change` is called with True after an injection, and with False when a heal leaves no fault active.
 
@@ -205,14 +207,17 @@ class Engine:
                 await asyncio.sleep(origin_s + at_s + self.delay_s - _now_s())
 
         async def start_on_time(at_s: float, faults: list[ScheduledFault]) -> None:
-            def on_begin() -> None:
-                if _now_s() > origin_s + at_s + self.delay_s + LATE_S:
+            def postpone_if_late(tolerance_s: float = LATE_S) -> None:
+                if _now_s() > origin_s + at_s + self.delay_s + tolerance_s:
                     self.delay_s = _now_s() - origin_s - at_s
-                begun[at_s].set()
 
             await reach(at_s)
             await asyncio.sleep(0)  # let the heals that are due at the same time begin first
-            await _all(end_on_time(fault) for fault in await start(faults, on_begin))
+            started = await start(faults, postpone_if_late)
+            shortest_s = min(fault.end_s for fault in faults) - at_s
+            postpone_if_late(max(LATE_S, INJECTION_SHARE_MAX * shortest_s))
+            begun[at_s].set()
+            await _all(end_on_time(fault) for fault in started)
 
         async def start(faults: list[ScheduledFault], on_begin: Callable[[], None]) -> list[ScheduledFault]:
             with _blaming(faults, "injected"):
@@ -235,7 +240,7 @@ class Engine:
             at_s, duration_s = _now_s() - origin_s, fault.end_s - fault.start_s
             aimed = ScheduledFault(fault.id, fault.step.aimed_at(subject), at_s, at_s + duration_s)
             if await start([aimed], lambda: None):
-                await asyncio.sleep(self._active[fault.id].began_s + duration_s - _now_s())
+                await asyncio.sleep(self.proofs[fault.id].began_s + duration_s - _now_s())
                 await end(aimed)
 
         async def end_on_time(fault: ScheduledFault) -> None:
@@ -303,7 +308,10 @@ class Engine:
             {node for each in started.values() if each.fault.effect is None for node in each.fault.nodes}
         )
         on_begin()
-        await _all(self._inject(started[fault.id], fault.step.t) for fault in faults if fault.id in started)
+        # Faults on workloads go first, because they need the agents that the other faults may stop.
+        for on_workloads in (True, False):
+            steps = [each for each in faults if each.id in started and each.step.workloads_only == on_workloads]
+            await _all(self._inject(started[each.id], each.step.t) for each in steps)
         if self._backend.workloads is not None:
             for active in started.values():
                 active.proof.miss(self._backend.workloads.unreached(roles.agents))

@@ -31,11 +31,13 @@ class Recorder:
 
     stream = Random
 
-    def __init__(self, *, campaign_s=99.0, lookup_s=0.0, start_s=0.0):
+    def __init__(self, *, campaign_s=99.0, lookup_s=0.0, start_s=0.0, impair_s=0.0):
         self._campaign_s, self._lookup_s, self._start_s = campaign_s, lookup_s, start_s
+        self._impair_s = impair_s
         self.log, self.events, self.said = [], [], []
         self.fails_to_start = False
-        self.engine = Engine(Backend("sim", None, self, self, self, simulator=self), self, Random(1), "r")
+        backend = Backend("sim", None, self, self, self, simulator=self, events=self)
+        self.engine = Engine(backend, self, Random(1), "r")
 
     def run(self, *steps):
         schedule = [ScheduledFault.of(f"f{number}", step) for number, step in enumerate(steps)]
@@ -64,6 +66,7 @@ class Recorder:
         return LinkMatrix(permutations(REPLICAS, 2))
 
     async def impair(self, fault, pairs, effect):
+        await asyncio.sleep(self._impair_s)
         self._record("impair")
 
     async def heal(self, fault):
@@ -118,6 +121,20 @@ def test_progress_tells_when_a_late_fault_really_began_and_ended():
 def test_fault_that_begins_late_keeps_its_duration_and_its_overlap():
     log = Recorder(lookup_s=3).run(on_leader("isolate", "0s", "2s"), on_leader("pause", "1s", "2s"))
     assert log == [(3, "impair"), (7, NodeEffect(paused=True)), (8, "heal"), (9, NodeEffect())]
+
+
+def test_fault_that_is_slow_to_take_effect_keeps_its_duration_and_its_overlap():
+    log = Recorder(impair_s=3).run(on_leader("isolate", "0s", "2s"), on_leader("pause", "1s", "2s"))
+    assert log == [(3, "impair"), (4, NodeEffect(paused=True)), (5, "heal"), (6, NodeEffect())]
+
+
+def test_triggered_fault_that_is_slow_to_take_effect_keeps_its_duration(monkeypatch):
+    monkeypatch.setattr("chaos.faults.engine.wait_for_trigger", lambda *_: asyncio.sleep(1, "replica:n1"))
+    assert Recorder(impair_s=3).run(on_leader("isolate", "0s", "2s", on="election")) == [(4, "impair"), (6, "heal")]
+
+
+def test_injection_that_takes_little_of_a_fault_does_not_postpone_the_schedule():
+    assert Recorder(impair_s=0.2).run(on_leader("isolate", "0s", "5s")) == [(0.2, "impair"), (5, "heal")]
 
 
 @pytest.mark.parametrize("t", ["2s", "3s"])

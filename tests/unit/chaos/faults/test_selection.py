@@ -31,7 +31,7 @@ class System:
         self.probe_s, self.faults, self.times_s, self.idle = {}, {}, [], set()
         probes = {"leader": "leader", "follower": "follower"}
         watcher = MemberWatcher(self, ("m1", "m2", "m3", "web"), probes, self, "r")
-        self.engine = Engine(Backend("proxy", None, None, None, self, workloads=self), self, Random(1), "r", watcher)
+        self.engine = Engine(Backend("proxy", None, None, self, self, workloads=self), self, Random(1), "r", watcher)
 
     def emit(self, event, /, **fields):
         if event != "member":
@@ -140,6 +140,22 @@ async def test_fault_that_waited_for_a_probe_keeps_its_duration_and_its_turn(sys
     await system.engine.run([ScheduledFault("f1", first, 0, 0.2), ScheduledFault("f2", second, 0.2, 0.3)])
     assert [event for event, _ in system.times_s] == ["fault", "heal", "fault", "heal"]
     assert system.times_s[1][1] - system.times_s[0][1] > 0.1
+
+
+async def test_fault_on_workloads_is_in_place_before_a_simultaneous_fault_stops_an_agent(system):
+    held_at_pause = []
+
+    async def set_effect(node, effect):
+        held_at_pause.append(list(system.faults))
+
+    async def hold_slowly(*arguments):
+        await asyncio.sleep(0.01)
+        await system.impair(*arguments)
+
+    system.set_effect, system.hold = set_effect, hold_slowly
+    agent, job = step("pause", target="agent:a2"), step("pause", target="job:web")
+    await system.engine.run([ScheduledFault("f1", agent, 0, 0.01), ScheduledFault("f2", job, 0, 0.01)])
+    assert held_at_pause[0] == ["r-f2"]
 
 
 @pytest.mark.parametrize(
