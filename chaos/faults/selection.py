@@ -13,6 +13,8 @@ class Selection:
     """The members of each selector of a fault. Implements `FaultScope`.
 
     Whole jobs and ``rest`` gain members, while an index, a role or a sample is fixed. No member ever changes sides.
+    If a fault has both the minority and the majority of some jobs, the majority gains their other allocations. Those
+    would otherwise reach both sides.
 
     Args:
         selectors: The fault's selectors. If sides are disjoint, the first one that matches gets a new allocation.
@@ -44,6 +46,7 @@ class Selection:
         self._is_disjoint = is_disjoint
         self._jobs: list[tuple[JobSelector, list[str]]] = []
         self._rest: list[tuple[JobSelector, list[str]]] = []
+        parts = [part for selector in selectors for part in parts_of(selector)]
         for selector, group in zip(selectors, self._groups, strict=True):
             members = [member for member in roles.members if member.id in group]
             for part in parts_of(selector):
@@ -54,6 +57,8 @@ class Selection:
                     self._jobs.append((job, group))
                 elif part == "rest":
                     self._rest += [(JobSelector(part, pattern, "", "", ""), group) for pattern in roles.jobs]
+                elif "/majority" in part and part.replace("/majority", "/minority") in parts:
+                    self._rest += [(term, group) for term in job_selectors([part]) if not term.role]
 
     def jobs(self, node: str) -> tuple[str, ...]:
         """See `FaultScope.jobs`."""

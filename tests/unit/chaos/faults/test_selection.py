@@ -167,6 +167,7 @@ async def test_fault_on_workloads_is_in_place_before_a_simultaneous_fault_stops_
         ("partition", {"groups": ["rest", "job:m*"]}, "default/m1.1", {WEB}),
         ("partition", {"groups": ["role:leader", "rest"]}, "default/m2.1", {M2}),
         ("partition", {"groups": ["job:m1", "rest"]}, "outside/m2.1", set()),
+        ("partition", {"groups": ["job:m*/majority", "job:web"]}, "default/m2.1", set()),
         ("partition", {"groups": ["job:m*@a1", "job:m*@a2"]}, "default/m1.1", {M1}),
         ("partition", {"groups": ["job:m1+agent:a2", "rest"]}, "default/web.1", set()),
         ("bridge", {"groups": ["job:m*", "rest"], "bridge": "job:m2"}, "default/m2.1", set()),
@@ -178,6 +179,16 @@ async def test_later_allocation_joins_the_side_that_names_it(system, fault, fiel
     after = system.scope.extend([*system.listed, Allocation(new, "a2", 1, "10.0.0.9", "starting")])
     assert {target for source, target in after if source == new} == cut_from
     assert {link for link in after if new not in link} == before
+
+
+@pytest.mark.parametrize("selection", ["job:m*", "(job:m1+job:m2+job:m3+job:m4)"])
+@pytest.mark.parametrize("new", ["default/m4.0", "default/m1.1"])
+async def test_restarted_or_later_allocation_does_not_bridge_a_minority_and_its_majority(system, selection, new):
+    system.listed.append(Allocation("default/m4.0", "a1", 1, "10.0.0.8", "exited", is_backing_off=True))
+    await system.inject("partition", groups=[f"{selection}/minority", f"{selection}/majority"])
+    (minority,) = system.scope.targets[f"{selection}/minority"]
+    after = system.scope.extend([Allocation(new, "a1", 1, "10.0.0.9", "starting")])
+    assert {target for source, target in after if source == new} == {minority}
 
 
 async def test_agent_gets_only_the_patterns_that_can_gain_members_on_its_node(system):
