@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 import math
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from random import Random
@@ -43,6 +43,8 @@ DEFECTS_MAX: Final = 3
 JUST_BEFORE_S: Final = 1.0
 READ_ATTEMPTS: Final = 3
 """A member serves reads if one of this many in a row succeeds."""
+LATE_READ_S: Final = 1.0
+"""Until the first fault, a member that has served no read is asked this often. It may still be loading its data."""
 
 
 @dataclass(eq=False)
@@ -56,6 +58,7 @@ class Process:
         timeouts: How many operations have timed out before the load, or since its end.
         received: The entries that its polls returned, on any connection.
         received_s: When a poll last returned an entry for the first time.
+        next_read_s: When to ask its member again, if that has served neither reads nor writes.
     """
 
     allocation: str
@@ -68,6 +71,7 @@ class Process:
     defects: int = 0
     received: set[int] = field(default_factory=set)
     received_s: float = -math.inf
+    next_read_s: float = -math.inf
 
     @property
     def has_answered(self) -> bool:
@@ -102,7 +106,7 @@ class ClientPool:
         history: The invocations and completions, in the order in which they happened.
         readers: One process for each allocation, which does its `read` probes and its final reads.
         pollers: The processes that poll.
-        serving: At how many allocations each kind of read worked before the faults.
+        serving: At how many allocations at once each kind of read worked before the faults.
     """
 
     def __init__(self, clients: Clients, workloads: Workloads, tracer: Emitter, run: str, rng: Random) -> None:
@@ -129,6 +133,9 @@ class ClientPool:
         self._size = 0
         self._working: defaultdict[str, set[str]] = defaultdict(set)
         """The allocations at which each operation has succeeded in the current phase."""
+        self._reads_owed: set[Process] = set()
+        self._write_only: set[Process] = set()
+        """The readers whose member has accepted a write, and then refused a read."""
         self._fastest_s: dict[str, float] = {}
         """The shortest time in which each operation has succeeded."""
         self._attempts: list[_Attempt] = []
@@ -201,15 +208,12 @@ class ClientPool:
                 return
 
     def count_serving(self, first_fault_s: float) -> None:
-        """Set `serving` from each allocation's last reads before the first fault."""
+        """Set `serving` from the reads before the first fault."""
         # The fault's time is that of its full effect, which it may take a moment to reach.
         until_ns = max(0, first_fault_s - self._origin_s - PROBE_RETRY_S) * 1e9
         for function in self.model.reads:
-            outcomes: defaultdict[str, list[str]] = defaultdict(list)
-            for op in self.history:
-                if op.f == function and op.type != "invoke" and (op.time or 0) <= until_ns:
-                    outcomes[op.node].append(op.type)
-            self.serving[function] = max(1, sum("ok" in types[-READ_ATTEMPTS:] for types in outcomes.values()))
+            reads = [op for op in self.history if op.f == function and (op.time or 0) <= until_ns]
+            self.serving[function] = max(1, _most_serving_at_once(reads))
 
     def _silent_processes(self) -> list[Process]:
         """Return the processes that have not answered, except those that block beside one that works."""
@@ -306,7 +310,7 @@ class ClientPool:
 
     # The load.
 
-    async def run(self, stop: asyncio.Event) -> None:
+    async def run(self, stop: asyncio.Event, have_faults_begun: Callable[[], bool]) -> None:
         """Start the run's clock, and run the processes at their rate until they are stopped."""
         warm_up_ns = int((now_s() - self._origin_s) * 1e9)
         self.history = [replace(op, time=(op.time or 0) - warm_up_ns) for op in self.history]
@@ -314,17 +318,33 @@ class ClientPool:
 
         async def work(process: Process) -> None:
             due_s = now_s() + self._rng.random() * self._period_s
-            owes_read = process in self.readers and "read" not in process.functions
-            owes_read = owes_read and process.allocation not in self._working["read"]
             while not await is_set_within(stop, due_s - now_s()) and not self.is_full:
                 due_s = max(due_s, now_s()) + self._period_s
                 await self._perform(process, self._rng.choice(process.functions), self._next_key(), self._timeout_s)
-                if owes_read and not process.failures:  # a member that has started late, and is no standby
-                    await self._perform(process, "read", self._next_key(), self._timeout_s)
-                    owes_read = False
+                if process in self.readers and "read" not in process.functions and not have_faults_begun():
+                    await self._look_for_late_member(process)
             process.timeouts = 0
 
         await _for_all(self._processes, work)
+
+    async def _look_for_late_member(self, reader: Process) -> None:
+        """Read a set or log, which the load does not read, where that can tell a late member from a standby."""
+        has_served = reader.allocation in self._working["read"]
+        accepts_writes = not reader.failures
+        if has_served:
+            is_due = reader in self._reads_owed
+        else:
+            is_due = reader not in self._write_only and (accepts_writes or now_s() >= reader.next_read_s)
+        if not is_due:
+            return
+        self._reads_owed.discard(reader)
+        outcome = await self._perform(reader, "read", self._next_key(), self._timeout_s)
+        reader.next_read_s = now_s() + LATE_READ_S if reader.has_answered else math.inf
+        if outcome.type == "ok" and not has_served:
+            # It may have taken over from another member. Only further reads show which members serve together.
+            self._reads_owed.update(self.readers)
+        elif accepts_writes and not has_served:
+            self._write_only.add(reader)
 
     def _next_key(self) -> str:
         keys = self.model.keys
@@ -447,6 +467,32 @@ class ClientPool:
             and attempt.ended_s >= (just_before_s if attempt.allocation in fault.stopped else fault.began_s)
             for attempt in self._attempts
         )
+
+
+def _most_serving_at_once(reads: Sequence[Op]) -> int:
+    """Return the most allocations that served at the same moment, given the events of their reads in order.
+
+    An allocation serves from the end of its first successful read to the start of its last, unless it stops in between.
+    A primary and its successor both have successful reads, but no such moment in common.
+    """
+    invoked: dict[int | str, int] = {}
+    served: dict[str, int] = {}
+    failures = Counter[str]()
+    changes: list[tuple[int, int]] = []
+    for position, op in enumerate(reads):
+        if op.type == "invoke":
+            invoked[op.process] = position
+        elif op.type == "ok":
+            failures[op.node] = 0
+            start, end = served.setdefault(op.node, position), invoked[op.process]
+            if start < end:
+                changes += [(start, 1), (end, -1)]
+                served[op.node] = end
+        else:
+            failures[op.node] += 1
+            if failures[op.node] >= READ_ATTEMPTS:
+                served.pop(op.node, None)
+    return max(itertools.accumulate(change for _, change in sorted(changes)), default=0)
 
 
 def _no_success(function: str, processes: Sequence[Process]) -> Obstacle:

@@ -150,7 +150,7 @@ class SystemExperiment:
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self.members.run(done))
             if pool is not None:
-                await pool.run(stop)
+                await pool.run(stop, lambda: any(proofs()))
                 polling = tasks.create_task(pool.keep_polling())
             await healed.wait()
             impaired = (allocation for proof in proofs() for allocation in proof.impaired)

@@ -519,6 +519,30 @@ def test_member_that_started_late_is_no_standby(run, table):
     assert run(cluster, table, KILL.replace("100ms", "1500ms"), duration="2s").failed == ("converged",)
 
 
+@pytest.mark.parametrize("table", [SET, LOG])
+def test_primary_may_move_before_the_first_fault(run, table):
+    cluster = Cluster()
+    cluster.hook = lambda id, operation: REFUSED if operation != "ready" and id != IDS[now_s() > 4] else None
+    assert run(cluster, table, KILL.replace("100ms", "3s"), duration="3200ms").reasons == ()
+
+
+@pytest.mark.parametrize("fault", ["", KILL])
+@pytest.mark.parametrize(("table", "operation"), [(REGISTER, "read"), (LOG, "poll")])
+def test_member_that_stops_serving_without_a_fault_is_no_standby(run, table, operation, fault):
+    cluster = Cluster(lambda *call: REFUSED if call == (IDS[1], operation) and now_s() > 0.06 else None)
+    assert run(cluster, table, fault.replace("100ms", "500ms"), duration="700ms").failed == ("converged",)
+
+
+def test_read_only_replica_that_started_late_is_no_standby(run):
+    def hook(id, operation):
+        serves_reads = now_s() > 2 and not cluster.is_healed
+        is_refused = operation == "append" or (operation == "all" and not serves_reads)
+        return REFUSED if id == IDS[1] and is_refused else None
+
+    cluster = Cluster(hook)
+    assert run(cluster, SET, KILL.replace("100ms", "2s"), duration="2200ms").failed == ("converged",)
+
+
 def test_final_reads_do_not_repeat_until_they_agree_by_chance(run):
     cluster, rng = Cluster(), Random(1)
     cluster.hook = lambda _, operation: EMPTY if operation == "all" and rng.random() < 1 / 3 else None
