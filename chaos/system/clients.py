@@ -366,6 +366,8 @@ class ClientPool:
         shown = connection.polled if function == "poll" else argument
         invocation = Op(connection.process, "invoke", function, shown, key, node=process.allocation)
         invoked_s, is_start = now_s(), connection.must_start_program
+        if is_start:  # or a program that is slow to start would stay away for the rest of the load
+            timeout_s += self._start_s or 0
         self._record(invocation)
         outcome = Outcome("info", error="the harness stopped waiting", delivery="timeout")
         try:

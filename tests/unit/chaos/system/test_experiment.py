@@ -477,6 +477,27 @@ def test_clock_starts_when_slow_clients_work(run):
     assert (result.reasons, result.metrics["client_availability_pct"]) == ((), 100)
 
 
+def test_slow_client_program_starts_again_during_the_load(run):
+    cluster = Cluster()
+    cluster.start_s = 0.07
+    result = run(cluster, PROGRAM, KILL + "[expect.budget]\nclient_recovery_ms.db.1 = 500", duration="1s")
+    assert result.reasons == ()
+
+
+def test_slow_client_program_does_not_miss_a_stale_read_after_a_timeout(run):
+    def hook(id, operation):
+        if (id, operation) != (IDS[0], "read") or not cluster.killed:
+            return None
+        reads.append(operation)
+        if len(reads) > 1:
+            cluster.registers.clear()
+        return "hang" if len(reads) == 1 else None
+
+    cluster, reads = Cluster(hook), []
+    cluster.start_s = 0.07
+    assert run(cluster, PROGRAM, KILL.replace("150ms", "500ms"), duration="1s").failed == ("linearizable",)
+
+
 def slow(cluster, delay_s):
     """Make each command take `delay_s(operation, env)` seconds to reach the store."""
     perform = cluster.run
