@@ -12,6 +12,7 @@ from types import SimpleNamespace
 import pytest
 
 from chaos.backends.protocols import Allocation, ApiResponse, Completed, Evidence, LiveBackend, NoResponse, NotSent
+from chaos.errors import ChaosError
 from chaos.faults.links import LinkMatrix
 from chaos.scenario.results import RunResult
 from chaos.scenario.runner import Run, evaluate_run
@@ -407,6 +408,21 @@ def test_each_claim_alone_fails_a_run_unless_it_is_waived(run, name, table, make
     assert (claim.status, claim.waived, words in claim.summary) == ("violated", is_waived, True), claim
     assert result.verdict == ("pass" if is_waived else "fail"), result.reasons
     assert decide([other for other in result.claims if other is not claim]) == "pass"
+
+
+def test_run_makes_every_default_claim(run):
+    names = [claim.name for claim in run(Cluster(), SET, KILL).claims]
+    assert names[:5] == ["no-lost-elements", "no-crash", "recovered", "converged", "exercised"]
+    assert names[5:] == ["skerry-invariants", "harness"]
+
+
+def test_fault_that_could_not_be_healed_is_reported(run):
+    def fail():
+        raise ChaosError("the agent did not respond")
+
+    cluster = Cluster()
+    cluster.on_heal = fail
+    assert run(cluster, SET, KILL).failed == ("healed",)
 
 
 @pytest.mark.parametrize(("per", "reasons"), [("job:db/0", 1), ("job:db/1", 0)])
