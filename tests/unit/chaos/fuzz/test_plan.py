@@ -112,7 +112,12 @@ def test_available_jobs_only_add_to_a_plan(plans):
 
 def test_faults_lie_within_the_safety_phase(plans):
     for plan in plans:
-        for fault in plan.faults:
+        faults = list(plan.faults)
+        if any(call.job.get("name") == "warming" for call in plan.load):
+            # The cut that replaces this job's copies follows all other faults, and the phase waits for it.
+            cut = faults.pop()
+            assert (cut.fault, cut.at_ms) == ("isolate", plan.profile.safety_ms)
+        for fault in faults:
             assert fault.at_ms >= 2_000
             assert fault.at_ms + fault.for_ms <= max(plan.profile.safety_ms, 2_001 + fault.for_ms), fault
 
