@@ -191,6 +191,9 @@ def _why_not_started(attempt: WorkloadRecord | None, records: list[WorkloadRecor
             return record.exit.detail or "its start failed"
         if record.state == events.STARTING or (record.exit is not None and record.exit.reason == events.KILLED):
             return preparing
+        # A run that is being cleaned up may never have executed its program. Only its exit will tell.
+        if record.state == events.STOPPING and not record.stop_reason:
+            return "its last run is being cleaned up"
     return preparing if all(record.is_pod for record in records) else ""
 
 
