@@ -298,15 +298,21 @@ def drawing(phase: Phase, leaders: Collection[str], label: str) -> Markup:
         label=label,
         height=round(max((place.imag for place in places.values()), default=0)) + 18,
         links=links,
-        members=[(name, _initials(name), _point(place)) for name, place in places.items()],
+        members=list(zip(names, short_labels(names), map(_point, places.values()), strict=True)),
         leaders=leaders,
     )
 
 
-def _initials(name: str) -> str:
-    """Shorten a name to fit its circle: ``etcd.0`` becomes ``e.0``."""
-    job, dot, index = name.rpartition(".")
-    return f"{job[:1]}.{index[-2:]}" if dot else name[-4:]
+def short_labels(names: Sequence[str]) -> list[str]:
+    """Shorten names to fit their circles: ``etcd.0`` becomes ``e.0``.
+
+    A Compose cluster has a job for each member, and their names tend to differ only at the end.
+    """
+    parts = [name.rpartition(".") for name in names]
+    by_index = [f"{job[:1]}.{index[-2:]}" if dot else index[-4:] for job, dot, index in parts]
+    by_job = [f"{job[:-1][:3]}{job[-1:]}" if dot else index[-4:] for job, dot, index in parts]
+    by_both = [f"{job[:1]}{job[-1:]}.{index[-1:]}" if dot else index[-4:] for job, dot, index in parts]
+    return max(by_index, by_job, by_both, key=lambda labels: len(set(labels)))
 
 
 def _point(place: complex) -> str:

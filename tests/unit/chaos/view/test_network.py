@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import pytest
 
-from chaos.view.network import bands, drawing, matrix, periods
+from chaos.view.network import bands, drawing, matrix, periods, short_labels
 from tests.support.traces.faults import KILLED, on_links
 from tests.support.traces.view_runs import Made
 
@@ -72,3 +72,16 @@ def test_matrix_is_directed_and_omits_agents_that_are_never_affected():
     found = matrix(_cluster().fault(10, 30, "delay", "a2~n1", latency_ms=40).line())
     assert [name for name, _ in found.members] == ["n1", "n2", "n3", "a2"]
     assert [phase.links for phase in found.phases] == [[], [(3, 0, False, "40ms", "delay 40 ms")], []]
+
+
+@pytest.mark.parametrize(
+    ("names", "labels"),
+    [
+        (["etcd.0", "etcd.1", "web.0"], ["e.0", "e.1", "w.0"]),
+        (["etcd1.0", "etcd2.0", "web.0"], ["etc1", "etc2", "web"]),
+        (["redis-a.0", "redis-b.0", "redis-b.1"], ["ra.0", "rb.0", "rb.1"]),
+        (["n1", "n2"], ["n1", "n2"]),
+    ],
+)
+def test_members_have_distinct_labels(names, labels):
+    assert short_labels(names) == labels
