@@ -12,7 +12,9 @@ from agents.sandboxer_client import WorkloadRecord
     ("state", "stop_reason", "has_started"),
     [("starting", "", False), ("running", "", True), ("stopping", "unhealthy", True), ("stopping", "", False)],
 )
-def test_run_that_is_being_cleaned_up_does_not_count_as_started(state: str, stop_reason: str, has_started: bool) -> None:
+def test_run_that_is_being_cleaned_up_does_not_count_as_started(
+    state: str, stop_reason: str, has_started: bool
+) -> None:
     record = WorkloadRecord(
         allocation="default/web.0",
         epoch=1,
