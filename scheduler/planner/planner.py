@@ -234,6 +234,10 @@ class SchedulingCycle:
             return True
         members = Counter(placement.node for placement in nominated)
         for placement in nominated:
+            # A holder may be waiting for the CPUs that this nomination withholds, so only victims are worth waiting
+            # for. `_waits_beside_holds` does that. After it, apply rejects the placement and drops the nomination.
+            if store.nodes.slot_of[placement.node] in self._planner.restart_holds():
+                continue
             free = available_for(store, job, store.locate(placement.allocation)[1], placement)
             if free.check_cpus(job, members[placement.node]) is not None:
                 return False

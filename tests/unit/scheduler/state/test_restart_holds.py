@@ -157,6 +157,19 @@ def test_ports_and_hardware_are_held(needs: dict[str, Any]) -> None:
     assert world.settle() + world.settle(60_000) == ["db.0"]
 
 
+def test_holder_and_a_lower_nomination_do_not_wait_for_each_others_exclusive_cpu() -> None:
+    def pinned(name: str, priority: int) -> ResolvedJob:
+        return job(name, cpu_millicores=1000, limits=Limits(1000, 64 * MIB, 0), priority=priority)
+
+    cpus = Cpus(((0, (0,)), (0, (1,))), "none")
+    world = Cluster(pinned("db", 10), pinned("low", 0), pinned("nominated", 5), cpu=2000, cpus=cpus)
+    world.ends(DB, BAD)
+    world.ends("default/low.0", STOPPED)
+    world.submit(pinned("top", 15))
+    assert not world.plan(world.at("default/top.0", "a1")).refused
+    assert world.settle() + world.settle(60_000) == ["db.0"]
+
+
 def test_address_is_held() -> None:
     world = Cluster(database(1), job("web", cpu_millicores=1, replicas=20), network=ClusterNetwork("10.8.0.0/16", 28))
     world.ends(DB, BAD)
