@@ -39,6 +39,7 @@ from cluster.net.interfaces import (
     Response,
     UpgradeHandler,
 )
+from cluster.net.send_once import send_once
 from cluster.runtime.collector import drop_traceback
 from skerry.base.errors import ProtocolViolation
 
@@ -608,8 +609,11 @@ class SocketClient:
         """Make one request; raises DialFailed or another ConnectionError."""
         media = {"Content-Type": "application/json"} if body is not None else {}
         url = URL(f"http://{address}{target}", encoded=True)
+        middlewares = () if method == "GET" else (send_once(describe_error),)
         try:
-            async with self._session.request(method, url, headers={**headers, **media}, data=body) as response:
+            async with self._session.request(
+                method, url, headers={**headers, **media}, data=body, middlewares=middlewares
+            ) as response:
                 data = await response.read()
                 return Response(response.status, data, response.headers.get("Content-Type", ""), dict(response.headers))
         except aiohttp.ClientConnectorError as error:

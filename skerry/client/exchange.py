@@ -17,6 +17,7 @@ import msgspec
 from yarl import URL
 
 from cluster.identity.tls import describe_tls_error, is_validity_error
+from cluster.net.send_once import send_once
 from skerry.base.decoding import DECODE_ERRORS
 from skerry.base.errors import OutcomeUnknown, SkerryError
 from skerry.client.connection import Connection
@@ -46,7 +47,7 @@ class Exchange:
             connector=connection.connector(limit=0, keepalive_timeout=IDLE_S_MAX),
             headers={"Authorization": f"Bearer {token}"},
             cookie_jar=aiohttp.DummyCookieJar(),
-            middlewares=(_send_once,),
+            middlewares=(send_once(describe_failure),),
         )
 
     @property
@@ -113,16 +114,6 @@ class Exchange:
             hint += " If it uses TLS, leave out http:// and pass --ca-file (SKERRY_CA_FILE)"
         kind = Unreachable if method == "GET" else OutcomeUnknown
         return kind(f"no response from {address}: {cause}", hint=hint)
-
-
-async def _send_once(request: aiohttp.ClientRequest, send: aiohttp.ClientHandlerType) -> aiohttp.ClientResponse:
-    """A middleware that replaces the two errors after which aiohttp repeats a request. No public setting does that."""
-    try:
-        return await send(request)
-    except _NOT_SENT:
-        raise
-    except (aiohttp.ClientOSError, aiohttp.ServerDisconnectedError) as error:
-        raise aiohttp.ClientConnectionError(describe_failure(error)) from None
 
 
 async def _read_all(content: aiohttp.StreamReader) -> bytes:
