@@ -177,6 +177,11 @@ class _Held:
     def ends_processes(self) -> bool:
         return self.fault.kind in ("kill", "restart")
 
+    @property
+    def needs_both_ends(self) -> bool:
+        """Whether the sender's node must know the receiver's address. Either node alone can enforce a cut."""
+        return bool(self.fault.effect.loss or self.fault.effect.holds_packets)
+
     def record(self, node: str, report: wire.FaultReport) -> None:
         """Keep the highest counts, because a restarted agent may have lost its own."""
         touched = self.touched.setdefault(node, {})
@@ -197,7 +202,7 @@ class AgentWorkloads:
         self._holder = holder
         self._held: dict[str, _Held] = {}
         self._down: set[str] = set()
-        """The allocations that a healed fault took down, and that have not been seen to start since."""
+        """The allocations that a healed fault took down or paused, and that have not been seen to run since."""
         self._numbers = itertools.count(1)
         self._unhealed: dict[tuple[str, str], float] = {}
         """The (node, path) of each heal that is still to be delivered, and when its lease ends anyway."""
@@ -282,13 +287,27 @@ class AgentWorkloads:
         held.involved |= held.members & self._agents.keys()
         addresses = frozenset(item for item in held.addresses.items() if item[0] not in self._agents)
         held.addresses |= {name: agent.report.subnet for name, agent in self._agents.items()}
+        if held.needs_both_ends:
+            uncovered = self._with_second_copy(held)
+            held.lapsed |= uncovered
+            held.involved |= uncovered
         if is_renewal and held.fault.pairs and addresses != held.announced:
             # Every node gets the new addresses before any node lets their allocations start.
             uninformed = await self._broadcast(held, is_renewal=True)
-            if held.fault.effect.loss or held.fault.effect.holds_packets:  # a cut needs only one of its ends
+            if held.needs_both_ends:
                 held.lapsed.update(uninformed if held.fault.id in self._held else ())
         held.announced = addresses
         return await self._broadcast(held, is_renewal=is_renewal)
+
+    def _with_second_copy(self, held: _Held) -> set[str]:
+        """Return the nodes that run a receiver at another address than the one that the fault has for it."""
+        receivers = {receiver for _, receiver in held.fault.pairs}
+        return {
+            node
+            for node, agent in self._agents.items()
+            for copy in agent.report.allocations
+            if copy.id in receivers and copy.state == "running" and copy.address != held.addresses.get(copy.id, "")
+        }
 
     async def _broadcast(self, held: _Held, *, is_renewal: bool) -> dict[str, ChaosError]:
         body = self._encode(held.fault, dict(held.addresses), is_renewal)
@@ -347,7 +366,7 @@ class AgentWorkloads:
         for counts in held.touched.values():
             for subject, count in counts.items():
                 touched[subject] = touched.get(subject, 0) + count
-        if held.ends_processes:
+        if held.fault.kind != "network":  # a pause ends a process too, if that fails its liveness probe
             self._down.update(str(allocation) for allocation, count in touched.items() if count)
         relayed = [member for member in sorted(held.members) if touched.pop((member, wire.RELAY), 0)]
         return Evidence(touched, tuple(sorted(held.lapsed & held.involved)), tuple(relayed))
@@ -400,7 +419,7 @@ class AgentWorkloads:
             *(agent.request("DELETE", f"/v1/faults/{each}?by-hand", wire.FaultReport) for agent, each, _ in listed)
         )
         for (_, _, fault), report in zip(listed, reports, strict=True):
-            if fault.processes is not None and fault.processes.kind != "pause":
+            if fault.processes is not None:
                 self._down.update(report.processes)
         if failures := failed_starts(await self.wait_for_start(list(self._down))):
             raise ChaosError(f"the faults have ended, but {failures}", hint="see `skerry status`")

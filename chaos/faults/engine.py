@@ -471,7 +471,7 @@ class Engine:
             await backend.workloads.impair(
                 _workload_id(fault, phase), fault.workload_links, fault.effect, fault.selection
             )
-            active.proof.observe(await backend.workloads.allocations())
+            active.proof.observe(await backend.workloads.allocations(), self._members.jobs if self._members else ())
         except SkerryError as error:
             if fault.workloads_only:
                 raise

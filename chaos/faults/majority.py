@@ -6,6 +6,8 @@ members selectors such as ``leader`` match, and which faults overlap with one th
 
 from __future__ import annotations
 
+import re
+from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
 
 from chaos.faults.resolution import ResolvedFault
@@ -13,11 +15,13 @@ from chaos.faults.selectors import Member, job_of
 from skerry.base.effects import Pair
 
 MEMBERS_MIN = 3
-"""A smaller job has no member that it could do without, so the rule would forbid every fault on it."""
+"""A smaller group has no member that it could do without, so the rule would forbid every fault on it."""
+
+_MEMBER_NUMBER = re.compile(r"-?[0-9]+|-[a-z]$")
 
 
 def keeps_majority(faults: Sequence[ResolvedFault], replicas: Sequence[str], members: Sequence[Member]) -> bool:
-    """Return whether some replica, and some allocation of each job, has healthy direct links to a majority.
+    """Return whether some replica, and some member of each group of peers, has healthy direct links to a majority.
 
     Every impairment counts, even a small delay, and so does every fault of a member's process, machine or disk.
     """
@@ -25,11 +29,32 @@ def keeps_majority(faults: Sequence[ResolvedFault], replicas: Sequence[str], mem
     control_links = {pair for fault in faults for pair in fault.links}
     if not _has_connected_member({name: (name,) for name in replicas}, faulty, control_links):
         return False
-    jobs: dict[str, dict[str, tuple[str, ...]]] = {}
-    for member in members:
-        jobs.setdefault(job_of(member.id), {})[member.id] = (member.id, member.node)
     workload_links = {pair for fault in faults for pair in fault.workload_links}
-    return all(_has_connected_member(job, faulty, workload_links) for job in jobs.values() if len(job) >= MEMBERS_MIN)
+    return all(
+        _has_connected_member({peer.id: (peer.id, peer.node) for peer in peers}, faulty, workload_links)
+        for peers in _peer_groups(members)
+    )
+
+
+def _peer_groups(members: Sequence[Member]) -> list[list[Member]]:
+    """Return the groups of allocations that may need a quorum.
+
+    A Compose cluster has one job for each member. So small jobs are grouped by their names, as ``etcd1`` to ``etcd3``
+    are, and all that remain form one group. A needless group only skips a fault, but a missing one accuses the system.
+    """
+    groups: list[list[Member]] = []
+    for group_of in (job_of, _job_without_number):
+        candidates: defaultdict[str, list[Member]] = defaultdict(list)
+        for member in members:
+            candidates[group_of(member.id)].append(member)
+        groups += [peers for peers in candidates.values() if len(peers) >= MEMBERS_MIN]
+        members = [member for peers in candidates.values() if len(peers) < MEMBERS_MIN for member in peers]
+    others = [member for member in members if member.state != "exited"]  # a one-off task has no vote
+    return [*groups, others] if len(others) >= MEMBERS_MIN else groups
+
+
+def _job_without_number(allocation: str) -> str:
+    return _MEMBER_NUMBER.sub("", job_of(allocation))
 
 
 def _has_connected_member(ends: Mapping[str, Sequence[str]], faulty: Collection[str], links: Collection[Pair]) -> bool:

@@ -8,7 +8,7 @@ to each other.
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from typing import Final
 
 from chaos.backends.protocols import Allocation, Evidence, Workloads, failed_starts
@@ -16,6 +16,7 @@ from chaos.faults.base import WatchingFault
 from chaos.faults.links import is_allocation
 from chaos.faults.network import PAIRED_TARGETS_MAX, Ring
 from chaos.faults.resolution import ResolvedFault, list_names
+from chaos.faults.selectors import job_of
 from chaos.trace.events import Trace
 from chaos.trace.faults import fault_intervals
 from skerry.base.effects import LinkEffect, Pair
@@ -59,6 +60,7 @@ class Proof:
         self._relayed: set[str] = set()
         self._proven: set[str] = set()
         self._on_host: set[str] = set()
+        self._members_on_host: set[str] = set()
         self._ends = {end for pair in fault.workload_links for end in pair}
         self._missed: list[str] = []
 
@@ -76,11 +78,14 @@ class Proof:
         if workloads is not None and self._fault.workloads_only and self._fault.effect is None:
             self.down = await workloads.wait_for_start(list(self.counts))
 
-    def observe(self, allocations: Iterable[Allocation]) -> None:
-        """Record the allocations on the fault's nodes that escape the fault by using the host's network."""
+    def observe(self, allocations: Iterable[Allocation], system_jobs: Collection[str]) -> None:
+        """Record the allocations on the fault's nodes or in its ``rest`` that escape it by using the host's network."""
+        selection = self._fault.selection
         for allocation in allocations:
-            if allocation.node in self._ends and allocation.state == "running" and not allocation.address:
-                self._on_host.add(allocation.id)
+            is_covered = allocation.node in self._ends or (selection is not None and selection.is_rest(allocation.id))
+            if is_covered and allocation.state == "running" and not allocation.address:
+                escaped = self._members_on_host if job_of(allocation.id) in system_jobs else self._on_host
+                escaped.add(allocation.id)
 
     def miss(self, nodes: Iterable[str]) -> None:
         """Record the nodes that no fault reaches. Any of them may run allocations that a selector should match."""
@@ -213,6 +218,8 @@ class Proof:
     def _lapse(self) -> str:
         if self.failure:
             return f"{self.description} was not applied to workloads: {self.failure}"
+        if self._members_on_host:
+            return f"{self.description} did not cover {min(self._members_on_host)}, which uses the host's network"
         if self._relayed:
             callers = list_names(sorted(self._relayed))
             return (

@@ -64,6 +64,10 @@ class Selection:
         """See `FaultScope.jobs`."""
         return tuple(sorted({term.job for term, _ in (*self._jobs, *self._rest) if term.node in ("", node)}))
 
+    def is_rest(self, allocation: str) -> bool:
+        """Return whether the allocation belongs to the side that gets all those which no other side names."""
+        return any(term.names(allocation) for term, _ in self._rest)
+
     def extend(self, allocations: Iterable[Allocation]) -> tuple[Pair, ...]:
         """See `FaultScope.extend`."""
         taken = {name for group in self._groups for name in group}

@@ -205,8 +205,14 @@ def singled_out(selectors: Iterable[str], roles: Roles) -> list[str]:
             return bool(job.index or job.role)
         return part in ("leader", "minority") or (bool(_NAMED.fullmatch(part)) and not part.endswith("*"))
 
-    parts = [part for selector in selectors for part in parts_of(selector) if is_specific(part)]
-    return [node for part in parts for node in _part(part, roles, ())]
+    parts = [part for selector in selectors for part in parts_of(selector)]
+    named = [node for part in parts if is_specific(part) for node in _part(part, roles, ())]
+    # `job:m1` singles out a member of `job:m*/any`, but `job:db` singles out none of `job:db/any`.
+    of_jobs = [member for part in parts if job_selector(part) for member in _part(part, roles, ())]
+    for sample in filter(is_sample, parts):
+        if all(member in of_jobs for term in job_selectors([sample]) for member in _part(term.text, roles, ())):
+            return named
+    return [*named, *of_jobs]
 
 
 def resolve(

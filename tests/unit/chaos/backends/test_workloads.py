@@ -24,6 +24,7 @@ async def cluster(monkeypatch):
     """Agent a1 runs `WEB`, a2 is dead, and a3 is idle. `faults` has the faults that each agent got."""
     cluster = mock.Mock(listed=wire.LocalAllocation(WEB, 1, 1, "10.0.0.2", "running"), faults=defaultdict(list))
     cluster.dead, cluster.report = {"a2"}, wire.FaultReport()
+    cluster.on_a3 = wire.NodeReport()
 
     async def send(agent, method, path, result, body, timeout_s):
         if agent.name in cluster.dead:
@@ -34,7 +35,7 @@ async def cluster(monkeypatch):
             return cluster.report
         if path == "/v1/faults":
             return {fault.name: fault for fault in cluster.faults[agent.name]}
-        return wire.NodeReport("10.0.0.0/24", (cluster.listed,)) if agent.name == "a1" else wire.NodeReport()
+        return wire.NodeReport("10.0.0.0/24", (cluster.listed,)) if agent.name == "a1" else cluster.on_a3
 
     monkeypatch.setattr(module._Agent, "_send", send)
     endpoints = dict.fromkeys(("a1", "a2", "a3"), AgentEndpoint("127.0.0.1:1", "token"))
@@ -106,4 +107,20 @@ async def test_later_allocation_escapes_a_fault_on_an_old_agent(cluster, fields,
     await cluster.workloads.hold("f", [WEB], NodeEffect(killed=True), scope)
     cluster.listed = wire.LocalAllocation("default/web.1", 1, 1, "10.0.0.3", "starting", **fields)
     await cluster.workloads.renew()
+    assert (await cluster.workloads.heal("f")).lapsed == lapsed
+
+
+async def test_pause_is_not_healed_if_a_liveness_probe_has_ended_the_process_for_good(cluster, monkeypatch):
+    monkeypatch.setattr(module, "START_TIMEOUT_S", 0.05)
+    cluster.report = wire.FaultReport(processes={WEB: 1})
+    await cluster.workloads.hold("f", [WEB], NodeEffect(paused=True))
+    cluster.listed = wire.LocalAllocation(WEB, 1, 1, "", "exited", not_started="its liveness probe failed")
+    await cluster.workloads.heal("f")
+    assert await cluster.workloads.wait_for_start([WEB]) == {WEB: "its liveness probe failed"}
+
+
+@pytest.mark.parametrize(("effect", "lapsed"), [(LinkEffect(cut=True), ()), (LinkEffect(latency_ms=50), ("a1",))])
+async def test_delay_is_incomplete_while_a_surplus_copy_runs(cluster, effect, lapsed):
+    cluster.on_a3 = wire.NodeReport("10.0.3.0/24", (wire.LocalAllocation(WEB, 2, 2, "10.0.3.2", "running"),))
+    await cluster.workloads.impair("f", [("a3", WEB)], effect)
     assert (await cluster.workloads.heal("f")).lapsed == lapsed

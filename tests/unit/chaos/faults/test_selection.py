@@ -120,6 +120,36 @@ def test_minority_and_majority_are_complementary(selection):
         assert len(groups[f"{selection}/minority"]) == (len(everyone) - 1) // 2
 
 
+@pytest.mark.parametrize(
+    ("fault", "fields", "count"),
+    [
+        ("kill", {"target": "job:m*/any+job:m1"}, 2),
+        ("partition", {"groups": ["job:m*/any", "job:m1"]}, 2),
+        ("cut", {"from": "job:m*/any", "to": "job:m1"}, 1),
+        ("cut", {"from": "job:m*/any", "to": "job:m1+job:m2+job:m3"}, 2),
+    ],
+)
+async def test_sample_avoids_a_job_that_the_fault_also_names(system, fault, fields, count):
+    for _ in range(10):
+        assert len(await system.inject(fault, **fields)) == count
+        await system.engine.heal_all()
+
+
+@pytest.mark.parametrize(
+    ("fault", "fields", "is_problem"),
+    [
+        ("partition", {"groups": ["job:m1", "rest"]}, True),
+        ("isolate", {"target": "job:m1"}, True),
+        ("partition", {"groups": ["job:m1", "job:m2"]}, False),
+    ],
+)
+async def test_member_on_the_host_network_does_not_escape_unnoticed(system, fault, fields, is_problem):
+    system.listed[2] = Allocation(M3, "a3", 1, "", "running")
+    await system.inject(fault, **fields)
+    await system.engine.heal_all()
+    assert [f"did not cover {M3}" in problem for problem in system.engine.unproven] == [True] * is_problem
+
+
 async def test_union_waits_for_an_election(system):
     del system.roles[M2]
     asyncio.get_running_loop().call_later(0.02, system.roles.update, {M3: "leader"})

@@ -92,3 +92,20 @@ def test_majority_is_kept_if_one_member_of_each_group_reaches_it(faults, is_kept
     members = [Member(f"default/db.{index}", f"a{index}", 1, "10.0.0.1", "running") for index in range(3)]
     members.append(Member("default/proxy.0", "a0", 1, "10.0.0.2", "running"))
     assert keeps_majority(faults, REPLICAS, members) is is_kept
+
+
+@pytest.mark.parametrize(
+    ("jobs", "killed", "is_kept"),
+    [
+        ("etcd1 etcd2 etcd3 pg1 pg2 pg3 proxy", "etcd1 pg2 proxy", True),
+        ("etcd1 etcd2 etcd3 pg1 pg2 pg3 proxy", "etcd1 etcd3", False),
+        ("nats nats-1 nats-2 web proxy", "nats nats-2", False),
+        ("node-a node-b node-c web proxy", "node-a node-b", False),
+        ("primary secondary arbiter", "primary", True),
+        ("primary secondary arbiter", "primary arbiter", False),
+    ],
+)
+def test_majority_is_kept_among_members_with_one_job_each(jobs, killed, is_kept):
+    members = [Member(f"default/{job}.0", "a1", 1, "10.0.0.1", "running") for job in jobs.split()]
+    faults = [kill(f"default/{job}.0") for job in killed.split()]
+    assert keeps_majority(faults, REPLICAS, members) is is_kept
