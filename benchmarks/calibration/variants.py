@@ -1,7 +1,7 @@
 """The variants of the store, with their expected verdicts and their scenarios.
 
-The bugs were chosen without reading the checkers. Change a variant only if it does not do what its description says,
-and never to suit a verdict.
+The bugs up to ``crash-on-final-read`` were chosen without reading the checkers. The later ones each passed once.
+Change a variant only if it does not do what its description says, and never to suit a verdict.
 """
 
 from __future__ import annotations
@@ -47,6 +47,7 @@ ISOLATE_BACKUP = {"fault": "isolate", "target": "job:store/2"}
 KILL_PRIMARY = {"fault": "kill", "target": "job:store/0"}
 KILL_BACKUP = {"fault": "kill", "target": "job:store/2"}
 KILL_ALL = {"fault": "kill", "target": "job:store"}
+RESTART_BACKUP = {"fault": "restart", "target": "job:store/2"}
 PAUSE_PRIMARY = {"fault": "pause", "target": "job:store/0"}
 PAUSE_BACKUP = {"fault": "pause", "target": "job:store/2"}
 
@@ -94,6 +95,10 @@ _TABLE = (
     Variant("silent-exit", "fail", liveness.SilentExit, "set", ISOLATE_BACKUP),
     Variant("bystander-killed", "fail", liveness.BystanderKilled, "set", KILL_BACKUP),
     Variant("crash-on-final-read", "fail", liveness.CrashOnFinalRead, "set", ISOLATE_BACKUP),
+    Variant("backup-refuses-writes", "fail", liveness.BackupRefusesWrites, "register", ISOLATE_BACKUP),
+    Variant("watch-only-replays", "fail", liveness.WatchOnlyReplays, "log", ISOLATE_BACKUP),
+    Variant("slow-crash-loop", "fail", liveness.SlowCrashLoop, "set", KILL_BACKUP),
+    Variant("panics-on-shutdown", "fail", liveness.PanicsOnShutdown, "set", RESTART_BACKUP),
     Variant("plain", "pass", Store, "register", ISOLATE_PRIMARY, clients=MANY_KEYS, note="The unchanged store."),
     Variant("all-killed", "pass", Store, "log", KILL_ALL, note="All members and their clients are killed at once."),
     Variant(
@@ -110,6 +115,7 @@ _TABLE = (
     Variant("delayed-visibility", "pass", quirks.DelayedVisibility, "set", ISOLATE_BACKUP),
     Variant("read-only-standbys", "pass", quirks.ReadOnlyStandbys, "register", KILL_PRIMARY),
     Variant("exits-without-quorum", "pass", quirks.ExitsWithoutQuorum, "set", ISOLATE_BACKUP, expect=MAY_EXIT),
+    Variant("stops-with-code-one", "pass", quirks.StopsWithCodeOne, "set", RESTART_BACKUP),
     Variant("needs-setup", "pass", quirks.NeedsSetup, "register", KILL_PRIMARY, system=SETUP),
     Variant("lagging-polls", "pass", quirks.LaggingPolls, "log", ISOLATE_BACKUP),
     Variant("small-batches", "pass", quirks.SmallBatches, "log", KILL_BACKUP),
@@ -165,5 +171,5 @@ def _store_job(variant: Variant) -> Table:
         "resources": {"requests": {"cpu": "250m", "memory": "128Mi", "pids": 256}},
         "volumes": [{"name": "data", "local": {"name": "data", "per_allocation": True}}],
         "volumeMounts": [{"name": "data", "mountPath": str(DATA)}],
-        "terminationGracePeriodSeconds": 0,
+        "terminationGracePeriodSeconds": 5 if variant.fault["fault"] == "restart" else 0,
     }

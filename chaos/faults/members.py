@@ -87,6 +87,7 @@ class MemberWatcher:
         """How long the latest probe took if it succeeded, by role and allocation."""
         self._failures: dict[str, dict[str, str]] = {role: {} for role in probes}
         """Why the latest probe failed, by role and allocation."""
+        self._first_seen_s: dict[tuple[str, tuple[int, int]], float] = {}
         self._traced: dict[str, Member] = {}
         self._users = 0
         self._slots = asyncio.Semaphore(PROBES_CONCURRENT_MAX)
@@ -104,6 +105,10 @@ class MemberWatcher:
     def patterns(self) -> tuple[str, ...]:
         """Patterns for the jobs whose allocations are `members`."""
         return tuple(sorted(self._watched)) if self.jobs else ("*/*",)
+
+    def uptime_s(self, allocation: str, incarnation: tuple[int, int]) -> float:
+        """Return the time since a refresh first found this incarnation running, or 0."""
+        return _now_s() - self._first_seen_s.get((allocation, incarnation), _now_s())
 
     def _is_watched(self, allocation: str) -> bool:
         return any(fnmatchcase(job_of(allocation), pattern) for pattern in self._watched)
@@ -132,6 +137,8 @@ class MemberWatcher:
         """
         self._allocations = await self._workloads.allocations()
         running = [each for each in self._allocations if self._is_watched(each.id) and each.state == "running"]
+        for allocation in running:
+            self._first_seen_s.setdefault((allocation.id, allocation.incarnation), _now_s())
         probed = running if probe and self._probes else []
         # A new allocation is first traced with its roles, so that its lane does not begin with a change of role.
         self._trace(each for each in self._allocations if each.id in self._traced or each not in probed)

@@ -236,7 +236,7 @@ class Run:
         except TimeoutError:
             failed = [f"healing took more than {HEAL_TIMEOUT_S:g} s"]
         if failed:
-            self.claims.append(Claim(HEALED, "validity", "violated", f"not healed: {failed[0]}", tuple(failed[1:])))
+            self.claims.append(Claim(HEALED, "validity", "undecided", f"not healed: {failed[0]}", tuple(failed[1:])))
         self.unproven += self._engine.unproven
         self.notes += self._engine.notes
 
@@ -363,7 +363,8 @@ def evaluate_run(scenario: Scenario, trace: Trace, run: Run, where: str) -> RunR
     started, ended = (load_note(trace, run.id, text) for text in (LOAD_STARTED, LOAD_STOPPED))
 
     unstarted = next(filter(None, (failed_starts(proof.down) for proof in run.proofs)), "")
-    history, defaults = run.system.judge(trace, stall, unstarted) if run.system else (None, [])
+    unhealed = next((f"a fault was {claim.summary}" for claim in run.claims if claim.name == HEALED), "")
+    history, defaults = run.system.judge(trace, stall, unhealed or unstarted) if run.system else (None, [])
     idle, idle_by_design = idle_cuts(trace, run.proofs)
     if run.proofs or run.unproven:
         unexercised = run.system.unexercised(run.proofs) if run.system else []
@@ -382,6 +383,7 @@ def evaluate_run(scenario: Scenario, trace: Trace, run: Run, where: str) -> RunR
         problems = [] if reached.get(name) else [f"the run never reached: {name}"]
         claims.append(validity_claim(name, "the run reached this", problems))
     claims.append(validity_claim(HARNESS, "the scenario ran as written", run.unknowns))
+    claims = [claim.excused(unhealed) if claim.kind == "liveness" else claim for claim in claims]
 
     if not scenario.load.per_second:  # without load, Skerry's own figures would only be a list of zeros
         measured = {

@@ -20,7 +20,6 @@ from chaos.scenario.schema import EVENTUALLY
 from chaos.search.results import Finding, SearchState, Trial, describe_step
 from chaos.search.simplify import fewer_targets, shorter
 from chaos.search.space import Space
-from chaos.verdict.claims import HEALED
 
 SIMULATED_CANDIDATES_MAX: Final = 80
 LIVE_CANDIDATES_MAX: Final = 16
@@ -72,9 +71,9 @@ class Search:
                 self.state.runs += 1
                 self._is_tainted |= trial.taints_cluster
                 return trial
-            if HEALED in trial.failed:
-                reason = next(reason for reason in trial.reasons if reason.startswith(f"not {HEALED}"))
-                raise SearchStopped(f"a fault was {reason}", hint="run `skerry chaos heal`, and resume the search")
+            if trial.unhealed:
+                hint = "run `skerry chaos heal`, and resume the search"
+                raise SearchStopped(f"a fault was {trial.unhealed}", hint=hint)
         raise SearchStopped(f"a run did not begin: {trial.reasons[0]}", hint="fix the cause, and resume the search")
 
     def _baseline_allows_search(self) -> bool:

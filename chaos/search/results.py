@@ -26,7 +26,6 @@ from chaos.faults.schedules import Schedule, in_order
 from chaos.faults.steps import Step
 from chaos.scenario.results import RESULT_BYTES_MAX
 from chaos.search.space import Limits
-from chaos.verdict.claims import HEALED
 
 STATE_FILE: Final = "search.json"
 LOCK_FILE: Final = "search.lock"
@@ -63,6 +62,7 @@ class Trial(Struct, frozen=True, kw_only=True):
         began: The cluster was healthy and the load started.
         injected: The kinds of the faults that began.
         taints_cluster: It violated an invariant in a trace that later runs share, so they will all fail.
+        unhealed: Describes a fault that may still be in place.
     """
 
     number: int
@@ -74,11 +74,12 @@ class Trial(Struct, frozen=True, kw_only=True):
     began: bool = True
     injected: tuple[str, ...] = ()
     taints_cluster: bool = False
+    unhealed: str = ""
 
     @property
     def is_result(self) -> bool:
         """Whether it says something about its schedule. Other runs are not recorded, so that they can be retried."""
-        return HEALED not in self.failed and (self.began or bool(self.failed))
+        return not self.unhealed and (self.began or bool(self.failed))
 
 
 class Finding(Struct, kw_only=True):
@@ -134,7 +135,7 @@ class SearchState(Struct, kw_only=True):
         """The result so far."""
         if self.finding is not None:
             return "found" if self.finding.trial.schedule else "fails-without-faults"
-        return "nothing-found" if self.passed and 2 * self.passed >= self.trials else "inconclusive"
+        return "nothing-found" if 2 * self.passed > self.trials else "inconclusive"
 
 
 def describe_step(step: Step) -> str:
@@ -176,7 +177,7 @@ def _describe_trials(state: SearchState) -> list[str]:
     elif not state.passed:
         lines = [f"no schedule could be checked in {trials}"]
     elif state.outcome == "inconclusive":
-        lines = [f"most schedules could not be checked in {trials} ({counts})"]
+        lines = [f"too few schedules could be checked in {trials} ({counts})"]
     else:
         lines = [f"no failure in {trials} ({counts})"]
     if state.injected:

@@ -43,6 +43,8 @@ DEFECTS_MAX: Final = 3
 JUST_BEFORE_S: Final = 1.0
 READ_ATTEMPTS: Final = 3
 """A member serves reads if one of this many in a row succeeds."""
+POLLS_TO_RECONNECT: Final = 4
+"""A poller whose connection is broken has tried a new one within this many polls."""
 LATE_READ_S: Final = 1.0
 """Until the first fault, a member that has served no read is asked this often. It may still be loading its data."""
 
@@ -58,6 +60,8 @@ class Process:
         timeouts: How many operations have timed out before the load, or since its end.
         received: The entries that its polls returned, on any connection.
         received_s: When a poll last returned an entry for the first time.
+        followed_s: When a connection first received entries beyond its first batch.
+        operations: How many operations it has finished.
         next_read_s: When to ask its member again, if that has served neither reads nor writes.
     """
 
@@ -71,6 +75,8 @@ class Process:
     defects: int = 0
     received: set[int] = field(default_factory=set)
     received_s: float = -math.inf
+    followed_s: float = math.inf
+    operations: int = 0
     next_read_s: float = -math.inf
 
     @property
@@ -106,7 +112,7 @@ class ClientPool:
         history: The invocations and completions, in the order in which they happened.
         readers: One process for each allocation, which does its `read` probes and its final reads.
         pollers: The processes that poll.
-        serving: At how many allocations at once each kind of read worked before the faults.
+        serving: At how many allocations at once each kind of read, and the plain write, worked before the faults.
     """
 
     def __init__(self, clients: Clients, workloads: Workloads, tracer: Emitter, run: str, rng: Random) -> None:
@@ -130,6 +136,8 @@ class ClientPool:
         self._load_requests = 0
         self._origin_s = now_s()
         self._has_begun = self._has_followed = False
+        self._following_before = 0
+        """At how many allocations at once pollers received new entries before the faults."""
         self._size = 0
         self._working: defaultdict[str, set[str]] = defaultdict(set)
         """The allocations at which each operation has succeeded in the current phase."""
@@ -181,7 +189,8 @@ class ClientPool:
                 return False
         if self.model.has_many_keys and not await self._keys_are_separate(wait):
             return False
-        # The member that served the first read may have lost its role while the others were starting.
+        # The member that served first may have lost its role while the others were starting.
+        await _for_all(self._writers, lambda writer: self._confirm(writer, self._writes[0], wait))
         await _for_all(self.readers, lambda reader: self._confirm(reader, "read", wait))
         await _for_all(self.pollers, lambda poller: self._confirm(poller, "poll", wait))
         while silent := self._silent_processes():
@@ -208,12 +217,14 @@ class ClientPool:
                 return
 
     def count_serving(self, first_fault_s: float) -> None:
-        """Set `serving` from the reads before the first fault."""
+        """Set `serving` from the operations before the first fault."""
         # The fault's time is that of its full effect, which it may take a moment to reach.
         until_ns = max(0, first_fault_s - self._origin_s - PROBE_RETRY_S) * 1e9
-        for function in self.model.reads:
-            reads = [op for op in self.history if op.f == function and (op.time or 0) <= until_ns]
-            self.serving[function] = max(1, _most_serving_at_once(reads))
+        for function in (*self.model.reads, self._writes[0]):  # a healthy member may well fail a `cas`
+            events = [op for op in self.history if op.f == function and (op.time or 0) <= until_ns]
+            self.serving[function] = max(1, _most_serving_at_once(events))
+        following = {poller.allocation for poller in self.pollers if poller.followed_s < first_fault_s}
+        self._following_before = min(len(following), self.serving.get("poll", 0))
 
     def _silent_processes(self) -> list[Process]:
         """Return the processes that have not answered, except those that block beside one that works."""
@@ -225,8 +236,12 @@ class ClientPool:
         ]
 
     async def recover(self, wait: Wait) -> bool:
-        """Probe until each operation has succeeded somewhere. Returns as `warm_up` does."""
+        """Probe until each operation works again. Returns as `warm_up` does.
+
+        Writes must succeed at as many members as before the faults. The final reads require the same of reads.
+        """
         self._working.clear()
+        began_s = now_s()
         # Reads come first, because a new write would hide the loss of a register's last value.
         if self.model.read_under_load == "read":
             key = next(key for key in reversed(self.model.keys) if self.model.is_written(key))
@@ -237,13 +252,53 @@ class ClientPool:
                 return False
         if not self._working["read"] and not await self._probe("read", self.readers, wait):
             return False
-        while self.pollers and not self._working["poll"] and not self.is_full:
-            wait.report(_no_success("poll", self.pollers))
+        if not await self._recover_writers(wait):
+            return False
+        if self.pollers:
+            await self._recover_pollers(wait, began_s)
+        return True
+
+    async def _recover_writers(self, wait: Wait) -> bool:
+        function = self._writes[0]
+        working, needed = self._working[function], self.serving[function]
+        while len(working) < needed:
+            failing = [writer for writer in self._writers if writer.allocation not in working]
+            text = f"{needed} members accepted writes before the faults, and now {len(working)}"
+            wait.report(Obstacle(f"{text}; the last {function} {failing[0].describe_failure()}", _excuse(failing)))
+            if all(writer.defects >= DEFECTS_MAX for writer in failing):
+                return False
+            await asyncio.sleep(PROBE_RETRY_S)
+            await _for_all(failing, lambda writer: self.probe_once(writer, function, wait))
+        return True
+
+    async def _recover_pollers(self, wait: Wait, began_s: float) -> None:
+        """Write until the pollers receive new entries on open connections.
+
+        One that receives nothing at all is left to the final reads. One that receives entries only by reconnecting
+        would look caught up to them.
+        """
+        following = self._working["poll"]
+        polls_before = {poller: poller.operations for poller in self.pollers}
+
+        def find_obstacle() -> Obstacle | None:
+            if not following:
+                return _no_success("poll", self.pollers)
+            if len(following) >= self._following_before:
+                return None
+            for poller in self.pollers:
+                has_tried = poller.operations - polls_before[poller] >= POLLS_TO_RECONNECT
+                is_silent = has_tried and poller.received_s < began_s
+                if poller.allocation not in following and not is_silent:
+                    text = f"the poller in {member_name(poller.allocation)} receives no new entry on an open connection"
+                    return Obstacle(text, poller.excuse)
+            return None
+
+        while (obstacle := find_obstacle()) and not self.is_full:
+            wait.report(obstacle)
             await asyncio.sleep(1.5 * PROBE_RETRY_S)
-            if not self._working["poll"]:  # a new connection may have received the last entry as part of its backlog
+            if find_obstacle():  # a new connection may have received the last entry as part of its backlog
                 writer = min(self._writers, key=lambda writer: writer.failures)
                 await self.probe_once(writer, self._writes[0], wait)
-        return True
 
     async def _probe(
         self, function: str, processes: Sequence[Process], wait: Wait, members: int = 1, key: str | None = None
@@ -392,7 +447,9 @@ class ClientPool:
         """Record what a poll returned, and return whether it shows that polling works."""
         # A broken watch may still replay the log to each new connection, and then hang.
         is_following = bool(entries and connection.polled)
-        self._has_followed |= is_following
+        if is_following:
+            self._has_followed = True
+            process.followed_s = min(process.followed_s, now_s())
         connection.polled += len(entries)
         self._size += len(entries)
         if not process.received.issuperset(entries):
@@ -410,6 +467,7 @@ class ClientPool:
 
     def _note_outcome(self, process: Process, outcome: Outcome, invoked_s: float, *, is_start: bool) -> None:
         process.last = outcome
+        process.operations += 1
         process.failures = 0 if outcome.type == "ok" else process.failures + 1
         process.timeouts += outcome.delivery == "timeout"
         process.defects = process.defects + 1 if outcome.defect and not outcome.crashed else 0
@@ -455,12 +513,6 @@ class ClientPool:
         ]
         return [*too_large, *too_slow, *self._problems.values()]
 
-    def stopped_writing(self) -> list[str]:
-        """Return the members that accepted writes before the faults, and whose last write did not succeed."""
-        before = {op.node for op in self.history if (op.time or 0) <= 0 and op.type == "ok" and op.f in self._writes}
-        latest = {op.node: op.type for op in self.history if op.type != "invoke" and op.f == self._writes[0]}
-        return sorted(member_name(allocation) for allocation in before if latest.get(allocation) != "ok")
-
     def has_exercised(self, fault: Proof) -> bool:
         """Return whether a client worked during a fault, or just before the fault stopped the client itself."""
         just_before_s = fault.began_s - max(JUST_BEFORE_S, 2 * self._period_s)
@@ -471,17 +523,17 @@ class ClientPool:
         )
 
 
-def _most_serving_at_once(reads: Sequence[Op]) -> int:
-    """Return the most allocations that served at the same moment, given the events of their reads in order.
+def _most_serving_at_once(events: Sequence[Op]) -> int:
+    """Return the most allocations that served at the same moment, given the events of one kind of operation in order.
 
-    An allocation serves from the end of its first successful read to the start of its last, unless it stops in between.
-    A primary and its successor both have successful reads, but no such moment in common.
+    An allocation serves from the end of its first success to the start of its last, unless it stops in between.
+    A primary and its successor both have successes, but no such moment in common.
     """
     invoked: dict[int | str, int] = {}
     served: dict[str, int] = {}
     failures = Counter[str]()
     changes: list[tuple[int, int]] = []
-    for position, op in enumerate(reads):
+    for position, op in enumerate(events):
         if op.type == "invoke":
             invoked[op.process] = position
         elif op.type == "ok":
@@ -497,9 +549,13 @@ def _most_serving_at_once(reads: Sequence[Op]) -> int:
     return max(itertools.accumulate(change for _, change in sorted(changes)), default=0)
 
 
+def _excuse(processes: Sequence[Process]) -> str:
+    return next((process.excuse for process in processes if process.excuse), "")
+
+
 def _no_success(function: str, processes: Sequence[Process]) -> Obstacle:
     """Describe the first process's failure. Any client that does not work may be the one beside the primary."""
-    excuse = next((process.excuse for process in processes if process.excuse), "")
+    excuse = _excuse(processes)
     if function == "poll" and not processes[0].failures:
         return Obstacle("no poll returned an entry", excuse)
     return Obstacle(f"no {function} succeeded; the last one, {processes[0].describe_failure()}", excuse)

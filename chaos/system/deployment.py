@@ -182,6 +182,12 @@ class Deployment:
             if job.get("kind") != "batch" and (is_probed or is_called or job.get("replicas", 1) > 1):
                 self.servers.add(job_of(allocation))
 
+    def must_keep_running(self, allocation: str) -> bool:
+        """Return whether the allocation is a server's, or would be restarted after any exit."""
+        job = self.jobs[job_of(allocation)]
+        always_restarts = job.get("kind") != "batch" and job.get("restartPolicy", "Always") == "Always"
+        return always_restarts or job_of(allocation) in self.servers
+
     async def why_not_ready(self) -> Obstacle | None:
         """Check the system's readiness once."""
         commands = {}

@@ -32,17 +32,18 @@ from chaos.scenario.results import OUTPUT_DIRECTORY
 from chaos.scenario.schema import Scenario
 from chaos.system.clients import ClientPool
 from chaos.system.convergence import FinalReads
-from chaos.system.deployment import Deployment, OutputLine
+from chaos.system.deployment import READY_POLL_S, Deployment, OutputLine
 from chaos.system.schema import System
 from chaos.system.waiting import Obstacle, Wait
 from chaos.trace.events import Trace
+from chaos.trace.members import member_name
 from chaos.verdict.claims import CONVERGED, RECOVERED, STATUS_OF, Claim
 from chaos.verdict.exits import OBSERVATION_ENDED, MemberExits
-from chaos.verdict.stalls import Deadline, StallMeter
+from chaos.verdict.stalls import Deadline, StallMeter, now_s
 
 PROCESSES_MAX: Final = 128
 STABLE_S: Final = 5.0
-"""Without clients, a member that has restarted must stay up for this long. A crash loop is ready now and then."""
+"""A member that has restarted must stay up for this long. In a crash loop, it works now and then."""
 
 
 class SystemExperiment:
@@ -168,39 +169,47 @@ class SystemExperiment:
 
     async def _recover(self) -> bool:
         """Decide whether the system recovers. Return whether it at least became ready."""
-        wait, is_ready = self._new_wait(), False
+        wait, is_ready, recovered_s = self._new_wait(), False, 0.0
 
         async def recover() -> bool:
             nonlocal is_ready
             await self._deployment.wait_until_ready(wait)
             is_ready = True
-            return await (self._pool.recover(wait) if self._pool else self._stays_up(wait))
+            return self._pool is None or await self._pool.recover(wait)
 
         async with self._deployment.pausing(wait.deadline):
-            has_recovered = bool(await wait.deadline.wait_for(recover()))
+            while has_recovered := bool(await wait.deadline.wait_for(recover())):
+                recovered_s = wait.deadline.elapsed_s
+                # This may outlast the deadline, because it only confirms a recovery that came in time.
+                if (relapse := await self._watch_restarted()) is None:
+                    break
+                wait.report(relapse)
         if has_recovered:
             works = ", and each kind of operation worked" if self._pool else ""
-            summary = f"the system was ready{works} {wait.deadline.elapsed_s:.1f} s after the load ended"
-            if self._pool and (members := self._pool.stopped_writing()):
-                self.notes.append(
-                    f"{', '.join(members)} accepted writes before the faults, but not the last one after them; "
-                    "unless a failover explains that, make `ready` test a write"
-                )
+            summary = f"the system was ready{works} {recovered_s:.1f} s after the load ended"
+            claim = wait.deadline.claim(RECOVERED, summary, is_met=True, met_after_s=recovered_s)
         else:
             state = "did not work" if is_ready else "was not ready"
             summary = f"the system {state} within {self._system.timeout} after the faults: {wait.obstacle.text}"
-        self._claims.append(wait.claim(RECOVERED, summary, is_met=has_recovered))
+            claim = wait.claim(RECOVERED, summary, is_met=False)
+        self._claims.append(claim)
         return is_ready
 
-    async def _stays_up(self, wait: Wait) -> bool:
-        before = self._incarnations
-        stable_s = min(STABLE_S, wait.deadline.remaining_s / 2)
-        while restarted := (current := await self._deployment.incarnations()).items() - before.items():
-            wait.report(Obstacle(f"{min(restarted)[0]} has not stayed up for {stable_s:.0f} s"))
-            await asyncio.sleep(stable_s)
-            await self._deployment.wait_until_ready(wait)
-            before = current
-        return True
+    async def _watch_restarted(self) -> Obstacle | None:
+        """Wait until the members that have restarted are stable, and return the obstacle if one is not."""
+        before = await self._deployment.incarnations()
+        restarted = before.items() - self._incarnations.items()
+        if not restarted:
+            return None
+        # Without clients, nothing shows that a member did any work before it was found ready.
+        uptime_s = min(self.members.uptime_s(*member) for member in restarted) if self._pool else 0
+        stable_at_s = now_s() + STABLE_S - uptime_s
+        while now_s() < stable_at_s:
+            await asyncio.sleep(READY_POLL_S)
+            for allocation, _ in sorted(before.items() - (await self._deployment.incarnations()).items()):
+                if self._deployment.must_keep_running(allocation):
+                    return Obstacle(f"{member_name(allocation)} has not stayed up for {STABLE_S:.0f} s")
+        return None if self._pool else await self._deployment.why_not_ready()
 
     async def _converge(self, pool: ClientPool, *, is_ready: bool) -> Claim:
         assert self._clients is not None, "there is a pool"
@@ -240,17 +249,17 @@ class SystemExperiment:
             if self._pool is not None and not self._pool.has_exercised(proof)
         ]
 
-    def judge(self, trace: Trace, stall: str, unstarted: str) -> tuple[Verdict | None, list[Claim]]:
+    def judge(self, trace: Trace, stall: str, unhealed: str) -> tuple[Verdict | None, list[Claim]]:
         """Return the verdict on the history, and the claims about the system. This can take seconds of CPU.
 
         Args:
             stall: Describes a severe stall of the machine, if there was one.
-            unstarted: Describes the members that Skerry did not start after a fault, if there are any.
+            unhealed: Describes a fault that Skerry did not end, or after which it did not start a member.
         """
         if not self._claims:  # the run never began
             return None, []
         exits = MemberExits(trace, self._run, self._deployment.jobs, self._deployment.servers)
-        excuse = exits.interference() or unstarted
+        excuse = exits.interference() or unhealed
         claims = [exits.claim(stall), *(claim.excused(excuse) for claim in self._claims)]
         if self._clients is None or self._pool is None:
             return None, claims
@@ -264,7 +273,7 @@ class SystemExperiment:
             violated_s = max((op.time or 0 for op in history.operations), default=0) / 1e9
             claim = claim.excused(exits.interference(until_s=violated_s))
         if history.anomaly == "loss":
-            claim = claim.excused(self._why_reads_not_final)
+            claim = claim.excused(self._why_reads_not_final or unhealed)
         if claim.status == "undecided":
             history = replace(history, ok=None, summary=claim.summary)
         return history, [claim, *claims]

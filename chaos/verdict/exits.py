@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import math
+import re
 import signal
 from collections import Counter
 from collections.abc import Collection, Mapping
@@ -30,6 +31,14 @@ PROBE_DELAY_S: Final = 2.0
 
 _CRASH_SIGNALS: Final = (signal.SIGSEGV, signal.SIGABRT, signal.SIGBUS, signal.SIGILL, signal.SIGFPE)
 """These are a crash even during a graceful stop."""
+_SIGNAL_CODE_BASE: Final = 128
+"""A shell exits with this plus the number of the signal that ended its child. A JVM does so for its own signal."""
+_PANIC: Final = re.compile(
+    r"\bpanic:|\bpanicked at\b|\bfatal error:|\bTraceback \(most recent call last\)|\bException in thread\b"
+    r"|\bUnhandled exception\b|\bNode\.js v[0-9.]+$",
+    re.IGNORECASE,
+)
+"""What Go, Rust, Python, Java, .NET and Node.js print for an uncaught error."""
 _NODE_LOSS: Final = (ExitReason.STOPPED, ExitReason.LOST, ExitReason.LEASE)
 _OWN: Final = (ExitReason.EXITED, ExitReason.SIGNALED, ExitReason.UNHEALTHY, ExitReason.TIMEOUT)
 
@@ -67,7 +76,7 @@ class MemberExits:
             return Claim(NO_CRASH, "safety", "held", "no member exited by itself", tuple(evidence))
         first, *others = crashes
         lines = (
-            *(f"log: {line}" for line in self._last_lines(first)),
+            *(f"log: {line[:LOG_LINE_LENGTH_MAX]}" for line in self._lines_before(first)[-LOG_LINES:]),
             *map(self._describe, others[:EXITS_SHOWN]),
             f'Exits by design are allowed by waive = ["{NO_CRASH}"] in [expect].',
         )
@@ -84,7 +93,7 @@ class MemberExits:
         job, reason = self._jobs[job_of(allocation)], status.get("reason")
         earlier = [fault for fault in self._faults if fault.fault.hlc < event.hlc]
         if reason == ExitReason.KILLED:
-            return "system" if status.get("signal") in _CRASH_SIGNALS else "nobody"
+            return "system" if self._crashed_while_stopping(event) else "nobody"
         pauses = (
             fault for fault in earlier if fault.suspends and (fault.touches(allocation) or fault.touches(event.n))
         )
@@ -99,10 +108,27 @@ class MemberExits:
         containers = (*job.get("initContainers", ()), *job.get("containers", ()))
         container = next((container for container in containers if container["name"] == name), job)
         if reason == ExitReason.OOM:
-            return "system" if container.get("resources", {}).get("limits", {}).get("memory") else "skerry"
+            return "system" if _limits(container).get("memory") else "skerry"
+        if reason == ExitReason.EVICTED:
+            # The detail names the limit that was exceeded. A volume has no `sizeLimit` unless the user sets one.
+            own_limits = {"sizeLimit"}.union(*map(_limits, (job, *containers)))
+            return "system" if any(f"its {limit}" in status.get("detail", "") for limit in own_limits) else "skerry"
         if reason == ExitReason.EXITED and status.get("code") == 0 and self._may_complete(allocation, job, container):
             return "nobody"
         return "system" if reason in _OWN else "skerry"
+
+    def _crashed_while_stopping(self, event: Event) -> bool:
+        """Return whether a member that a fault was stopping died of an error of its own."""
+        status = event.mapping("exit")
+        code = status.get("code") or 0
+        if (status.get("signal") or code - _SIGNAL_CODE_BASE) in _CRASH_SIGNALS:
+            return True
+        # The code alone proves nothing: many correct programs answer SIGTERM with 1, and Go as PID 1 does with 2.
+        restarts = (fault for fault in self._faults if fault.node_effect.stopped and fault.fault.hlc < event.hlc)
+        since_s = max(
+            (fault.since_s for fault in restarts if fault.touches(event.text("allocation"))), default=math.inf
+        )
+        return 0 < code < _SIGNAL_CODE_BASE and any(map(_PANIC.search, self._lines_before(event, since_s)))
 
     def _may_complete(self, allocation: str, job: dict[str, Any], container: dict[str, Any]) -> bool:
         if container in job.get("initContainers", ()):
@@ -135,11 +161,17 @@ class MemberExits:
                 how += f" ({signal.Signals(number).name})"
         text = f"{subject} exited with {how} at {event.t - self._start.t:.1f} s"
         reason = "" if status.get("reason") in (ExitReason.EXITED, ExitReason.SIGNALED) else status.get("reason")
+        if reason == ExitReason.KILLED:
+            reason = "it crashed while a fault was stopping it"
         return ": ".join(filter(None, (text, reason, status.get("detail"))))
 
-    def _last_lines(self, event: Event) -> list[str]:
+    def _lines_before(self, event: Event, since_s: float = 0) -> list[str]:
         container = event.text("container")
         prefix = "" if container in ("", MAIN) else f"[{container}] "
         own = (line for line in self._trace.kind("output") if line.text("allocation") == event.text("allocation"))
-        texts = (line.text("text") for line in own if (line.get("at") or 0) <= event.t + LOG_DELAY_S)
-        return [text[:LOG_LINE_LENGTH_MAX] for text in texts if text.startswith(prefix)][-LOG_LINES:]
+        texts = (line.text("text") for line in own if since_s <= (line.get("at") or 0) <= event.t + LOG_DELAY_S)
+        return [text for text in texts if text.startswith(prefix)]
+
+
+def _limits(container: dict[str, Any]) -> dict[str, Any]:
+    return dict(container.get("resources", {}).get("limits", {}))

@@ -182,3 +182,42 @@ class CrashOnFinalRead(Witness):
         if self.is_triggered_backup and not self.is_cut_off and request["f"] == "read":
             self.crash("the iterator is invalid")
         return super().respond(request, session)
+
+
+class BackupRefusesWrites(Witness):
+    """A backup that was cut off never forwards a write again. It still serves reads."""
+
+    def respond(self, request: Message, session: Session) -> Message:
+        if self.is_triggered_backup and request["f"] in WRITES:
+            self.report("never forwards a write again")
+            return fail("no route to the primary")
+        return super().respond(request, session)
+
+
+class WatchOnlyReplays(Witness):
+    """A backup that was cut off replays the log to each new poller, and then hangs."""
+
+    def batch(self, key: str, offset: int) -> list[int]:
+        if self.is_triggered_backup and offset:
+            self.report("delivers nothing after the first batch")
+            hang()
+        return super().batch(key, offset)
+
+
+class SlowCrashLoop(Witness):
+    """A killed member works after each restart, and crashes some seconds later."""
+
+    def on_restart(self) -> None:
+        threading.Timer(3, self.crash, ("compaction found a torn page",)).start()
+
+
+class PanicsOnShutdown(Witness):
+    """A member raises an uncaught exception during a graceful stop."""
+
+    def run(self) -> None:
+        def shut_down(*_: object) -> None:
+            self.report("panics on SIGTERM")
+            raise RuntimeError("the journal was closed twice")
+
+        signal.signal(signal.SIGTERM, shut_down)
+        super().run()

@@ -1,6 +1,7 @@
 """Correct stores that are easily mistaken for broken ones."""
 
 import os
+import signal
 import threading
 import time
 
@@ -92,6 +93,14 @@ class ExitsWithoutQuorum(Store):
         if peer == PRIMARY:
             print("lost the quorum; exiting", flush=True)
             os._exit(3)
+
+
+class StopsWithCodeOne(Store):
+    """Members answer SIGTERM with exit code 1."""
+
+    def run(self) -> None:
+        signal.signal(signal.SIGTERM, lambda *_: os._exit(1))
+        super().run()
 
 
 class NeedsSetup(Store):

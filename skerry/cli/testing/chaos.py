@@ -364,7 +364,7 @@ def sweep_scenario(scenario: str, vary: str, seeds: int, metrics: tuple[str, ...
 @click.option(
     "--keep-majority",
     is_flag=True,
-    help="Skip a fault that would leave no replica, or no allocation of a job, connected to a majority.",
+    help="Skip a fault that would leave no replica, or no member of the system, connected to a majority.",
 )
 @click.option(
     "--trials", type=click.IntRange(1, 100_000), default=100, show_default=True, help="Most schedules to try."
@@ -402,7 +402,7 @@ def search_scenario(
     written to minimal.toml, which `chaos run` accepts, and to report.html. Ctrl-C heals all faults and keeps the
     results so far. The cluster is chosen as in `chaos run`.
 
-    Exit codes: 0 no schedule failed; 1 one failed, or the scenario fails without faults; 6 most trials were
+    Exit codes: 0 no schedule failed; 1 one failed, or the scenario fails without faults; 6 half the trials were
     inconclusive; 130 interrupted.
 
     \b

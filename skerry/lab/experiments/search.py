@@ -37,6 +37,7 @@ from chaos.search.results import (
     read_state,
 )
 from chaos.search.space import Space
+from chaos.verdict.claims import HEALED
 from skerry.lab.experiments.runs import Experiment, Runner
 
 LOCK_ATTEMPTS: Final = 5
@@ -173,6 +174,7 @@ class SearchDirectory:
                 str(step.fault) for number, step in enumerate(schedule, 1) if f"f{number}" in result.injected
             ),
             taints_cluster=self._runner.reuses_cluster and any(each.ok is False for each in result.invariants),
+            unhealed=next((claim.summary for claim in result.claims if claim.name == HEALED), ""),
         )
 
     def _run_directory(self, number: int) -> Path:

@@ -13,7 +13,6 @@ from chaos.scenario.schema import parse_scenario
 from chaos.search.engine import LIVE_CANDIDATES_MAX, Search
 from chaos.search.results import SearchOptions, SearchState, Trial, summarize
 from chaos.search.space import Limits, Space
-from chaos.verdict.claims import HEALED
 
 SCENARIO = parse_scenario('name = "nodes"\nduration = "10s"\ncluster = {replicas = 5, agents = 3}', "nodes.toml")
 LOST = {"verdict": "fail", "failed": ("acked_lost",), "reasons": ("acked_lost is 1, over its budget of 0",)}
@@ -90,11 +89,11 @@ def test_search_without_a_conclusive_trial_is_inconclusive():
     assert (state.outcome, state.unchecked) == ("inconclusive", {"N requests could not be resolved": 4})
 
 
-@pytest.mark.parametrize(("trials", "outcome"), [(2, "nothing-found"), (3, "inconclusive")])
-def test_search_is_inconclusive_if_most_trials_are(trials, outcome):
-    outcomes = iter([PASSED, PASSED])
+@pytest.mark.parametrize(("trials", "outcome"), [(3, "nothing-found"), (4, "inconclusive")])
+def test_search_is_inconclusive_unless_most_trials_pass(trials, outcome):
+    outcomes = iter([PASSED] * 3)
     state = search(lambda _: next(outcomes, {"verdict": "unknown", "reasons": ("why",)}), trials=trials)
-    assert (state.outcome, state.undecided_run) == (outcome, 2)
+    assert (state.outcome, state.undecided_run) == (outcome, 3)
 
 
 def test_system_that_never_starts_is_not_searched():
@@ -111,7 +110,7 @@ def test_run_that_did_not_begin_is_retried_and_not_counted():
 @pytest.mark.parametrize(
     "broken",
     [
-        {"verdict": "fail", "failed": (HEALED,), "reasons": (f"not {HEALED}: kill n1",)},
+        {"verdict": "unknown", "unhealed": "not healed: kill n1", "reasons": ("not healed: kill n1",)},
         UNSTARTED,
     ],
 )

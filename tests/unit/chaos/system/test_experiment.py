@@ -17,7 +17,7 @@ from chaos.faults.links import LinkMatrix
 from chaos.scenario.results import RunResult
 from chaos.scenario.runner import Run, evaluate_run
 from chaos.scenario.schema import parse_scenario
-from chaos.system import check_command, clients
+from chaos.system import check_command, clients, experiment
 from chaos.trace.reader import read_trace
 from chaos.verdict.claims import Claim, decide
 from chaos.verdict.stalls import now_s
@@ -48,6 +48,7 @@ class Cluster:
         self.programs = 0
         self.backing_off = lambda id: False
         self.start_s = 0
+        self.log_line = {"stream": "stdout", "text": "hello", "t": 1.0}
         self.on_heal = lambda: None
 
     @property
@@ -62,12 +63,11 @@ class Cluster:
             self.writes.append(path)
         allocation = {"node": "a1", "ready": True, "attempt": 0, "epoch": 1, "waiting": False, "previous": []}
         allocation |= {"state": "running", "exit": None}
-        line = {"stream": "stdout", "text": "hello", "t": 1.0}
         document = {"available": True, "leader": "n1", "term": 1, "nodes": [{"id": "a1"}], "jobs": []}
         document |= {"allocations": [allocation | {"id": id} for id in IDS], "volumes": [{"name": "data"}]}
         document |= {"state": "running", "counts": {"waiting": 0, "backing_off": 0}}
         return ApiResponse(
-            200, document | {"replicas": 2 if "/jobs/" in path else [], "lines": [line], "current": True}
+            200, document | {"replicas": 2 if "/jobs/" in path else [], "lines": [self.log_line], "current": True}
         )
 
     async def matrix(self):
@@ -168,7 +168,8 @@ def always(wanted, result):
 
 
 @pytest.fixture
-def run(tmp_path):
+def run(tmp_path, monkeypatch):
+    monkeypatch.setattr(experiment, "STABLE_S", 0)  # so that each deadline starts when the load ends
     (tmp_path / "db.yaml").write_text("name: db\nreplicas: 2\ncommand: [db]")
 
     async def run(cluster, table=REGISTER, rest="", *, per="job:db", seed=0, system="", stall=0, duration="400ms"):
@@ -340,7 +341,7 @@ def test_budgets_fail_for_a_client_that_never_recovers(run):
     result = run(cluster, SET, f"{KILL}[expect.budget]\n{table}")
     assert result.verdict == "fail"
     named = [reason.split()[0].rstrip(":") for reason in result.reasons]
-    assert sorted(named) == sorted(budgets.keys() - {"client_availability_pct.db.0"})
+    assert sorted(named) == sorted({"recovered", *budgets} - {"client_availability_pct.db.0"})
 
 
 @pytest.mark.parametrize("moment", ["deployment", "fault", "removal"])
@@ -416,13 +417,15 @@ def test_run_makes_every_default_claim(run):
     assert names[5:] == ["skerry-invariants", "harness"]
 
 
-def test_fault_that_could_not_be_healed_is_reported(run):
+@pytest.mark.parametrize(("operation", "answer"), [("append", None), ("append", REFUSED), ("all", EMPTY)])
+def test_fault_that_could_not_be_healed_is_not_the_systems_failure(run, operation, answer):
     def fail():
         raise ChaosError("the agent did not respond")
 
-    cluster = Cluster()
+    cluster = after_heal(operation, answer)
     cluster.on_heal = fail
-    assert run(cluster, SET, KILL).failed == ("healed",)
+    result = run(cluster, SET, KILL + "[expect.budget]\nclient_availability_pct = 100")
+    assert (result.verdict, result.reasons[0].partition(":")[0]) == ("unknown", "not healed")
 
 
 @pytest.mark.parametrize(("per", "reasons"), [("job:db/0", 1), ("job:db/1", 0)])
@@ -553,7 +556,7 @@ def test_member_that_started_late_is_no_standby(run, table):
         return REFUSED if operation != "ready" and id == IDS[1] and (now_s() < 2 or cluster.is_healed) else None
 
     cluster = Cluster(hook)
-    assert run(cluster, table, KILL.replace("100ms", "1500ms"), duration="2s").failed == ("converged",)
+    assert run(cluster, table, KILL.replace("100ms", "1500ms"), duration="2s").failed == ("recovered", "converged")
 
 
 @pytest.mark.parametrize("table", [SET, LOG])
@@ -614,6 +617,79 @@ def test_eviction_does_not_excuse_an_earlier_violation(run):
 def test_fault_explains_only_the_exit_that_it_causes(run, fault, reason, signal, verdict):
     step = KILL.replace("kill", fault).replace("db/1", "db/0")
     assert run(exiting(reason=reason, signal=signal), SET, step).verdict == verdict
+
+
+@pytest.mark.parametrize(
+    ("code", "text", "logged_s", "verdict"),
+    [
+        (2, "panic: close of closed channel", 0, "fail"),
+        (1, "Traceback (most recent call last):", 0, "fail"),
+        (139, "Segmentation fault", 0, "fail"),
+        (1, "received SIGTERM", 0, "pass"),
+        (1, "recovered from panic: bad request", -0.2, "pass"),
+        (143, 'Exception in thread "worker" java.lang.InterruptedException', 0, "pass"),
+    ],
+)
+def test_panic_during_a_graceful_restart_is_a_crash(run, code, text, logged_s, verdict):
+    def exit_with_a_message():
+        cluster.log_line |= {"text": text, "t": 1000 + now_s() + logged_s}
+        cluster.trace_exit(reason="killed", code=code)
+
+    cluster = Cluster()
+    cluster.on_heal = exit_with_a_message
+    assert run(cluster, SET, KILL.replace("kill", "restart").replace("db/1", "db/0")).verdict == verdict
+
+
+@pytest.mark.parametrize(
+    ("field", "detail", "verdict"),
+    [
+        ("limits", "container db exceeded its ephemeral-storage of 1Mi: it held 2Mi", "fail"),
+        ("requests", "container db exceeded its ephemeral-storage of 1Mi: it held 2Mi", "pass"),
+        ("requests", "the storage in volume data exceeded its sizeLimit of 1Mi: it held 2Mi", "fail"),
+        ("limits", "the node was short of PIDs, and it used 9 with a request of 8", "pass"),
+    ],
+)
+def test_exceeding_a_storage_limit_that_the_user_set_is_a_crash(run, tmp_path, field, detail, verdict):
+    job = tmp_path / "db.yaml"
+    job.write_text(f"{job.read_text()}\nresources:\n  {field}:\n    ephemeral-storage: 1Mi")
+    assert run(exiting(reason="evicted", signal=9, detail=detail), SET, KILL).verdict == verdict
+
+
+@pytest.mark.parametrize(("crashes", "failed"), [(1, ()), (100, ("recovered",))])
+def test_member_in_a_slow_crash_loop_has_not_recovered(run, monkeypatch, crashes, failed):
+    monkeypatch.setattr(experiment, "STABLE_S", 5)
+
+    def crash():
+        cluster.attempts[IDS[1]] += 1
+
+    def schedule_crashes():
+        for number in range(1, crashes + 1):
+            asyncio.get_running_loop().call_later(3 * number, crash)
+
+    cluster = Cluster()
+    cluster.on_heal = schedule_crashes
+    assert run(cluster, SET, KILL + '[expect]\nwaive = ["no-crash"]').failed == failed
+
+
+@pytest.mark.parametrize(("until_s", "failed"), [(4.5, ()), (1000, ("recovered",))])
+@pytest.mark.parametrize("refusal", [REFUSED, "hang"])
+@pytest.mark.parametrize(("table", "operation"), [(SET, "append"), (REGISTER, "write")])
+def test_as_many_members_must_accept_writes_as_before(run, table, operation, refusal, until_s, failed):
+    assert run(after_heal(operation, refusal, IDS[1:], until_s), table, KILL).failed == failed
+
+
+def test_one_watch_that_only_replays_after_the_heal_fails(run):
+    cluster = Cluster()
+    perform = cluster.run
+
+    async def hang_after_the_first_batch(allocation, command, env=None, stdin=b"", timeout_s=10.0):
+        if (allocation, command[2]) == (IDS[1], "poll") and cluster.is_healed and env["OFFSET"] != "0":
+            await asyncio.sleep(timeout_s)
+            raise NoResponse("timeout")
+        return await perform(allocation, command, env, stdin, timeout_s)
+
+    cluster.run = hang_after_the_first_batch
+    assert run(cluster, LOG, KILL).failed == ("recovered",)
 
 
 def test_new_writes_do_not_hide_that_all_registers_were_lost(run):
