@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import re
 from collections import defaultdict
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from itertools import combinations
 
 from chaos.faults.resolution import ResolvedFault
 from chaos.faults.selectors import Member, job_of
@@ -17,7 +18,8 @@ from skerry.base.effects import Pair
 MEMBERS_MIN = 3
 """A smaller group has no member that it could do without, so the rule would forbid every fault on it."""
 
-_MEMBER_NUMBER = re.compile(r"-?[0-9]+|-[a-z]$")
+_PEER_DIFFERENCES = ("", r"(-?[0-9]+|(?<=[0-9])[a-z]|-[a-z])$", r"[0-9]+")
+"""How the job names of peers may differ: not at all, at the end (``etcd1``, ``shard1-a``), or inside (``dc1-db``)."""
 
 
 def keeps_majority(faults: Sequence[ResolvedFault], replicas: Sequence[str], members: Sequence[Member]) -> bool:
@@ -36,25 +38,21 @@ def keeps_majority(faults: Sequence[ResolvedFault], replicas: Sequence[str], mem
     )
 
 
-def _peer_groups(members: Sequence[Member]) -> list[list[Member]]:
-    """Return the groups of allocations that may need a quorum.
+def _peer_groups(members: Sequence[Member]) -> Iterator[Sequence[Member]]:
+    """Yield the groups of allocations that may need a quorum.
 
-    A Compose cluster has one job for each member. So small jobs are grouped by their names, as ``etcd1`` to ``etcd3``
-    are, and all that remain form one group. A needless group only skips a fault, but a missing one accuses the system.
+    A Compose cluster has one job for each member, so small jobs are grouped by their names. Of those that remain, any
+    three may be the voters. A needless group only skips a fault, but a missing one accuses the system.
     """
-    groups: list[list[Member]] = []
-    for group_of in (job_of, _job_without_number):
+    for difference in _PEER_DIFFERENCES:
         candidates: defaultdict[str, list[Member]] = defaultdict(list)
         for member in members:
-            candidates[group_of(member.id)].append(member)
-        groups += [peers for peers in candidates.values() if len(peers) >= MEMBERS_MIN]
+            candidates[re.sub(difference, "", job_of(member.id))].append(member)
+        yield from (peers for peers in candidates.values() if len(peers) >= MEMBERS_MIN)
         members = [member for peers in candidates.values() if len(peers) < MEMBERS_MIN for member in peers]
-    others = [member for member in members if member.state != "exited"]  # a one-off task has no vote
-    return [*groups, others] if len(others) >= MEMBERS_MIN else groups
-
-
-def _job_without_number(allocation: str) -> str:
-    return _MEMBER_NUMBER.sub("", job_of(allocation))
+    if len(members) > MEMBERS_MIN:
+        yield members
+    yield from combinations(members, MEMBERS_MIN)
 
 
 def _has_connected_member(ends: Mapping[str, Sequence[str]], faulty: Collection[str], links: Collection[Pair]) -> bool:

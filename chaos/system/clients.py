@@ -43,8 +43,10 @@ DEFECTS_MAX: Final = 3
 JUST_BEFORE_S: Final = 1.0
 READ_ATTEMPTS: Final = 3
 """A member serves reads if one of this many in a row succeeds."""
-POLLS_TO_RECONNECT: Final = 4
-"""A poller whose connection is broken has tried a new one within this many polls."""
+RECONNECT_FAILURES_MIN: Final = 2
+RECONNECT_FAILURES_MAX: Final = 32
+CATCHING_UP_S: Final = 1.0
+"""A poller that has received a new entry this recently is making progress."""
 LATE_READ_S: Final = 1.0
 """Until the first fault, a member that has served no read is asked this often. It may still be loading its data."""
 
@@ -60,8 +62,8 @@ class Process:
         timeouts: How many operations have timed out before the load, or since its end.
         received: The entries that its polls returned, on any connection.
         received_s: When a poll last returned an entry for the first time.
-        followed_s: When a connection first received entries beyond its first batch.
-        operations: How many operations it has finished.
+        followed_s: When a connection first received an entry that was not in its backlog.
+        reconnect_after: How many failures on one connection make a probe replace that connection.
         next_read_s: When to ask its member again, if that has served neither reads nor writes.
     """
 
@@ -76,7 +78,7 @@ class Process:
     received: set[int] = field(default_factory=set)
     received_s: float = -math.inf
     followed_s: float = math.inf
-    operations: int = 0
+    reconnect_after: int = RECONNECT_FAILURES_MIN
     next_read_s: float = -math.inf
 
     @property
@@ -112,7 +114,7 @@ class ClientPool:
         history: The invocations and completions, in the order in which they happened.
         readers: One process for each allocation, which does its `read` probes and its final reads.
         pollers: The processes that poll.
-        serving: At how many allocations at once each kind of read, and the plain write, worked before the faults.
+        serving: At how many allocations at once each kind of operation worked before the faults.
     """
 
     def __init__(self, clients: Clients, workloads: Workloads, tracer: Emitter, run: str, rng: Random) -> None:
@@ -138,6 +140,8 @@ class ClientPool:
         self._has_begun = self._has_followed = False
         self._following_before = 0
         """At how many allocations at once pollers received new entries before the faults."""
+        self._last_appended = 0
+        self._cas_turn = asyncio.Lock()
         self._size = 0
         self._working: defaultdict[str, set[str]] = defaultdict(set)
         """The allocations at which each operation has succeeded in the current phase."""
@@ -189,6 +193,10 @@ class ClientPool:
                 return False
         if self.model.has_many_keys and not await self._keys_are_separate(wait):
             return False
+        # A single refusal must not make a member count as a standby.
+        accepting = self._working[self._writes[0]]
+        refused = [writer for writer in self._writers if writer.has_answered and writer.allocation not in accepting]
+        await _for_all(refused, lambda writer: self.probe_once(writer, self._writes[0], wait))
         # The member that served first may have lost its role while the others were starting.
         await _for_all(self._writers, lambda writer: self._confirm(writer, self._writes[0], wait))
         await _for_all(self.readers, lambda reader: self._confirm(reader, "read", wait))
@@ -220,11 +228,14 @@ class ClientPool:
         """Set `serving` from the operations before the first fault."""
         # The fault's time is that of its full effect, which it may take a moment to reach.
         until_ns = max(0, first_fault_s - self._origin_s - PROBE_RETRY_S) * 1e9
-        for function in (*self.model.reads, self._writes[0]):  # a healthy member may well fail a `cas`
-            events = [op for op in self.history if op.f == function and (op.time or 0) <= until_ns]
-            self.serving[function] = max(1, _most_serving_at_once(events))
+        before = [op for op in self.history if (op.time or 0) <= until_ns]
+        for function in (*self.model.reads, self._writes[0]):
+            self.serving[function] = max(1, _most_serving_at_once([op for op in before if op.f == function]))
+        if "cas" in self._writes:  # it often fails at a healthy member, so its failures say nothing
+            succeeded = {op.node for op in before if (op.f, op.type) == ("cas", "ok")}
+            self.serving["cas"] = min(len(succeeded), self.serving["write"])
         following = {poller.allocation for poller in self.pollers if poller.followed_s < first_fault_s}
-        self._following_before = min(len(following), self.serving.get("poll", 0))
+        self._following_before = max(1, min(len(following), self.serving.get("poll", 0)))
 
     def _silent_processes(self) -> list[Process]:
         """Return the processes that have not answered, except those that block beside one that works."""
@@ -238,10 +249,9 @@ class ClientPool:
     async def recover(self, wait: Wait) -> bool:
         """Probe until each operation works again. Returns as `warm_up` does.
 
-        Writes must succeed at as many members as before the faults. The final reads require the same of reads.
+        Writes and polls must succeed at as many members as before the faults. The final reads check that for reads.
         """
         self._working.clear()
-        began_s = now_s()
         # Reads come first, because a new write would hide the loss of a register's last value.
         if self.model.read_under_load == "read":
             key = next(key for key in reversed(self.model.keys) if self.model.is_written(key))
@@ -252,74 +262,63 @@ class ClientPool:
                 return False
         if not self._working["read"] and not await self._probe("read", self.readers, wait):
             return False
-        if not await self._recover_writers(wait):
-            return False
-        if self.pollers:
-            await self._recover_pollers(wait, began_s)
+        for function in self._writes:
+            if not await self._recover_writers(function, wait):
+                return False
+        while (obstacle := self._why_not_following(wait)) and not self.is_full:
+            wait.report(obstacle)
+            await asyncio.sleep(1.5 * PROBE_RETRY_S)
+            if self._why_not_following(wait):  # a new connection may have received the last entry in its backlog
+                writer = min(self._writers, key=lambda writer: writer.failures)
+                await self.probe_once(writer, self._writes[0], wait)
         return True
 
-    async def _recover_writers(self, wait: Wait) -> bool:
-        function = self._writes[0]
+    async def _recover_writers(self, function: str, wait: Wait) -> bool:
         working, needed = self._working[function], self.serving[function]
         while len(working) < needed:
             failing = [writer for writer in self._writers if writer.allocation not in working]
-            text = f"{needed} members accepted writes before the faults, and now {len(working)}"
-            wait.report(Obstacle(f"{text}; the last {function} {failing[0].describe_failure()}", _excuse(failing)))
+            text = f"{function} worked at {needed} members before the faults, and now at {len(working)}"
+            wait.report(Obstacle(f"{text}; the last one, {failing[0].describe_failure()}", _excuse(failing)))
             if all(writer.defects >= DEFECTS_MAX for writer in failing):
                 return False
             await asyncio.sleep(PROBE_RETRY_S)
-            await _for_all(failing, lambda writer: self.probe_once(writer, function, wait))
+            await _for_all(failing, lambda writer: self._retry(writer, function, wait, needed))
         return True
 
-    async def _recover_pollers(self, wait: Wait, began_s: float) -> None:
-        """Write until the pollers receive new entries on open connections.
-
-        One that receives nothing at all is left to the final reads. One that receives entries only by reconnecting
-        would look caught up to them.
-        """
+    def _why_not_following(self, wait: Wait) -> Obstacle | None:
+        """Describe a poller that lacks new entries. If it gets them by reconnecting, the final reads cannot tell."""
         following = self._working["poll"]
-        polls_before = {poller: poller.operations for poller in self.pollers}
-
-        def find_obstacle() -> Obstacle | None:
-            if not following:
-                return _no_success("poll", self.pollers)
-            if len(following) >= self._following_before:
-                return None
-            for poller in self.pollers:
-                has_tried = poller.operations - polls_before[poller] >= POLLS_TO_RECONNECT
-                is_silent = has_tried and poller.received_s < began_s
-                if poller.allocation not in following and not is_silent:
-                    text = f"the poller in {member_name(poller.allocation)} receives no new entry on an open connection"
-                    return Obstacle(text, poller.excuse)
+        if not self.pollers or len(following) >= self._following_before:
             return None
+        behind = [poller for poller in self.pollers if poller.allocation not in following]
+        text = f"the poller in {member_name(behind[0].allocation)} has received no new entry on an open connection"
+        text += f"; its last poll failed {behind[0].describe_failure()}" if behind[0].failures else ""
+        for poller in behind:
+            connected_s = now_s() - poller.connection.opened_s if poller.connection else 0
+            if connected_s > wait.deadline.elapsed_s / 2 and now_s() - poller.received_s < CATCHING_UP_S:
+                return Obstacle(text, "it was still catching up")
+        return Obstacle(text, _excuse(behind))
 
-        while (obstacle := find_obstacle()) and not self.is_full:
-            wait.report(obstacle)
-            await asyncio.sleep(1.5 * PROBE_RETRY_S)
-            if find_obstacle():  # a new connection may have received the last entry as part of its backlog
-                writer = min(self._writers, key=lambda writer: writer.failures)
-                await self.probe_once(writer, self._writes[0], wait)
+    async def _retry(self, process: Process, function: str, wait: Wait, members: int, key: str | None = None) -> None:
+        if function != "cas":
+            await self.probe_once(process, function, wait, key)
+            return
+        # A write makes the value known. The processes take turns, or they would spoil each other's `cas`.
+        async with self._cas_turn:
+            if len(self._working["cas"]) < members and (await self.probe_once(process, "write", wait)).type == "ok":
+                await self.probe_once(process, function, wait)
 
     async def _probe(
         self, function: str, processes: Sequence[Process], wait: Wait, members: int = 1, key: str | None = None
     ) -> bool:
         """Repeat an operation until it has succeeded at `members` allocations, or for a while at only some."""
-        working, give_up_s, turn = self._working[function], math.inf, asyncio.Lock()
+        working, give_up_s = self._working[function], math.inf
 
         def is_done() -> bool:
             nonlocal give_up_s
             if working:
                 give_up_s = min(give_up_s, now_s() + min(STRAGGLER_S, wait.deadline.remaining_s / 4))
             return len(working) >= members or now_s() >= give_up_s
-
-        async def retry(process: Process) -> None:
-            if function != "cas":
-                await self.probe_once(process, function, wait, key)
-                return
-            # A write makes the value known. The processes take turns, or they would spoil each other's `cas`.
-            async with turn:
-                if not working and (await self.probe_once(process, "write", wait)).type == "ok":
-                    await self.probe_once(process, function, wait)
 
         async def repeat(process: Process) -> None:
             await self.probe_once(process, function, wait, key)
@@ -330,7 +329,7 @@ class ClientPool:
                     return
                 await asyncio.sleep(PROBE_RETRY_S)
                 if not is_done():
-                    await retry(process)
+                    await self._retry(process, function, wait, members, key)
 
         wait.report(Obstacle(f"no {function} has finished"))
         async with asyncio.TaskGroup() as tasks:
@@ -345,12 +344,28 @@ class ClientPool:
 
     async def probe_once(self, process: Process, function: str, wait: Wait | None, key: str | None = None) -> Outcome:
         """Perform an operation outside the load, where a failure of the client must not pass for the system's."""
-        if self._has_begun and process.failures > 1:  # the program may be holding on to a dead connection
-            await self._disconnect(process)
+        if self._has_begun:
+            await self._reconnect_if_stuck(process, wait)
         timeout_s = self._timeout_s * min(TIMEOUT_FACTOR_MAX, 1 << min(process.timeouts, TIMEOUT_FACTOR_MAX))
         if wait is not None:  # leave time for another attempt
             timeout_s = min(timeout_s, max(self._timeout_s, wait.deadline.remaining_s / 2))
         return await self._perform(process, function, key or self.model.keys[-1], timeout_s)
+
+    async def _reconnect_if_stuck(self, process: Process, wait: Wait | None) -> None:
+        """Replace a program that keeps failing, because it may be holding on to a dead connection.
+
+        But a new program may need several requests to find the leader. So each gets twice as many as the one before,
+        as long as that leaves time for another.
+        """
+        connection = process.connection
+        if not process.failures:
+            process.reconnect_after = RECONNECT_FAILURES_MIN
+        if connection is None or connection.failures < RECONNECT_FAILURES_MIN:
+            return
+        is_short_of_time = wait is not None and now_s() - connection.opened_s > wait.deadline.remaining_s
+        if connection.failures >= process.reconnect_after or is_short_of_time:
+            process.reconnect_after = min(2 * process.reconnect_after, RECONNECT_FAILURES_MAX)
+            await self._disconnect(process)
 
     async def keep_polling(self) -> None:
         """Let the pollers catch up after the load, until cancelled."""
@@ -418,6 +433,8 @@ class ClientPool:
             process.connection = Connection(self._clients, self._workloads, process.allocation, number)
         connection = process.connection
         function, argument = self.model.generate(function, key)
+        if function == "append":
+            self._last_appended = argument
         shown = connection.polled if function == "poll" else argument
         invocation = Op(connection.process, "invoke", function, shown, key, node=process.allocation)
         invoked_s, is_start = now_s(), connection.must_start_program
@@ -433,6 +450,7 @@ class ClientPool:
                 replace(invocation, type=outcome.type, value=value, error=outcome.error, stderr=outcome.stderr)
             )
             self._note_outcome(process, outcome, invoked_s, is_start=is_start)
+            connection.failures = 0 if outcome.type == "ok" else connection.failures + 1
             if outcome.type == "info":
                 await self._disconnect(process)
         if outcome.type == "ok":
@@ -446,7 +464,9 @@ class ClientPool:
     def _note_poll(self, process: Process, connection: Connection, entries: list[int]) -> bool:
         """Record what a poll returned, and return whether it shows that polling works."""
         # A broken watch may still replay the log to each new connection, and then hang.
-        is_following = bool(entries and connection.polled)
+        if not connection.polled:
+            connection.backlog_end = self._last_appended
+        is_following = max(entries, default=0) > connection.backlog_end  # the model's values only grow
         if is_following:
             self._has_followed = True
             process.followed_s = min(process.followed_s, now_s())
@@ -467,7 +487,6 @@ class ClientPool:
 
     def _note_outcome(self, process: Process, outcome: Outcome, invoked_s: float, *, is_start: bool) -> None:
         process.last = outcome
-        process.operations += 1
         process.failures = 0 if outcome.type == "ok" else process.failures + 1
         process.timeouts += outcome.delivery == "timeout"
         process.defects = process.defects + 1 if outcome.defect and not outcome.crashed else 0

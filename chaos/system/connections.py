@@ -18,6 +18,7 @@ from msgspec.structs import replace
 from chaos.backends.protocols import Completed, NoResponse, NotSent, Program, Workloads
 from chaos.history.check import MODELS
 from chaos.system.schema import Clients
+from chaos.verdict.stalls import now_s
 
 FAIL_CODE: Final = 111
 EXCERPT_LENGTH_MAX: Final = 200
@@ -85,12 +86,17 @@ class Connection:
     """One process's way to its allocation. After an `info`, close the connection and make a new one.
 
     Attributes:
-        polled: The number of entries that the process has received. The caller counts them.
+        polled: The number of entries that the process has received. The caller keeps this and the following.
+        backlog_end: The last value that had been sent for writing when the first entries arrived.
+        failures: How many operations in a row have not succeeded.
     """
 
     def __init__(self, clients: Clients, workloads: Workloads, allocation: str, process: int) -> None:
         self.process = process
+        self.opened_s = now_s()
         self.polled = 0
+        self.backlog_end = 0
+        self.failures = 0
         self._clients = clients
         self._workloads = workloads
         self._allocation = allocation

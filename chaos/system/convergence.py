@@ -15,7 +15,7 @@ from collections import Counter
 from typing import Any, Final
 
 from chaos.explain.sentence import pluralise
-from chaos.system.clients import DEFECTS_MAX, READ_ATTEMPTS, ClientPool, Process
+from chaos.system.clients import CATCHING_UP_S, DEFECTS_MAX, READ_ATTEMPTS, ClientPool, Process
 from chaos.system.waiting import Obstacle, Wait
 from chaos.trace.members import member_name
 from chaos.verdict.claims import CONVERGED, Claim
@@ -25,7 +25,6 @@ PAUSE_S_MIN: Final = 0.1
 PAUSE_S_MAX: Final = 2.0
 VALUES_PER_S_MAX: Final = 20_000
 """Limits how fast repeated reads of a large set make the history grow."""
-CATCHING_UP_S: Final = 1.0
 AGREEMENTS: Final = 3
 AGREEMENTS_IF_UNSTEADY: Final = 20
 """How many rounds in a row must agree on a set or log: normally, and once a client's result has shrunk.

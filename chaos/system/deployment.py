@@ -53,6 +53,7 @@ _SKERRY_FAILED: Final = "Skerry could not run or observe the system"
 _DATA_KINDS: Final = ("Secret", "ConfigMap")
 
 Json = dict[str, Any]
+Incarnations = dict[str, tuple[int, int]]
 Write = tuple[str, str, Any]
 """The method, path and body of an idempotent API request."""
 
@@ -73,6 +74,7 @@ class Deployment:
     Attributes:
         jobs: The system's jobs, by ID.
         servers: The jobs that must not complete. See `identify_servers`.
+        logs_since_s: For each allocation, the Unix time from which `read_output` returned all its lines.
     """
 
     def __init__(self, system: System, bundle: Bundle, api: LiveApi, workloads: Workloads, namespace: str) -> None:
@@ -83,6 +85,7 @@ class Deployment:
         self._namespace = namespace
         self._resources = bundle.resources
         self.servers: set[str] = set()
+        self.logs_since_s: dict[str, float] = {}
         self._handed_back: dict[str, object] = {}
         """The jobs whose next attempt the replicas delay, as of the last check of readiness."""
         self.jobs: dict[str, Json] = {
@@ -165,7 +168,7 @@ class Deployment:
             wait.report(obstacle)
             await asyncio.sleep(READY_POLL_S)
 
-    async def incarnations(self) -> dict[str, tuple[int, int]]:
+    async def incarnations(self) -> Incarnations:
         """Return the incarnation of each running member."""
         members = (member for member in await self._workloads.allocations() if job_of(member.id) in self.jobs)
         return {member.id: member.incarnation for member in members if member.state == "running"}
@@ -247,6 +250,7 @@ class Deployment:
     async def read_output(self) -> list[OutputLine] | None:
         """Return the last lines of every allocation's last two attempts, or None if that takes too long."""
         lines: list[OutputLine] = []
+        since_s: defaultdict[str, float] = defaultdict(float)
         try:
             async with asyncio.timeout(LOGS_TIMEOUT_S):
                 jobs = [await self._status.get(f"/v1/jobs/{id}") for id in self.jobs]
@@ -256,9 +260,13 @@ class Deployment:
                     others = [other["name"] for other in (*spec.get("initContainers", ()), *spec.get("containers", ()))]
                     lines_max = LOG_LINES_MAX // len(placed) // (1 + len(others))
                     for container in ("", *others):
-                        lines += await self._read_logs(allocation, lines_max, container)
+                        kept = await self._read_logs(allocation, lines_max, container)
+                        cut_s = kept[0].at if kept and len(kept) == lines_max else 0
+                        since_s[allocation["id"]] = max(since_s[allocation["id"]], cut_s)
+                        lines += kept
         except TimeoutError:
             return None
+        self.logs_since_s = dict(since_s)
         return sorted(lines, key=lambda line: line.at)
 
     async def _read_logs(self, allocation: Json, lines_max: int, container: str = "") -> list[OutputLine]:

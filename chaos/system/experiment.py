@@ -32,7 +32,7 @@ from chaos.scenario.results import OUTPUT_DIRECTORY
 from chaos.scenario.schema import Scenario
 from chaos.system.clients import ClientPool
 from chaos.system.convergence import FinalReads
-from chaos.system.deployment import READY_POLL_S, Deployment, OutputLine
+from chaos.system.deployment import READY_POLL_S, Deployment, Incarnations, OutputLine
 from chaos.system.schema import System
 from chaos.system.waiting import Obstacle, Wait
 from chaos.trace.events import Trace
@@ -92,7 +92,8 @@ class SystemExperiment:
             rng = Random(f"clients:{scenario.seed}")  # noqa: S311
             self._pool = ClientPool(scenario.clients, backend.workloads, backend.tracer, run, rng)
         self._allocations: list[str] = []
-        self._incarnations: dict[str, tuple[int, int]] = {}
+        self._incarnations: Incarnations = {}
+        self._is_ready = False
         self._output: list[OutputLine] = []
         self.members = MemberWatcher(backend.workloads, self._deployment.jobs, system.roles, backend.tracer, run)
         self.unknowns: list[str] = []
@@ -158,62 +159,75 @@ class SystemExperiment:
             self._deployment.identify_servers(self._incarnations, {*self._allocations, *impaired})
             if pool is not None:
                 pool.count_serving(min((proof.began_s for proof in proofs() if proof.began_s), default=math.inf))
-            is_ready = await self._recover()
+            self._claims.append(await self._recover())
             if pool is not None:
-                self._claims.append(await self._converge(pool, is_ready=is_ready))
+                self._claims.append(await self._converge(pool))
                 polling.cancel()
             done.set()
         if pool is not None:
             self.unknowns += await pool.problems()
         self._tracer.emit("note", text=OBSERVATION_ENDED, run=self._run)
 
-    async def _recover(self) -> bool:
-        """Decide whether the system recovers. Return whether it at least became ready."""
-        wait, is_ready, recovered_s = self._new_wait(), False, 0.0
+    async def _recover(self) -> Claim:
+        """Decide whether the system recovers, and whether that lasts."""
+        wait = self._new_wait()
+        while (claim := await self._wait_until_working(wait)).status == "held":
+            current = await self._deployment.incarnations()
+            if not (watch_s := self._time_to_stability_s(current)):
+                break
+            # What follows may outlast the deadline, because it only confirms a recovery that came in time.
+            if member := await self._first_restart(current, watch_s):
+                wait.report(Obstacle(f"{member_name(member)} has not stayed up for {STABLE_S:.0f} s"))
+                continue
+            confirmation = await self._wait_until_working(self._new_wait())
+            if confirmation.status == "held":
+                break
+            return replace(confirmation, summary=f"the recovery did not last; {confirmation.summary}")
+        return claim
 
-        async def recover() -> bool:
-            nonlocal is_ready
+    async def _wait_until_working(self, wait: Wait) -> Claim:
+        async def works() -> bool:
+            self._is_ready = False
             await self._deployment.wait_until_ready(wait)
-            is_ready = True
+            self._is_ready = True
             return self._pool is None or await self._pool.recover(wait)
 
         async with self._deployment.pausing(wait.deadline):
-            while has_recovered := bool(await wait.deadline.wait_for(recover())):
-                recovered_s = wait.deadline.elapsed_s
-                # This may outlast the deadline, because it only confirms a recovery that came in time.
-                if (relapse := await self._watch_restarted()) is None:
-                    break
-                wait.report(relapse)
-        if has_recovered:
-            works = ", and each kind of operation worked" if self._pool else ""
-            summary = f"the system was ready{works} {recovered_s:.1f} s after the load ended"
-            claim = wait.deadline.claim(RECOVERED, summary, is_met=True, met_after_s=recovered_s)
+            is_working = bool(await wait.deadline.wait_for(works()))
+        if is_working:
+            operations = ", and each kind of operation worked" if self._pool else ""
+            summary = f"the system was ready{operations} {wait.deadline.elapsed_s:.1f} s after the load ended"
         else:
-            state = "did not work" if is_ready else "was not ready"
+            state = "did not work" if self._is_ready else "was not ready"
             summary = f"the system {state} within {self._system.timeout} after the faults: {wait.obstacle.text}"
-            claim = wait.claim(RECOVERED, summary, is_met=False)
-        self._claims.append(claim)
-        return is_ready
+        return wait.claim(RECOVERED, summary, is_met=is_working)
 
-    async def _watch_restarted(self) -> Obstacle | None:
-        """Wait until the members that have restarted are stable, and return the obstacle if one is not."""
-        before = await self._deployment.incarnations()
-        restarted = before.items() - self._incarnations.items()
-        if not restarted:
-            return None
-        # Without clients, nothing shows that a member did any work before it was found ready.
-        uptime_s = min(self.members.uptime_s(*member) for member in restarted) if self._pool else 0
-        stable_at_s = now_s() + STABLE_S - uptime_s
-        while now_s() < stable_at_s:
+    def _restarted(self, before: Incarnations, after: Incarnations) -> list[str]:
+        """Return the members that have exited or started in between, except one-off tasks."""
+        changed = {member for member, _ in before.items() ^ after.items()}
+        return sorted(filter(self._deployment.must_keep_running, changed))
+
+    def _time_to_stability_s(self, current: Incarnations) -> float:
+        """Return how much longer the restarted members must stay up."""
+        uptimes_s = [
+            # Without clients, nothing shows that a member did any work before it was found ready.
+            self.members.uptime_s(member, current[member]) if self._pool and member in current else 0
+            for member in self._restarted(self._incarnations, current)
+        ]
+        return max(0, STABLE_S - min(uptimes_s, default=math.inf))
+
+    async def _first_restart(self, current: Incarnations, within_s: float) -> str:
+        """Return the first member that exits or starts within this time, or ""."""
+        until_s = now_s() + within_s
+        while now_s() < until_s:
             await asyncio.sleep(READY_POLL_S)
-            for allocation, _ in sorted(before.items() - (await self._deployment.incarnations()).items()):
-                if self._deployment.must_keep_running(allocation):
-                    return Obstacle(f"{member_name(allocation)} has not stayed up for {STABLE_S:.0f} s")
-        return None if self._pool else await self._deployment.why_not_ready()
+            if restarted := self._restarted(current, await self._deployment.incarnations()):
+                return restarted[0]
+        return ""
 
-    async def _converge(self, pool: ClientPool, *, is_ready: bool) -> Claim:
+    async def _converge(self, pool: ClientPool) -> Claim:
         assert self._clients is not None, "there is a pool"
-        if not is_ready:  # a system that is still recovering may lack data that it has not lost
+        if not self._is_ready:  # a system that is still recovering may lack data that it has not lost
             return Claim(CONVERGED, "liveness", "undecided", "there were no final reads, as the system was not ready")
         await asyncio.sleep(parse_seconds(self._clients.settle, "clients.settle"))
         self._say("reading the final state")
@@ -260,7 +274,7 @@ class SystemExperiment:
             return None, []
         exits = MemberExits(trace, self._run, self._deployment.jobs, self._deployment.servers)
         excuse = exits.interference() or unhealed
-        claims = [exits.claim(stall), *(claim.excused(excuse) for claim in self._claims)]
+        claims = [exits.claim(stall, self._deployment.logs_since_s), *(claim.excused(excuse) for claim in self._claims)]
         if self._clients is None or self._pool is None:
             return None, claims
         model = MODELS[self._clients.model]()

@@ -33,12 +33,14 @@ _CRASH_SIGNALS: Final = (signal.SIGSEGV, signal.SIGABRT, signal.SIGBUS, signal.S
 """These are a crash even during a graceful stop."""
 _SIGNAL_CODE_BASE: Final = 128
 """A shell exits with this plus the number of the signal that ended its child. A JVM does so for its own signal."""
-_PANIC: Final = re.compile(
-    r"\bpanic:|\bpanicked at\b|\bfatal error:|\bTraceback \(most recent call last\)|\bException in thread\b"
-    r"|\bUnhandled exception\b|\bNode\.js v[0-9.]+$",
-    re.IGNORECASE,
+_RUST_PANIC_CODE: Final = 101
+_UNCAUGHT_ERROR: Final = re.compile(
+    r'^(panic: |fatal error: |Exception in thread "main"|Node\.js v[0-9.]+$'
+    r"|Traceback \(most recent call last\):\n( .*\n)+.*\Z)",
+    re.MULTILINE,
 )
-"""What Go, Rust, Python, Java, .NET and Node.js print for an uncaught error."""
+"""How Go, Java, Node.js and Python die. Python also logs handled errors in this way, so a traceback must be last."""
+_MAYBE_HANDLED_ERROR: Final = re.compile(r"Traceback \(most recent call last\)|Exception in thread|\bpanic(:|ked at)")
 _NODE_LOSS: Final = (ExitReason.STOPPED, ExitReason.LOST, ExitReason.LEASE)
 _OWN: Final = (ExitReason.EXITED, ExitReason.SIGNALED, ExitReason.UNHEALTHY, ExitReason.TIMEOUT)
 
@@ -66,12 +68,19 @@ class MemberExits:
         events = (event for event in earlier if self._blame(event) == "skerry")
         return next((f"Skerry disturbed the system: {self._describe(event)}" for event in events), "")
 
-    def claim(self, stall: str) -> Claim:
-        """Return the claim that no member crashed. `stall` describes a stall that can make probes time out."""
+    def claim(self, stall: str, logs_since_s: Mapping[str, float]) -> Claim:
+        """Return the claim that no member crashed.
+
+        Args:
+            stall: Describes a stall that can make probes time out.
+            logs_since_s: The Unix time from which the trace has each allocation's log.
+        """
         crashes = [event for event in self._exits if self._blame(event) == "system"]
         if not crashes:
             if member := self._restarted_without_exit():
                 return Claim(NO_CRASH, "safety", "undecided", f"{member} restarted, and the trace lacks its exit")
+            if doubt := self._doubtful_stop(logs_since_s):
+                return Claim(NO_CRASH, "safety", "undecided", doubt)
             evidence = filter(None, [self.interference()])
             return Claim(NO_CRASH, "safety", "held", "no member exited by itself", tuple(evidence))
         first, *others = crashes
@@ -105,7 +114,7 @@ class MemberExits:
             # A pod stops its sidecars when it is done. If the whole pod was stopped, it has an exit of its own.
             is_aimed_at_skerry = any(fault.links or fault.touches(event.n) for fault in earlier)
             return "nobody" if name or is_aimed_at_skerry else "skerry"
-        containers = (*job.get("initContainers", ()), *job.get("containers", ()))
+        containers = _other_containers(job)
         container = next((container for container in containers if container["name"] == name), job)
         if reason == ExitReason.OOM:
             return "system" if _limits(container).get("memory") else "skerry"
@@ -123,12 +132,33 @@ class MemberExits:
         code = status.get("code") or 0
         if (status.get("signal") or code - _SIGNAL_CODE_BASE) in _CRASH_SIGNALS:
             return True
-        # The code alone proves nothing: many correct programs answer SIGTERM with 1, and Go as PID 1 does with 2.
+        if (since_s := self._unclean_stop_began_s(event)) is None:
+            return False
+        streams = ("\n".join(self._lines_before(event, since_s, stream)) for stream in ("stderr", "stdout"))
+        return code == _RUST_PANIC_CODE or any(map(_UNCAUGHT_ERROR.search, streams))
+
+    def _unclean_stop_began_s(self, event: Event) -> float | None:
+        """Return when a graceful stop began, if this exit ends one with an error code.
+
+        The code alone proves nothing: many correct programs answer SIGTERM with 1, and Go as PID 1 does with 2.
+        """
+        status = event.mapping("exit")
+        code = status.get("code") or 0
+        if status.get("reason") != ExitReason.KILLED or code == 0 or 0 < code - _SIGNAL_CODE_BASE < signal.NSIG:
+            return None
         restarts = (fault for fault in self._faults if fault.node_effect.stopped and fault.fault.hlc < event.hlc)
-        since_s = max(
-            (fault.since_s for fault in restarts if fault.touches(event.text("allocation"))), default=math.inf
-        )
-        return 0 < code < _SIGNAL_CODE_BASE and any(map(_PANIC.search, self._lines_before(event, since_s)))
+        return max((fault.since_s for fault in restarts if fault.touches(event.text("allocation"))), default=None)
+
+    def _doubtful_stop(self, logs_since_s: Mapping[str, float]) -> str:
+        """Describe a graceful stop that may have been a crash, or return ""."""
+        for event in self._exits:
+            if (since_s := self._unclean_stop_began_s(event)) is None:
+                continue
+            if logs_since_s.get(event.text("allocation"), math.inf) > since_s:
+                return f"{self._describe(event)}, and its log of that time is missing"
+            if any(map(_MAYBE_HANDLED_ERROR.search, self._lines_before(event, since_s))):
+                return f"{self._describe(event)}, and it had logged an error that it may have handled"
+        return ""
 
     def _may_complete(self, allocation: str, job: dict[str, Any], container: dict[str, Any]) -> bool:
         if container in job.get("initContainers", ()):
@@ -162,15 +192,27 @@ class MemberExits:
         text = f"{subject} exited with {how} at {event.t - self._start.t:.1f} s"
         reason = "" if status.get("reason") in (ExitReason.EXITED, ExitReason.SIGNALED) else status.get("reason")
         if reason == ExitReason.KILLED:
-            reason = "it crashed while a fault was stopping it"
+            reason = "a fault was stopping it"
         return ": ".join(filter(None, (text, reason, status.get("detail"))))
 
-    def _lines_before(self, event: Event, since_s: float = 0) -> list[str]:
-        container = event.text("container")
-        prefix = "" if container in ("", MAIN) else f"[{container}] "
-        own = (line for line in self._trace.kind("output") if line.text("allocation") == event.text("allocation"))
-        texts = (line.text("text") for line in own if since_s <= (line.get("at") or 0) <= event.t + LOG_DELAY_S)
-        return [text for text in texts if text.startswith(prefix)]
+    def _lines_before(self, event: Event, since_s: float = 0, stream: str = "") -> list[str]:
+        """Return what a container logged until this exit, on one stream or on both."""
+        allocation, container = event.text("allocation"), event.text("container")
+        starts = (run for run in self._trace.kind("run") if run.text("do") == "start" and run.t > event.t)
+        next_start_s = min((run.t for run in starts if run.text("allocation") == allocation), default=math.inf)
+        until_s = min(event.t + LOG_DELAY_S, next_start_s)
+        own = (line for line in self._trace.kind("output") if line.text("allocation") == allocation)
+        in_period = (line for line in own if since_s <= (line.get("at") or 0) <= until_s)
+        texts = [line.text("text") for line in in_period if stream in ("", line.text("stream"))]
+        if container not in ("", MAIN):
+            prefix = f"[{container}] "
+            return [text.removeprefix(prefix) for text in texts if text.startswith(prefix)]
+        prefixes = tuple(f"[{other['name']}] " for other in _other_containers(self._jobs[job_of(allocation)]))
+        return [text for text in texts if not text.startswith(prefixes)]
+
+
+def _other_containers(job: dict[str, Any]) -> tuple[dict[str, Any], ...]:
+    return (*job.get("initContainers", ()), *job.get("containers", ()))
 
 
 def _limits(container: dict[str, Any]) -> dict[str, Any]:

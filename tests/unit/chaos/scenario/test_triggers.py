@@ -103,6 +103,9 @@ def test_majority_is_kept_if_one_member_of_each_group_reaches_it(faults, is_kept
         ("node-a node-b node-c web proxy", "node-a node-b", False),
         ("primary secondary arbiter", "primary", True),
         ("primary secondary arbiter", "primary arbiter", False),
+        ("primary secondary arbiter web proxy", "primary arbiter", False),
+        ("shard1-a shard1-b shard1-c shard2-a shard2-b shard2-c", "shard1-a shard1-b", False),
+        ("shard1-a shard1-b shard1-c shard2-a shard2-b shard2-c", "shard1-a shard2-b", True),
     ],
 )
 def test_majority_is_kept_among_members_with_one_job_each(jobs, killed, is_kept):

@@ -48,7 +48,7 @@ class Cluster:
         self.programs = 0
         self.backing_off = lambda id: False
         self.start_s = 0
-        self.log_line = {"stream": "stdout", "text": "hello", "t": 1.0}
+        self.log = [{"stream": "stdout", "text": "hello", "t": 1.0}]
         self.on_heal = lambda: None
 
     @property
@@ -67,7 +67,7 @@ class Cluster:
         document |= {"allocations": [allocation | {"id": id} for id in IDS], "volumes": [{"name": "data"}]}
         document |= {"state": "running", "counts": {"waiting": 0, "backing_off": 0}}
         return ApiResponse(
-            200, document | {"replicas": 2 if "/jobs/" in path else [], "lines": [self.log_line], "current": True}
+            200, document | {"replicas": 2 if "/jobs/" in path else [], "lines": self.log, "current": True}
         )
 
     async def matrix(self):
@@ -399,8 +399,6 @@ def claim_of(result, name):
         ("no-crash", SET, lambda: exiting(reason="exited", code=0), "db.0 exited with code 0"),
         ("converged", SET, lambda: after_heal("all", EMPTY, IDS[1:]), "db.1 lacks"),
         ("converged", SET, lambda: after_heal("all", REFUSED, IDS[1:]), "the final read of k0 fails in db.1"),
-        ("converged", LOG, lambda: after_heal("poll", EMPTY, IDS[1:]), "the poller in db.1 has received"),
-        ("converged", LOG, lambda: after_heal("poll", REFUSED, IDS[1:]), "its last poll failed"),
     ],
 )
 def test_each_claim_alone_fails_a_run_unless_it_is_waived(run, name, table, make, words, is_waived):
@@ -409,6 +407,13 @@ def test_each_claim_alone_fails_a_run_unless_it_is_waived(run, name, table, make
     assert (claim.status, claim.waived, words in claim.summary) == ("violated", is_waived, True), claim
     assert result.verdict == ("pass" if is_waived else "fail"), result.reasons
     assert decide([other for other in result.claims if other is not claim]) == "pass"
+
+
+@pytest.mark.parametrize(("answer", "words"), [(EMPTY, "the poller in db.1 has received"), (REFUSED, "poll failed")])
+def test_dead_poller_neither_recovers_nor_converges(run, answer, words):
+    result = run(after_heal("poll", answer, IDS[1:]), LOG, KILL)
+    assert result.failed == ("recovered", "converged")
+    assert all(words in reason for reason in result.reasons)
 
 
 def test_run_makes_every_default_claim(run):
@@ -570,7 +575,7 @@ def test_primary_may_move_before_the_first_fault(run, table):
 @pytest.mark.parametrize(("table", "operation"), [(REGISTER, "read"), (LOG, "poll")])
 def test_member_that_stops_serving_without_a_fault_is_no_standby(run, table, operation, fault):
     cluster = Cluster(lambda *call: REFUSED if call == (IDS[1], operation) and now_s() > 0.06 else None)
-    assert run(cluster, table, fault.replace("100ms", "500ms"), duration="700ms").failed == ("converged",)
+    assert "converged" in run(cluster, table, fault.replace("100ms", "500ms"), duration="700ms").failed
 
 
 def test_read_only_replica_that_started_late_is_no_standby(run):
@@ -623,7 +628,10 @@ def test_fault_explains_only_the_exit_that_it_causes(run, fault, reason, signal,
     ("code", "text", "logged_s", "verdict"),
     [
         (2, "panic: close of closed channel", 0, "fail"),
-        (1, "Traceback (most recent call last):", 0, "fail"),
+        (1, "Traceback (most recent call last):\n  File x\nKeyError", 0, "fail"),
+        (1, "Traceback (most recent call last):\n  File x\nKeyError\nshutdown complete", 0, "unknown"),
+        pytest.param(2, "GET /\n" * 10_000, 1, "unknown", id="log is cut"),
+        (1, "non-fatal error: connection closed", 0, "pass"),
         (139, "Segmentation fault", 0, "fail"),
         (1, "received SIGTERM", 0, "pass"),
         (1, "recovered from panic: bad request", -0.2, "pass"),
@@ -632,7 +640,7 @@ def test_fault_explains_only_the_exit_that_it_causes(run, fault, reason, signal,
 )
 def test_panic_during_a_graceful_restart_is_a_crash(run, code, text, logged_s, verdict):
     def exit_with_a_message():
-        cluster.log_line |= {"text": text, "t": 1000 + now_s() + logged_s}
+        cluster.log = [{"stream": "stderr", "text": line, "t": 1000 + now_s() + logged_s} for line in text.splitlines()]
         cluster.trace_exit(reason="killed", code=code)
 
     cluster = Cluster()
@@ -678,17 +686,61 @@ def test_as_many_members_must_accept_writes_as_before(run, table, operation, ref
     assert run(after_heal(operation, refusal, IDS[1:], until_s), table, KILL).failed == failed
 
 
-def test_one_watch_that_only_replays_after_the_heal_fails(run):
+def test_cas_must_work_again_at_each_member(run):
+    result = run(after_heal("cas", "hang", IDS[1:]), REGISTER, KILL.replace("100ms", "600ms"), duration="1s")
+    assert result.failed == ("recovered",)
+
+
+def test_member_that_refused_its_first_write_is_no_standby(run):
+    def hook(*call):
+        if call != (IDS[1], "append"):
+            return None
+        return REFUSED if cluster.is_healed else next(first_answers, None)
+
+    cluster, first_answers = Cluster(hook), iter([REFUSED])
+    assert run(cluster, SET, KILL).failed == ("recovered",)
+
+
+def test_system_that_wedges_soon_after_a_restart_has_not_recovered(run, monkeypatch):
+    monkeypatch.setattr(experiment, "STABLE_S", 5)
+    cluster = Cluster(lambda _, operation: REFUSED if operation == "append" and now_s() > 3 else None)
+    assert run(cluster, SET, KILL).reasons[0].startswith("recovered: the recovery did not last")
+
+
+@pytest.mark.parametrize("refusals", [1, 4])
+def test_new_client_program_may_need_several_requests_to_find_the_leader(run, monkeypatch, refusals):
+    answer, requests, outage_ends_s = Program.readline, defaultdict(int), []
+
+    async def readline(program):
+        requests[program] += 1
+        if requests[program] <= refusals or now_s() < max(outage_ends_s, default=0):
+            return json.dumps(program.op | {"type": "fail"}).encode() + b"\n"
+        return await answer(program)
+
+    monkeypatch.setattr(Program, "readline", readline)
     cluster = Cluster()
+    cluster.on_heal = lambda: outage_ends_s.append(now_s() + 1)
+    assert run(cluster, PROGRAM, KILL).reasons == ()
+
+
+@pytest.mark.parametrize(("page", "refuses_until_s"), [(1000, 0), (10, 0), (1000, 3)])
+def test_one_watch_that_only_replays_after_the_heal_fails(run, page, refuses_until_s):
+    cluster, backlog = Cluster(), []
     perform = cluster.run
 
-    async def hang_after_the_first_batch(allocation, command, env=None, stdin=b"", timeout_s=10.0):
-        if (allocation, command[2]) == (IDS[1], "poll") and cluster.is_healed and env["OFFSET"] != "0":
-            await asyncio.sleep(timeout_s)
-            raise NoResponse("timeout")
-        return await perform(allocation, command, env, stdin, timeout_s)
+    async def hang_after_the_backlog(allocation, command, env=None, stdin=b"", timeout_s=10.0):
+        if (allocation, command[2]) != (IDS[1], "poll") or not cluster.is_healed:
+            return await perform(allocation, command, env, stdin, timeout_s)
+        if now_s() < refuses_until_s:
+            return REFUSED
+        if env["OFFSET"] == "0":
+            backlog[:] = cluster.entries
+        if entries := backlog[int(env["OFFSET"]) :][:page]:
+            return Completed(0, "\n".join(entries).encode(), b"")
+        await asyncio.sleep(timeout_s)
+        raise NoResponse("timeout")
 
-    cluster.run = hang_after_the_first_batch
+    cluster.run = hang_after_the_backlog
     assert run(cluster, LOG, KILL).failed == ("recovered",)
 
 
