@@ -79,8 +79,8 @@ class MemberWatcher:
         self._run = run
         self._watched = set(self.jobs)
         self._allocations: list[Allocation] = []
-        self._roles: dict[str, tuple[tuple[int, int], tuple[str, ...]]] = {}
-        """The incarnation of each allocation that was last probed, and the roles found."""
+        self._roles: dict[str, tuple[tuple[int, int] | None, tuple[str, ...]]] = {}
+        """The incarnation of each allocation that was last probed, or None after a pause, and the roles found."""
         self._latest: dict[tuple[str, str], _Probe] = {}
         """The latest probe, by allocation and role."""
         self._success_s: dict[str, dict[str, float]] = {role: {} for role in probes}
@@ -139,6 +139,9 @@ class MemberWatcher:
         running = [each for each in self._allocations if self._is_watched(each.id) and each.state == "running"]
         for allocation in running:
             self._first_seen_s.setdefault((allocation.id, allocation.incarnation), _now_s())
+        for allocation in self._allocations:
+            if allocation.state == "paused" and allocation.id in self._roles:  # it may lose its roles meanwhile
+                self._roles[allocation.id] = (None, self._roles[allocation.id][1])
         probed = running if probe and self._probes else []
         # A new allocation is first traced with its roles, so that its lane does not begin with a change of role.
         self._trace(each for each in self._allocations if each.id in self._traced or each not in probed)

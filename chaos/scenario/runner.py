@@ -382,7 +382,7 @@ def evaluate_run(scenario: Scenario, trace: Trace, run: Run, where: str) -> RunR
     for name in expect.sometimes:
         problems = [] if reached.get(name) else [f"the run never reached: {name}"]
         claims.append(validity_claim(name, "the run reached this", problems))
-    claims.append(validity_claim(HARNESS, "the scenario ran as written", run.unknowns))
+    claims.append(validity_claim(HARNESS, "Skerry was able to run the scenario", run.unknowns))
     claims = [claim.excused(unhealed) if claim.kind == "liveness" else claim for claim in claims]
 
     if not scenario.load.per_second:  # without load, Skerry's own figures would only be a list of zeros

@@ -156,6 +156,15 @@ async def test_union_waits_for_an_election(system):
     assert await system.inject("kill", target="role:leader+job:web") == {M3, WEB}
 
 
+async def test_resumed_member_has_no_role_until_it_is_probed_again(system):
+    watcher, seen = MemberWatcher(system, ("m2",), {"leader": "leader"}, system, "r"), []
+    for state, probe in (("running", True), ("paused", True), ("running", False), ("running", True)):
+        system.listed[1] = msgspec.structs.replace(system.listed[1], state=state)
+        await watcher.refresh(probe=probe)
+        seen.append(watcher.members[0].roles)
+    assert seen == [("leader",), (), (), ("leader",)]
+
+
 async def test_slow_probes_are_awaited_but_one_that_hangs_is_not(system):
     system.probe_s = {M1: 0.15, M2: 3600, M3: 0.2}
     tasks = asyncio.all_tasks()
