@@ -80,12 +80,15 @@ class ExitStatusAccurate(Rule):
     def __init__(self) -> None:
         super().__init__()
         self._ended: dict[tuple[str, AttemptId], Event] = {}
+        self._container_statuses: set[tuple[tuple[str, AttemptId], int | None, int | None]] = set()
 
     def on_run(self, event: Event) -> None:
         """Record the kernel's exit status, or compare a reported one with it."""
         key = (event.n, attempt_of(event))
         if event.get("do") == "ended":
             self._ended[key] = event
+            if event.has("container"):
+                self._container_statuses.add((key, event.get("code"), event.get("signal")))
             return
         if event.get("do") != "exit":
             return
@@ -95,6 +98,9 @@ class ExitStatusAccurate(Rule):
         if actual.get("pid") != event.get("pid"):  # an init container's: the main process was stopped before exec
             return
         self.verdict.checked += 1
+        # A pod has the status of a container, and may have stored it before a power loss ended its sidecars.
+        if (key, reported.get("code"), reported.get("signal")) in self._container_statuses:
+            return
         for name in ("code", "signal"):
             if actual.has(name) and actual.get(name) != reported.get(name):
                 self.verdict.violated(
