@@ -254,6 +254,8 @@ class Engine:
                     on_change(False)
                 await self.proofs[fault.id].confirm_starts(self._backend.workloads)
             tell(_now_s(), self.proofs[fault.id].ending)
+            if self._members is not None and self._members.jobs and self.proofs[fault.id].stopped:
+                await self._members.refresh(probe=False)  # so that a restarted member's uptime counts from now
 
         timed = [start_on_time(at_s, faults) for at_s, faults in _by_start(schedule).items()]
         await _all([*timed, *(start_on_trigger(fault, fault.step.on) for fault in schedule if fault.step.on)])

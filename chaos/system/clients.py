@@ -281,8 +281,9 @@ class ClientPool:
             wait.report(Obstacle(f"{text}; the last one, {failing[0].describe_failure()}", _excuse(failing)))
             if all(writer.defects >= DEFECTS_MAX for writer in failing):
                 return False
-            await asyncio.sleep(PROBE_RETRY_S)
             await _for_all(failing, lambda writer: self._retry(writer, function, wait, needed))
+            if len(working) < needed:
+                await asyncio.sleep(PROBE_RETRY_S)
         return True
 
     def _why_not_following(self, wait: Wait) -> Obstacle | None:

@@ -218,9 +218,9 @@ class SystemExperiment:
 
     async def _first_restart(self, current: Incarnations, within_s: float) -> str:
         """Return the first member that exits or starts within this time, or ""."""
-        until_s = now_s() + within_s
-        while now_s() < until_s:
-            await asyncio.sleep(READY_POLL_S)
+        polls = math.ceil(within_s / READY_POLL_S)
+        for _ in range(polls):
+            await asyncio.sleep(within_s / polls)
             if restarted := self._restarted(current, await self._deployment.incarnations()):
                 return restarted[0]
         return ""
