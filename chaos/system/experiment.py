@@ -39,7 +39,7 @@ from chaos.trace.events import Trace
 from chaos.trace.members import member_name
 from chaos.verdict.claims import CONVERGED, RECOVERED, STATUS_OF, Claim
 from chaos.verdict.exits import OBSERVATION_ENDED, MemberExits
-from chaos.verdict.stalls import Deadline, StallMeter, now_s
+from chaos.verdict.stalls import Deadline, StallMeter
 
 PROCESSES_MAX: Final = 128
 STABLE_S: Final = 5.0

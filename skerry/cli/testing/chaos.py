@@ -402,8 +402,8 @@ def search_scenario(
     written to minimal.toml, which `chaos run` accepts, and to report.html. Ctrl-C heals all faults and keeps the
     results so far. The cluster is chosen as in `chaos run`.
 
-    Exit codes: 0 no schedule failed; 1 one failed, or the scenario fails without faults; 6 too many trials were
-    inconclusive; 130 interrupted.
+    Exit codes: 0 no schedule failed; 1 one failed, or the scenario fails without faults; 6 at least half of the
+    trials were inconclusive; 130 interrupted.
 
     \b
     Examples:

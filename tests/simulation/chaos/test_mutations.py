@@ -61,7 +61,8 @@ QUICK = (
     "replacement-order-ignored",
     "recreate-overlaps",
 )
-SEEDS_MAX = 25
+SEEDS_MAX = 60
+"""More than any of them needs according to docs/reference/mutations.md."""
 
 
 @pytest.mark.timeout(900)
