@@ -32,7 +32,8 @@ from tests.support.polling import eventually
 
 DEADLINE_S = 30.0
 BOOT_DEADLINE_S = 200.0
-CLUSTER = "rig"
+CLUSTER = f"rig{os.environ.get('PYTEST_XDIST_WORKER', '')}"
+"""Workers have network namespaces of their own, but share /run, where a cluster records its tunnel's firewall rules."""
 PROJECT = str(Path(__file__).resolve().parents[2])
 VISIBLE = [Mount(path, path, read_only=True, optional=True) for path in (PROJECT, sys.prefix)]
 """The host paths that every workload of a rig can see. The `shared` fixture adds its directory."""
