@@ -80,6 +80,8 @@ class Launch:
     """The (index, values) at the attempt's last start. They are used if no replica responds."""
     image_ids: dict[str, str] = field(default_factory=dict)
     """The cached image that each image name stands for in this attempt. A restart asks no registry about these."""
+    image_volumes: tuple[str, ...] = ()
+    """The paths that the image declares with ``VOLUME``."""
     downward: Callable[[EnvSource | DownwardFile], str] | None = None
     """Return the value of a `fieldRef` or `resourceFieldRef`."""
     registry_auth: bytes = field(default=b"", repr=False)

@@ -42,7 +42,9 @@ INPUTS: Final = ".inputs"
 """The file of `agents.restart_inputs`, beside the directories of an attempt's containers."""
 
 
-class _File(NamedTuple):
+class File(NamedTuple):
+    """A file of a volume, with its path in it."""
+
     path: str
     data: bytes
     mode: int
@@ -190,7 +192,7 @@ def _live_name(container: Container, mount: VolumeMount) -> str:
 
 def _create_mount_points(directory: Path, volume: Volume, mount: VolumeMount, launch: Launch) -> None:
     """As in Kubernetes, a mount point is a directory unless it covers a file of the volume."""
-    files = {PurePath(file.path) for file in _files(volume, launch)}
+    files = {PurePath(file.path) for file in files_of(volume, launch)}
     for point in _mount_points(launch.container, mount):
         if len(point.parts) > DEPTH_MAX or str(point).startswith(".."):
             raise PrestartFailed(f"a mount inside volume {volume.name} is too deep, or begins with two dots")
@@ -209,12 +211,12 @@ def _is_optional(volume: ProjectedVolume) -> bool:
     return any(files.optional for files in objects if files)
 
 
-def _files(volume: Volume, launch: Launch) -> Iterator[_File]:
+def files_of(volume: Volume, launch: Launch) -> Iterator[File]:
     """Yield the files of a volume. Of two with the same path, the later one counts."""
     projected = volume.as_projected()
     assert projected is not None, "other volumes have their own hook"
     for path, data, mode in _source_files(projected, launch):
-        yield _File(path, data, projected.default_mode if mode is None else mode)
+        yield File(path, data, projected.default_mode if mode is None else mode)
 
 
 def _source_files(volume: ProjectedVolume, launch: Launch) -> Iterator[tuple[str, bytes, int | None]]:
@@ -248,7 +250,7 @@ def _check_size(volume: Volume, launch: Launch, attempt: Path, directory: Path) 
         size_bytes += sum(sizes)
         entries += 1 + len(sizes)
     directories: set[tuple[str, ...]] = set()
-    for file in _files(volume, launch):
+    for file in files_of(volume, launch):
         parts = PurePath(file.path).parts
         size_bytes += len(file.data)
         entries += 1
@@ -279,7 +281,7 @@ def _write_files(directory: Path, volume: Volume, launch: Launch, owner: tuple[i
     partial = directory.with_name("..partial")
     shutil.rmtree(partial, ignore_errors=True)
     partial.mkdir(parents=True)
-    for path, data, mode in _files(volume, launch):
+    for path, data, mode in files_of(volume, launch):
         file = partial / path
         file.parent.mkdir(parents=True, exist_ok=True)
         file.unlink(missing_ok=True)  # the file of an earlier source may be read-only
@@ -305,7 +307,7 @@ def _publish(directory: Path, volume: Volume, launch: Launch, owner: tuple[int, 
     link, new_link = directory / DATA_LINK, directory / f"{DATA_LINK}_tmp"
     if not link.is_symlink() or link.readlink().name != version.name:
         _check_size(volume, launch, directory.parents[1], directory)
-        if any(str(PurePath(file.path)).startswith("..") for file in _files(volume, launch)):
+        if any(str(PurePath(file.path)).startswith("..") for file in files_of(volume, launch)):
             raise PrestartFailed(f"volume {volume.name} has a name that begins with two dots, which is reserved")
         shutil.rmtree(version, ignore_errors=True)
         _write_files(version, volume, launch, owner)

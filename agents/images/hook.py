@@ -166,6 +166,7 @@ def apply_image(launch: Launch, config: ImageConfig, rootfs: Path) -> None:
     launch.env = {"PATH": DEFAULT_PATH, "HOME": home, **variables, **launch.env}
     launch.working_dir = launch.working_dir or os.path.join("/", config.working_dir or "")
     launch.spec |= {"driver": launch.driver, "rootfs": str(rootfs), "user": user}
+    launch.image_volumes = tuple(config.volumes or ())
     if config.stop_signal:
         launch.spec["stop_signal"] = _signal_number(config.stop_signal)
 

@@ -105,6 +105,7 @@ class ImageConfig(Struct, frozen=True, rename="pascal"):
     user: str | None = None
     working_dir: str | None = None
     stop_signal: str | None = None
+    volumes: dict[str, Any] | None = None
 
 
 class _Login(Struct, frozen=True):

@@ -217,6 +217,7 @@ class Launcher:
             read_only_root=spec.read_only_root,
             address=attachment.address,
             rootfs=spec.rootfs,
+            layer=spec.layer,
             data_dir=self._outputs.parent,
         )
 

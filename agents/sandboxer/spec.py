@@ -242,6 +242,8 @@ class Spec:
     read_only_root: bool = False
     rootfs: str = ""
     """The directory of the unpacked image. ``process`` cannot use one, and ``wasm`` does not need one."""
+    layer: str = ""
+    """A directory that keeps what the workload writes to `rootfs` for its next run. Empty to start afresh."""
     cpus: tuple[int, ...] = ()
     """The workload's exclusive CPUs."""
     io: tuple[int, ...] = ()
@@ -331,6 +333,7 @@ def parse(fields: Any) -> Spec:
         capabilities=_capabilities(fields.get("capabilities", list(CAPABILITIES))),
         read_only_root=bool(fields.get("read_only_root")),
         rootfs=_absolute_path(fields.get("rootfs"), "rootfs") if has_rootfs else "",
+        layer=_absolute_path(fields["layer"], "layer") if "layer" in fields else "",
     )
 
 

@@ -151,4 +151,7 @@ def volume_ids(launch: Launch) -> dict[str, str]:
 
 def _mounted(launch: Launch) -> list[str]:
     ids = volume_ids(launch)
-    return [ids[mount.name] for mount in launch.container.volume_mounts if mount.name in ids]
+    names = [mount.name for mount in launch.container.volume_mounts]
+    if own := launch.assignment.workload.task.container_volume:
+        names.append(own)
+    return [ids[name] for name in names if name in ids]

@@ -18,7 +18,7 @@ import stat
 import subprocess
 import tempfile
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from itertools import islice
 from pathlib import Path
@@ -33,9 +33,12 @@ from agents.sandboxer.linux import mounts, syscalls
 from agents.sandboxer.protocol import MAIN, OUTPUT_DIRECTORY, directory_name, join_name
 from agents.sandboxer.spec import Mount
 from agents.sandboxer.start_errors import is_node_error
+from agents.secret_files import files_of
 from agents.security_context import apply_security_context
+from agents.storage.container_files import IMAGE_VOLUMES, LAYERS, image_volumes, layer_name
 from agents.storage.disk_pressure import FREE_BYTES_MIN
 from agents.storage.local_volume_inventory import volume_ids
+from agents.storage.writable_copies import update_copies
 from scheduler.model.agent_protocol import Assignment, Key
 from scheduler.model.task import HostPath, SecurityContext, Volume, VolumeMount, is_pod, writes_volume
 from scheduler.model.units import format_memory, parse_memory_bytes
@@ -135,10 +138,13 @@ class Volumes:
                 # Last, so that they only add programs, such as the python3 that uv installed on a machine without one.
                 directories = [DEFAULT_PATH, *(f"{path}/bin" for path in self._system_paths)]
                 launch.env = {"PATH": ":".join(directories), **launch.env}
+        if name := launch.assignment.workload.task.container_volume:
+            with _failing_start(name):
+                await self._provide_container_files(launch, self._disk / "local" / volume_ids(launch)[name])
         volumes = {volume.name: volume for volume in launch.assignment.workload.task.volumes}
         for wanted in launch.container.volume_mounts:
             volume, sub_path = volumes[wanted.name], sub_path_of(wanted, launch)
-            try:
+            with _failing_start(volume.name):
                 if volume.host_path is not None:
                     root, below = await asyncio.to_thread(self._host_path, volume.host_path, _owner(launch))
                     sub_path = "/".join(filter(None, (below, sub_path)))
@@ -146,9 +152,33 @@ class Volumes:
                 elif volume.empty_dir is not None or volume.local is not None:
                     source = await self._own_directory(launch, volume, wanted)
                     launch.mounts.append(Mount(str(source), wanted.mount_path, wanted.read_only, sub_path))
-            except OSError as error:
-                failure = NodeFault if is_node_error(error) else PrestartFailed
-                raise failure(f"volume {volume.name}: {error}") from None
+
+    async def _provide_container_files(self, launch: Launch, directory: Path) -> None:
+        """Give a container what Docker would: its layer and its image's volumes as it left them, and empty tmpfs."""
+        assignment = launch.assignment
+        layer = directory / LAYERS / layer_name(launch)
+        for outdated in [path for path in layer.parent.glob("*") if path != layer]:
+            # A rollback must not find half of a layer.
+            await _delete(outdated.rename(tempfile.mkdtemp(dir=layer.parent)))
+        layer.mkdir(parents=True, exist_ok=True)
+        launch.spec["layer"] = str(layer)
+
+        for target, name in image_volumes(launch).items():
+            path = directory / IMAGE_VOLUMES / name
+            if not path.exists():
+                fresh = path.with_suffix(".new")
+                fresh.mkdir(parents=True, exist_ok=True)
+                os.chown(fresh, launch.uid_base, launch.uid_base)
+                fresh.chmod(0o755)
+                check_room = partial(self._check_room, assignment, fresh)
+                await _copy_from_image(Path(launch.spec["rootfs"]), target, fresh, check_room)
+                fresh.rename(path)
+                await asyncio.to_thread(_sync, path.parent)
+            launch.mounts.append(Mount(str(path), target, read_only=False))
+
+        for volume in assignment.workload.task.volumes:
+            if volume.empty_dir and volume.empty_dir.medium and _is_private(self._memory):
+                await _delete(self._empty_dir(assignment, volume))
 
     def _host_path(self, wanted: HostPath, owner: tuple[int, int]) -> tuple[str, str]:
         """Return (allowed root, path below it). The sandboxer resolves the second beneath the first again."""
@@ -188,6 +218,11 @@ class Volumes:
             async with self._copying.setdefault(path.parent, asyncio.Lock()):
                 check_room = partial(self._check_room, assignment, path)
                 await _copy_from_image(Path(launch.spec["rootfs"]), mount.mount_path, path, check_room)
+        if mount.copy_from:
+            source = next(each for each in assignment.workload.task.volumes if each.name == mount.copy_from)
+            files = list(files_of(source, launch))
+            async with self._copying.setdefault(path.parent, asyncio.Lock()):
+                await asyncio.to_thread(update_copies, path, mount.sub_path, files, _owner(launch), launch.uid_base)
         group = _fs_group(launch)
         if group is not None and path.stat().st_gid != group and writes_volume(assignment.workload.task, volume.name):
             await _give_to_group(path, group)
@@ -255,7 +290,7 @@ class Volumes:
                     if path.name not in kept:
                         _discard(path, root)
             for trash in (root / TRASH for root in roots if (root / TRASH).exists()):
-                await _run("rm", "-rf", "--one-file-system", "--", str(trash))
+                await _delete(trash)
                 if os.geteuid() != 0 and trash.exists():
                     await _run("chmod", "-R", "u+rwX", "--", str(trash))
         except OSError as error:
@@ -326,6 +361,16 @@ class Volumes:
         if limit := workload.limits.storage_bytes or (0 if workload.amounts else assignment.requests.storage_bytes):
             found.append(("it exceeded its ephemeral-storage", limit, on_disk))
         return found
+
+
+@contextmanager
+def _failing_start(volume: str) -> Iterator[None]:
+    """Turn an OSError into a failed start that names the volume."""
+    try:
+        yield
+    except OSError as error:
+        failure = NodeFault if is_node_error(error) else PrestartFailed
+        raise failure(f"volume {volume}: {error}") from None
 
 
 def _owner(launch: Launch) -> tuple[int, int]:
@@ -455,11 +500,11 @@ async def _copy_from_image(
     if not complete.exists():
         if not original.is_dir() or _has_files(volume):
             return
-        await _run("rm", "-rf", "--one-file-system", "--", str(staging))
+        await _delete(staging)
         await check_room(original)
         failed, _ = await _run("cp", "--archive", "--no-target-directory", "--", str(original), str(staging))
         if failed:
-            await _run("rm", "-rf", "--one-file-system", "--", str(staging))
+            await _delete(staging)
             raise OSError(f"cannot copy {mount_path} from the image; check the free space of the node's disk")
         await _run("sync", "--file-system", "--", str(staging))
         staging.rename(complete)
@@ -503,6 +548,10 @@ def _change_group(name: str, parent: int | None, group: int, depth: int) -> Iter
 def _discard(path: Path, root: Path) -> None:
     (root / TRASH).mkdir(exist_ok=True)
     path.rename(tempfile.mkdtemp(dir=root / TRASH))
+
+
+async def _delete(path: Path) -> None:
+    await _run("rm", "-rf", "--one-file-system", "--", str(path))
 
 
 async def _run(*command: str) -> tuple[int, bytes]:

@@ -63,6 +63,7 @@ class RunResult(Struct, frozen=True):
         failed: The names of the violated claims that are not waived.
         injected: The faults that began, by ID, such as ``{"f1": "isolate n2"}``.
         claims: What the run had to show. `verdict`, `reasons` and `failed` follow from them.
+        differences: How a Compose system ran differently from Docker, in ways that could affect the verdict.
     """
 
     scenario: str
@@ -89,6 +90,7 @@ class RunResult(Struct, frozen=True):
     failed: tuple[str, ...] = ()
     injected: dict[str, str] = field(default_factory=dict)
     claims: tuple[Claim, ...] = ()
+    differences: tuple[str, ...] = ()
 
     def is_shown_apart(self, claim: Claim) -> bool:
         """Return whether `history` or `invariants` has the claim's evidence in a richer form."""

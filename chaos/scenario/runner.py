@@ -409,4 +409,5 @@ def evaluate_run(scenario: Scenario, trace: Trace, run: Run, where: str) -> RunR
         history=history,
         injected=run.injected,
         notes=tuple(dict.fromkeys([*run.notes, *idle_by_design])),
+        differences=run.system.differences if run.system else (),
     ).with_claims(claims)

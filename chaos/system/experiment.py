@@ -56,6 +56,7 @@ class SystemExperiment:
     Attributes:
         unknowns: Reasons why the experiment is inconclusive.
         notes: Remarks that do not change the verdict.
+        differences: See `Bundle.differences`.
 
     Raises:
         FaultUnsupported: The backend cannot reach workloads.
@@ -98,6 +99,7 @@ class SystemExperiment:
         self.members = MemberWatcher(backend.workloads, self._deployment.jobs, system.roles, backend.tracer, run)
         self.unknowns: list[str] = []
         self.notes = list(bundle.warnings)
+        self.differences = tuple(bundle.differences)
 
     async def start(self) -> bool:
         """Deploy the system, and wait until it and its clients work. Return whether the experiment can begin."""

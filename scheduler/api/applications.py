@@ -201,7 +201,8 @@ class ApplicationHandlers(JobHandlers):
         intent = Intent(application=_path(call), time_ms=self._services.wall_ms())
 
         def removes(member: Member) -> bool:
-            return (body.volumes or member.kind != "volume") and (only is None or member in only)
+            is_data = member.kind == "volume" and not self._is_container_volume(member)
+            return (body.volumes or not is_data) and (only is None or member in only)
 
         await self._services.proposer.barrier(timeout_s=READ_S)
         async with self._services.dry_runs.take(call):
@@ -256,6 +257,9 @@ class ApplicationHandlers(JobHandlers):
             objects = ObjectHandlers(self._services, member.kind)
             await objects.check_users(call, (member.kind, member.namespace, member.name))
 
+    def _is_container_volume(self, member: Member) -> bool:
+        return member.kind == "volume" and self._services.state.store.volumes.is_container_volume(member.id)
+
     def _members(self, application: str) -> Collection[Member]:
         return self._services.state.store.applications.members(application)
 
@@ -307,7 +311,12 @@ class ApplicationHandlers(JobHandlers):
             members = sorted(self._members(intent.application), key=str)
         changes = {step.change.member: step.change for step in steps} | commit.changes
         for member in members:
-            if member not in changes and call.caller.sees(member.namespace):
+            if member in changes or not call.caller.sees(member.namespace):
+                continue
+            if self._is_container_volume(member):
+                if removes(member):
+                    changes[member] = MemberChange(member=member, outcome="stopping", reason="it was just created")
+            else:
                 changes[member] = MemberChange(member=member, outcome="orphaned")
                 if member.kind == "volume" and removes(member):  # a job created it between the preflight and its stop
                     changes[member] = MemberChange(member=member, outcome="waiting", reason="it was just created")

@@ -13,6 +13,7 @@ from cluster.http.server import Call
 from scheduler.api.common import Services, read_page, visible
 from scheduler.model.commands import AdoptVolume, RemoveVolume
 from scheduler.model.responses.volumes import VolumeList, VolumeSummary, VolumeUser, VolumeWriteResponse
+from scheduler.model.task import local_volume_name, writes_volume
 from scheduler.model.volumes import VolumeState
 from scheduler.state.store import StateStore
 from scheduler.state.tables.volumes import UnknownVolume, VolumeRow
@@ -67,11 +68,23 @@ class VolumeHandlers:
         return VolumeWriteResponse(namespace=namespace, name=name, **await self._services.write(command))
 
 
+def _user(store: StateStore, volume: str, allocation: str, epoch: int) -> VolumeUser:
+    """Describe a live user. The volume's record does not tell readers from writers with ``shared``."""
+    attempt = store.find(allocation, epoch)
+    task = store.jobs.spec_of(store.job_of(attempt), store.attempts.version[attempt]).workload.task
+    written = [
+        local_volume_name(entry.local, store.attempts.ordinal[attempt])
+        for entry in task.volumes
+        if entry.local and writes_volume(task, entry.name)
+    ]
+    return VolumeUser(allocation=allocation, writes=volume.partition("/")[2] in written)
+
+
 def _view(store: StateStore, row: VolumeRow | UnknownVolume) -> VolumeSummary:
     namespace, _, name = row.volume.partition("/")
     if isinstance(row, UnknownVolume):
         state, created_ms, users = VolumeState.UNKNOWN, 0, []
     else:
         state, created_ms = row.state, row.created_ms
-        users = [VolumeUser(allocation=user.allocation, writes=user.writes) for user in store.volumes.users(row)]
+        users = [_user(store, row.volume, user.allocation, user.epoch) for user in store.volumes.users(row)]
     return VolumeSummary(namespace=namespace, name=name, node=row.node, state=state, created_ms=created_ms, users=users)

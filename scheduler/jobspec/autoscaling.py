@@ -8,7 +8,7 @@ from cluster.config.quantities import UnitError
 from scheduler.errors import JobFileError
 from scheduler.jobspec.schema import JobSpec
 from scheduler.model.features.autoscaling import LEAD_STEPS_MAX, TRAFFIC_METRICS, Autoscaling, MetricTarget, Predictive
-from scheduler.model.task import writes_volume
+from scheduler.model.task import is_sole_writer
 from scheduler.model.units import parse_cpu_millicores, parse_memory_bytes
 
 
@@ -24,8 +24,8 @@ def resolve_autoscaling(spec: JobSpec) -> Autoscaling | None:
     if spec.kind != "service" or spec.gang:
         what = "a gang" if spec.gang else f"kind {spec.kind}"
         raise _invalid("", f"cannot be used with {what}", "only services whose replicas are independent can scale")
-    shared = [each.name for each in spec.volumes if each.local and not each.local.per_allocation]
-    if policy.max_replicas > 1 and any(writes_volume(spec, name) for name in shared):
+    shared = [each for each in spec.volumes if each.local and not each.local.per_allocation]
+    if policy.max_replicas > 1 and any(is_sole_writer(spec, volume) for volume in shared):
         raise _invalid("", "cannot be used with a local volume that has one writer", "set per_allocation: true")
     if policy.min_replicas > policy.max_replicas:
         raise _invalid(".minReplicas", f"is above maxReplicas ({policy.max_replicas})", "lower it")

@@ -77,6 +77,8 @@ class Bundle:
     resources: list[Resource] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)
     refusals: list[str] = field(default_factory=list)
+    differences: list[str] = field(default_factory=list)
+    """How a Compose project behaves differently from Docker, in ways that could affect an experiment's verdict."""
     origins: dict[tuple[str, str], str] = field(default_factory=dict)
     """The file of each job and resource, by ``Job`` or the resource's kind, and ``namespace/name``."""
     builds: list[Build] = field(default_factory=list)

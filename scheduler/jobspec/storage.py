@@ -18,7 +18,7 @@ from scheduler.model.task import (
     Volume,
     capability_name,
     containers_of,
-    writes_volume,
+    is_sole_writer,
 )
 from scheduler.model.units import parse_memory_bytes
 
@@ -53,6 +53,8 @@ def check_storage(spec: JobSpec) -> None:
         stem, _, index = name.rpartition("-")
         if name not in each_own and stem in each_own and index.isdigit():
             _fail("volumes", f"{name} is also allocation {index}'s copy of the local volume {stem}", "rename one")
+    if spec.container_volume:
+        _check_container_volume(spec)
     for prefix, container in containers_of(spec).items():
         _check_mounts(container, names, prefix)
         _check_copies(container, spec, prefix)
@@ -85,12 +87,21 @@ def _check_volume(spec: JobSpec, volume: Volume, field: str) -> None:
         return
     if spec.gang:
         _fail(f"{field}.local", "a gang cannot use local volumes", "use a hostPath or an emptyDir, or remove gang")
-    if spec.count > 1 and not volume.local.per_allocation and writes_volume(spec, volume.name):
+    if spec.count > 1 and not volume.local.per_allocation and is_sole_writer(spec, volume):
         _fail(
             f"{field}.local",
             f"{spec.replicas} replicas cannot all write to the local volume {volume.local.name}",
-            "add per_allocation: true to give each its own, or mount it with readOnly: true",
+            "add per_allocation: true to give each its own, or shared: true, or mount it with readOnly: true",
         )
+
+
+def _check_container_volume(spec: JobSpec) -> None:
+    local = next((volume.local for volume in spec.volumes if volume.name == spec.container_volume), None)
+    if local is None or not local.per_allocation or local.shared:
+        hint = "name an entry of volumes that has local, with per_allocation: true and without shared"
+        _fail("container_volume", "each allocation needs a local volume of its own", hint)
+    if spec.image is None or len(containers_of(spec)) > 1 or spec.runtime_class_name not in (None, "oci", "gvisor"):
+        _fail("container_volume", "it needs a single container with an image, under oci or gvisor", "leave it out")
 
 
 def _check_downward_files(spec: JobSpec, files: DownwardFiles, field: str) -> None:
@@ -130,6 +141,12 @@ def _check_copies(container: Container, spec: JobSpec, prefix: str) -> None:
         if mount.copy_from_image and (container.image is None or is_part or mount.name not in fillable):
             field = f"{prefix}volumeMounts[{position}].copy_from_image"
             _fail(field, "it needs an image, and a whole local or emptyDir volume on disk", "leave it out")
+        if mount.copy_from:
+            is_local = any(volume.local for volume in spec.volumes if volume.name == mount.name)
+            sources = [volume.name for volume in spec.volumes if volume.config_map or volume.secret]
+            if not is_local or mount.copy_from not in sources:
+                field = f"{prefix}volumeMounts[{position}].copy_from"
+                _fail(field, "it copies a configMap or secret volume into a local volume", "declare both under volumes")
 
 
 def _check_path(path: str, field: str) -> None:

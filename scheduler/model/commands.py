@@ -35,6 +35,7 @@ from scheduler.model.task import (
     DataKey,
     ObjectName,
     VolumeName,
+    containers_of,
     task_fields,
 )
 from scheduler.model.types import (
@@ -117,6 +118,7 @@ TASK_FIELD_VERSIONS = {
     "annotations": 2,
     "pod_resources": 2,
     "config_updates": 2,
+    "container_volume": VERSION_0_2,
 }
 """The command version that introduced each field of `Task`."""
 COMMAND_BYTES_MAX = 1 << 20
@@ -1101,6 +1103,10 @@ def _job_versions(job: ResolvedJob) -> Iterator[int]:
         yield ON_DELETE_VERSION
     for name in task_fields(job.workload.task):
         yield TASK_FIELD_VERSIONS[name]
+    if volumes := job.workload.task.volumes:
+        mounts = (mount for container in containers_of(job.workload.task).values() for mount in container.volume_mounts)
+        if any(volume.local and volume.local.shared for volume in volumes) or any(mount.copy_from for mount in mounts):
+            yield VERSION_0_2
 
 
 def decode(data: bytes) -> Command:

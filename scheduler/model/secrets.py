@@ -49,10 +49,10 @@ def describe(kind: Kind, namespace: str, name: str) -> str:
 def needs_of(task: Task) -> dict[tuple[Kind, str], list[Need]]:
     """Return the references of all containers of a task, grouped by (kind, name).
 
-    A volume counts only if a container mounts it.
+    A volume counts only if a container mounts or copies it.
     """
     containers = (*task.init_containers, task, *task.containers)
-    mounted = [mount.name for container in containers for mount in container.volume_mounts]
+    mounted = [mount.copy_from or mount.name for container in containers for mount in container.volume_mounts]
     needs = [need for container in containers for need in _variable_needs(container)]
     needs += [need for volume in task.volumes if volume.name in mounted for need in volume_needs(volume)]
     needs += [Need(SECRET, each.name, REGISTRY_AUTH_KEY, each.optional) for each in task.image_pull_secrets]

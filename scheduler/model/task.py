@@ -228,6 +228,8 @@ class LocalVolume(_Fields, frozen=True):
     """The volume's name within the namespace."""
     per_allocation: bool = field(default=False, name="per_allocation")
     """Give each allocation its own volume, named `NAME-INDEX`."""
+    shared: bool = False
+    """Write to it beside other allocations on its node. The job neither waits for a writer nor keeps one out."""
 
 
 class ImageVolume(_Fields, frozen=True):
@@ -392,6 +394,8 @@ class VolumeMount(_Fields, frozen=True):
     """Like `subPath`, but `$(NAME)` is replaced with that variable."""
     copy_from_image: bool = field(default=False, name="copy_from_image")
     """If the volume is empty, first copy the image's files at `mountPath` into it, as Docker does."""
+    copy_from: Name | None = field(default=None, name="copy_from")
+    """A config map or secret in `volumes` to copy into this local volume. Later starts copy only what changed in it."""
 
 
 class HostAlias(_Fields, frozen=True):
@@ -704,6 +708,8 @@ class Task(Container, frozen=True, kw_only=True, omit_defaults=True):
     """CPU and memory for all containers together. A container then needs no `resources` of its own."""
     config_updates: Literal["pinned", "live"] = "pinned"
     """With `live`, containers start with the current secrets and config maps, and mounted files follow changes."""
+    container_volume: Name | None = None
+    """A local volume in `volumes` that keeps the container's own files across restarts. It is deleted with the job."""
 
 
 def containers_of(task: Task) -> dict[str, Container]:
@@ -752,9 +758,16 @@ def local_volume_name(volume: LocalVolume, ordinal: int) -> str:
 
 
 def writes_volume(task: Task, name: str) -> bool:
-    """Return whether any container mounts this entry of `volumes` without ``readOnly``."""
+    """Return whether any container mounts this entry of `volumes` without ``readOnly``, or keeps its files there."""
+    if name == task.container_volume:
+        return True
     containers = containers_of(task).values()
     return any(mount.name == name and not mount.read_only for each in containers for mount in each.volume_mounts)
+
+
+def is_sole_writer(task: Task, volume: Volume) -> bool:
+    """Return whether an allocation writes to a local volume, and so keeps other writers out."""
+    return volume.local is not None and not volume.local.shared and writes_volume(task, volume.name)
 
 
 def has_local_volumes(task: Task) -> bool:

@@ -66,7 +66,7 @@ from scheduler.state.tables.services import DynamicPorts, ServiceTable
 from scheduler.state.tables.sessions_locks import LockTable, SessionTable
 from scheduler.state.tables.shards import ShardTable
 from scheduler.state.tables.usage import NO_CHARGE, LimitUsage
-from scheduler.state.tables.volumes import VolumeTable, claims_of
+from scheduler.state.tables.volumes import VolumeRow, VolumeTable, claims_of, container_volume_of
 
 _Feature = TypeVar("_Feature", bound=FeatureState)
 _UNKNOWN: Final = AllocationState.UNKNOWN
@@ -231,6 +231,9 @@ class StateStore:
                 for volume in claims:
                     if volume not in self.volumes.named:
                         self.applications.join(Member("volume", *volume.split("/", 1)), application)
+            own = container_volume_of(job.spec.workload, ordinal)
+            if own and own not in self.volumes.named:
+                self.volumes.put(VolumeRow(own, self.nodes.names[slot], time_ms, (), index, job=job.id))
             self.volumes.attach(claims, self.nodes.names[slot], job.allocation(ordinal), index, time_ms)
         if job.gang_status.incomplete_ms:
             job.gang_status = replace(job.gang_status, incomplete_ms=0)

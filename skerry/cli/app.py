@@ -93,14 +93,14 @@ def show_application(target: Target, name: str) -> int:
     default=60.0,
     show_default=True,
     metavar="SECONDS",
-    help="With --volumes: how long to wait for the allocations to exit.",
+    help="How long to wait for the allocations to exit before their files are deleted.",
 )
 @target_options
 def remove_application(target: Target, name: str, volumes: bool, wait_s: float) -> int:
     """Stop the jobs of an application, and remove its other members except volumes.
 
     A member that something outside the application uses is kept. The application is listed for as long as it has a
-    member, such as a volume.
+    member, such as a volume. Files that a Compose service wrote outside the project's volumes are deleted.
 
     \b
     Exit codes:
@@ -118,23 +118,27 @@ def remove_application(target: Target, name: str, volumes: bool, wait_s: float) 
         namespace, bare = split_name((await _find(client, name)).application)
         deadline_s = time.monotonic() + wait_s
         response = await client.applications.remove(namespace, bare, volumes=volumes)
-        while any(each.outcome == "waiting" for each in response.changes) and time.monotonic() < deadline_s:
+        while _is_waiting(response) and time.monotonic() < deadline_s:
             await asyncio.sleep(VOLUME_POLL_S)
             index = response.application_index
-            later = await client.applications.remove(namespace, bare, volumes=True, expected_index=index)
+            later = await client.applications.remove(namespace, bare, volumes=volumes, expected_index=index)
             removed = [each for each in response.changes if each.outcome == "removed"]
             response = replace(later, changes=[*removed, *later.changes])
         return response
 
-    with spinner("removing", shown=volumes):
+    with spinner("removing"):
         response = call(target, remove)
     print_result(target, response, "\n".join(map(format_member_change, response.changes)) or f"{name}: removed")
     outcomes = [each.outcome for each in response.changes]
     if "orphaned" in outcomes:
         progress(f"to delete the volumes and their data, run `skerry app rm {name} --volumes`")
-    if "kept" in outcomes or "waiting" in outcomes:
+    if "kept" in outcomes or _is_waiting(response):
         progress(f"application {name} is not completely removed; repeat the command once its members are unused")
-    return FAILED if "kept" in outcomes else NOT_PLACED if "waiting" in outcomes else OK
+    return FAILED if "kept" in outcomes else NOT_PLACED if _is_waiting(response) else OK
+
+
+def _is_waiting(response: ApplyResponse) -> bool:
+    return any(change.outcome in ("waiting", "stopping") for change in response.changes)
 
 
 async def _find(client: Client, name: str) -> ApplicationResponse:

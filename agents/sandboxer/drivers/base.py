@@ -78,6 +78,8 @@ class SpawnConfig:
     """The agent's data directory, which the workload must not see."""
     rootfs: str = ""
     """The unpacked image, which must not be modified. Empty for a driver without images."""
+    layer: str = ""
+    """A directory that keeps what the workload writes to `rootfs` for its next run. Empty to start afresh."""
     limits: Limits = UNLIMITED
     """The workload's limits. Its cgroup enforces them, unless the driver has a method ``cgroup_limits``."""
     setup: Setup | None = None

@@ -26,7 +26,7 @@ ROOTFS: Final = f"{DIRECTORY}/rootfs"
 BARE_ROOT: Final = f"{DIRECTORY}/bare"
 """For CRIU: the same files as `ROOTFS`, but without the workload's mounts."""
 UPPER: Final = "upper"
-"""The directory, inside the attempt's working directory, that receives what the workload writes to its image."""
+"""The directory, inside the working directory or the `layer`, that receives what the workload writes to its image."""
 _MASKED: Final = (
     *(f"/proc/{name}" for name in ("acpi", "asound", "kcore", "keys", "latency_stats", "scsi", "timer_list")),
     "/sys/firmware",
@@ -75,8 +75,10 @@ def prepare(config: SpawnConfig, *, bind_all: bool = False, keep_sources: bool =
     sources = mounts.clone_all(config.mounts, config.data_dir)
     syscalls.mount("skerry", DIRECTORY, "tmpfs", syscalls.MS_NOSUID | syscalls.MS_NODEV, "mode=0711")
     os.mkdir(ROOTFS)
-    # Without "volatile", unmounting would sync the node's whole disk for files that are never used again.
-    options = ",".join(f"{name}=/proc/self/fd/{fd}" for name, fd in layers.items()) + ",volatile"
+    options = ",".join(f"{name}=/proc/self/fd/{fd}" for name, fd in layers.items())
+    # Without "volatile", unmounting would sync the node's whole disk for files that are never used again. A layer that
+    # is kept needs a working fsync. An index would tie it to one unpacked copy of the image.
+    options += ",index=off" if config.layer else ",volatile"
     syscalls.mount("overlay", ROOTFS, "overlay", syscalls.MS_NODEV, options)
     if keep_sources:
         os.mkdir(BARE_ROOT)
@@ -121,11 +123,13 @@ def write_config(described: RuntimeConfig) -> None:
 def _open_layers(config: SpawnConfig) -> dict[str, int]:
     """Open the overlay's directories. Descriptors stay valid under the tmpfs, and need no escaping as options."""
     image = os.stat(config.rootfs)
-    upper, work = f"{config.directory}/{UPPER}", f"{config.directory}/overlay"
-    for path in (upper, work):
-        os.mkdir(path)
-    os.chown(upper, config.uid_base, config.uid_base)
-    os.chmod(upper, stat.S_IMODE(image.st_mode) | 0o555)  # noqa: S103 - it becomes the mode of /
+    parent = config.layer or config.directory
+    upper, work = f"{parent}/{UPPER}", f"{parent}/overlay"
+    if not os.path.exists(work):  # it is created last
+        os.makedirs(upper, exist_ok=True)
+        os.chown(upper, config.uid_base, config.uid_base)
+        os.chmod(upper, stat.S_IMODE(image.st_mode) | 0o555)  # noqa: S103 - it becomes the mode of /
+        os.mkdir(work)
     paths = {"lowerdir": config.rootfs, "upperdir": upper, "workdir": work}
     return {name: os.open(path, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC) for name, path in paths.items()}
 

@@ -79,6 +79,16 @@ def _files(key: str) -> Fields:
     return {"items": [{"key": key, "path": "value", "mode": 0o400}], "defaultMode": 0o440, "optional": True}
 
 
+def _container_volume() -> Fields:
+    volumes = [
+        {"name": "own", "local": {"name": "container", "per_allocation": True}},
+        {"name": "joint", "local": {"name": "joint", "shared": True}},
+        {"name": "original", "configMap": {"name": CONFIG_MAP, **_files(CONFIG_KEY)}},
+    ]
+    mount = {"name": "joint", "mountPath": "/mnt/joint", "copy_from": "original"}
+    return {"image": "tools:1", "container_volume": "own", "volumes": volumes, "volumeMounts": [mount]}
+
+
 def _projected_volume() -> Fields:
     sources = [
         {"configMap": {"name": CONFIG_MAP, "optional": True, "items": [{"key": CONFIG_KEY, "path": "value"}]}},
@@ -231,7 +241,10 @@ JOB_FEATURES: Final[Mapping[str, Feature]] = {
     ),
     "schedule": _one_of({"schedule": "*/5 * * * * *", "timeZone": "UTC", "suspend": False}),  # needs no zone database
     "gang": _one_of({"gang": True}, {}),
-    "local volume": _one_of(_volume("data", local={"name": "state", "per_allocation": True})),
+    "local volume": _one_of(
+        _volume("data", local={"name": "state", "per_allocation": True}),
+        _container_volume(),
+    ),
     "real time": _one_of({"realtime": {"runtime_us": 200, "period_us": 10_000, "deadline_us": 5_000}}, {}),
     "autoscaling": _autoscaling,
     "budget": _one_of({"disruptionBudget": {"maxUnavailable": 1}}, {"disruptionBudget": {"minAvailable": "50%"}}),

@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from scheduler.errors import JobFileError
+from scheduler.jobspec.compose.differences import list_differences
 from scheduler.jobspec.compose.locations import locate
 from scheduler.jobspec.compose.mounts import translate_mounts
 from scheduler.jobspec.compose.networks import translate_networks
@@ -72,6 +73,7 @@ def convert_compose(
     bundle = convert([*own, *documents], [*[compose.label] * len(own), *(files or [""] * len(documents))])
     bundle.warnings[:0] = dict.fromkeys([*compose.warnings, *project.bundle.warnings])
     bundle.warnings += _unlisted_overrides(compose)
+    bundle.differences = list_differences(project)
     bundle.builds = project.bundle.builds
     bundle.global_names = project.bundle.global_names
     inactive = (skerry_name(key) for key in compose.all_services or () if key not in project.services)

@@ -1,8 +1,8 @@
 """Translate the volumes, bind mounts, configs and secrets of Compose services.
 
 The nodes cannot see the machine that runs ``skerry run``, so the files of a bind mount are copied into a config map.
-The copy is read-only: a writable one would lose the changes at the next restart, without any error. A bind mount of an
-empty or missing directory is a place for data, and becomes a local volume.
+If a service may write to them, the node copies them on into a local volume. A bind mount of an empty or missing
+directory becomes an empty local volume.
 """
 
 from __future__ import annotations
@@ -11,61 +11,77 @@ import hashlib
 import os
 import posixpath
 import re
-from itertools import combinations
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 from scheduler.jobspec.compose.bind_files import File, read_file, read_files
 from scheduler.jobspec.compose.project import Project, Service, refuse, size_bytes
-from scheduler.jobspec.compose.services import COMPLETED
+from scheduler.jobspec.compose.sharing import share_volumes
 from scheduler.jobspec.local_files import FileRefused, check_path
 from scheduler.jobspec.manifest import Fields, Json
 
 CHECKSUM: Final = "checksum/files"
 """The annotation that starts a rollout when a copied file changes."""
 _KEY: Final = "content"
-_Writers = dict[str, dict[str, Fields]]
-"""For each shared volume, the mount of each service that may write to it."""
+_CONTAINER: Final = "container"
+"""The entry of a job's ``volumes`` that is its ``container_volume``."""
+
+
+class _Bind(NamedTuple):
+    """One use of a path on this machine."""
+
+    service: Service
+    target: str
+    is_writable: bool
 
 
 def translate_mounts(project: Project) -> None:
     """Add the volumes and mounts of every job, and the secrets and config maps that they need."""
-    writers: _Writers = {}
+    binds = _binds_by_source(project)
     for service in project.services.values():
-        mounts = _Mounts(project, service, writers)
+        mounts = _Mounts(project, service, binds)
         for mount in service.fields.children("volumes"):
             mounts.add_volume(mount)
         mounts.add_memory()
         for kind in ("config", "secret"):
             for reference in service.fields.children(f"{kind}s"):
                 mounts.add_object(kind, reference)
-    for mounts_by_service in writers.values():
-        for one, other in combinations(mounts_by_service, 2):
-            if one not in _completed_before(project, other) and other not in _completed_before(project, one):
-                why = (
-                    f"{one} also writes to it, but a volume has one writer at a time; mount it read-only in one of them"
-                )
-                mounts_by_service[other].refuse("source", why)
+        mounts.add_container_volume()
+    share_volumes(project)
+    for inner, uses in binds.items():
+        for outer in inner.parents:
+            if outer in binds and any(use.is_writable for use in (*uses, *binds[outer])):
+                paths = f"{_shown(project, outer)} and {_shown(project, inner)}"
+                project.bundle.differences.append(f"{paths} are separate copies, so a write to one is not in the other")
 
 
-def _completed_before(project: Project, key: str) -> list[str]:
-    """Return the services that have exited when a service starts."""
-    awaited, completed = [key], []
-    for name in awaited:
-        for other, condition in project.services[name].conditions.items():
-            awaited += [] if other in awaited else [other]
-            completed += [other] if condition == COMPLETED else []
-    return completed
+def _binds_by_source(project: Project) -> dict[Path, list[_Bind]]:
+    binds: dict[Path, list[_Bind]] = {}
+    for service in project.services.values():
+        for mount in service.fields.value.get("volumes") or ():
+            if mount.get("type") == "bind" and mount.get("source") and mount.get("target"):
+                use = _Bind(service, posixpath.join("/", mount["target"]), is_writable=not mount.get("read_only"))
+                binds.setdefault(_source_path(project, mount["source"]), []).append(use)
+    return binds
+
+
+def _source_path(project: Project, source: str) -> Path:
+    return Path(os.path.normpath(project.compose.directory / source))
+
+
+def _shown(project: Project, source: Path) -> str:
+    relative = os.path.relpath(source, project.compose.directory)
+    return str(source) if relative.startswith("..") else f"./{relative}".removesuffix("/.")
 
 
 class _Mounts:
     """The mounts of one service."""
 
-    def __init__(self, project: Project, service: Service, writers: _Writers) -> None:
+    def __init__(self, project: Project, service: Service, binds: dict[Path, list[_Bind]]) -> None:
         self._project = project
         self._service = service
         self._job = service.job
-        self._writers = writers
+        self._binds = binds
         self._checksum = hashlib.sha256()
 
     def add_volume(self, mount: Fields) -> None:
@@ -79,13 +95,13 @@ class _Mounts:
         elif kind == "bind" and not source:
             mount.refuse("source", "is missing")
         elif kind == "bind":
-            self._add_bind(mount, Path(os.path.normpath(self._project.compose.directory / source)), target, options)
+            self._add_bind(mount, _source_path(self._project, source), target, options)
         elif kind == "volume":
             settings = mount.child("volume")
             is_copied, sub_path = not settings.get("nocopy", bool, False), settings.get("subpath", str, "")
             options |= {"subPath": sub_path} if sub_path else {"copy_from_image": is_copied}
             if source:
-                self._add_shared(mount, self._volume_name(source), target, options)
+                self._mount({"local": {"name": self._volume_name(source)}}, target, options)
             else:
                 local = {"name": _derived_name(self._job["name"], target), "per_allocation": True}
                 self._mount({"local": local}, target, options)
@@ -104,63 +120,74 @@ class _Mounts:
             volume.refuse("driver", "not supported; volumes are local directories")
         return self._project.global_name("volume", key) or self._project.claim("volume", key, key, volume, "name")
 
-    def _add_shared(self, mount: Fields, name: str, target: str, options: Json) -> None:
-        if not options.get("readOnly"):
-            self._writers.setdefault(name, {})[self._service.key] = mount
-            if self._job.get("replicas", 1) > 1:
-                mount.refuse("source", "several replicas cannot write to one volume; mount it read-only, or use one")
-        self._mount({"local": {"name": name}}, target, options)
-
     def _add_bind(self, mount: Fields, source: Path, target: str, options: Json) -> None:
         settings = mount.child("bind")
         settings.take("selinux")
         if settings.get("propagation", str, "") not in ("", "private", "rprivate"):
             settings.refuse("propagation", "not supported; the files are copied")
         may_create = settings.get("create_host_path", bool, "bind" in mount.value)
-        covered = self._mount_points_below(target)
+        uses = self._binds[source]
+        is_written = any(use.is_writable for use in uses)
+        hidden, placeholders = _nested_mounts(source, uses if is_written else [_Bind(self._service, target, False)])
         try:
             checked = check_path(source, self._project.compose.directory)
-            files = read_files(checked, self._project.compose.directory, covered)
+            files = read_files(checked, self._project.compose.directory, hidden)
         except FileRefused as error:
             mount.refuse("source", str(error))
             return
-        relative = os.path.relpath(source, self._project.compose.directory)
-        shown = str(source) if relative.startswith("..") else f"./{relative}".removesuffix("/.")
-        if files:
-            if not options.get("readOnly") or checked.is_outside:
-                shown = str(checked.path) if checked.is_outside else shown
-                mount.warn("source", f"{shown} is copied from this machine, and is read-only in the container")
-            self._add_files([*files, *covered.values()], target)
+        shown = _shown(self._project, source)
+        name = _derived_name("bind", shown)
+        origin = f"{checked.path if checked.is_outside else shown} is copied from this machine"
+        if files and is_written:
+            mount.warn("source", f"{origin}, and changes to it stay in the cluster")
+            self._add_writable_copy(source, name, [*files, *placeholders], target, options)
+        elif files:
+            if checked.is_outside:
+                mount.warn("source", f"{origin}, and is read-only in the container")
+            stored = self._store_files(_derived_name(self._job["name"], target), [*files, *placeholders], _KEY)
+            self._mount(stored, target, {} if files[0].path else {"subPath": _KEY})
         elif may_create or source.exists():
-            name = _derived_name("bind", shown)
             mount.warn("source", f"{shown} is empty or missing, so it becomes the volume {name} on a node")
-            self._add_shared(mount, name, target, options)
+            self._mount({"local": {"name": name}}, target, options)
         else:
             mount.refuse("source", f"{shown} does not exist")
 
-    def _mount_points_below(self, target: str) -> dict[str, File]:
-        """Return a placeholder for each mount inside `target`, by relative path. Nothing can be added to the copy."""
-        service = self._service.fields.value
-        is_file = {text.partition(":")[0]: False for text in service.get("tmpfs", ())}
-        for mount in service.get("volumes", ()):
-            if mount.get("target"):
-                is_file[mount["target"]] = mount.get("type") == "bind" and os.path.isfile(mount.get("source", ""))
-        for kind in ("config", "secret"):
-            is_file |= {_object_path(kind, reference): True for reference in service.get(f"{kind}s", ())}
-        relative = {posixpath.relpath(path, target): value for path, value in is_file.items()}
-        inside = [path for path in relative if path != "." and path.partition("/")[0] != ".."]
-        outermost = [path for path in inside if not any(path.startswith(f"{other}/") for other in inside)]
-        return {path: File(path if relative[path] else f"{path}/.keep", b"", 0o644) for path in outermost}
+    def _add_writable_copy(self, source: Path, name: str, files: list[File], target: str, options: Json) -> None:
+        """Mount a copy in the local volume `name`, which all users of `source` share, or in the container's own.
 
-    def _add_files(self, files: list[File], target: str) -> None:
-        name = _derived_name(self._job["name"], target)
+        Members of a cluster often mount one configuration file without ``:ro``, and never write to it. That should not
+        put them on one node. If some mounts of a file do have ``:ro``, the others probably mean to write for them.
+        """
+        uses, is_file = self._binds[source], not files[0].path
+        options = options | {"copy_from": self._declare(self._store_files(name, files, name))}
+        if is_file:
+            options["subPath"] = name
+        if is_file and all(use.is_writable for use in uses):
+            self._job.setdefault("volumeMounts", []).append({"name": _CONTAINER, "mountPath": target, **options})
+            if self._job.get("replicas", 1) > 1 or any(use.service is not self._service for use in uses):
+                shown = _shown(self._project, source)
+                self._project.bundle.differences.append(f"each container writes to its own copy of {shown}")
+        else:
+            self._mount({"local": {"name": name}}, target, options)
+
+    def _store_files(self, name: str, files: list[File], single_name: str) -> Json:
+        """Store a directory's files, or one file as `single_name`. Return the source of a volume that has them."""
         is_secret = any(file.is_private for file in files)
         values = {f"f{number}": file.content for number, file in enumerate(files)}
         items = [
-            {"key": key, "path": file.path or _KEY, "mode": file.mode} for key, file in zip(values, files, strict=True)
+            {"key": key, "path": file.path or single_name, "mode": file.mode}
+            for key, file in zip(values, files, strict=True)
         ]
         self._store(name, values, is_secret=is_secret)
-        self._mount_files(name, items, target, is_secret=is_secret, is_directory=bool(files[0].path))
+        return _files_source(name, items, is_secret=is_secret)
+
+    def add_container_volume(self) -> None:
+        """Keep the container's own files across restarts."""
+        name = f"{self._job['name']}.{_CONTAINER}"
+        self._job.setdefault("volumes", []).append(
+            {"name": _CONTAINER, "local": {"name": name, "per_allocation": True}}
+        )
+        self._job["container_volume"] = _CONTAINER
 
     def add_memory(self) -> None:
         """Translate ``tmpfs`` and ``shm_size``."""
@@ -201,7 +228,8 @@ class _Mounts:
                 is_secret, name = True, _derived_name("config", key)  # a secret may have the config's name
             self._store(name, {_KEY: file.content}, is_secret=is_secret)
         items = [{"key": _KEY, "path": _KEY, "mode": mode & 0o777}]
-        self._mount_files(name, items, _object_path(kind, reference.value), is_secret=is_secret, is_directory=False)
+        source = _files_source(name, items, is_secret=is_secret)
+        self._mount(source, _object_path(kind, reference.value), {"subPath": _KEY})
 
     def _read_object(self, definition: Fields) -> File:
         path, variable = definition.get("file", str, ""), definition.get("environment", str, "")
@@ -225,17 +253,52 @@ class _Mounts:
                 self._checksum.update(hashlib.sha256(value).digest())
             self._job["annotations"] = {CHECKSUM: self._checksum.hexdigest()}
 
-    def _mount_files(self, name: str, items: list[Json], target: str, *, is_secret: bool, is_directory: bool) -> None:
-        files = {"secretName" if is_secret else "name": name, "items": items}
-        self._mount({"secret" if is_secret else "configMap": files}, target, {} if is_directory else {"subPath": _KEY})
-
-    def _mount(self, source: Json, target: str, options: Json) -> None:
+    def _declare(self, source: Json) -> str:
+        """Return the name of the job's volume with this source, and add it if necessary."""
         volumes = self._job.setdefault("volumes", [])
         same = [volume for volume in volumes if "local" in source and volume.get("local") == source["local"]]
         if not same:
             volumes.append({"name": f"volume-{len(volumes)}", **source})
-        name = (same or volumes)[-1]["name"]
+        return str((same or volumes)[-1]["name"])
+
+    def _mount(self, source: Json, target: str, options: Json) -> None:
+        name = self._declare(source)
         self._job.setdefault("volumeMounts", []).append({"name": name, "mountPath": target, **options})
+
+
+def _files_source(name: str, items: list[Json], *, is_secret: bool) -> Json:
+    if is_secret:
+        return {"secret": {"secretName": name, "items": items}}
+    return {"configMap": {"name": name, "items": items}}
+
+
+def _nested_mounts(source: Path, uses: list[_Bind]) -> tuple[list[str], list[File]]:
+    """Return the paths in a copy that other mounts hide from all its users, and the mount points to add to it.
+
+    The node cannot create a mount point in a read-only mount.
+    """
+    points_by_use = [_mount_points_below(use.service.fields.value, use.target) for use in uses]
+    hidden = [path for path in points_by_use[0] if all(path in points for points in points_by_use)]
+    placeholders = {}
+    for use, points in zip(uses, points_by_use, strict=True):
+        for path, placeholder in points.items():
+            if not use.is_writable and (path in hidden or not os.path.exists(source / placeholder.path)):
+                placeholders[path] = placeholder
+    return hidden, list(placeholders.values())
+
+
+def _mount_points_below(service: Json, target: str) -> dict[str, File]:
+    """Return a placeholder for each mount inside `target`, by relative path."""
+    is_file = {text.partition(":")[0]: False for text in service.get("tmpfs", ())}
+    for mount in service.get("volumes", ()):
+        if mount.get("target"):
+            is_file[mount["target"]] = mount.get("type") == "bind" and os.path.isfile(mount.get("source", ""))
+    for kind in ("config", "secret"):
+        is_file |= {_object_path(kind, reference): True for reference in service.get(f"{kind}s", ())}
+    relative = {posixpath.relpath(path, target): value for path, value in is_file.items()}
+    inside = [path for path in relative if path != "." and path.partition("/")[0] != ".."]
+    outermost = [path for path in inside if not any(path.startswith(f"{other}/") for other in inside)]
+    return {path: File(path if relative[path] else f"{path}/.keep", b"", 0o644) for path in outermost}
 
 
 def _file_mode(reference: Fields) -> int:

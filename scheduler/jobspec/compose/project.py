@@ -5,7 +5,7 @@ from __future__ import annotations
 import base64
 import math
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -15,6 +15,7 @@ from scheduler.model.task import NAME_PATTERN
 
 GLOBAL_PREFIXES: Final = {"volume": "named-", "network": "named-network-"}
 """They start the name of a volume with a ``name``, and of the empty config map that stands for such a network."""
+_NAMES_SHOWN: Final = 6
 _SECONDS: Final = {"ns": 1e-9, "us": 1e-6, "µs": 1e-6, "ms": 1e-3, "s": 1, "m": 60, "h": 3600}
 _DURATION_PART: Final = re.compile(rf"(\d{{1,12}}(?:\.\d+)?)({'|'.join(_SECONDS)})")
 _SIZE: Final = re.compile(r"(\d{1,19}(?:\.\d+)?) ?([kmgt]?)i?b?", re.IGNORECASE)
@@ -93,6 +94,13 @@ class Project:
 def skerry_name(written: str) -> str:
     """Return a Compose name in lower case and with hyphens. The cluster's DNS answers for both forms."""
     return written.lower().replace("_", "-")
+
+
+def listed(names: Sequence[str]) -> str:
+    """Return names for a message, such as ``a, b and c``."""
+    if len(names) > _NAMES_SHOWN:
+        names = [*names[:_NAMES_SHOWN], f"{len(names) - _NAMES_SHOWN} more"]
+    return f"{', '.join(names[:-1])} and {names[-1]}" if len(names) > 1 else names[0]
 
 
 def ignore(fields: Fields, reasons: Mapping[str, str]) -> None:

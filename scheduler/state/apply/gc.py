@@ -7,6 +7,7 @@ from typing import Final
 
 from scheduler.model.commands import Collect
 from scheduler.model.limits import FINISHED_KEPT
+from scheduler.state.apply.volumes import remove_container_volumes
 from scheduler.state.results import Change, CollectResult
 from scheduler.state.store import StateStore
 from scheduler.state.tables.jobs import JobRecord
@@ -37,9 +38,9 @@ def collect(store: StateStore, index: int, command: Collect) -> CollectResult:
 
 
 def remove_jobs(store: StateStore, index: int, jobs: list[JobRecord]) -> list[Change]:
-    """Remove finished jobs, free their virtual IPs, and return the trace events."""
+    """Remove finished jobs and their container volumes, free their virtual IPs, and return the trace events."""
     store.remove_jobs(jobs)
-    attempts, changes = store.attempts, list[Change]()
+    attempts, changes = store.attempts, remove_container_volumes(store, index, jobs)
     for job in jobs:
         changes += store.services.release_job(job.id, index)
         rows = {"rows": attempts.table.rows_used() - attempts.dropped} if job is jobs[-1] else {}

@@ -13,6 +13,7 @@ from scheduler.model.types import AllocationState
 from scheduler.model.volumes import ABSENT, VolumeState
 from scheduler.state.results import Change, Result, VolumeResult
 from scheduler.state.store import StateStore
+from scheduler.state.tables.jobs import JobRecord
 from scheduler.state.tables.volumes import VolumeRow, claims_of, unknown_key
 
 
@@ -63,6 +64,20 @@ def remove_volume(store: StateStore, index: int, command: RemoveVolume) -> Resul
         return _not_found(index, f"there is no volume {volume}")
     rejected = _check_unused(store, index, row, stops_waiting=row.state is VolumeState.MISSING)
     return rejected or VolumeResult(index=index, outcome="removed", changes=(_remove(store, index, row),))
+
+
+def remove_container_volumes(store: StateStore, index: int, jobs: Iterable[JobRecord]) -> list[Change]:
+    """Remove the container volumes of finished jobs. One that another job uses becomes an ordinary volume."""
+    owners = {job.id for job in jobs if job.spec.workload.task.container_volume}
+    if not owners:
+        return []
+    changes = []
+    for row in sorted((row for row in store.volumes.named if row.job in owners), key=lambda row: row.volume):
+        if _check_unused(store, index, row, stops_waiting=False):
+            store.volumes.put(replace(row, job=""))
+        else:
+            changes.append(_remove(store, index, row))
+    return changes
 
 
 def adopt_volume(store: StateStore, index: int, command: AdoptVolume) -> Result:

@@ -1,7 +1,8 @@
 """Local volumes: the node that each is bound to, and the attempts that use it.
 
 A volume is bound by the first placement that uses it, and stays bound until an operator removes it. It has at most one
-live writer. An attempt counts until its exit is committed, so a writer on a lost node keeps the volume.
+live writer. An attempt counts until its exit is committed, so a writer on a lost node keeps the volume. A job that
+declares the volume as ``shared`` counts as a reader.
 
 Each node's inventory says which files it has (see `scheduler.model.volumes`). Files that match no record are an
 *unknown* volume. They are kept, and their name is not bound again until an operator adopts or removes them.
@@ -17,7 +18,7 @@ from msgspec.structs import replace
 
 from scheduler.engine.inputs import VolumeRule
 from scheduler.model.limits import LIMITS
-from scheduler.model.task import local_volume_name, writes_volume
+from scheduler.model.task import is_sole_writer, local_volume_name
 from scheduler.model.types import Workload
 from scheduler.model.volumes import ABSENT, AssignedVolume, VolumeState
 from scheduler.state.pages import NamedRows, Section
@@ -29,7 +30,7 @@ REMOVALS_MAX: Final = 256
 """Removals remembered per node. If a node misses more than this, the older ones become unknown volumes."""
 
 Claims = dict[str, bool]
-"""By volume ID, ``namespace/name``: whether the allocation writes to it."""
+"""By volume ID, ``namespace/name``: whether the allocation writes to it without ``shared``."""
 USERS_CHECKED = 4
 """How many earlier users of a volume a placement examines, to drop users that have ended."""
 
@@ -53,6 +54,8 @@ class VolumeRow(Struct, frozen=True, array_like=True):
     index: int = 0
     """The log index of the placement that bound it."""
     state: VolumeState = VolumeState.NEW
+    job: str = ""
+    """The ID of the job whose ``container_volume`` it was created as. It is removed with that job."""
 
     @property
     def was_created(self) -> bool:
@@ -83,10 +86,18 @@ class Removals(Struct, frozen=True, array_like=True):
 def claims_of(workload: Workload, ordinal: int) -> Claims:
     """Return the local volumes of one allocation."""
     return {
-        f"{workload.namespace}/{local_volume_name(volume.local, ordinal)}": writes_volume(workload.task, volume.name)
+        f"{workload.namespace}/{local_volume_name(volume.local, ordinal)}": is_sole_writer(workload.task, volume)
         for volume in workload.task.volumes
         if volume.local is not None
     }
+
+
+def container_volume_of(workload: Workload, ordinal: int) -> str:
+    """Return the ID of an allocation's ``container_volume``, or ""."""
+    for volume in workload.task.volumes:
+        if volume.local is not None and volume.name == workload.task.container_volume:
+            return f"{workload.namespace}/{local_volume_name(volume.local, ordinal)}"
+    return ""
 
 
 class VolumeTable:
@@ -146,6 +157,11 @@ class VolumeTable:
     def unknown_on(self, volume: str) -> list[str]:
         """Return the nodes that have an unknown volume of this name, sorted."""
         return sorted(self._unknown_on.get(volume, ()))
+
+    def is_container_volume(self, volume: str) -> bool:
+        """Return whether a volume exists, and is removed with its job."""
+        row = self.named.get(volume)
+        return row is not None and bool(row.job)
 
     def assigned(self, claims: Claims) -> tuple[AssignedVolume, ...]:
         """Return the volumes of a live attempt, for its node."""

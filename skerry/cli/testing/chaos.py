@@ -578,6 +578,10 @@ def _print_result(result: RunResult, verbose: bool) -> None:
         print(f"  history: {', '.join(f'{name} {count}' for name, count in history.counts.items())}")
     for note in result.notes:
         print(f"  note: {note}")
+    if result.differences:
+        print("  differences from Docker:")
+    for difference in result.differences:
+        print(f"    {escape_controls(difference)}")
     print_findings(
         result.invariants, "  ", verbose=verbose, label="Skerry's own invariants" if history else "invariants"
     )

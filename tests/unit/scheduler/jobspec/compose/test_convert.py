@@ -18,6 +18,7 @@ from scheduler.jobspec.compose.normalise import Compose, is_compose
 from scheduler.jobspec.manifest import Build, Bundle
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.model.secrets import escape_references
+from scheduler.state.tables.volumes import claims_of
 
 Json = dict[str, Any]
 DATA = {"type": "volume", "source": "data", "target": "/data"}
@@ -149,15 +150,15 @@ def test_directory_is_copied_without_what_other_mounts_cover(tmp_path: Path) -> 
     (tmp_path / "modules/large").write_bytes(bytes(1 << 20))
     (tmp_path / "run.sh").write_text("one")
     (tmp_path / "run.sh").chmod(0o755)
-    service = {"volumes": [bind(tmp_path), {"type": "volume", "target": "/app/modules"}]}
+    service = {"volumes": [bind(tmp_path, read_only=True), {"type": "volume", "target": "/app/modules"}]}
     bundle = project({"web": service}, tmp_path)
-    copied, anonymous = bundle.jobs[0]["volumes"]
+    copied, anonymous, _ = bundle.jobs[0]["volumes"]
     assert {item["path"]: item["mode"] for item in copied["configMap"]["items"]} == {
         "run.sh": 0o755,
         "modules/.keep": 0o644,
     }
     assert anonymous["local"]["per_allocation"]
-    assert "read-only" in bundle.warnings[0]
+    assert not bundle.warnings
     (tmp_path / "run.sh").write_text("two")
     assert job_of(tmp_path, **service)["annotations"] != bundle.jobs[0]["annotations"]
 
@@ -172,7 +173,7 @@ def test_private_file_becomes_a_secret_and_leaves_no_hash(tmp_path: Path) -> Non
 def test_missing_directory_becomes_a_volume_that_services_share(tmp_path: Path) -> None:
     data = tmp_path / "data"
     bundle = project({"db": {"volumes": [bind(data)]}, "backup": {"volumes": [bind(data, read_only=True)]}}, tmp_path)
-    assert bundle.jobs[0]["volumes"] == bundle.jobs[1]["volumes"]
+    assert bundle.jobs[0]["volumes"][0] == bundle.jobs[1]["volumes"][0]
     assert "becomes the volume bind-data-" in bundle.warnings[0]
 
 
@@ -191,14 +192,43 @@ def test_directory_that_cannot_be_copied_is_refused(tmp_path: Path, create: Any,
         job_of(tmp_path, volumes=[bind(tmp_path)])
 
 
-def test_volume_may_have_a_second_writer_only_after_the_first_has_completed() -> None:
-    def chain(condition: str) -> Bundle:
-        web = {"volumes": [DATA], **after("middle", "started")}
-        return project({"seed": {"volumes": [DATA]}, "middle": after("seed", condition), "web": web})
+def common_volumes(bundle: Bundle) -> set[str]:
+    return set.intersection(*(set(claims_of(resolve_object(job).workload, 0)) for job in bundle.jobs))
 
-    assert chain("completed_successfully").jobs[2]["volumeMounts"][0]["copy_from_image"]
-    with pytest.raises(JobFileError, match=r"service web: volumes\[0\].source: seed also writes"):
-        chain("started")
+
+@pytest.mark.parametrize(
+    ("services", "who"), [({"a": {}, "b": {}}, "a and b"), ({"a": {"scale": 2}}, "the replicas of a")]
+)
+def test_writers_share_a_volume_on_one_node(services: dict[str, Json], who: str) -> None:
+    bundle = project({key: service | {"volumes": [DATA]} for key, service in services.items()})
+    assert all(job["volumes"][0]["local"] == {"name": "data", "shared": True} for job in bundle.jobs)
+    assert bundle.warnings == [f"/nowhere/compose.yaml: {who} share the volume data, so they run on one node"]
+
+
+def test_services_that_share_only_with_a_third_also_get_its_node() -> None:
+    logs = {"type": "volume", "source": "logs", "target": "/logs"}
+    assert common_volumes(project({"a": {"volumes": [DATA]}, "b": {"volumes": [logs]}, "c": {"volumes": [DATA, logs]}}))
+
+
+@pytest.mark.parametrize(
+    ("source", "readers", "is_shared"),
+    [("conf/a", "", False), ("conf/a", "b", True), ("conf", "", True), ("conf", "b", True), ("conf", "ab", False)],
+)
+def test_source_of_two_services_is_shared_or_else_listed_as_a_difference(
+    tmp_path: Path, source: str, readers: str, is_shared: bool
+) -> None:
+    (tmp_path / "conf").mkdir()
+    (tmp_path / "conf/a").touch()
+    bundle = project({key: {"volumes": [bind(tmp_path / source, read_only=key in readers)]} for key in "ab"}, tmp_path)
+    assert bool(common_volumes(bundle)) is is_shared
+    assert any("own copy of ./conf" in line for line in bundle.differences) is (not is_shared and not readers)
+
+
+def test_differences_name_only_the_services_that_they_apply_to() -> None:
+    assert not any("tmpfs" in line or "network" in line for line in project({"a": {}, "b": {}}).differences)
+    lines = project({"a": {"shm_size": "1m"}, "b": {"networks": {"back": None}}}).differences
+    assert any(line.startswith("a: exceeding the size of a tmpfs") for line in lines)
+    assert any("another network" in line for line in lines)
 
 
 @pytest.mark.parametrize(
@@ -225,7 +255,6 @@ def test_volume_may_have_a_second_writer_only_after_the_first_has_completed() ->
         ({"volumes": [{"type": "bind", "target": "/a"}]}, "volumes[0].source"),
         ({"volumes": [bind("/nowhere/a"), {"type": "tmpfs"}]}, "volumes[1].target"),
         ({"configs": [{"source": "a", "mode": "rw"}]}, "configs[0].mode"),
-        ({"volumes": [DATA], "scale": 2}, "volumes[0].source"),
         ({"build": {"context": "/src", "ssh": ["default"]}}, "build.ssh"),
         ({"deploy": {"mode": "global"}}, "deploy.mode"),
         (after("db", "healthy"), "depends_on.db.condition"),
