@@ -2,7 +2,7 @@
 #
 #   docker-compose up                             # or: docker compose up; builds the image the first time
 #   docker-compose logs ui                        # the dashboard's login URL, which `up` prints too
-#   docker-compose exec cli skerry status
+#   docker/skerry status                          # any command, on the files in the current directory
 #   docker-compose --profile monitoring up        # with Prometheus, Grafana and Jaeger: docs/guides/monitoring.md
 #   docker-compose down -v                        # leaves nothing
 #
@@ -26,14 +26,14 @@ x-environment: &environment
   SKERRY_TRACE_DIR: /var/lib/skerry/trace
   SUPERVISOR_LISTEN: 0.0.0.0:7300          # for kill and pause faults
   SUPERVISOR_TOKEN_FILE: /run/skerry/supervisor-token
-  SKERRY_RAFT_ELECTION_TIMEOUT_MS: "300"   # containers share the machine with health checks
+  SKERRY_RAFT_ELECTION_TIMEOUT_MS: "300"   # the containers share one machine
   OTEL_EXPORTER_OTLP_ENDPOINT: ${SKERRY_OTLP_ENDPOINT:-}   # http://jaeger:4318 with the monitoring profile
 
-x-check: &check                  # see docker/health.py for what each one means
-  interval: 3s
-  timeout: 5s
+x-check: &check                  # a check keeps watching for minutes, and ends when the state changes: docker/health.py
+  interval: 1s
+  timeout: 6m
   start_period: 90s              # a slow machine is no illness
-  retries: 5
+  retries: 3
 
 x-replica: &replica
   <<: *common
@@ -44,7 +44,7 @@ x-replica: &replica
   security_opt: ["no-new-privileges:true"]
   healthcheck:
     <<: *check
-    test: ["CMD", "health", "replica"]
+    test: ["CMD", "health", "--watch", "replica"]
 
 x-replica-environment: &replica-environment
   <<: *environment
@@ -72,7 +72,7 @@ x-agent: &agent
   sysctls: {net.ipv4.ip_forward: 1}   # an agent routes its workloads' traffic, and cannot write /proc/sys
   healthcheck:
     <<: *check
-    test: ["CMD", "health", "node", "n1:7100", "n2:7100", "n3:7100"]
+    test: ["CMD", "health", "--watch", "node", "n1:7100", "n2:7100", "n3:7100"]
 
 x-agent-environment: &agent-environment
   <<: [*environment, *registry-environment]
@@ -204,7 +204,7 @@ services:
     security_opt: ["no-new-privileges:true"]
     healthcheck:
       <<: *check
-      test: ["CMD", "health", "proxy"]
+      test: ["CMD", "health", "--watch", "proxy"]
     volumes: ["proxy-credentials:/run/skerry:ro", "trace:/var/lib/skerry/trace"]
 
   registry:                       # your own images: docker save IMAGE | docker-compose exec -T cli skerry image push -
@@ -219,12 +219,8 @@ services:
 
   cli: &client
     <<: *common
-    command: >-
-      sh -c "until skerry status; do sleep 1; done; cd /run/skerry-join;
-      until [ -s token ]; do skerry tls token create --uses 1000 --ttl 8760h >new 2>/dev/null && mv new token; done;
-      cd /run/skerry-gateway; cp /run/skerry/ca.pem new && mv new ca.pem;
-      until [ -s token ]; do skerry token create gateway --allow traffic --ttl never >new 2>/dev/null && mv new token; done;
-      cat /etc/skerry/ready.txt; exec sleep infinity"
+    command: run-service cli
+    labels: [skerry.client]       # for docker/skerry
     cap_drop: [ALL]
     security_opt: ["no-new-privileges:true"]
     environment:
@@ -235,6 +231,7 @@ services:
       SKERRY_ALLOW_CLEAR_TEXT: "true"   # for the chaos proxy and the dashboard, which have tokens of their own
       SKERRY_CHAOS_API: http://proxy:8474
       SKERRY_CHAOS_AGENTS: a1=a1:7400,a2=a2:7400,a3=a3:7400,a4=a4:7400
+      SKERRY_DASHBOARD_RUNS: /runs/runs
       SKERRY_GATEWAY_URL: http://gateway:7280
       SKERRY_SUPERVISORS: n1=n1:7300,n2=n2:7300,n3=n3:7300,a1=a1:7300,a2=a2:7300,a3=a3:7300,a4=a4:7300
     depends_on:                   # so that `up -d` returns when the cluster is ready
@@ -255,10 +252,7 @@ services:
 
   gateway:                        # serves the routes; to do without: docker-compose up --scale gateway=0
     <<: *common
-    command: >-
-      sh -c "until [ -s /run/skerry/token ]; do sleep 1; done;
-      exec skerry gateway --listen 0.0.0.0:7280 --listen-admin 0.0.0.0:7300 --id compose --drain-timeout 10
-      --catalog-file /var/lib/skerry/data/catalog.json"
+    command: run-service gateway
     cap_drop: [ALL]
     read_only: true
     security_opt: ["no-new-privileges:true"]
@@ -266,7 +260,7 @@ services:
       SKERRY_ADDRESS: n1:7200,n2:7200,n3:7200
       SKERRY_TOKEN_FILE: /run/skerry/token   # written by `cli`; it can only read, and report traffic
       SKERRY_CA_FILE: /run/skerry/ca.pem
-    depends_on: [cli]
+    depends_on: [proxy]
     ports: ["127.0.0.1:${SKERRY_PORT_GATEWAY-7280}:7280"]
     volumes: ["gateway-credentials:/run/skerry:ro", "gateway:/var/lib/skerry/data"]
 
@@ -280,11 +274,7 @@ services:
     <<: *client
     profiles: [monitoring]
     restart: on-failure
-    command: >-
-      sh -ec "until skerry status >/dev/null; do sleep 1; done;
-      cd /run/prometheus; SKERRY_TOKEN_FILE=token skerry token whoami >/dev/null 2>&1 ||
-      skerry token create prometheus --scope read --ttl never >token;
-      cat /run/skerry/ca.pem >ca.pem; chmod 644 token ca.pem"
+    command: run-service prometheus-token
     volumes: ["client-credentials:/run/skerry:ro", "prometheus-credentials:/run/prometheus"]
 
   prometheus:

@@ -23,21 +23,22 @@ FROM dependencies AS skerry
 COPY . ./
 RUN /opt/build/bin/hatchling build --target wheel && \
     /opt/skerry/bin/pip install --quiet --no-index --no-deps --no-warn-script-location --root /app dist/*.whl && \
-    install -D docker/entrypoint /app/usr/local/bin/entrypoint && \
+    install -D -t /app/usr/local/bin docker/entrypoint docker/run-service && \
+    install -D docker/bridge.py /app/usr/local/bin/bridge && \
     install -D docker/health.py /app/usr/local/bin/health && \
     install -D -m 644 -t /app/etc/skerry docker/proxies.json docker/ready.txt && \
     mkdir -p /app/var/lib/skerry/data /app/run/skerry && \
     cp -r examples /app/examples
 
 FROM ${BASE_IMAGE}
-# These are for images, networking and faults. A base without apt must bring them along.
-RUN for tool in runc skopeo umoci docker-registry ip nft iptables-nft conntrack; do \
+# These are for images, networking, faults and reading Compose files. A base without apt must bring them along.
+RUN for tool in runc skopeo umoci docker-registry ip nft iptables-nft conntrack docker-compose; do \
       command -v $tool >/dev/null || missing=1; \
     done; \
     if [ -n "$missing" ] && command -v apt-get >/dev/null; then \
       apt-get update -qq && \
       apt-get install -y -qq --no-install-recommends \
-        ca-certificates runc skopeo umoci docker-registry iproute2 nftables iptables conntrack && \
+        ca-certificates runc skopeo umoci docker-registry iproute2 nftables iptables conntrack docker-compose && \
       rm -rf /var/lib/apt/lists/*; \
     fi
 ENV PATH=/opt/skerry/bin:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin PYTHONUNBUFFERED=1

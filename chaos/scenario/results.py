@@ -14,6 +14,7 @@ runs/20260102T030405-minority-leader-seed2/
 from __future__ import annotations
 
 import itertools
+import shutil
 import tempfile
 import time
 from collections.abc import Iterable, Sequence
@@ -149,6 +150,15 @@ def write_result(directory: Path, result: RunResult) -> None:
     partial = directory / f"{RESULT_FILE}.new"
     partial.write_bytes(msgspec.json.format(msgspec.json.encode(result)) + b"\n")
     partial.replace(directory / RESULT_FILE)
+
+
+def publish_results(files: Iterable[Path], runs: Path, label: str) -> None:
+    """Copy the files that exist to a new directory under a dashboard's `runs`. Raise OSError or RunDirectoryError."""
+    copy = new_run_directory(runs, label)
+    # The dashboard of the Compose cluster is another user. The cluster's directory or volume keeps others out.
+    copy.chmod(0o755)
+    for file in filter(Path.exists, files):
+        shutil.copyfile(file, copy / file.name).chmod(0o644)
 
 
 def read_result(directory: Path) -> RunResult | None:

@@ -19,6 +19,8 @@ _SYSTEM_PATHS: Final = ("/dev", "/run", "/var/run", "/var/log", "/var/lib/docker
 """A container that mounts these wants to watch or control its machine. A project may be below one, as in /run/media."""
 _LINKS_MAX: Final = 40
 """As in Linux."""
+_TIME_ZONE_PATHS: Final = ("/etc/localtime", "/etc/timezone", "/usr/share/zoneinfo")
+"""Many Compose files mount these, and a container's own will do."""
 
 
 class FileRefused(Exception):
@@ -53,6 +55,11 @@ class LocalFile(Struct, frozen=True):
             raise FileRefused(f"cannot read {self.path}: {error.strerror}") from None
 
 
+def shared_paths() -> list[Path]:
+    """Return the paths of the host that ``docker/skerry`` has mounted. The list is empty without that script."""
+    return [Path(path) for path in os.environ.get("SKERRY_SHARED_PATHS", "").split(":") if path]
+
+
 def check_path(path: Path, project: Path) -> LocalFile:
     """Resolve and check a path that a document in the directory `project` names. Raises FileRefused."""
     if "\0" in str(path):
@@ -63,6 +70,10 @@ def check_path(path: Path, project: Path) -> LocalFile:
     for name in (real, *_links_in(path)):
         if name == Path("/") or any(map(name.is_relative_to, refused)):
             raise FileRefused(f"{name} belongs to the node; workloads never get privileges on it")
+    shared = shared_paths()
+    if any(map(home.is_relative_to, shared)) and not any(map(real.is_relative_to, (*shared, *_TIME_ZONE_PATHS))):
+        # The host's file would seem to be missing, or the container's would be taken for it.
+        raise FileRefused(f"{real} is not shared with Skerry's container; add it to SKERRY_SHARE=PATH:PATH")
     try:
         mode = real.stat().st_mode
         directory_modes = [parent.stat().st_mode for parent in real.parents if not home.is_relative_to(parent)]

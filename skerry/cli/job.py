@@ -20,6 +20,7 @@ from msgspec.structs import replace
 from cluster.config.quantities import duration
 from raft.errors import NoQuorum, NotLeader
 from scheduler.jobspec import resolve
+from scheduler.jobspec.local_files import shared_paths
 from scheduler.jobspec.schema import DEFAULT_MIN_READY_S, JobSpec
 from scheduler.model.applications import Member
 from scheduler.model.features.autoscaling import AutoscalingStatus, Decision, format_amount
@@ -247,9 +248,10 @@ def run_job(
 
     if bundle.global_names:
         call(target, partial(check_global_names, bundle=bundle))
-    if bundle.builds and dry_run:
-        progress("warning: --dry-run builds no image, so the jobs with a build are listed as changed")
-    elif bundle.builds:
+    may_push = bundle.builds or (shared_paths() and any(body.get("image") for body in bodies))
+    if may_push and dry_run:
+        progress("warning: --dry-run pushes no image, so the jobs with a local image are listed as changed")
+    elif may_push:
         call(target, partial(apply, early_check=True))  # a push moves a tag that other jobs may use
         build_images(bundle.builds, bodies, target.directory)
 

@@ -20,7 +20,13 @@ from skerry.cli.output import echo
 
 # Topic -> command name -> (module, attribute, one-line help). Loading lazily keeps `--help` fast.
 TOPICS = {
-    "Get started": {
+    "Run experiments and read traces": {
+        "chaos": ("skerry.cli.testing.chaos", "chaos", "Test Skerry or your own software under faults."),
+        "trace": ("skerry.cli.testing.trace", "trace", "Check, explain and view a recorded run."),
+        "history": ("skerry.cli.testing.history", "history", "Check a Jepsen-style history of operations."),
+        "sim": ("skerry.cli.testing.sim", "sim", "Fuzz simulated clusters with random faults."),
+    },
+    "Set up": {
         "dev": ("skerry.cli.testing.dev", "dev", "Run a local development cluster."),
         "examples": ("skerry.cli.examples", "examples", "Copy the example jobs and scenarios to a directory."),
         "doctor": ("skerry.cli.admin.doctor", "doctor", "Check this machine and the cluster for problems."),
@@ -29,14 +35,18 @@ TOPICS = {
         "schema": ("skerry.cli.schema", "schema", "Print a JSON Schema of job or scenario files, for editors."),
     },
     "Run jobs": {
-        "run": ("skerry.cli.job", "run_job", "Submit job files or Kubernetes manifests."),
+        "run": ("skerry.cli.job", "run_job", "Submit jobs, Compose files or Kubernetes manifests."),
         "stop": ("skerry.cli.job", "stop_job", "Stop a job."),
         "job": ("skerry.cli.job", "job", "Inspect, update and roll back jobs."),
         "app": ("skerry.cli.app", "app", "List, inspect and remove applications."),
         "logs": ("skerry.cli.logs", "logs", "Print the logs of a job or allocation."),
         "exec": ("skerry.cli.logs", "exec_command", "Run a command in a running allocation."),
         "explain": ("skerry.cli.job", "explain", "Explain a job's placement, or why it is pending."),
-        "convert": ("skerry.cli.manifests", "convert_files", "Translate Kubernetes manifests to job files."),
+        "convert": (
+            "skerry.cli.manifests",
+            "convert_files",
+            "Translate Compose files or Kubernetes manifests to jobs.",
+        ),
     },
     "Resources for jobs": {
         "image": ("skerry.cli.testing.image", "image", "Push your own images to a development or Compose cluster."),
@@ -90,12 +100,6 @@ TOPICS = {
             "audit",
             "Show who changed what, and which requests were refused.",
         ),
-    },
-    "Test with faults": {
-        "chaos": ("skerry.cli.testing.chaos", "chaos", "Inject faults into a cluster, and heal it."),
-        "trace": ("skerry.cli.testing.trace", "trace", "Check, explain and view a recorded run."),
-        "history": ("skerry.cli.testing.history", "history", "Check a Jepsen-style history of operations."),
-        "sim": ("skerry.cli.testing.sim", "sim", "Fuzz simulated clusters with random faults."),
     },
 }
 COMMANDS = {name: row for commands in TOPICS.values() for name, row in commands.items()}
@@ -156,10 +160,15 @@ def root() -> None:
 
     \b
     Examples:
-      skerry examples
+      # 1. Run a cluster, with `docker-compose up` or without Docker
       skerry dev --detach
-      skerry run examples/service.toml --wait
-      skerry job ls
+      skerry run compose.yaml --wait
+      # 2. Run chaos experiments, on Skerry or on your own software
+      skerry chaos inject isolate --target leader --for 5s
+      skerry chaos init compose.yaml
+      skerry chaos run chaos.toml --out first
+      # 3. Read traces
+      skerry trace explain first/trace
     """
 
 

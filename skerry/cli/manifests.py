@@ -77,12 +77,13 @@ def read_bundle(files: Sequence[Path]) -> Bundle:
 
 def build_images(builds: Sequence[Build], jobs: Sequence[Json], home: Path | None) -> None:
     """Build and push images, and name their digests in `jobs`, so that a changed image is rolled out."""
-    from skerry.lab.dev.build import build_and_push  # noqa: PLC0415 - it would slow the start of every job command
+    from skerry.lab.dev import build  # noqa: PLC0415 - it would slow the start of every job command
 
-    references = build_and_push(builds, home, progress)
-    for job in jobs:
-        if job.get("image") in references:
-            job["image"] = references[job["image"]]
+    references = build.build_and_push(builds, home, progress)
+    references |= build.push_host_images(jobs, references, home, progress)
+    for container in build.containers_of(jobs):
+        if container.get("image") in references:
+            container["image"] = references[container["image"]]
 
 
 async def check_global_names(client: Client, bundle: Bundle) -> None:

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import re
 import shutil
 import subprocess
 import sys
+import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -19,6 +21,7 @@ from tests.support.browser import PageLog, chromium, load, press, shows, tab, wa
 from tests.support.compose_cluster import (
     SERVICES,
     ComposeCluster,
+    HostUser,
     cgroups_of,
     limits_of,
     membership,
@@ -106,6 +109,76 @@ def test_image_pushed_through_standard_input_runs(cluster: ComposeCluster, tmp_p
     job = {"name": "mine", "kind": "batch", "image": "myapp:dev", "nodeSelector": {"skerry/node": "a2"}}
     subprocess.run([*skerry, "run", "-", "--wait"], input=json.dumps(job).encode(), check=True, timeout=COMMAND_S)
     assert [line["text"] for line in cluster.json("logs", "mine")["lines"]] == ["mine"]
+
+
+@pytest.fixture
+def host(cluster: ComposeCluster) -> Iterator[HostUser]:
+    with tempfile.TemporaryDirectory(prefix="skerry-host-") as home:
+        yield HostUser(cluster, Path(home))
+
+
+@contextlib.contextmanager
+def docker_image(cluster: ComposeCluster, layout: Path) -> Iterator[str]:
+    """Load an image into the host's Docker, and yield its name."""
+    name = f"{cluster.project}-{layout.name}:1"
+    cluster.command("docker", "load", "--quiet", "--input", str(docker_archive(layout, name)))
+    try:
+        yield name
+    finally:
+        cluster.command("docker", "image", "rm", name, code=None)
+
+
+def test_etcd_services_survive_isolation_and_kill_started_from_the_host(
+    cluster: ComposeCluster, host: HostUser, tmp_path: Path
+) -> None:
+    shutil.copytree(EXAMPLES / "etcd-compose", host.directory, dirs_exist_ok=True)
+    with docker_image(cluster, shutil.copytree(stock("etcd_with_shell"), tmp_path / "etcd")) as image:
+        result = json.loads(host.run("chaos", "run", "leader.toml", "-o", "json", ETCD_IMAGE=image).stdout)
+    assert result["verdict"] == "pass"
+    assert result["history"]["counts"]["checked"] > 0
+    report = Path(result["report"])
+    assert (report.parents[2], report.stat().st_uid) == (host.directory, HostUser.UID)
+    token = login_token(cluster.command("docker", "exec", cluster.container("cli"), "cat", "/run/skerry/token").strip())
+    url = f"http://{cluster.address('ui')}/api/runs"
+    (run,) = (
+        run
+        for run in json.loads(cluster.command("curl", "-s", "-H", f"Authorization: Bearer {token}", url))["runs"]
+        if run["scenario"] == "etcd-leader"
+    )
+    assert (run["verdict"], run["has_report"]) == ("pass", True)
+
+
+def test_generated_scenario_builds_on_the_host_and_finds_a_crash(
+    cluster: ComposeCluster, host: HostUser, tmp_path: Path
+) -> None:
+    """The service exits once, when it starts after the kill and finds its own lock file."""
+    built = f"{cluster.project}-built:1"
+    command = "if rm /lock; then echo stale lock; exit 3; fi; touch /lock; exec sleep 600"
+    service = {"build": ".", "image": built, "restart": "always", "stop_grace_period": "0s"}
+    (host.directory / "compose.yaml").write_text(json.dumps({"services": {"member": service}}))
+    with docker_image(cluster, busybox(tmp_path / "base")) as base:
+        (host.directory / "Dockerfile").write_text(f"FROM {base}\nCMD {command}\n")
+        host.run("chaos", "init", "compose.yaml")
+        try:
+            printed = host.run("chaos", "run", "chaos.toml", code=1).stdout
+        finally:
+            cluster.command("docker", "image", "rm", built, code=None)
+    assert re.search(r"violated +no-crash", printed)
+    assert "stale lock" in printed
+
+
+def test_host_paths_that_are_not_shared_are_errors(host: HostUser) -> None:
+    """Otherwise the file would become an empty volume, and the result would vanish with the container."""
+    outside = host.directory.parent / "member.conf"
+    outside.write_text("peers 3")
+    (host.directory / "compose.yaml").write_text("services: {a: {image: a, volumes: ['../member.conf:/conf:ro']}}")
+    assert "SKERRY_SHARE" in host.run("convert", "compose.yaml", code=2).stderr
+    assert "ConfigMap" in host.run("convert", "compose.yaml", SKERRY_SHARE=str(outside)).stdout
+    assert "cannot write" in host.run("chaos", "run", "minority-leader", "--out=/tmp/lost", code=2).stderr
+
+
+def test_cli_service_reads_compose_files(cluster: ComposeCluster) -> None:
+    assert "etcd3" in cluster.cli("convert", "/examples/etcd-compose/compose.yaml")
 
 
 GREETER = """

@@ -125,6 +125,41 @@ class ComposeCluster:
         return found + self.command("docker", "network", "ls", *label).split()
 
 
+class HostUser:
+    """An ordinary user who may use Docker, and runs ``docker/skerry`` in a `directory` of their own."""
+
+    UID = 54321
+
+    def __init__(self, cluster: ComposeCluster, home: Path) -> None:
+        self.directory = home / "my project"
+        self.directory.mkdir()
+        for path in (home, self.directory):
+            os.chown(path, self.UID, self.UID)
+        self._script = shutil.copy(ROOT / "docker/skerry", home)  # the checkout may be private
+        self._environment = {
+            "PATH": f"/usr/local/bin:{os.defpath}",
+            "HOME": str(home),
+            "SKERRY_COMPOSE_PROJECT": cluster.project,
+        }
+
+    def run(self, *arguments: str, code: int = 0, **variables: str) -> subprocess.CompletedProcess[str]:
+        """Run ``docker/skerry …``, and check its exit code."""
+        ran = subprocess.run(
+            [self._script, *arguments],
+            cwd=self.directory,
+            env=self._environment | variables,
+            user=self.UID,
+            group=self.UID,
+            extra_groups=[os.stat("/var/run/docker.sock").st_gid],
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            text=True,
+            timeout=4 * COMMAND_S,
+        )
+        assert ran.returncode == code, f"{arguments}: {ran.returncode}\n{ran.stdout}\n{ran.stderr}"
+        return ran
+
+
 def cgroups_of(container: str) -> list[Path]:
     """Return the host's cgroup directories of a container, including nested ones."""
     return [Path(path) for path, _, _ in os.walk("/sys/fs/cgroup") if container in path]

@@ -26,7 +26,7 @@ import yaml
 from scheduler.errors import JobFileError
 from scheduler.jobspec.compose.inputs import Inputs
 from scheduler.jobspec.compose.messages import summarize
-from scheduler.jobspec.local_files import FileRefused
+from scheduler.jobspec.local_files import FileRefused, shared_paths
 from scheduler.jobspec.manifest import Json, value_at
 
 TIMEOUT_S: Final = 30
@@ -146,7 +146,8 @@ class Compose:
 
     def look_up(self, *names: str) -> dict[str, str | None]:
         """Return variables as Compose sees them, which includes ``.env``. Raises JobFileError."""
-        if not (self.directory / ".env").exists():
+        runs_on_host = bool(shared_paths())  # then Compose has another environment than this process
+        if not runs_on_host and not (self.directory / ".env").exists():
             return {name: self.variables.get(name, os.environ.get(name)) for name in names}
         probe = {"services": {"probe": {"image": "probe", "environment": dict.fromkeys(names)}}}
         values = self._config(["-"], json.dumps(probe))["services"]["probe"].get("environment", {})
@@ -196,7 +197,8 @@ class Compose:
 @cache
 def _find_program() -> tuple[tuple[str, ...], bool]:
     """Return the command that runs Compose, and whether it is version 1. Raises JobFileError."""
-    for program in _PROGRAMS:
+    # Under docker/skerry, `docker compose` is the host's. The image's own would lack the user's variables.
+    for program in _PROGRAMS[:1] if shared_paths() else _PROGRAMS:
         with suppress(OSError, subprocess.SubprocessError):
             command = [*program, "version", "--short"]
             done = subprocess.run(command, capture_output=True, timeout=TIMEOUT_S, check=True)  # noqa: S603

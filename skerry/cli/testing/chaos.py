@@ -1,4 +1,4 @@
-"""``skerry chaos ls|run|sweep|search|faults|inject|heal|proxy``."""
+"""``skerry chaos ls|init|run|sweep|search|faults|inject|heal|proxy``."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from chaos.backends.live import heal_everything
 from chaos.backends.support import BACKENDS, WORKLOAD_BACKENDS
-from chaos.errors import SearchInvalid
+from chaos.errors import RunDirectoryError, SearchInvalid
 from chaos.faults.base import Fault
 from chaos.faults.parameters import PARAMETERS, parse_seconds
 from chaos.faults.proof import Proof
@@ -27,7 +27,16 @@ from chaos.faults.selectors import check_role
 from chaos.faults.steps import Step, check_fault, check_steps_supported
 from chaos.history.wording import COLUMNS, operation_rows
 from chaos.scenario.live import hold_fault
-from chaos.scenario.results import REPORT_FILE, RUNS, RunResult, new_run_directory, prepare_run_directory, worst_verdict
+from chaos.scenario.results import (
+    REPORT_FILE,
+    RESULT_FILE,
+    RUNS,
+    RunResult,
+    new_run_directory,
+    prepare_run_directory,
+    publish_results,
+    worst_verdict,
+)
 from chaos.scenario.schema import Scenario, builtin_scenarios
 from chaos.search.results import BASE_FILE, MINIMAL_FILE, STATE_FILE, SearchOptions, SearchState, read_state, summarize
 from chaos.search.space import Limits, Space
@@ -41,6 +50,7 @@ from skerry.cli.common import (
     verbose_option,
 )
 from skerry.cli.output import escape_controls, print_json, print_table, progress
+from skerry.cli.testing.chaos_init import init_scenario
 from skerry.cli.testing.proxy import proxy
 from skerry.client.discovery import DEV_DIRECTORY, read_cluster_info, token_from_environment
 from skerry.errors import FAILED, OK, UNKNOWN, NoProcessControl, UsageError
@@ -58,6 +68,8 @@ from skerry.lab.experiments.runs import (
 from skerry.lab.experiments.search import SearchDirectory, base_scenario
 from skerry.lab.experiments.sweep import DEFAULT_METRICS, check_metrics, prepare_sweep, run_sweep, table, write_sweep
 
+DASHBOARD_RUNS_VARIABLE = "SKERRY_DASHBOARD_RUNS"
+DASHBOARD_FILES = (REPORT_FILE, MINIMAL_FILE, STATE_FILE, RESULT_FILE)
 SEED_MAX = (1 << 63) - 1
 EXIT_BY_VERDICT = {"pass": OK, "fail": FAILED, "unknown": UNKNOWN}
 EXIT_BY_OUTCOME = {"nothing-found": OK, "found": FAILED, "fails-without-faults": FAILED, "inconclusive": UNKNOWN}
@@ -88,11 +100,13 @@ def remote_options(command: Callable[..., Any]) -> Callable[..., Any]:
 
 @click.group()
 def chaos() -> None:
-    """Inject faults into a cluster, and heal it.
+    """Run experiments on Skerry or on your own software, and inject single faults.
 
     \b
     Examples:
       skerry chaos run minority-leader
+      skerry chaos init compose.yaml
+      skerry chaos inject isolate --target leader --for 5s
     """
 
 
@@ -209,6 +223,20 @@ class ExperimentOptions(msgspec.Struct, frozen=True):
             return prepare_run_directory(self.out)
         return new_run_directory(self.home / RUNS if read_cluster_info(self.home) else Path(RUNS), label)
 
+    def show_in_dashboard(self, directory: Path, label: str) -> None:
+        """Copy a report to the running cluster's dashboard, unless that lists `directory` already."""
+        if self.address is None and read_cluster_info(self.home):
+            runs = self.home / RUNS
+        elif os.environ.get(DASHBOARD_RUNS_VARIABLE):
+            runs = Path(os.environ[DASHBOARD_RUNS_VARIABLE])
+        else:
+            return
+        if directory.parent.resolve() != runs.resolve():
+            try:
+                publish_results((directory / name for name in DASHBOARD_FILES), runs, label)
+            except (OSError, RunDirectoryError) as error:  # the verdict is worth more than the copy
+                progress(f"warning: the dashboard will not list this run: {error}")
+
     def runner(self, experiment: Experiment, say: Callable[[str], None]) -> Runner:
         """Choose the cluster for an experiment. Raise UsageError if the one that the user named cannot run it."""
         for warning in experiment.warnings:
@@ -228,8 +256,8 @@ class ExperimentOptions(msgspec.Struct, frozen=True):
         if self.address is not None:
             _require_process_control(experiment.scenario)
             secret, chaos_api = _remote_credentials(self.token, self.chaos_api)
-            push_images(self.images, None, say)
-            return Runner(self.backend, partial(_remote_cluster, self.address, secret, chaos_api), say)
+            pushed = push_images(self.images, None, say)
+            return Runner(self.backend, partial(_remote_cluster, self.address, secret, chaos_api), say, pushed)
         info = read_cluster_info(self.home)
         if info is None and named:
             raise UsageError(
@@ -283,11 +311,13 @@ def run_scenario(scenario: str, runs: int, verbose: bool, **shared: Any) -> int:
     parent = prepare_run_directory(options.out) if options.out is not None and runs > 1 else None
     results = []
     for seed in options.seeds(experiment, runs):
+        label = f"{experiment.scenario.name}-seed{seed}"
         if parent is None:
-            directory = options.results_directory(f"{experiment.scenario.name}-seed{seed}")
+            directory = options.results_directory(label)
         else:
             directory = prepare_run_directory(parent / f"seed-{seed}")
         results.append(runner.run(experiment, seed, directory))
+        options.show_in_dashboard(directory, label)
         if options.output != "json":
             _print_result(results[-1], verbose)
     if options.output == "json":
@@ -450,6 +480,7 @@ def search_scenario(
         if (saved := read_state(directory)) is not None and options.output != "json":
             _print_search(saved, directory)
         raise
+    options.show_in_dashboard(directory, f"{base.name}-search")
     if options.output == "json":
         state = search.state
         print_json({"outcome": state.outcome, **msgspec.to_builtins(state), **_search_files(directory)})
@@ -787,4 +818,5 @@ def heal(address: str | None, token: str | None, chaos_api: str | None, director
     return OK
 
 
+chaos.add_command(init_scenario)
 chaos.add_command(proxy)

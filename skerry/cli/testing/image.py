@@ -41,7 +41,7 @@ def push_image(source: str, name: str | None, directory: Path | None, output: st
     Examples:
       skerry image push myapp:dev
       skerry image push ./layout --name myapp:dev
-      docker save myapp:dev | docker-compose exec -T cli skerry image push -
+      docker save myapp:dev | skerry image push -
     """
     is_remote = directory is None and bool(os.environ.get("SKERRY_ADDRESS"))
     pushed = push(find_registry(None if is_remote else directory or Path(DEV_DIRECTORY)), source, name)

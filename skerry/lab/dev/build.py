@@ -1,15 +1,17 @@
-"""Build the images of a Compose project with the local Docker, and push them to a development cluster."""
+"""Build images with the local Docker or take them from it, and push them to a development or Compose cluster."""
 
 from __future__ import annotations
 
 import subprocess
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 
-from scheduler.jobspec.manifest import Build
+from scheduler.jobspec.local_files import shared_paths
+from scheduler.jobspec.manifest import Build, Json
+from scheduler.model.images import full_name, parse_image
 from skerry.errors import PushFailed, UsageError
-from skerry.lab.dev.push import TIMEOUT_S, find_registry, push, require
+from skerry.lab.dev.push import TIMEOUT_S, find_registry, push, push_if_local, require
 
 
 def build_and_push(builds: Sequence[Build], home: Path | None, say: Callable[[str], None]) -> dict[str, str]:
@@ -44,4 +46,36 @@ def build_and_push(builds: Sequence[Build], home: Path | None, say: Callable[[st
         (pushed,) = push(registry, build.image if ":" in build.image else f"{build.image}:latest")
         say(f"pushed {pushed.name} ({pushed.digest})")
         references[build.image] = f"{pushed.name}@{pushed.digest}"
+    return references
+
+
+def containers_of(jobs: Iterable[Json]) -> list[Json]:
+    """Return the jobs and their other containers: everything that can name an image."""
+    return [part for job in jobs for part in (job, *job.get("initContainers", ()), *job.get("containers", ()))]
+
+
+def host_images(jobs: Iterable[Json]) -> list[str]:
+    """Return the images that the host's Docker would not pull if it has them. Empty without ``docker/skerry``."""
+    images = []
+    for container in containers_of(jobs) if shared_paths() else ():
+        if container.get("image") and container.get("imagePullPolicy") != "Always":
+            reference = parse_image(container["image"])
+            if reference.registry and not reference.digest:
+                images.append(container["image"])
+    return list(dict.fromkeys(images))
+
+
+def push_host_images(
+    jobs: Iterable[Json], already_pushed: Iterable[str], home: Path | None, say: Callable[[str], None]
+) -> dict[str, str]:
+    """Push those of `host_images` that Docker has. The result and the errors are those of `build_and_push`."""
+    skipped = set(map(full_name, already_pushed))
+    references = {}
+    for image in host_images(jobs):
+        if full_name(image) in skipped:
+            continue
+        say(f"looking for {image} in Docker")
+        if pushed := push_if_local(find_registry(home), image):
+            say(f"pushed {pushed.name} ({pushed.digest})")
+            references[image] = f"{pushed.name}@{pushed.digest}"
     return references

@@ -5,13 +5,17 @@ from __future__ import annotations
 import gzip
 import json
 import os
+import re
 import shutil
 import subprocess
 import sys
 import tarfile
 import tempfile
 import zlib
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
+from typing import BinaryIO
 
 import msgspec
 from msgspec import Struct
@@ -28,6 +32,8 @@ STDIN = "-"
 TIMEOUT_S = 1800
 MANIFEST_BYTES_MAX = 1 << 20
 _PACKAGES = {"skopeo": "skopeo", PROGRAM: PROGRAM, "docker": "docker.io"}
+_BY_ID = "skerry/by-docker-id"
+_NO_SUCH_IMAGE = re.compile(r"no such (image|object)|image not known", re.IGNORECASE)
 _GZIP_MAGIC = b"\x1f\x8b"
 _SOURCE = "source"
 """The image's file or directory is linked under this name, because skopeo cannot take a path that contains a colon."""
@@ -56,7 +62,7 @@ def find_registry(directory: Path | None) -> LocalRegistry:
         if not os.environ.get(ADDRESS_VARIABLE):
             raise UsageError(
                 "images can be pushed only to a `skerry dev` or Compose cluster",
-                hint="for Compose: docker save IMAGE | docker-compose exec -T cli skerry image push -",
+                hint="for Compose: docker/skerry image push IMAGE",
             )
         return LocalRegistry(os.environ[ADDRESS_VARIABLE], os.environ.get(LOGIN_VARIABLE, ""))
     info = read_cluster_info(directory)
@@ -81,19 +87,57 @@ def push(registry: LocalRegistry, source: str, name: str | None = None) -> list[
     """
     require("skopeo")
     try:
-        with tempfile.TemporaryDirectory(prefix="skerry-push-", dir="/var/tmp") as directory:  # /tmp may be in memory
-            work = Path(directory)
+        with _work_directory(registry) as work:
             name = _fetch(source, name, work)
             _decompress(work / _SOURCE)
             images = _list_images(work / _SOURCE, source, name)
             references = [_parse_name(image_name) for _, image_name in images]
-            (work / "auth.json").write_text(json.dumps({"auths": registry.auths()}))
             return [
                 Pushed(_short_name(reference), _copy(location, registry.locate(reference), work))
                 for (location, _), reference in zip(images, references, strict=True)
             ]
     except (OSError, EOFError, zlib.error) as error:
         raise PushFailed(f"cannot push {source}: {error}") from None
+
+
+def push_if_local(registry: LocalRegistry, image: str) -> Pushed | None:
+    """Push an image if the local Docker has it. Raises the errors of `push`.
+
+    Saving a large image takes minutes. So the registry also keeps it under Docker's ID, and gets each ID only once.
+    """
+    require("docker", "skopeo")
+    reference = _parse_name(image)
+    try:
+        with _work_directory(registry) as work:
+            if not (id := _docker_id(reference, work)):
+                return None
+            by_id = ImageReference(DOCKER_HUB, _BY_ID, id, "")
+            if not registry.has(by_id):
+                push(registry, str(reference), str(by_id))
+            digest = _copy(f"docker://{registry.locate(by_id)}", registry.locate(reference), work)
+    except OSError as error:
+        raise PushFailed(f"cannot push {image}: {error}") from None
+    return Pushed(_short_name(reference), digest)
+
+
+def _docker_id(reference: ImageReference, work: Path) -> str:
+    """Return the hexadecimal ID of an image of the local Docker, or "" if it has none of this name."""
+    try:
+        printed = _run(["docker", "image", "inspect", "--format={{.Id}}", str(reference)], work, "is Docker running?")
+    except PushFailed as error:
+        # After any other error, the nodes might run an older push, or a public image of the same name.
+        if _NO_SUCH_IMAGE.search(error.message):
+            return ""
+        raise
+    return printed.decode().strip().removeprefix("sha256:")
+
+
+@contextmanager
+def _work_directory(registry: LocalRegistry) -> Iterator[Path]:
+    parent = os.environ.get("TMPDIR") or "/var/tmp"  # noqa: S108  /tmp may be in memory
+    with tempfile.TemporaryDirectory(prefix="skerry-push-", dir=parent) as directory:
+        Path(directory, "auth.json").write_text(json.dumps({"auths": registry.auths()}))
+        yield Path(directory)
 
 
 def _fetch(source: str, name: str | None, work: Path) -> str | None:
@@ -111,7 +155,8 @@ def _fetch(source: str, name: str | None, work: Path) -> str | None:
         # skopeo can read from the daemon, but older versions speak an API that current daemons refuse.
         reference = _parse_name(source)
         require("docker")
-        _run(["docker", "save", "--output", _SOURCE, str(reference)], work, "`docker image ls` lists the images")
+        with (work / _SOURCE).open("wb") as archive:
+            _run(["docker", "image", "save", str(reference)], work, "`docker image ls` lists the images", archive)
         return name or source
     return name
 
@@ -173,22 +218,30 @@ def _short_name(reference: ImageReference) -> str:
 
 def _copy(location: str, target: ImageReference, work: Path) -> str:
     """Copy an image to the registry and return its digest."""
-    options = ["--quiet", "--authfile=auth.json", "--dest-tls-verify=false", "--digestfile=digest"]
+    options = ["--quiet", "--authfile=auth.json", "--digestfile=digest"]
+    options += ["--src-tls-verify=false", "--dest-tls-verify=false"]
     command = ["skopeo", "--insecure-policy", "--tmpdir=.", "copy", *options, location, f"docker://{target}"]
     _run(command, work, "the registry's log is logs/registry.log in the cluster's directory, or its container's log")
     return (work / "digest").read_text().strip()
 
 
-def _run(command: list[str], work: Path, hint: str) -> None:
+def _run(command: list[str], work: Path, hint: str, output: BinaryIO | int = subprocess.PIPE) -> bytes:
     environment = {key: value for key, value in os.environ.items() if not key.upper().endswith("_PROXY")}
     try:
         done = subprocess.run(  # noqa: S603
-            command, cwd=work, env=environment, stdin=subprocess.DEVNULL, capture_output=True, timeout=TIMEOUT_S
+            command,
+            cwd=work,
+            env=environment,
+            stdin=subprocess.DEVNULL,
+            stdout=output,
+            stderr=subprocess.PIPE,
+            timeout=TIMEOUT_S,
         )
     except subprocess.TimeoutExpired:
         raise PushFailed(f"{command[0]} did not finish within {TIMEOUT_S} s", hint=hint) from None
     if done.returncode != 0:
         raise PushFailed(f"{command[0]} failed: {done.stderr.decode(errors='replace').strip()[-500:]}", hint=hint)
+    return done.stdout or b""
 
 
 def require(*programs: str) -> None:

@@ -31,7 +31,7 @@ from chaos.trace.reader import read_trace
 from chaos.view.junit import write_run_junit
 from chaos.view.page import write_report
 from skerry.errors import UsageError
-from skerry.lab.dev.build import build_and_push
+from skerry.lab.dev.build import build_and_push, push_host_images
 from skerry.lab.dev.control import DevCluster
 from skerry.lab.dev.detached import start_detached, stop_detached
 from skerry.lab.dev.push import find_registry, push
@@ -101,7 +101,7 @@ class Runner:
         backend: The backend's name.
         connect: Reaches a running cluster. Without it, each live run starts a temporary cluster.
         say: Called with each line of progress.
-        images: What to push to each temporary cluster.
+        images: What to push to each temporary cluster, or the names that were pushed to the running one.
         home: The directory of the running cluster, if it is a `skerry dev` cluster. Built images are pushed there.
     """
 
@@ -159,8 +159,10 @@ class Runner:
 
     def _build(self, scenario: Scenario, home: Path | None) -> None:
         """Build the system's images for each run, because they can depend on its parameters."""
-        if scenario.system is not None and scenario.system.compose_files():
-            build_and_push(scenario.system.bundle(scenario.params).builds, home, self._say)
+        if scenario.system is not None:
+            bundle = scenario.system.bundle(scenario.params)
+            built = build_and_push(bundle.builds, home, self._say)
+            push_host_images(bundle.jobs, [*built, *self._images], home, self._say)
 
     def _run_live(
         self, scenario: Scenario, seed: int, connecting: Coroutine[Any, Any, live.Cluster], traces: Path
@@ -197,11 +199,14 @@ class Runner:
         return result
 
 
-def push_images(sources: Sequence[str], home: Path | None, say: Progress) -> None:
-    """Push images to the `skerry dev` cluster in `home`, or with None to the cluster that the environment names."""
+def push_images(sources: Sequence[str], home: Path | None, say: Progress) -> list[str]:
+    """Push images and return their names. Without `home`, they go to the cluster that the environment names."""
+    names = []
     for source in sources:
         for pushed in push(find_registry(home), source):
             say(f"pushed {pushed.name} ({pushed.digest})")
+            names.append(pushed.name)
+    return names
 
 
 def dev_cluster(info: dict[str, Any]) -> Connect:

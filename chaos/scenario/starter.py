@@ -1,0 +1,172 @@
+"""Write a first scenario for a system that the user has described in job files, manifests or Compose files."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+from collections import defaultdict
+from collections.abc import Sequence
+from typing import Final
+
+from msgspec import Struct
+
+from chaos.errors import ScenarioInvalid
+from chaos.scenario.params import escape_references
+from scheduler.jobspec.manifest import Bundle, Json
+
+_TEMPLATE: Final = """\
+# As it is, this checks that the system recovers from each fault, and that nothing crashes.
+# Add [clients] to check its data too. See docs/guides/own-software.md in Skerry's documentation.
+name = "{name}"
+duration = "20s"
+
+[system]
+files = {files}
+# These commands run inside the members. Without `ready` or a health check, a member is ready as soon as it runs.
+# ready.{job} = "my-cli ping"
+# roles.leader = "my-cli role | grep -q leader"    # then a fault can have target = "role:leader"
+
+# A client runs beside each member. Exit code 0 acknowledges an add, and no such value may be lost.
+# [clients]
+# model = "set"
+# per = "{members}"
+# add = "my-cli add $KEY $VALUE"
+# read = "my-cli list $KEY"                        # prints the values
+
+{isolation}
+
+# Freeze one member, as a long garbage collection would.
+[[at]]
+t = "12s"
+fault = "pause"
+target = "{any_member}"
+for = "3s"
+
+# Crash the members, and start them again.
+[[at]]
+t = "16s"
+fault = "kill"
+target = "{members}"
+for = "2s"
+"""
+_ISOLATION: Final = """\
+[[at]]
+t = "4s"
+fault = "isolate"
+target = "{target}"
+for = "6s\""""
+
+
+class Starter(Struct, frozen=True):
+    """The text of a scenario file, and what it leaves unchecked."""
+
+    text: str
+    gaps: tuple[str, ...]
+
+
+def starter_scenario(name: str, files: Sequence[str], bundle: Bundle) -> Starter:
+    """Return a commented scenario without clients.
+
+    Its faults aim at the system's largest cluster, or at all services if it has none.
+
+    Args:
+        name: Any text, from which the scenario's name is derived.
+        files: The paths of the system's files, relative to the scenario.
+        bundle: The content of those files.
+
+    Raises:
+        ScenarioInvalid: No job keeps running.
+    """
+    services = [job for job in bundle.jobs if job.get("kind") != "batch" and job.get("replicas", 1)]
+    if not services:
+        raise ScenarioInvalid(
+            "the files define no service, so there is nothing to inject faults into",
+            hint="batch jobs have completed, and jobs with no replicas do not run, when an experiment begins",
+        )
+    clusters = [group for group in _group_by_program(services, bundle) if _peers(group, bundle)]
+    members = max(clusters, key=lambda group: sum(job.get("replicas", 1) for job in group), default=services)
+    peers = _peers(members, bundle) if clusters else members
+    selector = _selector(members, bundle)
+    any_peer = _any_of(_selector(peers, bundle))
+
+    gaps = ["it checks no data until you fill in [clients]"]
+    if not all(job.get("readinessProbe") for job in peers):
+        gaps.append("a member without a health check counts as recovered once it runs, until you fill in `ready`")
+    isolation = _ISOLATION.format(target=any_peer)
+    if clusters:
+        isolation = f"# Cut one member off. If it exchanges no packets meanwhile, the verdict is unknown.\n{isolation}"
+    else:
+        gaps.append("its partition is commented out, because the files show no peers that would talk without clients")
+        comment = "Cut one member off. Enable this once the members exchange packets, for example because of clients."
+        isolation = "\n".join(f"# {line}" for line in (comment, *isolation.splitlines()))
+    text = _TEMPLATE.format(
+        name=re.sub(r"[^a-z0-9]+", "-", name.lower())[:63].strip("-") or "system",
+        files=json.dumps(escape_references(list(files)), ensure_ascii=False),
+        job=peers[0]["name"],
+        members=selector,
+        any_member=any_peer,
+        isolation=isolation,
+    )
+    return Starter(text, tuple(gaps))
+
+
+def _stem(job: Json) -> str:
+    """Return ``etcd`` for the jobs ``etcd1`` and ``etcd-2``."""
+    return str(job["name"].rstrip("0123456789-") or job["name"])
+
+
+def _group_by_program(jobs: Sequence[Json], bundle: Bundle) -> list[list[Json]]:
+    # Compose gives each service's build its own image name, even if the builds are equal.
+    builds = {build.image: build.arguments for build in bundle.builds}
+    groups: defaultdict[object, list[Json]] = defaultdict(list)
+    for job in jobs:
+        image = job.get("image", "")
+        groups[builds.get(image) or image or _stem(job)].append(job)
+    return list(groups.values())
+
+
+def _peers(group: Sequence[Json], bundle: Bundle) -> list[Json]:
+    """Return the jobs whose host name is in the configuration of another member of the group.
+
+    Such members usually exchange heartbeats. Copies of a web server do not, so a partition would prove nothing.
+    """
+    configurations = {job["name"]: _configuration(job, bundle) for job in group}
+    peers = []
+    for job in group:
+        name = job["name"]
+        if job.get("replicas", 1) > 1:
+            pattern = rf"{name}-(\d|\$|\{{|headless)"
+            texts = list(configurations.values())
+        else:
+            hosts = "|".join(re.escape(host) for host in (name, name.replace("-", "_"), job.get("hostname") or name))
+            pattern = rf"({hosts})(?![-\w])|{_stem(job)}-?[${{]"  # also minio{1...4} and node$i
+            texts = [text for other, text in configurations.items() if other != name]
+        if any(re.search(rf"(?<![-\w])({pattern})", text) for text in texts):
+            peers.append(job)
+    return peers
+
+
+def _configuration(job: Json, bundle: Bundle) -> str:
+    """Return a job's command line and environment, and the files that it mounts."""
+    sources = json.dumps([job.get("volumes"), job.get("envFrom")])
+    files = [
+        resource.body
+        for resource in bundle.resources
+        if resource.kind in ("ConfigMap", "Secret") and f'"{resource.name}"' in sources
+    ]
+    settings = [job.get(key) for key in ("command", "args", "env", "initContainers")]
+    return repr([settings, files]).replace("\\n", " ").replace("\\t", " ")
+
+
+def _selector(jobs: Sequence[Json], bundle: Bundle) -> str:
+    """Return a short selector for exactly these jobs."""
+    names = sorted(job["name"] for job in jobs)
+    prefix = os.path.commonprefix(names)  # noqa: RUF071  these are not paths
+    if len(names) > 1 and sum(job["name"].startswith(prefix) for job in bundle.jobs) == len(names):
+        return f"job:{prefix}*"
+    return "+".join(f"job:{name}" for name in names)
+
+
+def _any_of(selector: str) -> str:
+    return f"({selector})/any" if "+" in selector else f"{selector}/any"

@@ -1,0 +1,67 @@
+"""``skerry chaos init``."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+from typing import Any
+
+import pytest
+import yaml
+
+from chaos.scenario.schema import Scenario, parse_scenario
+from skerry.cli.main import run
+from tests.support.dev_cluster import EXAMPLES
+
+
+def job(name: str, command: str = "serve", **fields: Any) -> dict[str, Any]:
+    return {"name": name, "image": "store", "command": ["sh", "-c", command], **fields}
+
+
+def init(file: Path, out: Path) -> Scenario:
+    assert run(["chaos", "init", str(file), f"--out={out}"]) == 0
+    return parse_scenario(out.read_text(), str(out))
+
+
+@pytest.mark.parametrize(
+    ("jobs", "isolated", "killed"),
+    [
+        ([job("m1", "join m2:1"), job("m2", "join m1:1"), job("ui", "show m1", image="ui")], "job:m*/any", "job:m*"),
+        ([job("m1", "serve m{1...2}"), job("m2", "serve m{1...2}")], "job:m*/any", "job:m*"),
+        ([job("db", "join db-0.db", replicas=3)], "job:db/any", "job:db"),
+        ([job("primary"), job("standby", env={"FOLLOW": "primary"})], "job:primary/any", "job:*"),
+        ([job("a", "join b"), job("b", "join a"), job("setup", kind="batch")], "(job:a+job:b)/any", "job:a+job:b"),
+        ([job("web", "serve /web", replicas=3)], None, "job:web"),
+        ([job("web1", "--name web1"), job("web2", "--name web2")], None, "job:web*"),
+    ],
+)
+def test_only_peers_are_isolated(tmp_path: Path, jobs: list[Any], isolated: str | None, killed: str) -> None:
+    (tmp_path / "jobs.yaml").write_text(yaml.safe_dump_all(jobs))
+    targets = {step.fault: step.selectors[0] for step in init(tmp_path / "jobs.yaml", tmp_path / "chaos.toml").at}
+    assert (targets.get("isolate"), targets["kill"]) == (isolated, killed)
+
+
+@pytest.mark.parametrize("example", ["service.toml", "kubernetes.yaml", "clustered/etcd.yaml"])
+def test_scenario_is_valid_with_all_suggestions_enabled(tmp_path: Path, example: str) -> None:
+    out = tmp_path / "tests/chaos.toml"
+    assert init(EXAMPLES / example, out).clients is None
+    scenario = parse_scenario(re.sub(r"(?m)^# (?=\[|\S+ = )", "", out.read_text()), str(out))
+    assert scenario.clients is not None
+    assert [step.fault for step in scenario.at] == ["isolate", "pause", "kill"]
+
+
+def test_any_file_name_is_quoted(tmp_path: Path) -> None:
+    file = tmp_path / '"${größe}" \\.yaml'
+    file.write_text(yaml.safe_dump(job("db")))
+    system = init(file, tmp_path / "chaos.toml").system
+    assert system is not None
+    assert system.files == (str(file),)
+
+
+def test_errors_leave_the_files_as_they_were(tmp_path: Path) -> None:
+    out = tmp_path / "chaos.toml"
+    assert run(["chaos", "init", str(EXAMPLES / "batch.toml"), f"--out={out}"]) == 2
+    assert not out.exists()
+    out.write_text("mine")
+    assert run(["chaos", "init", str(EXAMPLES / "service.toml"), f"--out={out}"]) == 2
+    assert out.read_text() == "mine"
