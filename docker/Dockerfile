@@ -41,6 +41,9 @@ RUN for tool in runc skopeo umoci docker-registry ip nft iptables-nft conntrack 
         ca-certificates runc skopeo umoci docker-registry iproute2 nftables iptables conntrack docker-compose && \
       rm -rf /var/lib/apt/lists/*; \
     fi
+# The official base has no bytecode, so each process of a read-only container would compile the standard library again.
+RUN python3 -m compileall -q -x '/(test|tests|idlelib|site-packages)/' \
+      "$(python3 -c 'import sysconfig; print(sysconfig.get_path("stdlib"))')"
 ENV PATH=/opt/skerry/bin:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin PYTHONUNBUFFERED=1
 ENTRYPOINT ["entrypoint"]
 CMD ["skerry", "--help"]

@@ -37,7 +37,7 @@ def init_scenario(files: tuple[Path, ...], out: Path, output: str) -> int:
     \b
     Examples:
       skerry chaos init compose.yaml
-      skerry chaos run chaos.toml
+      skerry chaos init statefulset.yaml service.yaml --out tests/store.toml
     """
     if out.suffix != ".toml":
         raise UsageError(f"--out {out} does not end in .toml", hint="scenarios are TOML files")

@@ -87,13 +87,13 @@ def push(registry: LocalRegistry, source: str, name: str | None = None) -> list[
     """
     require("skopeo")
     try:
-        with _work_directory(registry) as work:
+        with _work_directory() as work:
             name = _fetch(source, name, work)
             _decompress(work / _SOURCE)
             images = _list_images(work / _SOURCE, source, name)
             references = [_parse_name(image_name) for _, image_name in images]
             return [
-                Pushed(_short_name(reference), _copy(location, registry.locate(reference), work))
+                Pushed(_short_name(reference), _copy(location, registry, reference, work))
                 for (location, _), reference in zip(images, references, strict=True)
             ]
     except (OSError, EOFError, zlib.error) as error:
@@ -108,13 +108,13 @@ def push_if_local(registry: LocalRegistry, image: str) -> Pushed | None:
     require("docker", "skopeo")
     reference = _parse_name(image)
     try:
-        with _work_directory(registry) as work:
+        with _work_directory() as work:
             if not (id := _docker_id(reference, work)):
                 return None
             by_id = ImageReference(DOCKER_HUB, _BY_ID, id, "")
             if not registry.has(by_id):
                 push(registry, str(reference), str(by_id))
-            digest = _copy(f"docker://{registry.locate(by_id)}", registry.locate(reference), work)
+            digest = _copy(f"docker://{registry.locate(by_id)}", registry, reference, work)
     except OSError as error:
         raise PushFailed(f"cannot push {image}: {error}") from None
     return Pushed(_short_name(reference), digest)
@@ -133,10 +133,9 @@ def _docker_id(reference: ImageReference, work: Path) -> str:
 
 
 @contextmanager
-def _work_directory(registry: LocalRegistry) -> Iterator[Path]:
+def _work_directory() -> Iterator[Path]:
     parent = os.environ.get("TMPDIR") or "/var/tmp"  # noqa: S108  /tmp may be in memory
     with tempfile.TemporaryDirectory(prefix="skerry-push-", dir=parent) as directory:
-        Path(directory, "auth.json").write_text(json.dumps({"auths": registry.auths()}))
         yield Path(directory)
 
 
@@ -216,8 +215,10 @@ def _short_name(reference: ImageReference) -> str:
     return str(reference).removeprefix(f"{DOCKER_HUB}/library/")
 
 
-def _copy(location: str, target: ImageReference, work: Path) -> str:
+def _copy(location: str, registry: LocalRegistry, reference: ImageReference, work: Path) -> str:
     """Copy an image to the registry and return its digest."""
+    target = registry.locate(reference)
+    (work / "auth.json").write_text(json.dumps({"auths": registry.auths()}))
     options = ["--quiet", "--authfile=auth.json", "--digestfile=digest"]
     options += ["--src-tls-verify=false", "--dest-tls-verify=false"]
     command = ["skopeo", "--insecure-policy", "--tmpdir=.", "copy", *options, location, f"docker://{target}"]
