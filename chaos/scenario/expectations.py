@@ -9,7 +9,7 @@ from chaos.checkers.runner import CheckResult
 from chaos.scenario.recovery import Recovery
 from chaos.scenario.schema import MINIMUMS
 from chaos.verdict.claims import STATUS_OF, Claim, Kind
-from chaos.verdict.stalls import StallMeter, describe_stall
+from chaos.verdict.stalls import OVERLOAD_SHARE, StallMeter, describe_stall
 
 SAFETY_BUDGETS: Final = ("acked_lost", "double_run_ms", "overlap_ms")
 TIMED_INVARIANTS: Final = (
@@ -67,7 +67,8 @@ def _explaining_stall(metric: str, limit: int, value: int, stalls: StallMeter, l
     if not metric.endswith("_p50_ms"):  # one bad moment can cause an outage or a P99, but cannot move a median
         period_s = value / 1000
         stall_s = stalls.worst(period_s, *load_s)
-    excess_share = (value - limit) / value
+    # An overloaded cluster is not just slower in proportion: it can be unavailable for as long as the overload lasts.
+    excess_share = min((value - limit) / value, OVERLOAD_SHARE)
     return describe_stall(stall_s, period_s) if stall_s > period_s * excess_share else ""
 
 

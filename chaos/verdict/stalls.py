@@ -26,6 +26,8 @@ SAMPLE_S: Final = 0.05
 TIMER_SLACK_S: Final = 0.005
 """An idle machine's timers can be this late."""
 RESOLUTION_S: Final = 0.001
+OVERLOAD_SHARE: Final = 0.7
+"""With this share of a period stalled, requests time out and their retries pile up."""
 
 T = TypeVar("T")
 
@@ -83,7 +85,7 @@ class StallMeter:
 
         This is for misses that have no size to compare with the stall, such as an additional election.
         """
-        for length_s, share in ((1.0, 0.9), (5.0, 0.7)):
+        for length_s, share in ((1.0, 0.9), (5.0, OVERLOAD_SHARE)):
             if (stall_s := self.worst(length_s, start_s, end_s)) >= share * length_s:
                 return describe_stall(stall_s, length_s)
         return ""

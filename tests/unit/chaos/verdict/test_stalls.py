@@ -43,6 +43,8 @@ def test_waiting_threads_are_a_stall_as_far_as_cpu_pressure_confirms_it(monkeypa
         ("unavailable_ms", 3000, 4000, 1.5, "undecided"),
         ("unavailable_ms", 3000, 4000, 0.5, "violated"),
         ("unavailable_ms", 3000, 3000, 1.5, "held"),
+        ("unavailable_ms", 1000, 12000, 9, "undecided"),
+        ("unavailable_ms", 1000, 12000, 6, "violated"),
         ("write_p99_ms", 100, 900, 1.5, "undecided"),
         ("write_p50_ms", 100, 900, 1.5, "violated"),
         ("elections", 0, 1, 1.5, "undecided"),
