@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 import sys
 import time
 from collections import deque
@@ -95,7 +96,7 @@ def status(target: Target) -> int:
         by_state = {state: count for state, count in asdict(counts).items() if state not in totals}
         states = ", ".join(f"{count:,} {state}" for state, count in by_state.items() if count)
         echo(f"{len(response.nodes)} of {counts.total:,} nodes are listed ({states}); see `skerry node ls`")
-    for why, names in isolation_problems(response.nodes).items():
+    for why, names in isolation_problems(response.nodes, brief=target.output != "wide").items():
         print_note(f"note: {names}: {why}")
     return OK if response.available else FAILED
 
@@ -153,13 +154,26 @@ def format_clock_error(error_us: int | None) -> str:
     return "unknown" if error_us is None else f"±{error_us / 1000:.1f}ms"
 
 
-def isolation_problems(nodes: list[NodeSummary]) -> dict[str, str]:
+def isolation_problems(nodes: list[NodeSummary], *, brief: bool = False) -> dict[str, str]:
     """Map each problem that nodes report about their isolation or network to a short list of those nodes."""
     affected: dict[str, list[str]] = {}
     for node in nodes:
         if why := node.isolation.why:
-            affected.setdefault(why, []).append(node.id)
+            affected.setdefault(_shorten_problems(why) if brief else why, []).append(node.id)
     return {why: some_names(names) for why, names in affected.items()}
+
+
+def _shorten_problems(why: str) -> str:
+    """Reduce each ``no FEATURE (cause): effect`` to ``no FEATURE``. A cause has paths that differ between nodes."""
+    problems: list[str] = []
+    for part in why.split("; "):
+        is_inside_cause = problems and problems[-1].count("(") > problems[-1].count(")")
+        if is_inside_cause:
+            problems[-1] += f"; {part}"
+        else:
+            problems.append(part)
+    short = "; ".join(re.sub(r"(?s)^(no [\w ]+) \(.*", r"\1", problem) for problem in problems)
+    return why if short == why else f"{short} (-o wide shows causes and effects)"
 
 
 # --- events ---

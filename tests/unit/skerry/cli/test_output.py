@@ -15,7 +15,7 @@ from scheduler.model.responses.tokens import WhoamiResponse
 from skerry.cli import output
 from skerry.cli.admin import doctor
 from skerry.cli.main import show_error
-from skerry.cli.monitor import format_event, read_events
+from skerry.cli.monitor import format_event, isolation_problems, read_events
 from skerry.client.event_text import matches
 from skerry.errors import Unreachable, UsageError
 from tests.support.api_calls import fake_response
@@ -153,6 +153,17 @@ def problems(findings):
 )
 def test_doctor_judges_the_status(change, expected):
     assert problems(doctor.check_status(fake_response(StatusResponse, STATUS | change), "1.0")) == expected
+
+
+def test_nodes_that_lack_the_same_features_share_one_short_note():
+    why = "no cgroups (v2: not mounted (yet); v1: /cpu/{}: denied): no limits; no bridge network (UID 9): no addresses"
+    reasons = {"a1": why.format("a1"), "a2": why.format("a2"), "a3": "the firewall drops packets (FORWARD); open it"}
+    nodes = [NODE | {"id": id, "isolation": {"level": "degraded", "why": text}} for id, text in reasons.items()]
+    status = fake_response(StatusResponse, STATUS | {"nodes": nodes})
+    assert isolation_problems(status.nodes, brief=True) == {
+        "no cgroups; no bridge network (-o wide shows causes and effects)": "a1, a2",
+        reasons["a3"]: "a3",
+    }
 
 
 def test_doctor_warns_before_credentials_expire():
