@@ -122,6 +122,8 @@ class FSM(ClusterState):
                 return labels_taints.evict_expired(store, index, command)
             case commands.Collect():
                 return gc.collect(store, index, command)
+            case commands.PurgeJob():
+                return gc.purge(store, index, command)
             case commands.NodesLost():
                 return node_lifecycle.mark_lost(store, index, command)
             case commands.NodeSettled():

@@ -251,8 +251,12 @@ class Services(Struct, frozen=True, kw_only=True):
 
 
 def session_holders(rows: list[ReplicaStatus]) -> dict[str, tuple[str, tuple[int, int]]]:
-    """Return (replica that holds its session, resource usage) by node."""
-    return {node: (row.id, usage) for row in rows for node, usage in row.sessions.items()}
+    """Return (replica that holds its session, resource usage) by node.
+
+    A redirected node briefly has no session, which is no failure. It counts for its old replica until it has a new one.
+    """
+    redirected = {node: (row.id, (0, 0)) for row in rows for node in row.redirected}
+    return redirected | {node: (row.id, usage) for row in rows for node, usage in row.sessions.items()}
 
 
 def page_token(field: str, last: str | int) -> str:

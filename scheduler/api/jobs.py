@@ -58,7 +58,7 @@ from scheduler.explain.reasons import describe_restarting
 from scheduler.jobspec.cron import check_fires
 from scheduler.jobspec.export import export_job
 from scheduler.jobspec.resolve import resolve_object
-from scheduler.model.commands import PromoteJob, RestartJob, ScaleJob, StopJob, SubmitJob
+from scheduler.model.commands import PromoteJob, PurgeJob, RestartJob, ScaleJob, StopJob, SubmitJob
 from scheduler.model.lifecycle import JobState
 from scheduler.model.redaction import redacted
 from scheduler.model.responses.allocations import Allocation, AllocationCounts
@@ -68,6 +68,7 @@ from scheduler.model.responses.jobs import (
     JobDetail,
     JobHistory,
     JobList,
+    JobPurgeResponse,
     JobSpecification,
     JobSummary,
     JobWriteResponse,
@@ -258,6 +259,12 @@ class JobHandlers:
         proposal = self._services.proposer.propose(command, timeout_s=WRITE_S)
         return await self._traced_write("stop", job_id(namespace, name), body.request_id, proposal, "stopped")
 
+    async def purge(self, call: Call) -> JobPurgeResponse:
+        """Remove a finished job without waiting for garbage collection."""
+        namespace, name = job_path(call)
+        written = await self._services.write(PurgeJob(namespace, name, self._services.wall_ms()))
+        return JobPurgeResponse(job=job_id(namespace, name), **written)
+
     async def scale(self, call: Call) -> JobWriteResponse:
         """Change a job's number of replicas without restarting any."""
         return await self._change(
@@ -371,6 +378,8 @@ class JobHandlers:
             if job is None or (is_fork and not job.spec.is_available and name not in changed):
                 return None  # the fork's copies of strong jobs are stale
             summary = job_summary(store, job)
+            if summary.application and not call.caller.sees(summary.application.partition("/")[0]):
+                summary = replace(summary, application="")
             if query.state not in (None, summary.state):
                 return None
             return replace(summary, provisional=True) if name in changed else summary
@@ -443,6 +452,8 @@ class JobHandlers:
         may_be_preparing = _may_be_preparing(job.spec.workload.task, detail.counts, detail.state)
         progress = await self._progress(key) if may_be_preparing else None
         detail = replace(detail, reason=reason, progress=progress, allocations=allocations, next_token=next_token)
+        if not call.caller.sees(detail.application.partition("/")[0]):
+            detail = replace(detail, application="")
         return hide_others(call.caller, state.store, detail)
 
     async def _progress(self, key: str) -> dict[str, str]:

@@ -126,6 +126,7 @@ from scheduler.model.responses.jobs import (
     JobDetail,
     JobHistory,
     JobList,
+    JobPurgeResponse,
     JobSpecification,
 )
 from scheduler.model.responses.locks import (
@@ -434,6 +435,13 @@ def _table(services: Services, events: EventStreamHandler, metrics: Metrics, tra
             returns=JobDetail | AllocationPage,
         ),
         edit(f"{job}/stop", fork.write(lambda each: JobHandlers(each).stop), "Stop a job.", body=StopRequest),
+        write_job(
+            f"{job}/purge",
+            jobs.purge,
+            "Remove a finished job now, with its revisions and request IDs.",
+            errors=WRITE_ERRORS,
+            returns=JobPurgeResponse,
+        ),
         edit(
             f"{job}/scale",
             acting_on_job(fork.write(lambda each: JobHandlers(each).scale), services.state),

@@ -204,6 +204,14 @@ class StopJob(Struct, frozen=True, gc=False, array_like=True, tag=3):
     time_ms: TimeMs
 
 
+class PurgeJob(Struct, frozen=True, gc=False, array_like=True, tag=230):
+    """Garbage-collect one finished job now."""
+
+    namespace: str
+    name: str
+    time_ms: TimeMs
+
+
 class ScaleJob(Struct, frozen=True, gc=False, array_like=True, tag=98):
     """Change a job's number of replicas without restarting any. Idempotent like `SubmitJob`."""
 
@@ -983,6 +991,7 @@ Command = (
     | NodeSettled
     | SetLeaseBound
     | Collect
+    | PurgeJob
     | SetNodeLabels
     | SetNodeTaints
     | SetNodeImages
@@ -1088,6 +1097,8 @@ def _feature_versions(command: Struct) -> Iterator[int]:
             for part in command.jobs:
                 for edit in part.edits:
                     yield from _job_versions(edit.spec)
+        case PurgeJob():
+            yield VERSION_0_2
         case PutObject():
             if command.immutable:
                 yield IMMUTABLE_VERSION

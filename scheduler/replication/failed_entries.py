@@ -17,7 +17,7 @@ from scheduler.state.tables.jobs import JobRecord
 from skerry.base.decoding import DECODE_ERRORS
 
 NAMES_MAX: Final = 20
-_JOB_CHANGES: Final = (commands.StopJob, commands.ScaleJob, commands.RestartJob, commands.PromoteJob)
+_JOB_CHANGES: Final = (commands.StopJob, commands.ScaleJob, commands.RestartJob, commands.PromoteJob, commands.PurgeJob)
 _CLIENT_REQUESTS: Final = (*_JOB_CHANGES, commands.SubmitJob, commands.SubmitJobs)
 """The cluster does not propose these again by itself, so their jobs can keep running."""
 

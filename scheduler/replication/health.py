@@ -71,6 +71,8 @@ class ReplicaStatus(Struct, frozen=True, array_like=True):
     """The nodes on which this replica schedules available jobs while it has no quorum."""
     can_append: bool = True
     """False if its disk is full or hangs. It then counts towards no quorum for writes."""
+    redirected: tuple[str, ...] = ()
+    """The nodes that this replica has just told to reconnect to their owners."""
 
 
 class QuorumHealth(Struct, frozen=True):

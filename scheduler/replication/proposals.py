@@ -76,6 +76,7 @@ OVERWRITES = (
     commands.SetNodeState,
     commands.RemoveNode,
     commands.RemoveVolume,
+    commands.PurgeJob,
     commands.ChangeMember,
     commands.AdoptVolume,
     commands.RevokeIdentity,

@@ -944,6 +944,7 @@ class Replica:
             topology=self.config.links.topology,
             routes=self.links.routes(),
             clock_error_us=self.commit_clock.error_us,
+            redirected=self.redirector.reconnecting(),
             provisional_sessions=tuple(self.provisional_sessions.by_node()),
             can_append=status.can_append,
         )

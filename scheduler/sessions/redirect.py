@@ -22,6 +22,8 @@ REDIRECTS_MAX = 50
 """Maximum number of redirects per poll, so that a large shard moves gradually."""
 REDIRECT_INTERVAL_S = POLL_S / REDIRECTS_MAX
 """Delay between two redirects. Each makes the owner send a node's full desired state."""
+RECONNECT_S = 5.0
+"""How long a redirected node still counts as connected. It includes a failed dial of the owner."""
 LARGE_SHARE = 100
 SHARE_TOLERANCE = 1.2
 """With more than `LARGE_SHARE` nodes per owner, a replica keeps its sessions unless it has this multiple of that."""
@@ -107,11 +109,18 @@ class Redirector:
         self._targets = targets
         self._now_s = now_s
         self._policy = RedirectPolicy()
+        self._reconnect_by_s: dict[str, float] = {}
+
+    def reconnecting(self) -> tuple[str, ...]:
+        """Return the nodes that were just redirected, and may not have their next session yet."""
+        now_s = self._now_s()
+        return tuple(node for node, by_s in self._reconnect_by_s.items() if now_s < by_s)
 
     async def run(self) -> None:
         """Redirect sessions until cancelled."""
         while True:
             await asyncio.sleep(POLL_S)
+            self._reconnect_by_s = {node: self._reconnect_by_s[node] for node in self.reconnecting()}
             share = self._share()
             if share > LARGE_SHARE and len(self._sessions()) <= SHARE_TOLERANCE * share:
                 self._policy.drop_closed(self._sessions())
@@ -119,5 +128,6 @@ class Redirector:
             sessions = dict(self._sessions())
             async with asyncio.TaskGroup() as group:
                 for node, owner in self._policy.due(sessions, self._owner_of, self._targets(), self._now_s()):
+                    self._reconnect_by_s[node] = self._now_s() + RECONNECT_S
                     group.create_task(sessions[node].end(REDIRECT_PREFIX + owner))
                     await asyncio.sleep(REDIRECT_INTERVAL_S)

@@ -19,6 +19,7 @@ from scheduler.engine.rules.resources import Amounts, format_port
 from scheduler.engine.usage import UNIT, dominant_share, total_capacity
 from scheduler.jobspec.schema import default_min_ready_s, min_ready_ms
 from scheduler.model.agent_protocol import Assignment, StopOrder
+from scheduler.model.applications import Member
 from scheduler.model.batch import NO_BATCH_RULES
 from scheduler.model.drivers import AUTO, PROCESS
 from scheduler.model.images import full_name
@@ -517,6 +518,7 @@ def job_summary(store: StateStore, job: JobRecord) -> JobSummary:
         index=job.submitted_index,
         consistency="available" if job.spec.is_available else None,
         quarantine=job.quarantine,
+        application=store.applications.owner(Member("job", job.namespace, job.name)),
     )
     return msgspec.structs.replace(summary, **feature_fields(store, job))
 

@@ -46,6 +46,14 @@ class JobWriteResponse(Response, frozen=True, omit_defaults=True):
     """The commit timestamp in Unix microseconds. Promotions and provisional writes have none."""
 
 
+class JobPurgeResponse(Response, frozen=True):
+    """Response to a purge. `outcome` is `removed`, or `unchanged` if there was no such job."""
+
+    job: str
+    index: int
+    outcome: str
+
+
 class AtomicResponse(Response, frozen=True):
     """Response to an atomic submission. The jobs are in the order of the request, and share its index and timestamp."""
 
@@ -93,6 +101,8 @@ class JobSummary(Struct, frozen=True, kw_only=True, omit_defaults=True):
     deadline: DeadlineForecast | None = None
     provisional: bool = False
     """The job has changes that are not merged yet."""
+    application: str = ""
+    """The ID of the application that the job belongs to, unless its namespace is beyond the token."""
 
 
 class JobList(ProvisionalRead, frozen=True, kw_only=True):
@@ -207,6 +217,7 @@ class JobDetail(Task, frozen=True, kw_only=True, tag_field="v", tag=1):
     quarantine: str = ""
     deadline: DeadlineForecast | None = None
     provisional: bool = False
+    application: str = ""
     provisional_epoch: int | None = None
 
     requests: dict[str, int]

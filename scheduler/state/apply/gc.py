@@ -1,14 +1,15 @@
-"""Apply Collect: garbage collect jobs that finished long ago."""
+"""Apply Collect and PurgeJob: garbage collect finished jobs."""
 
 from __future__ import annotations
 
 from itertools import chain, takewhile
 from typing import Final
 
-from scheduler.model.commands import Collect
+from scheduler.model.commands import Collect, PurgeJob
 from scheduler.model.limits import FINISHED_KEPT
+from scheduler.model.types import job_id
 from scheduler.state.apply.volumes import remove_container_volumes
-from scheduler.state.results import Change, CollectResult
+from scheduler.state.results import Change, CollectResult, OutcomeResult
 from scheduler.state.store import StateStore
 from scheduler.state.tables.jobs import JobRecord
 from scheduler.state.tables.usage import overflow
@@ -35,6 +36,17 @@ def collect(store: StateStore, index: int, command: Collect) -> CollectResult:
     store.attempts.free_dropped(command.allocations_max)
     store.merges.prune(store.jobs.by_id)
     return CollectResult(index=index, jobs=tuple(job.id for job in jobs), changes=tuple(changes))
+
+
+def purge(store: StateStore, index: int, command: PurgeJob) -> OutcomeResult:
+    """Garbage collect one finished job. A missing job is no error, so that the request can be repeated."""
+    job = store.jobs.get(job_id(command.namespace, command.name))
+    if job is None:
+        return OutcomeResult(index=index, outcome="unchanged")
+    if job.number not in store.jobs.finished:
+        hint = "stop it, and wait until its allocations have exited"
+        return OutcomeResult(index=index, code="bad-job-change", message=f"{job.id} has not finished", hint=hint)
+    return OutcomeResult(index=index, outcome="removed", changes=tuple(remove_jobs(store, index, [job])))
 
 
 def remove_jobs(store: StateStore, index: int, jobs: list[JobRecord]) -> list[Change]:

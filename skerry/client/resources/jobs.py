@@ -14,6 +14,7 @@ from scheduler.model.responses.jobs import (
     JobDetail,
     JobHistory,
     JobList,
+    JobPurgeResponse,
     JobSpecification,
     JobWriteResponse,
 )
@@ -81,6 +82,10 @@ class Jobs(Resource):
         return await self._transport.call(
             "POST", f"{job_path(job)}/stop", body, query=PREFER_QUORUM, returns=JobWriteResponse
         )
+
+    async def purge(self, job: str) -> JobPurgeResponse:
+        """Remove a finished job now, with its revisions and request IDs. Its logs can no longer be read."""
+        return await self._transport.call("POST", f"{job_path(job)}/purge", returns=JobPurgeResponse)
 
     async def scale(self, job: str, replicas: int, *, request_id: str | None = None) -> JobWriteResponse:
         """Change a job's number of replicas. The remaining allocations keep running."""

@@ -64,6 +64,7 @@ GET    /v1/jobs/{namespace}/{name}/history           read                   own
 GET    /v1/jobs/{namespace}/{name}/autoscaling       read                   own
 POST   /v1/gateways/{gateway}/remove                 operate                none
 POST   /v1/traffic                                   read+traffic           none
+POST   /v1/jobs/{namespace}/{name}/purge             submit                 own
 POST   /v1/jobs/{namespace}/{name}/stop              submit                 own
 POST   /v1/jobs/{namespace}/{name}/scale             submit                 own
 POST   /v1/jobs/{namespace}/{name}/restart           submit                 own
@@ -309,6 +310,18 @@ async def test_a_privileged_job_cannot_be_run_or_changed_without_its_permission(
         assert permission in await refusal(denied.jobs.rollback(key))
         await allowed.jobs.rollback(key)
         await denied.jobs.stop(key)
+        assert permission in await refusal(denied.jobs.purge(key))
+        assert (await allowed.jobs.purge(key)).outcome == "removed"
+
+
+async def test_job_does_not_name_an_application_beyond_the_token(cluster: ReplicaCluster) -> None:
+    job = {"name": "member", "namespace": "shop", "replicas": 0, "command": ["true"]}
+    limited = await issue(cluster, "read", namespaces=["shop"])
+    async with client(cluster) as admin, client(cluster, limited.token) as tenant:
+        await admin.applications.apply(jobs=[job], application="platform/all")
+        for caller, shown in ((admin, "platform/all"), (tenant, "")):
+            listed = {each.job: each for each in (await caller.jobs.list(namespace="shop")).jobs}
+            assert listed["shop/member"].application == (await caller.jobs.get("shop/member")).application == shown
 
 
 async def test_a_read_token_sees_no_env_values(cluster: ReplicaCluster) -> None:

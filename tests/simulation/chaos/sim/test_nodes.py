@@ -13,6 +13,9 @@ from chaos.mutations import MUTATIONS
 from chaos.sim.net.links import CUT
 from chaos.sim.os.syscalls import CRASH_POINTS
 from chaos.sim.world import World
+from chaos.trace.events import trace_of
+from scheduler.model.agent_protocol import REDIRECT_PREFIX
+from scheduler.sessions.redirect import RECONNECT_S
 from tests.support.budget import sample, seeds
 from tests.support.sim.cluster import REPLICAS, SimCluster, quiet
 from tests.support.sim.nodes import events_of, sim_run, truth_spans
@@ -58,6 +61,28 @@ def test_agents_that_start_with_the_cluster_are_admitted_once_it_is_formed() -> 
         cluster.until(lambda: len(cluster.call("GET", "/v1/nodes")["nodes"]) == 4)
         refused = [fields["why"] for _, fields in events_of(world, "conn") if fields["what"] == "refused"]
         assert "not-formed" not in refused
+
+
+def test_redirected_node_raises_an_alert_only_if_it_does_not_reconnect() -> None:
+    with World(1) as world:
+        cluster = SimCluster(world, nodes=4)
+
+        def redirected() -> list[str]:
+            events = trace_of(world.recording.records_by_process).kind("conn")
+            return [event.n for event in events if event.n in cluster.nodes and REDIRECT_PREFIX in event.text("why")]
+
+        world.run_for(9.0)
+        for _ in range(200):
+            world.run_for(0.04)
+            assert cluster.call("GET", "/v1/status")["alerts"] == []
+            if redirected():
+                break
+        node = redirected()[0]
+        cluster.nodes[node].crash("agent")
+        world.run_for(RECONNECT_S)
+        status = cluster.call("GET", "/v1/status")
+        assert [each["id"] for each in status["nodes"] if not each["connected"]] == [node]
+        assert status["health"] == "degraded"
 
 
 def test_restarted_agent_leaves_its_workload_running() -> None:

@@ -120,6 +120,7 @@ def cluster() -> tuple[World, list[commands.Command]]:
         commands.RemoveNode("a3", now),
         commands.Evict(("a1",), now),
         commands.SetOwners(1, ("n1", "n2"), "n1", "", now),
+        commands.PurgeJob("default", "web", now),
         commands.Collect(now, 0, 10, now),
         commands.OpenSession(5000, "", now),
         commands.EndSessions((session,), "closed", now),

@@ -93,6 +93,7 @@ class Cluster(World):
             (1, commands.PromoteJob("default", name, version, now)),
             (1, commands.StartRuns((commands.Run(f"default/{name}", version, now),), now)),
             (0.2, commands.QuarantineJob(f"default/{name}", version, "test", now)),
+            (1, commands.PurgeJob("default", name, now)),
             (1, commands.Collect(now + 1, 0, 100, now)),
             (2, commands.SetNodeState(node, rng.choice(["ready", "ready", "cordoned", "draining"]), now)),
             (1, commands.SetNodeLabels(node, {"zone": rng.choice("zzw")}, (), now)),

@@ -157,3 +157,18 @@ def test_every_replica_collects_the_same_also_one_that_was_restarted() -> None:
     index = world.state.index + 1
     assert again.apply(index, 1, data) == world.state.apply(index, 1, data)
     assert again.digest() == world.state.digest()
+
+
+def test_purge_removes_only_the_named_job_and_only_once_its_allocations_have_exited() -> None:
+    world = World("a1")
+    finished(world, "other")
+    world.submit(job("web"))
+    world.schedule()
+    purge = commands.PurgeJob("default", "web", world.now_ms)
+    assert world.apply(purge).code == "bad-job-change"
+    world.apply(commands.StopJob("default", "web", "stop", world.now_ms))
+    assert world.apply(purge).code == "bad-job-change"
+    world.ends("default/web.0")
+    assert [world.apply(purge).outcome for _ in range(2)] == ["removed", "unchanged"]
+    assert names(world) == ["other"]
+    assert commands.version_of(purge) == commands.VERSION_0_2

@@ -282,6 +282,7 @@ def test_command_for_a_deleted_object_stops_no_replica() -> None:
         commands.SetProfile("gone", "", 1),
         commands.SetLearnedPolicy("active", None),
         commands.RecordDecision(1, PolicyDecision(1, "active", "binpack", "why", "outcome")),
+        commands.PurgeJob("default", "gone", 1),
         commands.Collect(1, 0, 1, 1),
         commands.Reserve(1),
         commands.DelayJob("default/gone", 1, 2, "cleaner", 1),
