@@ -7,6 +7,7 @@ from itertools import pairwise
 from math import inf
 
 from chaos.checkers.base import ORDER_TOLERANCE_S, Finding, Verdict
+from chaos.history.operations import absent_from_s
 from chaos.trace.events import Event, Trace
 from chaos.trace.faults import fault_intervals
 from scheduler.state.apply.clock_steps import STEP_MS
@@ -35,7 +36,7 @@ def timestamps_increase(trace: Trace) -> Finding:
 def repeatable_reads(trace: Trace) -> Finding:
     """Check that a read at a timestamp returns the last change at or below it, even if that was committed later."""
     verdict = Verdict("repeatable-reads")
-    collected = {event.text("job") for event in trace.kind("job") if event.get("do") == "collect"}
+    absent_s = absent_from_s(trace)
     changes: dict[str, list[Event]] = {}
     for event in _writes(trace):
         if event.get("outcome") != "unchanged":
@@ -49,7 +50,7 @@ def repeatable_reads(trace: Trace) -> Finding:
             verdict.violated(f"a read of {job} returned {_seen(first)}, and its repetition {_seen(read)}", first, read)
         elif seen_us > at_us:
             verdict.violated(f"a read of {job} returned {_seen(read)}, which is newer than its timestamp", read)
-        elif seen_us > 0 or job not in collected:
+        elif seen_us > 0 or read.t < absent_s.get(job, inf):
             for missed in [each for each in changes.get(job, ()) if seen_us < each.number("timestamp_us") <= at_us][:1]:
                 text = f"a read of {job} returned {_seen(read)}, but index {missed.number('index')} changed the job"
                 verdict.violated(f"{text} at or below its timestamp", read, missed)

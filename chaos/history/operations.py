@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Hashable
+from math import inf
 from typing import Any, Final
 
 from msgspec import Struct
@@ -67,14 +68,39 @@ class _Request:
             self.rejected = False
 
 
+def absent_from_s(trace: Trace) -> dict[str, float]:
+    """Return for each garbage collected job the time from which a read may find that it is gone.
+
+    Every scenario stops and purges its jobs at the end, and what came before must still be checked. The time is that of
+    the request to stop. It is minus infinity for a job that was collected without one, or was created again.
+    """
+    requested_s: dict[tuple[str, str], float] = {}
+    for event in trace.kind("op"):
+        if event.get("op") == "stop" and event.get("ph") == "invoke":
+            requested_s.setdefault((event.text("key"), event.text("id")), event.t)
+    stopped_s: dict[str, float] = {}
+    absent_s: dict[str, float] = {}
+    for event in sorted(trace.kind("job"), key=lambda event: event.number("index")):
+        job = event.text("job")
+        if event.get("do") == "collect":
+            absent_s.setdefault(job, stopped_s.get(job, -inf))
+        elif job in absent_s:
+            absent_s[job] = -inf
+        elif event.get("do") == "stop":
+            stopped_s[job] = requested_s.get((job, event.text("request_id")), -inf)
+    return absent_s
+
+
 def job_history(trace: Trace) -> list[Operation]:
     """Extract the history of job operations, ordered by their first events.
 
     A request and its retries form one operation, from the first invocation to the first successful response. A request
-    that every replica rejected is omitted. So are the jobs that the model cannot follow: jobs that were garbage
-    collected, rolled back automatically, autoscaled, edited without a quorum or created before the trace began.
+    that every replica rejected is omitted. So are the jobs that the model cannot follow: jobs that were rolled back
+    automatically, autoscaled, edited without a quorum or created before the trace began. For garbage collected jobs,
+    see `absent_from_s`.
     """
-    excluded = {event.text("job") for event in trace.kind("job") if event.get("do") == "collect"}
+    absent_s = absent_from_s(trace)
+    excluded = {job for job, since_s in absent_s.items() if since_s == -inf}
     excluded |= {event.text("job") for event in trace.kind("roll") if event.has("back_to")}
     excluded |= {event.text("job") for event in trace.kind("autoscale")}
     excluded |= provisionally_edited(trace)
@@ -86,6 +112,8 @@ def job_history(trace: Trace) -> list[Operation]:
         if name not in JOB_OPERATIONS or event.get("stale") is True or event.text("key") in excluded:
             continue
         if created is not None and event.text("key") not in created:
+            continue
+        if name == "read" and event.t >= absent_s.get(event.text("key"), inf):
             continue
         key = (name, event.text("key"), event.text("id"))  # `skerry run` uses one request ID for all its jobs
         call = calls.get(key)

@@ -26,6 +26,8 @@ RESOLVE_TIMEOUT_S = 10.0
 """Time allowed for resolving unknown outcomes after the last heal."""
 RETRY_INTERVAL_S = 0.5
 STOP_TIMEOUT_S = 3.0
+LATE_WRITE_S = 7.0
+"""Longer than a replica keeps trying to commit a write, even if its client has given up."""
 INFLIGHT_MAX = 64
 """Maximum concurrent writes, and reads, per client. A client at the limit skips its next request."""
 JOBS_DEFAULT = 32
@@ -67,6 +69,7 @@ class LoadGenerator:
         self._to_stop: set[str] = set()
         self._unanswered: dict[str, str] = {}
         """The job of each submission that may still take effect, by request ID."""
+        self._late_writes_end_s = 0.0
 
     @property
     def has_allocations(self) -> bool:
@@ -162,7 +165,12 @@ class LoadGenerator:
         complete = client.invoke(request, "submit", key, retry=request in self.unknown)
         body = {"job": self._jobs[key], "request_id": request}
         self._unanswered[request] = key
-        phase, value, code = await self._call(client.replica, "/v1/jobs", body, self._timeout_s)
+        phase = "info"  # also if the call is cancelled
+        try:
+            phase, value, code = await self._call(client.replica, "/v1/jobs", body, self._timeout_s)
+        finally:
+            if phase == "info":
+                self._late_writes_end_s = asyncio.get_running_loop().time() + LATE_WRITE_S
         complete(phase, value, code)
         if phase == "ok" or (phase == "fail" and request not in self.unknown):
             self._unanswered.pop(request, None)
@@ -218,6 +226,14 @@ class LoadGenerator:
                     break
                 self._to_stop.remove(key)
         return not self._to_stop
+
+    async def purgeable_jobs(self) -> list[str]:
+        """Return the IDs of the load's jobs, once no replica can still commit one of their submissions.
+
+        A purged job forgets its request IDs, so a late duplicate would start it again.
+        """
+        await asyncio.sleep(max(0.0, self._late_writes_end_s - asyncio.get_running_loop().time()))
+        return list(self._keys)
 
     async def _finish_submissions(self, replica: str) -> None:
         """Repeat the submissions of an interrupted run. One that was applied after the stop would restart its job."""

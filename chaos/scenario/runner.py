@@ -27,6 +27,7 @@ from chaos.scenario.expectations import budget_claim, invariant_claims
 from chaos.scenario.http_load import HttpLoadGenerator
 from chaos.scenario.load import LoadGenerator
 from chaos.scenario.metrics import client_recoveries, metrics, recovery, sides, sometimes
+from chaos.scenario.purge import purge_jobs
 from chaos.scenario.results import RunResult
 from chaos.scenario.schema import ClusterSize, Scenario, fault_schedule, parse_seconds
 from chaos.system.experiment import SystemExperiment
@@ -84,6 +85,7 @@ class Run:
             self.system = SystemExperiment(scenario, system, backend, id, say, self.stalls)
         self._scenario = scenario
         self._say = say
+        self._api = backend.api
         self._status = StatusReader(backend.api)
         members = self.system.members if self.system else None
         self._engine = Engine(backend, self._status, rng, id, members, keep_majority=scenario.keep_majority)
@@ -285,7 +287,7 @@ class Run:
         return claim
 
     async def _clean_up(self) -> None:
-        """Remove the system, stop the load's jobs, and wait for their allocations to exit."""
+        """Remove the system, stop the load's jobs, wait for their allocations to exit, and purge all jobs."""
         if self.system is not None:
             try:
                 await self.system.collect_output()
@@ -303,6 +305,16 @@ class Run:
         if not await until(stopped, CLEANUP_TIMEOUT_S + self._load.grace_s):
             self.unknowns.append(f"some jobs named {self.id}-* did not stop; see `skerry job ls`")
             self._say(self.unknowns[-1])  # an interrupted run prints no verdict
+        await self._purge()
+
+    async def _purge(self) -> None:
+        jobs = await self._load.purgeable_jobs()
+        if self._http is not None:
+            jobs.append(self._http.job)
+        if self.system is not None:
+            jobs += self.system.jobs
+        if not await purge_jobs(self._api, jobs):
+            self.notes.append("some of the run's jobs could not be purged, and stay listed until garbage collection")
 
     async def _large_enough(self) -> bool:
         return _too_small(self._scenario.cluster, await self._status.roles()) is None

@@ -101,6 +101,11 @@ class SystemExperiment:
         self.notes = list(bundle.warnings)
         self.differences = tuple(bundle.differences)
 
+    @property
+    def jobs(self) -> list[str]:
+        """The IDs of the system's jobs."""
+        return list(self._deployment.jobs)
+
     async def start(self) -> bool:
         """Deploy the system, and wait until it and its clients work. Return whether the experiment can begin."""
         self._say(f"deploying {', '.join(self._deployment.jobs)}")

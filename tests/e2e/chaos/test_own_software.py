@@ -102,7 +102,8 @@ def scenario(tmp_path) -> str:
 
 def assert_removed(cluster: IsolatedCluster) -> None:
     jobs = cluster.json("job", "ls")["jobs"]
-    assert {job["state"] for job in jobs if not job["job"].startswith("default/")} == {"stopped"}
+    assert [job["job"] for job in jobs if not job["job"].startswith("default/")] == []
+    assert {each["namespace"] for each in cluster.json("namespace", "ls")["namespaces"]} <= {"default"}
     assert not cluster.json("service", "ls")["services"]
     assert not cluster.json("volume", "ls")["volumes"]
 

@@ -127,7 +127,7 @@ async def test_a_partitioned_leader_loses_nothing_and_a_cancelled_run_heals(clus
         await running
     assert await client.toxics() == []
     listed = await asyncio.to_thread(Cluster(cluster.trace.parent).json, "job", "ls")
-    assert {job["state"] for job in listed["jobs"]} == {"stopped"}
+    assert listed["jobs"] == []
     with pytest.raises(ProxyRefused, match="401"):
         await ToxiproxyClient(cluster.chaos_api).set_enabled("n1~n2", False)
 

@@ -64,3 +64,11 @@ def test_unknown_node_is_rejected_before_the_first_fault(tmp_path):
     result = run_scenario(parse_scenario(text, "x.toml"), out=tmp_path)
     assert (result.verdict, result.metrics["acked"]) == ("unknown", 0)
     assert "there is no agent b7" in result.reasons[0]
+
+
+def test_run_purges_its_jobs_and_still_checks_their_history(tmp_path):
+    result = run_scenario(parse_scenario(BROKEN_PROMISE, "x.toml"), out=tmp_path)
+    last_changes = {event.text("job"): event.text("do") for event in read_trace(tmp_path).kind("job")}
+    assert list(last_changes.values()) == ["collect"] * 3
+    held = {finding.name for finding in result.invariants if finding.ok}
+    assert {"linearizable", "no-acknowledged-placement-lost", "idempotent-retry"} <= held

@@ -97,3 +97,26 @@ def test_read_without_an_index_must_still_return_the_current_version() -> None:
 def test_one_request_id_for_two_jobs_is_two_operations() -> None:
     calls = [("c", 1.0 + n, "r", phase, {"key": key} | OK) for key in "ab" for n, phase in enumerate(("invoke", "ok"))]
     assert sorted(call.key for call in job_history(told(*calls))) == ["a", "b"]
+
+
+def test_purged_job_may_be_missing_only_after_its_stop() -> None:
+    def history(missing_at_s: float, *changes: str) -> list[Any]:
+        missing = {"op": "read", "value": {"version": 0}}
+        calls = told(
+            ("c", 1.0, "r", "invoke", {}),
+            ("c", 2.0, "r", "ok", OK),
+            ("c", 5.0, "stop", "invoke", {"op": "stop"}),
+            ("c", missing_at_s, "q", "invoke", missing),
+            ("c", missing_at_s + 0.1, "q", "ok", missing),
+        )
+        applied = [
+            Event(
+                9 << 26, "n1", "y", index, 6.0, "job", {"do": do, "job": "default/a", "index": index, "request_id": do}
+            )
+            for index, do in enumerate(changes, 8)
+        ]
+        return job_history(Trace([*calls.events, *applied]))
+
+    assert check_key(history(3.0, "stop", "collect"), Job()).ok is False
+    assert check_key(history(7.0, "stop", "collect"), Job()).ok is True
+    assert history(7.0, "stop", "collect", "submit") == [], "its versions start again"

@@ -9,6 +9,7 @@ from unittest.mock import Mock
 
 from chaos.scenario.load import LoadGenerator
 from chaos.scenario.schema import parse_scenario
+from scheduler.api.common import WRITE_S
 from tests.support.virtual_loop import run_virtually
 
 
@@ -39,6 +40,8 @@ def test_submission_in_flight_is_completed_before_its_job_is_stopped() -> None:
         running.cancel()
         await asyncio.wait([running])
         assert await load.stop_jobs()
+        await load.purgeable_jobs()
+        assert asyncio.get_running_loop().time() >= WRITE_S, "until then, the first request could create the job again"
         return list(api.requests)
 
     first, repeated, stop = run_virtually(main())
