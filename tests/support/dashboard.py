@@ -107,9 +107,9 @@ class FakeCluster:
 
 
 @contextlib.asynccontextmanager
-async def dashboard(cluster: Any, runs: Path) -> AsyncIterator[TestClient]:
+async def dashboard(cluster: Any, runs: Path, workloads: Any = None) -> AsyncIterator[TestClient]:
     """Serve the dashboard on loopback, and yield a client that has the token."""
-    backend = LiveBackend("proxy", cluster, cluster, cluster, cluster)
+    backend = LiveBackend("proxy", cluster, cluster, cluster, cluster, workloads=workloads)
     server = TestServer(Dashboard(cluster, backend, runs, {}).application())
     async with TestClient(server, headers={"Authorization": f"Bearer {TOKEN}"}) as client:
         yield client

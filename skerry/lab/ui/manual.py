@@ -22,6 +22,7 @@ from chaos.faults.parameters import DURATION_S_MAX, parse_seconds
 from chaos.faults.steps import ScheduledFault, Step, check_fault
 from chaos.scenario.cluster_status import StatusReader, until
 from chaos.scenario.load import LoadGenerator
+from chaos.scenario.purge import purge_jobs
 from chaos.scenario.schema import STEPS_MAX, Load
 from chaos.trace.writes import percentile
 from skerry.base.errors import SkerryError
@@ -50,6 +51,8 @@ class Injected(Struct):
     """What the fault did not reach."""
     is_healed: bool = False
     """Whether it has ended, and the allocations that it took down have started again."""
+    backend_id: str = ""
+    """Its ID at the agents, as ``RUN-ID``. The ID of a part or repetition has a further suffix."""
 
 
 class ManualFaults:
@@ -61,7 +64,8 @@ class ManualFaults:
 
     def __init__(self, backend: Backend, status: StatusReader) -> None:
         self.history: list[Injected] = []
-        self._engine = Engine(backend, status, Random(), f"ui{secrets.token_hex(3)}")  # noqa: S311
+        self._run = f"ui{secrets.token_hex(3)}"
+        self._engine = Engine(backend, status, Random(), self._run)  # noqa: S311
         self._workloads = backend.workloads
         self._timers: dict[str, asyncio.Task[None]] = {}
         self._lock = asyncio.Lock()
@@ -90,7 +94,8 @@ class ManualFaults:
             except BaseException:
                 await self._engine.heal(id)  # it may have taken effect in part
                 raise
-            self.history.append(Injected(id, step, description, start_s, notes=tuple(self._engine.proofs[id].notes)))
+            notes = tuple(self._engine.proofs[id].notes)
+            self.history.append(Injected(id, step, description, start_s, notes=notes, backend_id=f"{self._run}-{id}"))
             self._timers[id] = asyncio.create_task(self._expire(id, duration_s))
             return self.history[-1]
 
@@ -211,7 +216,7 @@ class BackgroundLoad:
         task.add_done_callback(self._tasks.discard)
 
     def stop(self) -> None:
-        """Stop sending. The load's jobs are stopped in the background."""
+        """Stop sending. The load's jobs are stopped and purged in the background."""
         if self.running:
             self._stopped_s = time.time()
             self._stop.set()
@@ -235,6 +240,7 @@ class BackgroundLoad:
             sampling.cancel()
         await generator.resolve_unknown()
         await until(generator.stop_jobs, CLEANUP_S)
+        await purge_jobs(self._backend.api, await generator.purgeable_jobs())
 
     def emit(self, kind: str, /, **fields: Any) -> object:
         """Trace an event of the generator, and count it if it ends a write."""

@@ -19,7 +19,7 @@ from typing import Any
 from msgspec.structs import asdict
 
 from chaos.backends.protocols import Allocation, ApiResponse, LiveBackend, NotSent, WorkloadFault
-from chaos.faults.selectors import Roles
+from chaos.faults.selectors import Roles, job_of
 from chaos.scenario.cluster_status import StatusReader
 from cluster.sharding import SPACE, position, ring_of
 from scheduler.replication.health import UNREACHABLE
@@ -39,8 +39,8 @@ CURRENT_S = 3.0
 PROVISIONAL_TIMEOUT_S = 2.0
 READ_TIMEOUT_S = 5.0
 WRITE_TIMEOUT_S = 15.0
-ALLOCATIONS_DRAWN_MAX = 7
-"""Each has an arrow to every other."""
+ALLOCATIONS_DRAWN_MAX = 32
+"""Each has a link to every other."""
 
 Document = dict[str, Any]
 
@@ -221,18 +221,35 @@ class Monitor(StatusReader):
             "process": self._processes.get(id),
         }
 
-    async def job_network(self, job: str) -> Document:
-        """Return a job's first allocations and the impaired links between them, or why they are `unavailable`."""
+    async def network(self, jobs: Sequence[str]) -> Document:
+        """Return the allocations of jobs and the impaired links between them, or why they are `unavailable`.
+
+        If there are too many, those that are down come first, and then the jobs take turns in the given order.
+        """
         self._check_token()  # the agents are asked with other credentials
         if (workloads := self._backend.workloads) is None:
             return {"unavailable": self._backend.workloads_unavailable}
         allocations, faults = await asyncio.gather(workloads.allocations(), workloads.active())
         killed = {id for fault in faults if fault.kind in ("kill", "restart") for id in fault.allocations}
-        found = [each for each in allocations if each.id.rpartition(".")[0] == job]
-        found = [each for each in found if each.state != "exited" or each.id in killed]
-        drawn = sorted(found, key=lambda each: int(each.id.rpartition(".")[2]))[:ALLOCATIONS_DRAWN_MAX]
+        affected = {fault.id: set(fault.allocations).union(*fault.pairs) for fault in faults}
+        rank = {job: number for number, job in enumerate(jobs)}
+        found = [each for each in allocations if job_of(each.id) in rank]
+        found = [each for each in found if each.state != "exited" or each.is_backing_off or each.id in killed]
+
+        def priority(allocation: Allocation) -> tuple[bool, int, int]:
+            is_down = allocation.id in killed or allocation.state == "paused"
+            return not is_down, int(allocation.id.rpartition(".")[2]), rank[job_of(allocation.id)]
+
+        def describe(allocation: Allocation) -> Document:
+            state = "restarting" if allocation.is_backing_off else allocation.state
+            return asdict(allocation) | {
+                "state": "killed" if allocation.id in killed else state,
+                "faults": [fault for fault, members in affected.items() if allocation.id in members],
+            }
+
+        drawn = sorted(found, key=priority)[:ALLOCATIONS_DRAWN_MAX]
         return {
-            "allocations": [asdict(each) | ({"state": "killed"} if each.id in killed else {}) for each in drawn],
+            "allocations": [describe(allocation) for allocation in drawn],
             "total": len(found),
             "links": list(_impaired_links(drawn, faults)),
             "is_faulty": bool(faults),
@@ -287,12 +304,13 @@ def _best_informed(views: Mapping[str, Document]) -> str:
 
 
 def _impaired_links(allocations: Sequence[Allocation], faults: Sequence[WorkloadFault]) -> Iterator[Document]:
-    """Yield the combined effect of the faults on each link. A fault on a node includes its allocations."""
-    effects = [(frozenset(fault.pairs), fault.effect) for fault in faults]
+    """Yield the `faults` on each link, and their combined effect. A fault on a node includes its allocations."""
+    by_pairs = [(frozenset(fault.pairs), fault) for fault in faults]
     for source, target in permutations(allocations, 2):
         ends = list(product((source.id, source.node), (target.id, target.node)))
-        if states := [state for pairs, state in effects if not pairs.isdisjoint(ends)]:
-            yield {"from": source.id, "to": target.id, **asdict(reduce(LinkEffect.combined, states))}
+        if on_link := [fault for pairs, fault in by_pairs if not pairs.isdisjoint(ends)]:
+            effect = reduce(LinkEffect.combined, (fault.effect for fault in on_link))
+            yield {"from": source.id, "to": target.id, "faults": [fault.id for fault in on_link], **asdict(effect)}
 
 
 def _own_view(id: str, view: Document) -> Document:

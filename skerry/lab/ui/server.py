@@ -38,7 +38,16 @@ from skerry.lab.ui.access import login_token, matches, sign
 from skerry.lab.ui.manual import BackgroundLoad, ManualFaults, scenario_text
 from skerry.lab.ui.monitor import Monitor, ring_document
 from skerry.lab.ui.runs import Library, ScenarioRunner, SearchRequest
-from skerry.lab.ui.workloads import is_load_job, list_jobs, select_events, specification, total_usage
+from skerry.lab.ui.workloads import (
+    RUN_ID,
+    application_jobs,
+    is_load_job,
+    list_jobs,
+    select_events,
+    specification,
+    total_usage,
+    with_application,
+)
 
 BODY_BYTES_MAX = 512 << 10
 BODY_TIMEOUT_S = 10.0
@@ -74,6 +83,7 @@ _STATUSES = {
 _NAME = "[a-z0-9][a-z0-9-]*"
 _NODE = f"/api/nodes/{{node:{_NAME}}}"
 _JOB = f"/api/jobs/{{job:{_NAME}/{_NAME}}}"
+_APPLICATION = f"/api/applications/{{application:{_NAME}/{_NAME}|{RUN_ID}}}"
 _READ_PARAMETERS = ("container", "cursor", "limit", "next_token", "prefix", "previous", "state")
 
 T = TypeVar("T")
@@ -236,7 +246,8 @@ class Dashboard(_Pages):
             ("GET", f"{_JOB}/usage", self._usage),
             ("GET", f"{_JOB}/autoscaling", self._read("/v1/jobs/{job}/autoscaling")),
             ("GET", f"{_JOB}/migrations", self._read("/v1/migrations/{job}")),
-            ("GET", f"{_JOB}/network", lambda request: self._monitor.job_network(request.match_info["job"])),
+            ("GET", f"{_JOB}/network", lambda request: self._monitor.network([request.match_info["job"]])),
+            ("GET", _APPLICATION, self._show_application),
             ("GET", "/api/routes", self._read("/v1/routes")),
             ("POST", "/api/jobs", self._submit_job),
             ("POST", f"{_JOB}/{{action:stop|scale|restart|rollback|promote}}", self._change_job),
@@ -317,17 +328,23 @@ class Dashboard(_Pages):
         answers = await self._monitor.provisional(path)
         rows = [job | {"replica": each["replica"]} for each in answers for job in each["jobs"] if "provisional" in job]
         return listed | {
-            "jobs": [job for job in listed["jobs"] if "provisional" not in job],
+            "jobs": [with_application(job) for job in listed["jobs"] if "provisional" not in job],
             "provisional": [job for job in rows if shows_load or not is_load_job(job["job"])],
         }
 
     async def _show_job(self, request: web.Request) -> Any:
         """Show a job. `sides` has the provisional views of replicas without a quorum."""
-        job = await self._read("/v1/jobs/{job}")(request)
+        job = with_application(await self._read("/v1/jobs/{job}")(request))
         if job.get("consistency") != "available":
             return job
         answers = await self._monitor.provisional(_stale_read(f"/v1/jobs/{request.match_info['job']}", request))
         return job | {"sides": [each for each in answers if each.get("provisional")]}
+
+    async def _show_application(self, request: web.Request) -> Any:
+        """Show the states of an application's `jobs`, and their `network`, which always includes ``?job=``."""
+        jobs = await application_jobs(self._monitor.request, request.match_info["application"])
+        by_priority = sorted(jobs, key=lambda job: job != request.query.get("job"))
+        return {"jobs": jobs, "network": await self._monitor.network(by_priority)}
 
     async def _specification(self, request: web.Request) -> Any:
         return specification(await self._read("/v1/jobs/{job}/specification")(request))

@@ -17,13 +17,40 @@ EVENTS_MAX = 200
 PAGES_MAX = 10
 """How many pages of the API are read to fill one page that leaves jobs out."""
 
-_LOAD_JOB = re.compile(r"[^/]+/(skerry-load-[0-9a-f]{6}|c[0-9a-f]{7}[a-f])-([0-9]+(-.+)?|http)")
+RUN_ID = "c[0-9a-f]{7}[a-f]"
+"""The pattern of a live run's ID, which is also the namespace of its system."""
+_LOAD_JOB = re.compile(rf"[^/]+/(skerry-load-[0-9a-f]{{6}}|{RUN_ID})-([0-9]+(-.+)?|http)")
 """The generators name their jobs after the run: that of `BackgroundLoad`, or that of a scenario."""
 
 
 def is_load_job(job: str) -> bool:
     """Return whether a job ID is one that a load generator chooses."""
     return _LOAD_JOB.fullmatch(job) is not None
+
+
+def with_application(job: Document) -> Document:
+    """Make the system of an experiment an `application` too. Its ID is the run's, without a slash."""
+    namespace = job["job"].partition("/")[0]
+    return {"application": namespace} | job if re.fullmatch(RUN_ID, namespace) else job
+
+
+async def application_jobs(read: Callable[[str], Awaitable[Any]], application: str) -> dict[str, str]:
+    """Return the state of each job of an application or experiment."""
+    if "/" in application:
+        url = URL("/v1/applications") / application
+    else:
+        url = URL("/v1/jobs").with_query(namespace=application)
+    states: dict[str, str] = {}
+    for _ in range(PAGES_MAX):
+        page: Document = await read(str(url.update_query(stale="true")))
+        states |= {job["job"]: job["state"] for job in page.get("jobs", ())}
+        for row in page.get("members", ()):
+            if row["member"]["kind"] == "job":
+                states["{namespace}/{name}".format_map(row["member"])] = row["state"]
+        if not page.get("next_token"):
+            break
+        url = url.update_query(next_token=page["next_token"])
+    return states
 
 
 async def list_jobs(read: Callable[[str], Awaitable[Any]], path: str, *, shows_load: bool) -> Document:

@@ -6,16 +6,18 @@ import asyncio
 import json
 import time
 from collections.abc import Iterator
+from unittest.mock import AsyncMock
 
 import pytest
 from aiohttp.test_utils import TestServer
 from playwright.async_api import Page
 
 from chaos.backends.live import open_backend
-from chaos.backends.protocols import ApiResponse
+from chaos.backends.protocols import Allocation, ApiResponse, WorkloadFault
 from chaos.scenario.results import RunResult, write_result
 from scheduler.model.features.autoscaling import AutoscalingStatus, Decision, ForecastStatus, MetricStatus, Point
 from scheduler.model.routes import Backend, Match, RouteSpec
+from skerry.base.effects import LinkEffect
 from skerry.lab.dev.control import DevCluster
 from skerry.lab.ui.access import login_token
 from skerry.lab.ui.server import Dashboard
@@ -85,12 +87,18 @@ async def test_login_keyboard_and_forms(browser, tmp_path):
 @pytest.mark.root
 @pytest.mark.netns
 async def test_clicks_cut_delay_and_kill_real_allocations(tmp_path):
-    job = {"name": "peer", "replicas": 3, "command": ["python3", "-m", "http.server"]}
-    (tmp_path / "peer.json").write_text(json.dumps(job | {"terminationGracePeriodSeconds": 0, "minReadySeconds": 0}))
+    service = {"command": ["python3", "-m", "http.server"], "terminationGracePeriodSeconds": 0, "minReadySeconds": 0}
+    service |= {"ports": [{"containerPort": 8000}], "readinessProbe": {"tcpSocket": {"port": 8000}, "periodSeconds": 1}}
+    jobs = [
+        service | {"name": "peer", "replicas": 2},
+        service | {"name": "db"},
+        {"name": "setup", "kind": "batch", "command": ["true"]},
+    ]
+    (tmp_path / "shop.yaml").write_text("\n---\n".join(map(json.dumps, jobs)))
 
-    def reaches(source: int, target: int) -> bool:
-        program = f"import socket; socket.create_connection(('peer-{target}.peer', 8000), 1)"
-        return running.run("exec", f"peer.{source}", "--", "python3", "-c", program).returncode == 0
+    async def reaches_db(source: str) -> bool:
+        program = "import socket; socket.create_connection(('db', 8000), 1)"
+        return (await asyncio.to_thread(running.run, "exec", source, "--", "python3", "-c", program)).returncode == 0
 
     def drawn(label: str) -> str:
         return f"""document.querySelector('[aria-label^="{label}"]')"""
@@ -100,7 +108,7 @@ async def test_clicks_cut_delay_and_kill_real_allocations(tmp_path):
         await press(page, action)
 
     with isolated_cluster(tmp_path, agents=2, node_namespaces=False) as running, chromium() as browser:
-        running.json("run", str(tmp_path / "peer.json"), "--wait")
+        running.json("run", str(tmp_path / "shop.yaml"), "--app=shop", "--wait")
         cluster = DevCluster(running.info)
         async with (
             open_backend(cluster) as backend,
@@ -108,18 +116,53 @@ async def test_clicks_cut_delay_and_kill_real_allocations(tmp_path):
             tab(browser, height=1300) as page,
         ):
             log = PageLog(page)
-            await load(page, f"{server.make_url('/')}?token={login_token(cluster.token)}#/jobs/default/peer")
-            await click("Link from peer.0 to peer.1", "Cut")
-            await wait_for_script(page, drawn("Link from peer.1 to peer.0: cut"))
-            await click("Allocation peer.2", "Delay its links by")
-            await wait_for_script(page, drawn("Link from peer.0 to peer.2: 100 ms"))
-            assert await asyncio.gather(*(asyncio.to_thread(reaches, 0, peer) for peer in (1, 2))) == [False, True]
+            await load(page, f"{server.make_url('/')}?token={login_token(cluster.token)}#/jobs")
+            await press(page, "shop")
+            await click("Link from peer.0 to db.0", "Cut")
+            await wait_for_script(page, drawn("Link from db.0 to peer.0: cut"))
+            assert await page.locator(".topology .name").all_text_contents() == ["db", "peer.0", "peer.1"]
+            assert await asyncio.gather(reaches_db("peer.0"), reaches_db("peer.1")) == [False, True]
+            await press(page, "Heal the selection")
+            await wait_for_script(page, drawn("Link from db.0 to peer.0: healthy"))
+            assert await reaches_db("peer.0")
+
+            await press(page, "peer")  # a job's page draws its whole application
+            await shows(page, "Placement")
+            await click("Allocation db.0", "Delay its links by")
+            await wait_for_script(page, drawn("Link from peer.0 to db.0: 100 ms"))
             await click("Allocation peer.1", "Kill")
             await wait_for_script(page, drawn("Allocation peer.1: killed"))
             await press(page, "Heal all")
             await wait_for_script(page, drawn("Allocation peer.1: running"))
             await wait_for_script(page, "!document.querySelector('.link.bad, .link.warn')")
             assert log.errors == []
+
+
+async def test_large_experiment_is_a_grid_that_shows_the_faults_of_other_clients(browser, tmp_path):
+    cluster, agents, run = FakeCluster(tmp_path), AsyncMock(), "c0a1b2c3f"
+    jobs = [{"job": f"{run}/{name}", "state": "running", "counts": {}} for name in ("api", "db")]
+    cluster.documents["/v1/jobs"] = {"jobs": jobs}
+    ids = [*(f"{run}/api.{index}" for index in range(40)), f"{run}/db.0", "default/other.0"]
+    agents.allocations.return_value = [Allocation(id, "a1", 0, "10.0.0.2", "running") for id in ids]
+    agents.active.return_value = [
+        WorkloadFault("cli-f1", "network", ((ids[0], ids[1]),), LinkEffect(cut=True)),
+        WorkloadFault("cli-f2", "kill", allocations=(ids[39],)),
+    ]
+    async with dashboard(cluster, tmp_path, agents) as client, tab(browser) as page:
+        log = PageLog(page)
+        await load(page, f"{client.make_url('/')}?token={TOKEN}#/jobs")
+        await press(page, f"experiment {run}")
+        await shows(page, "32 of 41 allocations")
+        assert (await page.locator(".member b").all_text_contents())[-3:] == ["api.29", "api.39", "db"]
+        await page.locator(".member").first.focus()
+        await type_key(page, "ArrowRight")
+        assert await page.evaluate("document.activeElement.ariaLabel") == "Link from api.0 to api.1: cut"
+        for key in ("Enter", "Tab", "Enter"):  # select it, pass Cut, and press Heal
+            await type_key(page, key)
+        await shows(page, "This fault comes from outside")
+        jobs.clear()
+        await shows(page, "no longer running")
+        assert log.errors == []
 
 
 async def test_relayed_routes_are_drawn_for_the_leader_or_the_selection(browser, tmp_path):

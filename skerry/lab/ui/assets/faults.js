@@ -1,10 +1,12 @@
-// The controls that inject and heal faults, and the drawing of a job in which its allocations are selected.
+// The controls that inject and heal faults, and the drawing of a job or application in which its allocations are selected.
 
 import { api } from './api.js';
 import { h } from './dom.js';
 import { describeLink, impairment, injected } from './effects.js';
-import { describeRoute, jobTopology, shortName } from './topology.js';
-import { badge, button, capital, card, clock, dialog, empty, facts, field, nodeLink, post, redraw, seconds, toast } from './widgets.js';
+import { describeRoute, shortName, workloadTopology } from './topology.js';
+import {
+  applicationLink, badge, button, capital, card, clock, dialog, empty, facts, field, isExperiment, jobLink, nodeLink, post, redraw, seconds, toast,
+} from './widgets.js';
 
 export const number = (id) => Number(document.getElementById(id).value);
 export const inject = async (step) => toast(`Injected: ${(await post('faults', step)).description}.`, 'warn');
@@ -23,8 +25,8 @@ export class Selection {
   };
 }
 
-/** The controls of one link. `network.links` has the impaired links, and `selector` names an end in a fault. */
-export function linkInspector(state, network, { from, to }, selector) {
+/** The controls of one link. `network.links` has the impaired links, and `selector` names an end in a fault. `heal` is an optional button. */
+export function linkInspector(state, network, { from, to }, selector, heal) {
   const [a, b] = [selector(from), selector(to)];
   const [forth, back] = [`${shortName(from)} → ${shortName(to)}`, `${shortName(to)} → ${shortName(from)}`];
   const both = () => document.getElementById('direction').value === 'both';
@@ -34,7 +36,7 @@ export function linkInspector(state, network, { from, to }, selector) {
     facts({ [forth]: describeLink(impairment(network, from, to)), [back]: describeLink(impairment(network, to, from)),
       ...(describeRoute(state, from, to) && { Route: describeRoute(state, from, to) }) }),
     h('div.actions', faultButton(state, 'Cut', () => (both() ? { fault: 'partition', groups: [a, b] } : { fault: 'cut', from: a, to: b }), { kind: 'danger' }),
-      faultButton(state, 'Delay by', delay), delayInput()));
+      heal, faultButton(state, 'Delay by', delay), delayInput()));
 }
 
 async function saveDialog() {
@@ -77,25 +79,44 @@ function allocationSelector(id) {
   return `job:${namespace}:${job}/${index}`;
 }
 
+/** A button that heals the dashboard's own faults on these links or allocations. Each fault ends as a whole. */
+function healButton(state, affected) {
+  const ids = affected.flatMap((each) => each?.faults ?? []).map((id) => id.split(/[.-]/, 2).join('-'));
+  const own = state.faults.filter((fault) => fault.end_s === null && ids.includes(fault.backend_id));
+  async function heal() {
+    await Promise.all(own.map(({ id }) => post('heal', { id })));
+    toast(`Healed: ${own.map(({ description }) => description).join('; ')}.`);
+  }
+  const whyNot = ids.length ? 'This fault comes from outside this dashboard. Heal all ends it.' : 'No fault is in effect here.';
+  return button('Heal', heal, { kind: own.length > 0 && 'primary', 'aria-label': 'Heal the selection', unless: state.locked || (!own.length && whyNot) });
+}
+
 function allocationInspector(state, network) {
   const selected = jobSelection.target;
   const find = (id) => network.allocations.find((each) => each.id === id);
-  if (find(selected?.from) && find(selected.to)) return linkInspector(state, network, selected, allocationSelector);
+  if (find(selected?.from) && find(selected.to)) {
+    const links = [impairment(network, selected.from, selected.to), impairment(network, selected.to, selected.from)];
+    return linkInspector(state, network, selected, allocationSelector, healButton(state, links));
+  }
   const allocation = find(selected?.id);
   if (!allocation) return card('Selection', null, empty('Select an allocation or a link to cut, delay, pause or kill it.'));
   const target = allocationSelector(allocation.id);
+  const links = network.links.filter(({ from, to }) => [from, to].includes(allocation.id));
   return card(`Allocation ${shortName(allocation.id)}`, badge(allocation.state),
-    facts({ Node: nodeLink(allocation.node), Address: allocation.address || null, Attempt: allocation.attempt }),
-    h('div.actions', ['Isolate', 'Kill', 'Pause'].map((label) => faultButton(state, label, () => ({ fault: label.toLowerCase(), target }), { kind: 'danger' }))),
+    facts({ Job: jobLink(allocation.id.replace(/\.\d+$/, '')), Node: nodeLink(allocation.node), Address: allocation.address || null, Attempt: allocation.attempt }),
+    h('div.actions', ['Isolate', 'Kill', 'Pause'].map((label) => faultButton(state, label, () => ({ fault: label.toLowerCase(), target }), { kind: 'danger' })),
+      healButton(state, [allocation, ...links])),
     h('div.actions', faultButton(state, 'Delay its links by', () => ({ fault: 'delay', target, latency: `${number('delay')}ms` })), delayInput()));
 }
 
-/** A job's allocations as their agents see them, with the controls for faults. */
-export function jobFaults(state, network) {
+/** The allocations of a job, or of a whole `application`, as their agents see them, with the controls for faults. */
+export function workloadFaults(state, network, application) {
   if (network.unavailable) return card('Faults', null, empty(capital(`faults on allocations are unavailable: ${network.unavailable}`)));
   if (!network.allocations.length) return null;
-  const shown = network.total > network.allocations.length && h('span.soft', `first ${network.allocations.length} of ${network.total}`);
+  const shown = network.total > network.allocations.length && h('span.soft', `${network.allocations.length} of ${network.total} allocations`);
   return h('div.columns.wide',
-    card('Topology', shown, jobTopology(network, jobSelection.target, jobSelection.toggle)),
+    card('Topology', [shown, applicationLink(application)],
+      isExperiment(application) && h('p.notice.warn', state.locked || 'A fault that you add or heal here can change the experiment’s verdict.'),
+      workloadTopology(network, jobSelection.target, jobSelection.toggle)),
     h('div.stack', h('div', { key: JSON.stringify(jobSelection.target) }, allocationInspector(state, network)), faultList(state, network)));
 }

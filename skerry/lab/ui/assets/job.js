@@ -4,12 +4,12 @@ import { ENDED, promoteButton, restartButton, scaleButton, stopButton } from './
 import { eventsCard, readEvents, readUsage, usageCard } from './activity.js';
 import { api } from './api.js';
 import { h } from './dom.js';
-import { jobFaults } from './faults.js';
+import { workloadFaults } from './faults.js';
 import { logsTab } from './logs.js';
 import { autoscalingCards } from './traffic.js';
 import { rollbackButton, versionsTab } from './versions.js';
 import {
-  ROWS_MAX, amount, badge, capital, card, clock, cpu, empty, facts, heading, memory, meter, nodeLink, plural, staleNotice, table,
+  ROWS_MAX, amount, applicationLink, badge, capital, card, clock, cpu, empty, facts, heading, memory, meter, nodeLink, plural, staleNotice, table,
 } from './widgets.js';
 import { crumb, deadlineBadge, driver, exitText, isLate, marked, readyMeter } from './workloads.js';
 
@@ -83,6 +83,7 @@ function summaryCard(job) {
   const unfiltered = new Set(job.allocations.filter((allocation) => allocation.on_all_addresses)
     .flatMap(({ node, ports }) => ports.map((port) => `*:${port.hostPort}/${port.protocol} on ${node}`)));
   return card('Job', [marked(job.state, job.provisional), job.deadline && deadlineBadge(job)], facts({
+    ...(job.application && { Application: applicationLink(job.application) }),
     Kind: job.kind, Version: job.version, Ready: readyMeter(job), Restarts: job.restarts, Pool: job.pool, Priority: job.priority,
     Requests: job.requests && `${cpu(job.requests.cpu_millicores)} CPU, ${memory(job.requests.memory_bytes)}`,
     ...(job.schedule && { Schedule: `${job.schedule} (${job.timeZone})`, 'Next run': job.next_run_ms && new Date(job.next_run_ms).toLocaleString() }),
@@ -95,11 +96,15 @@ function summaryCard(job) {
   }), job.reason && h('p.text.soft', capital(job.reason)));
 }
 
+async function readNetwork({ job, application }) {
+  return application ? (await api(`applications/${application}?job=${job}`)).network : api(`jobs/${job}/network`);
+}
+
 const overviewTab = {
   async load(job) {
     const path = `jobs/${job.job}`;
     const [network, explained, moves, usage, { merges }, scaling] = await Promise.all([
-      api(`${path}/network`).catch((error) => ({ unavailable: error.message })), api(`${path}/explain`),
+      readNetwork(job).catch((error) => ({ unavailable: error.message })), api(`${path}/explain`),
       api(`${path}/migrations`).catch(() => ({ migrations: [] })), readUsage(path),
       job.consistency === 'available' ? api(`${path}/history`) : { merges: [] },
       job.autoscaling && api(`${path}/autoscaling`).catch((error) => error)]);
@@ -113,7 +118,7 @@ const overviewTab = {
       [h('span.soft', `version ${side.version}`), marked(side.state, true)], h('div.allocations', allocations(side)))),
     !ENDED.includes(job.state) && usageCard(state, usage, { limit: 'limit', running: job.counts.running + job.counts.unknown }),
     scaling && autoscalingCards(state, scaling),
-    jobFaults(state, network),
+    workloadFaults(state, network, job.application),
     placement(explained),
     migrationsCard(moves),
     merges.length > 0 && card('Merge decisions', null, table(['Time', 'Decision', 'About', 'From', 'Why'], merges.map((each) => [

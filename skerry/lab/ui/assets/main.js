@@ -9,7 +9,7 @@ import { jobPage } from './job.js';
 import { nodePage } from './node.js';
 import { routesPage } from './traffic.js';
 import { badge, button, dialog, empty, field, problem, seconds, table } from './widgets.js';
-import { jobsPage, nodesPage } from './workloads.js';
+import { applicationPage, jobsPage, nodesPage } from './workloads.js';
 
 const POLL_MS = 1000;
 const STATE_POLL_MS = 400; // for faults from other clients. The server asks the replicas only once per second.
@@ -36,9 +36,11 @@ const stateTimes = {};
 
 function navigate() {
   const [, name, ...rest] = location.hash.split('/');
-  const section = SECTIONS.find((each) => each.name === name) ?? SECTIONS[0];
+  const isApplication = name === 'applications';
+  const section = SECTIONS.find((each) => each.name === (isApplication ? 'jobs' : name)) ?? SECTIONS[0];
   const id = section.item ? rest.filter((part) => /^\w[\w.-]*$/.test(part)).join('/') : '';
-  route = { section, id, page: id ? section.item : section.list, data: null, error: null, times: {} };
+  const item = isApplication ? applicationPage : section.item;
+  route = { section, id, page: id ? item : section.list, data: null, error: null, times: {} };
   document.title = `${id || section.title} · Skerry`;
 }
 

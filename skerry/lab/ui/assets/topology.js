@@ -3,12 +3,16 @@
 
 import { h } from './dom.js';
 import { describeLink, effectOn, halted, impairment, isBlocked, linksEffect } from './effects.js';
-import { empty, isPhone, nodeCount, plural, seconds, table, tone } from './widgets.js';
+import { badge, empty, isPhone, nodeCount, plural, seconds, table, tone } from './widgets.js';
 
 const RADIUS = 52;
 const CLEARANCE = RADIUS + 32; // from a circle's centre to the axis of the arrows that pass it, with room for their labels
 const MARGIN = RADIUS + 8;
 const NODES_MAX = 10;
+const CIRCLES_MAX = 7; // with more, the arrows are too close to each other to be selected
+const LARGE_NAME_MAX = 7;
+const [UPPER_LINE_MAX, LOWER_LINE_MAX] = [9, 12]; // a circle is narrower near its top
+const GRID_STEPS = { ArrowUp: [-1, 0], ArrowDown: [1, 0], ArrowLeft: [0, -1], ArrowRight: [0, 1] };
 const MARKS = { paused: '‖', 'slow links': '≈' };
 
 /** An allocation's ID without its namespace. The IDs of replicas and nodes have none. */
@@ -90,33 +94,82 @@ function arrows(network, ids, at, pick, down) {
   return h('g', ids.map((from) => ids.map((to) => from !== to && arrow(from, to))));
 }
 
+/** Break a name into at most two lines that fit a circle. A longer one loses its middle. */
+function nameLines(name) {
+  if (name.length < LOWER_LINE_MAX) return [name];
+  if (name.length > UPPER_LINE_MAX + LOWER_LINE_MAX) return [`${name.slice(0, UPPER_LINE_MAX - 1)}…`, name.slice(-LOWER_LINE_MAX)];
+  const afterHyphen = name.lastIndexOf('-', UPPER_LINE_MAX) + 1;
+  const end = afterHyphen && name.length - afterHyphen <= LOWER_LINE_MAX ? afterHyphen : UPPER_LINE_MAX;
+  return [name.slice(0, end), name.slice(end)];
+}
+
 /** Draw a replica or an allocation, with a tag if a fault has an `effect` on it. */
 function circle(props, [name, role, detail], effect) {
-  const top = effect ? -27 : -18;
-  return h('g.replica', props, h('circle.halo', { r: RADIUS + 6 }), h('circle.body', { r: RADIUS }),
-    h('text.name', { y: top }, name), h('text.role', { y: top + 19 }, role), h('text.detail', { y: top + 35 }, detail),
+  const lines = nameLines(name);
+  const top = (effect ? -27 : -18) + (lines.length > 1 ? 6 : 0);
+  const nameText = (line, n) => h('text.name', { y: top + 13 * n - 7 * (lines.length - 1), class: name.length > LARGE_NAME_MAX && 'long' }, line);
+  return h('g.replica', props, h('title', props['aria-label']), h('circle.halo', { r: RADIUS + 6 }), h('circle.body', { r: RADIUS }),
+    lines.map(nameText), h('text.role', { y: top + 19 }, role), h('text.detail', { y: top + 33 }, detail),
     effect && h('g.effect', { class: effectTone(effect) }, h('circle', { r: RADIUS }),
       h('rect', { x: -46, y: 19, width: 92, height: 21, rx: 5 }), h('text', { y: 29.5 }, effectText(effect))));
 }
 
 const linkLegend = () => [h('span.line', 'healthy'), h('span.line.bad', '✕ cut'), h('span.line.warn', '≈ slow'), h('span.line.down', 'an end is down')];
 
-/** Draw a job's allocations and the links between them. For `selected` and `select`, see `topology`. */
-export function jobTopology(network, selected, select) {
-  const ids = network.allocations.map(({ id }) => id);
-  const { at, viewBox } = layout(ids);
-  const pick = picker(selected, select);
-  const down = Object.fromEntries(network.allocations.map(({ id, state }) => [id, ['killed', 'paused'].includes(state) && state]));
-  function shape({ id, state, node }) {
-    const effect = down[id] || linksEffect(network, id, ids)?.replace('isolated', 'no peers'); // other jobs may still reach it
-    const name = shortName(id).length > 7 ? id.slice(id.lastIndexOf('.')) : shortName(id);
-    return circle({ ...pick({ id }, `Allocation ${shortName(id)}: ${state} on ${node}`), class: effect ? 'plain' : tone(state), transform: `translate(${at[id]})` },
-      [name, !down[id] && state, `on ${node.slice(0, 10)}`], effect);
+/** Move the focus to the next control of the grid with an arrow key. Tab would have to pass through every link. */
+function moveInGrid(event) {
+  if (!(event.key in GRID_STEPS)) return;
+  event.preventDefault();
+  const [down, right] = GRID_STEPS[event.key];
+  const cell = event.target.closest('td, th');
+  const control = (steps) => event.currentTarget.rows[cell.parentNode.rowIndex + steps * down]?.cells[cell.cellIndex + steps * right]?.querySelector('[role=button]');
+  (control(1) ?? control(2))?.focus(); // the diagonal has none
+}
+
+/** Draw members as a grid, with a cell for the link from each row to each column. */
+function linkGrid(network, members, pick, down) {
+  function cell(from, to) {
+    if (from === to) return h('td');
+    const link = impairment(network, from, to);
+    const label = linkLabel(network, from, to, down);
+    const kind = !link && (down[from] || down[to]) ? 'down' : linkTone(link);
+    return h('td', h('div.link', { ...pick({ from, to }, label), tabindex: -1, title: label, class: kind }, link && (isBlocked(link) ? '✕' : '≈')));
   }
+  const row = ({ id, name, label, state, effect }, n) => h('tr', { key: id },
+    h('th', { scope: 'row' }, h('div.member', { ...pick({ id }, label), title: label },
+      h('span.soft', n + 1), h('b', name), effectTag(effect) || (state !== 'running' && badge(state)))),
+    members.map((peer) => cell(id, peer.id)));
   return [
-    h('svg.topology', { viewBox, role: 'group', 'aria-label': 'Allocations and their links' },
-      arrows(network, ids, at, pick, down), h('g', network.allocations.map(shape))),
-    h('p.legend', linkLegend()),
+    h('div.scroll', h('table.link-grid', { 'aria-label': 'Allocations and their links', onkeydown: moveInGrid },
+      h('thead', h('tr', h('th', 'from ↓ to →'), members.map(({ name }, n) => h('th', { scope: 'col', title: name }, n + 1)))),
+      h('tbody', members.map(row)))),
+    h('p.legend', h('span', 'Each cell is a link. Arrow keys move between them.'), h('span', '✕ cut'), h('span', '≈ slow'), h('span', 'dotted: an end is down')),
+  ];
+}
+
+/** Draw the allocations of a job or application, and the links between them. For `selected` and `select`, see `topology`. */
+export function workloadTopology(network, selected, select) {
+  const allocations = [...network.allocations].sort((a, b) => a.id.localeCompare(b.id, 'en', { numeric: true }));
+  const ids = allocations.map(({ id }) => id);
+  const pick = picker(selected, select);
+  const down = Object.fromEntries(allocations.map(({ id, state }) => [id, ['killed', 'paused'].includes(state) && state]));
+  const spansNamespaces = new Set(ids.map((id) => id.split('/')[0])).size > 1;
+  const members = allocations.map(({ id, state, node }) => {
+    const job = id.slice(0, id.lastIndexOf('.'));
+    const name = ids.some((other) => other.startsWith(`${job}.`) && other !== `${job}.0`) ? id : job;
+    const effect = down[id] || linksEffect(network, id, ids)?.replace('isolated', 'no peers'); // other jobs may still reach it
+    return { id, state, node, effect, name: spansNamespaces ? name : shortName(name), label: `Allocation ${shortName(id)}: ${state} on ${node}` };
+  });
+  const areNamesDistinct = new Set(members.map(({ name }) => nameLines(name).join(''))).size === ids.length;
+  if (ids.length > CIRCLES_MAX || !areNamesDistinct) return linkGrid(network, members, pick, down);
+
+  const { at, viewBox } = layout(ids);
+  const shape = ({ id, state, node, effect, name, label }) => circle(
+    { ...pick({ id }, label), class: effect ? 'plain' : tone(state), transform: `translate(${at[id]})` },
+    [name, !down[id] && state, `on ${node.slice(0, 10)}`], effect);
+  return [
+    h('svg.topology', { viewBox, role: 'group', 'aria-label': 'Allocations and their links' }, arrows(network, ids, at, pick, down), h('g', members.map(shape))),
+    ids.length > 1 && h('p.legend', linkLegend()),
   ];
 }
 

@@ -29,6 +29,10 @@ export const seconds = (s) => (s < 60 ? `${Math.max(0, Math.round(s))} s` : `${M
 export const clock = (unixS) => new Date(unixS * 1000).toLocaleTimeString('en-GB');
 export const dateTime = (unixMs) => new Date(unixMs).toLocaleString('en-GB', { month: 'short', day: 'numeric', hour: '2-digit', minute: '2-digit', second: '2-digit' });
 export const jobLink = (id, label = id.replace(/^default\//, '')) => h('a', { href: `#/jobs/${id}` }, label);
+/** An application's ID is namespace/name. That of an experiment's system is only its namespace. */
+export const isExperiment = (id) => Boolean(id) && !id.includes('/');
+export const applicationName = (id) => (isExperiment(id) ? `experiment ${id}` : id.replace(/^default\//, ''));
+export const applicationLink = (id) => (id ? h('a', { href: `#/applications/${id}` }, applicationName(id)) : null);
 export const nodeLink = (id) => (id ? h('a', { href: `#/nodes/${id}` }, id) : '–');
 /** The number of all nodes. `state.nodes` has only the first ones of a large cluster. */
 export const nodeCount = (state) => state.status?.node_counts?.total ?? state.nodes.length;

@@ -1,11 +1,13 @@
-// The lists of nodes and jobs, and what they share with the pages of one node and one job.
+// The lists of nodes and jobs, the page of an application, and what they share with the pages of one node and one job.
 
 import { ENDED, stopButton, submitJob } from './actions.js';
 import { api } from './api.js';
 import { h } from './dom.js';
-import { nodeState } from './topology.js';
+import { workloadFaults } from './faults.js';
+import { nodeState, shortName } from './topology.js';
 import {
-  Pager, amount, badge, button, card, clock, cpu, heading, jobLink, memory, meter, nodeCount, nodeLink, plural, redraw, staleNotice, table,
+  Pager, amount, applicationLink, applicationName, badge, button, card, clock, cpu, heading, isExperiment, jobLink,
+  memory, meter, nodeCount, nodeLink, plural, redraw, staleNotice, table,
 } from './widgets.js';
 
 const DECISIONS_SHOWN = 8;
@@ -95,6 +97,25 @@ function jobFilters() {
   return JOB_STATES.includes(filter) ? { state: filter } : { prefix: filter.includes('/') ? filter : `default/${filter}` };
 }
 
+/** The applications to which these jobs belong. */
+function applicationsCard(jobs) {
+  const ids = [...new Set(jobs.map((job) => job.application).filter(Boolean))];
+  const names = (id) => jobs.filter((job) => job.application === id).map((job) => shortName(job.job));
+  return ids.length > 0 && card(plural(ids.length, 'application'), h('span.soft', 'open one to cut the links between its services'),
+    table(['Application', 'Jobs listed below'], ids.map((id) => [applicationLink(id), some(names(id))])));
+}
+
+export const applicationPage = {
+  load: async (id) => ({ id, ...await api(`applications/${id}`) }),
+  size: ({ jobs }) => Object.keys(jobs).length,
+  view: (state, { id, jobs, network }) => [
+    heading(crumb('#/jobs', 'Jobs', applicationName(id)), 'The members of all its services, and the links between them.'), staleNotice(state),
+    workloadFaults(state, network, id),
+    card(plural(Object.keys(jobs).length, 'job'), null, table(['Job', 'State'], Object.entries(jobs).map(([job, word]) => [jobLink(job), badge(word)]),
+      isExperiment(id) ? 'This experiment is no longer running.' : 'This application has no jobs.')),
+  ],
+};
+
 export const jobsPage = {
   load: () => jobPager.load('jobs', 'jobs', { ...jobFilters(), load: showsLoad }),
   size: ({ jobs }) => jobs.length,
@@ -110,6 +131,7 @@ export const jobsPage = {
       provisional.length > 0 && card(plural(provisional.length, 'provisional job'), h('span.soft', 'changed without a quorum, and not merged yet'),
         table(['Job', 'State', 'On replica', 'Kind', 'Ready', '#Pending'], provisional.map((job) => [
           jobLink(job.job), marked(job.state, true), job.replica, job.kind, readyMeter(job), job.counts.waiting]))),
+      applicationsCard(shown),
       card(jobPager.title(page, shown.length, 'job'), [loadSwitch, h('input', { type: 'search', placeholder, size: placeholder.length, 'aria-label': 'Filter jobs', value: filter, oninput }), jobPager.buttons(page)],
         table(['Job', 'State', 'Kind', 'Ready', '#Pending', '#Failures', '#Version', ''], shown.map((job) => [
           jobLink(job.job), h('span', badge(job.state), ' ', isLate(job) && deadlineBadge(job)), job.kind, readyMeter(job), job.counts.waiting, job.failures, job.version,

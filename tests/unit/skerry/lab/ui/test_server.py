@@ -78,7 +78,9 @@ async def test_no_route_acts_without_the_token_or_for_another_origin(client, clu
     assert len(routes) > 20
     for route in routes:
         action = "drain" if "{node}" in route.resource.canonical else "stop"
-        path = route.resource.canonical.format(job="default/web", node="a1", id="x", index=0, action=action)
+        path = route.resource.canonical.format(
+            job="default/web", node="a1", id="x", index=0, application="a/b", action=action
+        )
         response = await client.request(route.method, path, json=ISOLATE, headers=headers)
         assert response.status == status, path
         assert "Access-Control-Allow-Origin" not in response.headers
@@ -263,13 +265,14 @@ async def test_faults_end_on_request_on_time_and_at_exit(cluster, tmp_path):
 
 
 async def test_load_reports_failures_and_stops_its_jobs(cluster, tmp_path):
+    cluster.documents["/v1/jobs"] = {"jobs": []}
     cluster.processes["n3"] = "stopped"
     async with dashboard(cluster, tmp_path) as client:
         await call(client, "load", {"rate": 1_000_000}, 400)
         await call(client, "load", {"rate": 60})
         await call(client, "load", {"rate": 60}, 409)
         await state_when(client, lambda state: any(each["ok"] and each["failed"] for each in state["load"]["samples"]))
-    written = {body["job"]["name"] for _, path, body in cluster.requests if path == "/v1/jobs"}
+    written = {body["job"]["name"] for _, path, body in cluster.requests if path == "/v1/jobs" and body}
     assert written == {path.split("/")[-2] for _, path, _ in cluster.requests if path.endswith("/stop")}
 
 
