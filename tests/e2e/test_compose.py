@@ -172,7 +172,7 @@ def test_host_paths_that_are_not_shared_are_errors(host: HostUser) -> None:
     outside = host.directory.parent / "member.conf"
     outside.write_text("peers 3")
     (host.directory / "compose.yaml").write_text("services: {a: {image: a, volumes: ['../member.conf:/conf:ro']}}")
-    assert "SKERRY_SHARE" in host.run("convert", "compose.yaml", code=2).stderr
+    assert "SKERRY_SHARE" in host.run("convert", "compose.yaml", code=1).stderr
     assert "ConfigMap" in host.run("convert", "compose.yaml", SKERRY_SHARE=str(outside)).stdout
     assert "cannot write" in host.run("chaos", "run", "minority-leader", "--out=/tmp/lost", code=2).stderr
 
