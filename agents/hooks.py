@@ -92,6 +92,8 @@ class Launch:
     mounts: list[Mount] = field(default_factory=list)
     spec: dict[str, Any] = field(default_factory=dict)
     """Further fields of the sandboxer's spec. An image's user goes under ``user``, as {uid, gid, groups}."""
+    added_groups: list[int] = field(default_factory=list)
+    """The GIDs that the image has for ``securityContext.group_add``."""
     gpu_names: list[str] = field(default_factory=list)
     """How CUDA refers to its GPUs, if not by their indexes on the node."""
     uid_base: int = 0

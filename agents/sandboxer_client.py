@@ -427,6 +427,8 @@ def spec_of(assignment: Assignment, generation: int = 0, launch: Launch | None =
         "workingDir": launch.working_dir,
         "realtime": msgspec.to_builtins(workload.task.realtime) if isinstance(container, Task) else None,
         "function": _function_of(launch),
+        "dockerenv": True if workload.task.docker_names else None,
+        "ulimits": {limit.name: [limit.soft, limit.hard] for limit in workload.task.ulimits} or None,
     }
     return {
         "allocation": assignment.allocation,
@@ -445,7 +447,7 @@ def spec_of(assignment: Assignment, generation: int = 0, launch: Launch | None =
         "io": list(io) if any(io := msgspec.structs.astuple(amounts.limits.io)) else [],
         "on_disconnect": workload.on_disconnect,
         "network": workload.network,
-        **({"hostname": workload.task.hostname} if workload.task.hostname else {}),
+        **_names_of(workload.task),
         **({"host_aliases": aliases} if aliases else {}),
         **({} if launch.driver == PROCESS else {"driver": launch.driver}),
         "mounts": [dataclasses.asdict(mount) for mount in launch.mounts],
@@ -456,6 +458,13 @@ def spec_of(assignment: Assignment, generation: int = 0, launch: Launch | None =
         **launch.spec,
         **_stop_signal_of(launch),
     }
+
+
+def _names_of(task: Task) -> dict[str, str]:
+    """Return the hostname and domain that the job has chosen."""
+    docker = task.docker_names
+    names = {"hostname": docker.hostname, "domain": docker.domainname} if docker else {"hostname": task.hostname}
+    return {key: name for key, name in names.items() if name}
 
 
 def _has_hidden_paths(launch: Launch) -> bool:

@@ -21,7 +21,7 @@ def apply_security_context(launch: Launch) -> None:
         user = {"uid": context.run_as_user, "gid": context.run_as_user, "groups": []}
     if context.run_as_group is not None:
         user["gid"] = context.run_as_group
-    requested = [*context.supplemental_groups, *([] if fs_group is None else [fs_group])]
+    requested = [*context.supplemental_groups, *launch.added_groups, *([] if fs_group is None else [fs_group])]
     from_image = user["groups"] if context.supplemental_groups_policy == "Merge" else []
     user["groups"] = sorted(list(dict.fromkeys([*requested, *from_image]))[:GROUPS_MAX])
     if context.run_as_non_root and user["uid"] == 0:

@@ -161,6 +161,9 @@ def apply_image(launch: Launch, config: ImageConfig, rootfs: Path) -> None:
     context = container.security_context or SecurityContext()
     run_as = (context.user or config.user or "0") if context.run_as_user is None else str(context.run_as_user)
     user, home = resolve_user(rootfs, run_as)
+    if context.group_add:
+        groups = _read_table(rootfs, "etc/group", 4)
+        launch.added_groups = [_group_id(groups, group) for group in context.group_add]
     assignments = (entry.partition("=") for entry in config.env or ())
     variables = {name: value for name, _, value in assignments if name}
     launch.env = {"PATH": DEFAULT_PATH, "HOME": home, **variables, **launch.env}
@@ -182,11 +185,17 @@ def resolve_user(rootfs: Path, text: str) -> tuple[dict[str, Any], str]:
         raise PrestartFailed(f"the image's user {user!r} is neither in its /etc/passwd nor a UID up to {USER_ID_MAX}")
     name, _, uid, gid, _, home, *_ = account or ["", "", user, "0", "", "/"]
     if group:
-        gid = group if _is_id(group) else next((row[2] for row in groups if row[0] == group), "")
-        if not gid:
-            raise PrestartFailed(f"the image's group {group!r} is not in its /etc/group")
+        gid = str(_group_id(groups, group))
     others = sorted({int(row[2]) for row in groups if name and not group and name in row[3].split(",")})
     return {"uid": int(uid), "gid": int(gid), "groups": others[: GROUPS_MAX - 1]}, home or "/"
+
+
+def _group_id(groups: list[list[str]], group: str) -> int:
+    """Resolve a name or number with the rows of the image's group file. Raises PrestartFailed."""
+    gid = group if _is_id(group) else next((row[2] for row in groups if row[0] == group), "")
+    if not gid:
+        raise PrestartFailed(f"the image's group {group!r} is not in its /etc/group")
+    return int(gid)
 
 
 def _is_id(text: str) -> bool:

@@ -16,6 +16,8 @@ import dns.rdataclass
 import dns.rdatatype
 import dns.rrset
 
+from agents.network.docker_names import NameIndex, is_own_name, is_visible, reverse_name
+from agents.network.policy import LocalWorkload
 from agents.network.resolv_conf import DOMAIN
 from scheduler.model.catalog import SERVICE_RANGE, Catalog, CatalogUpdate, Endpoint, JobEntry, Service
 
@@ -56,6 +58,7 @@ class Zone:
         self._service_at: dict[str, Service] = {}
         self._jobs_named: dict[str, list[str]] = {}
         """The jobs that have a `hostname`, by `_full_name`."""
+        self._docker_names = NameIndex()
         self._names_in = Counter[str]()
         """How many services and endpoints each namespace has."""
 
@@ -75,10 +78,12 @@ class Zone:
                 if old.is_bridged:
                     _unlist(self._at_address, old.address, old)
         for job in dict.fromkeys((*update.gone_jobs, *(entry.id for entry in update.jobs))):
+            self._docker_names.remove(job, catalog.job(job).docker_names)
             if catalog.job(job).hostname:
                 _unlist(self._jobs_named, _full_name(catalog.job(job)), job)
         catalog.merge(update)
         for entry in update.jobs:
+            self._docker_names.add(entry.id, entry.docker_names)
             if entry.hostname:
                 self._jobs_named.setdefault(_full_name(entry), []).append(entry.id)
         for service in update.services:
@@ -91,17 +96,25 @@ class Zone:
             if each.is_bridged:
                 self._at_address.setdefault(each.address, []).append(each)
 
-    def answer(self, query: dns.message.Message, namespace: str) -> dns.message.Message | None:
+    def answer(
+        self, query: dns.message.Message, namespace: str, caller: LocalWorkload | None = None
+    ) -> dns.message.Message | None:
         """Return the response to a query with one question, or None if the host's resolvers must answer it.
 
         `namespace` is the caller's. Programs such as nginx ignore the search list, so short names are resolved too.
         """
         question = query.question[0]
         labels = [label.decode("latin-1").lower() for label in question.name.labels[:-1]]
-        if labels[-2:] == DOMAIN.split("."):
+        docker_addresses = self._docker_addresses(".".join(labels), namespace, caller)
+        records: Records | None
+        if docker_addresses:
+            records = Records(docker_addresses)
+        elif docker_addresses is not None and len(labels) == 1:
+            records = None
+        elif labels[-2:] == DOMAIN.split("."):
             records = self._lookup_in_domain(labels[:-2])
         elif labels[4:] == ["in-addr", "arpa"] and self._is_ours(address := ".".join(reversed(labels[:4]))):
-            records = self._reverse(address)
+            records = self._reverse(address, caller)
         else:
             in_own_namespace = [*labels, namespace]
             without_svc = labels[:-1] if labels[-1:] == ["svc"] else labels
@@ -110,6 +123,27 @@ class Zone:
             if records is None and len(labels) != 1:  # a single label is a service that does not exist
                 return None
         return _response(query, records)
+
+    def _docker_addresses(self, name: str, namespace: str, caller: LocalWorkload | None) -> list[str] | None:
+        """Return the addresses that the caller sees for one of Docker's names, or None if no job has that name."""
+        own_names = caller.docker_names if caller else None
+        addresses: set[str] = set()
+        if caller and own_names:
+            links = {alias.lower(): service.lower() for alias, service in own_names.links.items()}
+            name = links.get(name, name)
+            # Servers bind to their own name as they start, which is before the catalog has their address.
+            if is_own_name(name, caller.allocation, own_names):
+                addresses.add(caller.address)
+        owners = self._docker_names.owners(namespace, name)
+        # JOB-2 can be a job of its own, so a number counts only if there is such an allocation.
+        owners = [owner for owner in owners if any(self._addressed([owner.job], owner.ordinal))]
+        if not owners and not addresses:
+            return None
+        for owner in owners:
+            if is_visible(owner.network, own_names):
+                live = self._live_addresses([owner.job], owner.ordinal)
+                addresses.update(islice(live, RECORDS_MAX - len(addresses)))
+        return sorted(addresses)
 
     def _is_ours(self, address: str) -> bool:
         """Return whether `address` is a valid address of the service range or the cluster's range."""
@@ -120,13 +154,18 @@ class Zone:
             return False
         return parsed in IPv4Network(SERVICE_RANGE) or (network is not None and parsed in IPv4Network(network.range))
 
-    def _reverse(self, address: str) -> Records | None:
+    def _reverse(self, address: str, caller: LocalWorkload | None) -> Records | None:
         if (service := self._service_at.get(address)) is not None:
             return Records(ptr=[f"{service.name}.{service.namespace}.svc.{DOMAIN}."])
         if not (endpoints := self._at_address.get(address)):
             return None
         endpoint = max(endpoints, key=_rank)
-        name = _full_name(self._catalog.job(endpoint.job), endpoint.hostname)
+        job = self._catalog.job(endpoint.job)
+        if job.docker_names and caller and job.id.startswith(f"{caller.namespace}/"):
+            container = reverse_name(endpoint.allocation, job.docker_names, caller.docker_names)
+            if container is not None:
+                return Records(ptr=[container])
+        name = _full_name(job, endpoint.hostname)
         return Records(ptr=[f"{name}.svc.{DOMAIN}."])
 
     def _lookup_in_domain(self, labels: list[str]) -> Records | None:
@@ -176,14 +215,15 @@ class Zone:
     def _named(self, full_name: str) -> Records | None:
         """Look up the allocations of the jobs that have this `hostname` and subdomain."""
         jobs = self._jobs_named.get(full_name, ())
-        fallback = not any(endpoint.ready for endpoint in self._addressed(jobs))
-        live = (
-            self._address(endpoint)
-            for endpoint in self._addressed(jobs)
-            if (fallback and endpoint.last_known) or not endpoint.terminating
-        )
-        addresses = sorted(set(islice(live, RECORDS_MAX)))
+        addresses = sorted(set(islice(self._live_addresses(jobs), RECORDS_MAX)))
         return Records(addresses) if addresses else None
+
+    def _live_addresses(self, jobs: Sequence[str], index: int | None = None) -> Iterator[str]:
+        """Yield the addresses of endpoints that are not terminating. If none is ready, add the last known ones."""
+        fallback = not any(endpoint.ready for endpoint in self._addressed(jobs, index))
+        for endpoint in self._addressed(jobs, index):
+            if (fallback and endpoint.last_known) or not endpoint.terminating:
+                yield self._address(endpoint)
 
     def _address(self, endpoint: Endpoint) -> str:
         return self._gateway if endpoint.address.startswith("127.") else endpoint.address

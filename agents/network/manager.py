@@ -304,7 +304,8 @@ class NodeNetwork:
         key, address = (assignment.allocation, assignment.epoch), launch.spec.get("address", "")
         if address:
             self._reserve(key, assignment.ports)
-        local = self._workloads[key] = LocalWorkload(*key, address, assignment.ports, assignment.labels)
+        docker_names = workload.task.docker_names
+        local = self._workloads[key] = LocalWorkload(*key, address, assignment.ports, assignment.labels, docker_names)
         self._changed.set()
         await asyncio.shield(self._update())
         if self._failure:
@@ -321,6 +322,7 @@ class NodeNetwork:
         launch.env.update(port_variables(assignment.ports, on_host=not address))
         if address:
             launch.spec["mtu"] = self._mtu
+        if address and docker_names is None:
             launch.spec["domain"] = f"{workload.subdomain or workload.job}.{workload.namespace}.svc.{DOMAIN}"
 
     async def collect(self, live: frozenset[Key]) -> None:
@@ -673,7 +675,7 @@ class NodeNetwork:
 
 
 def _has_own_resolv_conf(task: Task) -> bool:
-    return task.dns_config is not None or task.dns_policy != "ClusterFirstWithHostNet"
+    return task.dns_config is not None or task.docker_names is not None or task.dns_policy != "ClusterFirstWithHostNet"
 
 
 def port_variables(ports: tuple[PortMapping, ...], *, on_host: bool) -> dict[str, str]:

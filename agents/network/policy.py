@@ -24,6 +24,7 @@ from msgspec import Struct
 from agents.network.table import Table
 from scheduler.model.agent_protocol import Key
 from scheduler.model.catalog import Catalog, CatalogUpdate, Endpoint, JobEntry, Policy
+from scheduler.model.task import DockerNames
 from scheduler.model.types import (
     ALL_NAMESPACES,
     NAMESPACE_NAME,
@@ -49,6 +50,7 @@ class LocalWorkload(Struct, frozen=True):
     """The workload's own address, or "" on the host network."""
     ports: tuple[PortMapping, ...] = ()
     labels: tuple[tuple[str, str], ...] = ()
+    docker_names: DockerNames | None = None
 
     @property
     def job(self) -> str:

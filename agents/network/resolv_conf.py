@@ -53,6 +53,9 @@ def resolv_conf(workload: Workload, cluster_server: str, host: ResolvConf) -> Re
         # The bridge cannot reach a resolver on the node's loopback, but the node's DNS server forwards to it.
         reachable = tuple(server for server in host.servers if on_host or not server.startswith(("127.", "::1")))
         base = host._replace(servers=reachable or (() if on_host else (cluster_server,)))
+    elif workload.task.docker_names and not on_host:
+        # The cluster's search domains would become part of a peer's canonical name. The server resolves short names.
+        base = ResolvConf((cluster_server,), host.search, ("ndots:0",))
     else:
         search = (f"{workload.namespace}.svc.{DOMAIN}", f"svc.{DOMAIN}", DOMAIN, *host.search[:3])
         base = ResolvConf((cluster_server,), search, ("ndots:5",))

@@ -21,6 +21,7 @@ import msgspec
 from agents.network.dns_answers import Zone
 from agents.network.dns_server import DnsServer
 from agents.network.files import CatalogReader, read_workloads
+from agents.network.policy import LocalWorkload
 from agents.network.resolver_launcher import ResolverOptions
 
 CHECK_INTERVAL_S: Final = 1.0
@@ -33,7 +34,7 @@ class Resolver:
         self._workloads_file = Path(options.workloads_file)
         self._reader = CatalogReader(Path(options.catalog_file))
         self._zone = Zone(options.gateway)
-        self._namespace_of: dict[str, str] = {}
+        self._workload_at: dict[str, LocalWorkload] = {}
         self._workloads_version = (0, 0)
 
     def refresh(self) -> None:
@@ -44,16 +45,17 @@ class Resolver:
             status = self._workloads_file.stat()
             if (status.st_ino, status.st_mtime_ns) != self._workloads_version:
                 self._workloads_version = status.st_ino, status.st_mtime_ns
-                self._namespace_of = {each.address: each.namespace for each in read_workloads(self._workloads_file)}
+                self._workload_at = {each.address: each for each in read_workloads(self._workloads_file)}
 
     def resolve(self, query: dns.message.Message, client: str) -> dns.message.Message | None:
         """See `dns_server.Resolve`."""
         self.refresh()
-        return self._zone.answer(query, self.namespace_of(client))
+        return self._zone.answer(query, self.namespace_of(client), self._workload_at.get(client))
 
     def namespace_of(self, client: str) -> str:
         """Return the namespace of the workload with an address."""
-        return self._namespace_of.get(client, "default")
+        workload = self._workload_at.get(client)
+        return workload.namespace if workload else "default"
 
 
 async def serve(options: ResolverOptions, tcp: socket.socket, udp: socket.socket) -> None:

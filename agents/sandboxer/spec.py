@@ -45,6 +45,11 @@ CAPABILITIES: Final = {
     "NET_BIND_SERVICE": 10, "NET_RAW": 13, "SYS_CHROOT": 18, "MKNOD": 27, "AUDIT_WRITE": 29, "SETFCAP": 31,
 }  # fmt: skip
 """The capabilities that a workload may have in its user namespace, with their numbers. It is Docker's default set."""
+RLIMITS: Final = {
+    "cpu": 0, "fsize": 1, "data": 2, "stack": 3, "core": 4, "rss": 5, "nproc": 6, "nofile": 7, "memlock": 8, "as": 9,
+    "locks": 10, "sigpending": 11, "msgqueue": 12,
+}  # fmt: skip
+"""The resource limits that a job may set, with their numbers. Those for scheduling priority are left out."""
 PROCESS: Final = "process"
 OCI: Final = "oci"
 WASM: Final = "wasm"
@@ -167,6 +172,15 @@ class Function:
 
 
 @dataclass(frozen=True, slots=True)
+class Ulimit:
+    """One of `RLIMITS`. -1 means unlimited."""
+
+    name: str
+    soft: int
+    hard: int
+
+
+@dataclass(frozen=True, slots=True)
 class Task:
     """The process to run. The agent has resolved its image defaults and variables."""
 
@@ -177,6 +191,9 @@ class Task:
     working_dir: str | None = None
     realtime: Realtime | None = None
     function: Function | None = None
+    ulimits: tuple[Ulimit, ...] = ()
+    dockerenv: bool = False
+    """Whether its image gets the file ``/.dockerenv``, by which programs detect that they run in a container."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -393,11 +410,13 @@ def parse_integer(fields: dict[str, Any], name: str, lowest: int, highest: int) 
     return value
 
 
-def _numbers(fields: dict[str, Any], name: str, lengths: Container[int], highest: int) -> tuple[int, ...]:
+def _numbers(
+    fields: dict[str, Any], name: str, lengths: Container[int], highest: int, lowest: int = 0
+) -> tuple[int, ...]:
     value = fields.get(name, [])
     if not isinstance(value, list) or len(value) not in lengths:
         raise BadSpec(f"{name} is not a list of the right length")
-    return tuple(parse_integer({name: item}, name, 0, highest) for item in value)
+    return tuple(parse_integer({name: item}, name, lowest, highest) for item in value)
 
 
 def _devices(fields: dict[str, Any], name: str) -> tuple[str, ...]:
@@ -459,6 +478,12 @@ def _function(value: Any, name: str) -> Function:
     return Function(**numbers, loopback_only=value.get("loopback_only") is True)
 
 
+def _ulimits(value: Any, name: str) -> tuple[Ulimit, ...]:
+    if not isinstance(value, dict) or not value.keys() <= RLIMITS.keys():
+        raise BadSpec(f"{name} is not an object with keys among {', '.join(RLIMITS)}")
+    return tuple(Ulimit(key, *_numbers(value, key, (2,), (1 << 63) - 1, lowest=-1)) for key in value)
+
+
 TASK_FIELDS: Final[dict[str, Callable[[Any, str], Any]]] = {
     "command": parse_command,
     "env": parse_environment,
@@ -467,6 +492,8 @@ TASK_FIELDS: Final[dict[str, Callable[[Any, str], Any]]] = {
     "workingDir": _absolute_path,
     "realtime": _realtime,
     "function": _function,
+    "ulimits": _ulimits,
+    "dockerenv": lambda value, _: value is True,
 }
 """The validator of each `Task` field, by its name in the job file."""
 

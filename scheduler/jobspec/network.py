@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from ipaddress import IPv4Network, ip_address
 
+import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
@@ -13,6 +14,8 @@ from scheduler.jobspec.schema import JobSpec, Port
 from scheduler.model.catalog import DYNAMIC_PORTS, NetworkPolicySpec
 from scheduler.model.types import NetworkRule, NetworkRules, PortMatch
 
+DOCKER_NAMES_BYTES_MAX = 4 << 10
+"""Every node receives them in its catalog."""
 HOSTS_BYTES_MAX = 32 << 10
 
 
@@ -102,6 +105,12 @@ def _host_port(spec: JobSpec, port: Port) -> int:
 
 
 def _check_names(spec: JobSpec) -> None:
+    if spec.docker_names and spec.hostname:
+        hint = "set docker_names.hostname instead"
+        raise JobFileError("hostname cannot be combined with docker_names", hint=hint, field="hostname")
+    if len(msgspec.json.encode(spec.docker_names)) > DOCKER_NAMES_BYTES_MAX:
+        why = f"docker_names has more than {DOCKER_NAMES_BYTES_MAX} bytes"
+        raise JobFileError(why, hint="use fewer aliases and links", field="docker_names")
     servers = spec.dns_config.nameservers if spec.dns_config else ()
     if spec.dns_policy == "None" and not servers:
         hint = "add dnsConfig: {nameservers: [192.0.2.1]}"

@@ -40,6 +40,7 @@ def features_of(spec: JobSpec) -> tuple[str, ...]:
         "imageVolume": any(each.image for each in spec.volumes),
         "securityContext": any(each.security_context for each in containers),
         "capabilities": any(_drops_capabilities_of_root(each.security_context) for each in containers),
+        "ulimits": spec.ulimits,
         "ports": spec.ports,
         "hostNetwork": spec.network == "host",
         "exec": any(each and each.exec for each in actions),

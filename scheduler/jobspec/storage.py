@@ -157,6 +157,8 @@ def _check_path(path: str, field: str) -> None:
 def _check_security(context: SecurityContext, has_image: bool, field: str) -> None:
     if context.user is not None and (context.run_as_user is not None or not has_image):
         _fail(f"{field}.user", "it needs an image, and cannot be combined with runAsUser", "use only runAsUser")
+    if context.group_add and not has_image:
+        _fail(f"{field}.group_add", "it needs an image", "list the GIDs in supplementalGroups")
     if context.run_as_non_root and (context.run_as_user == 0 or (context.run_as_user is None and not has_image)):
         _fail(f"{field}.runAsNonRoot", "the process would run as root", "set runAsUser to a UID other than 0")
     if context.capabilities is None:

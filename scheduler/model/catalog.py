@@ -19,6 +19,7 @@ from scheduler.model.limits import SELECTOR_LABELS_MAX
 from scheduler.model.network import SERVICE_RANGE as SERVICE_RANGE
 from scheduler.model.network import ClusterNetwork, NodeSubnet
 from scheduler.model.routes import Backend, RouteSpec
+from scheduler.model.task import DockerNames
 from scheduler.model.types import (
     JOB_LABEL,
     NAMESPACE_NAME,
@@ -215,6 +216,7 @@ class JobEntry(Struct, frozen=True, array_like=True):
     labels: tuple[tuple[str, str], ...] = ()
     subdomain: str | None = None
     hostname: str | None = None
+    docker_names: DockerNames | None = None
 
     def all_labels(self) -> dict[str, str]:
         """Return the labels that policies see. A job cannot forge the two that hold its name and namespace."""

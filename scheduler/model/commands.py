@@ -114,6 +114,8 @@ TASK_FIELD_VERSIONS = {
     "hostAliases": 2,
     "dnsPolicy": 2,
     "dnsConfig": 2,
+    "docker_names": VERSION_0_2,
+    "ulimits": VERSION_0_2,
     "realtime": 2,
     "annotations": 2,
     "pod_resources": 2,
@@ -1117,6 +1119,9 @@ def _job_versions(job: ResolvedJob) -> Iterator[int]:
     if volumes := job.workload.task.volumes:
         mounts = (mount for container in containers_of(job.workload.task).values() for mount in container.volume_mounts)
         if any(volume.local and volume.local.shared for volume in volumes) or any(mount.copy_from for mount in mounts):
+            yield VERSION_0_2
+    for container in containers_of(job.workload.task).values():
+        if container.security_context and container.security_context.group_add:
             yield VERSION_0_2
 
 

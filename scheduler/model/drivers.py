@@ -45,6 +45,7 @@ FEATURES: Final = {
     "imageVolume": "image volumes",
     "securityContext": "securityContext",
     "capabilities": "capabilities.drop without runAsNonRoot or a runAsUser other than 0",
+    "ulimits": "ulimits",
     "ports": "ports",
     "hostNetwork": "network: host",
     "exec": "exec probes and hooks",
@@ -76,13 +77,13 @@ DRIVERS: Final = {
     WASM: DriverInfo(
         "sandbox",
         0.8,
-        ("program", "image", "initContainers", *_POD, "exec", "gpu"),
+        ("program", "image", "initContainers", *_POD, "ulimits", "exec", "gpu"),
         address="on the interface of its runtime, which listens for a function",
     ),
     MICROVM: DriverInfo(
         "vm",
         1.0,
-        ("program", "module", *_POD, *_VOLUMES, "capabilities", "hostNetwork", "exec", "gpu"),
+        ("program", "module", *_POD, *_VOLUMES, "capabilities", "ulimits", "hostNetwork", "exec", "gpu"),
         "`pre-copy`",
         "translated to the guest's: peers see and reach it, but the guest cannot bind it",
     ),

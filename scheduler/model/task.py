@@ -69,9 +69,14 @@ RelativePath = Annotated[
     Meta(pattern=r"^(?!/)(?!([\s\S]*/)?\.\.(/|$))", max_length=1024, description="a relative path without `..`"),
 ]
 UserId = Annotated[int, Meta(ge=0, le=USER_ID_MAX)]
+GroupName = Annotated[str, Meta(pattern=r"^[-.\w]+$(?!\n)", max_length=64)]
 FileMode = Annotated[int, Meta(ge=0, le=0o777)]
 DomainName = Annotated[
     str, Meta(pattern=r"^[-._a-zA-Z0-9]+$(?!\n)", max_length=253, description="a name such as db.example.com")
+]
+HostName = Annotated[
+    str,
+    Meta(pattern=r"^[_a-zA-Z0-9][-._a-zA-Z0-9]*$(?!\n)", max_length=64, description="a name of up to 64 characters"),
 ]
 IpAddress = Annotated[
     str, Meta(pattern=r"^[.:0-9a-fA-F]+$(?!\n)", max_length=45, description="an IP address such as 192.0.2.1")
@@ -88,6 +93,22 @@ FieldPath = Annotated[
 ]
 Seconds = Annotated[int, Meta(ge=0, le=GRACE_S_MAX)]
 StopSignal = Literal["SIGTERM", "SIGINT", "SIGQUIT", "SIGHUP", "SIGABRT", "SIGKILL", "SIGUSR1", "SIGUSR2", "SIGWINCH"]
+UlimitName = Literal[
+    "as",
+    "core",
+    "cpu",
+    "data",
+    "fsize",
+    "locks",
+    "memlock",
+    "msgqueue",
+    "nofile",
+    "nproc",
+    "rss",
+    "sigpending",
+    "stack",
+]
+UlimitValue = Annotated[int, Meta(ge=-1, le=(1 << 63) - 1, description="a number, or -1 for unlimited")]
 
 GRACE_DEFAULT_S = 5
 
@@ -201,6 +222,10 @@ class SecurityContext(_Fields, frozen=True):
     """Further GIDs of the process."""
     supplemental_groups_policy: Literal["Merge", "Strict"] = "Merge"
     """With `Strict`, the process does not get the groups that the image's `/etc/group` lists for its user."""
+    group_add: Annotated[tuple[GroupName, ...], Meta(max_length=SUPPLEMENTAL_GROUPS_MAX)] = field(
+        default=(), name="group_add"
+    )
+    """Further groups of the process, by their names in the image's `/etc/group`."""
 
 
 class EmptyDir(_Fields, frozen=True):
@@ -425,6 +450,49 @@ class DnsConfig(_Fields, frozen=True):
     """Domains to append to the search list."""
     options: Annotated[tuple[DnsOption, ...], Meta(max_length=32)] = ()
     """Options, which replace those of the same name."""
+
+
+class DockerNetwork(_Fields, frozen=True):
+    """A scope for names within the namespace. It does not restrict connections."""
+
+    name: DomainName
+    """Docker's name for the network, such as `shop_default`. Every name also resolves with this suffix."""
+    aliases: Annotated[tuple[DomainName, ...], Meta(max_length=32)] = ()
+    """Further names of the job on this network. Several jobs can share one."""
+
+
+class DockerNames(Struct, frozen=True, kw_only=True, omit_defaults=True, forbid_unknown_fields=True):
+    """The names of a Compose service. They resolve to the allocations' own addresses, ready or not."""
+
+    project: DomainName
+    """The Compose project."""
+    service: DomainName
+    """The service's name as written."""
+    container_name: DomainName | None = None
+    """The name that a reverse lookup returns. Default: `PROJECT-SERVICE-NUMBER`, counted from 1."""
+    hostname: HostName | None = None
+    """The hostname, which may have dots. Default: `JOB-INDEX`."""
+    domainname: DomainName | None = None
+    """The domain that `hostname -f` appends."""
+    networks: Annotated[tuple[DockerNetwork, ...], Meta(max_length=16)] = ()
+    """The networks on which the job has these names, and whose names it sees."""
+    links: Annotated[dict[DomainName, DomainName], Meta(max_length=64)] = field(default_factory=dict)
+    """Other services, by an alias that only this job sees."""
+
+
+class Ulimit(_Fields, frozen=True):
+    """A limit of each process, in the units of getrlimit(2). -1 means unlimited."""
+
+    name: UlimitName
+    """The resource, such as `nofile`."""
+    soft: UlimitValue
+    """The limit that the kernel enforces."""
+    hard: UlimitValue
+    """The value up to which the process may raise `soft`."""
+
+    def __post_init__(self) -> None:
+        if self.hard != -1 and not 0 <= self.soft <= self.hard:
+            raise ValueError(f"the soft limit of {self.name} exceeds its hard limit")
 
 
 class ExecAction(_Fields, frozen=True):
@@ -710,6 +778,10 @@ class Task(Container, frozen=True, kw_only=True, omit_defaults=True):
     """With `live`, containers start with the current secrets and config maps, and mounted files follow changes."""
     container_volume: Name | None = None
     """A local volume in `volumes` that keeps the container's own files across restarts. It is deleted with the job."""
+    docker_names: DockerNames | None = None
+    """Host names and DNS names as under Docker. The translation of a Compose file sets them."""
+    ulimits: Annotated[tuple[Ulimit, ...], Meta(max_length=16)] = ()
+    """Limits for the processes of all containers. One above the agent's hard limit is lowered, and the log says so."""
 
 
 def containers_of(task: Task) -> dict[str, Container]:

@@ -410,8 +410,8 @@ class Workload(Struct, frozen=True, gc=False, array_like=True):
 
     @property
     def has_own_names(self) -> bool:
-        """Whether its job chose a hostname or a subdomain."""
-        return bool(self.subdomain or self.task.hostname)
+        """Whether its job chose a hostname, a subdomain or Docker's names."""
+        return bool(self.subdomain or self.task.hostname or self.task.docker_names)
 
     @property
     def needs_address(self) -> bool:

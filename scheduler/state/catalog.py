@@ -98,7 +98,7 @@ def _extra_size(entry: Service | Policy | JobEntry) -> int:
     """Return how many further entries a large one counts as."""
     if isinstance(entry, Service):
         return (len(entry.jobs) + len(entry.ports)) // _ITEMS_PER_ENTRY
-    if isinstance(entry, JobEntry):
+    if isinstance(entry, JobEntry) and entry.docker_names is None:
         return len(entry.labels) // _ITEMS_PER_ENTRY
     return len(msgspec.msgpack.encode(entry)) // _BYTES_PER_ENTRY
 
@@ -369,7 +369,8 @@ class CatalogFeed:
         job = store.jobs.get(name)
         if job is None or name not in self._kinds:
             return None
-        entry = JobEntry(name, job.spec.rules.labels, job.spec.workload.subdomain, job.spec.workload.task.hostname)
+        task = job.spec.workload.task
+        entry = JobEntry(name, job.spec.rules.labels, job.spec.workload.subdomain, task.hostname, task.docker_names)
         return None if entry == JobEntry(name) else entry
 
     def _count(self, endpoint: Endpoint, change: int) -> None:

@@ -124,7 +124,7 @@ def test_project_runs_with_the_meaning_that_compose_gives_it(
         "postgres",
         *["from the image prepared by postgres"] * 3,
     ]
-    denied = cluster.run("exec", "shop/outsider", "--", "nc", "-w", "1", "my_store", "81")
+    denied = cluster.run("exec", "shop/outsider", "--", "nc", "-w", "1", "my-store.shop", "81")
     assert "timed out" in denied.stderr, denied.stdout + denied.stderr
     assert succeed(cluster, "exec", "shop/my-store.0", "--", "hostname") == "vault\n"
     succeed(cluster, "stop", "shop/my-store")

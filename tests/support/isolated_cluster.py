@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import signal
 import subprocess
 import sys
 from collections.abc import Iterator, Mapping
@@ -106,3 +107,16 @@ def cluster_with_images(directory: Path, layouts: Mapping[str, Path], replicas: 
             for name, layout in layouts.items():
                 registry.push(layout, name)
             yield cluster
+
+
+@contextlib.contextmanager
+def injected(cluster: IsolatedCluster, *arguments: str) -> Iterator[None]:
+    """Keep a fault in place during the block. `arguments` go to ``skerry chaos inject``."""
+    command = [sys.executable, "-m", "skerry", "chaos", "inject", "--for", "2m", *arguments]
+    with subprocess.Popen(command, env=cluster.environment, stderr=subprocess.PIPE, text=True) as process:
+        try:
+            assert any("injected" in line for line in process.stderr)
+            yield
+        finally:
+            process.send_signal(signal.SIGINT)
+            process.communicate(timeout=60)

@@ -13,13 +13,15 @@ import os
 import platform
 import stat
 import zlib
+from collections.abc import Iterable
 from typing import Final
 
 from agents.sandboxer.drivers.base import SpawnConfig
 from agents.sandboxer.drivers.runtime_spec import Mount as RuntimeMount
 from agents.sandboxer.drivers.runtime_spec import RuntimeConfig, SeccompProfile, SyscallRule
-from agents.sandboxer.linux import etc, mounts, seccomp, syscalls
+from agents.sandboxer.linux import cgroup_view, etc, mounts, rlimits, seccomp, syscalls
 from agents.sandboxer.linux.uids import BLOCK_SIZE
+from agents.sandboxer.spec import Ulimit
 
 DIRECTORY: Final = "/tmp"  # noqa: S108 - a private mount point
 ROOTFS: Final = f"{DIRECTORY}/rootfs"
@@ -46,13 +48,21 @@ _RUNTIME_OWNED: Final = ("dev", "proc", "sys")
 """Directories that the runtime mounts over. It must also make the mounts inside them, or it would hide them."""
 
 
-def write(config: SpawnConfig, init_pid: int) -> None:
-    """Create the bundle at `DIRECTORY`. Call this in a private mount namespace. Raises OSError."""
-    shared = [(path, path) for path in ("/sys", *config.devices)]
+def write(config: SpawnConfig, init_pid: int, cgroups: dict[str, str]) -> None:
+    """Create the bundle at `DIRECTORY`. Call this in a private mount namespace. Raises OSError.
+
+    `cgroups` is the result of `cgroup_view.directories`.
+    """
+    shared = [(f"{DIRECTORY}/sys", "/sys"), *((path, path) for path in config.devices)]
     binds = prepare(config)
+    cgroup_view.mount_sys(f"{DIRECTORY}/sys", cgroups)
     if config.pod_shm >= 0:
         shared += _mount_pod_ipc(config.pod_shm)
-    write_config(runtime_config(config, init_pid, [*shared, *binds]))
+    described = runtime_config(config, init_pid, [*shared, *binds])
+    if cgroup_view.is_unified(cgroups):
+        path = cgroup_view.create_namespace(config.cgroup_fds, init_pid)
+        described["linux"]["namespaces"].append({"type": "cgroup", "path": path})
+    write_config(described)
 
 
 def _mount_pod_ipc(shm: int) -> list[tuple[str, str]]:
@@ -90,6 +100,10 @@ def prepare(config: SpawnConfig, *, bind_all: bool = False, keep_sources: bool =
         with contextlib.suppress(FileExistsError):
             os.mkdir(name, dir_fd=root)
     _write_etc(config, root)
+    if config.task.dockerenv:
+        with contextlib.suppress(FileExistsError):
+            os.mknod(".dockerenv", stat.S_IFREG | 0o755, dir_fd=root)
+            os.chown(".dockerenv", config.uid_base, config.uid_base, dir_fd=root, follow_symlinks=False)
     binds = []
     for number, (mount, tree) in enumerate(sources):
         with mounts.naming(mount):
@@ -177,6 +191,7 @@ def runtime_config(config: SpawnConfig, init_pid: int, binds: list[tuple[str, st
             "user": {"uid": user.uid, "gid": user.gid, "additionalGids": user.groups},
             "capabilities": {"bounding": bounding, "permitted": held, "effective": held},
             "noNewPrivileges": True,
+            "rlimits": runtime_rlimits(config.task.ulimits),
         },
         "mounts": mounts,
         "linux": {
@@ -188,6 +203,15 @@ def runtime_config(config: SpawnConfig, init_pid: int, binds: list[tuple[str, st
             "seccomp": _seccomp_profile(),
         },
     }
+
+
+def runtime_rlimits(ulimits: Iterable[Ulimit]) -> list[dict[str, str | int]]:
+    """Return the limits that the node grants, for ``config.json``. Of two with the same name, the later one counts."""
+    granted = {limit.name: rlimits.granted(limit) for limit in ulimits}
+    return [
+        {"type": f"RLIMIT_{name.upper()}", "soft": rlimits.unsigned(limit.soft), "hard": rlimits.unsigned(limit.hard)}
+        for name, limit in granted.items()
+    ]
 
 
 def _seccomp_profile() -> SeccompProfile:

@@ -31,7 +31,7 @@ from agents.sandboxer.drivers.base import Child, ExecConfig, SpawnConfig
 from agents.sandboxer.drivers.probing import Host
 from agents.sandboxer.linux import syscalls
 from agents.sandboxer.linux.uids import BLOCK_SIZE
-from agents.sandboxer.spec import OCI
+from agents.sandboxer.spec import OCI, Ulimit
 
 REPLACES: Final = OCI
 SMOKE_MIGRATES: Final = True
@@ -117,14 +117,12 @@ class _MonitoredRunc(monitor.MonitoredDriver):
         described = bundle.runtime_config(config, 0, [*((bundle.source_path(each), each) for each in own), *binds])
         described["process"]["args"] = [INIT, "--", *config.task.command]
         described["linux"]["namespaces"] = [{"type": each["type"]} for each in described["linux"]["namespaces"]]
-        described["process"]["rlimits"] = [
-            {"type": f"RLIMIT_{name}", "soft": soft % (1 << 64), "hard": hard % (1 << 64)}
-            for name, (soft, hard) in (
-                ("NOFILE", self._shared.nofile_limit),
-                ("CORE", (0, resource.getrlimit(resource.RLIMIT_CORE)[1])),
-                ("DATA", resource.getrlimit(resource.RLIMIT_DATA)),
-            )
-        ]
+        defaults = (
+            Ulimit("nofile", *self._shared.nofile_limit),
+            Ulimit("core", 0, resource.getrlimit(resource.RLIMIT_CORE)[1]),
+            Ulimit("data", *resource.getrlimit(resource.RLIMIT_DATA)),
+        )
+        described["process"]["rlimits"] = bundle.runtime_rlimits((*defaults, *config.task.ulimits))
         bundle.write_config(described)
 
     def _start(self, config: SpawnConfig) -> int:

@@ -25,8 +25,8 @@ from dataclasses import astuple, dataclass, fields
 from typing import Final, NoReturn
 
 from agents.sandboxer.drivers.base import ExecConfig
-from agents.sandboxer.linux import syscalls
-from agents.sandboxer.spec import User
+from agents.sandboxer.linux import rlimits, syscalls
+from agents.sandboxer.spec import Ulimit, User
 
 CONTEXT_FD: Final = 63
 """The number of the memfd in init."""
@@ -52,6 +52,7 @@ class Context:
     capabilities: tuple[str, ...]
     oom_score: int
     address_space_bytes: int
+    ulimits: tuple[Ulimit, ...] = ()
 
     def encode(self) -> bytes:
         """Return the context as JSON."""
@@ -62,6 +63,7 @@ class Context:
         """Inverse of `encode`."""
         values = json.loads(data)
         uid, gid, groups = values.pop("user")
+        values["ulimits"] = tuple(Ulimit(*limit) for limit in values.get("ulimits", ()))
         return cls(user=User(uid, gid, tuple(groups)), capabilities=tuple(values.pop("capabilities")), **values)
 
 
@@ -111,11 +113,8 @@ def _monitor(config: ExecConfig, restrict: Callable[[Context], None], sock: sock
         if stat.S_ISFIFO(os.fstat(fd).st_mode):  # so that any user can reopen /dev/stdout
             with contextlib.suppress(OSError):
                 os.fchmod(fd, 0o666)
-    flags = sum(
-        flag
-        for name, flag in NAMESPACES.items()
-        if os.readlink(f"/proc/{config.pid}/ns/{name}") != os.readlink(f"/proc/self/ns/{name}")
-    )
+    flags = sum(flag for name, flag in NAMESPACES.items() if _has_own_namespace(config.pid, name))
+    has_cgroup_namespace = _has_own_namespace(config.pid, "cgroup")
     sys.meta_path.clear()  # from here on, an import would load the workload's files
     if flags:
         syscalls.setns(config.pidfd, flags)
@@ -124,7 +123,7 @@ def _monitor(config: ExecConfig, restrict: Callable[[Context], None], sock: sock
     errors, report = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
     pid = os.fork()
     if pid == 0:
-        _run_command(config, context, restrict, report)
+        _run_command(config, context, restrict, report, has_cgroup_namespace=has_cgroup_namespace)
     for fd in {*config.stdio}:
         os.close(fd)
     poll = select.poll()
@@ -140,13 +139,26 @@ def _monitor(config: ExecConfig, restrict: Callable[[Context], None], sock: sock
     return {"status": status if status >= 0 else 128 - status}
 
 
-def _run_command(config: ExecConfig, context: Context, restrict: Callable[[Context], None], report: int) -> NoReturn:
+def _has_own_namespace(pid: int, kind: str) -> bool:
+    return os.readlink(f"/proc/{pid}/ns/{kind}") != os.readlink(f"/proc/self/ns/{kind}")
+
+
+def _run_command(
+    config: ExecConfig,
+    context: Context,
+    restrict: Callable[[Context], None],
+    report: int,
+    *,
+    has_cgroup_namespace: bool,
+) -> NoReturn:
     step = "entering the workload"
     try:
         os.setsid()
         os.umask(0o022)
         for fd in config.cgroup_fds:
             os.write(fd, b"0")
+        if has_cgroup_namespace:  # an equal one: from inside the workload's, older kernels would refuse the move above
+            syscalls.unshare(syscalls.CLONE_NEWCGROUP)
         for number, fd in enumerate(config.stdio):
             os.dup2(fd, number)
         syscalls.close_all_but(report)
@@ -159,6 +171,7 @@ def _run_command(config: ExecConfig, context: Context, restrict: Callable[[Conte
         os.chdir(context.working_dir)
         step = f"executing {config.argv[0][:200]!r}"
         env = {"TERM": "xterm", **context.env} if config.tty else context.env
+        rlimits.apply(context.ulimits)
         os.execvpe(config.argv[0], config.argv, {**env, **config.env})  # noqa: S606
     except BaseException as error:
         os.write(report, f"{step}: {getattr(error, 'strerror', None) or error}".encode()[:ERROR_BYTES_MAX])

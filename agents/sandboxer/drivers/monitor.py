@@ -13,7 +13,7 @@ from typing import Final, NoReturn
 
 from agents.sandboxer.drivers import checkpoint, oci, process
 from agents.sandboxer.drivers.base import SpawnConfig
-from agents.sandboxer.linux import syscalls
+from agents.sandboxer.linux import rlimits, syscalls
 from agents.sandboxer.linux.namespaces import GO, SyncSocket
 
 NOT_FORWARDED: Final = (signal.SIGCHLD, signal.SIGURG, signal.SIGPIPE)
@@ -114,6 +114,7 @@ class MonitoredDriver(ABC):
             os.close(fd)
         syscalls.prctl(syscalls.PR_SET_CHILD_SUBREAPER, 1)
         syscalls.set_oom_score(process.oom_score(config.memory_request_bytes))
+        rlimits.report_lowered(config.task.ulimits, config.stderr)
         oci.enter_namespaces(config)
         self._write_bundle(config)
 

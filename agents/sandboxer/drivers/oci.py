@@ -29,7 +29,7 @@ from typing import Final, NoReturn
 from agents.sandboxer.drivers import bundle, enter, process
 from agents.sandboxer.drivers.base import ExecConfig, SpawnConfig
 from agents.sandboxer.drivers.probing import Host
-from agents.sandboxer.linux import identity, network, syscalls
+from agents.sandboxer.linux import cgroup_view, identity, network, rlimits, syscalls
 from agents.sandboxer.linux.namespaces import GO, SyncSocket
 from agents.sandboxer.linux.netlink import Netlink
 from agents.sandboxer.linux.uids import BLOCK_SIZE
@@ -151,9 +151,11 @@ class OciDriver:
             syscalls.close_all_but(*pipes, *config.cgroup_fds, *kept)
             init_pid, sync = self._start_init(config, context, parent)
             stdout, stderr = (start_copier(fd, config.uid_base) for fd in (config.stdout, config.stderr))
+            rlimits.report_lowered(config.task.ulimits, stderr)
+            cgroups = cgroup_view.directories(config.cgroup_fds)
             config = process.join_pod(config)
             enter_namespaces(config)
-            bundle.write(config, init_pid)
+            bundle.write(config, init_pid, cgroups)
             process.set_rlimits(shared, 0)
             syscalls.set_oom_score(process.oom_score(config.memory_request_bytes))
             pid_file = f"{bundle.DIRECTORY}/pid"
@@ -164,7 +166,8 @@ class OciDriver:
             with open(pid_file, "rb") as file:
                 pid = int(file.read())
             try:
-                resource.prlimit(pid, resource.RLIMIT_DATA, resource.getrlimit(resource.RLIMIT_DATA))
+                if all(limit.name != "data" for limit in config.task.ulimits):  # undo `_limit_runc`
+                    resource.prlimit(pid, resource.RLIMIT_DATA, resource.getrlimit(resource.RLIMIT_DATA))
                 _redirect_init_fds(pid)
             except (ProcessLookupError, FileNotFoundError):  # runc create does not notice that its child has died
                 raise OSError("runc crashed, perhaps because the image's /etc/group is huge; see the logs") from None

@@ -31,7 +31,7 @@ from typing import Final, NoReturn
 
 from agents.sandboxer.drivers import enter
 from agents.sandboxer.drivers.base import ExecConfig, SpawnConfig
-from agents.sandboxer.linux import etc, filesystem, identity, namespaces, network, seccomp, syscalls
+from agents.sandboxer.linux import etc, filesystem, identity, namespaces, network, rlimits, seccomp, syscalls
 from agents.sandboxer.linux.namespaces import GO, SyncSocket
 from agents.sandboxer.linux.netlink import Netlink
 from agents.sandboxer.output import TEMPORARY
@@ -245,6 +245,9 @@ def run_main(
         if program is not None:
             progress.step = "starting its runtime"
             program(report)
+        progress.step = "setting its ulimits"  # last, because the setup may need more than they allow
+        rlimits.report_lowered(config.task.ulimits, STDIO[2])
+        rlimits.apply(config.task.ulimits)
         progress.step = f"executing {config.task.command[0]!r}"
         os.execvpe(config.task.command[0], config.task.command, config.env)  # noqa: S606
     except BaseException as error:
@@ -364,6 +367,7 @@ def context_of(config: SpawnConfig) -> enter.Context:
         capabilities=config.capabilities,
         oom_score=oom_score(config.memory_request_bytes),
         address_space_bytes=config.address_space_bytes,
+        ulimits=config.task.ulimits,
     )
 
 

@@ -21,8 +21,9 @@ def network_files(
 
     `aliases` are further lines for ``hosts``. ``resolv.conf`` is the node's. The agent may mount another over it.
     """
-    full_name = f"{hostname}.{domain}\t" if domain else ""  # ``hostname -f`` prints the first name
-    own = f"{address or '127.0.0.1'}\t{full_name}{hostname}\n"
+    full_name = f"{hostname}.{domain}" if domain else hostname
+    names = dict.fromkeys((full_name, hostname.partition(".")[0]))  # ``hostname -f`` prints the first one
+    own = "\t".join((address or "127.0.0.1", *names)) + "\n"
     local = "127.0.0.1\tlocalhost\n::1\tlocalhost ip6-localhost ip6-loopback\n"
     hosts = (_read("/etc/hosts") if host_network else "") or local
     return {

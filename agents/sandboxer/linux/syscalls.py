@@ -20,6 +20,7 @@ from agents.sandboxer.spec import Realtime
 _libc = ctypes.CDLL(None, use_errno=True)
 
 CLONE_NEWNS: Final = 0x0002_0000
+CLONE_NEWCGROUP: Final = 0x0200_0000
 CLONE_NEWUTS: Final = 0x0400_0000
 CLONE_NEWIPC: Final = 0x0800_0000
 CLONE_NEWUSER: Final = 0x1000_0000

@@ -63,6 +63,18 @@ _NAMES: Final = {
     "dnsPolicy": "None",
     "dnsConfig": {"nameservers": ["192.0.2.1"], "searches": ["test"], "options": [{"name": "ndots", "value": "2"}]},
 }
+_AS_IN_DOCKER: Final = {
+    "docker_names": {
+        "project": "shop",
+        "service": "my_db",
+        "container_name": "db",
+        "hostname": "db.east",
+        "domainname": "test",
+        "networks": [{"name": "shop_default", "aliases": ["store"]}],
+        "links": {"cache": "redis"},
+    },
+    "ulimits": [{"name": "nofile", "soft": 1_024, "hard": -1}],
+}
 _PREDICTIVE: Final = {"stepSeconds": 1, "seasonSeconds": [4], "leadSeconds": 2, "maxError": 0.5}
 
 
@@ -149,7 +161,7 @@ def _autoscaling(rng: Random) -> Fields:
 def _init_containers(rng: Random) -> Fields:
     """Draw one or two init containers. A few fail, so that their main process must never begin."""
     in_image: Fields = {"image": "tools:1", "imagePullPolicy": "Always", "workingDir": "/srv"}
-    in_image["securityContext"] = {"user": "app:app"}
+    in_image["securityContext"] = {"user": "app:app", "group_add": ["staff"]}
     in_image["volumeMounts"] = [{"name": "shared", "mountPath": "/srv", "copy_from_image": True}]
     confined = {"securityContext": _SECURITY_CONTEXT, "volumeMounts": [{"name": "shared", "mountPath": "/shared"}]}
     configured = {"env": _CONFIG_ENV, "envFrom": [{"secretRef": {"name": SECRET}}]}
@@ -269,7 +281,10 @@ REVISION_FEATURES: Final[Mapping[str, Feature]] = {
     "config variable": _one_of({"env": _CONFIG_ENV}),
     "other variables": _one_of(
         {"env": {"ADDRESS": {"fieldRef": {"fieldPath": "status.podIP"}}, "MEMORY": _MEMORY_REFERENCE}, **_NAMES},
-        {"env": {"ABSENT": {"configMapKeyRef": {"name": "absent", "key": "absent", "optional": True}}}},
+        {
+            "env": {"ABSENT": {"configMapKeyRef": {"name": "absent", "key": "absent", "optional": True}}},
+            **_AS_IN_DOCKER,
+        },
         {
             "envFrom": [{"configMapRef": {"name": CONFIG_MAP, "optional": True}, "prefix": "ALL_"}],
             "config_updates": "live",

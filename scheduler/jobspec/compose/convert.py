@@ -15,7 +15,7 @@ from scheduler.jobspec.compose.locations import locate
 from scheduler.jobspec.compose.mounts import translate_mounts
 from scheduler.jobspec.compose.networks import translate_networks
 from scheduler.jobspec.compose.normalise import Compose
-from scheduler.jobspec.compose.project import Project, Service, ignore, refuse, skerry_name
+from scheduler.jobspec.compose.project import Project, Service, ignore, job_name, refuse, skerry_name
 from scheduler.jobspec.compose.services import translate_dependencies, translate_service
 from scheduler.jobspec.kubernetes.convert import REFUSALS_SHOWN, convert
 from scheduler.jobspec.manifest import Bundle, Fields, Json, relocated
@@ -25,23 +25,26 @@ _SECTIONS: Final = ("name", "version", "services", "networks", "volumes", "confi
 _NO_LABELS: Final = "only Docker's API shows it"
 _NO_TERMINAL: Final = "the command gets no terminal and no input, so a bare shell exits; use `skerry exec`"
 _NO_PRIVILEGES: Final = "workloads never get privileges on the node"
+_NO_SWAP: Final = "workloads never use swap"
 _HARMLESS: Final = {
     "annotations": _NO_LABELS,
     "logging": "use `skerry logs`",
     "develop": "use `skerry run` again after a change",
     "tty": _NO_TERMINAL,
     "stdin_open": _NO_TERMINAL,
+    "memswap_limit": _NO_SWAP,
+    "mem_swappiness": _NO_SWAP,
     "cpu_shares": "CPU time is shared in proportion to deploy.resources.reservations.cpus",
 }
 _HARMLESS_IN_DEPLOY: Final = {
     "labels": _NO_LABELS,
     "update_config": "only Docker Swarm reads it",
     "rollback_config": "only Docker Swarm reads it",
+    "placement": "only Docker Swarm reads it",
     "endpoint_mode": "only Docker Swarm reads it",
 }
 _ADVICE: Final = {
     **dict.fromkeys(("privileged", "devices", "pid", "sysctls", "userns_mode", "cgroup_parent"), _NO_PRIVILEGES),
-    "ulimits": "a process can lower its own limits with `ulimit`",
     "volumes_from": "list the volumes",
     "external_links": "put the other service into this project",
     "gpus": "convert the file and set resources.requests.gpu",
@@ -76,7 +79,7 @@ def convert_compose(
     bundle.differences = list_differences(project)
     bundle.builds = project.bundle.builds
     bundle.global_names = project.bundle.global_names
-    inactive = (skerry_name(key) for key in compose.all_services or () if key not in project.services)
+    inactive = (job_name(key) for key in compose.all_services or () if key not in project.services)
     bundle.inactive_jobs = [f"{project.namespace}/{name}" for name in inactive]
     if compose.all_services is None:
         bundle.prune_refusal = f"{compose.label}: a service of an inactive profile is invalid"
@@ -102,7 +105,7 @@ def translate(compose: Compose, model: Json, namespace: str | None = None) -> Pr
         root.refuse("services", "no service is active; set COMPOSE_PROFILES to choose profiles")
     for key in model.get("services") or ():
         fields = project.definition("service", key)
-        job = {"name": project.claim("name", key, key, fields, "name"), "namespace": project.namespace}
+        job = {"name": project.claim("name", job_name(key), key, fields, "name"), "namespace": project.namespace}
         project.services[key] = Service(key, fields, fields.child("deploy"), job)
     for service in project.services.values():
         service.fields.take("profiles", "attach")

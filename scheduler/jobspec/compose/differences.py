@@ -22,6 +22,15 @@ _DIFFERENCES: Final[dict[str, Callable[[Service], object]]] = {
         lambda service: not service.fields.value.get("init")
     ),
     "raw sockets are denied, and setuid programs such as sudo gain no privileges": lambda _: True,
+    "a killed service keeps its address and its name still resolves, where Docker's lookup fails": (
+        lambda service: service.job["docker_names"].get("networks")
+    ),
+    "all its networks share one interface and one address": (
+        lambda service: len(service.job["docker_names"].get("networks", ())) > 1
+    ),
+    "a ulimit above the node's hard limit is lowered, and the service's log then says so": (
+        lambda service: service.job.get("ulimits")
+    ),
     "a HEALTHCHECK in the image is not run": lambda service: not service.fields.value.get("healthcheck"),
     "the health check runs more often than its interval until it passes": (
         lambda service: service.job.get("readinessProbe")
@@ -48,7 +57,4 @@ def list_differences(project: Project) -> list[str]:
         affected = [service.key for service in services if applies(service)]
         if affected:
             lines.append(text if len(affected) == len(services) else f"{listed(affected)}: {text}")
-    networks = {frozenset(service.job["labels"]) for service in services if service.job.get("labels")}
-    if any(one.isdisjoint(other) for one in networks for other in networks):
-        lines.append("the name of a service on another network resolves, and the connection then times out")
     return lines

@@ -1,8 +1,9 @@
 """Translate the networks, names and published ports of Compose services.
 
-In Docker, a name resolves to the containers' own addresses, healthy or not, and all their ports are reachable. Each
-name therefore becomes a headless service. A job's own service would have a virtual IP that forwards only declared
-ports. A network becomes a label, and ``ingress`` rules admit the jobs that have it.
+In Docker, a name resolves to the containers' own addresses, healthy or not, and all their ports are reachable. The
+job's `docker_names` describe its names. It also gets a headless service for other namespaces and for routes, because
+its own service would have a virtual IP that forwards only declared ports. A network becomes a label, and ``ingress``
+rules admit the jobs that have it.
 """
 
 from __future__ import annotations
@@ -13,7 +14,6 @@ from typing import Final
 from scheduler.jobspec.compose.project import Project, Service, refuse
 from scheduler.jobspec.manifest import Fields, Json
 from scheduler.model.catalog import DYNAMIC_PORTS
-from scheduler.model.task import NAME_PATTERN
 
 NETWORK_LABEL: Final = "network.compose"
 _ALL_ADDRESSES: Final = ("", "0.0.0.0", "::")  # noqa: S104
@@ -22,35 +22,55 @@ _ADDRESSES: Final = "Skerry assigns addresses, so use the service's name"
 
 
 def translate_networks(project: Project) -> None:
-    """Add the ports, labels and network rules of every job, and a Service for each of its names."""
+    """Add the names, ports, labels, network rules and Service of every job."""
     for service in project.services.values():
         fields = service.fields
         fields.take("expose")  # it is documentation
         service.job |= _name_resolution(fields)
+        service.job["docker_names"] = _docker_names(project, service)
         mode = fields.get("network_mode", str, "")
         if mode in ("host", "none"):
             service.job["network"] = mode
-            fields.take("container_name")
             if fields.get("ports", list, []):
                 fields.warn("ports", f"ignored, as Docker does with network_mode {mode}")
         elif mode in ("", "bridge"):
             _connect(project, service, mode)
         else:
             fields.refuse("network_mode", "not supported; use host, none or networks")
-    for service in project.services.values():
-        for link in service.fields.get("links", list, []):
-            key, _, alias = link.partition(":")
-            if alias and key in project.services:
-                _add_name(project, project.services[key], alias, service.fields, "links")
+    _avoid_hostname_clashes(project)
+
+
+def _avoid_hostname_clashes(project: Project) -> None:
+    """Keep the default hostname of ``db``, which is ``db-0``, from hiding a service that has this name."""
+    by_job = {service.job["name"]: service for service in project.services.values()}
+    for owner in project.services.values():
+        names = owner.job["docker_names"]
+        aliases = [alias for network in names.get("networks", ()) for alias in network.get("aliases", ())]
+        for name in (owner.key, names.get("container_name", ""), names.get("hostname", ""), *aliases):
+            numbered = re.fullmatch(r"(.+)-([0-9]{1,9})", name.lower())
+            if numbered is None or (other := by_job.get(numbered[1], owner)) is owner:
+                continue
+            replicas = other.job.get("replicas", 1)
+            if int(numbered[2]) >= replicas or "hostname" in other.job["docker_names"]:
+                continue
+            if replicas > 1:
+                other.fields.refuse("name", f"a replica would get the hostname {name}, which {owner.key} uses")
+            other.job["docker_names"]["hostname"] = f"{other.job['name']}-container"
+
+
+def _docker_names(project: Project, service: Service) -> Json:
+    """Return the job's names, without its networks."""
+    fields = service.fields
+    links = (link.partition(":") for link in fields.get("links", list, []))
+    names: Json = {key: fields.get(key, str, "") for key in ("container_name", "hostname", "domainname")}
+    names["links"] = {alias: key for key, _, alias in links if alias}
+    chosen = {key: value for key, value in names.items() if value}
+    return {"project": project.model["name"], "service": service.key, **chosen}
 
 
 def _name_resolution(fields: Fields) -> Json:
-    """Return the job's hostname, and its additions to ``/etc/hosts`` and ``/etc/resolv.conf``."""
+    """Return the job's additions to ``/etc/hosts`` and ``/etc/resolv.conf``."""
     refuse(fields, {"dns": "the node's resolvers answer for names outside the cluster; see agent.dns_servers"})
-    hostname = fields.get("hostname", str, "")
-    if hostname and not re.match(NAME_PATTERN, hostname):
-        fields.refuse("hostname", "must be a DNS label: up to 63 lower-case letters, digits and hyphens")
-        hostname = ""
     aliases = []
     for entry in fields.get("extra_hosts", list, []):
         name, _, address = entry.partition("=")
@@ -62,20 +82,21 @@ def _name_resolution(fields: Fields) -> Json:
     ]
     searches = fields.get("dns_search", list, [])
     config = {"searches": searches, "options": options} if searches or options else None
-    values = {"hostname": hostname, "hostAliases": aliases, "dnsConfig": config}
+    values = {"hostAliases": aliases, "dnsConfig": config}
     return {key: value for key, value in values.items() if value}
 
 
 def _connect(project: Project, service: Service, mode: str) -> None:
     fields, job = service.fields, service.job
     networks = fields.child("networks")
-    names = [(service.key, fields, "name"), (fields.get("container_name", str, ""), fields, "container_name")]
-    names.append((job.get("hostname", ""), fields, "hostname"))
+    joined = job["docker_names"]["networks"] = []
     labels, is_internal = {}, True
     for key in networks.value or [mode or "default"]:
         attachment = networks.child(key)
         refuse(attachment, {"ipv4_address": _ADDRESSES, "ipv6_address": _ADDRESSES})
-        names += [(alias, attachment, "aliases") for alias in attachment.get("aliases", list, [])]
+        name = project.definition("network", key).get("name", str, f"{project.model['name']}_{key}")
+        aliases = attachment.get("aliases", list, [])
+        joined.append({"name": name, "aliases": aliases} if aliases else {"name": name})
         labels[f"{NETWORK_LABEL}/{key}"] = "true"
         is_internal &= _is_internal(project.definition("network", key))
         if marker := project.global_name("network", key):
@@ -88,15 +109,17 @@ def _connect(project: Project, service: Service, mode: str) -> None:
             fields.warn("ports", "ignored, as Docker does on an internal network")
     else:
         _publish(service)
-    for name, owner, key in names:
-        if name:
-            _add_name(project, service, name, owner, key)
+    _add_service(project, service)
 
 
 def _is_internal(network: Fields) -> bool:
     """Check the definition of a network, and return whether it is cut off from the outside."""
     network.take("attachable")
-    refuse(network, {"external": "a project's networks are its own", "ipam": _ADDRESSES})
+    refuse(network, {"external": "a project's networks are its own"})
+    ipam = network.child("ipam")
+    refuse(ipam, {"config": _ADDRESSES})
+    if ipam.get("driver", str, "default") != "default":
+        ipam.refuse("driver", f"not supported; {_ADDRESSES}")
     if network.get("driver", str, "bridge") not in ("bridge", "overlay"):
         network.refuse("driver", "not supported; use bridge or overlay")
     return network.get("internal", bool, False)
@@ -136,7 +159,7 @@ def _publish(service: Service) -> None:
         service.job["ingress"].append({"cidr": "0.0.0.0/0", "ports": list(dict.fromkeys(public))})
 
 
-def _add_name(project: Project, service: Service, written: str, fields: Fields, key: str) -> None:
+def _add_service(project: Project, service: Service) -> None:
     ports = dict.fromkeys((port["containerPort"], port["protocol"]) for port in service.job.get("ports", ()))
     spec = {
         "clusterIP": "None",
@@ -144,4 +167,4 @@ def _add_name(project: Project, service: Service, written: str, fields: Fields, 
         "selector": {"skerry/job": service.job["name"]},
         "ports": [{"name": f"{kind.lower()}-{number}", "port": number, "protocol": kind} for number, kind in ports],
     }
-    project.add("Service", project.claim("name", written, service.key, fields, key), {"spec": spec})
+    project.add("Service", service.job["name"], {"spec": spec})

@@ -61,7 +61,7 @@ class Project:
     def claim(self, kind: str, written: str, owner: str, fields: Fields, key: str) -> str:
         """Return Skerry's form of a name. Refuse `key` if there is none, or if the name has another `owner`."""
         name = skerry_name(written)
-        if not re.match(NAME_PATTERN, name if kind == "name" else name.replace(".", "-")):
+        if not re.match(NAME_PATTERN, name.replace(".", "-")):
             fields.refuse(key, f"{written[:80]} must be a DNS label: up to 63 letters, digits, hyphens and underscores")
         elif (other := self._names.setdefault((kind, name), owner)) != owner:
             fields.refuse(key, f"the {kind} {name} is already used for {other}")
@@ -101,6 +101,11 @@ def listed(names: Sequence[str]) -> str:
     if len(names) > _NAMES_SHOWN:
         names = [*names[:_NAMES_SHOWN], f"{len(names) - _NAMES_SHOWN} more"]
     return f"{', '.join(names[:-1])} and {names[-1]}" if len(names) > 1 else names[0]
+
+
+def job_name(service: str) -> str:
+    """Return the name of a service's job, which cannot have dots."""
+    return skerry_name(service).replace(".", "-")
 
 
 def ignore(fields: Fields, reasons: Mapping[str, str]) -> None:

@@ -13,7 +13,7 @@ from scheduler.jobspec.manifest import Build, Fields, Json
 from scheduler.jobspec.resolve import DEFAULT_CPU_MILLICORES, DEFAULT_MEMORY_BYTES
 from scheduler.jobspec.storage import DEFAULT_CAPABILITIES
 from scheduler.model.secrets import escape_references
-from scheduler.model.task import StopSignal, capability_name
+from scheduler.model.task import StopSignal, UlimitName, capability_name
 from scheduler.model.types import BACKOFF_LIMIT_MAX
 
 COMPLETED: Final = "service_completed_successfully"
@@ -23,6 +23,7 @@ _HEALTHY: Final = "service_healthy"
 _PULL_POLICIES: Final = {"always": "Always", "never": "Never", "missing": None, "if_not_present": None, "build": None}
 _RUNTIMES: Final = {"": None, "runc": None, "runsc": "gvisor"}
 _RESTART_POLICIES: Final = {
+    "": "Never",
     "no": "Never",
     "none": "Never",
     "always": "Always",
@@ -30,6 +31,9 @@ _RESTART_POLICIES: Final = {
     "unless-stopped": "Always",
     "on-failure": "OnFailure",
 }
+_USUAL_MEMLOCK_BYTES: Final = 8 << 20
+"""The default hard limit since Linux 5.16."""
+_INTEGER: Final = re.compile(r"-?[0-9]{1,19}")
 _BUILD_CACHE: Final = "it only affects the speed of the build"
 
 
@@ -42,6 +46,7 @@ def translate_service(project: Project, service: Service) -> None:
         _replicas(service),
         _restart(service),
         {"securityContext": _security_context(fields), "resources": _resources(service)},
+        {"ulimits": _ulimits(fields.child("ulimits"))},
         {"readinessProbe": _health_check(fields.child("healthcheck"))},
     )
     service.job |= {key: value for part in parts for key, value in part.items() if value not in (None, [], {})}
@@ -65,11 +70,14 @@ def _image(project: Project, service: Service) -> Json:
         if any(other.image == image and other != build for other in project.bundle.builds):
             fields.refuse("image", "another service builds a different image of this name; give each its own name")
         project.bundle.builds.append(build)
-    if policy == "never" and _is_built(project, image):  # it means "use my build", which the nodes have to pull
+    built = _built_images(project, image)
+    if len(built) > 1:
+        fields.refuse("image", "several builds have this name or tag; give each its own")
+    if policy == "never" and built:  # it means "use my build", which the nodes have to pull
         policy = "build"
     wanted = architecture[1] if architecture else None
     return {
-        "image": image,
+        "image": built[0] if built else image,  # a build is pushed only under its main name
         "imagePullPolicy": _PULL_POLICIES.get(policy),
         "runtimeClassName": _RUNTIMES.get(runtime),
         "nodeSelector": {"kubernetes.io/arch": wanted.replace("x86_64", "amd64")} if wanted else None,
@@ -80,10 +88,19 @@ def _default_image(project: Project, service: Service) -> str:
     return f"{project.model['name']}-{service.key}".lower()
 
 
-def _is_built(project: Project, image: str) -> bool:
-    """Return whether any service of the project builds an image."""
-    builders = (service for service in project.services.values() if service.fields.value.get("build"))
-    return any(image == (each.fields.value.get("image") or _default_image(project, each)) for each in builders)
+def _built_images(project: Project, image: str) -> list[str]:
+    """Return the main names of the project's builds that have `image` as their name or among their ``tags``."""
+    built = []
+    for service in project.services.values():
+        if build := service.fields.value.get("build"):
+            main = service.fields.value.get("image") or _default_image(project, service)
+            if _short_name(image) in map(_short_name, (main, *(build.get("tags") or ()))):
+                built.append(main)
+    return list(dict.fromkeys(built))
+
+
+def _short_name(image: str) -> str:
+    return image.removeprefix("docker.io/").removeprefix("library/").removesuffix(":latest")
 
 
 def _build_arguments(build: Fields, directory: Path) -> list[str]:
@@ -96,7 +113,7 @@ def _build_arguments(build: Fields, directory: Path) -> list[str]:
         _check_build_path(build, "dockerfile", dockerfile, directory)
     for other in build.get("additional_contexts", dict, {}).values():
         _check_build_path(build, "additional_contexts", str(other), directory)
-    arguments = [f"--file={dockerfile}"]
+    arguments = [f"--file={dockerfile}", *(f"--tag={tag}" for tag in build.get("tags", list, []))]
     for key, option in (("args", "build-arg"), ("labels", "label"), ("additional_contexts", "build-context")):
         values = build.get(key, dict, {})
         arguments += [f"--{option}={name}={value}" for name, value in values.items() if value is not None]
@@ -151,19 +168,39 @@ def _security_context(fields: Fields) -> Json:
     for option in fields.get("security_opt", list, []):
         if not re.fullmatch(r"no-new-privileges([:=]true)?", option):  # which always applies
             fields.refuse("security_opt", f"{option[:80]} is not supported")
+    groups = [str(group) for group in fields.get("group_add", list, [])]
     context = {
         "user": fields.get("user", str, ""),
+        "supplementalGroups": [int(group) for group in groups if _INTEGER.fullmatch(group)],
+        "group_add": [group for group in groups if not _INTEGER.fullmatch(group)],
         "readOnlyRootFilesystem": fields.get("read_only", bool, False),
         "capabilities": {"drop": dropped, "add": added} if dropped else None,
     }
     return {key: value for key, value in context.items() if value}
 
 
+def _ulimits(ulimits: Fields) -> list[Json]:
+    limits = []
+    for name, written in ulimits.take(*ulimits.value).items():
+        # Compose leaves out a value of 0.
+        soft, hard = (str(written.get(key, 0) if isinstance(written, dict) else written) for key in ("soft", "hard"))
+        if name in ("nice", "rtprio", "rttime"):
+            ulimits.refuse(name, "not supported; scheduling priority would be a privilege on the node")
+        elif name not in get_args(UlimitName):
+            ulimits.refuse(name, f"not supported; use one of {', '.join(get_args(UlimitName))}")
+        elif not (_INTEGER.fullmatch(soft) and _INTEGER.fullmatch(hard)):
+            ulimits.refuse(name, "expected a number, or -1 for unlimited")
+        else:
+            limits.append({"name": name, "soft": int(soft), "hard": int(hard)})
+            if name == "memlock" and not 0 <= int(hard) <= _USUAL_MEMLOCK_BYTES:
+                ulimits.warn(name, "a node lowers it to its agent's hard limit, usually 8 MiB, and logs that")
+    return limits
+
+
 def _replicas(service: Service) -> Json:
     deploy = service.deploy
     if deploy.get("mode", str, "replicated") != "replicated":
         deploy.refuse("mode", "not supported; convert the file and set `kind`")
-    refuse(deploy, {"placement": "convert the file and set `nodeSelector`"})
     replicas = deploy.get("replicas", int, service.fields.get("scale", int, 1))
     return {} if replicas == 1 else {"replicas": replicas}
 

@@ -2,18 +2,14 @@
 
 from __future__ import annotations
 
-import contextlib
 import json
 import os
-import signal
-import subprocess
-import sys
 import time
 from collections.abc import Iterator
 
 import pytest
 
-from tests.support.isolated_cluster import IsolatedCluster, isolated_cluster
+from tests.support.isolated_cluster import IsolatedCluster, injected, isolated_cluster
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
 
@@ -63,18 +59,6 @@ def job(name: str, *command: str, **fields: object) -> str:
 def submit(cluster: IsolatedCluster, *jobs: str, wait: bool = True) -> None:
     ran = cluster.run("run", "-", *["--wait"] * wait, stdin="\n---\n".join(jobs))
     assert ran.returncode == 0, ran.stdout + ran.stderr
-
-
-@contextlib.contextmanager
-def injected(cluster: IsolatedCluster, *arguments: str) -> Iterator[None]:
-    command = [sys.executable, "-m", "skerry", "chaos", "inject", "--for", "2m", *arguments]
-    with subprocess.Popen(command, env=cluster.environment, stderr=subprocess.PIPE, text=True) as process:
-        try:
-            assert any("injected" in line for line in process.stderr)
-            yield
-        finally:
-            process.send_signal(signal.SIGINT)
-            process.communicate(timeout=60)
 
 
 def output_with(cluster: IsolatedCluster, text: str, *arguments: str) -> str:

@@ -380,14 +380,19 @@ class Conformance(unittest.TestCase):
         assert self.client.hello["drivers"]["oci"] == "", self.client.hello
         image = Path(tempfile.mkdtemp(dir=self.directory))
         shutil.copy("/bin/busybox", image / "sh")
-        script = "[ -c /dev/kmsg ] && echo up; mkfifo /go; read _ </go; x=.; while :; do x=$x$x; done"
+        # On cgroup v2, both the main process and an entered one must see their cgroup as the root.
+        sees_limit = (
+            "cd /sys/fs/cgroup; { grep -qx 0::/ /proc/self/cgroup && grep -qxE '[0-9]+' memory.max; }"
+            " || grep -qxE '[0-9]{1,10}' memory/memory.limit_in_bytes"
+        )
+        script = f"{sees_limit} && [ -c /dev/kmsg ] && echo up; mkfifo /go; read _ </go; x=.; while :; do x=$x$x; done"
         record = self.client.start(
             "d/image.0", "/sh", "-c", script, driver="oci", rootfs=str(image), network="none", devices=["/dev/kmsg"]
         )
         os.kill(self.client.hello["pid"], signal.SIGKILL)
         wait(lambda: not alive(self.client.hello["pid"]), "the sandboxer died")
         self.launch("oci")
-        argv = ["/sh", "-c", "until [ -p /go ]; do sleep 0.05; done; echo >/go"]
+        argv = ["/sh", "-c", f"until [ -p /go ]; do sleep 0.05; done; {sees_limit} && echo >/go"]
         with open(os.devnull, "rb+") as null:
             answer = self.client.ask("exec", [null.fileno()] * 3, allocation="d/image.0", epoch=1, argv=argv)
         assert answer["ok"], (answer, self.client.record("d/image.0"), Path(record["output"], "stderr").read_text())

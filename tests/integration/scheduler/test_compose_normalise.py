@@ -78,7 +78,8 @@ def test_compose_applies_variables_anchors_overrides_and_profiles(tmp_path: Path
     assert web["ingress"][-1]["ports"] == ["8080/TCP", "8081/TCP"]
     copied = {mount["mountPath"]: mount.get("copy_from_image") for mount in web["volumeMounts"]}
     assert copied == {"/data": False, "/etc/web.env": None, "/cache": True}
-    assert [each.name for each in bundle.resources if each.kind == "Service"] == ["debugger", "web", "gdb"]
+    assert [each.name for each in bundle.resources if each.kind == "Service"] == ["debugger", "web"]
+    assert bundle.jobs[-1]["docker_names"]["links"] == {"gdb": "debugger"}
     assert "UNSET_VARIABLE" in bundle.warnings[0]
     assert bundle.inactive_jobs == ["shop/tracer"]
 
@@ -88,7 +89,7 @@ def test_name_may_follow_the_services_and_configs_cause_no_warning(tmp_path: Pat
     service = "services:\n  web:\n    image: a\n    configs: [a]\n    hostname: shop\n"
     (tmp_path / "compose.yaml").write_text(service + "configs: {a: {file: a.conf}}\nname: shop\n")
     bundle = convert_compose(Compose([tmp_path / "compose.yaml"], {}))
-    assert (bundle.application, bundle.jobs[0]["hostname"], bundle.warnings) == ("shop", "shop", [])
+    assert (bundle.application, bundle.jobs[0]["docker_names"]["hostname"], bundle.warnings) == ("shop", "shop", [])
 
 
 def test_schema_error_names_the_file_the_service_and_the_field(tmp_path: Path) -> None:

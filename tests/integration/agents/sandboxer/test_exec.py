@@ -4,15 +4,18 @@ from __future__ import annotations
 
 import asyncio
 import os
+import resource
 import subprocess
 import tempfile
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from agents.hooks import Launch
 from agents.sandboxer.execs import EXECS_PER_ATTEMPT_MAX
 from agents.sandboxer_client import SandboxerRefused, WorkloadRecord
+from scheduler.model.task import Ulimit
 from tests.integration.sandbox_rig import Rig, assignment, both_drivers
 from tests.support.polling import eventually
 
@@ -96,3 +99,16 @@ async def test_number_of_commands_is_limited(rig: Rig) -> None:
     assert refused.value.reason == "too-many-execs"
     await rig.client.stop(NAME, 1, 0)
     await asyncio.gather(*tasks, return_exceptions=True)
+
+
+async def test_ulimits_apply_to_all_commands_and_never_exceed_the_nodes(rig: Rig) -> None:
+    script = "ulimit -Sn; ulimit -Hn; ulimit -Hl"
+    job = assignment(NAME, "sh", "-c", f"{script}; exec sleep 60")
+    task = replace(job.workload.task, ulimits=(Ulimit("nofile", 100, -1), Ulimit("memlock", 0, 4096)))
+    output = Path((await rig.client.start(replace(job, workload=replace(job.workload, task=task)))).output)
+    ceiling = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+    expected = f"100\n{ceiling}\n4\n"
+    await eventually(lambda: (output / "stdout").read_text() == expected, "the workload has its limits")
+    assert await run(rig, "sh", "-c", script) == (0, expected)
+    (line,) = (output / "stderr").read_text().splitlines()
+    assert line.startswith(f"skerry: ulimit nofile is {ceiling}, not unlimited")

@@ -79,6 +79,9 @@ def test_defaults_are_those_of_docker() -> None:
         ({"environment": {"A": "", "B": None, "C": 1}}, {"env": {"A": "", "C": "1"}}),
         ({"restart": "on-failure:3"}, {"restartPolicy": "OnFailure", "backoffLimit": 3}),
         ({"restart": "no", "deploy": {"restart_policy": {"condition": "any"}}}, {"restartPolicy": "Always"}),
+        ({"restart": ""}, {"restartPolicy": "Never"}),
+        ({"ulimits": {"core": {}}}, {"ulimits": [{"name": "core", "soft": 0, "hard": 0}]}),
+        ({"group_add": ["mail", 7]}, {"securityContext": {"supplementalGroups": [7], "group_add": ["mail"]}}),
         ({"deploy": {"replicas": 0}}, {"replicas": 0}),
         ({"stop_grace_period": "1m0.5s"}, {"terminationGracePeriodSeconds": 61}),
         ({"platform": "linux/arm64/v8"}, {"nodeSelector": {"kubernetes.io/arch": "arm64"}}),
@@ -137,6 +140,22 @@ def test_built_image_is_pulled_by_the_nodes_despite_pull_policy_never() -> None:
     never = {"pull_policy": "never"}
     services = {"worker": never, "web": never | {"build": {"context": "/src"}}, "db": never | {"image": "db"}}
     assert [job.get("imagePullPolicy") for job in project(services).jobs] == [None, None, "Never"]
+
+
+def test_tag_of_a_build_stands_for_its_image() -> None:
+    builder = {"build": {"context": "/src", "tags": ["node:latest"]}}
+    bundle = project({"second": {"image": "node"}, "first": builder, "other": {"image": "node:20"}})
+    assert [job["image"] for job in bundle.jobs] == ["app", "app", "node:20"]
+    assert "--tag=node:latest" in bundle.builds[0].arguments
+    with pytest.raises(JobFileError, match="service user: image: several builds"):
+        project({"a": builder, "b": builder | {"image": "b"}, "user": {"image": "node"}})
+
+
+def test_default_hostname_never_hides_another_service() -> None:
+    assert "hostname" not in project({"db": {}, "db-1": {}}).jobs[0]["docker_names"]
+    assert project({"db": {}, "db-0": {}}).jobs[0]["docker_names"]["hostname"] == "db-container"
+    with pytest.raises(JobFileError, match="service db: name: a replica would get the hostname db-1"):
+        project({"db": {"scale": 2}, "other": {"container_name": "db-1"}})
 
 
 def test_services_may_share_an_image_name_only_for_the_same_build() -> None:
@@ -226,9 +245,9 @@ def test_source_of_two_services_is_shared_or_else_listed_as_a_difference(
 
 def test_differences_name_only_the_services_that_they_apply_to() -> None:
     assert not any("tmpfs" in line or "network" in line for line in project({"a": {}, "b": {}}).differences)
-    lines = project({"a": {"shm_size": "1m"}, "b": {"networks": {"back": None}}}).differences
+    lines = project({"a": {"shm_size": "1m"}, "b": {"networks": {"back": None, "front": None}}}).differences
     assert any(line.startswith("a: exceeding the size of a tmpfs") for line in lines)
-    assert any("another network" in line for line in lines)
+    assert any(line.startswith("b: all its networks") for line in lines)
 
 
 @pytest.mark.parametrize(
@@ -237,15 +256,15 @@ def test_differences_name_only_the_services_that_they_apply_to() -> None:
         ({"privileged": True}, "privileged"),
         ({"cap_add": ["NET_ADMIN"]}, "cap_add"),
         ({"security_opt": ["seccomp:unconfined"]}, "security_opt"),
-        ({"hostname": "a.b"}, "hostname"),
+        ({"ulimits": {"rtprio": 99}}, "ulimits.rtprio"),
+        ({"ulimits": {"files": 1}}, "ulimits.files"),
+        ({"ulimits": {"nofile": "many"}}, "ulimits.nofile"),
         ({"extra_hosts": ["host=host-gateway"]}, "extra_hosts"),
         ({"ipc": "host"}, "ipc"),
         ({"entrypoint": []}, "entrypoint"),
         ({"command": []}, "command"),
         ({"healthcheck": {"interval": "1s"}}, "healthcheck.test"),
         ({"network_mode": "service:db"}, "network_mode"),
-        ({"container_name": "DB"}, "container_name"),
-        ({"networks": {"default": {"aliases": ["a.b"]}}}, "networks.default.aliases"),
         ({"networks": {"default": {"ipv4_address": "10.0.0.2"}}}, "networks.default.ipv4_address"),
         ({"ports": [{"target": 1, "published": "1-2"}]}, "ports[0].published"),
         ({"ports": [{"target": 1, "host_ip": "10.0.0.1"}]}, "ports[0].host_ip"),
@@ -292,6 +311,10 @@ def test_definition_is_refused_by_name(service: Json, sections: Json, message: s
         ({"deploy": {"replicas": 10**7}}, "deploy.replicas"),
         ({"healthcheck": CHECK | {"timeout": "9999h"}}, "healthcheck.timeout"),
         ({"extra_hosts": ["a=b"]}, "extra_hosts"),
+        ({"hostname": "a\nb"}, "hostname"),
+        ({"networks": {"default": {"aliases": ["a" * 250] * 20}}}, "networks"),
+        ({"ulimits": {"nofile": {"soft": -1, "hard": 5}}}, "ulimits"),
+        ({"group_add": [70_000]}, "group_add"),
         ({"tmpfs": ["/a", "/a"]}, "tmpfs"),
     ],
 )
