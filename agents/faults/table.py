@@ -23,6 +23,7 @@ from agents.health.monitor import health_of
 from agents.hooks import Launch
 from agents.sandboxer import events
 from agents.sandboxer.cgroups.base import processes
+from agents.sandboxer.cgroups.detect import NoCgroups
 from agents.sandboxer.protocol import split_name
 from agents.sandboxer_client import SandboxClient, SandboxerGone, SandboxerRefused, WorkloadRecord
 from cluster.errors import BadRequest
@@ -183,8 +184,7 @@ class FaultTable:
         """Apply all faults to one container. If it is paused, it handles a stop signal only once it is resumed."""
         key = (record.allocation, record.epoch)
         kills, restarts, pauses = (self._holding(record, kind) for kind in ("kill", "restart", "pause"))
-        count = len(processes(record.cgroup)) if kills or restarts or pauses else 0
-        count = count or 1  # without cgroups, only the main process is known
+        count = _count_processes(record.cgroup) if kills or restarts or pauses else 0
         # Only a pod's containers are stopped, so that the node can restart them without a replica.
         if (kills or restarts) and not record.is_pod:
             if kills:
@@ -211,6 +211,12 @@ class FaultTable:
     def _holding(self, record: WorkloadRecord, kind: str) -> list[_Entry]:
         holding = [entry for entry in self._entries.values() if entry.holds(record.allocation)]
         return [entry for entry in holding if entry.fault.processes and entry.fault.processes.kind == kind]
+
+
+def _count_processes(cgroup: str) -> int:
+    """Count the processes of a running container, which has at least its main process."""
+    tree, _, name = cgroup.rpartition("/")
+    return len(processes(cgroup) or NoCgroups(tree).members(name)) or 1
 
 
 async def _stop_gracefully(client: SandboxClient, record: WorkloadRecord) -> None:

@@ -64,6 +64,7 @@ def probe(cgroups: str, tree: str, directory: str, uid_range: str = "") -> Isola
         rootless=rootless and not namespace_error,
         capabilities=not capability_error,
         filter=None if seccomp_error else seccomp.native_filter(),
+        single_uid=not rootless and not namespace_error and uids.has_single_uid(),
     )
     return Isolation(backend, features, bridge_error, level, "; ".join(reasons), uid_claim)
 

@@ -17,7 +17,7 @@ import time
 from typing import Final
 
 from agents.sandboxer import output_times
-from agents.sandboxer.linux import syscalls
+from agents.sandboxer.linux import syscalls, uids
 
 STREAMS: Final = ("stdout", "stderr")
 WORK: Final = "work"
@@ -107,7 +107,7 @@ class Outputs:
                 if directory != work:
                     os.chmod(directory, 0o1777)  # noqa: S103 - the workload may switch users
                     owned.append(directory)
-        if (uid or gid) and os.geteuid() == 0:
+        if (uid or gid) and uids.can_chown():
             for target in owned:
                 os.chown(target, uid, gid)
 

@@ -32,9 +32,13 @@ class Pauses:
 
     def pause(self, name: str, duration_ms: int) -> None:
         """Freeze a cgroup until `duration_ms` from now. Raises OSError."""
-        if name not in self:
-            self._backend.set_frozen(name, True)
         self._deadlines_ns[name] = self._loop.now_ns() + duration_ms * 1_000_000
+        try:
+            # Also at a renewal: without a freezer, a command that was just entering the workload is still running.
+            self._backend.set_frozen(name, True)
+        except OSError:
+            self.resume(name)
+            raise
         if not self._is_checking:
             self._check()
 

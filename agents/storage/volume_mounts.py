@@ -29,7 +29,7 @@ import structlog
 
 from agents.hooks import Launch, NodeFault, PrestartFailed, sub_path_of
 from agents.images.hook import DEFAULT_PATH, resolve_in
-from agents.sandboxer.linux import mounts, syscalls
+from agents.sandboxer.linux import mounts, syscalls, uids
 from agents.sandboxer.protocol import MAIN, OUTPUT_DIRECTORY, directory_name, join_name
 from agents.sandboxer.spec import Mount
 from agents.sandboxer.start_errors import is_node_error
@@ -375,7 +375,7 @@ def _failing_start(volume: str) -> Iterator[None]:
 
 def _owner(launch: Launch) -> tuple[int, int]:
     """Return the host UID and GID for a new volume: the main process's, even if an init container mounts it first."""
-    if os.geteuid() != 0:
+    if not uids.can_chown():
         return -1, -1
     apply_security_context(launch)
     main = launch.assignment.workload.task.security_context or SecurityContext()
@@ -388,7 +388,7 @@ def _fs_group(launch: Launch) -> int | None:
     """Return the host GID of ``fsGroup``, or None. Without root, the workload's only user owns everything anyway."""
     contexts = (launch.container.security_context, launch.assignment.workload.task.security_context)
     groups = [context.fs_group for context in contexts if context is not None and context.fs_group is not None]
-    return launch.uid_base + groups[0] if groups and os.geteuid() == 0 else None
+    return launch.uid_base + groups[0] if groups and uids.can_chown() else None
 
 
 def _is_private(path: Path) -> bool:

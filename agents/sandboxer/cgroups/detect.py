@@ -14,7 +14,7 @@ from agents.sandboxer.cgroups import base
 from agents.sandboxer.cgroups.base import CgroupBackend, CgroupError, Limits
 from agents.sandboxer.cgroups.v1 import CONTROLLERS, OPTIONAL, V1, Hybrid
 from agents.sandboxer.cgroups.v2 import V2
-from agents.sandboxer.linux import syscalls
+from agents.sandboxer.linux import stopping, syscalls
 
 KINDS: Final = ("auto", "v1", "hybrid", "v2", "none")
 FALLBACK_DIRECTORY: Final = "groups"
@@ -24,8 +24,8 @@ _ESCAPE: Final = re.compile(r"\\([0-7]{3})")
 class NoCgroups(CgroupBackend):
     """Fallback backend for when cgroups are unavailable, for example without root. It enforces no limits.
 
-    Plain directories under `directory` stand in for cgroups, and process sessions for membership. A process that calls
-    setsid escapes.
+    Plain directories under `directory` stand in for cgroups, and the workload's PID namespace for membership. Without
+    namespaces, only its session is known, and a process that calls setsid escapes.
     """
 
     kind = "no cgroups"
@@ -56,31 +56,55 @@ class NoCgroups(CgroupBackend):
         _replace_file(f"{self.path(name)}/identity", identity)
 
     def members(self, name: str) -> list[int]:
-        """Return the live processes in the main process's session."""
-        session = self._session(name)
-        if not session:
+        """Return the live processes in the workload's PID namespace or its main process's session, without init."""
+        session, init = self._recorded_pid(name, "pid", "ticks"), self._recorded_pid(name, "init", "init_ticks")
+        # PIDs and start times repeat after a reboot. Never mistake the node's own namespace for a workload's.
+        namespace = _pid_namespace(init)
+        if namespace == _pid_namespace(os.getpid()):
+            namespace = ""
+        if not session and not namespace:
             return []
-        found = []
-        for entry in os.listdir("/proc"):
-            stat = syscalls.process_stat(entry) if entry.isdigit() else None
-            if stat is not None and stat.session == session and not stat.zombie:
-                found.append(stat.pid)
-        return found
 
-    def _session(self, name: str) -> int:
-        """Return the session ID, which is the main process's PID, or 0 if that PID was reused."""
+        def is_member(stat: syscalls.ProcessStat) -> bool:
+            if session and stat.session == session:
+                return True
+            # The kernel hides the namespace of a process whose executable we may not read.
+            return bool(namespace) and namespace == (_pid_namespace(stat.pid) or _pid_namespace(stat.parent))
+
+        stats = (syscalls.process_stat(entry) for entry in os.listdir("/proc") if entry.isdigit())
+        members = (stat for stat in stats if stat is not None and stat.pid != init and is_member(stat))
+        return [stat.pid for stat in members if not stat.zombie or stopping.thread_states(stat.pid)]
+
+    def _recorded_pid(self, name: str, pid_key: str, ticks_key: str) -> int:
+        """Return a PID from the identity, or 0 if it is missing or was reused."""
         try:
             identity = json.loads(self.identity(name) or b"{}")
         except ValueError:
             return 0
-        pid = int(identity.get("pid", 0))
+        pid = int(identity.get(pid_key, 0))
         stat = syscalls.process_stat(pid) if pid else None
-        if stat is not None and stat.start_ticks != identity.get("ticks"):
+        if stat is not None and stat.start_ticks != identity.get(ticks_key):
             return 0
         return pid
 
+    def set_frozen(self, name: str, frozen: bool) -> None:
+        """Stop or continue the members with signals. Raises OSError."""
+        # The file tells the next sandboxer of the pause. It lists the processes that the workload itself had stopped.
+        marker = f"{self.path(name)}/frozen"
+        stay_stopped = _read_file(marker)
+        if frozen:
+            if not self._recorded_pid(name, "init", "init_ticks"):
+                raise OSError("this node has neither a cgroup freezer nor PID namespaces")
+            if stay_stopped is None:
+                stopped = (pid for pid in self.members(name) if stopping.thread_states(pid) == {"T"})
+                _replace_file(marker, b" ".join(b"%d" % pid for pid in stopped))
+            stopping.stop_all(lambda: self.members(name))
+        elif stay_stopped is not None:
+            stopping.continue_all(pid for pid in self.members(name) if b"%d" % pid not in stay_stopped.split())
+            os.unlink(marker)
+
     def kill(self, name: str) -> None:
-        """Kill the session's processes. Passes are limited, because without a cgroup forks can outrun the kill."""
+        """Kill the members. Passes are limited, because without a cgroup forks can outrun the kill."""
         for _ in range(16):
             if not base.kill_members(self, name):
                 return
@@ -129,6 +153,13 @@ class NoCgroups(CgroupBackend):
     def load_lease(self) -> bytes | None:
         """Return the lease saved by `save_lease`, or None."""
         return _read_file(f"{self._directory}/lease")
+
+
+def _pid_namespace(pid: int) -> str:
+    try:
+        return os.readlink(f"/proc/{pid}/ns/pid")
+    except OSError:
+        return ""
 
 
 def _read_file(path: str) -> bytes | None:

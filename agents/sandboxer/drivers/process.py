@@ -67,7 +67,8 @@ UNPRIVILEGED_HINT: Final = (
 )
 NOT_VISIBLE_HINT: Final = (
     "; a workload sees only the node's system directories, such as /usr and /opt:"
-    " mount others with a hostPath volume, or add them to agent.system_paths (`skerry dev --system-path`)"
+    " mount others with a hostPath volume, or add them to agent.system_paths"
+    " (`skerry dev --system-path DIR`, or `skerry chaos run --set agent.system_paths=DIR`)"
 )
 
 DEFAULT_PATH: Final = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
@@ -140,6 +141,8 @@ class IsolationFeatures:
     capabilities: bool = False
     """Whether all capabilities can be dropped."""
     filter: seccomp.Filter | None = None
+    single_uid: bool = False
+    """Whether the sandboxer is root of a user namespace without other users. A nested one then maps ``runAsUser``."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -227,6 +230,9 @@ def run_main(
         if sync is not None and config.uid_base:
             progress.step = "entering its user namespace"
             namespaces.join_userns(sync, config.uid_base)
+        elif shared.features.single_uid and config.user != ROOT:
+            progress.step = "entering its user namespace"
+            namespaces.enter_rootless_userns(config.user.uid, config.user.gid)
         progress.step = "dropping privileges"
         _drop_privileges(shared.features, config)
         if sync is None and config.die_with_parent:  # a change of user clears PDEATHSIG
@@ -381,7 +387,7 @@ def restrict(shared: SharedResources, context: enter.Context) -> None:
 def _drop_privileges(features: IsolationFeatures, config: SpawnConfig | enter.Context) -> None:
     if config.uid_base:
         identity.become(config.user, config.capabilities)
-    elif config.user != ROOT and not features.rootless:
+    elif config.user != ROOT and not (features.rootless or features.single_uid):
         identity.become(config.user, ())  # capabilities outside a user namespace would apply to the host
     elif features.capabilities:
         syscalls.drop_capabilities()

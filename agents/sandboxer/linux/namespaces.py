@@ -17,7 +17,7 @@ from typing import Final, NoReturn
 
 from agents.sandboxer.linux import filesystem, syscalls
 from agents.sandboxer.linux.syscalls import write_kernel_file
-from agents.sandboxer.linux.uids import BLOCK_SIZE
+from agents.sandboxer.linux.uids import BLOCK_SIZE, has_single_uid
 
 HOSTNAME_BYTES_MAX: Final = 63
 
@@ -67,7 +67,8 @@ def enter(hostname: str, *, network: bool, ipc: bool = True) -> None:
     if network:  # allow ports below 1024 and ping without capabilities
         with contextlib.suppress(OSError):
             write_kernel_file("/proc/sys/net/ipv4/ip_unprivileged_port_start", "0")
-            write_kernel_file("/proc/sys/net/ipv4/ping_group_range", f"0 {2**31 - 1}")
+            last_group = 0 if has_single_uid() else 2**31 - 1
+            write_kernel_file("/proc/sys/net/ipv4/ping_group_range", f"0 {last_group}")
 
 
 def _enter_for_probe(*, network: bool) -> None:

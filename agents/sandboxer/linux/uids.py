@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import fcntl
+import functools
 import os
 import re
 from dataclasses import dataclass
@@ -28,6 +29,21 @@ _TRIES_MAX: Final = 8
 
 class UidsUnavailable(OSError):
     """No UID is available for workloads."""
+
+
+@functools.cache
+def has_single_uid() -> bool:
+    """Return whether this process is in a user namespace that maps one UID, as those of ordinary users do."""
+    try:
+        with open("/proc/self/uid_map", "rb") as file:
+            return file.read().split()[2:] == [b"1"]
+    except FileNotFoundError:  # the kernel has no user namespaces
+        return False
+
+
+def can_chown() -> bool:
+    """Return whether this process can give files to other users."""
+    return os.geteuid() == 0 and not has_single_uid()
 
 
 def parse_range(text: str) -> range:
