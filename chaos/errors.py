@@ -4,6 +4,11 @@ from __future__ import annotations
 
 from skerry.base.errors import SkerryError
 
+WORKLOADS_HINT = (
+    "use `skerry chaos run --temporary`, which needs no root, `skerry dev` as root, "
+    "or the Docker Compose cluster (docs/guides/cluster-in-docker.md)"
+)
+
 
 class ChaosError(SkerryError):
     """Base class for errors from the chaos tools."""

@@ -32,6 +32,7 @@ _EXIT_BY_CODE = {
     "run-directory": USAGE,
     "clear-text": USAGE,
     "no-process-control": USAGE,
+    "needs-root": USAGE,
     "not-placed": NOT_PLACED,
     "not-complete": NOT_PLACED,
     "not-leader": NO_LEADER,
@@ -126,6 +127,24 @@ class DevError(SkerryError):
     """The development cluster could not be started, found or stopped."""
 
     code = "dev"
+
+
+class NeedsRoot(SkerryError):
+    """An ordinary user cannot run this experiment on this machine."""
+
+    code = "needs-root"
+
+
+class RunAborted(SkerryError):
+    """The process that ran an experiment ended without a result."""
+
+    code = "run-aborted"
+    outcome = "unknown"
+
+    def __init__(self, message: str, *, hint: str, code: str = code, outcome: str = outcome) -> None:
+        super().__init__(message, hint=hint)
+        self.code = code  # type: ignore[misc]  # that of the process's own error, if it reported one
+        self.outcome = outcome  # type: ignore[misc]
 
 
 class PushFailed(SkerryError):

@@ -24,7 +24,7 @@ from msgspec.structs import replace
 
 from chaos.backends.protocols import Backend, Evidence, LiveBackend
 from chaos.backends.simulator import Simulator
-from chaos.errors import ChaosError, FaultUnsupported, ScenarioInvalid, SelectorUnresolved
+from chaos.errors import WORKLOADS_HINT, ChaosError, FaultUnsupported, ScenarioInvalid, SelectorUnresolved
 from chaos.faults.base import Fault, WatchingFault
 from chaos.faults.links import LinkMatrix
 from chaos.faults.majority import keeps_majority
@@ -161,7 +161,7 @@ class Engine:
                 raise FaultUnsupported(
                     f"cannot apply {step.fault} to the workloads of {', '.join(step.selectors)}: "
                     f"{self._backend.workloads_unavailable}",
-                    hint="faults on workloads need `skerry dev` as root, Compose, or --backend netns",
+                    hint=WORKLOADS_HINT,
                 )
 
     async def _check_supervised(self, faults: Sequence[ResolvedFault]) -> None:

@@ -43,6 +43,7 @@ from scheduler.model.limits import JOB_FILE_BYTES_MAX
 from scheduler.model.routes import RouteSpec
 from skerry.base.encoding import without_defaults
 from skerry.base.errors import SkerryError
+from skerry.base.resources import SHARE
 
 FILE_BYTES_MAX = 256 << 10
 STEPS_MAX = 256
@@ -113,6 +114,7 @@ PER_ALLOCATION = ("client_availability_pct", "client_unavailable_ms", "client_re
 
 _SUFFIX = ".toml"
 _BUILTIN_DIRECTORY = Path(str(resources.files("chaos") / "scenarios"))
+_EXAMPLES = SHARE / "examples"
 _HTTP_PORT = 18_080
 _HTTP_SERVER = f"""
 import http.server, os, sys, time
@@ -468,6 +470,8 @@ def _check_system_selectors(scenario: Scenario, jobs: list[str], roles: list[str
 def _job_file(name: str, source: str, confined: bool) -> str:
     """Return the path of a file that the scenario names, without opening it."""
     home = scenario_directory(source)
+    if home == _BUILTIN_DIRECTORY and name.startswith("examples/"):  # a wheel has them elsewhere than a checkout
+        home, name = _EXAMPLES, name.removeprefix("examples/")
     if not name.isprintable():
         raise ScenarioInvalid(f"{source}: load.files has the invalid path {name!r}")
     if confined and not Path(os.path.realpath(home / name)).is_relative_to(os.path.realpath(home)):
@@ -481,6 +485,8 @@ def _job_file(name: str, source: str, confined: bool) -> str:
 
 def file_warnings(scenario: Scenario, home: Path) -> list[str]:
     """Return a warning for each file that a parsed scenario takes from outside its directory."""
+    if home == _BUILTIN_DIRECTORY:
+        return []
     load, system = scenario.load, scenario.system
     names = [*load.files, load.http.file if load.http else "", *((*system.files, *system.scripts) if system else ())]
     files = (check_path(Path(name), home) for name in names if name)

@@ -19,7 +19,7 @@ from typing import Final
 from msgspec.structs import asdict, replace
 
 from chaos.backends.protocols import Backend, LiveBackend
-from chaos.errors import FaultUnsupported, SelectorUnresolved
+from chaos.errors import WORKLOADS_HINT, FaultUnsupported, SelectorUnresolved
 from chaos.explain.sentence import pluralise
 from chaos.faults.members import MemberWatcher
 from chaos.faults.parameters import parse_seconds
@@ -75,7 +75,7 @@ class SystemExperiment:
         if backend.workloads is None or not isinstance(backend, LiveBackend):
             raise FaultUnsupported(
                 f"[system] needs access to workloads, but {backend.workloads_unavailable}",
-                hint="run the cluster as root, or under Docker Compose",
+                hint=WORKLOADS_HINT,
             )
         bundle = system.bundle(scenario.params, run)
         self._system = system

@@ -29,6 +29,7 @@ CONTROLS = {
     "etcd-watch-repeats": "snapshot_count=100000",
     "etcd-disruptive-follower": "pre_vote=true",
     "redis-lost-writes": "min_replicas=1",
+    "store-lost-writes": "copies=2",
 }
 """The parameter that turns each experiment into its control."""
 

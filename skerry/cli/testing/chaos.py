@@ -55,6 +55,7 @@ from skerry.cli.testing.proxy import proxy
 from skerry.client.discovery import DEV_DIRECTORY, read_cluster_info, token_from_environment
 from skerry.errors import FAILED, OK, UNKNOWN, NoProcessControl, UsageError
 from skerry.lab.dev.control import DevCluster, RemoteCluster, chaos_token_for, connect_remote
+from skerry.lab.experiments import rootless
 from skerry.lab.experiments.runs import (
     Experiment,
     Overrides,
@@ -247,7 +248,7 @@ class ExperimentOptions(msgspec.Struct, frozen=True):
             raise UsageError("--image cannot read standard input", hint="pass a file, or use `skerry image push -`")
         named = self.address is not None or self.directory is not None
         if self.backend != "proxy" or self.temporary or (experiment.needs_own_cluster and not named):
-            return Runner(self.backend, None, say, self.images)
+            return self._own_runner(experiment, say)
         if experiment.needs_own_cluster:
             raise UsageError(
                 f"settings and deliberate bugs cannot be applied to the running cluster at {self.address or self.home}",
@@ -264,9 +265,17 @@ class ExperimentOptions(msgspec.Struct, frozen=True):
                 f"no cluster runs in {self.home}", hint="start one with `skerry dev --detach`, or omit --dir"
             )
         if info is None:
-            return Runner(self.backend, None, say, self.images)
+            return self._own_runner(experiment, say)
+        if experiment.scenario.system is not None and not info.get("chaos_endpoints") and not named:
+            progress(f"not using the cluster in {self.home}: it has no chaos endpoints, which need root")
+            return self._own_runner(experiment, say)
         push_images(self.images, self.home, say)
         return Runner(self.backend, dev_cluster(info), say, home=self.home)
+
+    def _own_runner(self, experiment: Experiment, say: Callable[[str], None]) -> Runner:
+        if experiment.scenario.system is not None:  # each run checks too, but only after it has created its directory
+            rootless.check(experiment.scenario, self.images)
+        return Runner(self.backend, None, say, self.images)
 
 
 def _assignments(option: str, texts: Sequence[str]) -> dict[str, str]:
@@ -293,7 +302,8 @@ def run_scenario(scenario: str, runs: int, verbose: bool, **shared: Any) -> int:
 
     By default it runs against the `skerry dev` cluster, or a temporary one if none is running. Use --address and
     --chaos-api for a remote cluster, or --backend sim for the deterministic simulator. Settings (--set) and deliberate
-    bugs (--break) need a temporary or simulated cluster.
+    bugs (--break) need a temporary or simulated cluster. Without root, an experiment on workloads starts its temporary
+    cluster in a user namespace, which runs installed programs but no images.
 
     Each run writes report.html, result.json, junit.xml, the scenario and the trace to its own directory.
 

@@ -30,11 +30,12 @@ from chaos.system.check_command import apply_check
 from chaos.trace.reader import read_trace
 from chaos.view.junit import write_run_junit
 from chaos.view.page import write_report
-from skerry.errors import UsageError
+from skerry.errors import RunAborted, UsageError
 from skerry.lab.dev.build import build_and_push, push_host_images
 from skerry.lab.dev.control import DevCluster
 from skerry.lab.dev.detached import start_detached, stop_detached
 from skerry.lab.dev.push import find_registry, push
+from skerry.lab.experiments import rootless
 
 Returned = TypeVar("Returned")
 Connect = Callable[[Path], Coroutine[Any, Any, live.Cluster]]
@@ -177,12 +178,29 @@ class Runner:
 
     def _run_temporary(self, scenario: Scenario, seed: int, directory: Path) -> RunResult:
         """Run on a new cluster. Its data is removed afterwards, and its logs are kept in the run directory."""
-        arguments = ["--replicas", str(scenario.cluster.replicas), "--agents", str(scenario.cluster.agents)]
+        rootless.check(scenario, self._images)
+        home = Path(tempfile.mkdtemp(prefix="skerry-chaos-")) / "cluster"
+        if not rootless.is_needed(scenario):
+            self._say(f"starting a temporary cluster in {home}")
+            return self._run_on_new_cluster(scenario, seed, directory, home)
+        self._say(f"starting a temporary cluster in {home}, in a user namespace")
+        try:
+            return rootless.run(
+                lambda: self._run_on_new_cluster(scenario, seed, directory, home, rootless.SETTINGS),
+                clean_up=lambda: _remove_cluster(home, directory),
+            )
+        except RunAborted as error:
+            if str(home) in error.hint:
+                error.hint = f"see the logs in {directory / 'logs'}"
+            raise
+
+    def _run_on_new_cluster(
+        self, scenario: Scenario, seed: int, directory: Path, home: Path, options: Sequence[str] = ()
+    ) -> RunResult:
+        arguments = ["--replicas", str(scenario.cluster.replicas), "--agents", str(scenario.cluster.agents), *options]
         arguments += [f"--set={key}={as_text(value)}" for key, value in scenario.settings.items()]
         arguments += [f"--break={name}" for name in scenario.breaks]
         arguments += ["--no-ui", "--die-with", str(os.getpid()), *(["--netns"] if self._backend == "netns" else [])]
-        home = Path(tempfile.mkdtemp(prefix="skerry-chaos-")) / "cluster"
-        self._say(f"starting a temporary cluster in {home}")
         handler = signal.signal(signal.SIGTERM, signal.default_int_handler)  # stop the cluster on SIGTERM too
         try:
             info = start_detached(home, arguments, self._say)
@@ -192,11 +210,19 @@ class Runner:
                 result = self._run_live(scenario, seed, dev_cluster(info)(home), directory / TRACE_DIRECTORY)
             finally:
                 stop_detached(home)
-                shutil.copytree(home / "logs", directory / "logs", dirs_exist_ok=True)
-                shutil.rmtree(home.parent, ignore_errors=True)
+                _remove_cluster(home, directory)
         finally:
             signal.signal(signal.SIGTERM, handler)
         return result
+
+
+def _remove_cluster(home: Path, directory: Path) -> None:
+    """Remove what is left of a stopped temporary cluster, and keep its logs in the run directory."""
+    try:
+        if (home / "logs").exists():
+            shutil.copytree(home / "logs", directory / "logs", dirs_exist_ok=True)
+    finally:
+        shutil.rmtree(home.parent, ignore_errors=True)
 
 
 def push_images(sources: Sequence[str], home: Path | None, say: Progress) -> list[str]:
