@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import errno
 import os
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
@@ -32,7 +33,6 @@ SETTINGS: Final = ("--set=agent.cgroups=none",)
 
 _CGROUP_LIMITS: Final = ("memory", "cpu", "pids", "io")
 _FORBIDDING_SYSCTLS: Final = {
-    "user.max_user_namespaces": "0",
     "kernel.unprivileged_userns_clone": "0",
     "kernel.apparmor_restrict_unprivileged_userns": "1",
 }
@@ -67,7 +67,7 @@ def check(scenario: Scenario, images: Sequence[str]) -> None:
         raise NeedsRoot(message, hint=f"install the package nftables, or {USE_COMPOSE}")
     if error := user_namespace.probe(lambda: None):
         raise NeedsRoot(
-            f"{scenario.name} needs root or a user namespace, which {_forbidden_by()} forbids: {error}",
+            f"{scenario.name} needs root or a user namespace, which {_forbidden_by(error)} forbids: {error}",
             hint=USE_COMPOSE,
         )
     if error := user_namespace.probe(_probe_node):
@@ -98,7 +98,9 @@ def _check_job(job: dict[str, Any]) -> None:
             )
 
 
-def _forbidden_by() -> str:
+def _forbidden_by(error: str) -> str:
+    if os.strerror(errno.ENOSPC) in error:
+        return "a sysctl such as user.max_user_namespaces"
     for name, value in _FORBIDDING_SYSCTLS.items():
         with contextlib.suppress(OSError):
             if Path("/proc/sys", *name.split(".")).read_text(encoding="ascii").strip() == value:
