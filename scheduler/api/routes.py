@@ -438,7 +438,7 @@ def _table(services: Services, events: EventStreamHandler, metrics: Metrics, tra
         write_job(
             f"{job}/purge",
             jobs.purge,
-            "Remove a finished job now, with its revisions and request IDs.",
+            "Remove a finished job now, with its revisions, request IDs and containers' files.",
             errors=WRITE_ERRORS,
             returns=JobPurgeResponse,
         ),

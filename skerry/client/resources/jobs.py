@@ -84,7 +84,7 @@ class Jobs(Resource):
         )
 
     async def purge(self, job: str) -> JobPurgeResponse:
-        """Remove a finished job now, with its revisions and request IDs. Its logs can no longer be read."""
+        """Remove a finished job now, with its revisions, request IDs and containers' files."""
         return await self._transport.call("POST", f"{job_path(job)}/purge", returns=JobPurgeResponse)
 
     async def scale(self, job: str, replicas: int, *, request_id: str | None = None) -> JobWriteResponse:

@@ -28,6 +28,7 @@ EXEMPT_COMMANDS = {
     "Enrol": NEEDS_TLS,
     "RevokeIdentity": NEEDS_TLS,
     "QuarantineJob": "only a bug in the scheduler causes it",
+    "PurgeJob": "every simulated scenario ends with it, and it removes a job as Collect does",
     "DelayJob": "nothing proposes it: the rules of other commands apply it directly",
 }
 COVERING_SEEDS = (80005, 80166, 80214, 80209, 80046, 80211, 80002, 80084, 80163, 80143, 80049, 80212, 80013)
