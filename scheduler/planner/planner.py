@@ -44,6 +44,7 @@ from scheduler.state.holds import Hold, HoldKind, Reservation, RestartHold
 from scheduler.state.tables.budgets import ProtectedAttempts
 from scheduler.state.tables.jobs import JobRecord
 from scheduler.state.tables.volumes import claims_of
+from scheduler.state.ties import node_of_sharers
 from scheduler.state.views import request_for
 
 FAIR_SHARE: Final = 32
@@ -563,6 +564,7 @@ class SchedulingCycle:
         usable = within_reach(self._state, self.table, priority, request).copy()
         usable[self._closed_nodes(job)] = False
         any_usable = usable.any()
+        shared_node = node_of_sharers(store, job)
         for key, ordinal in self._unplaced(job):
             if not any_usable or (job.is_system and not usable[job.system_slots[ordinal]]):
                 failed["*"] = None
@@ -572,6 +574,8 @@ class SchedulingCycle:
             rule = store.volumes.rule(claims_of(job.spec.workload, ordinal))
             if job.is_system:
                 rule = replace(rule, node=store.nodes.names[job.system_slots[ordinal]])
+            elif not rule.node:
+                rule = replace(rule, node=shared_node)
             if rule.conflict or rule.node in failed:
                 failed["*"] = None
                 continue

@@ -28,6 +28,25 @@ def tie(store: StateStore, job: JobRecord, ordinal: int, node: str) -> str:
     return "its node affinity" if terms and all(_names_only(term, node) for term in terms) else ""
 
 
+def node_of_sharers(store: StateStore, job: JobRecord) -> str:
+    """Return the node to which a ``container_volume`` ties a job that shares a new volume with `job`, or "".
+
+    If `job` bound the new volume to another node, that job could never run again.
+    """
+    workload = job.spec.workload
+    if not workload.task.container_volume:
+        return ""
+    local = [volume.local for volume in workload.task.volumes if volume.local and not volume.local.per_allocation]
+    new = {f"{job.namespace}/{volume.name}" for volume in local}
+    if not new or any(volume in store.volumes.named for volume in sorted(new)):
+        return ""
+    for row in store.volumes.named:
+        other = store.jobs.get(row.job) if row.job.startswith(f"{job.namespace}/") else None
+        if other is not None and not other.stopped and not new.isdisjoint(claims_of(other.spec.workload, 0)):
+            return row.node
+    return ""
+
+
 def _names_only(term: NodeTerm, node: str) -> bool:
     named = [each for each in term.match_expressions if each.key == NODE_LABEL]
     named += [each for each in term.match_fields if each.key == NODE_NAME]

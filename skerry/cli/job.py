@@ -71,6 +71,7 @@ from skerry.cli.manifests import (
     check_global_names,
     documents_of,
     files_argument,
+    order_by_shared_volumes,
     read_bundle,
 )
 from skerry.cli.output import (
@@ -197,6 +198,8 @@ def run_job(
       skerry run --atomic api.yaml web.yaml --if-version api=3
     """
     bundle = read_bundle(files)
+    if any(job.get("container_volume") for job in bundle.jobs):
+        bundle.jobs = call(target, partial(order_by_shared_volumes, jobs=bundle.jobs))
     request = request_id or new_request_id()
     bodies = [without_defaults(resolve.job_from_object(job)) for job in bundle.jobs]
     by_name = {_id_of(body): body for body in bodies}

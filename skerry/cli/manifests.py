@@ -14,13 +14,17 @@ import yaml
 from scheduler.errors import JobFileError
 from scheduler.jobspec.compose.convert import convert_compose
 from scheduler.jobspec.compose.normalise import Compose, is_compose
-from scheduler.jobspec.compose.project import GLOBAL_PREFIXES
+from scheduler.jobspec.compose.project import GLOBAL_PREFIXES, listed
+from scheduler.jobspec.compose.sharing import sharing_groups
 from scheduler.jobspec.kubernetes.convert import convert
 from scheduler.jobspec.kubernetes.hooks import as_installation
 from scheduler.jobspec.manifest import Build, Bundle, Json, Resource
 from scheduler.jobspec.parse import parse_documents
+from scheduler.jobspec.resolve import resolve_object
 from scheduler.model.applications import APPLICATION_PATTERN
 from scheduler.model.limits import JOB_FILE_BYTES_MAX
+from scheduler.model.task import local_volume_name
+from scheduler.model.volumes import VolumeState
 from skerry.base.errors import SkerryError
 from skerry.cli.output import escape_controls, print_json, progress
 from skerry.client.client import Client
@@ -103,6 +107,39 @@ async def check_global_names(client: Client, bundle: Bundle) -> None:
                 hint="run the files as one project, choose another name, or remove it from the other project",
                 field="name",
             )
+
+
+async def order_by_shared_volumes(client: Client, jobs: Sequence[Json]) -> list[Json]:
+    """Return Compose services in an order in which a new one can follow those that it shares a volume with.
+
+    Raises:
+        JobFileError: Services that must run on one node already have their files on several.
+    """
+    namespace = jobs[0].get("namespace", "default")
+    groups = sharing_groups(job for job in jobs if job.get("namespace", "default") == namespace)
+    if not groups:
+        return list(jobs)
+    volumes = (await client.volumes.list(namespace=namespace)).volumes
+    nodes = {each.name: each.node for each in volumes if each.state != VolumeState.UNKNOWN}
+    placed = []
+    for group in groups:
+        volume_on: dict[str, str] = {}
+        for job in group.jobs:
+            spec = resolve_object(job)
+            local = [volume.local for volume in spec.workload.task.volumes if volume.local]
+            claimed = (local_volume_name(volume, ordinal) for volume in local for ordinal in range(spec.replicas))
+            existing = {nodes[volume]: volume for volume in claimed if volume in nodes}
+            volume_on |= existing
+            placed += [job] if existing else []
+        if len(volume_on) > 1:
+            names = listed([job["name"] for job in group.jobs])
+            places = listed([f"{volume} is on {node}" for node, volume in volume_on.items()])
+            raise JobFileError(
+                f"{names} must run on one node to share a volume, but {places}",
+                hint="`skerry app rm` deletes the services' own files, and `skerry volume rm` any other volume",
+                field="volumes",
+            )
+    return sorted(jobs, key=lambda job: job not in placed)
 
 
 def read_file(file: Path) -> bytes:

@@ -63,6 +63,17 @@ networks: {front: , back: }
 volumes: {site_data: }
 secrets: {token: {file: token.txt}}
 """
+KEEPERS = """
+x-common: &common {image: "keeper:1", stop_grace_period: 1s, volumes: ["./own.conf:/own.conf", "./common:/common"]}
+services:
+  root:
+    <<: *common
+    command: [sh, -c, "for path in /tmp /data /common /memory /dev/shm; do echo >>$$path/starts; done; sleep 600"]
+    environment: {VERSION: 1}
+    restart: always
+    tmpfs: /memory
+  user: {<<: *common, command: sleep 600, user: postgres, read_only: true}
+"""
 
 
 @pytest.fixture(scope="module")
@@ -131,6 +142,43 @@ def test_project_runs_with_the_meaning_that_compose_gives_it(
     until(lambda: "got USR1" in cluster.run("logs", "shop/my-store").stdout, "the stop signal arrives")
     succeed(cluster, "app", "rm", "shop")
     assert set(ready_counts(cluster).values()) == {0}
+
+
+def test_files_last_as_long_as_under_docker(cluster: IsolatedCluster, tmp_path: Path) -> None:
+    seeded = {"/data": images.directory(owner=999), "/data/seed": images.Entry("image\n", owner=999)}
+    image = images.busybox(tmp_path / "image", seeded, Volumes={"/data": {}})
+    succeed(cluster, "image", "push", str(image), "--name=keeper:1")
+    file, outside = tmp_path / "keep" / "compose.yaml", tmp_path / "outside"
+    (file.parent / "common").mkdir(parents=True)
+    outside.mkdir()
+    for name in ("own.conf", "common/first"):
+        (file.parent / name).write_text("host\n")
+
+    def shell(service: str, script: str) -> list[str]:
+        return cluster.run("exec", f"keep/{service}", "--", "sh", "-ec", script).stdout.split()
+
+    def starts() -> list[str]:
+        return shell("root", "for path in /tmp /data /common /memory /dev/shm; do wc -l <$path/starts; done")
+
+    file.write_text(KEEPERS)
+    succeed(cluster, "run", str(file), *WAIT)
+    changes = "for f in /own.conf /data/seed /common/first; do echo user >>$f; chmod 600 $f; done; cd /common"
+    assert shell("user", f"{changes}; mv first second; cat /data/seed") == ["image", "user"]
+    shell("root", f"echo root >>/own.conf; chown 33 /own.conf; ln -sf {outside}/hosts /etc/hosts; killall sleep")
+    until(lambda: starts() == ["2", "2", "2", "1", "1"], "the crashed container has its files", timeout_s=60)
+    assert not list(outside.iterdir())
+
+    file.write_text(KEEPERS.replace("VERSION: 1", "VERSION: 2"))
+    succeed(cluster, "run", str(file), *WAIT)
+    until(lambda: starts() == ["1", "3", "3", "1", "1"], "the changed service has only its volumes")
+    observed = shell("root", "cat /own.conf /common/second; stat -c %u /own.conf; ls /common")
+    assert observed == ["host", "root", "host", "user", "33", "second", "starts"]
+
+    (volumes,) = cluster.directory.glob("**/volumes/local/keep")
+    assert len(list(volumes.glob("*.container-0/layers/*"))) == 2
+    succeed(cluster, "app", "rm", "keep")
+    until(lambda: not list(volumes.glob("*.container-0")), "the nodes delete the files")
+    assert [volume["name"][:11] for volume in cluster.json("volume", "ls", "-n", "keep")["volumes"]] == ["bind-common"]
 
 
 def ready_counts(cluster: IsolatedCluster) -> dict[str, int]:

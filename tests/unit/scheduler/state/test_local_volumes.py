@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from agents.sandboxer.spec import CAPABILITIES
 from scheduler.errors import JobFileError
@@ -18,6 +19,7 @@ from scheduler.planner.planner import Planner
 from scheduler.sessions.desired_state import DesiredStateTracker
 from scheduler.state.apply import plan_apply
 from scheduler.state.apply.deployment import rollback_target
+from scheduler.state.apply.gc import FINISHED_KEPT_MS, gc_due
 from tests.support.scheduler_world import BAD, job
 from tests.unit.chaos.checkers.test_against_fsm import Told
 
@@ -210,3 +212,63 @@ def test_assignment_is_sent_again_once_its_volume_was_created() -> None:
     assert tracker.has_changes()
     [created] = (tracker.next() or pytest.fail("no message")).assignments[0].volumes
     assert (volume.was_created, created.was_created) == (False, True)
+
+
+def service(name: str, *, shares: bool = False, **more: Any) -> ResolvedJob:
+    """Return a job like a Compose service's, but for nodes without the oci driver."""
+    volumes = [{"name": "own", "local": {"name": f"{name}.container", "per_allocation": True}}]
+    if shares:
+        volumes.append({"name": "v", "local": {"name": "data", "shared": True}})
+        more["volumeMounts"] = [{"name": "v", "mountPath": "/data"}]
+    spec = resolve_object({"name": name, "image": "app", "volumes": volumes, "container_volume": "own", **more})
+    return replace(spec, node_selector=())
+
+
+def test_writers_with_shared_run_at_the_same_time_on_one_node() -> None:
+    world = Told("a1", "a2", "a3")
+    world.submit(service("web", shares=True, replicas=2))
+    world.submit(service("db", shares=True))
+    assert sum(len(world.schedule().placed) for _ in range(3)) == 3
+    assert len({world.formatted(f"default/{name}").node for name in ("web.0", "web.1", "db.0")}) == 1
+
+
+def test_new_service_binds_a_new_volume_where_its_other_user_has_its_files() -> None:
+    world = Told("a1", "a2", "a3")
+    world.submit(service("db"))
+    world.plan(world.at("default/db.0", "a2"))
+    world.runs("default/db.0")
+    world.submit(service("db", shares=True))
+    world.submit(service("web", shares=True))
+    world.schedule()
+    assert world.formatted("default/web.0").node == "a2"
+
+
+@pytest.mark.parametrize("is_used", [False, True])
+def test_container_volume_is_collected_with_its_job_unless_another_job_uses_it(is_used: bool) -> None:
+    world = Told("a1")
+    world.submit(service("db", shares=True))
+    world.schedule()
+    if is_used:
+        world.submit(user("backup", read_only=True, volumes=[{"name": "v", "local": {"name": "db.container-0"}}]))
+        world.schedule()
+    world.stop("db")
+    world.ends("default/db.0")
+    volumes = world.state.store.volumes
+    assert "default/db.container-0" in volumes.named
+    world.apply(gc_due(world.state.store, world.now_ms + 2 * FINISHED_KEPT_MS))
+    assert [volume for volume, _ in volumes.removed_on("a1")] == ([] if is_used else ["default/db.container-0"])
+    assert "default/data" in volumes.named
+    assert world.finding("local-volumes").ok
+
+
+@pytest.mark.parametrize(
+    ("fields", "field"),
+    [
+        ({"container_volume": "v"}, "container_volume"),
+        ({"initContainers": [{"name": "first", "image": "app"}]}, "container_volume"),
+        ({"volumeMounts": [{"name": "own", "mountPath": "/a", "copy_from": "own"}]}, "copy_from"),
+    ],
+)
+def test_container_volume_and_copy_from_are_validated(fields: dict[str, Any], field: str) -> None:
+    with pytest.raises(JobFileError, match=field):
+        service("db", **fields)
