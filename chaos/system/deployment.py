@@ -234,7 +234,13 @@ class Deployment:
                 details.append(f"last output: {' | '.join(excerpt(line.text.encode()) for line in lines)}")
         text = "; ".join([f"{allocation['id']} is {allocation['state']} and not ready", *filter(None, details)])
         is_unplaced = job["counts"]["waiting"] > job["counts"]["backing_off"] and allocation["waiting"]
-        return Obstacle(text, _SKERRY_FAILED if is_unplaced or allocation["state"] == "lost" else "")
+        is_lost = allocation["state"] == "lost" or await self._has_missing_volume(allocation["node"])
+        return Obstacle(text, _SKERRY_FAILED if is_unplaced or is_lost else "")
+
+    async def _has_missing_volume(self, node: str) -> bool:
+        """Return whether a node has lost files of the system. It does not start a member without them."""
+        listed = await self._status.get(f"/v1/volumes?namespace={self._namespace}") or {}
+        return any((volume["node"], volume["state"]) == (node, "missing") for volume in listed.get("volumes", ()))
 
     async def _run_ready_command(self, allocation: str, command: str) -> Obstacle | None:
         try:

@@ -64,6 +64,8 @@ class GvisorDriver(monitor.MonitoredDriver):
 
     def _write_bundle(self, config: SpawnConfig) -> None:
         binds = bundle.prepare(config, bind_all=True)
+        if config.layer:
+            _keep_tmp_on_disk()
         if config.read_only_root:  # runsc would try to clear nodev, which its user namespace may not
             syscalls.mount_read_only(bundle.ROOTFS, recursive=False)
         _hide_global_sysctls()
@@ -72,20 +74,26 @@ class GvisorDriver(monitor.MonitoredDriver):
     def _start(self, config: SpawnConfig) -> int:
         stdio = config.stdout, config.stderr
         pid_file = f"{bundle.DIRECTORY}/pid"
-        self.run("create", "--bundle", bundle.DIRECTORY, "--pid-file", pid_file, stdio=stdio)
+        flags = ["--overlay2=none"] if config.layer else []  # newer versions would discard the writes to the root
+        self.run("create", "--bundle", bundle.DIRECTORY, "--pid-file", pid_file, stdio=stdio, flags=flags)
         self.run("start")
         with open(pid_file, "rb") as file:
             return int(file.read())
 
     def run(
-        self, command: str, *options: str, stdio: Sequence[int] | None = None, timeout_s: float = START_TIMEOUT_S
+        self,
+        command: str,
+        *options: str,
+        stdio: Sequence[int] | None = None,
+        timeout_s: float = START_TIMEOUT_S,
+        flags: Sequence[str] = (),
     ) -> None:
         """Run a runsc command on the workload, inside the monitor's namespaces. Raises OSError with runsc's error."""
         stdout, stderr = stdio or (subprocess.DEVNULL, subprocess.DEVNULL)
         log = f"{bundle.DIRECTORY}/{command}.log"
         try:
             status = subprocess.call(  # noqa: S603
-                [self._runsc, *FLAGS, "--log", log, command, *options, CONTAINER_ID],
+                [self._runsc, *FLAGS, *flags, "--log", log, command, *options, CONTAINER_ID],
                 stdin=subprocess.DEVNULL,
                 stdout=stdout,
                 stderr=stderr,
@@ -168,6 +176,16 @@ class GvisorDriver(monitor.MonitoredDriver):
 def enter_monitor(pidfd: int) -> None:
     """Join the namespaces of a workload's monitor, so that this process's runsc commands find the sandbox."""
     syscalls.setns(pidfd, syscalls.CLONE_NEWNS | syscalls.CLONE_NEWNET | syscalls.CLONE_NEWPID)
+
+
+def _keep_tmp_on_disk() -> None:
+    """Put a file into the container's /tmp, because runsc mounts a tmpfs over an empty one."""
+    with contextlib.suppress(OSError), contextlib.ExitStack() as stack:
+        root = os.open(bundle.ROOTFS, os.O_PATH | os.O_CLOEXEC)
+        stack.callback(os.close, root)
+        directory = syscalls.open_path(root, "tmp", syscalls.RESOLVE_IN_ROOT)
+        stack.callback(os.close, directory)
+        os.mknod(".keep", dir_fd=directory)
 
 
 def _hide_global_sysctls() -> None:

@@ -20,6 +20,7 @@ from skerry.cli.main import run
 from skerry.errors import FAILED, NO_LEADER, NOT_PLACED, OK, USAGE, ApiError
 from skerry.lab.dev import build
 from tests.support.api_calls import fake_response
+from tests.unit.scheduler.jobspec.compose.test_convert import DATA, project
 from tests.unit.skerry.cli.fake_client import FakeClient
 
 TARGET = ("--address", "127.0.0.1:1", "--token", "t")
@@ -161,6 +162,23 @@ def test_name_that_another_project_has_is_refused(
     bundle = Bundle([JOB | {"namespace": "shop"}], global_names={wanted: "compose.yaml"}, application="shop")
     monkeypatch.setattr(job, "read_bundle", lambda files: bundle)
     assert (run(["run", "compose.yaml", *TARGET]), apply.called) == (code, code == OK)
+
+
+@pytest.mark.parametrize(
+    ("nodes", "order"), [({}, "ab"), ({"b": "a2"}, "ba"), ({"a": "a2", "b": "a2"}, "ab"), ({"a": "a1", "b": "a2"}, "")]
+)
+def test_services_start_to_share_a_volume_only_if_their_files_are_on_one_node(
+    monkeypatch: pytest.MonkeyPatch, nodes: dict[str, str], order: str
+) -> None:
+    cluster = Cluster(monkeypatch)
+    existing = [SimpleNamespace(name=f"{key}.container-0", node=node, state="ready") for key, node in nodes.items()]
+    apply = AsyncMock(return_value=ApplyResponse(application_index=1, changes=[], jobs=[], warnings=[]))
+    monkeypatch.setattr(cluster, "list", AsyncMock(return_value=SimpleNamespace(volumes=existing)))
+    monkeypatch.setattr(cluster, "apply", apply)
+    bundle = project({key: {"volumes": [DATA]} for key in "ab"})
+    monkeypatch.setattr(job, "read_bundle", lambda files: bundle)
+    assert (run(["run", "compose.yaml", *TARGET]), apply.called) == ((OK, True) if order else (FAILED, False))
+    assert not order or [each["name"] for each in bundle.jobs] == list(order)
 
 
 def test_second_prune_after_a_wait_spares_inactive_profiles(monkeypatch: pytest.MonkeyPatch) -> None:
