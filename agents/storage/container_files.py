@@ -31,8 +31,7 @@ def layer_name(launch: Launch) -> str:
     task = replace(workload.task, annotations={}, volumes=())
     image_id = launch.image_ids[task.image or ""]
     limits = workload.limits.cpu_millicores, workload.limits.memory_bytes, workload.limits.pids
-    ports = [(port.container_port, port.host_port) for port in workload.ports]
-    identity = (task, image_id, limits, ports, workload.network, launch.assignment.labels)
+    identity = (task, image_id, limits, workload.ports, workload.network, launch.assignment.labels)
     return hashlib.sha256(msgspec.json.encode(identity, order="sorted")).hexdigest()[:32]
 
 

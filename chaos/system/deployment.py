@@ -234,7 +234,8 @@ class Deployment:
                 details.append(f"last output: {' | '.join(excerpt(line.text.encode()) for line in lines)}")
         text = "; ".join([f"{allocation['id']} is {allocation['state']} and not ready", *filter(None, details)])
         is_unplaced = job["counts"]["waiting"] > job["counts"]["backing_off"] and allocation["waiting"]
-        is_lost = allocation["state"] == "lost" or await self._has_missing_volume(allocation["node"])
+        # A node that shuts down stops its workloads, and one without a restart policy then stays down.
+        is_lost = allocation["state"] in ("lost", "stopped") or await self._has_missing_volume(allocation["node"])
         return Obstacle(text, _SKERRY_FAILED if is_unplaced or is_lost else "")
 
     async def _has_missing_volume(self, node: str) -> bool:

@@ -72,6 +72,7 @@ services:
     environment: {VERSION: 1}
     restart: always
     tmpfs: /memory
+    ports: ["8099:80", "81"]
   user: {<<: *common, command: sleep 600, user: postgres, read_only: true}
 """
 

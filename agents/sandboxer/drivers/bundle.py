@@ -140,7 +140,8 @@ def _open_layers(config: SpawnConfig) -> dict[str, int]:
     parent = config.layer or config.directory
     upper, work = f"{parent}/{UPPER}", f"{parent}/overlay"
     if not os.path.exists(work):  # it is created last
-        os.makedirs(upper, exist_ok=True)
+        with contextlib.suppress(FileExistsError):
+            os.mkdir(upper)
         os.chown(upper, config.uid_base, config.uid_base)
         os.chmod(upper, stat.S_IMODE(image.st_mode) | 0o555)  # noqa: S103 - it becomes the mode of /
         os.mkdir(work)
