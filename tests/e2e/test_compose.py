@@ -93,13 +93,14 @@ def test_workload_runs_in_its_own_cgroup_with_its_limits(cluster: ComposeCluster
 
 
 def test_image_runs_inside_an_agents_container(cluster: ComposeCluster, tmp_path: Path) -> None:
-    layout = busybox(tmp_path / "images" / "hello", Cmd=["sh", "-c", "echo hello from $(id -un)"], User="nginx")
+    script = "cd /sys/fs/cgroup; echo $(id -un) has $(cat memory.max memory/memory.limit_in_bytes 2>/dev/null)"
+    layout = busybox(tmp_path / "images" / "hello", Cmd=["sh", "-c", script], User="nginx")
     job = {"name": "hello", "kind": "batch", "image": "oci:/srv/images/hello", "nodeSelector": {"skerry/node": "a1"}}
-    (tmp_path / "hello.json").write_text(json.dumps(job))
+    (tmp_path / "hello.json").write_text(json.dumps(job | {"resources": {"limits": {"memory": "48Mi"}}}))
     cluster.command("docker", "cp", str(layout.parent), f"{cluster.container('a1')}:/srv/")
     cluster.command("docker", "cp", str(tmp_path / "hello.json"), f"{cluster.container('cli')}:/tmp/")
     assert cluster.json("run", "/tmp/hello.json", "--wait")["state"] == "complete"
-    assert [line["text"] for line in cluster.json("logs", "hello")["lines"]] == ["hello from nginx"]
+    assert [line["text"] for line in cluster.json("logs", "hello")["lines"]] == [f"nginx has {48 << 20}"]
 
 
 def test_image_pushed_through_standard_input_runs(cluster: ComposeCluster, tmp_path: Path) -> None:

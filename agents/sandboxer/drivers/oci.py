@@ -153,6 +153,7 @@ class OciDriver:
             stdout, stderr = (start_copier(fd, config.uid_base) for fd in (config.stdout, config.stderr))
             rlimits.report_lowered(config.task.ulimits, stderr)
             cgroups = cgroup_view.directories(config.cgroup_fds)
+            cgroup_view.make_readable(cgroups)
             config = process.join_pod(config)
             enter_namespaces(config)
             bundle.write(config, init_pid, cgroups)

@@ -31,6 +31,12 @@ def directories(cgroup_fds: Sequence[int]) -> dict[str, str]:
     return by_mount_point
 
 
+def make_readable(cgroups: dict[str, str]) -> None:
+    """Let a container's users list its cgroups, which were created under the agent's umask. Raises OSError."""
+    for directory in cgroups.values():
+        os.chmod(directory, 0o755)  # noqa: S103 - the kernel's default
+
+
 def is_unified(cgroups: dict[str, str]) -> bool:
     """Return whether the result of `directories` is that of cgroup v2."""
     return _TOP in cgroups
