@@ -246,12 +246,18 @@ async def test_load_stays_out_of_the_job_list(browser, dev, client):
             return bool((await client.jobs.list(prefix="default/skerry-load-")).jobs)
 
         await eventually(has_load, "the load has a job", pause_s=0.05)
-        await press(page, "Stop load")
         await press(page, "Jobs")
         await shows(page, "Show the load generator")
         assert "load-" not in await page.inner_text("main")
         await page.get_by_label("Show the load generator").check()
         await shows(page, "load-")
+
+        async def is_purged() -> bool:
+            return not await has_load()
+
+        await press(page, "Cluster")
+        await press(page, "Stop load")
+        await eventually(is_purged, "the load's jobs are gone", 60, pause_s=0.05)
 
 
 async def test_without_a_quorum_a_change_is_provisional_or_fails(browser, dev, client):
