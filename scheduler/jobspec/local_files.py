@@ -19,7 +19,7 @@ _SYSTEM_PATHS: Final = ("/dev", "/run", "/var/run", "/var/log", "/var/lib/docker
 """A container that mounts these wants to watch or control its machine. A project may be below one, as in /run/media."""
 _LINKS_MAX: Final = 40
 """As in Linux."""
-_TIME_ZONE_PATHS: Final = ("/etc/localtime", "/etc/timezone", "/usr/share/zoneinfo")
+_TIME_ZONE_PATHS: Final = (Path("/etc/localtime"), Path("/etc/timezone"), Path("/usr/share/zoneinfo"))
 """Many Compose files mount these, and a container's own will do."""
 
 
@@ -71,7 +71,7 @@ def check_path(path: Path, project: Path) -> LocalFile:
         if name == Path("/") or any(map(name.is_relative_to, refused)):
             raise FileRefused(f"{name} belongs to the node; workloads never get privileges on it")
     shared = shared_paths()
-    if any(map(home.is_relative_to, shared)) and not any(map(real.is_relative_to, (*shared, *_TIME_ZONE_PATHS))):
+    if any(map(home.is_relative_to, shared)) and not any(map(real.is_relative_to, [*shared, *_TIME_ZONE_PATHS])):
         # The host's file would seem to be missing, or the container's would be taken for it.
         raise FileRefused(f"{real} is not shared with Skerry's container; add it to SKERRY_SHARE=PATH:PATH")
     try:

@@ -11,7 +11,7 @@ from scheduler.jobspec.local_files import shared_paths
 from scheduler.jobspec.manifest import Build, Json
 from scheduler.model.images import full_name, parse_image
 from skerry.errors import PushFailed, UsageError
-from skerry.lab.dev.push import TIMEOUT_S, find_registry, push, push_if_local, require
+from skerry.lab.dev.push import TIMEOUT_S, find_registry, push_if_local, require
 
 
 def build_and_push(builds: Sequence[Build], home: Path | None, say: Callable[[str], None]) -> dict[str, str]:
@@ -43,7 +43,9 @@ def build_and_push(builds: Sequence[Build], home: Path | None, say: Callable[[st
         except subprocess.SubprocessError as error:
             why = f"did not finish within {TIMEOUT_S} s" if isinstance(error, subprocess.TimeoutExpired) else "failed"
             raise PushFailed(f"the build of {build.image} {why}", hint="see Docker's output above") from None
-        (pushed,) = push(registry, build.image if ":" in build.image else f"{build.image}:latest")
+        if (pushed := push_if_local(registry, build.image)) is None:
+            hint = "use a builder that loads its result: docker buildx use default"
+            raise PushFailed(f"Docker has no image {build.image} after the build", hint=hint)
         say(f"pushed {pushed.name} ({pushed.digest})")
         references[build.image] = f"{pushed.name}@{pushed.digest}"
     return references
