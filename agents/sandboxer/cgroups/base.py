@@ -18,6 +18,8 @@ from typing import Final
 
 from agents.sandboxer.linux import syscalls
 
+PIDS_MAX: Final = 4_194_304
+"""The kernel rejects a higher ``pids.max``. A driver's own threads can take a limit beyond it."""
 IDENTITY_ATTRIBUTES: Final = ("trusted.skerry", "user.skerry")
 LEASE_ATTRIBUTES: Final = ("trusted.skerry-lease", "user.skerry-lease")
 PERIOD_US: Final = 100_000

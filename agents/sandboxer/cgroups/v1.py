@@ -81,7 +81,7 @@ class V1(kernel.KernelBackend):
         with contextlib.suppress(OSError):
             write_kernel_file(f"{memory}/memory.swappiness", "0")
         if limits.pids:
-            write_kernel_file(f"{self._dir('pids', name)}/pids.max", str(limits.pids))
+            write_kernel_file(f"{self._dir('pids', name)}/pids.max", str(min(limits.pids, base.PIDS_MAX)))
 
     def _set_optional_limits(self, name: str, limits: Limits) -> None:
         self._assign_cpus(name, limits.cpus)

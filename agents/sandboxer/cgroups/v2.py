@@ -181,7 +181,7 @@ def _set_limits(group: str, limits: Limits) -> None:
     with contextlib.suppress(FileNotFoundError):  # a kernel without swap
         write_kernel_file(f"{group}/memory.swap.max", "0")
     if limits.pids:
-        write_kernel_file(f"{group}/pids.max", str(limits.pids))
+        write_kernel_file(f"{group}/pids.max", str(min(limits.pids, base.PIDS_MAX)))
 
 
 def _words(path: str) -> list[str]:

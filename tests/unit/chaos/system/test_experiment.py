@@ -64,7 +64,8 @@ class Cluster:
         allocation = {"node": "a1", "ready": True, "attempt": 0, "epoch": 1, "waiting": False, "previous": []}
         allocation |= {"state": "running", "exit": None}
         document = {"available": True, "leader": "n1", "term": 1, "nodes": [{"id": "a1"}], "jobs": []}
-        document |= {"allocations": [allocation | {"id": id} for id in IDS], "volumes": [{"name": "data"}]}
+        document |= {"allocations": [allocation | {"id": id} for id in IDS]}
+        document |= {"volumes": [{"name": "data", "node": "a1", "state": "ready"}]}
         document |= {"state": "running", "counts": {"waiting": 0, "backing_off": 0}}
         return ApiResponse(
             200, document | {"replicas": 2 if "/jobs/" in path else [], "lines": self.log, "current": True}
@@ -798,3 +799,19 @@ async def test_check_command_can_only_worsen_the_verdict(tmp_path, monkeypatch, 
     result = await check_command.apply_check(result, command, tmp_path, tmp_path)
     assert result.verdict == after
     assert text in claim_of(result, "check").summary
+
+
+@pytest.mark.parametrize(
+    ("state", "volume", "verdict"),
+    [("running", "ready", "fail"), ("stopped", "ready", "unknown"), ("running", "missing", "unknown")],
+)
+def test_member_is_not_blamed_if_its_node_stopped_it_or_lost_its_files(run, state, volume, verdict):
+    class Down(Cluster):
+        async def request(self, replica, path, **options):
+            response = await super().request(replica, path, **options)
+            if self.is_healed:
+                response.document["allocations"][1] |= {"ready": False, "state": state}
+                response.document["volumes"][0] |= {"state": volume}
+            return response
+
+    assert run(Down(), SET, KILL).verdict == verdict

@@ -79,6 +79,12 @@ def test_report_leads_with_the_history_and_escapes_everything():
     assert matrix(made.line()).members == [(f"db.{index}", "workload") for index in range(3)]
 
 
+def test_report_lists_the_differences_from_docker():
+    page = report(system().trace(), differences=(f"own copy of {EVIL}",))
+    assert EVIL not in page
+    assert page.index("Differences from Docker") < page.index("own copy of")
+
+
 def test_report_size_does_not_grow_with_the_operations():
     events = system().events
     for number in range(40_000):
