@@ -18,6 +18,7 @@ import ctypes
 import errno
 import os
 import sys
+import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final, NoReturn
@@ -29,8 +30,11 @@ LEAF: Final = "container"
 """The v2 leaf cgroup that the container's own processes move to."""
 ROOT_VARIABLE: Final = "SKERRY_AGENT_SANDBOX_ROOT"
 V1_NEEDED: Final = frozenset(("pids", "memory", "cpu", "cpuacct", "freezer"))
-MOVES_MAX: Final = 8
-"""Maximum passes over the process list. Processes may fork while they are being moved."""
+V2_NEEDED: Final = frozenset(("pids", "memory", "cpu"))
+MOVES_MAX: Final = 600
+"""Maximum passes over the process list. Processes may fork, or enter the container, while they are being moved."""
+MOVE_INTERVAL_S: Final = 0.05
+"""Some processes cannot be moved, and must be waited for: those that are exiting, and runc's outside the container."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -116,7 +120,7 @@ def apply_plan(setup: SetupPlan) -> None:
     for point in setup.remount:
         _check(libc.mount(b"none", os.fsencode(point), None, flags, None), f"cannot make {point} writable")
     if setup.cgroup_to_empty:
-        _move_to_leaf(setup.cgroup_to_empty)
+        _delegate(setup.cgroup_to_empty)
     for point in setup.proc_masks:
         _check(libc.umount2(os.fsencode(point), MNT_DETACH), f"cannot unmask {point}")
 
@@ -127,8 +131,11 @@ def _check(result: int, what: str) -> None:
         raise OSError(number, f"{what}: {os.strerror(number)}")
 
 
-def _move_to_leaf(group: str) -> None:
-    """Move every process of a v2 cgroup to a leaf, so that the cgroup can delegate controllers.
+def _delegate(group: str) -> None:
+    """Move every process of a v2 cgroup to a leaf, and enable the controllers for the cgroup's children.
+
+    The engine starts health checks and ``exec`` commands in `group` for as long as the kernel allows it, and afterwards
+    beside the container's first process. Enabling the controllers therefore cannot wait for the agent.
 
     Raises:
         OSError: The cgroup is not writable, or new processes kept appearing.
@@ -136,15 +143,30 @@ def _move_to_leaf(group: str) -> None:
     leaf = os.path.join(group, LEAF)
     with contextlib.suppress(FileExistsError):
         os.mkdir(leaf)
+    controllers = [f"+{name}" for name in _read_words(group, "cgroup.controllers") if name in V2_NEEDED]
     for _ in range(MOVES_MAX):
-        with open(os.path.join(group, "cgroup.procs"), encoding="ascii") as file:
-            pids = file.read().split()
-        if not pids:
+        for pid in _read_words(group, "cgroup.procs"):
+            with contextlib.suppress(ProcessLookupError):
+                _write(leaf, "cgroup.procs", pid)
+        try:
+            _write(group, "cgroup.subtree_control", " ".join(controllers))
+        except OSError as error:
+            if error.errno != errno.EBUSY:
+                raise
+            time.sleep(MOVE_INTERVAL_S)
+        else:
             return
-        for pid in pids:
-            with contextlib.suppress(ProcessLookupError), open(os.path.join(leaf, "cgroup.procs"), "w") as file:
-                file.write(pid)
     raise OSError(errno.EBUSY, f"processes kept starting in {group}")
+
+
+def _read_words(group: str, name: str) -> list[str]:
+    with open(os.path.join(group, name), encoding="ascii") as file:
+        return file.read().split()
+
+
+def _write(group: str, name: str, text: str) -> None:
+    with open(os.path.join(group, name), "w", encoding="ascii") as file:
+        file.write(text)
 
 
 def main(command: Sequence[str]) -> NoReturn:

@@ -44,6 +44,12 @@ def attempt() -> str:
     return f"{own} {limits}"
 
 
+def enter_as_a_health_check() -> None:
+    """Do as ``runc exec`` does: join the container's top cgroup if the kernel allows it, or else stay in the leaf."""
+    with contextlib.suppress(OSError):
+        (CGROUPS / "cgroup.procs").write_text("0")
+
+
 def outside() -> int:
     """Create the container's cgroup, namespaces and read-only mount, and run the checks inside it."""
     group = CGROUPS / "engine" / "c1"
@@ -86,6 +92,7 @@ def outside() -> int:
 
 if __name__ == "__main__":
     if sys.argv[1:] == ["inside"]:
+        enter_as_a_health_check()
         print(attempt())
     else:
         sys.exit(outside())
