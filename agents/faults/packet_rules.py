@@ -41,7 +41,7 @@ ROUTES_MAX: Final = 4096
 """For each fault on each node. A packet is compared with the routes one by one."""
 _HELD_MARK: Final = 0x20
 """Prevents a second delay. A queued packet passes its chain again if another table is added in the meantime."""
-_LOSS_STEPS: Final = 1_000_000
+_RANDOM_MAX: Final = 0xFFFF_FFFF
 _PHASES: Final = {
     "count_blocked": "forwarded",
     "block": "forwarded",
@@ -249,6 +249,11 @@ def _match(source: Span, target: Span) -> str:
     return addresses
 
 
+def random_share(probability: float) -> str:
+    """Return a match for a random share of the packets. Unlike ``numgen``, it needs no optional kernel module."""
+    return f"meta random <= {round(probability * _RANDOM_MAX)}"
+
+
 def _rules(active: ActiveFault, route: Route) -> Iterator[tuple[str, str]]:
     """Yield phases and rules. A packet that matches several links of one fault belongs to the first."""
     effect, match, count = active.fault.effect, _match(route.source, route.target), _count(active, route.link)
@@ -259,7 +264,7 @@ def _rules(active: ActiveFault, route: Route) -> Iterator[tuple[str, str]]:
         yield "count_blocked", f"{match} meta l4proto tcp {count} return"
         yield "block", f"{match} meta l4proto tcp reject with tcp reset"
     if effect.loss and route.is_shaped_here:
-        yield "lose", f"{match} numgen random mod {_LOSS_STEPS} < {round(effect.loss * _LOSS_STEPS)} {count} drop"
+        yield "lose", f"{match} {random_share(effect.loss)} {count} drop"
         yield "lose", f"{match} return"
     if effect.holds_packets and route.is_shaped_here:
         yield "count_held", f"{match} {count} return"

@@ -1,7 +1,7 @@
 """Spread the connections to virtual IPs and node ports over the endpoints of their services. No I/O.
 
 The backends of a service's port are numbered from 0 to N-1 in a map that all services share. A first lookup leads to
-the chain for N backends, which draws a number and looks that up. An endpoint change thus rewrites at most three
+a chain for up to 2^k backends, which draws a number and looks that up. An endpoint change thus rewrites at most three
 elements per port. A chain for each service was rejected, because nft reads all chains before every transaction.
 
 Services x ports x endpoints is a product that one tenant controls. Each service therefore uses only as many endpoints
@@ -20,6 +20,8 @@ from scheduler.model.agent_protocol import Key
 from scheduler.model.catalog import Catalog, CatalogUpdate, Endpoint, Service, ServicePort
 
 _PORT: Final = "inet_proto . inet_service"
+_DRAWS: Final = 12
+"""More than half of all draws find a backend, so fewer than 1 in 4,096 connections miss this many times."""
 
 
 class Target(NamedTuple):
@@ -116,7 +118,7 @@ class _Frontend:
         self.is_node_port = not address
         self.entry = f"{address} . {self.protocol} . {number}" if address else f"{self.protocol} . {number}"
         self.backends_map = f"{self.protocol}_backends" if address else f"{self.protocol}_node_backends"
-        self.backend_prefix = f"{address} . {number}" if address else str(number)
+        self.backend_suffix = f"{address} . {number}" if address else str(number)
 
 
 class _Balanced(NamedTuple):
@@ -154,9 +156,9 @@ class Balancer:
         table.put_set("open_node_ports", f"type {_PORT}")
         # nft 1.0 cannot read such a map back from the kernel if it has `th dport`, so each protocol has its own.
         for protocol in ("tcp", "udp"):
-            key, value = f"{protocol} dport . numgen random mod 1", f"ip daddr . {protocol} dport"
-            table.put_set(f"{protocol}_backends", f"typeof ip daddr . {key} : {value}")
-            table.put_set(f"{protocol}_node_backends", f"typeof {key} : {value}")
+            key, value = f"{protocol} dport", f"ip daddr . {protocol} dport"
+            table.put_set(f"{protocol}_backends", f"typeof meta random . ip daddr . {key} : {value}")
+            table.put_set(f"{protocol}_node_backends", f"typeof meta random . {key} : {value}")
 
     def update(self, delta: CatalogUpdate, changed: Mapping[str, Iterable[Key]]) -> Counter[Flow]:
         """Apply a delta. `changed` has the keys of the endpoints that may have changed, by job ID.
@@ -268,7 +270,7 @@ class Balancer:
             self._write_entry(frontend, count_before)
 
     def _write_backend(self, frontend: _Frontend, number: int) -> None:
-        key = f"{frontend.backend_prefix} . {number}"
+        key = f"{number} . {frontend.backend_suffix}"
         if number < len(frontend.slots.keys):
             target = frontend.targets[frontend.slots.keys[number]]
             self._table.put(frontend.backends_map, key, f"{target.address} . {target.port}")
@@ -280,7 +282,7 @@ class Balancer:
         table, count = self._table, len(frontend.slots.keys)
         entries = "node_ports" if frontend.is_node_port else "services"
         if count_before:
-            old_chain = f"{frontend.backends_map}_{count_before}"
+            old_chain = f"{frontend.backends_map}_{_power_of_two(count_before)}"
             self._chain_users[old_chain] -= 1
             if not self._chain_users[old_chain]:
                 del self._chain_users[old_chain]
@@ -289,15 +291,30 @@ class Balancer:
             if frontend.is_node_port:
                 table.drop("open_node_ports", frontend.entry)
         if count:
-            chain = f"{frontend.backends_map}_{count}"
-            key = f"{'' if frontend.is_node_port else 'ip daddr . '}{frontend.protocol} dport"
+            chain = f"{frontend.backends_map}_{_power_of_two(count)}"
             self._chain_users[chain] += 1
-            table.put_chain(
-                chain, f"dnat ip addr . port to {key} . numgen random mod {count} map @{frontend.backends_map}"
-            )
+            table.put_chain(chain, *_draw_rules(frontend, _power_of_two(count)))
             table.put(entries, frontend.entry, f"goto {chain}")
             if frontend.is_node_port:
                 table.put("open_node_ports", frontend.entry)
+
+
+def _power_of_two(count: int) -> int:
+    """Round a positive number up to a power of two."""
+    return 1 << (count - 1).bit_length()
+
+
+def _draw_rules(frontend: _Frontend, size: int) -> list[str]:
+    """Return rules that choose evenly among any number of backends that rounds up to `size`.
+
+    Only ``numgen`` and ``jhash`` can compute a remainder. LinuxKit's kernel lacks the first, and WSL 2's 5.15 the
+    second. So this is rejection sampling: if no backend has the number, the next rule draws again. The last rule draws
+    from the lower half, which has no gaps.
+    """
+    masks = [size - 1] if size <= 2 else [size - 1] * _DRAWS + [size // 2 - 1]
+    key = f"{'' if frontend.is_node_port else 'ip daddr . '}{frontend.protocol} dport"
+    # nft can parse its own listing only if the masked field comes first.
+    return [f"dnat ip addr . port to meta random & {mask} . {key} map @{frontend.backends_map}" for mask in masks]
 
 
 def _namespace_of(name: str) -> str:

@@ -14,7 +14,7 @@ from collections.abc import Callable, Mapping
 from ipaddress import IPv4Address, IPv4Network
 from typing import Final
 
-from agents.network.ruleset import Node, is_ipv4
+from agents.network.ruleset import Node
 from agents.sandboxer.linux.netlink import Interface, Netlink, Route
 from agents.sandboxer.linux.network import Bridge, NetworkUnavailable, tunnel_name
 from scheduler.model.catalog import SERVICE_RANGE, CatalogUpdate
@@ -110,10 +110,10 @@ class Tunnel:
             if index:
                 for name in (*delta.gone_nodes, *(each.node for each in delta.nodes)):
                     self._remove_peer(netlink, index, name)
-                for peer in filter(self._is_peer, delta.nodes):
+                for peer in filter(self._node.is_peer, delta.nodes):
                     self._add_peer(netlink, index, peer)
             else:
-                index = self._write_all(netlink, list(filter(self._is_peer, nodes.values())))
+                index = self._write_all(netlink, list(filter(self._node.is_peer, nodes.values())))
         self._index, self._is_current = index, True
 
     def check(self, bridge: Bridge, routes: list[Route]) -> bool:
@@ -124,10 +124,6 @@ class Tunnel:
             self._is_current = False
             return False
         return has_range and has_subnet
-
-    def _is_peer(self, node: NodeSubnet) -> bool:
-        # After a change of address, the catalog lists this node at its old one for a while.
-        return node.node != self._node.name and is_ipv4(node.address) and self._node.is_remote(node.address)
 
     def _write_all(self, netlink: Netlink, peers: list[NodeSubnet]) -> int:
         self._peers, self._nodes_at = {}, Counter()

@@ -5,7 +5,8 @@ every packet of its network namespace, so the rules match only this node's inter
 
 Traffic within the cluster's range keeps its source address. A policy can rely on it, because each way in is checked: a
 veth may only send from its workload's address, the tunnel only from another node's subnet, and no other interface from
-the range at all. Only nodes may send to the tunnel.
+the range at all. Only nodes may send to the tunnel. These checks use sets, because the kernels of LinuxKit and WSL 2
+may lack ``fib``, and because the machine's ``rp_filter=2`` would override a strict setting on our interfaces.
 
 Ports are published only at the node's address. A dynamic host port exists for the gateways' sake, without the job
 asking for it, so it is *internal*: only the cluster's own machines may connect.
@@ -26,7 +27,7 @@ from msgspec import Struct
 from agents.network.balancing import Balancer, Flow, Target
 from agents.network.policy import EGRESS, INGRESS, Enforcer, LocalWorkload
 from agents.network.table import Table
-from agents.sandboxer.linux.network import FIRST_OFFSET, GATEWAY_OFFSET, bridge_name, tunnel_name
+from agents.sandboxer.linux.network import FIRST_OFFSET, GATEWAY_OFFSET, Bridge, tunnel_name
 from scheduler.model.agent_protocol import Key
 from scheduler.model.catalog import (
     DYNAMIC_PORTS,
@@ -39,7 +40,7 @@ from scheduler.model.catalog import (
     Policy,
     ServicePort,
 )
-from scheduler.model.network import ClusterNetwork
+from scheduler.model.network import ClusterNetwork, NodeSubnet
 
 ANY_NODE: Final = '"sk*"'
 """Matches the interfaces of every node on this machine."""
@@ -63,6 +64,8 @@ BEFORE_FIREWALL, AFTER_FIREWALL = "before_firewall", "after_firewall"
 _TCP_OR_UDP: Final = "meta l4proto { tcp, udp }"
 _TO_PORT: Final = "meta l4proto . th dport"
 _ESTABLISHED: Final = "ct state established,related accept"
+_IS_FROM_NODE: Final = "meta skuid >= 0"
+"""Matches the packets of every local socket. A forwarded packet has no socket."""
 
 ConntrackFilter = tuple[str, ...]
 
@@ -115,6 +118,11 @@ class Node(Struct, frozen=True, kw_only=True):
         """Return whether a node with this address is on another machine."""
         return address != self.address and not address.startswith("127.")
 
+    def is_peer(self, other: NodeSubnet) -> bool:
+        """Return whether a node's subnet is behind the tunnel."""
+        # After a change of address, the catalog lists this node at its old one for a while.
+        return other.node != self.name and is_ipv4(other.address) and self.is_remote(other.address)
+
 
 class Ruleset:
     """One node's table. `update` takes time in proportion to the change, plus the number of local workloads.
@@ -127,7 +135,8 @@ class Ruleset:
 
     def __init__(self, node: Node) -> None:
         self.node = node
-        self.table = table = Table(bridge_name(node.cluster, node.name))
+        bridge = Bridge(node.cluster, node.name)
+        self.table = table = Table(bridge.name)
         self.catalog = Catalog()
         self.probe_interfaces = f"{table.name}-src", f"{table.name}-dst"
         self._workloads: dict[Key, LocalWorkload] = {}
@@ -141,6 +150,8 @@ class Ruleset:
         any_workload = " ".join((f"{{0}} {node.network.range}", *not_reserved))
         self.enforcer = Enforcer(table, self.catalog, any_workload, node.namespace_entries)
         table.put_set("nodes", "type ipv4_addr")
+        table.put_set("remote_subnets", "type ipv4_addr")
+        table.put_set("veth_addresses", "type ifname . ipv4_addr")
         table.put_set("host_ports", "type inet_proto . inet_service : ipv4_addr . inet_service")
         table.put_set("gateways", "type ipv4_addr")
         table.put_set("bound_ports", "type inet_proto . inet_service")
@@ -148,7 +159,9 @@ class Ruleset:
         # nft cannot compare two fields, so this lists every address twice.
         table.put_set("hairpin", "type ipv4_addr . ipv4_addr")
         for offset in range(FIRST_OFFSET, node.subnet.num_addresses - 1):
-            table.put("hairpin", f"{node.subnet[offset]} . {node.subnet[offset]}")
+            address = str(node.subnet[offset])
+            table.put("hairpin", f"{address} . {address}")
+            table.put("veth_addresses", f'"{bridge.veth_name(address)}" . {address}')
         self._add_source_checks()
         self._add_translations()
         self._add_filters()
@@ -199,6 +212,7 @@ class Ruleset:
     def _update_nodes(self, delta: CatalogUpdate) -> None:
         for name in (*delta.gone_nodes, *(each.node for each in delta.nodes)):
             if (old := self.catalog.nodes.get(name)) is not None and is_ipv4(old.address):
+                self.table.drop("remote_subnets", _first_address(old.subnet))
                 self._node_addresses[old.address] -= 1
                 if not self._node_addresses[old.address]:
                     del self._node_addresses[old.address]
@@ -207,6 +221,8 @@ class Ruleset:
             if is_ipv4(each.address):
                 self._node_addresses[each.address] += 1
                 self.table.put("nodes", each.address)
+            if self.node.is_peer(each):
+                self.table.put("remote_subnets", _first_address(each.subnet))
 
     def _translate_remote_ports(self) -> None:
         """Send calls to other nodes' ports straight to the backend, unless a policy might then deny them."""
@@ -312,12 +328,12 @@ class Ruleset:
             "meta nfproto ipv6 drop",
             # The veths have route_localnet, which must not expose the node's loopback services (CVE-2020-8558).
             f"ip daddr {LOOPBACK} drop",
-            "fib saddr . iif oif missing drop",
+            f'iifname != "{self.probe_interfaces[0]}" iifname . ip saddr != @veth_addresses drop',
             f"{self._is_vxlan} drop",
         )
         table.put_chain(
             "from_tunnel",
-            f"ip saddr {cluster_range} ip daddr {cluster_range} fib saddr . iif oif exists accept",
+            f"ip saddr & {self.node.subnet.netmask} @remote_subnets ip daddr {cluster_range} accept",
             "drop",
         )
         table.put_chain(
@@ -344,9 +360,10 @@ class Ruleset:
             hook="filter hook output priority -300",
         )
         # Address translation can turn a harmless packet into one for the tunnel, so the check is repeated after it.
+        # Packets that have passed the earlier checks are untracked, and so cannot have been translated.
         table.put_chain(
             "translated",
-            f"{self._is_vxlan} meta priority != {TUNNEL_PRIORITY >> 16:x}:0 fib saddr type local drop",
+            f"{self._is_vxlan} meta priority != {TUNNEL_PRIORITY >> 16:x}:0 ct state != untracked drop",
             hook="filter hook postrouting priority 200",
         )
 
@@ -362,7 +379,8 @@ class Ruleset:
         if node.is_on_loopback:
             # A neighbour can send packets for 127.0.0.1, and they would be translated before routing rejects them.
             # Workloads have a loopback of their own, so they use the node's address in its subnet instead.
-            arriving = f"iifname {ANY_NODE} ip daddr {node.network.range} fib daddr type local jump published"
+            to_gateway = f"ip daddr {node.network.range} ip daddr & {node.subnet.hostmask} == 0.0.0.{GATEWAY_OFFSET}"
+            arriving = f"iifname {ANY_NODE} {to_gateway} jump published"
         incoming = [f"iifname {ours} jump virtual", arriving]
         if node.translates_remote_ports:
             table.put_set("remote_ports", "type ipv4_addr . inet_proto . inet_service : ipv4_addr . inet_service")
@@ -375,7 +393,7 @@ class Ruleset:
         into_tunnel = f"oifname {self._tunnel} ip saddr != {node.network.range}"
         table.put_chain(
             "nat_source",
-            f"{into_tunnel} fib saddr type local snat ip to {node.gateway}",
+            f"{into_tunnel} {_IS_FROM_NODE} snat ip to {node.gateway}",
             # A client of a node port gets the subnet's first address, so that it cannot pass for the node.
             f"{into_tunnel} snat ip to {node.subnet.network_address}",
             f"ip saddr {LOOPBACK} oifname {ours} masquerade",
@@ -454,6 +472,10 @@ class Ruleset:
             f"oifname {ours} goto to_workload",
             hook="filter hook forward priority 0",
         )
+
+
+def _first_address(subnet: str) -> str:
+    return str(IPv4Network(subnet).network_address)
 
 
 def _relies_on_node_addresses(policy: Policy, nodes: Sequence[IPv4Address], cluster_range: IPv4Network) -> bool:

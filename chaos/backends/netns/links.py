@@ -19,6 +19,7 @@ from typing import Final
 from msgspec import Struct
 
 from agents.faults.netfilter import ShaperProcess
+from agents.faults.packet_rules import random_share
 from agents.faults.shaper import Rule
 from chaos.backends.netns.namespaces import Namespace
 from chaos.errors import FaultUnsupported, NetnsUnavailable, SelectorUnresolved
@@ -27,7 +28,6 @@ from skerry.base.effects import LinkEffect, LinkTraffic, Pair
 
 TABLE: Final = "skerry_faults"
 QUEUE_CHAIN: Final = "enqueue"
-PPM: Final = 1_000_000
 CHAINS: Final = {"delays": -20, "arrived": -10, "faults": 0, "forwarded": 10}
 """The priority of each chain. Counting in chains of its own checks the fault rules, instead of trusting them.
 
@@ -195,10 +195,10 @@ class NftLinks:
 
     def _fault_rules(self, impairments: Sequence[_Impairment]) -> list[str]:
         cuts = dict.fromkeys(each.pair for each in impairments if each.effect.cut)
-        losses = [(each.pair, ppm) for each in impairments if (ppm := round(each.effect.loss * PPM))]
+        losses = [(each.pair, each.effect.loss) for each in impairments if each.effect.loss]
         return [
             *(f"{self._packets((a, b))} drop" for a, b in cuts if (b, a) in cuts),
-            *(f"{self._packets(pair)} numgen random mod {PPM} <= {ppm - 1} drop" for pair, ppm in losses),
+            *(f"{self._packets(pair)} {random_share(loss)} drop" for pair, loss in losses),
             *ACCEPT_EMPTY_SEGMENTS,
             *(f"{self._messages((a, b))} drop" for a, b in cuts if (b, a) not in cuts),
         ]

@@ -16,6 +16,7 @@ import socket
 import struct
 import subprocess
 import threading
+from collections import Counter
 from collections.abc import AsyncIterator, Callable, Iterator
 from typing import Any
 
@@ -222,6 +223,29 @@ async def test_every_caller_reaches_addresses_ports_and_virtual_ips(world: World
     assert source_seen(world.outside, remote, HERE, 30080, source=STRANGER).endswith(".0"), "not the node's own"
     with near.namespace.entered():
         assert "mtu 1450" in shell("ip link show eth0")
+
+
+async def test_service_spreads_flows_evenly_over_any_number_of_backends(world: World) -> None:
+    await world.publish()
+    client = await world.nodes[0].run("n/client.0")
+    with world.outside.namespace.entered():
+        shell("ip route add local 10.200.9.0/24 dev lo")
+    endpoints = [replace(REMOTE, allocation=f"n/web.{n}", address=f"10.200.9.{n + 2}") for n in range(9)]
+    listeners = [world.outside.socket(socket.SOCK_DGRAM, 7, endpoint.address) for endpoint in endpoints]
+    source_ports, share = iter(range(10_000, 30_000)), 600
+    for count in (1, 2, 3, 4, 5, 9):
+        await world.publish(*endpoints[:count])
+        received = Counter[socket.socket]()
+        with client.namespace.entered():
+            for _ in range(count * share):
+                with socket.socket(type=socket.SOCK_DGRAM) as sender:
+                    sender.bind(("", next(source_ports)))
+                    sender.sendto(b"x", (VIP, 7))
+                [listener], _, _ = select.select(listeners, [], [], TIMEOUT_S)
+                received[listener] += len(listener.recv(1))
+        six_deviations = 6 * share**0.5
+        assert list(received.values()) == pytest.approx([share] * count, abs=six_deviations)
+    assert not re.findall(r"\b(?:fib|numgen|jhash|symhash)\b", shell("nft list ruleset")), "some kernels lack them"
 
 
 async def test_ports_are_open_only_at_the_address_of_the_node(world: World) -> None:
@@ -540,9 +564,15 @@ async def test_nobody_can_forge_a_source_address(world: World) -> None:
         place.socket(socket.SOCK_DGRAM, address=source).sendto(data, destination)
 
     send(attacker, trusted.address, b"own veth", victim.address, 9000)
+    for source in (REMOTE.address, "10.200.1.200", attacker.address.replace("10.200.1.", "10.200.17.")):
+        with attacker.namespace.entered():
+            shell(f"ip address add {source} dev eth0")
+        send(attacker, source, f"own veth, as {source}".encode(), victim.address, 9000)
     send(attacker, attacker.address, vxlan_packet(REMOTE.address, victim.address, b"own node"), HERE, 4789)
     send(outside, STRANGER, vxlan_packet(REMOTE.address, victim.address, b"stranger"), HERE, 4789)
     send(outside, THERE, vxlan_packet(trusted.address, victim.address, b"local subnet"), HERE, 4789)
+    send(outside, THERE, vxlan_packet("10.200.2.2", victim.address, b"other local node"), HERE, 4789)
+    send(outside, THERE, vxlan_packet("10.200.77.2", victim.address, b"unused subnet"), HERE, 4789)
     send(outside, REMOTE.address, b"no tunnel", victim.address, 9000)
     send(outside, STRANGER, b"routed", victim.address, 9000)
     send(outside, THERE, vxlan_packet(REMOTE.address, victim.address, b"honest"), HERE, 4789)

@@ -45,9 +45,13 @@ def backends(table: Table, address: str, protocol: str, port: int) -> list[str]:
     verdict = table.elements("services").get(f"{address} . {protocol} . {port}")
     if verdict is None:
         return []
-    [rule] = table._chains[verdict.removeprefix("goto ")].rules
-    count, name = re.search(r"mod (\d+) map @(\w+)", rule).groups()
-    return sorted(table.elements(name)[f"{address} . {port} . {number}"] for number in range(int(count)))
+    reached = {}
+    for rule in table._chains[verdict.removeprefix("goto ")].rules:
+        mask, name = re.search(r"random & (\d+) .* map @(\w+)", rule).groups()
+        keys = {f"{number} . {address} . {port}" for number in range(int(mask) + 1)}
+        reached |= {key: table.elements(name)[key] for key in keys if key in table.elements(name)}
+    assert keys <= reached.keys(), "the last rule always finds a backend"
+    return sorted(reached.values())
 
 
 def allowed(table: Table, direction: str, own: str, peer: str, protocol: str, port: int) -> bool:
