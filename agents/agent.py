@@ -428,6 +428,9 @@ class Agent:
         if len(info.drivers) > 1:  # a simulated node must not depend on the machine that simulates it
             detected |= fingerprint.PLATFORM_LABELS
         labels = dict([*self._settings.labels.items(), *detected.items()][:LABELS_MAX])
+        has_bridge = self._network is None or self._network.has_bridge
+        # The sandboxer has tested only the interfaces, and the kernel may have rejected the rules.
+        isolation = info.isolation if has_bridge else info.isolation.replace("network bridge", "network host")
         return AgentHello(
             PROTOCOL_VERSION,
             self._settings.node,
@@ -435,7 +438,7 @@ class Agent:
             info.boot_id,
             self._data_dir.cluster_id,
             self._capacity,
-            info.isolation,
+            isolation,
             problems,
             address,
             labels=labels,
@@ -443,7 +446,7 @@ class Agent:
             installation=self._data_dir.installation,
             gpus=self._settings.gpus,
             pool=self._settings.pool,
-            bridge=self._network is None or self._network.has_bridge,
+            bridge=has_bridge,
             cpus=NO_CPUS if "cpuset" in lacking else self._settings.cpus,
         )
 

@@ -147,7 +147,7 @@ class ChaosEndpoint:
                 is_held=self._table.holds(name),
                 host_ports=tuple((port.protocol.lower(), port.host_port) for port in ports if port.host_port),
             )
-        return NodeReport(str(self._addresses.subnet or ""), tuple(newest.values()))
+        return NodeReport(str(self._addresses.subnet or ""), tuple(newest.values()), self._addresses.bridge_error)
 
     async def _exec(self, request: web.BaseRequest) -> web.StreamResponse:
         allocation = request.query.get("allocation", "")

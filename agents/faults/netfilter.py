@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import errno
 import os
 import random
 import socket
@@ -34,6 +35,7 @@ _NETLINK_NETFILTER, _SOL_NETLINK, _NO_ENOBUFS, _SO_RCVBUFFORCE = 12, 270, 5, 33
 _ACK, _CREATE, _NESTED = 0x4, 0x400, 0x8000
 _BATCH_BEGIN, _BATCH_END, _NFTABLES, _ERROR = 16, 17, 10, 2
 _NEW_RULE, _DELETE_RULE, _GET_OBJECT, _CONFIGURE_QUEUE = 0xA06, 0xA08, 0xA13, 0x302  # message types
+_GET_EXTENSION, _IS_TARGET = 0xB00, 3  # the message type of nft_compat, and one of its attributes
 _COMMAND, _PARAMETERS, _LENGTH_MAX = 1, 2, 3  # attributes of a queue's configuration
 _BIND, _COPY_PACKET, _BYPASS = 1, 2, 1  # a queue's command, copy mode and flag
 _TABLE, _CHAIN, _EXPRESSIONS = 1, 2, 4  # attributes of a rule
@@ -41,6 +43,7 @@ _ELEMENT, _NAME, _DATA = 1, 1, 2  # attributes of a list of expressions, and of 
 _REVISION, _OPTIONS = 2, 3  # attributes of a target
 _OBJECT_NAME, _OBJECT_TYPE, _OBJECT_DATA = 2, 3, 4
 _COUNTER, _PACKETS = 1, 2  # an object type, and one of its attributes
+_NFQUEUE: Final = attribute(_NAME, b"NFQUEUE\0") + attribute(_REVISION, (3).to_bytes(4))
 
 
 class ShaperProcess:
@@ -76,7 +79,7 @@ class ShaperProcess:
         """Make the queue the only rule of a chain. Raises OSError."""
         place = attribute(_TABLE, f"{table}\0".encode()) + attribute(_CHAIN, f"{chain}\0".encode())
         options = struct.pack("=HHH2x", self._number, 1, _BYPASS)
-        target = attribute(_NAME, b"NFQUEUE\0") + attribute(_REVISION, (3).to_bytes(4)) + attribute(_OPTIONS, options)
+        target = _NFQUEUE + attribute(_OPTIONS, options)
         expression = attribute(_NAME, b"target\0") + attribute(_DATA | _NESTED, target)
         rule = place + attribute(_EXPRESSIONS | _NESTED, attribute(_ELEMENT | _NESTED, expression))
         changes = message(_DELETE_RULE, 0, place) + message(_NEW_RULE, 0, rule, _CREATE | _ACK)
@@ -84,9 +87,7 @@ class ShaperProcess:
             with _netfilter_socket() as link:
                 _request(link, message(_BATCH_BEGIN, _NFTABLES) + changes + message(_BATCH_END, _NFTABLES))
         except OSError as error:
-            raise OSError(
-                f"cannot delay packets ({error}): load the kernel modules nft_compat and xt_NFQUEUE"
-            ) from None
+            raise OSError(probe_queue() or f"cannot delay packets: {error}") from None
 
     async def configure(self, rules: list[shaper.Rule]) -> None:
         """Replace the rules, and wait until they apply. Raises OSError."""
@@ -111,6 +112,28 @@ class ShaperProcess:
         with contextlib.suppress(ProcessLookupError):
             self._process.kill()
         await self._process.communicate()
+
+
+def probe_queue() -> str:
+    """Return a problem if the kernel lacks a module for holding packets back, or "". It changes nothing."""
+    # Netfilter responds with EINVAL to a message for a subsystem that it does not have.
+    no_settings = message(_CONFIGURE_QUEUE, 0, b"", _ACK)
+    find_target = message(_GET_EXTENSION, 0, _NFQUEUE + attribute(_IS_TARGET, (1).to_bytes(4)))
+    probes = (
+        (no_settings, {errno.EINVAL: "nfnetlink_queue"}),
+        (find_target, {errno.EINVAL: "nft_compat", errno.ENOENT: "xt_NFQUEUE"}),
+    )
+    missing = []
+    for request, module_of_error in probes:
+        try:
+            with _netfilter_socket() as link:
+                _request(link, request)
+        except OSError as error:
+            if error.errno in module_of_error:
+                missing.append(module_of_error[error.errno])
+    if not missing:
+        return ""
+    return f"faults cannot delay packets or limit bandwidth: the kernel lacks the module {' and '.join(missing)}"
 
 
 def read_counters(table: str, names: Iterable[str]) -> list[int]:
@@ -162,4 +185,4 @@ def _bind(queue: socket.socket) -> int:
             problem = str(error)
         else:
             return number
-    raise OSError(f"cannot delay packets ({problem}): load the kernel module nfnetlink_queue")
+    raise OSError(probe_queue() or f"cannot delay packets: {problem}")

@@ -17,7 +17,7 @@ from agents.faults.packet_rules import ROUTES_MAX, ActiveFault, Route, find_rela
 from agents.faults.protocol import NetworkFault
 from agents.faults.shaper import Rule
 from agents.hooks import Launch, NodeFault
-from agents.network import host
+from agents.network.kernel_modules import FAULT_MODULES, run_nft
 from agents.network.manager import NodeNetwork
 from agents.network.ruleset import Node
 from agents.sandboxer.linux import firewall
@@ -191,7 +191,7 @@ class PacketFaults:
             return
         table = firewall.fault_table(self._bridge)
         await asyncio.to_thread(Path(firewall.state_path(self._bridge, firewall.FAULTS)).touch)
-        await host.run("nft", "-f", "-", script=packet_rules.render(table, faults, self._healed, relays))
+        await run_nft(packet_rules.render(table, faults, self._healed, relays), FAULT_MODULES)
         if self._shaper is not None:
             await asyncio.to_thread(self._shaper.connect, table, packet_rules.QUEUE_CHAIN)
 

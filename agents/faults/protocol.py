@@ -120,6 +120,8 @@ class NodeReport(Struct, frozen=True):
 
     subnet: str = ""
     allocations: tuple[LocalAllocation, ...] = ()
+    bridge_error: str = ""
+    """Why the node has no bridge network, or ""."""
 
 
 class Command(Struct, frozen=True):

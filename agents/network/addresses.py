@@ -23,12 +23,12 @@ class AddressPool:
         history: The result of an earlier pool's `history`.
 
     Attributes:
-        enabled: Whether the node has a bridge network. Without one, the hook does nothing.
+        bridge_error: Why the node has no bridge network, or "". Without one, the hook does nothing.
         subnet: The node's subnet, once it is known.
     """
 
     def __init__(self, history: Iterable[tuple[str, str]] = ()) -> None:
-        self.enabled = True
+        self.bridge_error = ""
         self.subnet: IPv4Network | None = None
         self._held: dict[Key, str] = {}
         self._free: dict[str, str] = dict(history)
@@ -39,7 +39,7 @@ class AddressPool:
     @property
     def size(self) -> int:
         """How many addresses there are for workloads. It is 0 without a bridge, and until the subnet is known."""
-        return len(self._addresses) if self.enabled else 0
+        return 0 if self.bridge_error else len(self._addresses)
 
     def set_subnet(self, subnet: IPv4Network) -> None:
         """Use another subnet from now on. Running attempts keep their addresses."""
@@ -86,7 +86,7 @@ class AddressPool:
     async def prestart(self, launch: Launch) -> None:
         """See `Hook.prestart`."""
         assignment = launch.assignment
-        if not self.enabled or assignment.workload.network in (HOST, NONE):
+        if self.bridge_error or assignment.workload.network in (HOST, NONE):
             return
         if self.subnet is None:
             raise PrestartDelayed("waiting for the node's subnet", first_s=0.05, longest_s=2.0)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import errno
 import json
 import re
 import socket
@@ -19,7 +20,9 @@ from agents.sandboxer.linux import firewall
 IPTABLES_FORWARD, LEGACY_FORWARD = "ip filter FORWARD", "FORWARD of iptables-legacy"
 OPENED_WITH: Final = {IPTABLES_FORWARD: "iptables-nft", LEGACY_FORWARD: "iptables-legacy"}
 """The chains that `open_firewall` can open, and the program that it needs for each."""
+STALE_FLOWS: Final = "UDP flows can outlast a stopped allocation, and evade policies"
 _NETLINK_NETFILTER, _GET_GENERATION = 12, 10 << 8 | 16
+_GET_CONNTRACK_STATISTICS, _NETLINK_ERROR = 1 << 8 | 5, 2
 _GENERATION_ID: Final = slice(24, 28)
 """Follows the netlink header, the nfgenmsg and the attribute's header."""
 _OWN_TABLE: Final = re.compile(r"sk[0-9a-f]{8}")
@@ -57,10 +60,23 @@ async def run(tool: str, *arguments: str, script: str = "") -> str:
 
 def generation() -> int:
     """Return the kernel's counter of nftables transactions, which is much cheaper than listing a table."""
+    return int.from_bytes(_ask_netfilter(_GET_GENERATION)[_GENERATION_ID])
+
+
+def probe_conntrack() -> str:
+    """Return a problem if the kernel has no interface for deleting tracked flows, or ""."""
+    with contextlib.suppress(OSError):  # then nftables does not work either, and that is reported
+        kind, code = struct.unpack_from("=4xH10xi", _ask_netfilter(_GET_CONNTRACK_STATISTICS))
+        if (kind, -code) == (_NETLINK_ERROR, errno.EINVAL):
+            return f"{STALE_FLOWS}: the kernel lacks the module nf_conntrack_netlink"
+    return ""
+
+
+def _ask_netfilter(message_type: int) -> bytes:
     with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, _NETLINK_NETFILTER) as link:
         link.settimeout(1.0)
-        link.send(struct.pack("=IHHII4x", 20, _GET_GENERATION, 1, 0, 0))
-        return int.from_bytes(link.recv(4096)[_GENERATION_ID])
+        link.send(struct.pack("=IHHII4x", 20, message_type, 1, 0, 0))
+        return link.recv(4096)
 
 
 def uplinks() -> tuple[str, ...]:

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import errno
 import itertools
+import os
 import re
 import socket
 import time
@@ -19,10 +20,12 @@ from typing import Final, TypeVar
 import msgspec
 import structlog
 
+from agents.faults.netfilter import probe_queue
 from agents.hooks import POD, Launch, NodeFault, PrestartDelayed
 from agents.network import files, host, routing
 from agents.network.addresses import AddressPool
 from agents.network.forwarding import PATHS, probe_forwarding
+from agents.network.kernel_modules import NETWORK_MODULES, probe_rules, run_nft
 from agents.network.policy import LocalWorkload, policies_of
 from agents.network.probe import probe_peers
 from agents.network.resolv_conf import DOMAIN, resolv_conf
@@ -179,10 +182,13 @@ class NodeNetwork:
         """Set the network up as far as it is known, unless the sandboxer has no bridge because of `bridge_error`."""
         self._sandboxer_error = bridge_error
         self._bridge_error = bridge_error or await self._probe()
-        self.addresses.enabled = self.has_bridge
+        self.addresses.bridge_error = self._bridge_error
         if self._bridge_error:
             log.warning(HOST_FALLBACK, why=self._bridge_error)
             return
+        self._warn("conntrack netlink", await self._in_thread(host.probe_conntrack))
+        if self._settings.chaos_listen:
+            self._warn("queue", await self._in_thread(probe_queue))
         with contextlib.suppress(OSError):  # a killed agent's faults also expire by themselves
             await self._in_thread(firewall.remove_faults, self._bridge.name)
         for key, workload in self._workloads.items():
@@ -198,12 +204,7 @@ class NodeNetwork:
         """Return why the kernel would reject the node's rules, or "". A node that has had a bridge keeps it."""
         if self._settings.node in self.catalog.nodes:
             return ""
-        rules = Ruleset(self._node(ClusterNetwork(), IPv4Network("10.192.0.0/29"), dns_port=1))
-        try:
-            await host.run("nft", "--check", "-f", "-", script=rules.table.take_all())
-        except OSError as error:
-            return str(error)
-        return ""
+        return await probe_rules()
 
     async def run(self) -> None:
         """Apply changes, and repair the network if somebody else changes it, until cancelled."""
@@ -351,8 +352,9 @@ class NodeNetwork:
                 f"this node cannot enforce network policies, because it has no bridge network: {self._bridge_error}"
             )
         if mode == BRIDGE:
+            remedy = "run its agent as root with nftables" if os.geteuid() else "see `skerry doctor` on the node"
             raise NodeFault(
-                f"this node has no bridge network: {self._bridge_error}; run its agent as root with nftables, or open "
+                f"this node has no bridge network: {self._bridge_error}; {remedy}, or open "
                 "the job's ports to other machines with `network: host` (in a manifest, `hostNetwork: true`)"
             )
 
@@ -488,7 +490,7 @@ class NodeNetwork:
     async def _run_nft(self, script: str) -> None:
         if not script:
             return
-        await host.run("nft", "-f", "-", script=script)
+        await run_nft(script, NETWORK_MODULES)
         if host.generation() == self._generation + 1:  # nobody else has changed anything
             self._generation += 1
 
@@ -669,7 +671,7 @@ class NodeNetwork:
         try:
             await host.run("conntrack", "-D", *flows)
         except FileNotFoundError:
-            self._warn("conntrack", "UDP flows can outlast a stopped allocation, and evade policies: install conntrack")
+            self._warn("conntrack", f"{host.STALE_FLOWS}: install conntrack")
         except OSError:
             return  # it also fails if nothing matches
 

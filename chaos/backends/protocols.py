@@ -62,6 +62,7 @@ class Allocation(Struct, frozen=True):
         attempt: Changes with each placement.
         restarts: How often its node has restarted it within the attempt.
         address: The workload's IP address, or "" if it uses the host's network or has no address yet.
+        bridge_error: Why its node cannot give workloads an address, or "".
     """
 
     id: str
@@ -71,6 +72,7 @@ class Allocation(Struct, frozen=True):
     state: AllocationState
     restarts: int = 0
     is_backing_off: bool = False
+    bridge_error: str = ""
 
     @property
     def incarnation(self) -> tuple[int, int]:

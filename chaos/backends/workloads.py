@@ -225,7 +225,14 @@ class AgentWorkloads:
     def _known(self) -> dict[str, Allocation]:
         return {
             each.id: Allocation(
-                each.id, node, each.attempt, each.address, each.state, each.restarts, each.is_backing_off
+                each.id,
+                node,
+                each.attempt,
+                each.address,
+                each.state,
+                each.restarts,
+                each.is_backing_off,
+                self._agents[node].report.bridge_error,
             )
             for node, each in self._newest().values()
             if each.state != "stopped"

@@ -300,6 +300,7 @@ class MemberWatcher:
             allocation.state,
             roles if current else (),
             allocation.restarts,
+            allocation.bridge_error,
         )
 
     def _trace(self, allocations: Iterable[Allocation], gained: Sequence[str] = ()) -> None:
@@ -307,6 +308,7 @@ class MemberWatcher:
             if self._is_watched(member.id) and self._traced.get(member.id) != member:
                 self._traced[member.id] = member
                 fields = asdict(member) | {"roles": list(member.roles)} | ({"gained": list(gained)} if gained else {})
+                del fields["bridge_error"]  # it describes the node
                 self._tracer.emit("member", run=self._run, allocation=fields.pop("id"), **fields)
 
 

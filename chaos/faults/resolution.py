@@ -15,7 +15,16 @@ from chaos.faults.links import LinkMatrix
 from chaos.faults.network import NetworkFault
 from chaos.faults.parameters import PARAMETERS
 from chaos.faults.selection import Selection
-from chaos.faults.selectors import Roles, job_selectors, needs_leader, resolve, resolve_groups, singled_out, terms_of
+from chaos.faults.selectors import (
+    Member,
+    Roles,
+    job_selectors,
+    needs_leader,
+    resolve,
+    resolve_groups,
+    singled_out,
+    terms_of,
+)
 from chaos.faults.steps import ScheduledFault, Step
 from skerry.base.effects import LinkEffect, Pair
 
@@ -139,15 +148,20 @@ def _links(
 ) -> tuple[tuple[Pair, ...], tuple[Pair, ...]]:
     """Return the control links and the links between workloads that a network fault affects."""
     selected = {name for group in groups for name in group}
-    on_host = [member.id for member in roles.members if member.id in selected and member.on_host_network]
-    if on_host:
-        raise SelectorUnresolved(
-            f"{on_host[0]} uses the host's network, so a network fault cannot single out its packets",
-            hint="remove hostNetwork from the job, and run the agents as root",
-        )
+    for member in roles.members:
+        if member.id in selected and member.on_host_network:
+            raise _host_network_error(member)
     replicas = sorted({*roles.replicas, *(listener for _, listener in matrix.dialled)})
     control = () if step.workloads_only else matrix.existing(fault.links(groups, (*replicas, *roles.agents)))
     return tuple(control), () if step.traffic == "control" else fault.workload_links(groups, _agents(roles))
+
+
+def _host_network_error(member: Member) -> SelectorUnresolved:
+    problem = f"{member.id} uses the host's network, so a network fault cannot single out its packets"
+    if not member.bridge_error:
+        return SelectorUnresolved(problem, hint="remove `network: host` or hostNetwork from the job")
+    cause = f"{member.node} has no bridge network ({member.bridge_error})"
+    return SelectorUnresolved(f"{problem}: {cause}", hint="see `skerry doctor`")
 
 
 def _groups(

@@ -53,6 +53,7 @@ class Member(Struct, frozen=True):
     state: str
     roles: tuple[str, ...] = ()
     restarts: int = 0
+    bridge_error: str = ""
 
     @property
     def on_host_network(self) -> bool:

@@ -81,6 +81,7 @@ class SystemExperiment:
         self._system = system
         self._clients = scenario.clients
         self._tracer = backend.tracer
+        self._workloads = backend.workloads
         self._run = run
         self._say = say
         self._stalls = stalls
@@ -144,8 +145,16 @@ class SystemExperiment:
         async with self._deployment.pausing(wait.deadline):
             if await wait.deadline.wait_for(step(wait)):
                 return True
-        self.unknowns.append("; ".join(filter(None, (f"{failure}: {wait.obstacle.text}", wait.deadline.excuse))))
+        reasons = f"{failure}: {wait.obstacle.text}", await self._missing_network(), wait.deadline.excuse
+        self.unknowns.append("; ".join(filter(None, reasons)))
         return False
+
+    async def _missing_network(self) -> str:
+        """Describe a node on which the system has no addresses or names, or return ""."""
+        for allocation in await self._workloads.allocations():
+            if allocation.bridge_error and allocation.id.startswith(f"{self._run}/"):
+                return f"{allocation.node} has no bridge network ({allocation.bridge_error}), so names do not resolve"
+        return ""
 
     async def _set_up(self, wait: Wait) -> bool:
         if not await self._deployment.set_up(wait):

@@ -1,14 +1,33 @@
-"""`skerry doctor` tests the path between nodes that have their own network namespaces."""
+"""`skerry doctor` on nodes that have their own network namespaces: the paths between them, and missing modules."""
 
 from __future__ import annotations
 
+import os
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
 
+from agents.sandboxer.linux.firewall import find_tool
 from tests.support.isolated_cluster import IsolatedCluster, isolated_cluster
 
 pytestmark = [pytest.mark.root, pytest.mark.netns]
+
+NFT_WITHOUT_REJECT = """#!/bin/sh
+case "$*" in *"-f -") script=$(cat) ;; esac
+case $script in *reject*) echo "Error: Could not process rule: No such file or directory" >&2; exit 1 ;; esac
+echo "$script" | %s "$@"
+"""
+PEERS = "{name: peer, replicas: 2, command: [sleep, '99'], terminationGracePeriodSeconds: 0}"
+SCENARIO = """
+name = "cut"
+duration = "200ms"
+cluster = {replicas = 1, agents = 1}
+system.files = ["peers.yaml"]
+at = [{t = "0s", fault = "isolate", target = "job:peer/0", for = "100ms"}]
+expect.check = "true"
+"""
 
 
 def paths(cluster: IsolatedCluster, *arguments: str, code: int = 0) -> list[tuple[str, str, str]]:
@@ -54,3 +73,24 @@ def test_doctor_finds_a_closed_port_and_a_small_mtu(tmp_path: Path) -> None:
         assert result == "warning"
         assert "above 1250 bytes are fragmented" in detail
         assert "agent.network_mtu to 1300" in remedy
+
+
+def test_missing_module_is_named_to_the_node_a_client_and_an_experiment(tmp_path: Path, monkeypatch) -> None:
+    """test_small_kernel.py has a kernel that really lacks modules."""
+    files = {"nft": NFT_WITHOUT_REJECT % find_tool("nft"), "peers.yaml": PEERS, "cut.toml": SCENARIO}
+    for name, text in files.items():
+        (tmp_path / name).write_text(text)
+    (tmp_path / "nft").chmod(0o755)
+    monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
+    cause = "the kernel lacks the module nft_reject_inet"
+    with isolated_cluster(tmp_path, "--no-gateway", agents=1) as cluster:
+        [network] = [finding for finding in cluster.json("doctor")["machine"] if finding["check"] == "network"]
+        assert network["detail"].endswith(f"network faults: {cause}")
+
+        unprivileged = ["setpriv", "--bounding-set", "-all", sys.executable, "-m", "skerry", "doctor"]
+        client = subprocess.run(unprivileged, env=cluster.environment, capture_output=True, text=True)
+        experiment = cluster.run("chaos", "run", str(tmp_path / "cut.toml"))
+        assert (client.returncode, experiment.returncode) == (0, 6)
+        for output in (client.stdout, experiment.stdout + experiment.stderr):
+            assert f"no bridge network ({cause})" in output
+            assert not [advice for advice in ("as root", "privileged", "hostNetwork") if advice in output], output

@@ -15,6 +15,7 @@ import errno
 import hashlib
 import os
 import socket
+from collections.abc import Iterator
 from dataclasses import dataclass
 from ipaddress import IPv4Address, IPv4Network
 from typing import Any, Final
@@ -293,9 +294,22 @@ def probe_bridge() -> str:
     return syscalls.try_in_child(_probe_in_child)
 
 
+@contextlib.contextmanager
+def needing_module(name: str) -> Iterator[None]:
+    """Name a kernel module in the OSError for an unknown kind of interface."""
+    try:
+        yield
+    except OSError as error:
+        if error.errno == errno.EOPNOTSUPP:
+            raise OSError(f"the kernel lacks the module {name}") from error
+        raise
+
+
 def _probe_in_child() -> None:
     syscalls.unshare(syscalls.CLONE_NEWNET)
     netlink = Netlink()
-    netlink.add_bridge("sk", "probe")
-    netlink.add_veth("sk-1", WORKLOAD_INTERFACE, None)
+    with needing_module("bridge"):
+        netlink.add_bridge("sk", "probe")
+    with needing_module("veth"):
+        netlink.add_veth("sk-1", WORKLOAD_INTERFACE, None)
     netlink.add_address(socket.if_nametoindex(WORKLOAD_INTERFACE), "10.192.0.2", 32)

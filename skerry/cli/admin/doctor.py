@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import os
 import platform
 import re
 import shutil
+import socket
 import ssl
 import sys
 import tempfile
@@ -22,8 +24,10 @@ from urllib.parse import urlsplit
 import click
 import msgspec
 
+from agents.faults.netfilter import probe_queue
 from agents.images.pull import TOOLS
-from agents.network.host import OPENED_WITH, blocking_chains
+from agents.network.host import OPENED_WITH, blocking_chains, probe_conntrack
+from agents.network.kernel_modules import FAULT_MODULES, find_missing, probe_rules
 from agents.network.routing import find_overlap, hardware_address, list_routes
 from agents.sandboxer.cgroups import detect
 from agents.sandboxer.isolation import CAP_SYS_ADMIN
@@ -51,6 +55,9 @@ DAY_S = 86_400
 TOKEN_WARNING_S = 7 * DAY_S
 SKEW_S_MAX = 5.0
 SYNC_CLOCK = "run a time service such as chrony or systemd-timesyncd on every machine"
+LOAD_MODULE = "load it with modprobe, outside any container, or use a kernel that has it"
+GENERAL_CHECKS = ("python", "disk", "clock")
+"""The checks of this machine that matter even if it runs no agent."""
 
 
 def _check_drivers(nodes: list[NodeSummary]) -> Iterator[Finding]:
@@ -85,6 +92,9 @@ def doctor(data_dir: Path, strict: bool, **connection: Any) -> int:
     A warning means that a feature is unavailable or needs attention soon. Exits 1 if a check failed. Run it as the user
     that runs the agent. Like the agent, it enables cgroup controllers, and creates and removes a test cgroup.
 
+    An unprivileged client of a cluster elsewhere, such as Compose's cli container, skips what only an agent needs,
+    unless you pass --strict. The nodes report what they lack themselves.
+
     The agents ping each other to test the workload network and its MTU. That needs a token with the scope operate.
 
     \b
@@ -95,7 +105,13 @@ def doctor(data_dir: Path, strict: bool, **connection: Any) -> int:
     sections = {"machine": list(check_machine(data_dir))}  # the probes fork, so they run before the spinner's thread
     with spinner("checking the cluster"):
         try:
-            sections["cluster"] = list(check_cluster(find_target(**connection)))
+            target = find_target(**connection)
+            sections["cluster"] = list(check_cluster(target))
+            has_responded = any(finding.check == "quorum" for finding in sections["cluster"])
+            if has_responded and not strict and _is_client(target):
+                sections["machine"] = [finding for finding in sections["machine"] if finding.check in GENERAL_CHECKS]
+                detail = "the cluster's nodes run elsewhere; --strict checks whether one could run here"
+                sections["machine"].append(Finding("agent", "skipped", detail))
         except NoCluster as error:
             sections["machine"] += check_range(ClusterNetwork().range, "the default")
             sections["cluster"] = [Finding("cluster", "skipped", error.message, error.hint)]
@@ -112,6 +128,26 @@ def doctor(data_dir: Path, strict: bool, **connection: Any) -> int:
                 _print_finding(finding)
         echo(f"{results.count('ok')} ok, {results.count('warning')} warning(s), {results.count('failed')} failed")
     return FAILED if failed else OK
+
+
+def _is_client(target: Target) -> bool:
+    """Return whether this process lacks an agent's privileges, and all of the cluster's nodes are elsewhere."""
+    if not _is_rootless():
+        return False
+    try:
+        nodes = call(target, lambda client: client.cluster.status(digest=False)).nodes
+    except SkerryError:
+        return False
+    return bool(nodes) and not any(_is_own_address(node.address) for node in nodes)
+
+
+def _is_own_address(address: str) -> bool:
+    with socket.socket(type=socket.SOCK_DGRAM) as probe:
+        try:
+            probe.bind((address, 0))
+        except OSError:
+            return False
+    return True
 
 
 def _print_finding(finding: Finding) -> None:
@@ -146,11 +182,7 @@ def check_machine(data_dir: Path) -> Iterator[Finding]:
     if rootless:
         yield Finding("network", "warning", "without root, jobs use the host network and no images", "run as root")
     else:
-        remedy = "install nftables, and load the kernel modules bridge and veth"
-        yield _judge("network", "bridges can be created", network.probe_bridge(), remedy)
-        problem = syscalls.try_in_child(_create_tunnel)
-        problem = problem and f"cannot create a tunnel, so jobs cannot reach other nodes ({problem})"
-        yield _judge("vxlan", "tunnels can be created", problem, "run `modprobe vxlan`, or use a kernel with it")
+        yield from check_modules()
         yield check_firewall()
     yield check_disk(data_dir)
     error_us = kernel_error_us()
@@ -166,9 +198,38 @@ def _check_cgroups() -> Finding:
     return _judge("cgroups", backend.kind, why and f"limits cannot be enforced ({why})", remedy)
 
 
+def check_modules() -> Iterator[Finding]:
+    """Try each kernel module that an agent uses, and say what is lost without it."""
+    problem = network.probe_bridge() or asyncio.run(probe_rules())
+    problem = problem and f"jobs get no addresses, service names, network policies or network faults: {problem}"
+    yield _judge("network", "bridges and firewall rules can be created", problem, _module_remedy(problem))
+    problem = syscalls.try_in_child(_create_tunnel)
+    problem = problem and f"cannot create a tunnel, so jobs cannot reach other nodes: {problem}"
+    yield _judge("vxlan", "tunnels can be created", problem, _module_remedy(problem))
+    missing = asyncio.run(find_missing(FAULT_MODULES))
+    problems = (missing and f"network faults cannot act on jobs: {missing}", probe_queue(), probe_conntrack())
+    for problem in filter(None, (*problems, _probe_overlay())):
+        yield Finding("kernel modules", "warning", problem, LOAD_MODULE)
+
+
+def _module_remedy(problem: str) -> str:
+    return LOAD_MODULE if "lacks the module" in problem else "the agent needs nftables and CAP_NET_ADMIN"
+
+
+def _probe_overlay() -> str:
+    with tempfile.TemporaryDirectory(prefix="skerry-doctor-") as directory:
+        try:  # without layers this always fails, but the kernel first looks for the module
+            syscalls.mount("overlay", directory, "overlay", 0)
+        except OSError as error:
+            if error.errno == errno.ENODEV:
+                return "jobs with an image cannot run here: the kernel lacks the module overlay"
+    return ""
+
+
 def _create_tunnel() -> None:
     syscalls.unshare(syscalls.CLONE_NEWNET)
-    Netlink().add_vxlan("sk", 1, ClusterNetwork().vxlan_port, "", hardware_address("10.0.0.1"))
+    with network.needing_module("vxlan"):
+        Netlink().add_vxlan("sk", 1, ClusterNetwork().vxlan_port, "", hardware_address("10.0.0.1"))
 
 
 def check_firewall() -> Finding:
@@ -176,7 +237,7 @@ def check_firewall() -> Finding:
     try:
         chains = asyncio.run(blocking_chains("sk[0-9a-z]*"))  # a pattern for the bridge of any node
     except (OSError, ValueError) as error:
-        return Finding("firewall", "warning", f"cannot be read: {error}", "install nftables, and run as root")
+        return Finding("firewall", "warning", f"cannot be read: {error}", "see the checks nft and network")
     for chain in chains:
         if chain not in OPENED_WITH or not firewall.find_tool(OPENED_WITH[chain]):
             problem = (
@@ -326,7 +387,10 @@ def check_status(status: StatusResponse, own_version: str) -> Iterator[Finding]:
     for alert in (*status.alerts, *status.warnings):
         yield Finding("alert", "warning", alert, "see `skerry events` and the log of the process concerned")
     for why, names in isolation_problems(status.nodes).items():
-        yield Finding("nodes", "warning", f"{names}: {why}", "run `skerry doctor` there, as the agent's user")
+        remedy = "run `skerry doctor` there, as the agent's user"
+        if "lacks the module" in why:
+            remedy = f"{LOAD_MODULE}; then restart the agent"
+        yield Finding("nodes", "warning", f"{names}: {why}", remedy)
     yield from _check_drivers(status.nodes)
     connected = sum(node.connected for node in status.nodes)
     summary = f"{connected} of {len(status.nodes)} connected"

@@ -576,8 +576,8 @@ def test_fault_that_cannot_be_applied_is_an_error(world: World, monkeypatch: pyt
     for address in ("10.200.2.2; flush ruleset", HERE, "0.0.0.0/0"):
         with pytest.raises(ValueError, match=address):
             node.call(node.faults.put("cut", NetworkFault(((CLIENT, FAR),), CUT, {FAR: address}), 1000))
-    monkeypatch.setattr(netfilter, "_NEW_RULE", 0xAFF)  # as in a kernel that lacks the target
-    with pytest.raises(OSError, match="load the kernel modules nft_compat and xt_NFQUEUE"):
+    monkeypatch.setattr(netfilter, "_NFQUEUE", netfilter._NFQUEUE.replace(b"NFQUEUE", b"MISSING"))
+    with pytest.raises(OSError, match="the kernel lacks the module xt_NFQUEUE"):
         world.put("delay", LinkEffect(latency_ms=50), (CLIENT, NEAR))
     assert world.leftovers() == []
 
