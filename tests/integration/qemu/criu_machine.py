@@ -36,9 +36,7 @@ def command(directory: Path, script: str) -> list[str]:
     with tempfile.TemporaryDirectory() as name:
         root = Path(name)
         programs = [Path(each) for each in PROGRAMS]
-        for file in (*programs, *machine.libraries(each for each in programs if "static" not in each.name)):
-            (root / file.relative_to("/")).parent.mkdir(parents=True, exist_ok=True)
-            shutil.copy(file, root / file.relative_to("/"))
+        machine.install((*programs, *machine.libraries(each for each in programs if "static" not in each.name)), root)
         (root / "modules").mkdir()
         for number, module in enumerate(each for each in MODULES if each in modules):
             shutil.copy(modules[module], root / f"modules/{number:02}.ko")
@@ -49,11 +47,4 @@ def command(directory: Path, script: str) -> list[str]:
     machine.overlay(directory / "code")
     parts = (machine.base_image(), directory / "criu", directory / "code")
     (directory / "initrd").write_bytes(b"".join(part.read_bytes() for part in parts))
-    return [
-        *("qemu-system-x86_64", "-M", "q35", "-accel", "tcg", "-cpu", machine.CPU, "-m", "1024"),
-        # The guest's clock counts instructions and skips idle time, so a busy host cannot make its timeouts expire.
-        *("-icount", "shift=0,sleep=off", "-rtc", "clock=vm"),
-        *("-nographic", "-nodefaults", "-serial", "stdio", "-no-reboot"),
-        *("-kernel", str(kernel), "-initrd", str(directory / "initrd")),
-        *("-append", "console=ttyS0 quiet panic=-1 loglevel=3 mitigations=off cryptomgr.notests"),
-    ]
+    return machine.virtual_time_command(kernel, directory / "initrd", memory_mib=1024)

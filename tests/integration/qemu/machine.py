@@ -132,16 +132,21 @@ def base_image() -> Path:
         shutil.copy(RUNC, root / "sbin")
         shutil.copy(cache() / "overlay.ko", root)
         shutil.copytree(STDLIB, root / STDLIB.relative_to("/"), ignore=shutil.ignore_patterns(*LEFT_OUT))
-        for library in libraries([PYTHON, RUNC, *sorted((STDLIB / "lib-dynload").glob("*.so"))]):
-            place = root / library.relative_to("/")
-            place.parent.mkdir(parents=True, exist_ok=True)
-            shutil.copy(library, place)
+        install(libraries([PYTHON, RUNC, *sorted((STDLIB / "lib-dynload").glob("*.so"))]), root)
         compile_all(root / STDLIB.relative_to("/"))
         init = root / "init"
         init.write_text(INIT)
         init.chmod(0o755)
         archive(root, target)
     return target
+
+
+def install(files: Iterable[Path], root: Path) -> None:
+    """Copy files of this machine to the same paths below `root`."""
+    for file in files:
+        place = root / file.relative_to("/")
+        place.parent.mkdir(parents=True, exist_ok=True)
+        shutil.copy(file, place)
 
 
 def compile_all(directory: Path) -> None:
@@ -198,6 +203,18 @@ def boot(deadline_s: float, say: Any = None, *, images: bool = True) -> tuple[di
             command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT
         ) as machine:
             return listen(machine, time.monotonic() + deadline_s, say)
+
+
+def virtual_time_command(image: Path, initrd: Path, memory_mib: int, options: str = "") -> list[str]:
+    """Return the command that boots a kernel on one CPU, with the console on standard output."""
+    return [
+        *("qemu-system-x86_64", "-M", "q35", "-accel", "tcg", "-cpu", CPU, "-m", str(memory_mib)),
+        # The guest's clock counts instructions and skips idle time, so a busy host cannot make its timeouts expire.
+        *("-icount", "shift=0,sleep=off", "-rtc", "clock=vm"),
+        *("-nographic", "-nodefaults", "-serial", "stdio", "-no-reboot"),
+        *("-kernel", str(image), "-initrd", str(initrd)),
+        *("-append", f"console=ttyS0 quiet panic=-1 loglevel=3 mitigations=off cryptomgr.notests {options}"),
+    ]
 
 
 def listen(machine: subprocess.Popen[bytes], deadline: float, say: Any) -> tuple[dict[str, Any] | None, str]:
