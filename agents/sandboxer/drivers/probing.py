@@ -41,6 +41,8 @@ MODULES: Final = {
 - optionally ``REPLACES``, the name of a driver that it extends, and whose workloads it takes over;
 - optionally ``SMOKE_TIMEOUT_S``.
 """
+QUICK: Final = (OCI, "wasm")
+"""The first hello has their results. A later result interrupts the session of a node that was already healthy."""
 SMOKE_TIMEOUT_S: Final = 10.0
 POLL_S: Final = 0.002
 SETTLE_POLLS: Final = 5
@@ -120,13 +122,13 @@ class Prober:
             self._cache = {name: (key, (int(ms), int(kib))) for name, (key, (ms, kib)) in json.load(file).items()}
 
     def start(self, names: list[str]) -> None:
-        """Test the named drivers. This blocks for ``oci``, which is quick, so that the first hello has its result."""
+        """Test the named drivers. This blocks for those in `QUICK`."""
         for name in names:
             if name not in MODULES:
                 self.availability.setdefault(name, "this version has no such driver")
                 continue
             self.availability[name] = TESTING
-            for _ in self._probe(name, smoke=name == OCI):
+            for _ in self._probe(name, smoke=name in QUICK):
                 time.sleep(POLL_S)
             if name not in self.costs:
                 self._schedule(name, 0 if self.availability[name] == TESTING else RETRY_S_MIN)
