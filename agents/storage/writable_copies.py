@@ -1,7 +1,7 @@
 """Copy the files of a config map or secret into a local volume, for ``copy_from``.
 
-A record beside the volume lists what was copied. A file is written again only when its source has changed, so a
-restart keeps the workload's own changes, including renames and deletions.
+A record beside the volume lists what was copied. A file is written again only when its source has new content, so
+a restart keeps the workload's own changes, including renames and deletions.
 
 Running workloads can put a symlink or a hard link anywhere in the volume. Directories are therefore opened with
 openat2(2), and a file is replaced by a rename, never opened for writing.
@@ -12,14 +12,24 @@ from __future__ import annotations
 import hashlib
 import os
 import secrets
+import stat
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path, PurePath
+from typing import NamedTuple
 
 import msgspec
 
 from agents.sandboxer.linux import mounts, syscalls
 from agents.secret_files import File
+
+
+class _Copy(NamedTuple):
+    """The digest and mode that a file's source had, and the UID that got the copy."""
+
+    digest: str
+    mode: int
+    uid: int
 
 
 def update_copies(volume: Path, sub_path: str, files: Iterable[File], owner: tuple[int, int], root_uid: int) -> None:
@@ -33,26 +43,28 @@ def update_copies(volume: Path, sub_path: str, files: Iterable[File], owner: tup
         root_uid: The host UID of the workloads' root.
     """
     record = volume.with_name(f"copied-{hashlib.sha256(os.fsencode(sub_path)).hexdigest()[:16]}")
-    before: dict[str, tuple[str, int]] = {}  # by path: the digest of the source, and the UID that got the copy
+    before: dict[str, _Copy] = {}
     with suppress(FileNotFoundError):
-        before = msgspec.json.decode(record.read_bytes(), type=dict[str, tuple[str, int]])
+        before = msgspec.json.decode(record.read_bytes(), type=dict[str, _Copy])
     wanted = {file.path: file for file in files}
     for path in sorted(before.keys() - wanted.keys()):
         _remove(volume, PurePath(path))
 
     after = {}
     for path, file in wanted.items():
-        digest = hashlib.sha256(b"%o %b" % (file.mode, file.data)).hexdigest()
-        copied_digest, uid = before.get(path, ("", -1))
+        digest = hashlib.sha256(file.data).hexdigest()
+        copied_digest, mode, uid = before.get(path, _Copy("", 0, -1))
         if digest != copied_digest:
             _write(volume, file, owner)
             uid = owner[0]
-        elif uid == root_uid != owner[0]:
+        elif mode != file.mode:  # for example in a checkout with another umask
+            _change_mode(volume, file)
+        if uid == root_uid != owner[0]:
             # Root needs no ownership. Otherwise the order of the starts would decide who can use a shared copy.
             with suppress(OSError), _parent(volume, path) as parent:
                 os.chown(PurePath(path).name, *owner, dir_fd=parent, follow_symlinks=False)
             uid = owner[0]
-        after[path] = digest, uid
+        after[path] = _Copy(digest, file.mode, uid)
     if after != before:
         _write(record.parent, File(record.name, msgspec.json.encode(after), 0o600), (-1, -1))
 
@@ -69,6 +81,17 @@ def _parent(root: Path, path: str, *, create: bool = False) -> Iterator[int]:
         parent = os.open(".", os.O_RDONLY | os.O_DIRECTORY, dir_fd=found)  # fsync needs more than O_PATH
         stack.callback(os.close, parent)
         yield parent
+
+
+def _change_mode(root: Path, file: File) -> None:
+    """Give a copy its source's mode, unless the workload has left no regular file there."""
+    with suppress(OSError), _parent(root, file.path) as parent:
+        descriptor = os.open(PurePath(file.path).name, os.O_PATH | os.O_NOFOLLOW, dir_fd=parent)
+        try:
+            if stat.S_ISREG(os.fstat(descriptor).st_mode):
+                os.chmod(f"/proc/self/fd/{descriptor}", file.mode)  # fchmod needs more than O_PATH
+        finally:
+            os.close(descriptor)
 
 
 def _remove(root: Path, path: PurePath) -> None:

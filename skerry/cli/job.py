@@ -68,6 +68,7 @@ from skerry.cli.manifests import (
     add_file,
     application_of,
     build_images,
+    check_file_copies,
     check_global_names,
     documents_of,
     files_argument,
@@ -199,6 +200,7 @@ def run_job(
     """
     bundle = read_bundle(files)
     if any(job.get("container_volume") for job in bundle.jobs):
+        call(target, partial(check_file_copies, jobs=bundle.jobs))
         bundle.jobs = call(target, partial(order_by_shared_volumes, jobs=bundle.jobs))
     request = request_id or new_request_id()
     bodies = [without_defaults(resolve.job_from_object(job)) for job in bundle.jobs]

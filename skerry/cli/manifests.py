@@ -142,6 +142,35 @@ async def order_by_shared_volumes(client: Client, jobs: Sequence[Json]) -> list[
     return sorted(jobs, key=lambda job: job not in placed)
 
 
+async def check_file_copies(client: Client, jobs: Sequence[Json]) -> None:
+    """Raise JobFileError if a service would get another copy of a mounted file, and so lose what it has written."""
+    for job in jobs:
+        if not (wanted := _file_copies(job)):
+            continue
+        namespace, name = job.get("namespace", "default"), job["name"]
+        volumes = (await client.volumes.list(namespace=namespace)).volumes
+        if not any(each.name == f"{name}.container-0" and each.state != VolumeState.UNKNOWN for each in volumes):
+            continue
+        current = _file_copies((await client.jobs.specification(f"{namespace}/{name}")).specification)
+        for (source, target), copy in wanted.items():
+            if current.get((source, target), copy) != copy:
+                raise JobFileError(
+                    f"{name} would lose the changes to {target}, because the file's mounts now give it {copy}",
+                    hint=f"save the file with `skerry exec {namespace}/{name} -- cat {target}`, then `skerry app rm`",
+                    field="volumes",
+                )
+
+
+def _file_copies(job: Json) -> dict[tuple[str, str], str]:
+    """Say which copy a Compose service has of each writable single file, by (source, path in the container)."""
+    own = job.get("container_volume")
+    return {
+        (mount["subPath"], mount["mountPath"]): "its own copy" if mount["name"] == own else "a shared copy"
+        for mount in job.get("volumeMounts", ())
+        if own and mount.get("copy_from") and mount.get("subPath")
+    }
+
+
 def read_file(file: Path) -> bytes:
     """Read a file, or standard input, up to just beyond the size limit. Raises UsageError."""
     if file == STDIN:

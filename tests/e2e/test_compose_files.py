@@ -175,6 +175,9 @@ def test_files_last_as_long_as_under_docker(cluster: IsolatedCluster, tmp_path: 
     observed = shell("root", "cat /own.conf /common/second; stat -c %u /own.conf; ls /common")
     assert observed == ["host", "root", "host", "user", "33", "second", "starts"]
 
+    file.write_text(KEEPERS + '  backup: {<<: *common, command: sleep 600, volumes: ["./own.conf:/own.conf:ro"]}')
+    assert "would lose the changes to /own.conf" in cluster.run("run", str(file)).stderr
+
     (volumes,) = cluster.directory.glob("**/volumes/local/keep")
     assert len(list(volumes.glob("*.container-0/layers/*"))) == 2
     succeed(cluster, "app", "rm", "keep")

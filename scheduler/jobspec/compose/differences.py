@@ -11,6 +11,7 @@ from collections.abc import Callable
 from typing import Final
 
 from scheduler.jobspec.compose.project import Project, Service, listed
+from scheduler.jobspec.compose.services import COMPLETED
 
 
 def _has_sized_tmpfs(service: Service) -> bool:
@@ -37,6 +38,9 @@ _DIFFERENCES: Final[dict[str, Callable[[Service], object]]] = {
     ),
     "the start keeps waiting for an unhealthy dependency, where Compose gives up": (
         lambda service: "service_healthy" in service.conditions.values()
+    ),
+    "a start after a fault does not wait for depends_on, like `docker start` and unlike `docker compose up`": (
+        lambda service: set(service.conditions.values()) - {COMPLETED}
     ),
     "a restart after a crash follows Skerry's backoff, not Docker's": (
         lambda service: service.job["restartPolicy"] != "Never"

@@ -248,6 +248,8 @@ def test_differences_name_only_the_services_that_they_apply_to() -> None:
     lines = project({"a": {"shm_size": "1m"}, "b": {"networks": {"back": None, "front": None}}}).differences
     assert any(line.startswith("a: exceeding the size of a tmpfs") for line in lines)
     assert any(line.startswith("b: all its networks") for line in lines)
+    lines = project({"a": {"depends_on": {"b": {"condition": "service_started"}}}, "b": {}}).differences
+    assert any(line.startswith("a: a start after a fault does not wait") for line in lines)
 
 
 @pytest.mark.parametrize(
