@@ -18,6 +18,7 @@ STILL_STOPPING: Final = "it is still stopping"
 """A value of `LocalAllocation.not_started`."""
 RELAY: Final = "(relay)"
 """In `FaultReport.packets`, the link from a member to this name counts calls that may have bypassed the fault."""
+EVERY_NAMESPACE: Final = "*"
 
 Name = Annotated[str, Meta(max_length=1024)]
 HostPort = tuple[Literal["tcp", "udp"], Annotated[int, Meta(ge=1, le=65_535)]]
@@ -83,6 +84,16 @@ class LeasedFault(Struct, frozen=True):
     def __post_init__(self) -> None:
         if (self.network is None) == (self.processes is None):
             raise ValueError("a fault needs either `network` or `processes`")
+
+    def namespaces(self) -> set[str]:
+        """Return the namespaces whose allocations it affects. A link between two nodes affects `EVERY_NAMESPACE`."""
+        allocations = self.processes.allocations if self.processes else ()
+        affected = {allocation.partition("/")[0] for allocation in allocations}
+        for link in self.network.links if self.network else ():
+            ends = {end.partition("/")[0] for end in link if "/" in end}
+            if len(ends) < 2:  # a link between two namespaces is part of neither system
+                affected |= ends or {EVERY_NAMESPACE}
+        return affected
 
 
 class FaultReport(Struct, frozen=True):

@@ -47,6 +47,7 @@ class _Entry:
     deadline_s: float = 0.0
     lapsed: bool = False
     touched: dict[Key, int] = field(default_factory=dict)
+    traced_namespaces: set[str] = field(default_factory=set)
 
     def holds(self, name: str) -> bool:
         allocation, held = split_name(name)[0], self.fault.processes
@@ -108,6 +109,9 @@ class FaultTable:
                 raise BadRequest(f"a renewal of fault {fault.name} has other allocations", hint="use a new ID")
             entry.fault, entry.deadline_s = fault, time.monotonic() + fault.ttl_ms / 1000
             self._added.set()
+            namespaces = fault.namespaces()
+            self._trace(fault, "affects", namespaces - entry.traced_namespaces)
+            entry.traced_namespaces = namespaces
             try:
                 if fault.network is None:
                     await self._enforce()
@@ -155,11 +159,18 @@ class FaultTable:
     async def collect(self, live: frozenset[Key]) -> None:
         """See `Hook.collect`."""
 
+    def _trace(self, fault: LeasedFault, verb: str, namespaces: set[str]) -> None:
+        """Record which namespaces a fault affects, so that an experiment can notice the faults of other clients."""
+        for namespace in sorted(namespaces):
+            text = f"fault {fault.name} {verb} the namespace {namespace}"
+            self._emit("note", text=text, fault=fault.name, namespace=namespace)
+
     async def _end(self, fault_id: str, rule: str) -> FaultReport:
         """Undo a fault. With a `rule`, its harness did not ask for that, so the heal is traced here."""
         entry = self._entries.pop(fault_id, None)
         if entry is not None:
             log.info("chaos fault healed", fault=entry.fault.name, id=fault_id, by=rule or "harness")
+            self._trace(entry.fault, "no longer affects", entry.traced_namespaces)
             for event_id, kind, target in entry.fault.events if rule else ():
                 self._emit("heal", id=event_id, kind=kind, target=target, by=rule)
         try:

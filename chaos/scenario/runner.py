@@ -33,7 +33,8 @@ from chaos.scenario.schema import ClusterSize, Scenario, fault_schedule, parse_s
 from chaos.system.experiment import SystemExperiment
 from chaos.trace.events import Trace
 from chaos.trace.writes import LOAD_STARTED, LOAD_STOPPED, load_note
-from chaos.verdict.claims import EXERCISED, HARNESS, HEALED, Claim, validity_claim
+from chaos.verdict.claims import EXERCISED, HARNESS, HEALED, UNDISTURBED, Claim, validity_claim
+from chaos.verdict.foreign_faults import foreign_fault
 from chaos.verdict.stalls import Deadline, StallMeter, now_s
 from skerry.base.errors import SkerryError
 
@@ -377,6 +378,12 @@ def evaluate_run(scenario: Scenario, trace: Trace, run: Run, where: str) -> RunR
     unstarted = next(filter(None, (failed_starts(proof.down) for proof in run.proofs)), "")
     unhealed = next((f"a fault was {claim.summary}" for claim in run.claims if claim.name == HEALED), "")
     history, defaults = run.system.judge(trace, stall, unhealed or unstarted) if run.system else (None, [])
+    disturbance = foreign_fault(trace, run.id)
+    if disturbance:
+        defaults = [claim.excused(disturbance) for claim in defaults]
+        defaults.append(Claim(UNDISTURBED, "validity", "undecided", disturbance))
+        if history is not None and history.ok is False:
+            history = replace(history, ok=None)
     idle, idle_by_design = idle_cuts(trace, run.proofs)
     if run.proofs or run.unproven:
         unexercised = run.system.unexercised(run.proofs) if run.system else []
@@ -390,12 +397,13 @@ def evaluate_run(scenario: Scenario, trace: Trace, run: Run, where: str) -> RunR
     claims += [*run.claims, *invariant_claims(checked, required, stall)]
     recoveries = {"recovery_ms": recovery(trace, run.id), **client_recoveries(trace, run.id)}
     for name, limit in expect.budget.items():
-        claims.append(budget_claim(name, limit, measured.get(name), recoveries.get(name), run.stalls, run.load_s))
+        budget = budget_claim(name, limit, measured.get(name), recoveries.get(name), run.stalls, run.load_s)
+        claims.append(budget.excused(disturbance))
     for name in expect.sometimes:
         problems = [] if reached.get(name) else [f"the run never reached: {name}"]
         claims.append(validity_claim(name, "the run reached this", problems))
     claims.append(validity_claim(HARNESS, "Skerry was able to run the scenario", run.unknowns))
-    claims = [claim.excused(unhealed) if claim.kind == "liveness" else claim for claim in claims]
+    claims = [claim.excused(unhealed or disturbance) if claim.kind == "liveness" else claim for claim in claims]
 
     if not scenario.load.per_second:  # without load, Skerry's own figures would only be a list of zeros
         measured = {

@@ -11,7 +11,7 @@ from typing import Final
 
 from chaos.scenario.results import RunResult
 from chaos.system.connections import EXCERPT_LENGTH_MAX, excerpt
-from chaos.verdict.claims import Claim
+from chaos.verdict.claims import UNDISTURBED, Claim
 
 TIMEOUT_S: Final = 60.0
 _SCRIPT_ERRORS: Final = ("ImportError:", "ModuleNotFoundError:", "NameError:", "SyntaxError:", "IndentationError:")
@@ -29,7 +29,8 @@ async def apply_check(result: RunResult, command: str, home: Path, directory: Pa
     else:
         ending = f"did not finish within {TIMEOUT_S:g} s" if code is None else f"exited with {code}"
         claim = Claim("check", "safety", "undecided", f"the check {ending}: {last_line}")
-    return result.with_claims((claim, *result.claims))
+    disturbance = next((other.summary for other in result.claims if other.name == UNDISTURBED), "")
+    return result.with_claims((claim.excused(disturbance), *result.claims))
 
 
 async def _run(command: str, home: Path, directory: Path) -> tuple[int | None, bytes]:

@@ -18,6 +18,8 @@ EXERCISED: Final = "exercised"
 HARNESS: Final = "harness"
 HEALED: Final = "healed"
 """A run has this claim, undecided, only if one of its faults may still be in place."""
+UNDISTURBED: Final = "undisturbed"
+"""A run has this claim, undecided, only if another client injected a fault into its system."""
 WAIVABLE: Final = (RECOVERED, NO_CRASH, CONVERGED, EXERCISED)
 """The default claims that ``expect.waive`` can name, besides the model's property."""
 STATUS_OF: Final[dict[bool | None, Status]] = {True: "held", False: "violated", None: "undecided"}
@@ -70,7 +72,7 @@ def validity_claim(name: str, summary: str, problems: Sequence[str]) -> Claim:
 def objections(claims: Iterable[Claim]) -> list[Claim]:
     """Return the claims that prevent a pass: violations first, and then the likely causes of undecided claims."""
     unmet = (claim for claim in claims if claim.status != "held" and not claim.waived)
-    causes = (HEALED, HARNESS, EXERCISED)
+    causes = (UNDISTURBED, HEALED, HARNESS, EXERCISED)
     return sorted(unmet, key=lambda claim: (claim.status != "violated", *(claim.name != name for name in causes)))
 
 

@@ -72,6 +72,10 @@ class Note(Declaration, frozen=True, tag="note"):
     """The ID of the scenario run whose load starts or stops."""
     sides: dict[str, list[str]] = {}
     """The replicas that each group of clients uses."""
+    fault: str = ""
+    """The name of a fault on workloads that an agent begins or ends."""
+    namespace: str = ""
+    """A namespace that this fault affects, or `*` for all."""
 
 
 class Invariant(Declaration, frozen=True, tag="inv"):

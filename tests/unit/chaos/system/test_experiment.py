@@ -8,9 +8,12 @@ import json
 from collections import defaultdict
 from random import Random
 from types import SimpleNamespace
+from unittest.mock import AsyncMock
 
 import pytest
 
+from agents.faults.protocol import LeasedFault, NetworkFault, ProcessFault
+from agents.faults.table import FaultTable
 from chaos.backends.protocols import Allocation, ApiResponse, Completed, Evidence, LiveBackend, NoResponse, NotSent
 from chaos.errors import ChaosError
 from chaos.faults.links import LinkMatrix
@@ -22,6 +25,7 @@ from chaos.trace.reader import read_trace
 from chaos.verdict.claims import Claim, decide
 from chaos.verdict.stalls import now_s
 from cluster.telemetry.trace import file_tracer
+from skerry.base.effects import LinkEffect
 from tests.support.virtual_loop import run_virtually
 
 IDS = ("c1/db.0", "c1/db.1")
@@ -815,3 +819,35 @@ def test_member_is_not_blamed_if_its_node_stopped_it_or_lost_its_files(run, stat
             return response
 
     assert run(Down(), SET, KILL).verdict == verdict
+
+
+@pytest.mark.parametrize(
+    ("name", "members", "verdict"),
+    [
+        ("ui1-f1", ("c1/db.0",), "unknown"),
+        ("ui1-f1", ("c1/db.0", "c1/db.1"), "unknown"),
+        ("ui1-f1", ("a1", "c1/db.1"), "unknown"),
+        ("ui1-f1", ("a1", "a2"), "unknown"),
+        ("c1-f1", ("c1/db.0",), "fail"),
+        ("ui1-f1", ("other/db.0",), "fail"),
+        ("ui1-f1", ("other/db.0", "a1"), "fail"),
+        ("ui1-f1", ("other/db.0", "c1/db.0"), "fail"),
+    ],
+)
+def test_system_is_not_blamed_after_a_fault_that_is_not_in_the_scenario(run, tmp_path, name, members, verdict):
+    if len(members) == 1:
+        fault = LeasedFault(name, 1000, processes=ProcessFault("kill", members))
+    else:
+        fault = LeasedFault(name, 1000, network=NetworkFault((members,), LinkEffect(cut=True), {}))
+    cluster = after_heal("all", EMPTY)
+    hold = cluster.hold
+
+    async def inject_both(*arguments):
+        packets = AsyncMock(**{"counters.return_value": {}})
+        await FaultTable(packets, AsyncMock, cluster.tracer.emit).put("1", fault)
+        await hold(*arguments)
+
+    cluster.hold = inject_both
+    result = run(cluster, SET, KILL)
+    assert result.verdict == verdict
+    assert asyncio.run(check_command.apply_check(result, "false", tmp_path, tmp_path)).verdict == verdict
