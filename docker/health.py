@@ -21,7 +21,7 @@ from collections.abc import Callable
 from functools import cache, partial
 
 TIMEOUT_S = 2.0
-HEALTHY_POLL_S, HEALTHY_WATCH_S = 5.0, 300.0
+HEALTHY_POLL_S, HEALTHY_WATCH_S = 10.0, 300.0
 UNHEALTHY_POLL_S, UNHEALTHY_WATCH_S = 0.25, 8.0
 HEALTHY_MARKER = "/dev/shm/healthy"  # noqa: S108  writable in a read-only container, and emptied by a restart
 API = "127.0.0.1:7200"
