@@ -37,12 +37,12 @@ def node_of_sharers(store: StateStore, job: JobRecord) -> str:
     if not workload.task.container_volume:
         return ""
     local = [volume.local for volume in workload.task.volumes if volume.local and not volume.local.per_allocation]
-    new = {f"{job.namespace}/{volume.name}" for volume in local}
-    if not new or any(volume in store.volumes.named for volume in sorted(new)):
+    new = [f"{job.namespace}/{volume.name}" for volume in local]
+    if not new or any(volume in store.volumes.named for volume in new):
         return ""
     for row in store.volumes.named:
         other = store.jobs.get(row.job) if row.job.startswith(f"{job.namespace}/") else None
-        if other is not None and not other.stopped and not new.isdisjoint(claims_of(other.spec.workload, 0)):
+        if other is not None and not other.stopped and not claims_of(other.spec.workload, 0).keys().isdisjoint(new):
             return row.node
     return ""
 

@@ -68,7 +68,7 @@ def remove_volume(store: StateStore, index: int, command: RemoveVolume) -> Resul
 
 def remove_container_volumes(store: StateStore, index: int, jobs: Iterable[JobRecord]) -> list[Change]:
     """Remove the container volumes of finished jobs. One that another job uses becomes an ordinary volume."""
-    owners = {job.id for job in jobs if job.spec.workload.task.container_volume}
+    owners = dict.fromkeys(job.id for job in jobs if job.spec.workload.task.container_volume)
     if not owners:
         return []
     changes = []
