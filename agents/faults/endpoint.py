@@ -29,6 +29,7 @@ from aiohttp import WSMsgType, web
 
 from agents.errors import NotRunning
 from agents.exec import ExecSession
+from agents.faults.listening import is_listening
 from agents.faults.protocol import STILL_STOPPING, Command, LeasedFault, LocalAllocation, NodeReport, Output
 from agents.faults.table import FaultTable
 from agents.network.addresses import AddressPool
@@ -108,6 +109,8 @@ class ChaosEndpoint:
     async def _allocations(self) -> NodeReport:
         newest: dict[str, LocalAllocation] = {}
         records = await self._table.sandboxer().list()
+        pids = [record.pid for record in records if record.pid and record.exit is None]
+        listening = await asyncio.to_thread(lambda: set(filter(is_listening, pids)))
         by_key = {(record.allocation, record.epoch): record for record in records}
         by_attempt: defaultdict[Key, list[WorkloadRecord]] = defaultdict(list)
         for record in records:
@@ -129,6 +132,8 @@ class ChaosEndpoint:
                 found = msgspec.structs.replace(found, state=state, is_backing_off=goes_on)
             elif record.paused or record.state == events.STARTING:
                 found = msgspec.structs.replace(found, state="paused" if record.paused else "starting")
+            elif attempt.address:
+                found = msgspec.structs.replace(found, is_listening=record.pid in listening)
             newest[attempt.allocation] = found
         for each in self._reconciler.running():  # the sandboxer does not know attempts that are being prepared
             if (each.allocation, each.epoch) not in by_key:

@@ -124,6 +124,8 @@ class LocalAllocation(Struct, frozen=True):
     host_ports: tuple[HostPort, ...] = ()
     is_backing_off: bool = False
     """Whether it has exited, and its node will start it again."""
+    is_listening: bool | None = None
+    """Whether it has opened a port. None unless it is running with an address of its own."""
 
 
 class NodeReport(Struct, frozen=True):

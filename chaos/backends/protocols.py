@@ -63,6 +63,7 @@ class Allocation(Struct, frozen=True):
         restarts: How often its node has restarted it within the attempt.
         address: The workload's IP address, or "" if it uses the host's network or has no address yet.
         bridge_error: Why its node cannot give workloads an address, or "".
+        is_listening: Whether it has opened a port, or None if its node cannot tell.
     """
 
     id: str
@@ -73,6 +74,7 @@ class Allocation(Struct, frozen=True):
     restarts: int = 0
     is_backing_off: bool = False
     bridge_error: str = ""
+    is_listening: bool | None = None
 
     @property
     def incarnation(self) -> tuple[int, int]:

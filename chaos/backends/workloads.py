@@ -233,6 +233,7 @@ class AgentWorkloads:
                 each.restarts,
                 each.is_backing_off,
                 self._agents[node].report.bridge_error,
+                each.is_listening,
             )
             for node, each in self._newest().values()
             if each.state != "stopped"

@@ -428,6 +428,7 @@ def _with_system(scenario: Scenario, source: str, confined: bool) -> Scenario:
     )
     if not parse_seconds(system.timeout, f"{source}: system.timeout"):
         raise ScenarioInvalid(f"{source}: system.timeout must be longer than zero")
+    parse_seconds(system.start_period, f"{source}: system.start_period")
     if confined and system.compose_files():  # it can read any file or variable of this machine, and run a build
         raise ScenarioInvalid(f"{source}: a Compose file is not allowed here", hint="use `skerry chaos run`")
     jobs = [job["name"] for job in system.bundle(scenario.params).jobs]

@@ -19,18 +19,20 @@ _TEMPLATE: Final = """\
 # As it is, this checks that the system recovers from each fault, and that nothing crashes.
 # Add [clients] to check its data too. See docs/guides/own-software.md in Skerry's documentation.
 name = "{name}"
-duration = "20s"
+duration = "30s"
+cluster.replicas = 1
 
 [system]
 files = {files}
-# These commands run inside the members. Without `ready` or a health check, a member is ready as soon as it runs.
+start_period = "60s"    # the longest wait for members without a health check to open a port or complete
+# These commands run inside the members.
 # ready.{job} = "my-cli ping"
 # roles.leader = "my-cli role | grep -q leader"    # then a fault can have target = "role:leader"
 
 # A client runs beside each member. Exit code 0 acknowledges an add, and no such value may be lost.
 # [clients]
 # model = "set"
-# per = "{members}"
+# per = "{peers}"
 # add = "my-cli add $KEY $VALUE"
 # read = "my-cli list $KEY"                        # prints the values
 
@@ -56,6 +58,10 @@ t = "4s"
 fault = "isolate"
 target = "{target}"
 for = "6s\""""
+
+_NOT_A_HOST: Final = re.compile(r"(USER(NAME)?|PASS(WORD)?|DB|DATABASE)$")
+"""Variables whose values often equal a service's name."""
+_SIBLINGS_MIN: Final = 3
 
 
 class Starter(Struct, frozen=True):
@@ -87,12 +93,13 @@ def starter_scenario(name: str, files: Sequence[str], bundle: Bundle) -> Starter
     clusters = [group for group in _group_by_program(services, bundle) if _peers(group, bundle)]
     members = max(clusters, key=lambda group: sum(job.get("replicas", 1) for job in group), default=services)
     peers = _peers(members, bundle) if clusters else members
-    selector = _selector(members, bundle)
     any_peer = _any_of(_selector(peers, bundle))
 
     gaps = ["it checks no data until you fill in [clients]"]
     if not all(job.get("readinessProbe") for job in peers):
-        gaps.append("a member without a health check counts as recovered once it runs, until you fill in `ready`")
+        gaps.append(
+            "a member without a health check counts as recovered once it opens a port, until you fill in `ready`"
+        )
     isolation = _ISOLATION.format(target=any_peer)
     if clusters:
         isolation = f"# Cut one member off. If it exchanges no packets meanwhile, the verdict is unknown.\n{isolation}"
@@ -104,11 +111,25 @@ def starter_scenario(name: str, files: Sequence[str], bundle: Bundle) -> Starter
         name=re.sub(r"[^a-z0-9]+", "-", name.lower())[:63].strip("-") or "system",
         files=json.dumps(escape_references(list(files)), ensure_ascii=False),
         job=peers[0]["name"],
-        members=selector,
+        peers=_selector(peers, bundle),
+        members=_selector(_startable_together(members), bundle),
         any_member=any_peer,
         isolation=isolation,
     )
     return Starter(text, tuple(gaps))
+
+
+def _startable_together(jobs: Sequence[Json]) -> list[Json]:
+    """Leave out the jobs that may exit if they start before another of these, as they can after a kill."""
+    by_name = {job["name"]: job for job in jobs}
+    startable = []
+    for job in jobs:
+        awaited = [name for name in job.get("depends_on", ()) if name in by_name]
+        # Among copies of one program, a mere order of starts is a habit and no requirement.
+        earlier = [by_name[name] for name in job.get("depends_on_start", ()) if name in by_name]
+        if not awaited and all(_stem(other) == _stem(job) for other in earlier):
+            startable.append(job)
+    return startable
 
 
 def _stem(job: Json) -> str:
@@ -127,24 +148,37 @@ def _group_by_program(jobs: Sequence[Json], bundle: Bundle) -> list[list[Json]]:
 
 
 def _peers(group: Sequence[Json], bundle: Bundle) -> list[Json]:
-    """Return the jobs whose host name is in the configuration of another member of the group.
+    """Return the jobs that probably exchange heartbeats. For copies of a web server, a partition would prove nothing.
 
-    Such members usually exchange heartbeats. Copies of a web server do not, so a partition would prove nothing.
+    They are named in the configuration of another member, or are numbered siblings that name a coordinator.
     """
     configurations = {job["name"]: _configuration(job, bundle) for job in group}
     peers = []
     for job in group:
-        name = job["name"]
         if job.get("replicas", 1) > 1:
-            pattern = rf"{name}-(\d|\$|\{{|headless)"
-            texts = list(configurations.values())
+            pattern = rf"(?<![-\w]){job['name']}-(\d|\$|\{{|headless)"
+            is_peer = any(re.search(pattern, text) for text in configurations.values())
         else:
-            hosts = "|".join(re.escape(host) for host in (name, name.replace("-", "_"), job.get("hostname") or name))
-            pattern = rf"({hosts})(?![-\w])|{_stem(job)}-?[${{]"  # also minio{1...4} and node$i
-            texts = [text for other, text in configurations.items() if other != name]
-        if any(re.search(rf"(?<![-\w])({pattern})", text) for text in texts):
+            is_peer = any(_is_named(job, text) for name, text in configurations.items() if name != job["name"])
+        if sum(_stem(other) == _stem(job) for other in group) >= _SIBLINGS_MIN:
+            is_peer |= any(_is_named(other, configurations[job["name"]]) for other in bundle.jobs if other is not job)
+        if is_peer:
             peers.append(job)
     return peers
+
+
+def _is_named(job: Json, configuration: str) -> bool:
+    """Return whether a text uses one of the job's names as a host."""
+    docker = job.get("docker_names", {})
+    names = [job["name"], job.get("hostname"), *map(docker.get, ("service", "container_name", "hostname"))]
+    names += [alias for network in docker.get("networks", ()) for alias in network.get("aliases", ())]
+    patterns = [rf"{_stem(job)}-?[${{]"]  # minio{1...4} or node$i
+    for name in filter(None, names):
+        if name.isalpha():  # a plain word such as "app" needs a port, or must be the whole value of a variable
+            patterns += [rf"{name}(:| |', ')\d{{2}}", rf"(?<=: '){name}'"]
+        else:
+            patterns.append(rf"{re.escape(name)}(?![-\w])")
+    return bool(re.search(rf"(?<![-\w])({'|'.join(patterns)})", configuration))
 
 
 def _configuration(job: Json, bundle: Bundle) -> str:
@@ -155,7 +189,8 @@ def _configuration(job: Json, bundle: Bundle) -> str:
         for resource in bundle.resources
         if resource.kind in ("ConfigMap", "Secret") and f'"{resource.name}"' in sources
     ]
-    settings = [job.get(key) for key in ("command", "args", "env", "initContainers")]
+    settings = [job.get(key) for key in ("command", "args", "readinessProbe", "initContainers")]
+    settings.append({name: value for name, value in job.get("env", {}).items() if not _NOT_A_HOST.search(name)})
     return repr([settings, files]).replace("\\n", " ").replace("\\t", " ")
 
 

@@ -74,6 +74,7 @@ class Deployment:
     Attributes:
         jobs: The system's jobs, by ID.
         servers: The jobs that must not complete. See `identify_servers`.
+        listeners: The allocations that are ready only with an open port.
         logs_since_s: For each allocation, the Unix time from which `read_output` returned all its lines.
     """
 
@@ -85,6 +86,7 @@ class Deployment:
         self._namespace = namespace
         self._resources = bundle.resources
         self.servers: set[str] = set()
+        self.listeners: set[str] = set()
         self.logs_since_s: dict[str, float] = {}
         self._handed_back: dict[str, object] = {}
         """The jobs whose next attempt the replicas delay, as of the last check of readiness."""
@@ -173,6 +175,36 @@ class Deployment:
         members = (member for member in await self._workloads.allocations() if job_of(member.id) in self.jobs)
         return {member.id: member.incarnation for member in members if member.state == "running"}
 
+    async def listening(self) -> dict[str, bool]:
+        """Return whether each running member without a readiness check has opened a port, if its node can tell."""
+        listening = {}
+        for member in await self._workloads.allocations():
+            job = self.jobs.get(job_of(member.id))
+            # Other runtimes have network stacks of their own.
+            if job and member.is_listening is not None and not self._is_probed(job) and not job.get("runtimeClassName"):
+                listening[member.id] = member.is_listening
+        return listening
+
+    def _is_probed(self, job: Json) -> bool:
+        return bool(self._system.ready_command(job["name"]) or job.get("readinessProbe"))
+
+    async def _why_not_listening(self) -> Obstacle | None:
+        if not self.listeners:
+            return None
+        listening = await self.listening()
+        # After a failover, another member may listen instead. One that has completed is not missed.
+        expected = sorted(self.listeners & listening.keys())
+        silent = [member for member in expected if not listening[member]]
+        programs = {self.jobs[job_of(member)].get("image") for member in silent}
+        successors = [
+            member
+            for member in listening.keys() - self.listeners
+            if listening[member] and self.jobs[job_of(member)].get("image") in programs
+        ]
+        if len(silent) > len(successors):
+            return Obstacle(f"{silent[0]} runs but has no open port, although it had one before the faults")
+        return None
+
     def identify_servers(self, running: Collection[str], called: Collection[str]) -> None:
         """Tell servers from one-off tasks among the running allocations. Compose makes services of both.
 
@@ -180,9 +212,8 @@ class Deployment:
         """
         for allocation in running:
             job = self.jobs[job_of(allocation)]
-            is_probed = self._system.ready_command(job["name"]) or job.get("readinessProbe")
             is_called = job.get("ports") or allocation in called
-            if job.get("kind") != "batch" and (is_probed or is_called or job.get("replicas", 1) > 1):
+            if job.get("kind") != "batch" and (self._is_probed(job) or is_called or job.get("replicas", 1) > 1):
                 self.servers.add(job_of(allocation))
 
     def must_keep_running(self, allocation: str) -> bool:
@@ -194,6 +225,7 @@ class Deployment:
     async def why_not_ready(self) -> Obstacle | None:
         """Check the system's readiness once."""
         commands = {}
+        not_listening = await self._why_not_listening()  # first, so that the checks below see an exit that ends it
         # The replicas learn of a kill or pause late or never, so the agents are asked too.
         running = {each.id for each in await self._workloads.allocations() if each.state == "running"}
         for id, spec in self.jobs.items():
@@ -220,7 +252,7 @@ class Deployment:
                 text = f"the job {spec['name']} is not placed: {job.get('reason') or job['state']}"
                 return Obstacle(text, _SKERRY_FAILED)
         reasons = await asyncio.gather(*(self._run_ready_command(id, command) for id, command in commands.items()))
-        return next(filter(None, reasons), None)
+        return next(filter(None, reasons), not_listening)
 
     async def _describe(self, allocation: Json, job: Json) -> Obstacle:
         """Say why an allocation is not ready."""

@@ -24,6 +24,7 @@ from chaos.explain.sentence import pluralise
 from chaos.faults.members import MemberWatcher
 from chaos.faults.parameters import parse_seconds
 from chaos.faults.proof import Proof
+from chaos.faults.selectors import job_selectors
 from chaos.history.check import MODELS, check_history
 from chaos.history.formats import write_histories
 from chaos.history.jepsen import Verdict
@@ -95,6 +96,10 @@ class SystemExperiment:
             self._pool = ClientPool(scenario.clients, backend.workloads, backend.tracer, run, rng)
         self._allocations: list[str] = []
         self._incarnations: Incarnations = {}
+        selectors = job_selectors([selector for step in scenario.at for selector in step.selectors])
+        self._named_jobs = {selector.job.partition("/")[2] for selector in selectors}
+        self._possible_tasks: set[str] = set()
+        """The members that may be one-off tasks even if a network fault aims at them, because a pattern chose them."""
         self._is_ready = False
         self._output: list[OutputLine] = []
         self.members = MemberWatcher(backend.workloads, self._deployment.jobs, system.roles, backend.tracer, run)
@@ -117,6 +122,8 @@ class SystemExperiment:
             self._set_up, f"the system was not ready within {self._system.timeout} of its deployment"
         ):
             return False
+        if parse_seconds(self._system.start_period, "system.start_period") and not await self._wait_for_ports():
+            return False
         if self._clients is not None and self._pool is not None:
             try:
                 await self.members.wait_for([self._clients.per])
@@ -131,10 +138,40 @@ class SystemExperiment:
             if not await self._prepare(self._pool.warm_up, "the clients did not work before the first fault"):
                 return False
         self._incarnations = await self._deployment.incarnations()
+        for member, is_listening in (await self._deployment.listening()).items():
+            if not is_listening and member_name(member).rpartition(".")[0] not in self._named_jobs:
+                self._possible_tasks.add(member)
+            elif is_listening and self._pool is None:  # clients tell better whether the system works
+                self._deployment.listeners.add(member)
         self._say(
             "the system is ready"
             + (f"; clients run in {pluralise(len(self._allocations), 'allocation')}" if self._pool else "")
         )
+        return True
+
+    async def _wait_for_ports(self) -> bool:
+        """Give slow starters and one-off tasks the `start_period`. Return whether the system is still ready."""
+        period, silent = self._system.start_period, list[str]()
+
+        async def have_started() -> bool:
+            while True:
+                listening = await self._deployment.listening()
+                names = sorted(member_name(member) for member in listening if not listening[member])
+                if names and not silent:
+                    self._say(f"waiting up to {period} (start_period) for a port or the exit of {', '.join(names)}")
+                silent[:] = names
+                # A member that is between two starts is neither silent nor ready.
+                if not names and not await self._deployment.why_not_ready():
+                    return True
+                await asyncio.sleep(READY_POLL_S)
+
+        if await Deadline(parse_seconds(period, "system.start_period"), self._stalls).wait_for(have_started()):
+            return True
+        if obstacle := await self._deployment.why_not_ready():
+            self.unknowns.append(f"the system was not ready at the end of system.start_period: {obstacle.text}")
+            return False
+        if silent:
+            self.notes.append(f"{', '.join(silent)} opened no port within {period}, so running counted as ready")
         return True
 
     def _new_wait(self) -> Wait:
@@ -171,7 +208,7 @@ class SystemExperiment:
                 await pool.run(stop, lambda: any(proofs()))
                 polling = tasks.create_task(pool.keep_polling())
             await healed.wait()
-            impaired = (allocation for proof in proofs() for allocation in proof.impaired)
+            impaired = {allocation for proof in proofs() for allocation in proof.impaired} - self._possible_tasks
             self._deployment.identify_servers(self._incarnations, {*self._allocations, *impaired})
             if pool is not None:
                 pool.count_serving(min((proof.began_s for proof in proofs() if proof.began_s), default=math.inf))

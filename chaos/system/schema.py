@@ -49,6 +49,8 @@ class System(Struct, frozen=True, forbid_unknown_fields=True):
     """A shell command that must succeed in every allocation, or one for each job."""
     timeout: Duration = "120s"
     """The limit on each of the waits: for the start, for the recovery, and for the members to converge."""
+    start_period: Duration = "0s"
+    """The longest wait before the run for the members without a readiness check to open a port or complete."""
     roles: Annotated[dict[str, Command], Meta(max_length=8)] = field(default_factory=dict)
 
     def ready_command(self, job: str) -> str | None:

@@ -777,7 +777,7 @@ class Task(Container, frozen=True, kw_only=True, omit_defaults=True):
     config_updates: Literal["pinned", "live"] = "pinned"
     """With `live`, containers start with the current secrets and config maps, and mounted files follow changes."""
     container_volume: Name | None = None
-    """A local volume in `volumes` that keeps the container's own files across restarts. It is deleted with the job."""
+    """A local volume in `volumes` that keeps the container's own files across restarts."""
     docker_names: DockerNames | None = None
     """Host names and DNS names as under Docker. The translation of a Compose file sets them."""
     ulimits: Annotated[tuple[Ulimit, ...], Meta(max_length=16)] = ()

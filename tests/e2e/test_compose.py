@@ -152,9 +152,9 @@ def test_etcd_services_survive_isolation_and_kill_started_from_the_host(
 def test_generated_scenario_builds_on_the_host_and_finds_a_crash(
     cluster: ComposeCluster, host: HostUser, tmp_path: Path
 ) -> None:
-    """The service exits once, when it starts after the kill and finds its own lock file."""
+    """The service is slow to start. It exits once, when it finds its own lock file after the kill."""
     built = f"{cluster.project}-built:1"
-    command = "if rm /lock; then echo stale lock; exit 3; fi; touch /lock; exec sleep 600"
+    command = "sleep 5; if rm /lock; then echo stale lock; exit 3; fi; touch /lock; exec httpd -f"
     service = {"build": ".", "image": built, "restart": "always", "stop_grace_period": "0s"}
     (host.directory / "compose.yaml").write_text(json.dumps({"services": {"member": service}}))
     with docker_image(cluster, busybox(tmp_path / "base")) as base:
@@ -166,6 +166,7 @@ def test_generated_scenario_builds_on_the_host_and_finds_a_crash(
             cluster.command("docker", "image", "rm", built, code=None)
     assert re.search(r"violated +no-crash", printed)
     assert "stale lock" in printed
+    assert "opened no port" not in printed
 
 
 def test_host_paths_that_are_not_shared_are_errors(host: HostUser) -> None:
@@ -174,7 +175,7 @@ def test_host_paths_that_are_not_shared_are_errors(host: HostUser) -> None:
     outside.write_text("peers 3")
     (host.directory / "compose.yaml").write_text("services: {a: {image: a, volumes: ['../member.conf:/conf:ro']}}")
     assert "SKERRY_SHARE" in host.run("convert", "compose.yaml", code=1).stderr
-    assert "ConfigMap" in host.run("convert", "compose.yaml", SKERRY_SHARE=str(outside)).stdout
+    assert "ConfigMap" in host.run("convert", "compose.yaml", SKERRY_SHARE="../member.conf").stdout
     assert "cannot write" in host.run("chaos", "run", "minority-leader", "--out=/tmp/lost", code=2).stderr
 
 

@@ -46,13 +46,15 @@ def purge(store: StateStore, index: int, command: PurgeJob) -> OutcomeResult:
     if job.number not in store.jobs.finished:
         hint = "stop it, and wait until its allocations have exited"
         return OutcomeResult(index=index, code="bad-job-change", message=f"{job.id} has not finished", hint=hint)
-    return OutcomeResult(index=index, outcome="removed", changes=tuple(remove_jobs(store, index, [job])))
+    # Only a purge deletes these. They may hold a database, which must not vanish an hour after it has stopped.
+    changes = (*remove_jobs(store, index, [job]), *remove_container_volumes(store, index, job))
+    return OutcomeResult(index=index, outcome="removed", changes=changes)
 
 
 def remove_jobs(store: StateStore, index: int, jobs: list[JobRecord]) -> list[Change]:
-    """Remove finished jobs and their container volumes, free their virtual IPs, and return the trace events."""
+    """Remove finished jobs, free their virtual IPs, and return the trace events."""
     store.remove_jobs(jobs)
-    attempts, changes = store.attempts, remove_container_volumes(store, index, jobs)
+    attempts, changes = store.attempts, list[Change]()
     for job in jobs:
         changes += store.services.release_job(job.id, index)
         rows = {"rows": attempts.table.rows_used() - attempts.dropped} if job is jobs[-1] else {}

@@ -66,13 +66,10 @@ def remove_volume(store: StateStore, index: int, command: RemoveVolume) -> Resul
     return rejected or VolumeResult(index=index, outcome="removed", changes=(_remove(store, index, row),))
 
 
-def remove_container_volumes(store: StateStore, index: int, jobs: Iterable[JobRecord]) -> list[Change]:
-    """Remove the container volumes of finished jobs. One that another job uses becomes an ordinary volume."""
-    owners = dict.fromkeys(job.id for job in jobs if job.spec.workload.task.container_volume)
-    if not owners:
-        return []
+def remove_container_volumes(store: StateStore, index: int, job: JobRecord) -> list[Change]:
+    """Remove the container volumes of a finished job. One that another job uses becomes an ordinary volume."""
     changes = []
-    for row in sorted((row for row in store.volumes.named if row.job in owners), key=lambda row: row.volume):
+    for row in sorted((row for row in store.volumes.named if row.job == job.id), key=lambda row: row.volume):
         if _check_unused(store, index, row, stops_waiting=False):
             store.volumes.put(replace(row, job=""))
         else:

@@ -55,7 +55,7 @@ class VolumeRow(Struct, frozen=True, array_like=True):
     """The log index of the placement that bound it."""
     state: VolumeState = VolumeState.NEW
     job: str = ""
-    """The ID of the job whose ``container_volume`` it was created as. It is removed with that job."""
+    """The ID of the job whose ``container_volume`` it was created as. A purge of that job removes it."""
 
     @property
     def was_created(self) -> bool:
@@ -159,7 +159,7 @@ class VolumeTable:
         return sorted(self._unknown_on.get(volume, ()))
 
     def is_container_volume(self, volume: str) -> bool:
-        """Return whether a volume exists, and is removed with its job."""
+        """Return whether a volume exists, and holds a container's own files."""
         row = self.named.get(volume)
         return row is not None and bool(row.job)
 

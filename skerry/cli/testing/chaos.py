@@ -40,6 +40,7 @@ from chaos.scenario.results import (
 from chaos.scenario.schema import Scenario, builtin_scenarios
 from chaos.search.results import BASE_FILE, MINIMAL_FILE, STATE_FILE, SearchOptions, SearchState, read_state, summarize
 from chaos.search.space import Limits, Space
+from scheduler.jobspec.local_files import shared_paths
 from skerry.base.errors import SkerryError
 from skerry.cli.admin.daemons import break_option
 from skerry.cli.common import (
@@ -273,6 +274,9 @@ class ExperimentOptions(msgspec.Struct, frozen=True):
         return Runner(self.backend, dev_cluster(info), say, home=self.home)
 
     def _own_runner(self, experiment: Experiment, say: Callable[[str], None]) -> Runner:
+        if experiment.scenario.system is not None and shared_paths():
+            message = "a temporary cluster cannot run a [system] in the container of docker/skerry"
+            raise UsageError(message, hint="use the Compose cluster: leave out --temporary, settings and --break")
         if experiment.scenario.system is not None:  # each run checks too, but only after it has created its directory
             rootless.check(experiment.scenario, self.images)
         return Runner(self.backend, None, say, self.images)

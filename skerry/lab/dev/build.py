@@ -56,28 +56,33 @@ def containers_of(jobs: Iterable[Json]) -> list[Json]:
     return [part for job in jobs for part in (job, *job.get("initContainers", ()), *job.get("containers", ()))]
 
 
-def host_images(jobs: Iterable[Json]) -> list[str]:
-    """Return the images that the host's Docker would not pull if it has them. Empty without ``docker/skerry``."""
-    images = []
-    for container in containers_of(jobs) if shared_paths() else ():
-        if container.get("image") and container.get("imagePullPolicy") != "Always":
-            reference = parse_image(container["image"])
-            if reference.registry and not reference.digest:
-                images.append(container["image"])
-    return list(dict.fromkeys(images))
-
-
 def push_host_images(
     jobs: Iterable[Json], already_pushed: Iterable[str], home: Path | None, say: Callable[[str], None]
 ) -> dict[str, str]:
-    """Push those of `host_images` that Docker has. The result and the errors are those of `build_and_push`."""
+    """Under ``docker/skerry``, push the images that Docker has. See `build_and_push` for the result and errors."""
+    if not shared_paths():
+        return {}
     skipped = set(map(full_name, already_pushed))
+    policies = {part["image"]: part.get("imagePullPolicy") for part in containers_of(jobs) if part.get("image")}
     references = {}
-    for image in host_images(jobs):
-        if full_name(image) in skipped:
+    for image, policy in policies.items():
+        reference, registry = parse_image(image), find_registry(home)
+        if not reference.registry or reference.digest or full_name(image) in skipped:
+            continue
+        try:
+            was_pushed = registry.has(reference)
+        except OSError as error:
+            raise PushFailed(f"the cluster's registry does not respond: {error}", hint="see its log") from None
+        # An earlier push hides the public image under any policy, so it must at least be as new as Docker's.
+        if policy == "Always" and not was_pushed:
             continue
         say(f"looking for {image} in Docker")
-        if pushed := push_if_local(find_registry(home), image):
+        if pushed := push_if_local(registry, image):
             say(f"pushed {pushed.name} ({pushed.digest})")
             references[image] = f"{pushed.name}@{pushed.digest}"
+        elif was_pushed and policy == "Always":
+            message = f"{image} is to be pulled, but the nodes would use the copy that was pushed earlier"
+            raise PushFailed(message, hint=f"run `docker pull {image}`, or remove the pull policy")
+        elif was_pushed:
+            say(f"Docker has no {image}, so the nodes use the copy that was pushed earlier")
     return references

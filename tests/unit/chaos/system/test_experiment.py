@@ -51,6 +51,7 @@ class Cluster:
         self.attempts = defaultdict(int)
         self.programs = 0
         self.backing_off = lambda id: False
+        self.listens = lambda id: None
         self.start_s = 0
         self.log = [{"stream": "stdout", "text": "hello", "t": 1.0}]
         self.on_heal = lambda: None
@@ -81,7 +82,9 @@ class Cluster:
     async def allocations(self):
         states = {id: "exited" if id in self.killed or self.backing_off(id) else "running" for id in IDS}
         return [
-            Allocation(id, "a1", self.attempts[id], f"10.0.0.{id[-1]}", state, 0, self.backing_off(id))
+            Allocation(
+                id, "a1", self.attempts[id], f"10.0.0.{id[-1]}", state, 0, self.backing_off(id), "", self.listens(id)
+            )
             for id, state in states.items()
         ]
 
@@ -191,6 +194,8 @@ def run(tmp_path, monkeypatch):
             timeout = "50ms"
             {table}
             {rest}"""
+        if not table:  # neither clients nor a readiness check
+            text = text.partition("[clients]")[0].replace('ready = "ready", ', "") + rest
         scenario = parse_scenario(text, str(tmp_path / "own.toml"))
         clock = SimpleNamespace(now_ns=lambda: int(now_s() * 1e9), wall_ns=lambda: int((1000 + now_s()) * 1e9))
         tracer = cluster.tracer = file_tracer("client", tmp_path / "trace", clock, incarnation="00000001", meta={})
@@ -851,3 +856,42 @@ def test_system_is_not_blamed_after_a_fault_that_is_not_in_the_scenario(run, tmp
     result = run(cluster, SET, KILL)
     assert result.verdict == verdict
     assert asyncio.run(check_command.apply_check(result, "false", tmp_path, tmp_path)).verdict == verdict
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "verdict"),
+    [(IDS, IDS, "pass"), (IDS, IDS[:1], "fail"), (IDS[1:], IDS[:1], "pass"), ((), (), "pass")],
+    ids=["both again", "one hangs in its start", "failover", "workers"],
+)
+def test_member_without_a_check_must_open_a_port_again(run, before, after, verdict):
+    cluster = Cluster()
+    cluster.listens = lambda id: id in (after if cluster.is_healed else before)
+    assert run(cluster, "", KILL).verdict == verdict
+
+
+@pytest.mark.parametrize(("listens_at_s", "began_s"), [(40, 40), (1000, 60)])
+def test_start_period_delays_the_faults_until_members_listen(run, listens_at_s, began_s):
+    cluster, healed_s = Cluster(), []
+    cluster.listens = lambda id: now_s() >= listens_at_s
+    cluster.on_heal = lambda: healed_s.append(now_s())
+    result = run(cluster, "", KILL, system=', start_period = "60s"')
+    assert result.verdict == "pass"
+    assert began_s < healed_s[0] < began_s + 2
+    assert any("opened no port" in note for note in result.notes) == (listens_at_s > began_s)
+
+
+@pytest.mark.parametrize(
+    ("target", "listens", "verdict"),
+    [("job:*/0", False, "pass"), ("job:*/0", True, "fail"), ("job:db/0", False, "fail")],
+)
+def test_pattern_does_not_make_a_server_of_a_one_off_task(run, tmp_path, target, listens, verdict):
+    (tmp_path / "db.yaml").write_text("name: db\nrestartPolicy: Never\ncommand: [db]")
+    cluster = Cluster()
+    cluster.listens = lambda id: listens
+
+    async def impair(*arguments):
+        cluster.killed = {IDS[0]}  # the evidence of the fake's `heal`
+
+    cluster.impair = impair
+    cluster.on_heal = lambda: cluster.trace_exit(reason="exited", code=0)
+    assert run(cluster, "", KILL.replace("kill", "isolate").replace("job:db/1", target)).verdict == verdict

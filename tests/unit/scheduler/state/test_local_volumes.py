@@ -243,8 +243,19 @@ def test_new_service_binds_a_new_volume_where_its_other_user_has_its_files() -> 
     assert world.formatted("default/web.0").node == "a2"
 
 
+def test_container_volume_outlives_the_garbage_collection_of_its_job() -> None:
+    world = Told("a1")
+    world.submit(service("db"))
+    world.schedule()
+    world.stop("db")
+    world.ends("default/db.0")
+    world.apply(gc_due(world.state.store, world.now_ms + 2 * FINISHED_KEPT_MS))
+    assert world.state.store.jobs.get("default/db") is None
+    assert world.state.store.volumes.is_container_volume("default/db.container-0")
+
+
 @pytest.mark.parametrize("is_used", [False, True])
-def test_container_volume_is_collected_with_its_job_unless_another_job_uses_it(is_used: bool) -> None:
+def test_container_volume_is_purged_with_its_job_unless_another_job_uses_it(is_used: bool) -> None:
     world = Told("a1")
     world.submit(service("db", shares=True))
     world.schedule()
@@ -255,7 +266,7 @@ def test_container_volume_is_collected_with_its_job_unless_another_job_uses_it(i
     world.ends("default/db.0")
     volumes = world.state.store.volumes
     assert "default/db.container-0" in volumes.named
-    world.apply(gc_due(world.state.store, world.now_ms + 2 * FINISHED_KEPT_MS))
+    world.apply(commands.PurgeJob("default", "db", world.now_ms))
     assert [volume for volume, _ in volumes.removed_on("a1")] == ([] if is_used else ["default/db.container-0"])
     assert "default/data" in volumes.named
     assert world.finding("local-volumes").ok
