@@ -159,7 +159,7 @@ def test_generated_scenario_builds_on_the_host_and_finds_a_crash(
     (host.directory / "compose.yaml").write_text(json.dumps({"services": {"member": service}}))
     with docker_image(cluster, busybox(tmp_path / "base")) as base:
         (host.directory / "Dockerfile").write_text(f"FROM {base}\nCMD {command}\n")
-        host.run("chaos", "init", "compose.yaml")
+        host.run("chaos", "init", "compose.yaml", sudo=True)
         try:
             printed = host.run("chaos", "run", "chaos.toml", code=1).stdout
         finally:

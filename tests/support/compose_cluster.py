@@ -142,14 +142,16 @@ class HostUser:
             "SKERRY_COMPOSE_PROJECT": cluster.project,
         }
 
-    def run(self, *arguments: str, code: int = 0, **variables: str) -> subprocess.CompletedProcess[str]:
+    def run(
+        self, *arguments: str, code: int = 0, sudo: bool = False, **variables: str
+    ) -> subprocess.CompletedProcess[str]:
         """Run ``docker/skerry …``, and check its exit code."""
         ran = subprocess.run(
             [self._script, *arguments],
             cwd=self.directory,
             env=self._environment | variables,
-            user=self.UID,
-            group=self.UID,
+            user=0 if sudo else self.UID,
+            group=0 if sudo else self.UID,
             extra_groups=[os.stat("/var/run/docker.sock").st_gid],
             stdin=subprocess.DEVNULL,
             capture_output=True,

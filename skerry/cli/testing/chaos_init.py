@@ -60,5 +60,5 @@ def init_scenario(files: tuple[Path, ...], out: Path, output: str) -> int:
     echo(f"wrote {out}")
     for gap in starter.gaps:
         echo(f"  note: {gap}")
-    echo(f"next: skerry chaos run {shlex.quote(str(out))}")
+    echo(f"run it with the command `chaos run {shlex.quote(str(out))}`")
     return OK
