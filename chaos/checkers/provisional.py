@@ -137,11 +137,22 @@ def committed_edit_wins(trace: Trace) -> Finding:
 def later_edit_wins(trace: Trace) -> Finding:
     """Check that of two concurrent provisional edits, the one with the later hybrid logical clock wins."""
     verdict = Verdict("later-edit-wins")
+    duplicates = (edit for edit in trace.derive(edit_decisions) if edit.text("do") == "duplicate")
+    known = {(edit.text("origin"), edit.text("job"), edit.text("request_id")): _clock(edit) for edit in duplicates}
+
+    def follows(later: Event, edit: Event) -> bool:
+        """A request that was retried on two forks has two clocks, and precedes the later edits of both."""
+        clock = known.get((later.text("origin"), edit.text("job"), edit.text("request_id")))
+        return clock is not None and clock < _clock(later)
+
     for decision, committed, others in _rivals(trace):
         if committed or not others or decision.text("do") not in ("applied", "conflict"):
             continue
         verdict.checked += 1
-        latest = max(others, key=_clock)
+        standing = [
+            edit for at, edit in enumerate(others) if not any(follows(later, edit) for later in others[at + 1 :])
+        ]
+        latest = max(standing, key=_clock)
         if decision.text("do") == "applied" and _clock(latest) > _clock(decision):
             verdict.violated(f"{_describe(decision)} overrode {_describe(latest)}, which was later", latest, decision)
         elif decision.text("do") == "conflict" and _clock(latest) < _clock(decision):

@@ -146,6 +146,8 @@ def _spread_nodes(nodes_meta: NodeMetadata, request: PlacementRequest) -> topolo
             & taints.selector_mask(request.selector, labels, count)
         ),
         lambda: taints.tolerated_mask(request.tolerations, nodes_meta.taints, count),
+        request.rules,
+        (request.pool, tuple(request.selector), tuple(request.tolerations)),
     )
 
 

@@ -71,6 +71,8 @@ class RestartHolds(Struct, frozen=True):
         row, nodes = job.newest_row(ordinal), self.nodes
         if row == NONE or job.spec.gang or self.attempts.is_live(row) or self.attempts.node[row] != slot:
             return False
+        if job.is_system and job.ordinal_on.get(slot) != ordinal:  # the ordinal has passed to another node
+            return False
         return nodes.slot_of.get(nodes.names[slot]) == slot and expects_attempt(job, self.attempts, ordinal)
 
     def active(self) -> dict[int, list[RestartHold]]:

@@ -27,12 +27,23 @@ class SpreadNodes:
         topology: The nodes' domains.
         matching: Returns the nodes that match the request's node affinity, selector and pool.
         tolerable: Returns the nodes without an untolerated hard taint.
+        rules: The request's rules, which contain its constraints and node affinity.
+        admission: The request's other inputs to the two masks.
     """
 
-    def __init__(self, topology: Topology, matching: Callable[[], Mask], tolerable: Callable[[], Mask]) -> None:
+    def __init__(
+        self,
+        topology: Topology,
+        matching: Callable[[], Mask],
+        tolerable: Callable[[], Mask],
+        rules: object,
+        admission: Hashable,
+    ) -> None:
         self.topology = topology
         self.matching = matching
         self.tolerable = tolerable
+        self.rules = rules
+        self.admission = admission
 
 
 def hard(constraints: Sequence[SpreadConstraint]) -> tuple[SpreadConstraint, ...]:
@@ -61,9 +72,9 @@ def spread_filters(
         def counted(constraint: SpreadConstraint = each) -> Mask:
             return _eligible(constraint, nodes) & _in_all_topologies(topologies, len(nodes.topology))
 
-        counter = workloads.cached_counter(_query_name("hard", each, namespace), domain_of)
+        counter = workloads.cached_counter(_query_name("hard", each, namespace, nodes), domain_of)
         if counter is None:
-            counter = workloads.get_counter(_query("hard", each, namespace), domain_of, counted)
+            counter = workloads.get_counter(_query("hard", each, namespace, nodes), domain_of, counted)
         sums = workloads.sums(counter)
         limit = _min_count(each, sums, counter.present) + each.max_skew - int(selects(each, labels))
         passes = sums <= limit
@@ -98,7 +109,7 @@ def spread_score(
     for each, domain_of in zip(constraints, topologies, strict=True):
         if each.topology_key == HOSTNAME:
             matches_in_domain = workloads.sums(
-                workloads.get_counter(_query("hosts", each, namespace), nodes.topology.per_node())
+                workloads.get_counter(_query("hosts", each, namespace, nodes), nodes.topology.per_node())
             )[:-1]
             size = int(scored.sum())
         else:
@@ -107,7 +118,7 @@ def spread_score(
                 return _eligible(constraint, nodes) & inside
 
             matches_in_domain = workloads.sums(
-                workloads.get_counter(_query("soft", each, namespace), domain_of, counted)
+                workloads.get_counter(_query("soft", each, namespace, nodes), domain_of, counted)
             )[domain_of]
             size = int(np.count_nonzero(np.bincount(domain_of[scored] + 1)))
         total += np.where(domain_of >= 0, matches_in_domain * _weight(size) + (each.max_skew - 1) * _FIXED, 0)
@@ -149,15 +160,16 @@ def selects(constraint: SpreadConstraint, labels: Mapping[str, str]) -> bool:
     return selector is not None and matches(selector.requirements(), labels)
 
 
-def _query_name(kind: str, constraint: SpreadConstraint, namespace: str) -> Hashable:
-    return kind, id(constraint), namespace
+def _query_name(kind: str, constraint: SpreadConstraint, namespace: str, nodes: SpreadNodes) -> Hashable:
+    # The constraint alone is not enough. After a snapshot, jobs with different eligible nodes can share one.
+    return kind, id(constraint), namespace, id(nodes.rules), nodes.admission
 
 
-def _query(kind: str, constraint: SpreadConstraint, namespace: str) -> CountQuery:
+def _query(kind: str, constraint: SpreadConstraint, namespace: str, nodes: SpreadNodes) -> CountQuery:
     label = required_label(constraint.label_selector)
     return CountQuery(
-        _query_name(kind, constraint, namespace),
-        constraint,
+        _query_name(kind, constraint, namespace, nodes),
+        nodes.rules,
         lambda group: int(group.namespace == namespace and selects(constraint, group.labels)),
         [namespace_key(namespace) if label is None else label],
     )

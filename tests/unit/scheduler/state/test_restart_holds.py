@@ -313,3 +313,14 @@ def test_holder_that_requests_nothing_is_placed() -> None:
     world = Cluster(job("db", cpu_millicores=0, memory_bytes=0, pids=0, storage_bytes=0))
     world.ends(DB, BAD)
     assert world.settle(60_000) == ["db.0"]
+
+
+def test_hold_of_a_system_job_does_not_follow_its_ordinal_to_another_node() -> None:
+    cluster = Cluster(job("daemon", kind="system"))
+    cluster.ends("default/daemon.0", NODE_FAULT)
+    cluster.cordon("a1")
+    cluster.register("a2")  # it gets the vacant ordinal
+    cluster.cordon("a1", "ready")
+    cluster.settle(60_000)
+    cluster.settle()
+    assert [cluster.formatted(f"default/daemon.{ordinal}").node for ordinal in (0, 1)] == ["a2", "a1"]
