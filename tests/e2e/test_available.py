@@ -116,6 +116,8 @@ async def test_minority_runs_an_available_job_through_restarts_and_the_merge_ado
     check = ["sh", "-c", 'test "$KEY" = value']
     env = {"KEY": {"secretKeyRef": {"name": "edge", "key": "key"}}}
     prepared = {
+        # The partition lasts about as long as a lease. If the merge finds a node lost, the default replaces its work.
+        "on_disconnect": "keep",
         "env": env,
         "initContainers": [{"name": "check", "command": check, "env": env}],
         "readinessProbe": {"exec": {"command": check}, "periodSeconds": 1},
