@@ -11,6 +11,7 @@ from collections.abc import Iterable
 from scheduler.engine import constraints
 from scheduler.engine.rules.pod_affinity import term_matches
 from scheduler.engine.rules.selectors import NODE_NAME
+from scheduler.model.applications import Member
 from scheduler.model.types import NODE_LABEL, NodeTerm
 from scheduler.state.store import StateStore
 from scheduler.state.tables.jobs import JobRecord
@@ -29,7 +30,7 @@ def tie(store: StateStore, job: JobRecord, ordinal: int, node: str) -> str:
 
 
 def node_of_sharers(store: StateStore, job: JobRecord) -> str:
-    """Return the node to which a ``container_volume`` ties a job that shares a new volume with `job`, or "".
+    """Return the node to which its volumes tie a Compose service that shares a new volume with `job`, or "".
 
     If `job` bound the new volume to another node, that job could never run again.
     """
@@ -40,10 +41,17 @@ def node_of_sharers(store: StateStore, job: JobRecord) -> str:
     new = [f"{job.namespace}/{volume.name}" for volume in local]
     if not new or any(volume in store.volumes.named for volume in new):
         return ""
-    for row in store.volumes.named:
-        other = store.jobs.get(row.job) if row.job.startswith(f"{job.namespace}/") else None
-        if other is not None and not other.stopped and not claims_of(other.spec.workload, 0).keys().isdisjoint(new):
-            return row.node
+    services = {row.job for row in store.volumes.named if row.job.startswith(f"{job.namespace}/")}
+    # After `skerry app rm`, a service has no container volume, but may still have its copy of a mounted file.
+    application = store.applications.owner(Member("job", job.namespace, job.spec.owner))
+    services |= {member.id for member in store.applications.members(application) if member.kind == "job"}
+    for other in map(store.jobs.get, sorted(services)):
+        if other is None or other.stopped:
+            continue
+        claims = claims_of(other.spec.workload, 0)
+        existing = [row for row in map(store.volumes.named.get, claims) if row is not None]
+        if existing and not claims.keys().isdisjoint(new):
+            return existing[0].node
     return ""
 
 

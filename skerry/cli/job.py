@@ -200,7 +200,7 @@ def run_job(
     """
     bundle = read_bundle(files)
     if any(job.get("container_volume") for job in bundle.jobs):
-        call(target, partial(check_file_copies, jobs=bundle.jobs))
+        call(target, partial(check_file_copies, bundle=bundle))
         bundle.jobs = call(target, partial(order_by_shared_volumes, jobs=bundle.jobs))
     request = request_id or new_request_id()
     bodies = [without_defaults(resolve.job_from_object(job)) for job in bundle.jobs]

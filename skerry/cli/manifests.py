@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import re
 import sys
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import click
 import yaml
@@ -142,33 +142,50 @@ async def order_by_shared_volumes(client: Client, jobs: Sequence[Json]) -> list[
     return sorted(jobs, key=lambda job: job not in placed)
 
 
-async def check_file_copies(client: Client, jobs: Sequence[Json]) -> None:
-    """Raise JobFileError if a service would get another copy of a mounted file, and so lose what it has written."""
-    for job in jobs:
-        if not (wanted := _file_copies(job)):
-            continue
-        namespace, name = job.get("namespace", "default"), job["name"]
+async def check_file_copies(client: Client, bundle: Bundle) -> None:
+    """Raise JobFileError if the services would abandon all copies of a mounted file, and so lose their changes to it.
+
+    Only the names of the volumes are compared, because these outlive the jobs.
+    """
+    copies = [copy for job in bundle.jobs for copy in _file_copies(job)]
+    for namespace in sorted({copy.namespace for copy in copies}):
         volumes = (await client.volumes.list(namespace=namespace)).volumes
-        if not any(each.name == f"{name}.container-0" and each.state != VolumeState.UNKNOWN for each in volumes):
-            continue
-        current = _file_copies((await client.jobs.specification(f"{namespace}/{name}")).specification)
-        for (source, target), copy in wanted.items():
-            if current.get((source, target), copy) != copy:
+        names = [volume.name for volume in volumes if volume.state != VolumeState.UNKNOWN]
+        wanted = [copy for copy in copies if copy.namespace == namespace]
+        for copy in wanted:
+            existing = [name for name in names if name.partition(".")[0] == copy.source]
+            used = {other.volume for other in wanted}
+            if copy.volume != copy.source:  # a service of an inactive profile keeps its own copy
+                used |= {f"{copy.source}.{job.partition('/')[2]}-0" for job in bundle.inactive_jobs}
+            if existing and used.isdisjoint(existing):
                 raise JobFileError(
-                    f"{name} would lose the changes to {target}, because the file's mounts now give it {copy}",
-                    hint=f"save the file with `skerry exec {namespace}/{name} -- cat {target}`, then `skerry app rm`",
+                    f"{copy.job} would lose the changes to {copy.target}, because it would get a new copy of the file",
+                    hint="with the earlier Compose file running, save the file with `skerry exec`; "
+                    f"then use `skerry app rm`, and `skerry volume rm` on {listed(existing)}",
                     field="volumes",
                 )
 
 
-def _file_copies(job: Json) -> dict[tuple[str, str], str]:
-    """Say which copy a Compose service has of each writable single file, by (source, path in the container)."""
-    own = job.get("container_volume")
-    return {
-        (mount["subPath"], mount["mountPath"]): "its own copy" if mount["name"] == own else "a shared copy"
-        for mount in job.get("volumeMounts", ())
-        if own and mount.get("copy_from") and mount.get("subPath")
-    }
+class _FileCopy(NamedTuple):
+    """A writable copy of one file. `volume` is `source` if the copy is shared, and else ``SOURCE.JOB-0``."""
+
+    namespace: str
+    job: str
+    target: str
+    source: str
+    volume: str
+
+
+def _file_copies(job: Json) -> Iterator[_FileCopy]:
+    """Yield the copies that the first container of a Compose service mounts."""
+    if not job.get("container_volume"):
+        return
+    spec = resolve_object(job)
+    local = {volume.name: volume.local for volume in spec.workload.task.volumes if volume.local}
+    for mount in spec.workload.task.volume_mounts:
+        if mount.copy_from and mount.sub_path:
+            volume = local_volume_name(local[mount.name], 0)
+            yield _FileCopy(spec.workload.namespace, job["name"], mount.mount_path, mount.sub_path, volume)
 
 
 def read_file(file: Path) -> bytes:

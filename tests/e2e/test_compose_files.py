@@ -182,7 +182,15 @@ def test_files_last_as_long_as_under_docker(cluster: IsolatedCluster, tmp_path: 
     assert len(list(volumes.glob("*.container-0/layers/*"))) == 2
     succeed(cluster, "app", "rm", "keep")
     until(lambda: not list(volumes.glob("*.container-0")), "the nodes delete the files")
-    assert [volume["name"][:11] for volume in cluster.json("volume", "ls", "-n", "keep")["volumes"]] == ["bind-common"]
+    assert "would lose the changes to /own.conf" in cluster.run("run", str(file)).stderr
+
+    file.write_text(KEEPERS)
+    succeed(cluster, "run", str(file), *WAIT)
+    until(lambda: starts() == ["1", "1", "4", "1", "1"], "the new container has only its bind mounts")
+    assert shell("root", "cat /own.conf") == ["host", "root"]
+    assert shell("user", "cat /own.conf") == ["host", "user"]
+    succeed(cluster, "app", "rm", "keep", "--volumes")
+    assert cluster.json("volume", "ls", "-n", "keep")["volumes"] == []
 
 
 def ready_counts(cluster: IsolatedCluster) -> dict[str, int]:

@@ -153,7 +153,7 @@ class _Mounts:
             mount.refuse("source", f"{shown} does not exist")
 
     def _add_writable_copy(self, source: Path, name: str, files: list[File], target: str, options: Json) -> None:
-        """Mount a copy in the local volume `name`, which all users of `source` share, or in the container's own.
+        """Mount a copy in the local volume `name`, which all users of `source` share, or in ``name.SERVICE-INDEX``.
 
         Members of a cluster often mount one configuration file without ``:ro``, and never write to it. That should not
         put them on one node. If some mounts of a file do have ``:ro``, the others probably mean to write for them.
@@ -163,7 +163,8 @@ class _Mounts:
         if is_file:
             options["subPath"] = name
         if is_file and all(use.is_writable for use in uses):
-            self._job.setdefault("volumeMounts", []).append({"name": _CONTAINER, "mountPath": target, **options})
+            # Not in the container's volume: a mounted file outlives `docker compose down`, and so `skerry app rm`.
+            self._mount({"local": {"name": f"{name}.{self._job['name']}", "per_allocation": True}}, target, options)
             if self._job.get("replicas", 1) > 1 or any(use.service is not self._service for use in uses):
                 shown = _shown(self._project, source)
                 self._project.bundle.differences.append(f"each container writes to its own copy of {shown}")

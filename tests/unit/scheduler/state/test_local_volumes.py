@@ -14,12 +14,14 @@ from scheduler.fsm import FSM
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.jobspec.storage import DEFAULT_CAPABILITIES
 from scheduler.model import commands
+from scheduler.model.applications import Member
 from scheduler.model.types import ResolvedJob
 from scheduler.planner.planner import Planner
 from scheduler.sessions.desired_state import DesiredStateTracker
 from scheduler.state.apply import plan_apply
 from scheduler.state.apply.deployment import rollback_target
 from scheduler.state.apply.gc import FINISHED_KEPT_MS, gc_due
+from scheduler.state.ties import node_of_sharers
 from tests.support.scheduler_world import BAD, job
 from tests.unit.chaos.checkers.test_against_fsm import Told
 
@@ -241,6 +243,20 @@ def test_new_service_binds_a_new_volume_where_its_other_user_has_its_files() -> 
     world.submit(service("web", shares=True))
     world.schedule()
     assert world.formatted("default/web.0").node == "a2"
+
+
+def test_new_volume_is_bound_where_its_other_user_has_only_a_mounted_file() -> None:
+    world = Told("a1", "a2", "a3")
+    copy = {"name": "v", "local": {"name": "bind-conf.db", "per_allocation": True}}
+    world.submit(user("db", volumes=[copy]))
+    world.plan(world.at("default/db.0", "a2"))
+    world.runs("default/db.0")
+    world.submit(user("db", volumes=[copy, {"name": "data", "local": {"name": "data", "shared": True}}]))
+    world.submit(service("web", shares=True))
+    store = world.state.store
+    for name in ("db", "web"):
+        store.applications.join(Member("job", "default", name), "default/shop")
+    assert node_of_sharers(store, store.jobs.by_id["default/web"]) == "a2"
 
 
 def test_container_volume_outlives_the_garbage_collection_of_its_job() -> None:

@@ -12,15 +12,17 @@ from unittest.mock import AsyncMock
 import pytest
 
 from scheduler.jobspec.manifest import Build, Bundle
+from scheduler.jobspec.resolve import resolve_object
 from scheduler.model.applications import Member
 from scheduler.model.responses.applications import ApplicationList, ApplicationResponse, ApplyResponse, MemberChange
 from scheduler.model.responses.jobs import JobWriteResponse
+from scheduler.state.tables.volumes import claims_of
 from skerry.cli import app, job
 from skerry.cli.main import run
 from skerry.errors import FAILED, NO_LEADER, NOT_PLACED, OK, USAGE, ApiError
 from skerry.lab.dev import build
 from tests.support.api_calls import fake_response
-from tests.unit.scheduler.jobspec.compose.test_convert import DATA, project
+from tests.unit.scheduler.jobspec.compose.test_convert import DATA, bind, project
 from tests.unit.skerry.cli.fake_client import FakeClient
 
 TARGET = ("--address", "127.0.0.1:1", "--token", "t")
@@ -179,6 +181,37 @@ def test_services_start_to_share_a_volume_only_if_their_files_are_on_one_node(
     monkeypatch.setattr(job, "read_bundle", lambda files: bundle)
     assert (run(["run", "compose.yaml", *TARGET]), apply.called) == ((OK, True) if order else (FAILED, False))
     assert not order or [each["name"] for each in bundle.jobs] == list(order)
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "code"),
+    [
+        ("a", "a", OK),
+        ("a", "a b", OK),
+        ("a b", "b", OK),
+        ("a", "b", FAILED),
+        ("a", "a ro", FAILED),
+        ("a ro", "a", FAILED),
+    ],
+)
+def test_services_do_not_abandon_their_copies_of_a_mounted_file(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, before: str, after: str, code: int
+) -> None:
+    def mounted_by(services: str) -> Bundle:
+        mounts = {key: bind(tmp_path / "state", read_only=key == "ro") for key in services.split()}
+        return project({key: {"volumes": [mount]} for key, mount in mounts.items()}, tmp_path)
+
+    (tmp_path / "state").touch()
+    claims = [claim for service in mounted_by(before).jobs for claim in claims_of(resolve_object(service).workload, 0)]
+    kept = [claim.partition("/")[2] for claim in claims if ".container-" not in claim]
+    existing = [SimpleNamespace(name=name, node="a1", state="ready") for name in kept]
+    cluster = Cluster(monkeypatch)
+    apply = AsyncMock(return_value=ApplyResponse(application_index=1, changes=[], jobs=[], warnings=[]))
+    monkeypatch.setattr(cluster, "list", AsyncMock(return_value=SimpleNamespace(volumes=existing)))
+    monkeypatch.setattr(cluster, "apply", apply)
+    monkeypatch.setattr(job, "read_bundle", lambda files: mounted_by(after))
+    assert kept
+    assert (run(["run", "compose.yaml", *TARGET]), apply.called) == (code, code == OK)
 
 
 def test_second_prune_after_a_wait_spares_inactive_profiles(monkeypatch: pytest.MonkeyPatch) -> None:
