@@ -8,7 +8,7 @@ from msgspec import Meta, Struct
 
 from agents.sandboxer.pauses import PAUSE_MS_MAX
 from scheduler.model.agent_protocol import ExecStart
-from skerry.base.effects import LinkEffect, Pair
+from skerry.base.effects import EVERY_NAMESPACE, LinkEffect, Pair
 
 LINKS_MAX: Final = 16_384
 DELAY_MS_MAX: Final = 3_600_000
@@ -18,7 +18,6 @@ STILL_STOPPING: Final = "it is still stopping"
 """A value of `LocalAllocation.not_started`."""
 RELAY: Final = "(relay)"
 """In `FaultReport.packets`, the link from a member to this name counts calls that may have bypassed the fault."""
-EVERY_NAMESPACE: Final = "*"
 
 Name = Annotated[str, Meta(max_length=1024)]
 HostPort = tuple[Literal["tcp", "udp"], Annotated[int, Meta(ge=1, le=65_535)]]

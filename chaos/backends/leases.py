@@ -14,6 +14,7 @@ from typing import Annotated, Any
 from msgspec import Meta, Struct
 
 from raft.protocols import Observer
+from skerry.base.effects import EVERY_NAMESPACE
 from skerry.base.errors import SkerryError
 
 LEASE_MS = 10_000
@@ -45,6 +46,11 @@ class Lease(Struct, frozen=True):
     holder: Annotated[str, Meta(pattern="^[0-9a-zA-Z-]{1,64}$")]
     ttl_ms: Annotated[int, Meta(ge=1, le=600_000)] = LEASE_MS
     events: Annotated[tuple[FaultEvent, ...], Meta(max_length=EVENTS_MAX)] = ()
+
+
+def trace_cluster_fault(tracer: Observer, fault: str) -> None:
+    """Record a fault on replicas, agents or their links, so that the runs of other clients can notice it."""
+    tracer.emit("note", text=f"fault {fault} affects the cluster", fault=fault, namespace=EVERY_NAMESPACE)
 
 
 class _Entry(Struct):

@@ -73,6 +73,10 @@ class Cluster(Protocol):
         """Return the state of each replica and agent that can be controlled."""
         ...
 
+    async def faults(self) -> list[str]:
+        """Describe the active faults on processes, from any injector."""
+        ...
+
     async def collect_trace(self) -> None:
         """Copy the trace files written so far into `trace`."""
         ...
@@ -186,6 +190,10 @@ class LeasedProcesses:
     async def states(self) -> dict[str, ProcessState]:
         """Return the state of each replica and agent that can be controlled."""
         return await self._cluster.states()
+
+    async def faults(self) -> list[str]:
+        """Describe the active faults on processes, from any injector."""
+        return await self._cluster.faults()
 
     async def renew(self) -> None:
         """Extend the leases of the active faults."""

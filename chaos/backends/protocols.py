@@ -200,6 +200,10 @@ class LiveNodes(Nodes, Protocol):
         """Return the state of each replica and agent that can be controlled."""
         ...
 
+    async def faults(self) -> list[str]:
+        """Describe the active faults on processes, from any injector."""
+        ...
+
 
 class Program(Protocol):
     """A command that is running in an allocation."""

@@ -15,7 +15,7 @@ from random import Random
 from msgspec.structs import replace
 
 from chaos.backends.leases import BY_HAND, EXPIRED
-from chaos.backends.protocols import Backend, failed_starts
+from chaos.backends.protocols import Backend, LiveBackend, failed_starts
 from chaos.checkers.runner import check_trace
 from chaos.errors import FaultUnsupported, SelectorUnresolved
 from chaos.faults.engine import Engine
@@ -34,7 +34,7 @@ from chaos.system.experiment import SystemExperiment
 from chaos.trace.events import Trace
 from chaos.trace.writes import LOAD_STARTED, LOAD_STOPPED, load_note
 from chaos.verdict.claims import EXERCISED, HARNESS, HEALED, UNDISTURBED, Claim, validity_claim
-from chaos.verdict.foreign_faults import foreign_fault
+from chaos.verdict.foreign_faults import WATCH_BEGAN, WATCH_ENDED, active_fault, foreign_fault
 from chaos.verdict.stalls import Deadline, StallMeter, now_s
 from skerry.base.errors import SkerryError
 
@@ -71,6 +71,7 @@ class Run:
         stalls: The stalls of the machine. The caller of a live run has them measured.
         load_s: When the load began and ended, on the event loop's clock.
         claims: The claims that are decided while the scenario runs.
+        disturbance: Describes another client's fault that kept the run from starting.
         unknowns: Reasons why the harness could not carry out the scenario as written.
         unproven: Reasons why a fault proves nothing.
         notes: Remarks that do not change the verdict.
@@ -87,6 +88,7 @@ class Run:
         self._scenario = scenario
         self._say = say
         self._api = backend.api
+        self._live = backend if isinstance(backend, LiveBackend) else None
         self._status = StatusReader(backend.api)
         members = self.system.members if self.system else None
         self._engine = Engine(backend, self._status, rng, id, members, keep_majority=scenario.keep_majority)
@@ -107,6 +109,7 @@ class Run:
         """For each `eventually` condition, the wait since the latest heal."""
         self._eventually: dict[str, Claim] = {}
         self.claims: list[Claim] = []
+        self.disturbance = ""
         self.unproven: list[str] = []
         self.unknowns: list[str] = []
         self.notes: list[str] = []
@@ -140,6 +143,12 @@ class Run:
         except SelectorUnresolved as error:
             self.unknowns.append(f"load.sides could not be resolved: {error}")
             return
+        if self._live is not None:
+            self._live.tracer.emit("note", text=WATCH_BEGAN, run=self.id)
+            self.disturbance = await active_fault(self._live)
+            if self.disturbance:
+                self.unknowns.append("the scenario was not started")
+                return
         self._say(f"{self._scenario.name}: steady; {status['leader']} leads term {status['term']}")
         try:
             if self.system is not None and not await self.system.start():
@@ -163,6 +172,8 @@ class Run:
                 healed.set()
                 await self._settle()
         finally:
+            if self._live is not None:
+                self._live.tracer.emit("note", text=WATCH_ENDED, run=self.id)
             await _uninterrupted(self._clean_up())
 
     def _check_sides(self, leader: str | None) -> None:
@@ -378,7 +389,7 @@ def evaluate_run(scenario: Scenario, trace: Trace, run: Run, where: str) -> RunR
     unstarted = next(filter(None, (failed_starts(proof.down) for proof in run.proofs)), "")
     unhealed = next((f"a fault was {claim.summary}" for claim in run.claims if claim.name == HEALED), "")
     history, defaults = run.system.judge(trace, stall, unhealed or unstarted) if run.system else (None, [])
-    disturbance = foreign_fault(trace, run.id)
+    disturbance = run.disturbance or foreign_fault(trace, run.id)
     if disturbance:
         defaults = [claim.excused(disturbance) for claim in defaults]
         defaults.append(Claim(UNDISTURBED, "validity", "undecided", disturbance))

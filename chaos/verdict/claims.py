@@ -19,7 +19,7 @@ HARNESS: Final = "harness"
 HEALED: Final = "healed"
 """A run has this claim, undecided, only if one of its faults may still be in place."""
 UNDISTURBED: Final = "undisturbed"
-"""A run has this claim, undecided, only if another client injected a fault into its system."""
+"""A run has this claim, undecided, only if another client had a fault on its system or on the cluster."""
 WAIVABLE: Final = (RECOVERED, NO_CRASH, CONVERGED, EXERCISED)
 """The default claims that ``expect.waive`` can name, besides the model's property."""
 STATUS_OF: Final[dict[bool | None, Status]] = {True: "held", False: "violated", None: "undecided"}

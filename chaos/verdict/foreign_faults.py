@@ -1,25 +1,54 @@
-"""Find faults on a system that its scenario did not ask for, such as those of the dashboard or ``chaos inject``.
+"""Find faults that a scenario did not ask for, such as those of the dashboard, ``chaos inject`` or another run.
 
-The evidence comes from the agents. The `fault` events of another client are not in the trace of a remote cluster.
+A run traces `WATCH_BEGAN`, and then asks for the active faults. Each later fault is traced by the agent, supervisor or
+proxy that applies it, because another client's own events are not in the trace of a remote cluster.
 """
 
 from __future__ import annotations
 
-from agents.faults.protocol import EVERY_NAMESPACE
-from chaos.trace.events import Trace
+import contextlib
+from typing import Final
+
+from chaos.backends.protocols import LiveBackend
+from chaos.errors import ProxyUnreachable
+from chaos.trace.events import Event, Trace
 from chaos.trace.writes import LOAD_STARTED, load_note
-from chaos.verdict.exits import OBSERVATION_ENDED
+from skerry.base.effects import EVERY_NAMESPACE
+
+WATCH_BEGAN: Final = "the run has begun to watch for the faults of other clients"
+WATCH_ENDED: Final = "the run has stopped watching for the faults of other clients"
+
+
+async def active_fault(backend: LiveBackend) -> str:
+    """Describe an active fault that would affect a new run, or return "". No fault names the run's namespace yet."""
+    faults = list(await backend.nodes.faults())
+    with contextlib.suppress(ProxyUnreachable):  # a scenario without faults on control links needs no proxy
+        faults += [f"on the link from {source} to {target}" for source, target in await backend.links.active()]
+    for fault in await backend.workloads.active() if backend.workloads else ():
+        joins_nodes = any("/" not in source and "/" not in target for source, target in fault.pairs)
+        if joins_nodes:
+            faults.append(fault.id)
+    if not faults:
+        return ""
+    return f"another client's fault ({faults[0]}) was active at the start; wait for its end, or run `skerry chaos heal`"
 
 
 def foreign_fault(trace: Trace, run: str) -> str:
-    """Describe the first such fault, or return ""."""
-    start, end = (load_note(trace, run, text) for text in (LOAD_STARTED, OBSERVATION_ENDED))
-    if start is None or end is None:
+    """Describe the first fault that another client injected during the run, or return ""."""
+    began, ended, load = (load_note(trace, run, text) for text in (WATCH_BEGAN, WATCH_ENDED, LOAD_STARTED))
+    if began is None or ended is None:
         return ""
-    for note in trace.kind("note"):
-        fault, namespace = note.text("fault"), note.text("namespace")
-        # Only this run has used its namespace, and the clients write before its clock starts.
-        affects_run = namespace == run or (namespace == EVERY_NAMESPACE and note.hlc > start.hlc)
-        if affects_run and note.hlc < end.hlc and not fault.startswith(f"{run}-"):
-            return f"another client's fault ({fault}) affected the system at {note.t - start.t:.1f} s"
+    for event in trace.kind("note", "fault"):
+        fault = _fault_affecting(event, run)
+        if fault and not fault.startswith(f"{run}-") and began.hlc < event.hlc < ended.hlc:
+            # The setup counts too, because the clients write before the run's clock starts.
+            when = f"at {event.t - load.t:.1f} s" if load and event.t >= load.t else "during its setup"
+            return f"another client's fault ({fault}) affected the system {when}"
     return ""
+
+
+def _fault_affecting(event: Event, run: str) -> str:
+    """Return the name of the event's fault if it affects the run, or else ""."""
+    if event.k == "fault":  # a toxic that was added by hand has no note, nor has a fault of the netns backend
+        return event.text("id") if event.sequence("links") else ""
+    return event.text("fault") if event.text("namespace") in (run, EVERY_NAMESPACE) else ""

@@ -11,6 +11,9 @@ from typing import Literal
 
 from msgspec import Struct
 
+EVERY_NAMESPACE = "*"
+"""The namespace that a fault on nodes, or on the links between them, affects."""
+
 Pair = tuple[str, str]
 """A directed link: the traffic from the first end to the second, whichever of them opened the connection.
 

@@ -15,7 +15,7 @@ from typing import Any
 import msgspec
 from msgspec import Struct
 
-from chaos.backends.leases import FaultEvent, Lease, LeaseTable
+from chaos.backends.leases import FaultEvent, Lease, LeaseTable, trace_cluster_fault
 from chaos.backends.proxy.connection import Connection, Counters, Pipe
 from chaos.backends.proxy.toxics import (
     STAGES,
@@ -507,6 +507,7 @@ class Registry:
             if toxic.type == "reset_peer":  # the toxic alone would spare idle connections
                 proxy.reset_connections()
         self._faults[id] = toxics
+        trace_cluster_fault(self._emitter, id)
 
         async def undo() -> None:
             self.remove_fault(id, None)

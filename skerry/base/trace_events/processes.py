@@ -69,11 +69,11 @@ class Note(Declaration, frozen=True, tag="note"):
     rest: list[tuple[str, str]] = []
     """Each other machine, with the state that it is left in."""
     run: str = ""
-    """The ID of the scenario run whose load starts or stops."""
+    """The ID of the scenario run that the note is about."""
     sides: dict[str, list[str]] = {}
     """The replicas that each group of clients uses."""
     fault: str = ""
-    """The name of a fault on workloads that an agent begins or ends."""
+    """The name of a fault that an agent, a supervisor or the proxy applies."""
     namespace: str = ""
     """A namespace that this fault affects, or `*` for all."""
 

@@ -20,7 +20,7 @@ from typing import Any, NamedTuple
 import msgspec
 from msgspec import Struct
 
-from chaos.backends.leases import Lease, LeaseTable
+from chaos.backends.leases import Lease, LeaseTable, trace_cluster_fault
 from chaos.backends.protocols import ProcessState
 from cluster.runtime.clock import SystemClock
 from cluster.runtime.readiness import READY_FD_VARIABLE
@@ -60,6 +60,7 @@ class Reply(Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     Attributes:
         error, hint: Why the request was rejected, unless it is `ok`.
+        faults: For states, the active faults, such as ``kill of a1``.
         others: For stop, the replicas and agents that were started manually and keep running.
     """
 
@@ -68,6 +69,7 @@ class Reply(Struct, frozen=True, kw_only=True, omit_defaults=True):
     hint: str = ""
     pids: dict[str, int] = {}
     states: dict[str, ProcessState] = {}
+    faults: list[str] = []
     others: list[str] = []
 
 
@@ -247,18 +249,23 @@ class Child:
         return "\n".join(text.splitlines()[-lines:])
 
 
-class _HealTrace:
-    """Traces heals on behalf of the injector. The file is created at the first event, because most runs have none."""
+class _FaultTrace:
+    """Traces faults and heals on behalf of their injectors. The file is created at the first event."""
 
     def __init__(self, directory: Path | None) -> None:
         self._directory = directory
         self._tracer: Tracer | None = None
 
     def emit(self, kind: str, /, **fields: Any) -> None:
-        if self._tracer is None:
+        if self._tracer is None or self._is_pruned(self._tracer):
+            self.close()
             incarnation = new_incarnation(SystemRng())
             self._tracer = file_tracer("client", self._directory, SystemClock(), incarnation=incarnation)
         self._tracer.emit(kind, **fields)
+
+    def _is_pruned(self, tracer: Tracer) -> bool:
+        """Return whether the file is gone. Each new client deletes the oldest files of other clients."""
+        return self._directory is not None and not any(self._directory.glob(f"client-{tracer.incarnation}.*"))
 
     def close(self) -> None:
         if self._tracer is not None:
@@ -287,7 +294,7 @@ class ProcessTable:
     def __init__(self, children: dict[str, Child], trace: Path | None, on_change: Callable[[str], None]) -> None:
         self._children = children
         self._on_change = on_change
-        self._trace = _HealTrace(trace)
+        self._trace = _FaultTrace(trace)
         self._leases = LeaseTable(self._trace)
         self._faults: set[_Fault] = set()
         self._exit_watchers: dict[str, asyncio.Task[None]] = {}
@@ -298,13 +305,18 @@ class ProcessTable:
         """Return the PIDs of the running processes."""
         return {name: child.pid for name, child in self._children.items() if child.pid is not None}
 
+    def faults(self) -> list[str]:
+        """Describe the active faults of all injectors."""
+        return sorted({f"{fault.op} of {fault.name}" for fault in self._faults})
+
     async def handle(self, request: Request) -> Reply:
         """Carry out one request. Raises DevError."""
         op, name, lease = request.op, request.name, request.lease
         if op == "pids":
             return Reply(ok=True, pids=self.pids())
         if op == "states":
-            return Reply(ok=True, states={name: child.state for name, child in self._children.items()})
+            states = {name: child.state for name, child in self._children.items()}
+            return Reply(ok=True, states=states, faults=self.faults())
         if op == "renew" and lease is not None:
             self._leases.renew(lease.holder)
             return Reply(ok=True)
@@ -316,6 +328,7 @@ class ProcessTable:
             await self._heal_by_hand(child, op)
         elif op in FAULT_OPS:
             self._faults.add(fault)
+            trace_cluster_fault(self._trace, lease.events[-1].id if lease and lease.events else f"{op} of {name}")
             if lease is not None:
                 self._leases.grant(str(fault), lease, lambda: self._end(fault, " (the fault's lease expired)"))
             await self._settle(child, f"{op} {name}")

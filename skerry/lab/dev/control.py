@@ -113,6 +113,10 @@ class ProcessControl(abc.ABC):
         """Return the state of each replica and agent that can be controlled, by name."""
         return (await self.request("states")).states
 
+    async def faults(self) -> list[str]:
+        """Describe the active faults on processes, from any injector."""
+        return (await self.request("states")).faults
+
 
 async def _exchange(connecting: Awaitable[Streams], request: Request, timeout_s: float) -> Reply:
     """Send one request. Raises DevError if it is rejected, and OSError or ValueError if there is no valid response."""
@@ -247,7 +251,8 @@ class RemoteCluster(ProcessControl):
             responses = await asyncio.gather(*(self._query(each, request) for each in self._supervisors))
             pids = {process: pid for response in responses for process, pid in response.pids.items()}
             states = {process: state for response in responses for process, state in response.states.items()}
-            return Reply(ok=True, pids=pids, states=states)
+            faults = [fault for response in responses for fault in response.faults]
+            return Reply(ok=True, pids=pids, states=states, faults=faults)
         if name not in self._supervisors:
             raise NoProcessControl(
                 f"cannot {op} {name}: it has no supervisor",

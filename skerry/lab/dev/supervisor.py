@@ -444,7 +444,8 @@ class Supervisor:
     async def _handle(self, request: Request) -> Reply:
         if request.op == "states":
             members = (*self._layout.apis(), *self._layout.agents)
-            return Reply(ok=True, states={name: self._children[name].state for name in members})
+            states = {name: self._children[name].state for name in members}
+            return Reply(ok=True, states=states, faults=self._processes.faults())
         if request.op == "stop":
             others = await self._unsupervised()
             self._stopping.set()

@@ -156,7 +156,7 @@ async def test_heal_returns_the_traffic_of_each_cut_link_and_no_toxic_is_traced(
         LinkTraffic(link=("n1", "n2"), crossed=0, dropped_bytes=0),
         LinkTraffic(link=("n1", "a1"), crossed=3, dropped_bytes=5),
     ]
-    assert rig.events.all == []
+    assert [kind for kind, _ in rig.events.all] == ["note"]
 
 
 @pytest.mark.parametrize("change", ["remove", "update", "delete the proxy"])

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import copy
 import re
 import sys
 from collections.abc import Iterator
 from pathlib import Path
 from random import Random
+from typing import Any
 
 import pytest
 
@@ -66,6 +68,14 @@ for = "2s"
 [expect]
 always = ["election-safety", "link-cut-silent"]
 sometimes = ["link-cut"]
+"""
+
+BRIEF = """
+name = "brief"
+duration = "300ms"
+cluster = {replicas = 3}
+load = {rate = "20/s"}
+at = [{t = "0s", fault = "pause", target = "agent:a1", for = "100ms"}]
 """
 
 INJECTOR = """
@@ -158,6 +168,52 @@ async def test_stock_toxiproxy_server_gets_a_verdict(cluster: DevCluster, tmp_pa
         remote.ca_file = cluster.ca_file
         result = await run_scenario(parse_scenario(EXTERNAL, "external.toml"), remote)
     assert (result.verdict, result.reasons) == ("pass", ())
+
+
+@pytest.mark.parametrize(
+    ("fault", "when"),
+    [
+        ("pause", "start"),
+        ("isolate", "start"),
+        ("pause", "run"),
+        ("isolate", "run"),
+        ("by-hand", "run"),
+        ("pause", "past"),
+    ],
+)
+async def test_fault_of_another_client_makes_a_run_unknown(
+    cluster: DevCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fault: str, when: str
+) -> None:
+    other = copy.copy(cluster)
+    other.trace = tmp_path  # like a remote client, whose events are not in the cluster's trace
+    run_faults = Engine.run
+    async with open_backend(other) as backend:
+        engine = Engine(backend, StatusReader(backend.api), Random(1), "other")
+
+        async def inject() -> None:
+            if fault == "by-hand":
+                await ToxiproxyClient(cluster.chaos_api, token=cluster.chaos_token).set_enabled("a1~n1", False)
+            else:
+                await engine.inject(ScheduledFault("f", Step("0s", fault=fault, target="agent:a1"), 0, 600))
+
+        async def disturb_and_run(*arguments: Any) -> None:
+            await inject()
+            await engine.heal_all()
+            await run_faults(*arguments)
+
+        if when == "run":
+            monkeypatch.setattr(Engine, "run", disturb_and_run)
+        else:
+            await inject()
+        if when == "past":
+            await engine.heal_all()
+        try:
+            result = await run_scenario(parse_scenario(BRIEF, "brief.toml"), cluster)
+        finally:
+            await engine.heal_all()
+            await heal_everything(cluster)
+    assert result.verdict == ("pass" if when == "past" else "unknown"), result.reasons
+    assert when == "past" or result.reasons[0].startswith("another client's fault")
 
 
 async def test_process_without_a_supervisor_is_rejected_before_any_fault(cluster: DevCluster, tmp_path: Path) -> None:

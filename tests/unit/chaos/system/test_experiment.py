@@ -14,7 +14,16 @@ import pytest
 
 from agents.faults.protocol import LeasedFault, NetworkFault, ProcessFault
 from agents.faults.table import FaultTable
-from chaos.backends.protocols import Allocation, ApiResponse, Completed, Evidence, LiveBackend, NoResponse, NotSent
+from chaos.backends.protocols import (
+    Allocation,
+    ApiResponse,
+    Completed,
+    Evidence,
+    LiveBackend,
+    NoResponse,
+    NotSent,
+    WorkloadFault,
+)
 from chaos.errors import ChaosError
 from chaos.faults.links import LinkMatrix
 from chaos.scenario.results import RunResult
@@ -75,6 +84,12 @@ class Cluster:
         return ApiResponse(
             200, document | {"replicas": 2 if "/jobs/" in path else [], "lines": self.log, "current": True}
         )
+
+    async def faults(self):
+        return []
+
+    async def active(self):
+        return []
 
     async def matrix(self):
         return LinkMatrix([("a1", "n1")])
@@ -200,7 +215,7 @@ def run(tmp_path, monkeypatch):
         clock = SimpleNamespace(now_ns=lambda: int(now_s() * 1e9), wall_ns=lambda: int((1000 + now_s()) * 1e9))
         tracer = cluster.tracer = file_tracer("client", tmp_path / "trace", clock, incarnation="00000001", meta={})
         execution = Run(
-            scenario, LiveBackend("proxy", cluster, cluster, None, tracer, workloads=cluster), "c1", Random(1)
+            scenario, LiveBackend("proxy", cluster, cluster, cluster, tracer, workloads=cluster), "c1", Random(1)
         )
         execution.stalls.record(0, 0)
         execution.stalls.record(1000, 1000 * stall)
@@ -208,7 +223,8 @@ def run(tmp_path, monkeypatch):
             await execution.execute()
         finally:
             tracer.close()
-            assert cluster.writes[-2:] == ["/v1/jobs/c1/db/stop", "/v1/volumes/c1/data/remove"]
+            removals = ["/v1/jobs/c1/db/stop", "/v1/volumes/c1/data/remove"]
+            assert cluster.writes[-2:] == ([] if execution.disturbance else removals)
             assert not cluster.programs
             assert not cluster.killed
         execution.system.export(tmp_path)
@@ -856,6 +872,16 @@ def test_system_is_not_blamed_after_a_fault_that_is_not_in_the_scenario(run, tmp
     result = run(cluster, SET, KILL)
     assert result.verdict == verdict
     assert asyncio.run(check_command.apply_check(result, "false", tmp_path, tmp_path)).verdict == verdict
+
+
+@pytest.mark.parametrize(("link", "verdict"), [(("a1", "a2"), "unknown"), (("a1", "other/db.0"), "pass")])
+def test_earlier_fault_counts_only_if_it_is_between_nodes(run, link, verdict):
+    cluster = Cluster()
+    control_links, workload_faults = {}, [WorkloadFault("ui1-f1", "network", (link,))]
+    cluster.active = AsyncMock(side_effect=[control_links, workload_faults])
+    result = run(cluster, SET, KILL)
+    assert result.verdict == verdict
+    assert verdict == "pass" or "(ui1-f1) was active at the start" in result.reasons[0]
 
 
 @pytest.mark.parametrize(

@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 from chaos.backends.leases import FaultEvent, Lease
+from chaos.errors import TraceUnreadable
 from chaos.trace.reader import read_trace
 from skerry.errors import DevError, UsageError
 from skerry.lab.dev import child_process
@@ -62,6 +63,7 @@ async def test_supervisor_outlives_a_kill_fault_but_not_a_crash(supervisor: asyn
     ):  # fmt: skip
         await operation("n1")
         assert await cluster.states() == {"n1": state, "down": "stopped"}
+        assert await cluster.faults() == ([] if state == "running" else [f"{operation.__name__} of n1"])
     os.kill((await cluster.pids())["n1"], signal.SIGKILL)
     assert await asyncio.wait_for(supervisor, 30) == 137
 
@@ -135,19 +137,27 @@ async def test_no_heal_is_traced_if_the_process_does_not_come_back(
     (tmp_path / "broken").touch()
     await remote().request("kill", "n1", Lease("h", 1, (FaultEvent("f:n1", "kill", "n1"),)))
     assert await asyncio.wait_for(supervisor, 30) == 3
-    assert os.listdir(tmp_path) == ["broken"]
+    assert not read_trace(tmp_path).kind("heal")
 
 
 @pytest.mark.parametrize("op", FAULT_OPS)
 async def test_expired_fault_is_undone_and_traced(supervisor: asyncio.Task[int], tmp_path: Path, op: str) -> None:
     cluster = remote()
     await cluster.request(op, "n1", Lease("h", 50, (FaultEvent("f:n1", op, "n1"),)))
-    await eventually(lambda: os.listdir(tmp_path), "the trace file")
+    await eventually(lambda: read_trace(tmp_path).kind("heal"), "the heal", ignoring=(TraceUnreadable,))
     assert (await cluster.states())["n1"] == "running"
     supervisor.cancel()
     await asyncio.gather(supervisor, return_exceptions=True)
     [heal] = read_trace(tmp_path).kind("heal")
     assert (heal.text("id"), heal.text("kind"), heal.text("by")) == ("f:n1", op, "lease-expired")
+
+
+async def test_fault_is_traced_after_the_file_was_pruned(supervisor: asyncio.Task[int], tmp_path: Path) -> None:
+    for _ in range(2):
+        await remote().pause("n1")
+        await eventually(lambda: read_trace(tmp_path).kind("note"), "the note", ignoring=(TraceUnreadable,))
+        [name] = os.listdir(tmp_path)
+        os.unlink(tmp_path / name)
 
 
 def test_supervisor_does_not_start_without_a_token(tmp_path: Path) -> None:
