@@ -45,6 +45,8 @@ RUN for tool in runc skopeo umoci docker-registry ip nft iptables-nft conntrack 
 RUN python3 -m compileall -q -x '/(test|tests|idlelib|site-packages)/' \
       "$(python3 -c 'import sysconfig; print(sysconfig.get_path("stdlib"))')"
 ENV PATH=/opt/skerry/bin:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin PYTHONUNBUFFERED=1
+# Importing NumPy starts a busy-waiting thread per core, for large matrix products that Skerry does not compute.
+ENV OPENBLAS_NUM_THREADS=1
 ENTRYPOINT ["entrypoint"]
 CMD ["skerry", "--help"]
 COPY --from=dependencies /opt/skerry /opt/skerry

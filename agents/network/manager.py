@@ -37,6 +37,7 @@ from agents.sandboxer.linux.network import BRIDGE, GATEWAY_OFFSET, HOST, HOST_FA
 from agents.sandboxer.protocol import directory_name
 from agents.sandboxer.spec import Mount
 from agents.settings import AgentSettings
+from cluster.runtime.clock import Wakeup
 from cluster.runtime.version import build_version
 from scheduler.model.agent_protocol import Assignment, Key, ProbeReply, ProbeRequest
 from scheduler.model.catalog import LISTS, Catalog, CatalogUpdate
@@ -115,6 +116,7 @@ class NodeNetwork:
         """Whether the host's firewall has dropped every test packet."""
         self._uplinks: tuple[str, ...] = ()
         self._stale_flows: dict[str, deque[ConntrackFilter]] = {}
+        self._has_stale_flows = Wakeup()
         """By namespace. The namespaces take turns."""
         self._thread = ThreadPoolExecutor(1, "network")
         self._incomplete_until_s = 0.0
@@ -430,6 +432,7 @@ class NodeNetwork:
             await self._in_thread(self._tunnel.update, delta, rules.catalog.nodes)
         for namespace, flows in stale_flows.items():
             self._stale_flows.setdefault(namespace, deque(maxlen=STALE_FLOWS_MAX)).extend(flows)
+            self._has_stale_flows.set()
         self._warn_of_incomplete_rules()
 
     async def _set_up(self, network: ClusterNetwork, subnet: IPv4Network) -> None:
@@ -665,7 +668,7 @@ class NodeNetwork:
                 if flows:
                     self._stale_flows[namespace] = flows
                 await self._delete_flows(flow)
-            await asyncio.sleep(CHECK_INTERVAL_S / 4)
+            await self._has_stale_flows.wait()
 
     async def _delete_flows(self, flows: ConntrackFilter) -> None:
         try:

@@ -294,6 +294,7 @@ class Runtime:
         self._events: deque[events.Event] = deque()
         self._stepping = False
         self._tick_ns: int | None = None
+        self._is_output_check_due = False
         self._kernel = kernel
         self._boot_id = kernel.boot_id()
         self._orphan_cgroups = recovery.orphan_cgroups
@@ -311,7 +312,6 @@ class Runtime:
             self._release(name, self._loop.now_ns())
         for handle in list(self._handles.values()):
             self._watch(handle)
-        self._loop.call_later(self._outputs.check_s, self._check_outputs)
         self._set_timer()
 
     def dispatch(self, event: events.Event) -> None:
@@ -536,9 +536,16 @@ class Runtime:
         self._tick_ns = None
         self.dispatch(events.Tick())
 
+    def _schedule_output_check(self) -> None:
+        if not self._is_output_check_due:
+            self._is_output_check_due = True
+            self._loop.call_later(self._outputs.check_s, self._check_outputs)
+
     def _check_outputs(self) -> None:
+        self._is_output_check_due = False
         self._outputs.check()
-        self._loop.call_later(self._outputs.check_s, self._check_outputs)
+        if self._handles or self._creating:
+            self._schedule_output_check()
 
     # -- starting ---------------------------------------------------------------------------------
 
@@ -555,6 +562,7 @@ class Runtime:
             self._run(key, child, run)
             return
         self._creating[key] = child
+        self._schedule_output_check()
         self._loop.add_reader(child.creating, lambda: self._run(key, child, run))
         why = f"the {spec.meta.driver} driver took more than {CREATE_TIMEOUT_S:.0f} s"
         late = events.StartFailed(key, why, node_fault=True)
@@ -634,6 +642,7 @@ class Runtime:
                 self._network.adopt(found.name, found.network)
 
     def _watch(self, handle: AttemptHandle) -> None:
+        self._schedule_output_check()
         if not handle.main_gone:
             self._loop.add_reader(handle.pidfd, lambda: self._main_readable(handle))
         if handle.init_pidfd >= 0 and not handle.init_gone:

@@ -53,6 +53,8 @@ from scheduler.state.catalog import CatalogFeed, describe_endpoint
 
 WAIT_MS_MAX = 30_000
 POLL_S = 0.05
+IDLE_POLL_S = 0.5
+"""How soon a blocking query notices that a fork has begun. Committed changes wake it."""
 JOBS_PER_COST = 10
 """This many selected jobs double the work of describing a service or route."""
 
@@ -156,7 +158,10 @@ class CatalogHandlers:
             has_switched = is_provisional(query.index) and overlay is None
             if changed_at > query.index or has_switched or clock() >= deadline_s:
                 break
+            version = feed.version
             await asyncio.sleep(POLL_S)
+            if overlay is None:
+                await services.catalog.wait_for_change(version, min(IDLE_POLL_S, deadline_s - clock()))
         services.check_usable()
         if query.routed:
             check_serves_routes(call.caller, feed.catalog.routes.values())

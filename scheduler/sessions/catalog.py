@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Final
 
 from scheduler.state.catalog import STEP_ENTRIES, CatalogFeed
@@ -29,12 +30,23 @@ class CatalogPublisher:
         self._is_due = False
         self._caught_up: asyncio.Event | None = None
         """Exists while the feed is working through a large change."""
+        self._applied = asyncio.Event()
 
     def applied(self) -> None:
         """Schedule a round if the catalog may have changed."""
+        self._applied.set()
         if not self._is_due and (self.feed.is_stale or self.feed.version != self._published):
             self._is_due = True
             asyncio.get_running_loop().call_later(DELAY_S, self._begin_round)
+
+    async def wait_for_change(self, version: int, timeout_s: float) -> None:
+        """Wait until the feed may have changed since it had `version`, or `timeout_s` has passed."""
+        if self.feed.is_stale or self.feed.version != version:
+            return
+        self._applied.clear()
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                await self._applied.wait()
 
     async def refresh(self) -> None:
         """Like `CatalogFeed.refresh`, but yield to the event loop if there are many changes."""

@@ -199,7 +199,7 @@ def _fields_with_specs(kind: type[Struct]) -> tuple[str, ...]:
 def _has_specs(info: inspect.Type) -> bool:
     match info:
         case inspect.StructType():
-            return info.cls is ResolvedJob or bool(_fields_with_specs(info.cls))
+            return info.cls is ResolvedJob or any(_has_specs(field.type) for field in info.fields)
         case inspect.VarTupleType():
             return _has_specs(info.item_type)
         case inspect.TupleType():

@@ -79,3 +79,25 @@ async def test_large_change_is_derived_in_steps(monkeypatch: pytest.MonkeyPatch)
         await asyncio.sleep(0)
     assert turns > 4
     assert len(publisher.feed.catalog.endpoints["default/web"]) == 20
+
+
+def test_waiting_for_a_change_ends_with_the_change_or_the_timeout() -> None:
+    async def main() -> None:
+        world, loop = World("a1"), asyncio.get_running_loop()
+        publisher = CatalogPublisher(CatalogFeed(world.state), list)
+        await publisher.refresh()
+        version, started_s = publisher.feed.version, loop.time()
+        await publisher.wait_for_change(version, 10)
+        assert loop.time() - started_s == pytest.approx(10)
+
+        waiting = asyncio.gather(*(publisher.wait_for_change(version, 10) for _ in range(2)))
+        await asyncio.sleep(1)
+        world.submit(job())
+        publisher.applied()
+        await waiting
+        await publisher.wait_for_change(version, 10)
+        await publisher.refresh()  # another reader has derived the change already
+        await publisher.wait_for_change(version, 10)
+        assert loop.time() - started_s == pytest.approx(11)
+
+    run_virtually(main())
