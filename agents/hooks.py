@@ -20,6 +20,7 @@ from scheduler.model.task import (
     DownwardFile,
     EnvSource,
     NamedContainer,
+    Probe,
     Task,
     VolumeMount,
     runs_to_completion,
@@ -82,6 +83,8 @@ class Launch:
     """The cached image that each image name stands for in this attempt. A restart asks no registry about these."""
     image_volumes: tuple[str, ...] = ()
     """The paths that the image declares with ``VOLUME``."""
+    image_probe: Probe | None = None
+    """The readiness probe from the image's ``HEALTHCHECK``, if the job asks for it."""
     downward: Callable[[EnvSource | DownwardFile], str] | None = None
     """Return the value of a `fieldRef` or `resourceFieldRef`."""
     registry_auth: bytes = field(default=b"", repr=False)

@@ -453,7 +453,7 @@ def spec_of(assignment: Assignment, generation: int = 0, launch: Launch | None =
         "mounts": [dataclasses.asdict(mount) for mount in launch.mounts],
         **({"confidential": True} if launch.secret_variables else {}),
         **({"has_hidden_paths": True} if _has_hidden_paths(launch) else {}),
-        "checks": "" if container is POD else encode_checks(workload, container),
+        "checks": "" if container is POD else encode_checks(workload, container, launch.image_probe),
         **(_pod_fields(assignment) if container is POD else {}),
         **launch.spec,
         **_stop_signal_of(launch),

@@ -6,6 +6,7 @@
 | GET /v1/faults | Each `LeasedFault` by its ID |
 | PUT /v1/faults/ID with a `LeasedFault` | `FaultReport` |
 | DELETE /v1/faults/ID, with ``?by-hand`` unless the harness injected it | The final `FaultReport` |
+| POST /v1/probe?allocation=ID | Why a new run of the readiness probe failed, or "" |
 | GET /v1/exec?allocation=ID | A WebSocket; see `Command` |
 
 Every request needs the node's chaos token as its bearer token.
@@ -20,7 +21,7 @@ import os
 import re
 import socket
 from collections import Counter, defaultdict
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 from typing import Final
 
@@ -32,6 +33,9 @@ from agents.exec import ExecSession
 from agents.faults.listening import is_listening
 from agents.faults.protocol import STILL_STOPPING, Command, LeasedFault, LocalAllocation, NodeReport, Output
 from agents.faults.table import FaultTable
+from agents.health.actions import run_action
+from agents.health.monitor import run_check
+from agents.health.probes import decode_checks
 from agents.network.addresses import AddressPool
 from agents.reconcile import RUNNING, Reconciler
 from agents.sandboxer import events
@@ -100,6 +104,8 @@ class ChaosEndpoint:
                 return await self._allocations()
             case "GET" if request.path == "/v1/faults":
                 return self._table.faults()
+            case "POST" if request.path == "/v1/probe":
+                return await self._probe(request.query.get("allocation", ""))
             case "PUT" if fault_path:
                 return await self._table.put(fault_path[1], await _read_fault(request))
             case "DELETE" if fault_path:
@@ -134,6 +140,8 @@ class ChaosEndpoint:
                 found = msgspec.structs.replace(found, state="paused" if record.paused else "starting")
             elif attempt.address:
                 found = msgspec.structs.replace(found, is_listening=record.pid in listening)
+            if probe := decode_checks(record.checks).probes.get("readiness"):
+                found = msgspec.structs.replace(found, probe_timeout_s=probe.timeout_seconds)
             newest[attempt.allocation] = found
         for each in self._reconciler.running():  # the sandboxer does not know attempts that are being prepared
             if (each.allocation, each.epoch) not in by_key:
@@ -160,23 +168,37 @@ class ChaosEndpoint:
         record = next((record for record in records if record is not None and record.state == RUNNING), None)
         if record is None:
             raise NotRunning(f"{allocation[:200]} is not running", hint="wait until it runs")
-        if self._commands[allocation] >= COMMANDS_PER_ALLOCATION_MAX or self._commands.total() >= COMMANDS_MAX:
-            raise TooManyRequests(f"too many commands run in {allocation} or on its node", hint="use fewer clients")
         client = self._table.sandboxer()
         channel = web.WebSocketResponse(max_msg_size=MESSAGE_BYTES_MAX, compress=False, timeout=1.0)
-        self._commands[allocation] += 1
-        try:
+        # The harness notices that the WebSocket closes without a result. TypeError: the first message is not binary.
+        with self._command_slot(allocation), contextlib.suppress(OSError, TypeError, msgspec.MsgspecError):
             await channel.prepare(request)
             command = msgspec.msgpack.decode(await channel.receive_bytes(timeout=READ_TIMEOUT_S), type=Command)
             with contextlib.closing(
                 ExecSession(client, allocation, record.epoch, command.start, command.env)
             ) as session:
                 await _relay(channel, session, command.timeout_s)
-        except (OSError, TypeError, msgspec.MsgspecError):  # TypeError: the first message is not binary
-            pass  # the harness notices that the WebSocket closes without a result
+        return channel
+
+    async def _probe(self, allocation: str) -> str:
+        client, names = self._table.sandboxer(), (allocation, join_name(allocation, MAIN))
+        for record in await client.list():
+            if record.allocation not in names or record.state != events.RUNNING:
+                continue
+            if probe := decode_checks(record.checks).probes.get("readiness"):
+                with self._command_slot(allocation):
+                    return await run_check(run_action, client, record, probe.action, probe.timeout_seconds)
+        return "it is not running"
+
+    @contextlib.contextmanager
+    def _command_slot(self, allocation: str) -> Iterator[None]:
+        if self._commands[allocation] >= COMMANDS_PER_ALLOCATION_MAX or self._commands.total() >= COMMANDS_MAX:
+            raise TooManyRequests(f"too many commands run in {allocation} or on its node", hint="use fewer clients")
+        self._commands[allocation] += 1
+        try:
+            yield
         finally:
             self._commands -= Counter([allocation])
-        return channel
 
 
 def _why_not_started(attempt: WorkloadRecord | None, records: list[WorkloadRecord]) -> str:

@@ -43,6 +43,18 @@ def health_of(record: WorkloadRecord) -> events.Health:
     return record.health or decode_checks(record.checks).initial_health
 
 
+async def run_check(
+    run: RunAction, client: SandboxClient, record: WorkloadRecord, action: Action | None, timeout_s: float | None
+) -> str:
+    """Run the action of a probe or hook once, and return why it failed, or ""."""
+    assert action is not None, "admission requires an action"
+    try:
+        async with asyncio.timeout(timeout_s):
+            return await run(client, record, action)
+    except TimeoutError:
+        return f"timed out after {timeout_s:g} s"
+
+
 @dataclass(slots=True)
 class _Watched:
     record: WorkloadRecord
@@ -172,8 +184,7 @@ class HealthMonitor:
         while kind in prober.active():
             await asyncio.sleep(max(SLEEP_S_MIN, prober.due_s(kind) - age_s()))
             began_s = max(age_s(), prober.due_s(kind))
-            action = probe.http_get or probe.tcp_socket or probe.grpc or probe.exec
-            failure = await self._check(record, action, probe.timeout_seconds)
+            failure = await self._check(record, probe.action, probe.timeout_seconds)
             if failure:
                 self._metrics.probe_failed(split_name(record.allocation)[0], kind)
             if health := prober.record(kind, failure, began_s, age_s()):
@@ -184,10 +195,5 @@ class HealthMonitor:
                 await self._client.set_health(record.allocation, record.epoch, health)
 
     async def _check(self, record: WorkloadRecord, action: Action | None, timeout_s: float | None) -> str:
-        assert action is not None, "admission requires an action"
         await self._pacer.wait()
-        try:
-            async with asyncio.timeout(timeout_s):
-                return await self._run(self._client, record, action)
-        except TimeoutError:
-            return f"timed out after {timeout_s:g} s"
+        return await run_check(self._run, self._client, record, action, timeout_s)

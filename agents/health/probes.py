@@ -67,7 +67,7 @@ class Checks(Struct, frozen=True, omit_defaults=True):
         return Health(started, started and "readiness" not in self.probes)
 
 
-def encode_checks(workload: Workload, container: Container) -> str:
+def encode_checks(workload: Workload, container: Container, image_probe: Probe | None) -> str:
     """Return the `Checks` of one of the workload's containers as JSON, or "" if there is nothing to do."""
     task, lifecycle = workload.task, container.lifecycle or Lifecycle()
     if runs_to_completion(container):
@@ -78,7 +78,7 @@ def encode_checks(workload: Workload, container: Container) -> str:
     sidecars = [each for each in reversed(task.init_containers) if not runs_to_completion(each)]
     probes: dict[Kind, Probe | None] = {
         "startup": container.startup_probe,
-        "readiness": container.readiness_probe,
+        "readiness": container.readiness_probe or image_probe,
         "liveness": container.liveness_probe,
     }
     numbers = workload.container_ports or [number for _, number in workload.ports]

@@ -13,6 +13,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from agents.hooks import Launch, NodeFault, PrestartDelayed, PrestartFailed, sub_path_of
+from agents.images.healthcheck import image_probe
 from agents.images.local_registry import LocalRegistry
 from agents.images.pull import DiskFault, ImageConfig, PullFailed, SourceUnavailable, credentials, missing_packages
 from agents.images.store import Image, ImageStore
@@ -20,7 +21,7 @@ from agents.sandboxer.spec import GROUPS_MAX, USER_ID_MAX, Mount
 from cluster.config.settings import ImagesSection
 from scheduler.model.agent_protocol import PROGRESS_CHARS_MAX, Key
 from scheduler.model.images import ImageReference, parse_image
-from scheduler.model.task import ImageVolume, SecurityContext, VolumeMount
+from scheduler.model.task import HealthcheckOptions, ImageVolume, SecurityContext, Task, VolumeMount
 
 DEFAULT_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 ACCOUNTS_BYTES_MAX = 1 << 20
@@ -58,6 +59,9 @@ class ImageHook:
                 failure = NodeFault if isinstance(error, DiskFault | OSError) else PrestartFailed
                 raise failure(f"cannot build the disk of {name}: {str(error) or 'it took too long'}") from None
         apply_image(launch, image.config, self.store.rootfs(image))
+        overrides = _healthcheck_options(launch)
+        if overrides and image.healthcheck:  # it is unknown only in an attempt that an older agent began
+            launch.image_probe = image_probe(image.healthcheck, overrides)
 
     async def collect(self, live: frozenset[Key]) -> None:
         """See `Hook.collect`."""
@@ -117,6 +121,7 @@ class ImageHook:
             uid_base=launch.uid_base,
             progress=lambda status: launch.progress(f"pulling {name}: {status}" if status else f"pulling {name}"),
             local=self._local if is_pushed else None,
+            needs_healthcheck=launch.assignment.workload.task.image_healthcheck is not None,
         )
 
     async def _is_pushed(self, reference: ImageReference) -> bool:
@@ -135,6 +140,12 @@ class ImageHook:
         path = Path(os.path.realpath(reference.path))
         if not any(path.is_relative_to(os.path.realpath(allowed)) for allowed in self._settings.layout_dirs):
             raise PullFailed(f"the agent's images.layout_dirs does not include {reference.path}")
+
+
+def _healthcheck_options(launch: Launch) -> HealthcheckOptions | None:
+    """Return the job's options if this container is to run its image's health check."""
+    container = launch.container
+    return container.image_healthcheck if isinstance(container, Task) and not container.readiness_probe else None
 
 
 def _pull_failure(name: str, reference: ImageReference, error: PullFailed) -> PrestartFailed:

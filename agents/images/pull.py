@@ -96,6 +96,17 @@ class Manifest(Struct, frozen=True):
     manifests: tuple[Descriptor, ...] = ()
 
 
+class Healthcheck(Struct, frozen=True, rename="pascal"):
+    """An image's ``HEALTHCHECK`` (Docker image specification). Durations are in nanoseconds, and 0 means unset."""
+
+    test: tuple[str, ...] | None = None
+    interval: int = 0
+    timeout: int = 0
+    start_period: int = 0
+    start_interval: int = 0
+    retries: int = 0
+
+
 class ImageConfig(Struct, frozen=True, rename="pascal"):
     """An image's defaults for its process (OCI image specification, config.md)."""
 
@@ -106,6 +117,14 @@ class ImageConfig(Struct, frozen=True, rename="pascal"):
     working_dir: str | None = None
     stop_signal: str | None = None
     volumes: dict[str, Any] | None = None
+
+
+class _DockerConfig(Struct, frozen=True, rename="pascal"):
+    healthcheck: Healthcheck | None = None
+
+
+class _DockerConfigBlob(Struct, frozen=True):
+    config: _DockerConfig | None = None
 
 
 class _Login(Struct, frozen=True):
@@ -262,6 +281,17 @@ class Puller:
         if f"{blob.os}/{blob.architecture}" not in PLATFORMS:
             raise PullFailed(f"the image is for {blob.os}/{blob.architecture}, not linux/{ARCHITECTURE}")
         return blob.config or ImageConfig()
+
+    async def healthcheck(self, digest: str, manifest: Manifest) -> Healthcheck:
+        """Read the health check from the original configuration. skopeo's conversion from Docker's format drops it."""
+        assert manifest.config is not None, "`resolve` has checked it"
+        copied = self._staging / BLOBS / manifest.config.file_name
+        if copied.exists():
+            data = _read(copied)
+        else:
+            data = await self._skopeo("inspect", "--config", "--raw", self._source(digest))
+        config = _decode(data, _DockerConfigBlob, "configuration").config or _DockerConfig()
+        return config.healthcheck or Healthcheck()
 
     async def unpack(self, uid_base: int) -> None:
         """Apply the layers to `ROOTFS`, adding `uid_base` to every owner, and make the result durable.

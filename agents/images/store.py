@@ -42,6 +42,7 @@ from agents.images.pull import (
     BLOBS,
     ROOTFS,
     DiskFault,
+    Healthcheck,
     ImageConfig,
     Manifest,
     Puller,
@@ -86,6 +87,8 @@ class Image(Struct):
     """The image's disk usage. Shared blobs count in full."""
     names: list[tuple[str, str]] = []
     """(full name, scope) pairs."""
+    healthcheck: Healthcheck | None = None
+    """None means unknown: 0.1.0 cached the image. The next pull fills it in."""
 
     def digest_of(self, reference: ImageReference) -> str:
         """Return the digest through which a reference last led to this image, or "" if that is not known."""
@@ -151,6 +154,7 @@ class ImageStore:
         uid_base: int,
         progress: Callable[[str], None],
         local: LocalRegistry | None = None,
+        needs_healthcheck: bool = False,
     ) -> Image:
         """Return an image, pulling it if necessary, and keep it until `collect` sees that attempt `key` has ended.
 
@@ -162,6 +166,7 @@ class ImageStore:
             uid_base: The host UID of the image's root.
             progress: Called with a percentage or a phase, such as ``unpacking``.
             local: The registry to pull from instead of the one that `reference` names.
+            needs_healthcheck: Ask the registry if the cache does not know `Image.healthcheck`.
 
         Raises:
             PullFailed: The image is not available.
@@ -171,7 +176,11 @@ class ImageStore:
         image = None if policy == "Always" else self._find(reference, scope, uid_base)
         if image is None and policy == "Never":
             raise PullFailed("it is not on this node, and imagePullPolicy is Never")
-        image = image or await self._join(_Pull(key[0], reference, auths, scope, uid_base, local), progress)
+        if image is None or (needs_healthcheck and image.healthcheck is None and policy != "Never"):
+            image = await self._join(_Pull(key[0], reference, auths, scope, uid_base, local), progress)
+        if needs_healthcheck and image.healthcheck is None:
+            failure = PullFailed if policy == "Never" else SourceUnavailable
+            raise failure("an older agent cached it without its HEALTHCHECK, so it must be pulled again")
         (self._leases / f"{directory_name(*key)}+{image.id}").touch()
         return image
 
@@ -280,9 +289,13 @@ class ImageStore:
                 image = await self._build(pull, puller, staging, Image(pull.image_id, repository), digest, manifest)
                 self._add(staging, image)
                 log.info("image pulled", image=str(reference), digest=digest, size_bytes=image.size_bytes)
+        image = self._images[pull.image_id]
+        if image.healthcheck is None:
+            image.healthcheck = await puller.healthcheck(digest, manifest)
+            _save(self._cache / image.id, image)
         for each in (reference, replace(reference, digest=source_digest)):
-            self._name(self._images[pull.image_id], (str(each), pull.scope))
-        return self._images[pull.image_id]
+            self._name(image, (str(each), pull.scope))
+        return image
 
     async def _build(
         self, pull: _Pull, puller: Puller, staging: Path, image: Image, digest: str, manifest: Manifest
@@ -295,6 +308,7 @@ class ImageStore:
 
         async def work() -> None:
             image.config = await puller.download(digest)
+            image.healthcheck = await puller.healthcheck(digest, manifest)
             pull.status = "unpacking"
             await puller.unpack(pull.uid_base)
 

@@ -64,6 +64,7 @@ class Allocation(Struct, frozen=True):
         address: The workload's IP address, or "" if it uses the host's network or has no address yet.
         bridge_error: Why its node cannot give workloads an address, or "".
         is_listening: Whether it has opened a port, or None if its node cannot tell.
+        has_probe: Whether its node runs a readiness probe for it: the job's, or the image's health check.
     """
 
     id: str
@@ -75,6 +76,7 @@ class Allocation(Struct, frozen=True):
     is_backing_off: bool = False
     bridge_error: str = ""
     is_listening: bool | None = None
+    has_probe: bool = False
 
     @property
     def incarnation(self) -> tuple[int, int]:
@@ -288,6 +290,10 @@ class Workloads(Protocol):
 
     async def active(self) -> list[WorkloadFault]:
         """Return the faults that are in effect, from any injector."""
+        ...
+
+    async def probe(self, allocation: str) -> str:
+        """Run an allocation's readiness probe now, and return why it failed, or "". Raises ChaosError."""
         ...
 
     async def run(

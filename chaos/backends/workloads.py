@@ -91,11 +91,11 @@ class _Agent:
         if listing.done():
             listing.result()
 
-    async def request(self, method: str, path: str, result: type[T], body: object = None) -> T:
-        """Send a request. Raises AgentUnreachable or AgentRefused."""
+    async def request(self, method: str, path: str, result: type[T], body: object = None, *, work_s: float = 0) -> T:
+        """Send a request, on which the agent may work for `work_s`. Raises AgentUnreachable or AgentRefused."""
         if self._listing is not None and not self._listing.done() and time.monotonic() >= self._silent_at_s:
             raise self._unreachable("timed out")
-        return await self._send(method, path, result, body, REQUEST_TIMEOUT_S)
+        return await self._send(method, path, result, body, REQUEST_TIMEOUT_S + work_s)
 
     async def _list(self) -> None:
         requested_s = time.monotonic()
@@ -234,6 +234,7 @@ class AgentWorkloads:
                 each.is_backing_off,
                 self._agents[node].report.bridge_error,
                 each.is_listening,
+                each.probe_timeout_s > 0,
             )
             for node, each in self._newest().values()
             if each.state != "stopped"
@@ -446,6 +447,14 @@ class AgentWorkloads:
             return [(agent, fault_id, fault) for fault_id, fault in faults.items()]
 
         return list(itertools.chain.from_iterable(await asyncio.gather(*map(faults_of, self._agents.values()))))
+
+    async def probe(self, allocation: str) -> str:
+        """See `Workloads.probe`."""
+        node, attempt = self._newest().get(allocation, ("", None))
+        if attempt is None:
+            return "no node has it any more"
+        path = f"/v1/probe?allocation={allocation}"
+        return await self._agents[node].request("POST", path, str, work_s=attempt.probe_timeout_s)
 
     async def run(
         self,

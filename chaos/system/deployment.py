@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 from collections import defaultdict, deque
 from collections.abc import AsyncIterator, Collection
 from typing import Any, Final
@@ -12,6 +13,7 @@ import msgspec
 from msgspec import Struct
 
 from chaos.backends.protocols import LiveApi, NoResponse, NotSent, Workloads
+from chaos.errors import ChaosError
 from chaos.faults.parameters import DURATION_S_MAX
 from chaos.faults.selectors import job_of
 from chaos.scenario.cluster_status import StatusReader, until
@@ -29,6 +31,7 @@ from skerry.base.encoding import without_defaults
 WRITE_TIMEOUT_S: Final = 10.0
 READY_COMMAND_TIMEOUT_S: Final = 10.0
 READY_POLL_S: Final = 0.3
+SLOW_PROBE_S: Final = 1.0
 PAUSE_S_MAX: Final = 120.0
 """How long image pulls and restart backoffs can postpone a deadline."""
 RESTARTS_EXCUSED: Final = 3
@@ -88,6 +91,8 @@ class Deployment:
         self.servers: set[str] = set()
         self.listeners: set[str] = set()
         self.logs_since_s: dict[str, float] = {}
+        self._probed: set[str] = set()
+        """The jobs for which a node has reported a readiness probe. Only nodes see an image's health check."""
         self._handed_back: dict[str, object] = {}
         """The jobs whose next attempt the replicas delay, as of the last check of readiness."""
         self.jobs: dict[str, Json] = {
@@ -163,10 +168,10 @@ class Deployment:
         output = excerpt(done.stderr or done.stdout)
         return Obstacle(f"the setup command exited with {done.code} in {allocation}: {output}") if done.code else None
 
-    async def wait_until_ready(self, wait: Wait) -> None:
+    async def wait_until_ready(self, wait: Wait, *, after_faults: bool = False) -> None:
         """Return once the system is ready. The caller sets the time limit."""
         wait.report(Obstacle("the first check of its readiness did not finish"))
-        while obstacle := await self.why_not_ready():
+        while obstacle := await self.why_not_ready(wait if after_faults else None):
             wait.report(obstacle)
             await asyncio.sleep(READY_POLL_S)
 
@@ -186,7 +191,8 @@ class Deployment:
         return listening
 
     def _is_probed(self, job: Json) -> bool:
-        return bool(self._system.ready_command(job["name"]) or job.get("readinessProbe"))
+        has_probe = job.get("readinessProbe") or f"{self._namespace}/{job['name']}" in self._probed
+        return bool(has_probe or self._system.ready_command(job["name"]))
 
     async def _why_not_listening(self) -> Obstacle | None:
         if not self.listeners:
@@ -222,12 +228,19 @@ class Deployment:
         always_restarts = job.get("kind") != "batch" and job.get("restartPolicy", "Always") == "Always"
         return always_restarts or job_of(allocation) in self.servers
 
-    async def why_not_ready(self) -> Obstacle | None:
-        """Check the system's readiness once."""
+    async def why_not_ready(self, recovery: Wait | None = None) -> Obstacle | None:
+        """Check the system's readiness once.
+
+        During a `recovery`, it also runs the readiness probes, because their last results may predate the heal. With
+        Docker's defaults, a service that hangs stays healthy for three minutes.
+        """
         commands = {}
+        to_probe = []
         not_listening = await self._why_not_listening()  # first, so that the checks below see an exit that ends it
         # The replicas learn of a kill or pause late or never, so the agents are asked too.
-        running = {each.id for each in await self._workloads.allocations() if each.state == "running"}
+        running = {each.id: each for each in await self._workloads.allocations() if each.state == "running"}
+        probed = {member.id for member in running.values() if member.has_probe}
+        self._probed.update(map(job_of, probed))
         for id, spec in self.jobs.items():
             job = await self._status.get(f"/v1/jobs/{id}")
             if job is None:
@@ -244,14 +257,23 @@ class Deployment:
                     return Obstacle(f"the batch job {spec['name']} is {job['state']}, not complete")
                 continue
             for allocation in job["allocations"]:
-                if allocation["node"] and not (allocation["ready"] and allocation["id"] in running):
+                is_ready = allocation["ready"]
+                if recovery and allocation["node"] and allocation["id"] in probed:
+                    to_probe.append((allocation, job, recovery))
+                    # A Compose service gets traffic while it is unhealthy, so it need not wait for its next interval.
+                    if spec.get("docker_names"):
+                        is_ready = allocation["state"] == "running"
+                if allocation["node"] and not (is_ready and allocation["id"] in running):
                     return await self._describe(allocation, job)
                 if command := self._system.ready_command(spec["name"]):
                     commands[allocation["id"]] = command
             if sum(bool(allocation["node"]) for allocation in job["allocations"]) < job["replicas"]:
                 text = f"the job {spec['name']} is not placed: {job.get('reason') or job['state']}"
                 return Obstacle(text, _SKERRY_FAILED)
-        reasons = await asyncio.gather(*(self._run_ready_command(id, command) for id, command in commands.items()))
+        reasons = await asyncio.gather(
+            *(self._run_ready_command(id, command) for id, command in commands.items()),
+            *itertools.starmap(self._run_probe, to_probe),
+        )
         return next(filter(None, reasons), not_listening)
 
     async def _describe(self, allocation: Json, job: Json) -> Obstacle:
@@ -274,6 +296,20 @@ class Deployment:
         """Return whether a node has lost files of the system. It does not start a member without them."""
         listed = await self._status.get(f"/v1/volumes?namespace={self._namespace}") or {}
         return any((volume["node"], volume["state"]) == (node, "missing") for volume in listed.get("volumes", ()))
+
+    async def _run_probe(self, allocation: Json, job: Json, wait: Wait) -> Obstacle | None:
+        # The wait may end before the probe's own timeout.
+        unfinished = Obstacle(f"the readiness probe has not finished in {allocation['id']}")
+        timer = asyncio.get_running_loop().call_later(SLOW_PROBE_S, wait.report, unfinished)
+        try:
+            failure = await self._workloads.probe(allocation["id"])
+        except ChaosError as error:
+            return Obstacle(f"the readiness probe could not run in {allocation['id']}: {error}", _SKERRY_FAILED)
+        finally:
+            timer.cancel()
+        if not failure:
+            return None
+        return await self._describe(allocation | {"probe_failure": f"readiness probe failed: {failure}"}, job)
 
     async def _run_ready_command(self, allocation: str, command: str) -> Obstacle | None:
         try:

@@ -241,7 +241,7 @@ class SystemExperiment:
     async def _wait_until_working(self, wait: Wait) -> Claim:
         async def works() -> bool:
             self._is_ready = False
-            await self._deployment.wait_until_ready(wait)
+            await self._deployment.wait_until_ready(wait, after_faults=True)
             self._is_ready = True
             return self._pool is None or await self._pool.recover(wait)
 

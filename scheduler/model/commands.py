@@ -116,6 +116,7 @@ TASK_FIELD_VERSIONS = {
     "dnsConfig": 2,
     "docker_names": VERSION_0_2,
     "ulimits": VERSION_0_2,
+    "image_healthcheck": VERSION_0_2,
     "realtime": 2,
     "annotations": 2,
     "pod_resources": 2,

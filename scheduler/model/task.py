@@ -19,6 +19,7 @@ from skerry.base.decoding import reuse_integer_defaults
 COMMAND_ARGUMENTS_MAX = 256
 ENVIRONMENT_MAX = 256
 GRACE_S_MAX = 3_600
+RETRIES_MAX = 10_000
 ACTIVE_DEADLINE_S_MAX = 31_536_000
 VOLUMES_MAX = 32
 INIT_CONTAINERS_MAX = 8
@@ -569,6 +570,28 @@ class Probe(_Fields, frozen=True):
     failure_threshold: Annotated[int, Meta(ge=1, le=10_000)] = 3
     """Consecutive failures after which the probe fails."""
 
+    @property
+    def action(self) -> HttpGetAction | TcpSocketAction | GrpcAction | ExecAction | None:
+        """The action that is set."""
+        return self.http_get or self.tcp_socket or self.grpc or self.exec
+
+
+class HealthcheckOptions(Struct, frozen=True, kw_only=True, omit_defaults=True, forbid_unknown_fields=True):
+    """The options of Docker's `HEALTHCHECK`. With 0, the image's value or else Docker's default applies."""
+
+    interval_seconds: Seconds = 0
+    """The time between checks, and before the first."""
+    timeout_seconds: Seconds = 0
+    """A check that takes longer fails."""
+    start_period_seconds: Seconds = 0
+    """With a start period, the first check comes after the start interval at the latest."""
+    start_interval_seconds: Seconds = 0
+    """The start interval."""
+    retries: Annotated[int, Meta(ge=0, le=RETRIES_MAX)] = 0
+    """Consecutive failures after which the probe fails."""
+    required: bool = False
+    """Fail the start if the image has no check."""
+
 
 class LifecycleHandler(_Fields, frozen=True):
     """What a hook does. Set exactly one field."""
@@ -782,6 +805,8 @@ class Task(Container, frozen=True, kw_only=True, omit_defaults=True):
     """Host names and DNS names as under Docker. The translation of a Compose file sets them."""
     ulimits: Annotated[tuple[Ulimit, ...], Meta(max_length=16)] = ()
     """Limits for the processes of all containers. One above the agent's hard limit is lowered, and the log says so."""
+    image_healthcheck: HealthcheckOptions | None = None
+    """Use the `HEALTHCHECK` of the main container's image if there is no `readinessProbe`. Compose services set it."""
 
 
 def containers_of(task: Task) -> dict[str, Container]:

@@ -75,6 +75,24 @@ services:
     ports: ["8099:80", "81"]
   user: {<<: *common, command: sleep 600, user: postgres, read_only: true}
 """
+CHECKED_DOCKERFILE = """
+FROM {base}
+HEALTHCHECK --interval=5m --start-period=1m CMD wget -qO- 127.0.0.1/passwd
+CMD httpd -f -h /etc & until test -e /hang; do sleep 0.2; done; kill -STOP $!; touch /hung; sleep 600
+"""
+CHECKED = """
+services:
+  web: {{build: ., image: "{built}", stop_grace_period: 0s}}
+  client: {{image: "{built}", stop_grace_period: 0s, healthcheck: {{disable: true}}, command: sleep 600,
+    depends_on: {{web: {{condition: service_healthy}}}}}}
+"""
+PAUSE = """
+name = "checked"
+duration = "2s"
+cluster.replicas = 1
+system = {{files = ["compose.yaml"], timeout = "20s", ready.web = "{ready}"}}
+at = [{{t = "500ms", for = "500ms", fault = "pause", target = "job:web"}}]
+"""
 
 
 @pytest.fixture(scope="module")
@@ -191,6 +209,25 @@ def test_files_last_as_long_as_under_docker(cluster: IsolatedCluster, tmp_path: 
     assert shell("user", "cat /own.conf") == ["host", "user"]
     succeed(cluster, "app", "rm", "keep", "--volumes")
     assert cluster.json("volume", "ls", "-n", "keep")["volumes"] == []
+
+
+@pytest.mark.parametrize(
+    ("once_healthy", "status"),
+    [("true", "held"), pytest.param("touch /hang; test -e /hung", "violated", marks=pytest.mark.soak)],
+    ids=["works", "hangs"],
+)
+def test_health_check_of_the_image_decides_the_recovery(
+    cluster: IsolatedCluster, repository: str, tmp_path: Path, once_healthy: str, status: str
+) -> None:
+    base = load_into_docker(images.busybox(tmp_path / "base"), f"{repository}:base")
+    (tmp_path / "Dockerfile").write_text(CHECKED_DOCKERFILE.format(base=base))
+    (tmp_path / "compose.yaml").write_text(CHECKED.format(built=f"{repository}:built"))
+    (tmp_path / "pause.toml").write_text(PAUSE.format(ready=once_healthy))
+    ran = cluster.run("chaos", "run", str(tmp_path / "pause.toml"), f"--out={tmp_path / 'run'}")
+    print(ran.stdout, ran.stderr)
+    claims = json.loads((tmp_path / "run/result.json").read_text())["claims"]
+    (recovered,) = (claim for claim in claims if claim["name"] == "recovered")
+    assert (recovered["status"], "readiness probe" in recovered["summary"]) == (status, status == "violated")
 
 
 def ready_counts(cluster: IsolatedCluster) -> dict[str, int]:

@@ -74,6 +74,14 @@ _AS_IN_DOCKER: Final = {
         "links": {"cache": "redis"},
     },
     "ulimits": [{"name": "nofile", "soft": 1_024, "hard": -1}],
+    "image_healthcheck": {
+        "interval_seconds": 2,
+        "timeout_seconds": 1,
+        "start_period_seconds": 9,
+        "start_interval_seconds": 1,
+        "retries": 2,
+        "required": True,
+    },
 }
 _PREDICTIVE: Final = {"stepSeconds": 1, "seasonSeconds": [4], "leadSeconds": 2, "maxError": 0.5}
 

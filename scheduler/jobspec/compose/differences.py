@@ -32,9 +32,8 @@ _DIFFERENCES: Final[dict[str, Callable[[Service], object]]] = {
     "a ulimit above the node's hard limit is lowered, and the service's log then says so": (
         lambda service: service.job.get("ulimits")
     ),
-    "a HEALTHCHECK in the image is not run": lambda service: not service.fields.value.get("healthcheck"),
-    "the health check runs more often than its interval until it passes": (
-        lambda service: service.job.get("readinessProbe")
+    "a health check runs more often than its interval until it passes": (
+        lambda service: service.job.keys() & {"readinessProbe", "image_healthcheck"}
     ),
     "the start keeps waiting for an unhealthy dependency, where Compose gives up": (
         lambda service: "service_healthy" in service.conditions.values()

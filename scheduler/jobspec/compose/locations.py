@@ -40,6 +40,7 @@ _SOURCES: Final = {
     "readinessProbe.timeoutSeconds": ("healthcheck.timeout",),
     "readinessProbe.failureThreshold": ("healthcheck.retries",),
     "readinessProbe": ("healthcheck",),
+    "image_healthcheck": ("healthcheck",),
     "depends_on": ("depends_on", "links"),
     "ulimits": ("ulimits",),
     "docker_names.container_name": ("container_name",),

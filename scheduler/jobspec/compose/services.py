@@ -7,13 +7,16 @@ import re
 from pathlib import Path
 from typing import Final, get_args
 
+import msgspec
+
 from scheduler.jobspec.compose.project import Project, Service, ignore, refuse, seconds, size_bytes
 from scheduler.jobspec.local_files import FileRefused, check_path
 from scheduler.jobspec.manifest import Build, Fields, Json
 from scheduler.jobspec.resolve import DEFAULT_CPU_MILLICORES, DEFAULT_MEMORY_BYTES
 from scheduler.jobspec.storage import DEFAULT_CAPABILITIES
+from scheduler.model.healthcheck import readiness_probe
 from scheduler.model.secrets import escape_references
-from scheduler.model.task import StopSignal, UlimitName, capability_name
+from scheduler.model.task import GRACE_S_MAX, HealthcheckOptions, StopSignal, UlimitName, capability_name
 from scheduler.model.types import BACKOFF_LIMIT_MAX
 
 COMPLETED: Final = "service_completed_successfully"
@@ -47,9 +50,9 @@ def translate_service(project: Project, service: Service) -> None:
         _restart(service),
         {"securityContext": _security_context(fields), "resources": _resources(service)},
         {"ulimits": _ulimits(fields.child("ulimits"))},
-        {"readinessProbe": _health_check(fields.child("healthcheck"))},
     )
     service.job |= {key: value for part in parts for key, value in part.items() if value not in (None, [], {})}
+    service.job |= _health_check(fields.child("healthcheck"))
 
 
 def _image(project: Project, service: Service) -> Json:
@@ -247,24 +250,24 @@ def _millicores(fields: Fields) -> int:
         return 0
 
 
-def _health_check(check: Fields) -> Json | None:
-    """Return a readiness probe, because Docker never restarts an unhealthy container."""
-    kind, *words = check.get("test", list, []) or [""]
-    interval_s, timeout_s = seconds(check, "interval", 0) or 30, seconds(check, "timeout", 0) or 30
-    start_period_s, start_interval_s = seconds(check, "start_period", 0), seconds(check, "start_interval", 0) or 5
-    retries = check.get("retries", int, 0) or 3
-    if check.get("disable", bool, False) or kind == "NONE" or not check.value:
-        return None
-    if kind not in ("CMD", "CMD-SHELL") or not words:
-        check.refuse("test", "is missing; Skerry does not read the image's HEALTHCHECK")
-    return {
-        "exec": {"command": ["/bin/sh", "-c", *words] if kind == "CMD-SHELL" else words},
-        # Docker waits this long too. An earlier check could reach the temporary server that initialises a database.
-        "initialDelaySeconds": min(interval_s, start_interval_s) if start_period_s else interval_s,
-        "periodSeconds": interval_s,
-        "timeoutSeconds": timeout_s,
-        "failureThreshold": retries,
-    }
+def _health_check(check: Fields) -> Json:
+    """Translate ``healthcheck``. Without a test, the node completes it from the image."""
+    test = check.get("test", list, [])
+    options = HealthcheckOptions(
+        interval_seconds=seconds(check, "interval", 0),
+        timeout_seconds=seconds(check, "timeout", 0),
+        start_period_seconds=min(seconds(check, "start_period", 0), GRACE_S_MAX),
+        start_interval_seconds=seconds(check, "start_interval", 0),
+        retries=check.get("retries", int, 0),
+    )
+    if check.get("disable", bool, False) or test[:1] == ["NONE"]:
+        return {}
+    if not test:
+        return {"image_healthcheck": msgspec.to_builtins(options)}
+    probe = readiness_probe(test, options)
+    if probe is None:
+        check.refuse("test", "expected CMD or CMD-SHELL with a command, or NONE")
+    return {"readinessProbe": msgspec.json.decode(msgspec.json.encode(probe))}  # with lists in place of tuples
 
 
 def translate_dependencies(project: Project) -> None:
@@ -289,8 +292,10 @@ def translate_dependencies(project: Project) -> None:
 
 def _depend(service: Service, other: Service, entry: Fields) -> None:
     condition = service.conditions[other.key]
-    if condition == _HEALTHY and "readinessProbe" not in other.job:
-        entry.refuse("condition", f"{other.key} has no healthcheck; Skerry does not read the image's HEALTHCHECK")
+    if condition == _HEALTHY and "image_healthcheck" in other.job:
+        other.job["image_healthcheck"]["required"] = True  # or else merely running would count as healthy
+    elif condition == _HEALTHY and "readinessProbe" not in other.job:
+        entry.refuse("condition", f"the healthcheck of {other.key} is disabled")
     if condition == COMPLETED:
         other.job["kind"] = "batch"
         if other.job.get("restartPolicy") == "Always":

@@ -9,11 +9,12 @@ from typing import Any
 import pytest
 
 from agents.hooks import Launch, PrestartFailed, expand
+from agents.images.healthcheck import image_probe
 from agents.images.hook import apply_image, resolve_user
-from agents.images.pull import ImageConfig, SourceUnavailable, credentials, credentials_for, tool_error
+from agents.images.pull import Healthcheck, ImageConfig, SourceUnavailable, credentials, credentials_for, tool_error
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.model.agent_protocol import Assignment
-from scheduler.model.task import Container
+from scheduler.model.task import Container, ExecAction, HealthcheckOptions, Probe
 
 
 def launch(config: ImageConfig, root: Path, **fields: Any) -> Launch:
@@ -93,3 +94,27 @@ def test_only_the_registry_can_refuse_a_mirrored_image(
     line = f'time="0" level=fatal msg="Error parsing: (Mirrors also failed: [m/a: {mirror}]): a: {registry}"'
     error = tool_error("skopeo", line)
     assert (isinstance(error, SourceUnavailable), str(error)) == (unavailable, message)
+
+
+def test_job_overrides_the_options_of_the_images_health_check() -> None:
+    check = Healthcheck(("CMD-SHELL", "a b"), interval=10**15, timeout=1, retries=5)
+    assert image_probe(check, HealthcheckOptions(retries=2)) == Probe(
+        exec=ExecAction(("/bin/sh", "-c", "a b")),
+        initial_delay_seconds=30,
+        period_seconds=3600,
+        timeout_seconds=1,
+        failure_threshold=2,
+    )
+
+
+@pytest.mark.parametrize("test", [None, ("NONE",)])
+def test_image_without_a_health_check_fails_only_if_one_is_required(test: tuple[str, ...] | None) -> None:
+    assert image_probe(Healthcheck(test), HealthcheckOptions()) is None
+    with pytest.raises(PrestartFailed, match="the image has none"):
+        image_probe(Healthcheck(test), HealthcheckOptions(required=True))
+
+
+@pytest.mark.parametrize("words", [["x" * 9000], [""] * 2000], ids=["long", "many"])
+def test_health_check_of_an_image_has_the_limits_of_a_probe(words: list[str]) -> None:
+    with pytest.raises(PrestartFailed, match="HEALTHCHECK"):
+        image_probe(Healthcheck(("CMD", *words)), HealthcheckOptions())

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import json
 from collections import defaultdict
 from random import Random
@@ -61,6 +62,7 @@ class Cluster:
         self.programs = 0
         self.backing_off = lambda id: False
         self.listens = lambda id: None
+        self.probe = None
         self.start_s = 0
         self.log = [{"stream": "stdout", "text": "hello", "t": 1.0}]
         self.on_heal = lambda: None
@@ -98,7 +100,16 @@ class Cluster:
         states = {id: "exited" if id in self.killed or self.backing_off(id) else "running" for id in IDS}
         return [
             Allocation(
-                id, "a1", self.attempts[id], f"10.0.0.{id[-1]}", state, 0, self.backing_off(id), "", self.listens(id)
+                id,
+                "a1",
+                self.attempts[id],
+                f"10.0.0.{id[-1]}",
+                state,
+                0,
+                self.backing_off(id),
+                "",
+                self.listens(id),
+                bool(self.probe),
             )
             for id, state in states.items()
         ]
@@ -921,3 +932,27 @@ def test_pattern_does_not_make_a_server_of_a_one_off_task(run, tmp_path, target,
     cluster.impair = impair
     cluster.on_heal = lambda: cluster.trace_exit(reason="exited", code=0)
     assert run(cluster, "", KILL.replace("kill", "isolate").replace("job:db/1", target)).verdict == verdict
+
+
+@pytest.mark.parametrize(
+    ("result", "verdict"), [("", "pass"), ("refused", "fail"), (ChaosError("no agent", hint="wait"), "unknown")]
+)
+def test_new_run_of_the_probe_decides_instead_of_its_old_result_or_a_port(run, result, verdict):
+    cluster = Cluster()
+    cluster.listens = lambda id: not cluster.is_healed
+    cluster.probe = AsyncMock(side_effect=itertools.repeat(result))
+    assert run(cluster, "", KILL).verdict == verdict
+
+
+@pytest.mark.parametrize(("fields", "verdict"), [("docker_names: {project: p, service: db}", "pass"), ("", "fail")])
+def test_only_a_compose_service_recovers_before_its_next_regular_probe(run, tmp_path, fields, verdict):
+    class StaysUnready(Cluster):
+        async def request(self, *arguments, **options):
+            response = await super().request(*arguments, **options)
+            response.document["allocations"][1]["ready"] = not self.is_healed
+            return response
+
+    (tmp_path / "db.yaml").write_text(f"name: db\nreplicas: 2\ncommand: [db]\n{fields}")
+    cluster = StaysUnready()
+    cluster.probe = AsyncMock(return_value="")
+    assert run(cluster, "", KILL).verdict == verdict

@@ -86,6 +86,10 @@ def test_defaults_are_those_of_docker() -> None:
         ({"stop_grace_period": "1m0.5s"}, {"terminationGracePeriodSeconds": 61}),
         ({"platform": "linux/arm64/v8"}, {"nodeSelector": {"kubernetes.io/arch": "arm64"}}),
         ({"healthcheck": CHECK | {"disable": True}}, {"readinessProbe": None}),
+        ({}, {"image_healthcheck": {}}),
+        ({"healthcheck": {"interval": "2s"}}, {"image_healthcheck": {"interval_seconds": 2}}),
+        ({"healthcheck": {"disable": True}}, {"image_healthcheck": None}),
+        ({"healthcheck": {"test": ["NONE"]}}, {"image_healthcheck": None}),
         ({"network_mode": "host"}, {"network": "host", "ingress": None}),
     ],
 )
@@ -110,6 +114,12 @@ def test_health_check_begins_when_dockers_would_and_never_restarts(more: Json, f
     job = job_of(healthcheck=CHECK | more)
     assert (job["readinessProbe"]["initialDelaySeconds"], job["readinessProbe"]["timeoutSeconds"]) == (first_s, 30)
     assert not {"livenessProbe", "startupProbe"} & job.keys()
+
+
+def test_service_healthy_needs_a_check_from_the_file_or_the_image() -> None:
+    assert project({"db": {}, "web": after("db", "healthy")}).jobs[0]["image_healthcheck"] == {"required": True}
+    with pytest.raises(JobFileError, match="healthcheck of db is disabled"):
+        project({"db": {"healthcheck": {"disable": True}}, "web": after("db", "healthy")})
 
 
 def test_each_condition_waits_for_its_own_state() -> None:
@@ -265,7 +275,7 @@ def test_differences_name_only_the_services_that_they_apply_to() -> None:
         ({"ipc": "host"}, "ipc"),
         ({"entrypoint": []}, "entrypoint"),
         ({"command": []}, "command"),
-        ({"healthcheck": {"interval": "1s"}}, "healthcheck.test"),
+        ({"healthcheck": {"test": ["CMD"]}}, "healthcheck.test"),
         ({"network_mode": "service:db"}, "network_mode"),
         ({"networks": {"default": {"ipv4_address": "10.0.0.2"}}}, "networks.default.ipv4_address"),
         ({"ports": [{"target": 1, "published": "1-2"}]}, "ports[0].published"),
@@ -278,7 +288,6 @@ def test_differences_name_only_the_services_that_they_apply_to() -> None:
         ({"configs": [{"source": "a", "mode": "rw"}]}, "configs[0].mode"),
         ({"build": {"context": "/src", "ssh": ["default"]}}, "build.ssh"),
         ({"deploy": {"mode": "global"}}, "deploy.mode"),
-        (after("db", "healthy"), "depends_on.db.condition"),
         (after("db", "completed_successfully"), "depends_on.db.condition"),
         (after("inactive", "started"), "depends_on.inactive"),
     ],
