@@ -305,7 +305,9 @@ def _power_of_two(count: int) -> int:
 
 
 def _draw_rules(frontend: _Frontend, size: int) -> list[str]:
-    """Return rules that choose evenly among any number of backends that rounds up to `size`.
+    """Return the nftables rules that send a new connection to a random backend.
+
+    `size` is the number of backends, rounded up to a power of two. So services with 5 to 8 backends share one chain.
 
     Only ``numgen`` and ``jhash`` can compute a remainder. LinuxKit's kernel lacks the first, and WSL 2's 5.15 the
     second. So this is rejection sampling: if no backend has the number, the next rule draws again. The last rule draws

@@ -28,7 +28,7 @@ class Owner(NamedTuple):
 
 
 class NameIndex:
-    """The owners of all names."""
+    """An index from each DNS name of a Compose service to the jobs that it resolves to, and on which networks."""
 
     def __init__(self) -> None:
         self._owners: dict[tuple[str, str], dict[tuple[str, str], int]] = {}
