@@ -133,6 +133,9 @@ def _publish(service: Service) -> None:
         port.take("mode", "name", "app_protocol")
         target, protocol = port.get("target", int, 0), port.get("protocol", str, "tcp").upper()
         published, address = str(port.get("published", object, "") or 0), port.get("host_ip", str, "")
+        if re.fullmatch(r"[0-9]+-[0-9]+", published):  # Docker picks any one port of the range
+            published = published.partition("-")[0]
+            port.warn("published", f"every replica uses port {published}, so each needs a node of its own")
         if not published.isdecimal() or int(published) >= DYNAMIC_PORTS.start:
             port.refuse("published", f"use one port below {DYNAMIC_PORTS.start}, or leave it out for a dynamic port")
             continue

@@ -278,7 +278,7 @@ def test_differences_name_only_the_services_that_they_apply_to() -> None:
         ({"healthcheck": {"test": ["CMD"]}}, "healthcheck.test"),
         ({"network_mode": "service:db"}, "network_mode"),
         ({"networks": {"default": {"ipv4_address": "10.0.0.2"}}}, "networks.default.ipv4_address"),
-        ({"ports": [{"target": 1, "published": "1-2"}]}, "ports[0].published"),
+        ({"ports": [{"target": 1, "published": "61000-61002"}]}, "ports[0].published"),
         ({"ports": [{"target": 1, "host_ip": "10.0.0.1"}]}, "ports[0].host_ip"),
         ({"ports": [{"target": 1, "published": "2", "host_ip": "127.0.0.1"}, {"target": 1}]}, "ports[0].host_ip"),
         ({"volumes": [bind("/var/run/docker.sock")]}, "volumes[0].source"),
@@ -343,3 +343,8 @@ def test_only_a_name_that_is_not_the_default_is_global() -> None:
     assert ("ConfigMap", "my-shop/named-network-proxy") in named.origins
     with pytest.raises(JobFileError, match="network b: name: "):
         project({"web": {"networks": {"a": None, "b": None}}}, networks={"a": {"name": "x"}, "b": {"name": "x"}})
+
+
+def test_range_of_host_ports_publishes_the_first() -> None:
+    (port,) = job_of(ports=[{"target": 80, "published": "8080-8082"}])["ports"]
+    assert port["hostPort"] == 8080
