@@ -13,6 +13,7 @@ from msgspec import Struct
 
 from chaos.errors import ScenarioInvalid
 from chaos.scenario.params import escape_references
+from scheduler.jobspec.compose.project import listed
 from scheduler.jobspec.manifest import Bundle, Json
 
 _TEMPLATE: Final = """\
@@ -25,7 +26,9 @@ cluster.replicas = 1
 [system]
 files = {files}
 start_period = "60s"    # the longest wait for members without a health check to open a port or complete
+# timeout = "300s"      # if the system needs more than two minutes to start or to recover
 # These commands run inside the members.
+# setup.{job} = "my-cli init"    # runs once, if you form the cluster by hand after starting it
 # ready.{job} = "my-cli ping"
 # roles.leader = "my-cli role | grep -q leader"    # then a fault can have target = "role:leader"
 
@@ -100,6 +103,9 @@ def starter_scenario(name: str, files: Sequence[str], bundle: Bundle) -> Starter
         gaps.append(
             "a member without a health check counts as recovered once it opens a port, until you fill in `ready`"
         )
+    killed = _startable_together(members)
+    if spared := [job["name"] for job in services if job not in peers and job not in killed]:
+        gaps.append(f"no fault aims at {listed(spared)}")
     isolation = _ISOLATION.format(target=any_peer)
     if clusters:
         isolation = f"# Cut one member off. If it exchanges no packets meanwhile, the verdict is unknown.\n{isolation}"
@@ -112,7 +118,7 @@ def starter_scenario(name: str, files: Sequence[str], bundle: Bundle) -> Starter
         files=json.dumps(escape_references(list(files)), ensure_ascii=False),
         job=peers[0]["name"],
         peers=_selector(peers, bundle),
-        members=_selector(_startable_together(members), bundle),
+        members=_selector(killed, bundle),
         any_member=any_peer,
         isolation=isolation,
     )
@@ -135,6 +141,12 @@ def _startable_together(jobs: Sequence[Json]) -> list[Json]:
 def _stem(job: Json) -> str:
     """Return ``etcd`` for the jobs ``etcd1`` and ``etcd-2``."""
     return str(job["name"].rstrip("0123456789-") or job["name"])
+
+
+def _is_sibling(job: Json, other: Json) -> bool:
+    """Return whether `other` is named like a copy of `job`, as ``db-2`` and ``db-seed`` are for ``db-1``."""
+    stem = _stem(job)
+    return _stem(other) == stem or (job["name"] != stem and _stem(other) in (f"{stem}-seed", f"{stem}-bootstrap"))
 
 
 def _group_by_program(jobs: Sequence[Json], bundle: Bundle) -> list[list[Json]]:
@@ -160,7 +172,7 @@ def _peers(group: Sequence[Json], bundle: Bundle) -> list[Json]:
             is_peer = any(re.search(pattern, text) for text in configurations.values())
         else:
             is_peer = any(_is_named(job, text) for name, text in configurations.items() if name != job["name"])
-        if sum(_stem(other) == _stem(job) for other in group) >= _SIBLINGS_MIN:
+        if sum(_is_sibling(job, other) for other in group) >= _SIBLINGS_MIN:
             is_peer |= any(_is_named(other, configurations[job["name"]]) for other in bundle.jobs if other is not job)
         if is_peer:
             peers.append(job)

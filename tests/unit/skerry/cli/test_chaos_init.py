@@ -35,6 +35,7 @@ def init(file: Path, out: Path) -> Scenario:
             "(job:a+job:b)/any",
             "job:a+job:b",
         ),
+        ([job("db-seed"), job("db-1", "join db-seed"), job("db-2", "join db-seed")], "job:db-*/any", "job:db-*"),
         ([job("zk", image="zk"), *(job(f"k{n}", "use zk:2181") for n in "123")], "job:k*/any", "job:k*"),
         ([job("db"), job("app", image="app", depends_on=["db"])], None, "job:db"),
         ([job("db"), job("app", image="app", depends_on_start=["db"])], None, "job:db"),
@@ -56,6 +57,13 @@ def test_scenario_is_valid_with_all_suggestions_enabled(tmp_path: Path, example:
     scenario = parse_scenario(re.sub(r"(?m)^# (?=\[|\S+ = )", "", out.read_text()), str(out))
     assert scenario.clients is not None
     assert [step.fault for step in scenario.at] == ["isolate", "pause", "kill"]
+
+
+def test_services_without_faults_are_named(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    jobs = [job("zk", image="zk"), *(job(f"k{number}", "use zk:2181") for number in "123")]
+    (tmp_path / "jobs.yaml").write_text(yaml.safe_dump_all(jobs))
+    init(tmp_path / "jobs.yaml", tmp_path / "chaos.toml")
+    assert "no fault aims at zk\n" in "".join(capsys.readouterr())
 
 
 def test_any_file_name_is_quoted(tmp_path: Path) -> None:
