@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import contextlib
 import json
+import os
 import re
+import select
 import shutil
+import signal
 import subprocess
 import sys
 import tempfile
@@ -167,6 +170,59 @@ def test_generated_scenario_builds_on_the_host_and_finds_a_crash(
     assert re.search(r"violated +no-crash", printed)
     assert "stale lock" in printed
     assert "opened no port" not in printed
+
+
+def test_image_rebuilt_under_the_same_tag_reaches_the_node(
+    cluster: ComposeCluster, host: HostUser, tmp_path: Path
+) -> None:
+    """An experiment names the tag, not the digest. The node has cached that tag from the first run."""
+    image = f"{cluster.project}-rebuilt:1"
+    job = {"name": "rebuilt", "image": image, "command": ["httpd", "-f"], "nodeSelector": {"skerry/node": "a1"}}
+    (host.directory / "job.json").write_text(json.dumps(job))
+    scenario = 'name = "rebuilt"\nduration = "1s"\nsystem.files = ["job.json"]\nsystem.ready = "test $VERSION = {}"'
+    with docker_image(cluster, busybox(tmp_path / "base")) as base:
+        for version in ("first", "second"):
+            (host.directory / "Dockerfile").write_text(f"FROM {base}\nENV VERSION={version}\n")
+            (host.directory / "chaos.toml").write_text(scenario.format(version))
+            cluster.command("docker", "build", "--tag", image, str(host.directory))
+            try:
+                host.run("chaos", "run", "chaos.toml")
+            finally:
+                cluster.command("docker", "image", "rm", image)
+
+
+def test_interrupt_stops_the_build_on_the_host(cluster: ComposeCluster, host: HostUser, tmp_path: Path) -> None:
+    step = f"sleep 300.{os.getpid()}"
+
+    def is_building() -> bool:
+        return bool(cluster.command("pgrep", "--full", step, code=None))
+
+    (host.directory / "compose.yaml").write_text("services: {slow: {build: {context: ., network: none}}}")
+    with docker_image(cluster, busybox(tmp_path / "base")) as base:
+        (host.directory / "Dockerfile").write_text(f"FROM {base}\nRUN {step}\n")
+        with host.start(["run", "compose.yaml"]) as process:
+            until(is_building)
+            process.send_signal(signal.SIGINT)
+            assert process.wait(COMMAND_S) == 130
+            until(lambda: not is_building())
+
+
+def test_password_is_not_echoed_when_the_output_is_redirected(host: HostUser) -> None:
+    keyboard, terminal = os.openpty()
+    arguments = ["secret", "put", "login", "--registry=registry.example", "--username=me"]
+    try:
+        with host.start(arguments, terminal) as process:
+            assert process.stderr is not None
+            assert select.select([process.stderr], [], [], COMMAND_S)[0], "there is no prompt"
+            assert process.stderr.read(len("Password: ")) == "Password: "
+            os.write(keyboard, b"swordfish\r")
+            printed = "".join(process.communicate(timeout=COMMAND_S))
+        assert process.returncode == 0, printed
+        assert "swordfish" not in printed
+        assert not select.select([keyboard], [], [], 0)[0], "the terminal echoed the password"
+    finally:
+        os.close(keyboard)
+        os.close(terminal)
 
 
 def test_host_paths_that_are_not_shared_are_errors(host: HostUser) -> None:

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import shutil
+import signal
 import subprocess
 import uuid
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -142,24 +145,41 @@ class HostUser:
             "SKERRY_COMPOSE_PROJECT": cluster.project,
         }
 
-    def run(
-        self, *arguments: str, code: int = 0, sudo: bool = False, **variables: str
-    ) -> subprocess.CompletedProcess[str]:
-        """Run ``docker/skerry …``, and check its exit code."""
-        ran = subprocess.run(
+    @contextlib.contextmanager
+    def start(
+        self, arguments: Sequence[str], stdin: int = subprocess.DEVNULL, sudo: bool = False, **variables: str
+    ) -> Iterator[subprocess.Popen[str]]:
+        """Start ``docker/skerry …`` in its own process group, with pipes for its output."""
+        with subprocess.Popen(
             [self._script, *arguments],
             cwd=self.directory,
             env=self._environment | variables,
             user=0 if sudo else self.UID,
             group=0 if sudo else self.UID,
             extra_groups=[os.stat("/var/run/docker.sock").st_gid],
-            stdin=subprocess.DEVNULL,
-            capture_output=True,
+            start_new_session=True,
+            stdin=stdin,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.PIPE,
             text=True,
-            timeout=4 * COMMAND_S,
-        )
-        assert ran.returncode == code, f"{arguments}: {ran.returncode}\n{ran.stdout}\n{ran.stderr}"
-        return ran
+        ) as process:
+            try:
+                yield process
+            finally:
+                process.terminate()  # the script then removes its container
+                with contextlib.suppress(subprocess.TimeoutExpired):
+                    process.wait(COMMAND_S)
+                with contextlib.suppress(ProcessLookupError):
+                    os.killpg(process.pid, signal.SIGKILL)
+
+    def run(
+        self, *arguments: str, code: int = 0, sudo: bool = False, **variables: str
+    ) -> subprocess.CompletedProcess[str]:
+        """Run ``docker/skerry …``, and check its exit code."""
+        with self.start(arguments, subprocess.DEVNULL, sudo, **variables) as process:
+            stdout, stderr = process.communicate(timeout=4 * COMMAND_S)
+        assert process.returncode == code, f"{arguments}: {process.returncode}\n{stdout}\n{stderr}"
+        return subprocess.CompletedProcess(arguments, code, stdout, stderr)
 
 
 def cgroups_of(container: str) -> list[Path]:
