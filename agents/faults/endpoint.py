@@ -6,7 +6,7 @@
 | GET /v1/faults | Each `LeasedFault` by its ID |
 | PUT /v1/faults/ID with a `LeasedFault` | `FaultReport` |
 | DELETE /v1/faults/ID, with ``?by-hand`` unless the harness injected it | The final `FaultReport` |
-| POST /v1/probe?allocation=ID | Why a new run of the readiness probe failed, or "" |
+| POST /v1/probe?allocation=ID | Why a new run of its readiness probes failed, or "" |
 | GET /v1/exec?allocation=ID | A WebSocket; see `Command` |
 
 Every request needs the node's chaos token as its bearer token.
@@ -47,6 +47,7 @@ from cluster.http.problems import problem_of, problem_response, refusal_response
 from cluster.net.interfaces import ListenLimits
 from cluster.net.tcp import listen, web_response
 from scheduler.model.agent_protocol import EXEC_CHUNK_BYTES, ExecStep, Key
+from scheduler.model.task import Probe
 from skerry.base.errors import SkerryError
 
 KEY: Final = "agent.chaos_listen"
@@ -140,9 +141,12 @@ class ChaosEndpoint:
                 found = msgspec.structs.replace(found, state="paused" if record.paused else "starting")
             elif attempt.address:
                 found = msgspec.structs.replace(found, is_listening=record.pid in listening)
-            if probe := decode_checks(record.checks).probes.get("readiness"):
-                found = msgspec.structs.replace(found, probe_timeout_s=probe.timeout_seconds)
-            newest[attempt.allocation] = found
+            probes = _readiness_probes(by_attempt[attempt.allocation, attempt.epoch])
+            newest[attempt.allocation] = msgspec.structs.replace(
+                found,
+                has_probe="readiness" in decode_checks(record.checks).probes,
+                probe_timeout_s=sum(probe.timeout_seconds for _, probe in probes),
+            )
         for each in self._reconciler.running():  # the sandboxer does not know attempts that are being prepared
             if (each.allocation, each.epoch) not in by_key:
                 # The other nodes must know the address before the first packet, or that packet escapes their faults.
@@ -181,14 +185,15 @@ class ChaosEndpoint:
         return channel
 
     async def _probe(self, allocation: str) -> str:
-        client, names = self._table.sandboxer(), (allocation, join_name(allocation, MAIN))
-        for record in await client.list():
-            if record.allocation not in names or record.state != events.RUNNING:
-                continue
-            if probe := decode_checks(record.checks).probes.get("readiness"):
-                with self._command_slot(allocation):
-                    return await run_check(run_action, client, record, probe.action, probe.timeout_seconds)
-        return "it is not running"
+        client = self._table.sandboxer()
+        records = [record for record in await client.list() if split_name(record.allocation)[0] == allocation]
+        if not (probes := _readiness_probes(records)):
+            return "it is not running"
+        with self._command_slot(allocation):
+            for record, probe in probes:
+                if failure := await run_check(run_action, client, record, probe.action, probe.timeout_seconds):
+                    return failure
+        return ""
 
     @contextlib.contextmanager
     def _command_slot(self, allocation: str) -> Iterator[None]:
@@ -199,6 +204,12 @@ class ChaosEndpoint:
             yield
         finally:
             self._commands -= Counter([allocation])
+
+
+def _readiness_probes(records: list[WorkloadRecord]) -> list[tuple[WorkloadRecord, Probe]]:
+    """Return each running container that has a readiness probe, with that probe."""
+    probes = [(record, decode_checks(record.checks).probes.get("readiness")) for record in records]
+    return [(record, probe) for record, probe in probes if probe and record.state == events.RUNNING]
 
 
 def _why_not_started(attempt: WorkloadRecord | None, records: list[WorkloadRecord]) -> str:

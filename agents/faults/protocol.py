@@ -125,8 +125,10 @@ class LocalAllocation(Struct, frozen=True):
     """Whether it has exited, and its node will start it again."""
     is_listening: bool | None = None
     """Whether it has opened a port. None unless it is running with an address of its own."""
+    has_probe: bool = False
+    """Whether its main container has a readiness probe, which may be the image's."""
     probe_timeout_s: int = 0
-    """The timeout of its main container's readiness probe, which may be the image's. 0 without one."""
+    """The sum of the timeouts of its running containers' readiness probes."""
 
 
 class NodeReport(Struct, frozen=True):

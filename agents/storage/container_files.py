@@ -29,6 +29,8 @@ def layer_name(launch: Launch) -> str:
     """
     workload = launch.assignment.workload
     task = replace(workload.task, annotations={}, volumes=())
+    if task.image_healthcheck:  # another service's `depends_on` sets this
+        task = replace(task, image_healthcheck=replace(task.image_healthcheck, required=False))
     image_id = launch.image_ids[task.image or ""]
     limits = workload.limits.cpu_millicores, workload.limits.memory_bytes, workload.limits.pids
     identity = (task, image_id, limits, workload.ports, workload.network, launch.assignment.labels)

@@ -64,7 +64,8 @@ class Allocation(Struct, frozen=True):
         address: The workload's IP address, or "" if it uses the host's network or has no address yet.
         bridge_error: Why its node cannot give workloads an address, or "".
         is_listening: Whether it has opened a port, or None if its node cannot tell.
-        has_probe: Whether its node runs a readiness probe for it: the job's, or the image's health check.
+        has_probe: Whether its main container has a readiness probe: the job's, or the image's health check.
+        has_any_probe: Whether any of its running containers has one.
     """
 
     id: str
@@ -77,6 +78,7 @@ class Allocation(Struct, frozen=True):
     bridge_error: str = ""
     is_listening: bool | None = None
     has_probe: bool = False
+    has_any_probe: bool = False
 
     @property
     def incarnation(self) -> tuple[int, int]:
@@ -293,7 +295,7 @@ class Workloads(Protocol):
         ...
 
     async def probe(self, allocation: str) -> str:
-        """Run an allocation's readiness probe now, and return why it failed, or "". Raises ChaosError."""
+        """Run an allocation's readiness probes now, and return why one failed, or "". Raises ChaosError."""
         ...
 
     async def run(

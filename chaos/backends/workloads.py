@@ -234,6 +234,7 @@ class AgentWorkloads:
                 each.is_backing_off,
                 self._agents[node].report.bridge_error,
                 each.is_listening,
+                each.has_probe,
                 each.probe_timeout_s > 0,
             )
             for node, each in self._newest().values()

@@ -93,6 +93,7 @@ class Deployment:
         self.logs_since_s: dict[str, float] = {}
         self._probed: set[str] = set()
         """The jobs for which a node has reported a readiness probe. Only nodes see an image's health check."""
+        self._had_open_port: set[str] = set()
         self._handed_back: dict[str, object] = {}
         """The jobs whose next attempt the replicas delay, as of the last check of readiness."""
         self.jobs: dict[str, Json] = {
@@ -190,6 +191,12 @@ class Deployment:
                 listening[member.id] = member.is_listening
         return listening
 
+    def is_silent_with_image_check(self, allocation: str) -> bool:
+        """Return whether only an inherited check speaks for a member. One-off tasks often share a server's image."""
+        job = self.jobs[job_of(allocation)]
+        has_own_check = job.get("readinessProbe") or self._system.ready_command(job["name"])
+        return self._is_probed(job) and not has_own_check and allocation not in self._had_open_port
+
     def _is_probed(self, job: Json) -> bool:
         has_probe = job.get("readinessProbe") or f"{self._namespace}/{job['name']}" in self._probed
         return bool(has_probe or self._system.ready_command(job["name"]))
@@ -219,7 +226,8 @@ class Deployment:
         for allocation in running:
             job = self.jobs[job_of(allocation)]
             is_called = job.get("ports") or allocation in called
-            if job.get("kind") != "batch" and (self._is_probed(job) or is_called or job.get("replicas", 1) > 1):
+            is_checked = self._is_probed(job) and not self.is_silent_with_image_check(allocation)
+            if job.get("kind") != "batch" and (is_checked or is_called or job.get("replicas", 1) > 1):
                 self.servers.add(job_of(allocation))
 
     def must_keep_running(self, allocation: str) -> bool:
@@ -239,8 +247,9 @@ class Deployment:
         not_listening = await self._why_not_listening()  # first, so that the checks below see an exit that ends it
         # The replicas learn of a kill or pause late or never, so the agents are asked too.
         running = {each.id: each for each in await self._workloads.allocations() if each.state == "running"}
-        probed = {member.id for member in running.values() if member.has_probe}
-        self._probed.update(map(job_of, probed))
+        probed = {member.id for member in running.values() if member.has_any_probe}
+        self._probed.update(job_of(member.id) for member in running.values() if member.has_probe)
+        self._had_open_port.update(member.id for member in running.values() if member.is_listening)
         for id, spec in self.jobs.items():
             job = await self._status.get(f"/v1/jobs/{id}")
             if job is None:

@@ -138,7 +138,8 @@ class SystemExperiment:
             if not await self._prepare(self._pool.warm_up, "the clients did not work before the first fault"):
                 return False
         self._incarnations = await self._deployment.incarnations()
-        for member, is_listening in (await self._deployment.listening()).items():
+        silent = dict.fromkeys(filter(self._deployment.is_silent_with_image_check, self._incarnations), False)
+        for member, is_listening in (await self._deployment.listening() | silent).items():
             if not is_listening and member_name(member).rpartition(".")[0] not in self._named_jobs:
                 self._possible_tasks.add(member)
             elif is_listening and self._pool is None:  # clients tell better whether the system works

@@ -110,6 +110,7 @@ class Cluster:
                 "",
                 self.listens(id),
                 bool(self.probe),
+                bool(self.probe),
             )
             for id, state in states.items()
         ]
@@ -921,10 +922,12 @@ def test_start_period_delays_the_faults_until_members_listen(run, listens_at_s, 
     ("target", "listens", "verdict"),
     [("job:*/0", False, "pass"), ("job:*/0", True, "fail"), ("job:db/0", False, "fail")],
 )
-def test_pattern_does_not_make_a_server_of_a_one_off_task(run, tmp_path, target, listens, verdict):
+@pytest.mark.parametrize("image_check", [None, AsyncMock(return_value="")])
+def test_pattern_does_not_make_a_server_of_a_one_off_task(run, tmp_path, target, listens, verdict, image_check):
     (tmp_path / "db.yaml").write_text("name: db\nrestartPolicy: Never\ncommand: [db]")
     cluster = Cluster()
     cluster.listens = lambda id: listens
+    cluster.probe = image_check
 
     async def impair(*arguments):
         cluster.killed = {IDS[0]}  # the evidence of the fake's `heal`
