@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import pairwise
 from operator import attrgetter
+from pathlib import Path
 from typing import Any, TypeVar
 
 import msgspec
@@ -243,6 +244,8 @@ class Trace:
             self._by_node.setdefault(info.incarnation[0], []).append(info)
         self.incomplete_files: list[str] = []
         """The names of the trace files that are empty or truncated."""
+        self.capture: Path | None = None
+        """The run's packet capture, if it has one. `chaos.traffic.reader.traffic_of` reads it."""
         self._derived: dict[Callable[[Trace], Any], Any] = {}
         self._mark_kills()
         replicas = {event.n for kind in ("append", "commit", "vote", "role") for event in self.kind(kind)}

@@ -16,6 +16,7 @@ from chaos.errors import TraceUnreadable
 from chaos.trace.events import Event, Incarnation, Trace
 from chaos.trace.faults import fault_intervals
 
+CAPTURE_FILE = "traffic.pcapng"
 FILES_MAX = 10_000
 LINE_BYTES_MAX = 1 << 20
 EVENTS_MAX = 10_000_000
@@ -68,6 +69,9 @@ def _read_directory(directory: Path, pattern: str) -> Trace:
             incomplete.append(file.name)
     trace = Trace(events, truncated)
     trace.incomplete_files = incomplete
+    folder = files[0].parent.resolve()
+    capture = (folder.parent if folder.name == "trace" else folder) / CAPTURE_FILE
+    trace.capture = capture if capture.is_file() else None
     return trace
 
 

@@ -11,7 +11,10 @@ from typing import Literal
 from msgspec import Struct
 
 Kind = Literal["data", "open", "accept", "refuse", "reset", "close"]
-"""Data is TCP's or UDP's. The others are SYN, SYN-ACK, a reset that answers a SYN, any other reset, and FIN."""
+"""Data is TCP's or UDP's. The others are SYN, SYN-ACK, a refusal, any other reset, and FIN.
+
+A refusal is a reset that answers a SYN, or an ICMP "destination unreachable".
+"""
 Fate = Literal["delivered", "delayed", "dropped", "unknown"]
 """A delayed packet arrived late, or only as a retransmission. The fate is unknown if a gap may hide the arrival."""
 
@@ -82,6 +85,11 @@ class Packet(Struct, frozen=True, gc=False):
     retransmissions: int = 0
     text: str = ""
     """A printable prefix of the payload, if the scenario asked for payloads."""
+    is_forged: bool = False
+    """Whether the network sent this reset or refusal in the name of `source`, as the reset fault does.
+
+    `source` is empty if the name was a service's address.
+    """
 
 
 class Traffic(Struct, frozen=True):
@@ -89,3 +97,5 @@ class Traffic(Struct, frozen=True):
 
     info: CaptureInfo
     packets: list[Packet]
+    damage: str = ""
+    """Why the capture could not be read to its end. `info` then ends where the readable part does."""
