@@ -13,10 +13,18 @@ REFS_MAX = 40
 
 
 class Sentence(Struct, frozen=True):
-    """One factual sentence and the events (``node/incarnation/number``) that support it."""
+    """One factual sentence and the events (``node/incarnation/number``) that support it.
+
+    Attributes:
+        refs: Empty if the sentence rests on captured packets.
+        at_s: Its Unix time, unless it is about the whole run.
+        is_background: It is about Skerry, in a run that tests another system.
+    """
 
     text: str
     refs: tuple[str, ...]
+    at_s: float | None = None
+    is_background: bool = False
 
 
 class TimedSentence(Struct, frozen=True):

@@ -39,6 +39,7 @@ from chaos.explain.workloads import (
     workloads,
     write_outcomes,
 )
+from chaos.history.jepsen import Verdict
 from chaos.trace.clock import run_clock
 from chaos.trace.events import Event, Trace
 
@@ -76,7 +77,7 @@ REPEATS_MIN = 3
 """An event that repeats this often during a flap is reported once, with a count."""
 
 
-def explain_trace(trace: Trace, run: str = "") -> list[Sentence]:
+def explain_trace(trace: Trace, run: str = "", history: Verdict | None = None) -> list[Sentence]:
     """Return the summary in chronological order. Each sentence starts with its time.
 
     With `run`, times are on that run's clock, and the cluster's past is left out.
@@ -114,7 +115,7 @@ def _fold_repeats(trace: Trace, entries: list[TimedSentence]) -> list[TimedSente
 
 def _timed(entry: TimedSentence, zero_ms: int) -> Sentence:
     at = ((entry.hlc >> 16) - zero_ms) / 1000
-    return Sentence(f"{at:8.3f} s  {entry.sentence.text}", entry.sentence.refs)
+    return replace(entry.sentence, text=f"{at:8.3f} s  {entry.sentence.text}", at_s=(entry.hlc >> 16) / 1000)
 
 
 def _closing(trace: Trace, first: Event) -> list[TimedSentence]:

@@ -9,12 +9,12 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from chaos.errors import HistoryInvalid
-from chaos.history.jepsen import Call, ModelName, Op, Verdict, hashable, pair_calls
+from chaos.history.jepsen import Call, KeyVerdict, ModelName, Op, Verdict, hashable, pair_calls
 from chaos.history.models.base import Model
 from chaos.history.models.logs import LogModel
 from chaos.history.models.registers import RegisterModel
 from chaos.history.models.sets import SetModel
-from chaos.history.wording import abbreviate, show
+from chaos.history.wording import abbreviate, abbreviate_around, show
 
 MODELS: Final[dict[ModelName, type[Model]]] = {"register": RegisterModel, "set": SetModel, "log": LogModel}
 STDERR_SHOWN: Final = 200
@@ -38,12 +38,14 @@ def check_history(ops: Sequence[Op], model: ModelName, initial: Any = None) -> V
     counts.update(call.outcome for call in calls)
     for verdict in verdicts:
         counts.update(verdict.counts)
+    affected = {call for verdict in verdicts if verdict.ok is False for call in verdict.affected}
+    numbers = tuple(number for number, call in enumerate(calls) if call in affected)
     for ok in (False, None):
         for verdict in verdicts:
             if verdict.ok is ok:
                 summary = verdict.summary
                 summary = "P" + summary[1:] if summary.startswith("process ") else summary
-                return Verdict(ok, model, summary, _events(verdict.calls), dict(counts), verdict.anomaly)
+                return Verdict(ok, model, summary, _events(verdict, checker), dict(counts), verdict.anomaly, numbers)
     if not counts["checked"]:
         return Verdict(None, model, f"Nothing was checked: {checker.nothing_checked}.", (), dict(counts))
     return Verdict(True, model, checker.describe_pass(counts), (), dict(counts))
@@ -65,12 +67,18 @@ def valid_calls(ops: Sequence[Op], model: ModelName) -> list[Call]:
     return calls
 
 
-def _events(calls: Sequence[Call]) -> tuple[Op, ...]:
+def _events(verdict: KeyVerdict, model: Model) -> tuple[Op, ...]:
     """Return the events of the calls in order. Long values are abbreviated, because results are stored and shown."""
+    calls = verdict.calls
+    evidence = [*verdict.elements, *(call.value for call in calls if call.f in model.writes)]
+
+    def shortened(op: Op) -> Any:
+        has_elements = isinstance(model, SetModel) and op.f in model.reads and isinstance(op.value, list | tuple)
+        return abbreviate_around(op.value, evidence) if has_elements else abbreviate(op.value)
+
     events: dict[float, Op] = {call.start: call.invocation for call in calls}
     events |= {call.end: call.completion for call in calls if call.completion}
     ordered = (events[position] for position in sorted(events))
     return tuple(
-        replace(op, value=abbreviate(op.value), error=abbreviate(op.error), stderr=op.stderr[-STDERR_SHOWN:])
-        for op in ordered
+        replace(op, value=shortened(op), error=abbreviate(op.error), stderr=op.stderr[-STDERR_SHOWN:]) for op in ordered
     )

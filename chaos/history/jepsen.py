@@ -49,6 +49,8 @@ class Verdict(Struct, frozen=True):
         summary: One sentence.
         operations: The invocations and completions of the few operations that show a violation.
         counts: Operations by outcome, and the model's own figures, such as `lost`.
+        affected: Every operation that the violation affects, on any key, such as each lost write and each read that
+            returned one. An operation is identified by the number of invocations before its own.
     """
 
     ok: bool | None
@@ -57,6 +59,7 @@ class Verdict(Struct, frozen=True):
     operations: tuple[Op, ...] = ()
     counts: dict[str, int] = {}
     anomaly: Anomaly = ""
+    affected: tuple[int, ...] = ()
 
 
 class Call(Struct, eq=False):
@@ -88,6 +91,9 @@ class KeyVerdict(Struct, frozen=True):
     summary: str = ""
     calls: Sequence[Call] = ()
     anomaly: Anomaly = ""
+    affected: Sequence[Call] = ()
+    elements: Sequence[Hashable] = ()
+    """What the summary is about, besides the values that `calls` wrote. Abbreviated reads still show these."""
 
 
 def pair_calls(ops: Sequence[Op]) -> list[Call]:

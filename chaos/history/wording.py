@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Sequence
+from collections.abc import Hashable, Sequence
+from itertools import groupby
 from typing import Any
 
-from chaos.history.jepsen import Call, Op, pair_calls
+from chaos.history.jepsen import Call, Op, hashable, pair_calls
 
 COLUMNS = ("Start", "End", "Client", "Operation", "Outcome")
 ITEMS_SHOWN = 8
@@ -21,7 +22,7 @@ def operation_rows(ops: Sequence[Op]) -> list[tuple[str, ...]]:
         operation = call.f if is_read else f"{call.f} {show(call.value)}"
         outcome = "unknown" if call.outcome == "info" else call.outcome
         if is_read and call.outcome == "ok":
-            outcome += f": {show(call.value)}"
+            outcome += f": {json.dumps(call.value, ensure_ascii=False)}"  # the verdict has abbreviated it
         elif call.completion and call.completion.error:
             outcome += f": {call.completion.error}"
         if call.completion and call.completion.stderr not in outcome:
@@ -43,6 +44,26 @@ def abbreviate(value: Any) -> Any:
     if len(value) > ITEMS_SHOWN:
         value = [*value[:3], f"… {len(value) - 6} more …", *value[-3:]]
     return [abbreviate(item) for item in value]
+
+
+def abbreviate_around(items: Sequence[Any], evidence: Sequence[Hashable]) -> list[Any]:
+    """Shorten a list, but keep the `evidence` and its neighbours, and name the evidence that the list lacks."""
+    if len(items) <= ITEMS_SHOWN:
+        return [abbreviate(item) for item in items]
+    positions: dict[Hashable, list[int]] = {element: [] for element in evidence}
+    for position, item in enumerate(items):
+        if hashable(item) in positions:
+            positions[hashable(item)].append(position)
+    # Two occurrences are enough to show a duplicate.
+    anchors = [0, len(items) - 1, *(position for occurrences in positions.values() for position in occurrences[:2])]
+    kept = {anchor + offset for anchor in anchors for offset in (-1, 0, 1)}
+    shown = []
+    for is_kept, group in groupby(range(len(items)), key=lambda position: position in kept):
+        part = [items[position] for position in group]
+        shown += [abbreviate(item) for item in part] if is_kept or len(part) == 1 else [f"… {len(part)} more …"]
+    if missing := [show(element) for element, occurrences in positions.items() if not occurrences]:
+        shown.append(f"… but not {', '.join(missing)}")
+    return shown
 
 
 def show(value: Any) -> str:

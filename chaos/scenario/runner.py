@@ -35,6 +35,7 @@ from chaos.trace.events import Trace
 from chaos.trace.writes import LOAD_STARTED, LOAD_STOPPED, load_note
 from chaos.verdict.claims import EXERCISED, HARNESS, HEALED, UNDISTURBED, Claim, validity_claim
 from chaos.verdict.foreign_faults import WATCH_BEGAN, WATCH_ENDED, active_fault, foreign_fault
+from chaos.verdict.moments import with_moment
 from chaos.verdict.stalls import Deadline, StallMeter, now_s
 from skerry.base.errors import SkerryError
 
@@ -415,6 +416,9 @@ def evaluate_run(scenario: Scenario, trace: Trace, run: Run, where: str) -> RunR
         claims.append(validity_claim(name, "the run reached this", problems))
     claims.append(validity_claim(HARNESS, "Skerry was able to run the scenario", run.unknowns))
     claims = [claim.excused(unhealed or disturbance) if claim.kind == "liveness" else claim for claim in claims]
+    claims = [
+        with_moment(claim, trace, run.id, checked.invariants, is_budget=claim.name in expect.budget) for claim in claims
+    ]
 
     if not scenario.load.per_second:  # without load, Skerry's own figures would only be a list of zeros
         measured = {

@@ -25,7 +25,7 @@ async def apply_check(result: RunResult, command: str, home: Path, directory: Pa
     if code == 0:
         claim = Claim("check", "safety", "held", "the check passed" + (f": {last_line}" if output.strip() else ""))
     elif code == 1 and not last_line.startswith(_SCRIPT_ERRORS):
-        claim = Claim("check", "safety", "violated", f"the check failed: {last_line}")
+        claim = Claim("check", "safety", "violated", f"the check failed: {last_line}", at_s=result.ended_s)
     else:
         ending = f"did not finish within {TIMEOUT_S:g} s" if code is None else f"exited with {code}"
         claim = Claim("check", "safety", "undecided", f"the check {ending}: {last_line}")

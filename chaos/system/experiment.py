@@ -38,6 +38,7 @@ from chaos.system.schema import System
 from chaos.system.waiting import Obstacle, Wait
 from chaos.trace.events import Trace
 from chaos.trace.members import member_name
+from chaos.trace.operations import numbered_operations
 from chaos.verdict.claims import CONVERGED, RECOVERED, STATUS_OF, Claim
 from chaos.verdict.exits import OBSERVATION_ENDED, MemberExits
 from chaos.verdict.stalls import Deadline, StallMeter
@@ -337,6 +338,9 @@ class SystemExperiment:
             history = Verdict(True, history.model, model.describe_pass(Counter(history.counts)), counts=history.counts)
         operations = tuple(" | ".join(row) for row in operation_rows(history.operations))
         claim = Claim(model.claim, "safety", STATUS_OF[history.ok], history.summary, operations)
+        if affected := numbered_operations(trace, self._run, history.affected):
+            first = min(affected, key=lambda operation: operation.ended.hlc)
+            claim = replace(claim, at_s=first.ended.t, member=first.client)
         if not history.counts.get("unexpected"):  # an earlier eviction can take data with it, but cannot invent any
             violated_s = max((op.time or 0 for op in history.operations), default=0) / 1e9
             claim = claim.excused(exits.interference(until_s=violated_s))

@@ -13,7 +13,7 @@ from itertools import permutations
 from msgspec.structs import replace
 
 from chaos.trace.events import Event, Trace
-from chaos.trace.faults import HEALTHY
+from chaos.trace.faults import HEALTHY, fault_intervals
 from chaos.trace.reachability import Phase
 from skerry.base.effects import LinkEffect, Pair
 
@@ -51,6 +51,16 @@ def member_starts(trace: Trace) -> dict[Event, Event]:
         for start in starts.get(after.text("allocation"), ())
         if before.hlc < start.hlc < after.hlc
     }
+
+
+def member_state(trace: Trace, member: Event) -> str:
+    """Return the state to show for a `member` event. A node lists a member that a fault keeps down as `starting`."""
+    if member.text("state") == "starting":
+        for fault in trace.derive(fault_intervals):
+            is_hit = fault.touches(member.text("allocation")) and fault.overlaps(member.t, member.t)
+            if is_hit and fault.node_effect.is_down:
+                return "stopped" if fault.node_effect.stopped else "killed"
+    return member.text("state")
 
 
 def member_roles(member: Event) -> list[str]:

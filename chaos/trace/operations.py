@@ -82,6 +82,16 @@ def client_operations(trace: Trace) -> dict[str, list[ClientOperation]]:
     return {run: sorted(found, key=lambda operation: operation.sent.hlc) for run, found in by_run.items()}
 
 
+def numbered_operations(trace: Trace, run: str, numbers: Sequence[int]) -> list[ClientOperation]:
+    """Return the completed operations of a run that have these numbers, as in `Verdict.affected`."""
+    invocations = (
+        event for event in trace.kind("operation") if (event.text("run"), event.text("type")) == (run, "invoke")
+    )
+    wanted = set(numbers)
+    chosen = {event for number, event in enumerate(invocations) if number in wanted}
+    return [operation for operation in trace.derive(client_operations).get(run, []) if operation.sent in chosen]
+
+
 def by_client(operations: Sequence[ClientOperation]) -> dict[str, list[ClientOperation]]:
     """Group operations by their client's allocation, sorted by its name."""
     groups: dict[str, list[ClientOperation]] = {}

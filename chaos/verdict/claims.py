@@ -34,6 +34,8 @@ class Claim(Struct, frozen=True):
         summary: What was observed, in one line.
         evidence: Further lines, such as operations or the end of a log.
         waived: The scenario waives the claim, so its status does not count.
+        at_s: For a violated claim, the Unix time at which to start reading the trace.
+        member: The member of the system that the violation concerns first, if any.
     """
 
     name: str
@@ -42,6 +44,8 @@ class Claim(Struct, frozen=True):
     summary: str
     evidence: tuple[str, ...] = ()
     waived: bool = False
+    at_s: float | None = None
+    member: str = ""
 
     @property
     def label(self) -> str:

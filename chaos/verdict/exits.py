@@ -90,7 +90,8 @@ class MemberExits:
             f'Exits by design are allowed by waive = ["{NO_CRASH}"] in [expect].',
         )
         summary = self._describe(first) + (f" (the first of {len(crashes)} exits)" if others else "")
-        claim = Claim(NO_CRASH, "safety", "violated", summary, lines)
+        member = member_name(first.text("allocation"))
+        claim = Claim(NO_CRASH, "safety", "violated", summary, lines, at_s=first.t, member=member)
         reasons = {event.mapping("exit").get("reason") for event in crashes}
         return claim.excused(stall if reasons <= {ExitReason.UNHEALTHY, ExitReason.TIMEOUT} else "")
 

@@ -10,7 +10,7 @@ other, as with the zones of Gibbons and Korach ("Testing shared memories", 1997)
 
 from __future__ import annotations
 
-from bisect import bisect_left
+from bisect import bisect_left, bisect_right
 from collections import Counter
 from collections.abc import Hashable, Iterator, Sequence
 from itertools import accumulate
@@ -53,20 +53,23 @@ class LogModel(SetModel):
         appends = [call for call in calls if call.f == "append"]
         unexpected = check_sources(calls, appends)
         counts = {"checked": 0, **unexpected.counts}
+        lost = check_losses(calls, appends)
         if not unexpected.ok:
-            return KeyVerdict(False, counts, unexpected.summary, unexpected.calls)
+            return replace(unexpected, counts=counts, affected=[*unexpected.affected, *lost.affected])
         by_entry: dict[Hashable, Call] = {}
         for append in appends:
             if append.outcome != "fail" and by_entry.setdefault(append.value, append) is not append:
                 summary = f"{show(append.value)} was appended twice, but the log model needs unique entries."
                 return KeyVerdict(None, counts, summary, [by_entry[append.value], append])
         log = _Log(by_entry, list(_streams(calls)))
-        lost = check_losses(calls, appends)
         counts |= {"checked": len(log.before), "lost": lost.counts["lost"], "duplicates": log.duplicates}
         counts["unread"] = sum(append.outcome == "ok" and append.value not in log.first_reader for append in appends)
-        problem = log.duplicate or log.disagreement or log.order_problem()
-        if problem:
-            return KeyVerdict(False, counts, *problem)
+        if problem := log.duplicate or log.disagreement:
+            # Of two readers that disagree, blame the one that differs from the latest read.
+            streams = sorted(filter(None, _streams(calls)), key=_authority, reverse=True)
+            return KeyVerdict(False, counts, *problem, affected=[*_Log(by_entry, streams).affected, *lost.affected])
+        if problem := log.order_problem():
+            return KeyVerdict(False, counts, *problem, affected=[*log.affected, *lost.affected])
         return replace(lost, counts=counts)
 
 
@@ -86,6 +89,11 @@ def _streams(calls: Sequence[Call]) -> Iterator[Stream]:
     yield from polled.values()
 
 
+def _authority(stream: Stream) -> tuple[bool, float]:
+    _, reader = stream[-1]
+    return reader.f == "read", reader.end
+
+
 def _received(reader: Call, previous: Hashable, entry: Hashable) -> str:
     place = "as the first entry" if previous is START else f"right after {show(previous)}"
     return f"{client(reader)} received {show(entry)}{key_of(reader, 'from')} {place}"
@@ -99,6 +107,7 @@ class _Log:
         self.before: dict[Hashable, tuple[Hashable, Call]] = {}
         self.after: dict[Hashable, tuple[Hashable, Call]] = {}
         self.first_reader: dict[Hashable, Call] = {}
+        self.affected: list[Call] = []
         self.duplicates = 0
         self.duplicate: Problem | None = None
         self.disagreement: Problem | None = None
@@ -111,6 +120,7 @@ class _Log:
             previous = stream[position - 1][0]
             if entry in received:
                 self.duplicates += 1
+                self.affected += [self.appends[entry], reader]
                 if not self.duplicate:
                     summary = f"{_received(reader, previous, entry)}, although it had already received {show(entry)}."
                     self.duplicate = summary, [self.appends[entry], received[entry], stream[position - 1][1], reader]
@@ -124,7 +134,10 @@ class _Log:
     def _link(self, previous: Hashable, entry: Hashable, reader: Call) -> None:
         successor, first = self.after.setdefault(previous, (entry, reader))
         predecessor, second = self.before.setdefault(entry, (previous, reader))
-        if self.disagreement or (successor == entry and predecessor == previous):
+        if successor == entry and predecessor == previous:
+            return
+        self.affected.append(reader)
+        if self.disagreement:
             return
         other = (first, previous, successor) if successor != entry else (second, predecessor, entry)
         summary = f"{_received(reader, previous, entry)}, but {_received(*other)}."
@@ -158,23 +171,27 @@ class _Log:
             while chain[-1] in self.after:
                 chain.append(self.after[chain[-1]][0])
         chained = {entry for chain in chains for entry in chain}
+        self.affected += [self.before[entry][1] for entry in entries if entry not in chained]
         for entry in entries:
             if entry not in chained:
                 previous, reader = self.before[entry]
                 summary = f"{_received(reader, previous, entry)}, but other readers saw the two in the opposite order."
                 return summary, [self.appends[previous], self.appends[entry], self.after[entry][1], reader]
-        return next(filter(None, map(self._reordering, chains)), None) or self._gap(chains)
+        problems = [*map(self._reordering, chains), self._gap(chains)]
+        return next(filter(None, problems), None)
 
     def _reordering(self, chain: list[Hashable]) -> Problem | None:
+        first: Problem | None = None
         newest = chain[0]
         for entry in chain[1:]:
             if self._proven(entry) < self._began(newest):
                 reason, calls = self._precedence(entry, newest)
                 reader = self.before[entry][1]
                 summary = f"{show(entry)} follows {show(newest)} in the log{key_of(reader, 'of')}, although {reason}."
-                return summary, [*calls, self.after[newest][1], reader]
+                first = first or (summary, [*calls, self.after[newest][1], reader])
+                self.affected += [self.appends[entry], self.appends[newest], reader]
             newest = max(newest, entry, key=self._began)
-        return None
+        return first
 
     def _gap(self, chains: list[list[Hashable]]) -> Problem | None:
         """Find a chain that belongs inside another chain, where the readers saw nothing."""
@@ -182,15 +199,21 @@ class _Log:
         proven = [min(map(self._proven, chain)) for chain in chains]
         began = [max(map(self._began, chain)) for chain in chains]
         latest = list(accumulate(began, max, initial=-NEVER))
+        began_so_far = [list(accumulate(map(self._began, chain), max)) for chain in chains]
+        first: Problem | None = None
         for number, inner in enumerate(chains):
             # These chains must precede `inner`. None of them may have an entry that must follow one of `inner`.
             preceding = min(number, bisect_left(proven, began[number]))
             if latest[preceding] > proven[number]:
                 skipped = min(inner, key=self._proven)
-                outer = chains[began.index(latest[preceding])]
-                entry = next(entry for entry in outer if self._began(entry) > proven[number])
+                outer = bisect_left(latest, latest[preceding]) - 1
+                entry = chains[outer][bisect_right(began_so_far[outer], proven[number])]
+                if entry not in self.before:  # the outer chain is itself out of order, which `_reordering` reports
+                    continue
                 previous, reader = self.before[entry]
                 reason, calls = self._precedence(skipped, entry)
                 calls += [reader] if previous is START else [self.appends[previous], reader]
-                return f"{_received(reader, previous, entry)} and so skipped {show(skipped)}, although {reason}.", calls
-        return None
+                summary = f"{_received(reader, previous, entry)} and so skipped {show(skipped)}, although {reason}."
+                first = first or (summary, calls)
+                self.affected += [reader, *(self.appends[missed] for missed in inner)]
+        return first

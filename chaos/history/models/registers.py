@@ -69,6 +69,11 @@ class _Key:
         """Return whether the register can take this value at most once."""
         return len(self.writers.get(value, ())) + (value == self.initial) <= 1
 
+    def is_unwritten(self, observer: Call) -> bool:
+        """Return whether no write can have produced the observed value."""
+        value = _observed(observer)
+        return value != self.initial and (value not in self.writers or self.writers[value][0].start > observer.end)
+
     def source(self, observer: Call) -> list[Call]:
         """Return the latest write that can have produced the observed value, if there is one."""
         return [call for call in self.writers.get(_observed(observer), ()) if call.start < observer.end][-1:]
@@ -89,7 +94,6 @@ class RegisterModel(Model):
         super().__init__(initial)
         self._latest: dict[str, int] = {}
         self._reserve = STEPS_MAX
-        self._explained = False
 
     def generate(self, function: str, key: str) -> tuple[str, Any]:
         """See `Model.generate`. A `cas` expects the value that was seen last, so that it can succeed."""
@@ -130,7 +134,8 @@ class RegisterModel(Model):
         counts = {"checked": checked, "stale": len(stale)}
         explanation = _explain_unwritten(key) or _explain_stale(key, stale)
         if explanation:
-            return KeyVerdict(False, counts, *explanation)
+            unwritten = [call for call in key.acknowledged if call.f != "write" and key.is_unwritten(call)]
+            return KeyVerdict(False, counts, *explanation, affected=[*unwritten, *(call for call, _ in stale)])
         allowance = STEPS_PER_OPERATION * len(calls)
         steps_max = min(allowance + self._reserve, KEY_STEPS_MAX)
         outcome = _search(key, steps_max)
@@ -138,10 +143,11 @@ class RegisterModel(Model):
         if outcome.ok is None:
             summary = f"The search for an order of the operations{key_of(calls[0])} gave up after {steps_max:,} steps."
             return KeyVerdict(None, counts, summary)
-        if outcome.ok or self._explained:  # an explanation takes more searches, and only the first one is shown
-            return KeyVerdict(outcome.ok, counts)
-        self._explained = True
-        return KeyVerdict(False, counts, *_explain_order(key, min(steps_max, allowance + 2 * outcome.steps)))
+        if outcome.ok:
+            return KeyVerdict(True, counts)
+        summary, shown = _explain_order(key, min(steps_max, allowance + 2 * outcome.steps))
+        # After the first impossible operation, the register has no defined value by which to judge the later ones.
+        return KeyVerdict(False, counts, summary, shown, affected=shown[-1:])
 
 
 # --- The search ---
@@ -230,7 +236,7 @@ def _explain_unwritten(key: _Key) -> Explanation | None:
     """Explain the first observation of a value that no write can have produced."""
     for value, observers in key.observers.items():
         observer = min(observers, key=lambda call: call.end)
-        if value != key.initial and (value not in key.writers or key.writers[value][0].start > observer.end):
+        if key.is_unwritten(observer):
             attempts = [call for call in key.calls if _written(call) == value][:1]
             return f"{_observation(observer)}, but {no_source(attempts, observer, 'write')}.", [*attempts, observer]
     return None
@@ -249,13 +255,15 @@ def _stale_reads(key: _Key) -> list[tuple[Call, float]]:
         first_seen = min(call.end for call in observers) if key.is_unique(value) else NEVER
         for call in observers:
             last_write[call] = min(first_seen, ends[bisect_left(starts, call.end)])
-    stale = []
+    stale: dict[Call, float] = {}
     completions = sorted(key.acknowledged, key=lambda call: call.end, reverse=True)
     # Of the completed calls: the latest start, that call's result, and the latest start with any other result.
     latest, result, latest_other = -1, NOTHING, -1
     for call in key.acknowledged:
         while completions[-1].end < call.start:
             done = completions.pop()
+            if done.f == "read" and done in stale:  # it would make the correct reads after it look stale
+                continue
             if _result(done) == result:
                 latest = max(latest, done.start)
             elif done.start > latest:
@@ -263,15 +271,12 @@ def _stale_reads(key: _Key) -> list[tuple[Call, float]]:
             else:
                 latest_other = max(latest_other, done.start)
         if call.f != "write" and last_write[call] < (latest_other if _observed(call) == result else latest):
-            stale.append((call, last_write[call]))
-    return stale
+            stale[call] = last_write[call]
+    return list(stale.items())
 
 
 def _explain_stale(key: _Key, stale: list[tuple[Call, float]]) -> Explanation | None:
-    """Explain the last stale read of the first stale value.
-
-    Later values may only look stale: a stale read makes the value that it saw appear newer than the correct one.
-    """
+    """Explain the last stale read of the first stale value."""
     if not stale:
         return None
     value = _observed(stale[0][0])

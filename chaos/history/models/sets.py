@@ -78,7 +78,8 @@ class SetModel(Model):
         if unexpected.ok and acknowledged and not finals:
             summary = f"There is no final read{key_of(calls[0], 'of')}, so lost elements cannot be detected."
             return KeyVerdict(None, counts, summary)
-        return replace(lost if unexpected.ok else unexpected, counts=counts)
+        affected = [*unexpected.affected, *lost.affected]
+        return replace(lost if unexpected.ok else unexpected, counts=counts, affected=affected)
 
 
 def final_reads(calls: Sequence[Call]) -> list[Call]:
@@ -92,11 +93,13 @@ def check_sources(calls: Sequence[Call], writes: Sequence[Call]) -> KeyVerdict:
     """Check that each element in a read or poll has a write that began in time and did not fail."""
     began = {write.value: write.start for write in reversed(writes) if write.outcome != "fail"}
     unexpected: dict[Hashable, Call] = {}
+    readers: dict[Call, None] = {}
     for call in calls:
         if call.f in ("read", "poll") and call.outcome == "ok":
             for element in call.value:
                 if began.get(element, call.end) >= call.end:
                     unexpected.setdefault(element, call)
+                    readers[call] = None
     counts = {"unexpected": len(unexpected)}
     if not unexpected:
         return KeyVerdict(True, counts)
@@ -104,7 +107,8 @@ def check_sources(calls: Sequence[Call], writes: Sequence[Call]) -> KeyVerdict:
     attempts = [write for write in writes if write.value == element][:1]
     reason = no_source(attempts, reader, attempts[0].f if attempts else "write")
     summary = f"{client(reader)} received {show(element)}{key_of(reader, 'from')}, but {reason}."
-    return KeyVerdict(False, counts, summary, [*attempts, reader])
+    affected = [*readers, *(write for write in writes if write.value in unexpected)]
+    return KeyVerdict(False, counts, summary, [*attempts, reader], affected=affected, elements=[element])
 
 
 def check_losses(calls: Sequence[Call], writes: Sequence[Call]) -> KeyVerdict:
@@ -133,16 +137,32 @@ def check_losses(calls: Sequence[Call], writes: Sequence[Call]) -> KeyVerdict:
         )
 
     if lost:
-        shown = [due[element] for element in (*lost[: LOST_SHOWN - 1], lost[-1])]
-        return KeyVerdict(False, counts, describe(last_read, lost), [*shown, last_read], "loss")
+        examples = [*lost[: LOST_SHOWN - 1], lost[-1]]
+        shown = [*(due[element] for element in examples), last_read]
+        return KeyVerdict(
+            False, counts, describe(last_read, lost), shown, "loss", _carriers(calls, set(lost)), examples
+        )
     for read, elements in contents.items():
         if missing := [element for element, proof in due.items() if proof.end < read.start and element not in elements]:
             holder = next(other for other in finals if missing[0] in contents[other])
             summary = (
                 f"{describe(read, missing)} But {client(holder)} has it, so the members may not have converged yet."
             )
-            return KeyVerdict(None, counts, summary, [due[missing[0]], read, holder], "divergence")
+            return KeyVerdict(
+                None, counts, summary, [due[missing[0]], read, holder], "divergence", elements=missing[:1]
+            )
     return KeyVerdict(True, counts)
+
+
+def _carriers(calls: Sequence[Call], elements: set[Hashable]) -> list[Call]:
+    """Return the calls that wrote or returned any of these elements."""
+
+    def carries(call: Call) -> bool:
+        if call.f in ("read", "poll"):
+            return call.outcome == "ok" and not elements.isdisjoint(call.value)
+        return call.outcome != "fail" and call.value in elements
+
+    return list(filter(carries, calls))
 
 
 def _proofs(calls: Sequence[Call], writes: Sequence[Call]) -> dict[Hashable, Call]:

@@ -67,6 +67,7 @@ def assert_agreement(model: Any, cases: Any) -> None:
     for spans, valid in cases:
         verdict = check_history(events(spans), model)
         assert (verdict.ok is not False) == valid, (spans, verdict)
+        assert bool(verdict.affected) == (not valid)
         if verdict.ok is False:
             assert 1 <= len(operation_rows(verdict.operations)) <= 7
         tally[verdict.ok] += 1
@@ -188,7 +189,7 @@ def test_set_counts_lost_unexpected_and_recovered_elements() -> None:
 def test_long_read_is_abbreviated_in_the_verdict() -> None:
     adds = [(0, "add", number) for number in range(100)]
     verdict = check_history(serial(*adds, (1, "read", list(range(1, 100)))), "set")
-    assert verdict.operations[-1].value == [1, 2, 3, "… 93 more …", 97, 98, 99]
+    assert verdict.operations[-1].value == [1, 2, "… 95 more …", 98, 99, "… but not 0"]
 
 
 @pytest.mark.parametrize(("model", "f", "result"), [("register", "write", 7), ("set", "add", [7])])
@@ -308,3 +309,33 @@ UNKNOWN_APPENDS = [(0, "append", entry, "info") for entry in (1, 2, 3)]
 def test_verdict_and_sentence(model: Any, steps: list[tuple[Any, ...]], ok: bool | None, words: str) -> None:
     verdict = check_history(serial(*steps), model)
     assert (verdict.ok, words in verdict.summary) == (ok, True), verdict.summary
+
+
+# --- Affected operations ---
+
+APPENDS = [(0, "append", entry) for entry in range(6)]
+
+
+@pytest.mark.parametrize(
+    ("model", "steps", "affected"),
+    [
+        ("set", [*((0, "add", element) for element in range(6)), (1, "read", [2])], (0, 1, 3, 4, 5)),
+        ("set", [(0, "add", 1, "fail"), (1, "read", [1]), (1, "read", []), (2, "read", [7])], (0, 1, 3)),
+        ("register", [(0, "write", 1), (0, "write", 2), (1, "read", 1), (0, "read", 2), (1, "read", 1)], (2, 4)),
+        ("log", [*APPENDS, (1, "poll", [0, 2]), (1, "poll", [3]), (1, "poll", [5]), (2, "read", [*range(6)])], (6, 8)),
+        ("log", [*APPENDS, (1, "poll", [0, 2]), (1, "poll", [3]), (1, "poll", [5])], (1, 4, 6, 8)),
+        ("log", [*APPENDS, (1, "poll", [1, 0]), (1, "poll", [2, 3]), (1, "poll", [5, 4])], (0, 1, 4, 5, 6, 8)),
+        ("log", [*APPENDS[:2], (1, "read", [0, 1]), APPENDS[2], (1, "read", [0, 2])], (1, 2)),
+    ],
+)
+def test_verdict_names_every_affected_operation_on_every_key(model, steps, affected) -> None:
+    verdict = check_history(serial(*steps, key="a") + serial(*steps, key="b"), model)
+    assert verdict.affected == (*affected, *(number + len(steps) for number in affected))
+
+
+def test_abbreviated_read_shows_the_evidence_in_its_middle() -> None:
+    appends = [(0, "append", entry) for entry in range(100)]
+    verdict = check_history(serial(*appends, (1, "read", [*range(50), *range(51, 100)])), "log")
+    outcome = operation_rows(verdict.operations)[-1][-1]
+    assert "49, 51" in outcome
+    assert "but not 50" in outcome

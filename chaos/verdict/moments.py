@@ -1,0 +1,53 @@
+"""Find the moment of each violated claim, at which a reader should start."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+
+from msgspec.structs import replace
+
+from chaos.checkers import Finding
+from chaos.trace.events import Event, Trace
+from chaos.trace.members import member_histories, member_name
+from chaos.trace.operations import measured_outages
+from chaos.trace.outages import outages, outages_by_side
+from chaos.trace.writes import LOAD_STARTED, load_note
+from chaos.verdict.claims import Claim
+
+
+def with_moment(claim: Claim, trace: Trace, run: str, findings: Sequence[Finding], *, is_budget: bool) -> Claim:
+    """Give a violated claim its `at_s` and `member`, unless it has them.
+
+    Some violations are not events. A missed recovery gets the last heal, from which it was due. A budget gets the start
+    of the longest outage if it is about availability, and otherwise the first fault.
+    """
+    if claim.status != "violated" or claim.at_s is not None:
+        return claim
+    finding = next((finding for finding in findings if finding.name == claim.name and finding.ok is False), None)
+    faults = [event for event in trace.kind("fault", "heal") if event.text("id").startswith(f"{run}-")]
+    if finding is not None:
+        ref = finding.at or next(iter(finding.refs), "")
+        moment = next((event for event in trace.events if event.ref == ref), None)
+    elif claim.kind == "liveness" and (not is_budget or "recovery" in claim.name):
+        moment = next(reversed(faults), None)
+    else:
+        moment = _longest_outage(trace, run, claim.name) if "availab" in claim.name else None
+    moment = moment or next(iter(faults), None) or load_note(trace, run, LOAD_STARTED)
+    return replace(claim, at_s=moment.t if moment else None, member=_first_member(trace, run, claim.summary))
+
+
+def _longest_outage(trace: Trace, run: str, metric: str) -> Event | None:
+    side = metric.partition(".")[2]
+    if metric.startswith("client_"):
+        of_clients = trace.derive(measured_outages).get(run, {}).get(side, [])
+        lengths_ms = {outage.began: outage.duration_ms for outage in of_clients}
+    else:
+        of_cluster = trace.derive(outages_by_side).get(side, []) if side else trace.derive(outages)
+        lengths_ms = {outage.began: outage.duration_ms for outage in of_cluster if outage.run == run}
+    return max(lengths_ms, key=lambda began: lengths_ms[began], default=None)
+
+
+def _first_member(trace: Trace, run: str, summary: str) -> str:
+    members = {member_name(allocation) for own, allocation in trace.derive(member_histories) if own == run}
+    return next((name for name in re.findall(r"[\w-]+\.\d+", summary) if name in members), "")
