@@ -313,7 +313,7 @@ def test_verdict_and_sentence(model: Any, steps: list[tuple[Any, ...]], ok: bool
 
 # --- Affected operations ---
 
-APPENDS = [(0, "append", entry) for entry in range(6)]
+SIX = [(0, "append", entry) for entry in range(6)]
 
 
 @pytest.mark.parametrize(
@@ -322,10 +322,10 @@ APPENDS = [(0, "append", entry) for entry in range(6)]
         ("set", [*((0, "add", element) for element in range(6)), (1, "read", [2])], (0, 1, 3, 4, 5)),
         ("set", [(0, "add", 1, "fail"), (1, "read", [1]), (1, "read", []), (2, "read", [7])], (0, 1, 3)),
         ("register", [(0, "write", 1), (0, "write", 2), (1, "read", 1), (0, "read", 2), (1, "read", 1)], (2, 4)),
-        ("log", [*APPENDS, (1, "poll", [0, 2]), (1, "poll", [3]), (1, "poll", [5]), (2, "read", [*range(6)])], (6, 8)),
-        ("log", [*APPENDS, (1, "poll", [0, 2]), (1, "poll", [3]), (1, "poll", [5])], (1, 4, 6, 8)),
-        ("log", [*APPENDS, (1, "poll", [1, 0]), (1, "poll", [2, 3]), (1, "poll", [5, 4])], (0, 1, 4, 5, 6, 8)),
-        ("log", [*APPENDS[:2], (1, "read", [0, 1]), APPENDS[2], (1, "read", [0, 2])], (1, 2)),
+        ("log", [*SIX, (1, "poll", [0, 2]), (1, "poll", [3]), (1, "poll", [5]), (2, "read", [*range(6)])], (6, 8)),
+        ("log", [*SIX, (1, "poll", [0, 2]), (1, "poll", [3]), (1, "poll", [5])], (1, 4, 6, 8)),
+        ("log", [*SIX, (1, "poll", [1, 0]), (1, "poll", [2, 3]), (1, "poll", [5, 4])], (0, 1, 4, 5, 6, 8)),
+        ("log", [*SIX[:2], (1, "read", [0, 1]), SIX[2], (1, "read", [0, 2])], (1, 2)),
     ],
 )
 def test_verdict_names_every_affected_operation_on_every_key(model, steps, affected) -> None:
