@@ -6,7 +6,7 @@ Everything here is derived from the links, not from the names of faults, so five
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from itertools import combinations, permutations
 
 from markupsafe import Markup
@@ -106,16 +106,19 @@ def periods(timeline: Timeline) -> list[Period]:
     return [each for at, each in enumerate(changes) if not is_step(each, changes[max(0, at - 1) : at + 2])]
 
 
-def bands(timeline: Timeline) -> list[Band]:
-    """Build a band for each period of impaired links, and one for each other fault."""
+def bands(timeline: Timeline, member_lanes: Mapping[str, int] | None = None) -> list[Band]:
+    """Build a band for each period of impaired links, and one for each other fault.
+
+    With `member_lanes`, the sides and links are those between the members of a system under test.
+    """
     found = []
+    number = member_lanes or timeline.number
+    agents = [] if member_lanes else _agents(timeline)
     for period in periods(timeline):
-        phase, number = period.phase, timeline.number
+        phase = period.members if member_lanes else period.phase
         pairs = sorted(phase.cuts or _impaired(phase))
         links = tuple((number[a], number[b]) for a, b in pairs if a in number and b in number)
-        sides = tuple(
-            tuple(number[name] for name in side if name in number) for side in _sides(phase, _agents(timeline))
-        )
+        sides = tuple(tuple(number[name] for name in side if name in number) for side in _sides(phase, agents))
         first = timeline.at(phase.began)
         cut = bool(phase.cuts or period.members.cuts)
         found.append(Band(period.start, period.end, period.label, first, cut, sides, links))
@@ -245,7 +248,7 @@ class Matrix(Struct, frozen=True):
     phases: list[MatrixPhase]
 
 
-def matrix(timeline: Timeline, since_us: int = 0) -> Matrix:
+def matrix(timeline: Timeline, since_us: int = 0, *, only_workloads: bool = False) -> Matrix:
     """Encode every state of the links between the allocations, the replicas and the agents whose links are impaired.
 
     If only workloads are ever affected, the replicas are left out.
@@ -259,6 +262,8 @@ def matrix(timeline: Timeline, since_us: int = 0) -> Matrix:
     if touched or not kinds:
         kinds |= {lane.name: "replica" for lane in timeline.lanes if lane.kind == "replica"}
     kinds |= {name: "both" if name in kinds else "agent" for name in _agents(timeline) if name in touched}
+    if only_workloads:
+        kinds = {name: "workload" for name, kind in kinds.items() if kind in ("workload", "both")}
     shown = {name: number for number, name in enumerate(list(kinds)[:MATRIX_NODES_MAX])}
     phases = [
         MatrixPhase(

@@ -20,24 +20,32 @@ from chaos.errors import TraceUnreadable
 from chaos.explain.summary import explain_trace
 from chaos.scenario.results import RESULT_FILE, TRACE_DIRECTORY, RunResult, read_result
 from chaos.trace.events import Trace
+from chaos.trace.members import system_run
 from chaos.trace.reader import read_trace
+from chaos.traffic.reader import traffic_of
 from chaos.view.markup import read_asset, render_template
-from chaos.view.page_data import page_data
+from chaos.view.members import BULK_KINDS, MemberTimeline, has_system
+from chaos.view.packets import peers_of
+from chaos.view.page_data import page_data, system_data
 from chaos.view.report import Report
 from chaos.view.timeline import timeline_of
 
 SCRIPTS = (
     "data.js",
+    "traffic.js",
     "causes.js",
     "scale.js",
     "layout.js",
     "paint.js",
     "paint_lanes.js",
     "paint_messages.js",
+    "paint_members.js",
+    "paint_packets.js",
     "overview.js",
     "pick.js",
     "panel.js",
     "moment.js",
+    "log.js",
     "input.js",
     "main.js",
 )
@@ -93,11 +101,22 @@ def render(trace: Trace, result: RunResult | None = None, *, title: str) -> str:
     """Render the report and the timeline as HTML. The output is deterministic."""
     findings = trace.derive(check_trace).invariants if result is None else result.invariants
     report = Report(trace.derive(timeline_of), result, findings).html(title)
+    run, history, claims = ("", None, ()) if result is None else (result.run, result.history, result.claims)
+    story = explain_trace(trace, run, history)
+    data = []
+    system = run or system_run(trace)
+    if has_system(trace, system):
+        traffic = trace.derive(traffic_of)
+        peers = peers_of(traffic) if traffic else ()
+        members = MemberTimeline(trace.derive(timeline_of), system, history, peers, EVENTS_MAX)
+        data.append(system_data(members, traffic, story, claims, run))
+        # The first and the last event stay in any case, so that both timelines have the same axis.
+        ends = (trace.events[0], trace.events[-1])
+        trace = Trace(event for event in trace if event.k not in BULK_KINDS or event in ends)
     is_cut = len(trace.events) > EVENTS_MAX
     if is_cut:
         trace = Trace(trace.events[:EVENTS_MAX])
-    run = "" if result is None else result.run
-    data = page_data(trace, explain_trace(trace, run), findings, title=title, run=run)
+    data.append(page_data(trace, story, findings, title=title, run=run, claims=claims))
     style = read_asset("theme.css") + read_asset("page.css")
     script = "'use strict';\n(() => {\n" + "\n".join(map(read_asset, SCRIPTS)) + "\n})();\n"
     page = render_template(

@@ -6,13 +6,19 @@ import re
 from collections.abc import Sequence
 from typing import Any
 
-from msgspec import Struct, json
+from msgspec import Struct
 
 from chaos.checkers import Finding
 from chaos.explain.sentence import Sentence
+from chaos.history.check import MODELS
 from chaos.trace.events import Event, Trace
+from chaos.traffic.model import Traffic
+from chaos.verdict.claims import Claim
+from chaos.view.columns import EXACT_MAX, Column, column, delta_encode
 from chaos.view.logs import Terms, log_states
+from chaos.view.members import MemberTimeline, fault_bars
 from chaos.view.network import Band, Matrix, bands, matrix
+from chaos.view.packets import TrafficTable, traffic_table
 from chaos.view.report import violations
 from chaos.view.timeline import (
     DELIVERED,
@@ -31,23 +37,11 @@ from chaos.view.timeline import (
     workloads,
 )
 
-EXACT_MAX = 1 << 53
-
 VERSION = 1
+AFFECTED_MOMENTS_MAX = 20
+"""Packets are kept around this many affected operations, evenly spread, besides those that the verdict cites."""
 
 _TIME = re.compile(r"^ *-?[0-9.]+ s {2}")
-
-
-class Column(Struct, frozen=True, omit_defaults=True):
-    """The values of one field, in the most compact of three encodings."""
-
-    d: list[int] | None = None
-    """Deltas, for integers that fit a double."""
-    v: list[Any] | None = None
-    """The distinct values, if they are few. `c` has an index into them for each row."""
-    c: list[int] | None = None
-    r: list[Any] | None = None
-    """The plain values."""
 
 
 class EventTable(Struct, frozen=True):
@@ -122,6 +116,25 @@ class Violation(Struct, frozen=True):
     refs: list[int]
 
 
+class ClaimMark(Struct, frozen=True):
+    """A violated claim: its moment `x`, its member's lane or -1, and the period that has the affected operations."""
+
+    name: str
+    x: int
+    lane: int
+    since: int
+    until: int
+
+
+class SystemTables(Struct, frozen=True):
+    """What only the timeline of a system under test has. `caveats` say what it lacks."""
+
+    faults: BarTable
+    restarts: list[int]
+    traffic: TrafficTable | None
+    caveats: list[str]
+
+
 class StoryLine(Struct, frozen=True):
     """A summary sentence, at a position on the axis."""
 
@@ -144,7 +157,7 @@ class Summary(Struct, frozen=True):
 
 
 class PageData(Struct, frozen=True):
-    """Everything that the page's script draws."""
+    """One timeline, as the page's script draws it."""
 
     v: int
     summary: Summary
@@ -162,42 +175,8 @@ class PageData(Struct, frozen=True):
     logs: list[LogTable]
     violation: Violation | None
     story: list[StoryLine]
-
-
-def delta_encode(values: Sequence[int]) -> list[int]:
-    """Delta-encode values, starting from 0."""
-    found, before = [], 0
-    for value in values:
-        found.append(value - before)
-        before = value
-    return found
-
-
-def column(values: list[Any]) -> Column:
-    """Encode a column of values compactly."""
-    if all(type(value) is int and -EXACT_MAX < value < EXACT_MAX for value in values):
-        return Column(d=delta_encode(values))
-    keys = [json.encode(value) for value in values]  # 1 and True are equal as dict keys but differ in JSON
-    numbers: dict[bytes, int] = {}
-    distinct = []
-    for key, value in zip(keys, values, strict=True):
-        if key not in numbers:
-            numbers[key] = len(numbers)
-            distinct.append(_exact(value))
-    if len(distinct) * 2 <= len(values) or len(distinct) == 1:
-        return Column(v=distinct, c=[numbers[key] for key in keys])
-    return Column(r=[_exact(value) for value in values])
-
-
-def _exact(value: Any) -> Any:
-    """Convert integers that a double cannot represent exactly to strings."""
-    if type(value) is int and not -EXACT_MAX < value < EXACT_MAX:
-        return str(value)
-    if isinstance(value, dict):
-        return {key: _exact(each) for key, each in value.items()}
-    if isinstance(value, list):
-        return [_exact(each) for each in value]
-    return value
+    claims: list[ClaimMark]
+    system: SystemTables | None = None
 
 
 def events_table(timeline: Timeline) -> EventTable:
@@ -256,8 +235,9 @@ def page_data(
     *,
     title: str = "trace",
     run: str = "",
+    claims: Sequence[Claim] = (),
 ) -> PageData:
-    """Build the data for a run's page.
+    """Build the data for the timeline of Skerry's own processes.
 
     Args:
         trace: The trace. It may be empty, and its fields are untrusted.
@@ -265,6 +245,7 @@ def page_data(
         findings: The checkers' results.
         title: The name of the run.
         run: The ID of the run whose clock the page shows, and the story uses.
+        claims: The claims of the run's verdict.
     """
     timeline = trace.derive(timeline_of)
     lanes = timeline.lanes
@@ -287,7 +268,62 @@ def page_data(
         logs=_logs(timeline),
         violation=_first_violation(timeline, findings),
         story=_story(timeline, story, zero_us),
+        claims=_claims(timeline, claims, ()),
     )
+
+
+def system_data(
+    timeline: MemberTimeline, traffic: Traffic | None, story: Sequence[Sentence], claims: Sequence[Claim], run: str
+) -> PageData:
+    """Build the data for the timeline of a system under test. It leaves out the story of Skerry itself."""
+    zero_us = timeline.host.zero_us(run)
+    faults, states, restarts = timeline.bands(), timeline.states(), timeline.restarts()
+    operation_bars = timeline.operations()
+    affected = [bar for bar in operation_bars if bar.what == "affected"]
+    marks = _claims(timeline, claims, affected)
+    moments = [
+        *(edge for fault in faults for edge in (fault.start, fault.end)),
+        *(state.start for state in states),
+        *(timeline.axis[position] for position in restarts),
+        *(mark.x for mark in marks),
+        *(bar.start for bar in operation_bars if bar.number),
+        *(bar.start for bar in affected[:: 1 + len(affected) // AFFECTED_MOMENTS_MAX]),
+    ]
+    caveats = [f"The capture is damaged: {traffic.damage}"] if traffic and traffic.damage else []
+    if timeline.omitted:
+        caveats.append(f"The last {timeline.omitted:,} operation and log events are left out, except the evidence.")
+    packets = traffic_table(traffic, timeline, moments) if traffic else None
+    return PageData(
+        v=VERSION,
+        summary=_summary(timeline.trace, [], timeline, ""),
+        lanes=[(lane.name, lane.kind) for lane in timeline.lanes],
+        zero=zero_us,
+        end=timeline.end,
+        events=events_table(timeline),
+        messages=_messages([]),
+        roles=_bars(states),
+        absences=_bars(timeline.absences()),
+        workloads=_bars([]),
+        operations=_bars(operation_bars),
+        bands=faults,
+        network=matrix(timeline.host, zero_us, only_workloads=True),
+        logs=[],
+        violation=None,
+        story=_story(timeline, [sentence for sentence in story if not sentence.is_background], zero_us),
+        claims=marks,
+        system=SystemTables(_bars(fault_bars(faults)), restarts, packets, caveats),
+    )
+
+
+def _claims(timeline: Timeline, claims: Sequence[Claim], affected: Sequence[Bar]) -> list[ClaimMark]:
+    marks = []
+    for claim in claims:
+        if claim.status == "violated" and claim.at_s is not None:
+            x = timeline.place(claim.at_s)
+            is_about_history = any(claim.name == model.claim for model in MODELS.values())
+            times = [x, *(bar.start for bar in affected if is_about_history)]
+            marks.append(ClaimMark(claim.name, x, timeline.number.get(claim.member, -1), min(times), max(times)))
+    return sorted(marks, key=lambda mark: mark.x)
 
 
 def _logs(timeline: Timeline) -> list[LogTable]:

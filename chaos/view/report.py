@@ -174,7 +174,6 @@ class Report:
             drawings=[drawn for state in states[:DRAWINGS_MAX] for drawn in self._drawings(state)],
             network_remark=network_remark,
             lanes=self._system.lanes(self._axis, self._faults),
-            logs=self._system.logs(),
             http_plot=self._users(),
             plots=[] if self._system_only else self._plots(),
             origin="run" if self._zero_us else "trace",

@@ -6,34 +6,25 @@ from collections.abc import Sequence
 from itertools import zip_longest
 
 from markupsafe import Markup
-from msgspec import Struct
 
 from chaos.explain.sentence import duration
 from chaos.history.check import STDERR_SHOWN
-from chaos.history.jepsen import Verdict, pair_calls
+from chaos.history.jepsen import Verdict
 from chaos.history.wording import show
 from chaos.trace.events import Event
 from chaos.trace.members import member_histories, member_name, member_restarts, member_roles
 from chaos.trace.operations import ClientOperation, by_client, client_operations, measured_outages
 from chaos.view.markup import NOTHING
+from chaos.view.members import cited_operations
 from chaos.view.plot import Axis, Span, strips
 from chaos.view.timeline import Timeline
 
 LANES_MAX = 24
-LOG_LINES_MAX = 300
 LINE_CHARACTERS_MAX = 300
 ROLE_COLOURS = ("c0", "c2", "c3", "c5")
 STATE_COLOURS = {"starting": "c1", "paused": "c4", "exited": "bad"}
 OUTCOMES = {"ok": ("ok", "good", 0), "fail": ("fail", "soft", 1), "info": ("outcome unknown", "warn", 2)}
 """The name, colour and track of each outcome."""
-
-
-class Log(Struct, frozen=True):
-    """The end of an allocation's log. `extent` says how many lines it has, and how many are shown."""
-
-    allocation: str
-    extent: str
-    text: str
 
 
 class SystemReport:
@@ -62,12 +53,7 @@ class SystemReport:
                 at_s = at - trace.events[0].ms / 1000 - self._zero_us / 1e6
                 line = at_s, event.text("text")[:LINE_CHARACTERS_MAX]
                 self._logs.setdefault(member_name(event.text("allocation")), []).append(line)
-        by_start: dict[tuple[int | str, int | None], ClientOperation] = {
-            (operation.sent.number("process"), operation.sent.number("time")): operation
-            for operation in self.operations
-        }
-        calls = pair_calls(verdict.operations) if verdict is not None else []
-        self._cited = [by_start.get((call.invocation.process, call.invocation.time)) for call in calls]
+        self._cited = cited_operations(self.operations, verdict)
 
     def _s(self, event: Event) -> float:
         return (self._timeline.us(event) - self._zero_us) / 1e6
@@ -106,10 +92,6 @@ class SystemReport:
             note += f" Only the first {LANES_MAX} of {len(names)} allocations are shown."
         return strips("Allocations and clients", axis, rows, legend, note, faults)
 
-    def logs(self) -> list[Log]:
-        """Return the logs of the allocations that have a lane."""
-        return [self._log(name) for name in self._names()[:LANES_MAX] if name in self._logs]
-
     def _states(self, events: Sequence[Event], colours: dict[str, str], until_s: float) -> list[Span]:
         spans = []
         for event, following in zip_longest(events, events[1:]):
@@ -139,9 +121,3 @@ class SystemReport:
             for number, operation in enumerate(self._cited, 1)
             if operation is not None and operation.client == client
         ]
-
-    def _log(self, name: str) -> Log:
-        lines = sorted(self._logs[name], key=lambda line: line[0])
-        text = "\n".join(f"{at_s:8.3f} s  {text}" for at_s, text in lines[-LOG_LINES_MAX:])
-        extent = f"the last {LOG_LINES_MAX} of {len(lines):,}" if len(lines) > LOG_LINES_MAX else str(len(lines))
-        return Log(name, extent, text)

@@ -29,7 +29,7 @@ STARTING = "starting"
 _SELF_STOP_REASONS = ("oom", "fenced", "timeout")
 """Reasons for which a node stops an attempt on its own."""
 
-_PHASES = {"ok": "acked", "fail": "refused", "info": "unknown"}
+OUTCOMES = {"ok": "acked", "fail": "refused", "info": "unknown"}
 
 CLIENT_LANES_MAX = 32
 """If a process has more clients, as the fuzzer has with one per job, they share its lane."""
@@ -79,7 +79,7 @@ def lanes_of(trace: Trace) -> list[Lane]:
         kinds[name] = "replica"
     kinds |= dict.fromkeys(_clients(trace, kinds), "client")
     lanes = [Lane(name, kind) for name, kind in kinds.items()]
-    return sorted(lanes, key=lambda lane: (LANE_KINDS.index(lane.kind), _natural(lane.name)))
+    return sorted(lanes, key=lambda lane: (LANE_KINDS.index(lane.kind), natural_key(lane.name)))
 
 
 def _clients(trace: Trace, kinds: dict[str, str]) -> list[str]:
@@ -91,7 +91,7 @@ def _clients(trace: Trace, kinds: dict[str, str]) -> list[str]:
     return [client for found in by_process.values() if 1 < len(found) <= CLIENT_LANES_MAX for client in found]
 
 
-def _natural(name: str) -> list[tuple[int, int, str]]:
+def natural_key(name: str) -> list[tuple[int, int, str]]:
     """Return a sort key that puts n2 before n10."""
     parts = re.findall(r"[0-9]{1,15}|[^0-9]+|[0-9]+", name)
     return [(0, int(part), "") if part.isascii() and part.isdigit() else (1, 0, part) for part in parts]
@@ -147,6 +147,8 @@ class Timeline:
         self.lanes = lanes
         self.axis = axis
         self.end = max(axis, default=0)
+        self.origin_us = trace.events[0].ms * 1000 if trace.events else 0
+        """The Unix time at which the axis starts."""
         self.number = {lane.name: number for number, lane in enumerate(lanes)}
         self.position = {id(event): at for at, event in enumerate(trace.events)}
         self.by_incarnation: dict[Incarnation, list[Event]] = {}
@@ -160,6 +162,10 @@ class Timeline:
     def us(self, event: Event) -> int:
         """Return the event's time on the axis, in microseconds."""
         return self.axis[self.position[id(event)]]
+
+    def place(self, unix_s: float) -> int:
+        """Return the position on the axis that is nearest to a Unix time."""
+        return round(min(max(0, unix_s * 1e6 - self.origin_us), self.end))
 
     def zero_us(self, run: str) -> int:
         """Return where on the axis a run's clock shows 0. Without a run, that is the start of the trace."""
@@ -282,7 +288,7 @@ def workloads(timeline: Timeline) -> list[Bar]:
         bars.append(
             _workload_bar(timeline, started, power_loss, "lost" if power_loss is not None else why or "running")
         )
-    return _assign_rows(bars)
+    return assign_rows(bars)
 
 
 def _workload_bar(timeline: Timeline, started: Event, ended: Event | None, what: str) -> Bar:
@@ -324,16 +330,16 @@ def operations(timeline: Timeline) -> list[Bar]:
         _operation_bar(timeline, timeline.lane(event), event, None, ends[event.n, event.inc])
         for event in invoked.values()
     ]
-    return _assign_rows(bars)
+    return assign_rows(bars)
 
 
 def _operation_bar(timeline: Timeline, lane: int, invoked: Event, response: Event | None, end: int) -> Bar:
-    what = _PHASES.get(response.text("ph"), "unknown") if response is not None else "unknown"
+    what = OUTCOMES.get(response.text("ph"), "unknown") if response is not None else "unknown"
     label = f"{invoked.text('op')} {invoked.text('key')}"
     return Bar(lane, timeline.us(invoked), end, what, timeline.at(invoked), timeline.at(response), label)
 
 
-def _assign_rows(bars: list[Bar]) -> list[Bar]:
+def assign_rows(bars: list[Bar]) -> list[Bar]:
     """Assign overlapping bars on a lane to different rows. Bars beyond `ROWS_MAX` share the last row."""
     free: dict[int, list[int]] = {}
     busy: dict[int, list[tuple[int, int]]] = {}

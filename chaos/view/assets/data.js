@@ -95,6 +95,7 @@ class Run {
     this.bands = raw.bands;
     this.story = raw.story;
     this.violation = raw.violation;
+    this.claims = raw.claims;
     this.network = raw.network;
     this.logs = raw.logs.map((log) => ({ ...log, x: sums(log.x), last: sums(log.last), commit: sums(log.commit), version: sums(log.version) }));
     this.roles = barsOf(raw.roles);
@@ -107,7 +108,32 @@ class Run {
     for (const list of this.ofLane) list.sort((a, b) => this.x[a] - this.x[b] || a - b);
     this.xOfLane = this.ofLane.map((list) => Float64Array.from(list, (e) => this.x[e]));
     this.messages = this.#messages(raw.messages);
+    this.system = raw.system;
+    this.evidence = [];
+    if (raw.system) this.#members(raw.system);
   }
+
+  #members(raw) {
+    const { operations } = this;
+    this.faults = barsOf(raw.faults);
+    this.restarts = new Set(raw.restarts);
+    this.traffic = raw.traffic && new Traffic(raw.traffic, this.lanes);
+    this.operationOf = new Map();
+    for (let b = 0; b < operations.count; b++) {
+      this.operationOf.set(operations.first[b], b).set(operations.last[b], b);
+      if (operations.what(b) === 'affected' || operations.number[b]) this.evidence.push(b);
+    }
+    this.outputOf = this.ofLane.map((list) => {
+      const events = list.filter((e) => this.name(e) === 'output');
+      return { events, x: Float64Array.from(events, (e) => this.x[e]) };
+    });
+  }
+
+  /** The tables whose bars are drawn in rows. */
+  get barTables() { return [this.system ? this.faults : this.workloads, this.operations]; }
+
+  /** The operations that a violation affects, in order. */
+  get affected() { return this.evidence.filter((b) => this.operations.what(b) === 'affected'); }
 
   #messages(raw) {
     const sent = Uint32Array.from(sums(raw.sent));

@@ -1,10 +1,11 @@
 // Translate pointer, wheel, touch and keyboard input into actions.
 
-function listen(chart, overview, strip, view, actions) {
+function listen(chart, overview, strip, view, actions, signal) {
+  const on = (target, type, handle) => target.addEventListener(type, handle, { signal, passive: false });
   const fingers = new Map();
   let drag = null;
 
-  chart.addEventListener('wheel', (wheel) => {
+  on(chart, 'wheel', (wheel) => {
     if (!wheel.ctrlKey && $('timeline').getBoundingClientRect().top > 24) return; // still scrolling down the report
     wheel.preventDefault();
     const lines = wheel.deltaMode === 1 ? 16 : wheel.deltaMode === 2 ? 400 : 1;
@@ -12,16 +13,16 @@ function listen(chart, overview, strip, view, actions) {
     else if (wheel.altKey) view.scroll += wheel.deltaY * lines;
     else view.zoom(Math.exp(Math.max(-240, Math.min(240, wheel.deltaY * lines)) / 320), Math.max(wheel.offsetX, GUTTER));
     actions.moved();
-  }, { passive: false });
+  });
 
-  chart.addEventListener('pointerdown', (pointer) => {
+  on(chart, 'pointerdown', (pointer) => {
     if (pointer.button) return;
     chart.setPointerCapture(pointer.pointerId);
     fingers.set(pointer.pointerId, pointer);
     drag = { x: pointer.offsetX, y: pointer.offsetY, moved: fingers.size > 1 };
   });
 
-  chart.addEventListener('pointermove', (pointer) => {
+  on(chart, 'pointermove', (pointer) => {
     if (!drag) { actions.hover(pointer.offsetX, pointer.offsetY); return; }
     const before = fingers.get(pointer.pointerId);
     if (!before) return;
@@ -48,20 +49,20 @@ function listen(chart, overview, strip, view, actions) {
     if (drag && !drag.moved && pointer.type === 'pointerup') actions.click(pointer.offsetX, pointer.offsetY);
     if (!fingers.size) { drag = null; chart.classList.remove('dragging'); }
   };
-  chart.addEventListener('pointerup', release);
-  chart.addEventListener('pointercancel', release);
-  chart.addEventListener('pointerleave', () => actions.hover(-1, -1));
+  on(chart, 'pointerup', release);
+  on(chart, 'pointercancel', release);
+  on(chart, 'pointerleave', () => actions.hover(-1, -1));
 
   let seeking = false;
   const seek = (pointer) => { view.centre(strip.us(pointer.offsetX)); actions.moved(); };
-  overview.addEventListener('pointerdown', (pointer) => { seeking = true; overview.setPointerCapture(pointer.pointerId); seek(pointer); });
-  overview.addEventListener('pointermove', (pointer) => { if (seeking) seek(pointer); });
-  overview.addEventListener('pointerup', () => { seeking = false; });
-  overview.addEventListener('pointercancel', () => { seeking = false; });
+  on(overview, 'pointerdown', (pointer) => { seeking = true; overview.setPointerCapture(pointer.pointerId); seek(pointer); });
+  on(overview, 'pointermove', (pointer) => { if (seeking) seek(pointer); });
+  on(overview, 'pointerup', () => { seeking = false; });
+  on(overview, 'pointercancel', () => { seeking = false; });
 
-  document.addEventListener('keydown', (key) => {
+  on(document, 'keydown', (key) => {
     if (key.ctrlKey || key.metaKey || key.altKey) return;
-    const typing = key.target === $('find');
+    const typing = key.target.type === 'search';
     if (typing) {
       if (key.key === 'Escape') chart.focus();
       return;

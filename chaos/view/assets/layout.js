@@ -1,19 +1,24 @@
 // Vertical layout of the lanes: their heights, the baselines that arrows attach to, and the rows of their bars.
 
-const HEAD = 46; // the fault strip and the axis above the lanes, in pixels
+const AXIS_HEIGHT = 24;
+const FAULT_STRIP_HEIGHT = 22; // a system under test has a lane for its faults instead
+let HEAD = 0; // the height of everything above the lanes, in pixels
 const LANE_HEIGHT_MIN = { replica: 74, agent: 40, client: 26, proxy: 30, other: 26 };
 const ROW_MAX = 13;
+const LINK_ROW = 12;
 
 class Layout {
   constructor(run) {
     this.run = run;
     this.lanes = run.lanes.map(() => ({ top: 0, height: 0, line: 0, name: 0, row: 0, rows: 0, base: 0 }));
     this.total = 0;
+    HEAD = AXIS_HEIGHT + (run.system ? 0 : FAULT_STRIP_HEIGHT);
   }
 
   /** Divide `height` pixels among the lanes. Lanes that do not fit can be scrolled to. */
   fit(height) {
     const room = height - HEAD - 8;
+    if (this.run.system) { this.#fitMembers(room); return; }
     const wanted = this.run.lanes.map((lane, l) => this.#wanted(lane.kind, this.rows(l)));
     const total = wanted.reduce((a, b) => a + b, 0);
     const weights = this.run.lanes.map((lane, l) => (lane.kind === 'replica' ? 3 : this.rows(l) > 1 ? 1 : 0.4));
@@ -31,21 +36,41 @@ class Layout {
       box.base = box.line + (bars ? 5 : 9);
       box.row = 0;
       top += box.height;
+      box.floor = top - 5;
+    });
+    this.total = top;
+  }
+
+  /** Give each member room for its state, its operations and a row for each link. The links take any spare room. */
+  #fitMembers(room) {
+    const { lanes, traffic } = this.run;
+    const parts = lanes.map(({ kind }, l) => {
+      if (kind === 'faults') return { base: 19, bars: Math.max(1, this.rows(l)) * ROW_MAX, margin: 0, links: 0 };
+      const bars = this.rows(l) ? Math.min(8 + 5 * this.rows(l), 48) : 0;
+      return { base: 30, bars, margin: bars ? 8 : 0, links: Math.max(1, traffic?.linksOf[l].length ?? 0) };
+    });
+    const fixed = parts.reduce((sum, part) => sum + part.base + part.bars + part.margin + 4, 0);
+    const links = parts.reduce((sum, part) => sum + part.links, 0);
+    const linkRow = Math.max(LINK_ROW, Math.min(Math.floor((room - fixed) / links), 3 * LINK_ROW));
+    let top = HEAD;
+    parts.forEach((part, l) => {
+      const box = Object.assign(this.lanes[l], { top, line: top + 19, name: top + 19, base: top + part.base, rows: this.rows(l), linkRow });
+      box.floor = box.base + part.bars;
+      box.links = box.floor + part.margin;
+      box.height = box.links + part.links * linkRow + 4 - top;
+      top += box.height;
     });
     this.total = top;
   }
 
   #wanted(kind, rows) { return Math.max(LANE_HEIGHT_MIN[kind], (kind === 'agent' ? 28 : 14) + Math.min(rows, 12) * (kind === 'client' ? 2.5 : 4)); }
 
-  rows(lane) {
-    const { workloads, operations } = this.run;
-    return Math.max(workloads.rows[lane] || 0, operations.rows[lane] || 0);
-  }
+  rows(lane) { return Math.max(...this.run.barTables.map((bars) => bars.rows[lane] || 0)); }
 
   /** Divide each lane among the rows that are in view, so that fewer rows give taller bars. */
   rowsFor(used) {
     this.lanes.forEach((box, l) => {
-      box.row = Math.min(ROW_MAX, (box.top + box.height - 5 - box.base) / Math.max(used[l], 1));
+      box.row = Math.min(ROW_MAX, (box.floor - box.base) / Math.max(used[l], 1));
     });
   }
 

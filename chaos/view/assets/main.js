@@ -2,15 +2,27 @@
 
 async function open() {
   const began = performance.now();
-  let run;
+  let runs;
   try {
-    run = new Run(await unpack($('data').textContent));
+    runs = (await unpack($('data').textContent)).map((raw) => new Run(raw));
   } catch (error) {
     $('status').textContent = `This page's data cannot be read: ${error.message}. It needs a browser from 2024 or later.`;
     throw error;
   }
+  // The run of a system under test has two timelines on one axis: the system's, and then Skerry's own.
+  $('host-switch').hidden = runs.length < 2;
+  present(runs, runs[0]).load();
+  window.skerry.loaded_ms = performance.now() - began;
+  document.documentElement.dataset.ready = 'yes';
+}
+
+/** Show one of the timelines, and return its actions. `before` has the view and the cursor of the one that it replaces. */
+function present(runs, run, before) {
+  const listeners = new AbortController();
+  const { signal } = listeners;
+  const { affected, operations, traffic } = run;
   const lastBand = run.bands.findLast((band) => band.end >= run.zero); // earlier ones belong to other runs
-  const state = { picked: -1, cursor: lastBand ? (lastBand.start + lastBand.end) / 2 : run.end, cone: null, hits: null, hit: -1, query: '', lost: true, classes: run.messages.classes.map(() => true) };
+  const state = { picked: -1, packet: -1, cursor: lastBand ? (lastBand.start + lastBand.end) / 2 : run.end, cone: null, hits: null, hit: -1, query: '', lost: true, classes: run.messages.classes.map(() => true) };
   ZERO = run.zero;
   const view = new View(run.end);
   const layout = new Layout(run);
@@ -22,7 +34,15 @@ async function open() {
   const moment = new Moment(run);
 
   let asked = false;
-  const draw = () => { asked = false; painter.draw(); strip.draw(); moment.show(state.cursor, view); tellStatus(); };
+  function draw() {
+    asked = false;
+    if (signal.aborted) return;
+    painter.draw();
+    strip.draw();
+    moment.show(state.cursor, view);
+    log.follow(state.cursor, state.picked);
+    tellStatus();
+  }
   const redraw = () => { if (!asked) { asked = true; requestAnimationFrame(draw); } };
   let saving = 0;
   const moved = () => {
@@ -34,26 +54,72 @@ async function open() {
   function tellStatus() {
     const { figures } = painter;
     const span = view.span * view.scale;
-    const what = figures.mode === 'density' ? `${counted(figures.inView, 'message')} in view: too many for arrows, zoom in to see them` : `${counted(figures.inView, 'message')} in view`;
+    let what = `${counted(figures.inView ?? 0, run.system ? 'packet' : 'message')} in view`;
+    if (run.system && !traffic) what = 'this run has no packet capture';
+    else if (figures.countedOnly) what += ': where it says “counts only”, the packets are in traffic.pcapng';
+    else if (figures.mode === 'density') what += ': too many for arrows, zoom in to see them';
+    else if (traffic && figures.arrows < figures.inView) what += `, ${figures.arrows} drawn`;
+    const place = affected.indexOf(run.operationOf?.get(state.picked));
+    $('affected-count').textContent = `${place < 0 ? '' : `${place + 1} of `}${affected.length.toLocaleString('en')} affected`;
     const text = run.count ? `${duration(span)} shown from ${clock(Math.max(view.first, 0), Math.max(span / 100, 1))} · ${what}` : 'nothing was recorded';
     if ($('status').textContent !== text) $('status').textContent = text;
   }
 
   function pick(e, reveal = false) {
     state.picked = e;
+    state.packet = -1;
     if (e >= 0) state.cursor = run.x[e];
-    state.cone = e < 0 ? null : causes.of(e);
-    panel.event(state.cone);
+    state.cone = e < 0 || run.system ? null : causes.of(e);
+    panel.event(e, state.cone);
     if (e >= 0) panel.open('event');
     if (e >= 0 && reveal) show(e);
     moved();
+  }
+
+  function pickPacket(packet) {
+    point(packet.sent);
+    state.packet = packet.index;
+    if (packet.sent + packet.flight_us < view.first || packet.sent > view.last) view.centre(packet.sent);
+    panel.packet(packet);
+    panel.open('event');
+  }
+
+  function click(x, y) {
+    const [e, target] = [picker.at(x, y), picker.target(x, y)];
+    if (e >= 0) pick(e);
+    else if (target?.packet) pickPacket(target.packet);
+    else if (x >= GUTTER) point(view.us(x));
+    if (e < 0 && target?.link) view.zoom(Math.min(0.25, PACKET_LABELS_MAX / painter.figures.inView), x);
+  }
+
+  /** Select the next or the previous affected operation, counting from the selected one or else from the cursor. */
+  function nextAffected(step) {
+    if (!affected.length) return;
+    const place = affected.indexOf(run.operationOf.get(state.picked));
+    const earlier = affected.filter((b) => operations.end[b] < state.cursor).length;
+    const next = place >= 0 ? place + step : earlier + Math.min(step, 0);
+    pick(operations.first[affected.at(next % affected.length)], true);
+  }
+
+  /** Replace this timeline with the other one, at the same time and zoom. Return its actions. */
+  function switchLanes() {
+    listeners.abort();
+    resizes.disconnect();
+    clearTimeout(saving);
+    clearTimeout(typing);
+    $('find').value = '';
+    return present(runs, runs.find((other) => other !== run), { first: view.first, width: view.last - view.first, cursor: state.cursor });
   }
 
   /** Scroll an event into view. Zoom in only if no detail would be visible otherwise. */
   function show(e) {
     const x = view.x(run.x[e]);
     if (x < GUTTER + 40 || x > view.width - 60) view.centre(run.x[e]);
-    const box = layout.lanes[run.lane[e]];
+    showLane(run.lane[e]);
+  }
+
+  function showLane(lane) {
+    const box = layout.lanes[lane];
     if (box.top - view.scroll < HEAD || box.top + box.height - view.scroll > view.height) view.scroll = box.top - HEAD - 20;
   }
 
@@ -67,7 +133,7 @@ async function open() {
     const places = sentence.refs.map((e) => run.x[e]);
     if (sentence.timed || !places.length) places.push(sentence.x);
     const [low, high] = [Math.min(...places), Math.max(...places)];
-    const width = Math.max((high - low) * 1.5, Math.min(run.end, 400e3));
+    const width = Math.max((high - low) * 1.5, Math.min(run.end, run.system ? 2e6 : 400e3));
     view.show((low + high) / 2 - width / 2, width);
     point(sentence.timed ? sentence.x : high);
     panel.here(sentence);
@@ -78,7 +144,7 @@ async function open() {
 
   /** Move the cursor to a time. The selected event is always at the cursor, so the selection ends. */
   function point(us) {
-    if (state.picked >= 0) { pick(-1); panel.open('story'); }
+    if (state.picked >= 0 || state.packet >= 0) { pick(-1); panel.open('story'); }
     state.cursor = Math.max(0, Math.min(run.end, us));
     moved();
   }
@@ -112,8 +178,24 @@ async function open() {
     pick(e, true);
   }
 
+  /** Put the cursor on the moment of a violated claim, and show all operations that it affects. */
+  function visitClaim(claim) {
+    const [first, last] = [claim.since, claim.until];
+    const margin = Math.max(2e6, (last - first) * 0.12);
+    view.show(first - margin, last - first + 2 * margin);
+    if (claim.lane >= 0) showLane(claim.lane);
+    point(claim.x);
+    toTimeline();
+  }
+
   function toViolation() {
-    if (!run.violation) return;
+    if (run.violation || !run.claims.length) toInvariant();
+    else visitClaim(run.claims[0]);
+  }
+
+  function toInvariant() {
+    if (!runs.at(-1).violation) return;
+    if (run.system) { switchLanes().toInvariant(); return; }
     if ($('panel').hidden) fold();
     visitEvent(run.violation.event);
     state.hits = run.violation.refs;
@@ -122,9 +204,15 @@ async function open() {
   /** Follow a click on a button or a plot of the report. */
   function leaveReport(click) {
     const [button, plot] = [click.target.closest('button'), click.target.closest('svg[data-x]')];
-    if (button?.dataset.span) visit(...button.dataset.span.split(' ').map(fromSeconds));
-    else if (button?.dataset.ref) visitEvent(run.find(button.dataset.ref));
-    else if (button) toViolation();
+    const { claim, cited, ref } = button?.dataset ?? {};
+    const needsOtherLanes = claim || cited ? run !== runs[0] : ref && run.system;
+    if (needsOtherLanes) switchLanes().leaveReport(click);
+    else if (claim && claim === runs.at(-1).violation?.name) toInvariant();
+    else if (claim) visitClaim(run.claims.find(({ name }) => name === claim));
+    else if (cited) visitEvent(operations.first[operations.number.indexOf(Number(cited))] ?? -1);
+    else if (button?.dataset.span) visit(...button.dataset.span.split(' ').map(fromSeconds));
+    else if (ref) visitEvent(run.find(ref));
+    else if (button) toInvariant();
     else if (plot) {
       const [left, right, low, high] = plot.dataset.x.split(' ').map(Number);
       const { x } = new DOMPoint(click.clientX, click.clientY).matrixTransform(plot.getScreenCTM().inverse());
@@ -168,7 +256,7 @@ async function open() {
     const { roles } = run;
     const from = state.picked >= 0 ? run.x[state.picked] : view.us(GUTTER + view.span / 2);
     const leaders = [];
-    for (let b = 0; b < roles.count; b++) if (roles.what(b) === 'leader') leaders.push(roles.first[b]);
+    for (let b = 0; b < roles.count; b++) if (run.system ? roles.number[b] : roles.what(b) === 'leader') leaders.push(roles.first[b]);
     const ahead = leaders.filter((e) => (step > 0 ? run.x[e] > from : run.x[e] < from));
     if (ahead.length) pick(step > 0 ? ahead[0] : ahead.at(-1), true);
   }
@@ -199,14 +287,14 @@ async function open() {
     '[': () => follow(-1), ']': () => follow(1), n: () => nextHit(1), N: () => nextHit(-1),
     '/': () => { $('find').focus(); $('find').select(); }, '?': () => { if ($('panel').hidden) fold(); panel.open('help'); },
     '<': () => step(-12), '>': () => step(12), v: toViolation, t: toTimeline, r: toReport,
+    a: () => nextAffected(1), A: () => nextAffected(-1),
     p: fold, Escape: () => { pick(-1); state.hits = null; panel.here(null); },
   };
 
   const actions = {
-    moved, pick, tell, neighbour,
+    moved, pick, pickPacket, click, tell, neighbour, leaveReport, toInvariant, load,
     causes: (e) => causes.before.get(e) || [],
     effects: (e) => causes.after.get(e) || [],
-    click: (x, y) => { const e = picker.at(x, y); if (e >= 0) pick(e); else if (x >= GUTTER) point(view.us(x)); },
     key: (key, shift) => { if (!keys[key]) return false; if (key !== 'r') $('timeline').scrollIntoView(); keys[key](shift); moved(); return true; },
     hover: (x, y) => hover(x, y),
     share: async (button) => {
@@ -219,10 +307,12 @@ async function open() {
     const e = x < 0 ? -1 : picker.at(x, y);
     const tip = $('tip');
     const lane = x < 0 || x >= GUTTER || y < HEAD ? undefined : run.lanes[layout.at(y + view.scroll)];
-    $('chart').classList.toggle('over', e >= 0);
-    tip.hidden = e < 0 && !lane;
+    const target = picker.target(x, y);
+    $('chart').classList.toggle('over', e >= 0 || Boolean(target?.packet));
+    tip.hidden = e < 0 && !lane && !target;
     if (tip.hidden) return;
-    tip.textContent = lane ? lane.name : `${describeEvent(run, e)}\n${toSeconds(run.x[e]).toFixed(6)} s · ${run.ref(e)}`;
+    if (e >= 0) tip.textContent = `${describeEvent(run, e)}\n${clock(run.x[e], 1)}${run.system ? '' : ` · ${run.ref(e)}`}`;
+    else tip.textContent = lane ? lane.name : target.describe(view.us(x));
     const top = $('chart').offsetTop + y;
     tip.style.left = `${Math.max(4, Math.min(x + 14, view.width - tip.offsetWidth - 6))}px`;
     tip.style.top = `${top + 18 + tip.offsetHeight > $('stage').clientHeight ? top - tip.offsetHeight - 12 : top + 18}px`;
@@ -233,10 +323,13 @@ async function open() {
   }
 
   function save() {
+    if (signal.aborted) return;
     if (location.hash !== lastHash) return; // a new address is waiting for its `hashchange` event
     const parts = [`t=${toSeconds(view.first).toFixed(6)}`, `w=${((view.span * view.scale) / 1e6).toFixed(6)}`];
     if (state.picked >= 0) parts.push(`ev=${encodeURIComponent(run.ref(state.picked))}`);
     else parts.push(`at=${toSeconds(state.cursor).toFixed(6)}`);
+    if (state.packet >= 0) parts.push(`packet=${state.packet}`);
+    if (run !== runs[0]) parts.push('lanes=skerry');
     if (state.query) parts.push(`q=${encodeURIComponent(state.query)}`);
     const off = run.messages.classes.filter((_, c) => !state.classes[c]);
     if (off.length) parts.push(`off=${off.join(',')}`);
@@ -244,24 +337,26 @@ async function open() {
     lastHash = location.hash;
   }
 
-  let lastHash = '';
+  let lastHash = location.hash;
   function load() {
-    if (location.hash === lastHash) return;
     lastHash = location.hash;
     const asked = new URLSearchParams(location.hash.slice(1).replaceAll('+', '%2B'));
+    if (run !== runs.at(asked.get('lanes') === 'skerry' ? -1 : 0)) { switchLanes().load(); return; }
     const off = (asked.get('off') || '').split(',');
     run.messages.classes.forEach((name, c) => { state.classes[c] = !off.includes(name); });
     legend();
     if (asked.get('q')) { $('find').value = asked.get('q'); find(asked.get('q')); }
+    const packet = Number.parseInt(asked.get('packet'), 10);
     const e = asked.get('ev') ? run.find(asked.get('ev')) : -1;
     if (e >= 0) pick(e);
+    else if (packet >= 0 && packet < traffic?.sent.length) pickPacket(traffic.packet(packet));
     else if (Number.isFinite(Number(asked.get('at') ?? NaN))) point(fromSeconds(asked.get('at')));
     if (location.hash) $('timeline').scrollIntoView();
     const [t, w] = [fromSeconds(Number(asked.get('t') ?? NaN)), Number(asked.get('w') ?? NaN) * 1e6];
     if (Number.isFinite(t) && w > 0) view.show(t, w);
     else if (e >= 0) view.show(run.x[e] - 500e3, 1e6);
     if (asked.get('panel')) { if (asked.get('panel') === 'none') { if (!$('panel').hidden) fold(); } else if ($(`tab-${asked.get('panel')}`)) panel.open(asked.get('panel')); }
-    redraw();
+    measure();
   }
 
   function legend() {
@@ -270,20 +365,30 @@ async function open() {
     const { dropped, unseen } = run.summary;
     if (dropped + unseen) items.push(toggle(`lost (${dropped} dropped, ${unseen} never received)`, stubIcon, state.lost, () => { state.lost = !state.lost; legend(); moved(); }));
     for (const [text, paint] of legendEntries(run)) items.push(element('span', {}, icon(paint), text));
+    if (traffic?.clockError) items.push(element('span', { class: 'caveat' }, `The nodes' clocks may differ by ${duration(traffic.clockError)}.`));
+    for (const text of run.system?.caveats ?? []) items.push(element('span', { class: 'caveat' }, text));
     $('legend').replaceChildren(...items);
   }
 
   const { summary } = run;
-  $('facts').textContent = [counted(summary.events, 'event'), counted(summary.messages, 'message'), duration(summary.seconds * 1e6), ...summary.scenarios].join(' · ');
+  const facts = run.system ? [counted(operations.count, 'operation'), traffic ? counted(traffic.total, 'packet') : 'no capture']
+    : [counted(summary.events, 'event'), counted(summary.messages, 'message'), duration(summary.seconds * 1e6), ...summary.scenarios];
+  $('facts').textContent = facts.join(' · ');
   $('facts').title = $('facts').textContent;
   const panel = new Panel(run, actions);
+  const log = new MergedLog(run, actions);
   legend();
-  listen($('chart'), $('overview'), strip, view, actions);
+  listen($('chart'), $('overview'), strip, view, actions, signal);
   $('zoom-in').onclick = () => { view.zoom(1 / 1.6); moved(); };
   $('zoom-out').onclick = () => { view.zoom(1.6); moved(); };
   $('fit').onclick = () => { view.fit(); view.scroll = 0; moved(); };
   $('fold').onclick = fold;
-  $('violation').hidden = !run.violation;
+  $('host').checked = run !== runs[0];
+  $('host').onchange = () => switchLanes().moved();
+  $('affected').hidden = !affected.length;
+  $('affected-previous').onclick = () => nextAffected(-1);
+  $('affected-next').onclick = () => nextAffected(1);
+  $('violation').hidden = !runs.at(-1).violation && !run.claims.length;
   $('violation').onclick = toViolation;
   $('to-timeline').onclick = toTimeline;
   $('to-report').onclick = toReport;
@@ -293,20 +398,24 @@ async function open() {
   let typing = 0;
   $('find').oninput = () => { clearTimeout(typing); typing = setTimeout(() => find($('find').value), 200); };
   $('find').onkeydown = (key) => { if (key.key === 'Enter') { clearTimeout(typing); if ($('find').value.trim() !== state.query) find($('find').value); nextHit(key.shiftKey ? -1 : 1); } };
-  if (window.innerWidth < 560) fold();
+  if (window.innerWidth < 560 && !before) fold();
   painter.measure();
   view.fit();
   const [, , since, until] = (document.querySelector('svg[data-x]')?.dataset.x ?? '').split(' ').map(fromSeconds);
   if (since > 0) view.show(since, until - since); // the cluster is older than this run
-  load();
+  if (before) {
+    view.show(before.first, before.width);
+    state.cursor = before.cursor;
+  }
   measure();
-  new ResizeObserver(measure).observe($('stage'));
-  window.addEventListener('hashchange', load);
-  window.addEventListener('beforeprint', measure);
-  window.addEventListener('afterprint', measure);
+  const resizes = new ResizeObserver(measure);
+  resizes.observe($('stage'));
+  window.addEventListener('hashchange', () => { if (location.hash !== lastHash) load(); }, { signal });
+  window.addEventListener('beforeprint', measure, { signal });
+  window.addEventListener('afterprint', measure, { signal });
   // Expose statistics and the view to tests and benchmarks. They change the page only through the normal actions.
-  window.skerry = { run, view, state, layout, picker, figures: painter.figures, actions, draw, loaded_ms: performance.now() - began };
-  document.documentElement.dataset.ready = 'yes';
+  window.skerry = { run, view, state, layout, picker, figures: painter.figures, actions, draw };
+  return actions;
 }
 
 function toggle(text, paint, on, act) {
@@ -358,8 +467,8 @@ function stubIcon(g) {
 function legendEntries(run) {
   const box = (colour, y, height) => (g) => { g.fillStyle = colour; g.fillRect(0, y, 20, height); };
   const has = (kind) => run.kinds.includes(kind);
-  const found = [];
-  if (run.roles.count) found.push(['leader, colour = term', box(termColour(2), 1, 10)]);
+  const found = run.system ? systemLegend(run) : [];
+  if (run.roles.count && !run.system) found.push(['leader, colour = term', box(termColour(2), 1, 10)]);
   if (has('commit')) found.push(['commit', (g) => { g.fillStyle = '#0b6e4f'; g.beginPath(); g.moveTo(10, 1); g.lineTo(15, 11); g.lineTo(5, 11); g.fill(); }]);
   if (has('lease')) found.push(['lease granted', (g) => { g.fillStyle = '#8a6116'; g.beginPath(); g.moveTo(10, 1); g.lineTo(15, 6); g.lineTo(10, 11); g.lineTo(5, 6); g.fill(); }], ['lease expired', (g) => { g.strokeStyle = BAD; g.lineWidth = 1.5; g.beginPath(); g.moveTo(10, 1.5); g.lineTo(14.5, 6); g.lineTo(10, 10.5); g.lineTo(5.5, 6); g.closePath(); g.stroke(); }]);
   if (has('place')) found.push(['placement decided', (g) => { g.fillStyle = '#0072b2'; g.fillRect(6, 2, 8, 8); }]);
@@ -368,7 +477,7 @@ function legendEntries(run) {
   for (const [text, ...ways] of [['succeeded', 'ok'], ['stopped', 'stopped'], ['failed', 'failed', 'oom', 'timeout'], ['fenced', 'fenced', 'lease'], ['lost', 'lost']]) {
     if (ways.some((way) => ends.has(way))) found.push([text, box(RUN_COLOURS[ways[0]], 3, 6)]);
   }
-  if (run.operations.count) found.push(['acknowledged', box(OP_COLOURS.acked, 3, 6)], ['rejected', (g) => { g.strokeStyle = OP_COLOURS.refused; g.lineWidth = 1.5; g.strokeRect(1, 3, 18, 6); }], ['unknown', (g) => { g.strokeStyle = OP_COLOURS.unknown; g.lineWidth = 1.5; g.strokeRect(1, 3, 18, 6); g.fillStyle = OP_COLOURS.unknown; g.fillRect(2, 5.4, 16, 1.2); }]);
+  if (run.operations.count && !run.system) found.push(['acknowledged', box(OP_COLOURS.acked, 3, 6)], ['rejected', (g) => { g.strokeStyle = OP_COLOURS.refused; g.lineWidth = 1.5; g.strokeRect(1, 3, 18, 6); }], ['unknown', (g) => { g.strokeStyle = OP_COLOURS.unknown; g.lineWidth = 1.5; g.strokeRect(1, 3, 18, 6); g.fillStyle = OP_COLOURS.unknown; g.fillRect(2, 5.4, 16, 1.2); }]);
   if (run.absences.count) found.push(['down', (g) => { g.fillStyle = '#5a687640'; g.fillRect(0, 0, 20, 12); g.strokeStyle = '#1c273366'; g.beginPath(); for (let x = -6; x < 20; x += 6) { g.moveTo(x, 12); g.lineTo(x + 12, 0); } g.stroke(); }]);
   if (run.bands.some((band) => band.sides.length)) found.push(['sides of a partition', (g) => { g.fillStyle = SIDES[1]; g.fillRect(0, 0, 10, 12); g.fillStyle = SIDES[0]; g.fillRect(10, 0, 10, 12); }]);
   return found;

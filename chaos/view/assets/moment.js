@@ -18,7 +18,7 @@ class Moment {
     $('cursor').value = Math.round(((us - view.first) / (view.last - view.first)) * $('cursor').max);
     if (us === this.shown) return;
     this.shown = us;
-    $('cursor-time').textContent = clock(us);
+    $('cursor-time').textContent = `${milliseconds(us)} s`;
     $('cursor').setAttribute('aria-valuetext', clock(us));
     $('matrix').replaceChildren(this.#matrix(us));
     $('logs').replaceChildren(this.#logs(us));

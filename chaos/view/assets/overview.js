@@ -63,7 +63,7 @@ class Overview {
     this.#traffic(g);
     const { roles } = run;
     for (let b = 0; b < roles.count; b++) {
-      if (roles.what(b) !== 'leader') continue;
+      if (run.system || roles.what(b) !== 'leader') continue;
       const left = this.x(roles.start[b]);
       const wide = Math.max(this.x(roles.end[b]) - left, 2);
       g.fillStyle = termColour(roles.number[b]);
@@ -74,11 +74,13 @@ class Overview {
       g.fillStyle = '#fff';
       if (g.measureText(text).width + 6 < wide) g.fillText(text, left + 3, height - 8);
     }
+    g.fillStyle = BAD;
+    for (const b of run.affected) g.fillRect(this.x(run.operations.start[b]), height - 12, 1.5, 8);
     g.fillStyle = SOFT;
     g.font = `400 11px ${FONT}`;
     g.textBaseline = 'middle';
     g.fillText('traffic', 10, 12);
-    g.fillText('leader', 10, height - 9);
+    if (!run.system || run.affected.length) g.fillText(run.system ? 'affected' : 'leader', 10, height - 9);
   }
 
   #traffic(g) {
@@ -89,6 +91,9 @@ class Overview {
     for (let m = 0; m < messages.count; m++) {
       const bin = Math.min(bins.length - 1, Math.floor((this.x(messages.start[m]) - GUTTER) / 2));
       (messages.received[m] < 0 ? lost : bins)[bin]++;
+    }
+    for (const { outcome, x, totals } of run.traffic?.links.flatMap((link) => link.series) ?? []) {
+      x.forEach((us, at) => { (outcome === 'dropped' ? lost : bins)[Math.floor((this.x(us) - GUTTER) / 2)] += totals[at + 1] - totals[at]; });
     }
     const most = Math.max(1, bins.reduce((a, b) => Math.max(a, b), 0), lost.reduce((a, b) => Math.max(a, b), 0));
     const room = height - 20;

@@ -24,7 +24,8 @@ class Painter {
   constructor(canvas, run, view, layout, state) {
     Object.assign(this, { canvas, run, view, layout, state });
     this.g = canvas.getContext('2d', { alpha: false });
-    this.faults = faultsOf(run);
+    this.faults = run.system ? [] : faultsOf(run);
+    this.targets = [];
     this.figures = { frames: 0, longest: 0, last: 0, arrows: 0, mode: '' };
   }
 
@@ -61,12 +62,16 @@ class Painter {
     g.clip();
     this.sides();
     this.gridlines();
-    this.cones();
-    paintLanes(this);
-    this.figures.arrows = paintMessages(this);
-    paintMarks(this);
-    paintRoleNames(this);
-    this.violation();
+    this.targets = [];
+    if (this.run.system) paintSystem(this);
+    else {
+      this.cones();
+      paintLanes(this);
+      this.figures.arrows = paintMessages(this);
+      paintMarks(this);
+      paintRoleNames(this);
+    }
+    this.violations();
     this.cursor();
     g.restore();
     this.names();
@@ -164,6 +169,7 @@ class Painter {
     const lines = band.links.flat().map((l) => layout.lanes[l].line);
     g.fillStyle = band.cut ? '#b3123a0c' : '#8a61160f';
     g.fillRect(left, Math.min(...lines), right - left, Math.max(...lines) - Math.min(...lines));
+    if (this.run.system) return; // connectors would look like packets
     if (!band.cut && band.links.length > 8) return; // a whole machine is affected, which the background already shows
     band.links.slice(0, 24).forEach(([from, to], number) => {
       const x = left + 4 + number * 9;
@@ -245,19 +251,24 @@ class Painter {
     });
   }
 
-  /** Mark the first violation across all lanes. */
-  violation() {
+  /** Mark the first violated invariant, and each violated claim, across all lanes. */
+  violations() {
     const { g, run, view, layout } = this;
-    if (!run.violation) return;
-    const x = view.x(run.x[run.violation.event]);
-    if (x < GUTTER || x > view.width) return;
-    g.fillStyle = BAD;
-    g.fillRect(x - 1.5, HEAD, 3, layout.total);
-    const text = `violation: ${run.violation.name}`;
-    const width = this.wide(text, 11, 700) + 18;
-    const left = x + width > view.width ? x - width : x;
-    g.fillRect(left, HEAD + view.scroll, width, 17);
-    this.words(text, left + 9, HEAD + view.scroll + 9, { colour: '#fff', weight: 700 });
+    const marks = run.violation ? [{ name: run.violation.name, x: run.x[run.violation.event] }] : run.claims;
+    let free = GUTTER;
+    for (const mark of marks) {
+      const x = view.x(mark.x);
+      if (x < GUTTER || x > view.width) continue;
+      g.fillStyle = BAD;
+      const thickness = run.system ? 1 : 3; // a thick line would hide the operation that it points at
+      g.fillRect(x - thickness / 2, HEAD, thickness, layout.total);
+      const text = `violation: ${mark.name}`;
+      const width = this.wide(text, 11, 700) + 18;
+      const left = Math.max(free, x + width > view.width ? x - width : x);
+      g.fillRect(left, HEAD + view.scroll, width, 17);
+      this.words(text, left + 9, HEAD + view.scroll + 9, { colour: '#fff', weight: 700 });
+      free = left + width + 2;
+    }
   }
 
   cursor() {
@@ -270,14 +281,16 @@ class Painter {
     }
     const x = view.x(state.cursor);
     g.fillStyle = INK;
-    g.fillRect(x - 0.75, HEAD + view.scroll, 1.5, layout.total);
+    g.fillRect(x - 0.75, HEAD + view.scroll, 1.5, state.packet < 0 ? layout.total : 0); // it would cover the packet's arrow
     g.beginPath();
     g.moveTo(x - 6, HEAD + view.scroll);
     g.lineTo(x + 6, HEAD + view.scroll);
     g.lineTo(x, HEAD + view.scroll + 8);
     g.fill();
     if (state.picked < 0) return;
-    const y = layout.lanes[this.run.lane[state.picked]].line;
+    const box = layout.lanes[this.run.lane[state.picked]];
+    const operation = this.run.operationOf?.get(state.picked);
+    const y = operation === undefined ? box.line : box.base + (this.run.operations.row[operation] + 0.5) * box.row;
     g.lineWidth = 4;
     g.strokeStyle = '#fff';
     g.beginPath();
@@ -297,7 +310,8 @@ class Painter {
       g.fillStyle = LINE;
       g.fillRect(GUTTER - 1, box.top, 1, box.height);
       this.words(this.fitted(lane.name, GUTTER - 16, 13, 650), 10, box.name, { size: 13, weight: 650 });
-      if (!lane.name.startsWith(lane.kind) && box.height > 40 && lane.kind !== 'other') this.words(lane.kind, 10, box.name + 14, { colour: SOFT, size: 10 });
+      if (lane.kind === 'member') nameMemberRows(this, l);
+      else if (!lane.name.startsWith(lane.kind) && box.height > 40 && lane.kind !== 'other') this.words(lane.kind, 10, box.name + 14, { colour: SOFT, size: 10 });
     });
   }
 
@@ -342,7 +356,7 @@ class Painter {
     g.fillStyle = '#fff';
     g.fillRect(0, 0, GUTTER - 1, HEAD - 1);
     this.words('time', 10, HEAD - 13, { colour: SOFT, size: 11 });
-    this.words('faults', 10, 10, { colour: SOFT, size: 11 });
+    if (!this.run.system) this.words('faults', 10, 10, { colour: SOFT, size: 11 });
   }
 }
 

@@ -73,7 +73,7 @@ function paintRoleNames(p) {
 /** Set the bar height from the number of rows in view. */
 function divideRows(p) {
   const used = p.run.lanes.map(() => 1);
-  for (const bars of [p.run.workloads, p.run.operations]) {
+  for (const bars of p.run.barTables) {
     bars.within(p.view.first, p.view.last, (b) => { used[bars.lane[b]] = Math.max(used[bars.lane[b]], bars.row[b] + 1); });
   }
   p.layout.rowsFor(used);

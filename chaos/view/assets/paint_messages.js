@@ -54,9 +54,9 @@ function paintArrows(p, list) {
     return paths.get(style);
   };
   for (const m of list) {
-    if (state.cone && inPast(state.cone, run, m)) arrow(p, path('past'), m, true);
-    else if (state.cone && inFuture(state.cone, run, m)) arrow(p, path('future'), m, true);
-    else arrow(p, path(messages.classes[messages.class[m]]), m, heads);
+    if (state.cone && inPast(state.cone, run, m)) arrow(path('past'), ends(p, m), true);
+    else if (state.cone && inFuture(state.cone, run, m)) arrow(path('future'), ends(p, m), true);
+    else arrow(path(messages.classes[messages.class[m]]), ends(p, m), heads);
   }
   const crowded = list.length > 700 ? 0.4 : list.length > 250 ? 0.6 : 0.85;
   for (const [style, found] of paths) {
@@ -92,8 +92,7 @@ function ends(p, m) {
   return [view.x(messages.start[m]), from.line, view.x(messages.end[m]), to.line];
 }
 
-function arrow(p, path, m, head) {
-  const [x1, y1, x2, y2] = ends(p, m);
+function arrow(path, [x1, y1, x2, y2], head) {
   path.moveTo(x1, y1);
   path.lineTo(x2, y2);
   if (!head) return;

@@ -17,7 +17,7 @@ class Panel {
     for (const name of ['story', 'event', 'found', 'help']) $(`tab-${name}`).onclick = () => this.open(name);
     document.querySelector('[role="tablist"]').onkeydown = (key) => this.#arrow(key);
     this.story();
-    this.event(null);
+    this.event(-1);
     this.found('', []);
     this.open('story');
   }
@@ -60,22 +60,41 @@ class Panel {
     if (sentence && this.current === 'story') sentence.item.scrollIntoView({ block: 'nearest' });
   }
 
-  event(cone) {
+  packet(packet) {
+    const { traffic } = this.run;
+    const row = element('div', { class: 'row' });
+    for (const [text, index] of [['‹ previous packet', packet.index - 1], ['next packet ›', packet.index + 1]]) {
+      if (index < 0 || index >= traffic.sent.length) continue;
+      row.appendChild(element('button', { type: 'button' }, text)).onclick = () => this.actions.pickPacket(traffic.packet(index));
+    }
+    $('pane-event').replaceChildren(element('div', { class: 'event' }, row, element('h2', {}, traffic.describe(packet)), fieldTable(traffic.details(packet))));
+  }
+
+  /** Show an event. The events of a system under test have no cones, because packets do not show causality. */
+  event(e, cone) {
     const pane = $('pane-event');
-    if (!cone) {
+    if (e < 0) {
       pane.replaceChildren(element('p', { class: 'empty' }, 'Click an event in the diagram, or press Enter to select the one nearest the centre. Its fields, causes and effects appear here.'));
       return;
     }
     const { run } = this;
-    const e = cone.event;
-    const table = element('table', {});
+    if (run.system) { pane.replaceChildren(this.#memberEvent(e)); return; }
     const rows = [['at', `${toSeconds(run.x[e]).toFixed(6)} s`], ['UTC', run.utc(e)], ['kind', run.name(e)], ...run.fields(e), ['lc', run.lc[e]], ['hlc', run.hlc(e)], ['t', run.wall(e)]];
-    for (const [name, value] of rows) table.append(element('tr', {}, element('th', { scope: 'row' }, name), element('td', {}, shown(value))));
     const cones = element('p', { class: 'cone' }, element('b', { class: 'past' }, `${cone.past.size.toLocaleString('en')} before`), ' · ',
       element('b', { class: 'future' }, `${cone.future.size.toLocaleString('en')} after`), ` of ${counted(run.count - 1, 'event')}`);
     const broken = run.violation?.event === e ? element('p', { class: 'broken' }, element('b', {}, `First violation: ${run.violation.name}. `), run.violation.detail) : '';
     pane.replaceChildren(element('div', { class: 'event' }, broken, element('h2', {}, describeEvent(run, e)), element('p', { class: 'ref', title: 'Event ID' }, run.ref(e)),
-      this.#links(e), cones, table));
+      this.#links(e), cones, fieldTable(rows)));
+  }
+
+  #memberEvent(e) {
+    const { run } = this;
+    const { operations } = run;
+    const b = run.operationOf.get(e);
+    const times = b === undefined ? [['time', clock(run.x[e], 1)]] : [['start', clock(operations.start[b], 1)], ['end', clock(operations.end[b], 1)]];
+    const fields = run.fields(operations.last[b] ?? e).filter(([name, value]) => value !== '' && !['run', 'time', 'at'].includes(name));
+    const heading = element('h2', { class: operations.what(b) === 'affected' ? 'broken' : '' }, describeEvent(run, e));
+    return element('div', { class: 'event' }, heading, this.#links(e), fieldTable([...times, ...fields]));
   }
 
   /** Build buttons that go to causes, effects and the neighbouring events on the lane. */
@@ -102,7 +121,7 @@ class Panel {
   found(query, hits, more = 0) {
     const list = element('ol', { class: 'hits' });
     for (const e of hits.slice(0, 300)) {
-      const button = element('button', { type: 'button' }, element('time', {}, toSeconds(this.run.x[e]).toFixed(3)), marked(describeEvent(this.run, e), query));
+      const button = element('button', { type: 'button' }, element('time', {}, milliseconds(this.run.x[e])), marked(describeEvent(this.run, e), query));
       button.onclick = () => this.actions.pick(e, true);
       list.append(element('li', {}, button));
     }
@@ -110,6 +129,10 @@ class Panel {
     const head = query ? `${counted(total, 'event')} with “${query}”${total > 300 ? '; the first 300' : ''}` : 'Type a ref (node/incarnation/number) or any text above, such as a job name, term=4 or an error code.';
     $('pane-found').replaceChildren(element('p', { class: 'empty' }, head), list);
   }
+}
+
+function fieldTable(rows) {
+  return element('table', {}, ...rows.map(([name, value]) => element('tr', {}, element('th', { scope: 'row' }, name), element('td', {}, shown(value)))));
 }
 
 function shown(value) { return typeof value === 'string' ? value : JSON.stringify(value, null, value && typeof value === 'object' && JSON.stringify(value).length > 34 ? 1 : 0); }

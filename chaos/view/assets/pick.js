@@ -12,10 +12,39 @@ class Picker {
     const bar = this.#bar(x, height, lane);
     if (bar >= 0) return bar;
     const box = this.layout.lanes[lane];
+    if (this.run.system) return this.#member(x, height - box.line, lane);
     const near = Math.abs(height - box.line) < 34 ? this.#event(x, lane, 9) : -1;
     if (near >= 0 && Math.abs(height - box.line) < 16) return near;
     const message = this.#message(x, height);
     return message >= 0 ? message : near;
+  }
+
+  /** Return the nearest packet, or else the capture gap or the link at a point. */
+  target(x, y) {
+    if (x < GUTTER || y < HEAD) return undefined;
+    const height = y + this.view.scroll;
+    const away = ({ line, area }) => {
+      if (line) return distance(x, height, ...line);
+      const [left, top, width, tall] = area;
+      return x >= left && x < left + width && height >= top && height < top + tall ? 5 : Infinity;
+    };
+    return this.painter.targets.filter((target) => away(target) <= 5).sort((a, b) => away(a) - away(b))[0];
+  }
+
+  /** Return the log line, restart or state at a point that is `below` pixels under a member's baseline. */
+  #member(x, below, lane) {
+    const { run, view } = this;
+    const away = (e) => Math.abs(view.x(run.x[e]) - x);
+    const nearest = (events, most) => events.filter((e) => run.lane[e] === lane && away(e) <= most).sort((a, b) => away(a) - away(b))[0] ?? -1;
+    if (below > STATE_HEIGHT / 2) return -1;
+    if (below < -STATE_HEIGHT / 2) {
+      const output = run.outputOf[lane];
+      const at = firstNotBelow(output.x, view.us(x));
+      return nearest(output.events.slice(Math.max(0, at - 1), at + 1), 3);
+    }
+    let e = nearest([...run.restarts], 8);
+    if (e < 0) run.roles.within(view.us(x), view.us(x), (b) => { if (run.roles.lane[b] === lane) e = run.roles.first[b]; });
+    return e;
   }
 
   #event(x, lane, most) {
@@ -33,14 +62,17 @@ class Picker {
   }
 
   #bar(x, y, lane) {
-    for (const bars of [this.run.workloads, this.run.operations]) {
+    for (const bars of this.run.barTables) {
       if (!bars.rows[lane]) continue;
       const box = this.layout.lanes[lane];
       const row = Math.floor((y - box.base) / box.row);
       const [from, to] = [this.view.us(x - 3), this.view.us(x + 3)];
       let best = -1;
-      bars.within(from, to, (b) => { if (bars.lane[b] === lane && bars.row[b] === row) best = bars.first[b]; });
-      if (best >= 0) return best;
+      bars.within(from, to, (b) => {
+        const covered = best >= 0 && bars.what(best) === 'affected' && bars.what(b) !== 'affected';
+        if (bars.lane[b] === lane && bars.row[b] === row && !covered) best = b;
+      });
+      if (best >= 0) return bars.first[best];
     }
     return -1;
   }
@@ -88,6 +120,32 @@ function distance(x, y, x1, y1, x2, y2) {
 
 /** Describe an event in one line. */
 function describeEvent(run, e) {
+  const subject = run.lanes[run.lane[e]].kind === 'faults' ? '' : `${run.node(e)} `;
+  return `${subject}${eventWords(run, e)}`.slice(0, 300);
+}
+
+function describeOperation(run, e) {
+  const { operations } = run;
+  const b = run.operationOf?.get(e);
+  if (b === undefined) return 'operation';
+  const [type, error] = ['type', 'error'].map((name) => plain(run.field(operations.last[b], name) ?? ''));
+  const outcome = type === 'info' ? 'outcome unknown' : type;
+  return `${operations.label(b)}: ${outcome}${error && ` (${error})`}${operations.what(b) === 'affected' ? ', affected by the violation' : ''}`;
+}
+
+function describeProcess(run, e) {
+  if (run.field(e, 'do') === 'start') return run.restarts.has(e) ? 'restarted' : 'started';
+  const { signal, code } = run.field(e, 'exit') ?? {};
+  return signal ? `exited on signal ${plain(signal)}` : `exited with code ${plain(code ?? 'unknown')}`;
+}
+
+function describeMember(run, e) {
+  const roles = [run.field(e, 'roles') ?? []].flat().map(plain).join(', ');
+  return `${run.restarts?.has(e) ? 'restarted, and ' : ''}was seen ${plain(run.field(e, 'state'))}${roles ? ` as ${roles}` : ', without a role'}`;
+}
+
+/** Describe an event without its lane's name. */
+function eventWords(run, e) {
   const f = (name) => { const value = run.field(e, name); return value === undefined || value === null ? '' : plain(value); };
   const words = {
     send: () => `sends ${f('type')} to ${f('to')}`,
@@ -100,7 +158,10 @@ function describeEvent(run, e) {
     apply: () => `applies ${f('first') === f('index') ? f('index') : `${f('first')}–${f('index')}`}`,
     op: () => `${f('op')} ${f('key')}: ${{ invoke: 'sent', ok: 'acknowledged', fail: `rejected ${f('code')}`, info: `unknown ${f('code')}` }[f('ph')] || f('ph')}`,
     place: () => `${f('do')} ${f('allocation')} on ${f('node')}${f('by') && `, decided by ${f('by')}`}`,
-    run: () => `${f('do')} ${f('allocation')} (attempt ${f('attempt')})`,
+    run: () => (run.system ? describeProcess(run, e) : `${f('do')} ${f('allocation')} (attempt ${f('attempt')})`),
+    member: () => describeMember(run, e),
+    operation: () => describeOperation(run, e),
+    output: () => f('text'),
     job: () => `${f('do')} ${f('job')}`,
     node: () => `${f('do')} ${f('node')}: ${f('state')}`,
     fault: () => `fault ${f('kind')} on ${f('target')}`,
@@ -110,5 +171,5 @@ function describeEvent(run, e) {
     note: () => f('text'),
     inv: () => `invariant ${f('name')} ${f('ok') === 'false' ? 'violated' : 'checked'}`,
   }[run.name(e)];
-  return `${run.node(e)} ${words ? words() : run.name(e)}`.slice(0, 300);
+  return words ? words() : run.name(e);
 }

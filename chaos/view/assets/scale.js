@@ -85,6 +85,9 @@ function clock(us, step = 1000) {
   return hours ? `${hours}:${minutes.padStart(5, '0')}` : `${minutes} min`;
 }
 
+/** Format a time in seconds. It is cut off after the millisecond, as in the story. */
+function milliseconds(us) { return (Math.floor((us - ZERO) / 1000) / 1000).toFixed(3); }
+
 function duration(us) {
   if (us < 1000) return `${Math.round(us)} µs`;
   if (us < 1e6) return `${(us / 1000).toFixed(us < 1e4 ? 2 : us < 1e5 ? 1 : 0)} ms`;

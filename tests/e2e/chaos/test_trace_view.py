@@ -10,12 +10,14 @@ from pathlib import Path
 import pytest
 from playwright.async_api import Page
 
+from chaos.scenario.results import RunResult
 from chaos.trace.events import Event, Trace
 from chaos.trace.reader import read_trace
 from chaos.view.page import render
-from tests.support.browser import PageLog, chromium, load, settle, tab, type_key, wait_for_script
+from tests.support.browser import PageLog, chromium, load, press, settle, tab, type_key, wait_for_script
 from tests.support.traces.builder import good_run
 from tests.support.traces.faults import on_links
+from tests.support.traces.system_runs import LOST_MS, busy_traffic, lossy_run, packet
 from tests.support.traces.view_runs import long_run, partitioned_run
 
 pytestmark = pytest.mark.browser
@@ -50,12 +52,12 @@ async def page(browser: str) -> AsyncIterator[Page]:
 
 
 @pytest.fixture
-def written(tmp_path: Path) -> Callable[[Trace], str]:
+def written(tmp_path: Path) -> Callable[..., str]:
     """Writes a trace's page; returns its address."""
 
-    def write(trace: Trace) -> str:
+    def write(trace: Trace, result: RunResult | None = None) -> str:
         file = tmp_path / "page.html"
-        file.write_text(render(trace, title="run"))
+        file.write_text(render(trace, result, title="run"))
         return f"file://{file}"
 
     return write
@@ -355,3 +357,83 @@ async def test_theme_follows_the_system_and_the_button(page, written, good):
     await page.click("#theme")
     assert await page.evaluate(looks) == ["rgb(244, 246, 249)", False]
     assert await page.evaluate("violation.hidden"), "this run violates nothing"
+
+
+async def _click_target(page: Page, text: str) -> None:
+    """Click the packet or the link whose tooltip has this text."""
+    x, y = await page.evaluate(
+        """(text) => {
+      const { line, area } = skerry.picker.painter.targets.find((target) => target.describe(0).includes(text));
+      const between = (from, to) => from + 0.6 * (to - from);
+      const [x, y] = line ? [between(line[0], line[2]), between(line[1], line[3])] : [400, area[1] + 5];
+      return [x, y - skerry.view.scroll]; }""",
+        text,
+    )
+    await page.click("#chart", position={"x": x, "y": y})
+    await settle(page)
+
+
+async def _after_pressing(page: Page, label: str, selector: str) -> str:
+    await press(page, label)
+    await settle(page)
+    return await page.inner_text(selector)
+
+
+async def test_claim_leads_to_every_affected_operation_also_on_the_last_of_many_lanes(page, written):
+    await load(page, written(*lossy_run([], members=30, victim=29)))
+    assert await _after_pressing(page, "Show in the timeline", "#cursor-time") == "2.100 s"
+    assert await page.evaluate("skerry.layout.lanes.at(-1).floor - skerry.view.scroll < skerry.view.height")
+    assert {"violation: no-lost-elements", "#1", "kill db.2", "primary"} <= set(await page.evaluate(PAINTED))
+    for label, ms in (("Next", 2100), ("Next", 2300), ("Previous", 2100), ("Previous", 4900), ("Previous", 4700)):
+        shown = await _after_pressing(page, f"{label} affected", "#pane-event h2")
+        assert shown == f"db.29 add {ms}: ok, affected by the violation"
+
+    await page.get_by_label("Skerry's lanes").check()
+    assert "n1" in await page.evaluate(PAINTED)
+    assert await page.inner_text("#cursor-time") == "4.700 s"
+    assert await page.is_hidden("#log")
+    assert await _after_pressing(page, "#1", "#affected-count") == f"{len(LOST_MS)} of {len(LOST_MS)} affected"
+    assert "n1" not in await page.evaluate(PAINTED)
+
+
+async def test_merged_log_follows_the_cursor_and_moves_it(page, written):
+    await load(page, written(*lossy_run([], text=EVIL)))
+    current = await _after_pressing(page, "Show in the timeline", "#log [aria-current=true]")
+    assert current.split("\n") == ["2.100", "db.0", f"line 2100.{EVIL}"]
+    await page.get_by_label("Search the log").press_sequentially("db.2 restart")
+    await page.locator("#log-rows button").click()
+    await settle(page)
+    assert await page.inner_text("#cursor-time") == "7.100 s"
+    await page.get_by_role("tab", name="Story").click()
+    assert await page.locator(".story button", has_text="db.2 restarted").locator("time").inner_text() == "7.100"
+    assert await page.evaluate("window.hacked") is None
+
+
+async def test_click_on_an_arrow_shows_what_became_of_the_packet(page, written):
+    packets = {
+        "open connection, delivered": packet(500, kind="open"),
+        "14 bytes, delayed": packet(1000, flight_us=400_000, fate="delayed", retransmissions=2),
+        "a service: 14 bytes, dropped": packet(2600, target="", flight_us=None, fate="dropped"),
+        "connection refused": packet(6500, kind="refuse"),
+        "connection reset by the network": packet(7500, source="", kind="reset", is_forged=True),
+        "fate unknown": packet(8200, flight_us=None, fate="unknown"),
+        "14 bytes, delivered": packet(9000, text=EVIL),
+    }
+    await load(page, written(*lossy_run(list(packets.values()))) + "#t=0&w=10")
+    for text in packets:
+        await _click_target(page, text)
+        assert text in await page.inner_text("#pane-event h2")
+    details = await page.inner_text("#pane-event")
+    assert "9.000200 s, after 200 µs ± 1.50 ms" in details
+    assert EVIL in details
+    assert await page.evaluate("window.hacked") is None
+
+
+async def test_links_zoom_into_packets_and_the_page_says_where_it_has_only_counts(page, written, monkeypatch):
+    monkeypatch.setattr("chaos.view.packets.PACKETS_MAX", 3500)
+    await load(page, written(*lossy_run(busy_traffic(5000))) + "#t=0&w=10.1")
+    assert {"counts only", "→ db.1"} <= set(await page.evaluate(PAINTED))
+    assert "5,000 packets in view" in await page.inner_text("#status")
+    await _click_target(page, "db.1 → db.2")
+    assert await page.evaluate("skerry.figures.arrows") > 0
+    assert "counts only" not in await page.inner_text("#status")

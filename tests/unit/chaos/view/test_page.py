@@ -103,7 +103,7 @@ def test_the_page_holds_the_whole_run(page):
     packed = page.split('id="data">')[1].split("<")[0]
     raw = base64.b64decode(packed)
     assert raw[4:8] == bytes(4), "no time of writing: the same trace gives the same page at any time"
-    data = msgspec.json.decode(gzip.decompress(raw))
+    (data,) = msgspec.json.decode(gzip.decompress(raw))
     assert data["v"] == 1
     assert data["summary"]["events"] == data["events"]["count"] > 100
 

@@ -72,7 +72,7 @@ def test_report_leads_with_the_history_and_escapes_everything():
     page = report(made.trace(), history=Verdict(False, "register", f"Stale {EVIL}", cited), notes=(f"Note {EVIL}",))
     assert EVIL not in page
     assert page.index("Stale") < page.index("Note ") < page.index("Summary") < page.index("Allocations and clients")
-    for expected in ("bar bad cited", "restarted on a1", "1.250 s  &lt;img", "one-way cut db.0→db.1 db.0→db.2"):
+    for expected in ("bar bad cited", "restarted on a1", "one-way cut db.0→db.1 db.0→db.2"):
         assert expected in page
     for absent in ("What clients saw", "No writes were sent", "acknowledged write"):
         assert absent not in page
@@ -204,7 +204,7 @@ def test_run_that_never_became_ready_shows_nothing_of_earlier_runs(has_output):
     assert "No fault was injected." in page
     assert "14:14:20 UTC" in page
     assert "kill" not in page
-    assert ("   2.000 s  no" in page) == has_output
+    assert ("↳ log" in page) == has_output
     assert not any(re.search("kill|sent", sentence.text) for sentence in explain_trace(made.trace(), "r"))
 
 

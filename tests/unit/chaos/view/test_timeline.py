@@ -10,7 +10,8 @@ from hypothesis import strategies as st
 
 from chaos.explain.summary import explain_trace
 from chaos.trace.events import Event, Trace
-from chaos.view.page_data import column, page_data
+from chaos.view.columns import column
+from chaos.view.page_data import page_data
 from chaos.view.report import Report
 from chaos.view.timeline import (
     DELIVERED,

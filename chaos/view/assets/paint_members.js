@@ -1,0 +1,136 @@
+// Draw the lanes of a system under test. From the top, a member has log lines, its state, client operations and links.
+
+const STATE_HEIGHT = 14;
+const ROLE_COLOURS = ['#0067a3', '#6656a6', '#6f6f00', '#0b7373', '#a84f84'];
+const STATE_COLOURS = { running: '#cfd7df', starting: '#f3dfb0', exited: '#f0c4cd', killed: '#f0c4cd', stopped: '#f0c4cd' };
+const SYSTEM_OP_COLOURS = { ...OP_COLOURS, refused: '#9aa6b2', affected: BAD };
+
+const roleColour = (number) => ROLE_COLOURS[(number - 1) % ROLE_COLOURS.length];
+
+function paintSystem(p) {
+  const { run } = p;
+  divideRows(p);
+  paintFaults(p);
+  if (run.traffic) p.figures.arrows = paintTraffic(p);
+  paintStates(p);
+  paintLogTicks(p);
+  paintBars(p, run.operations, SYSTEM_OP_COLOURS, SOFT);
+  paintEvidence(p);
+  for (const e of run.restarts) restartMark(p.g, p.view.x(run.x[e]), p.layout.lanes[run.lane[e]].line);
+}
+
+/** Draw the fault lane. The name of a short fault extends beyond its bar, up to the next fault. */
+function paintFaults(p) {
+  const { g, view, run: { faults } } = p;
+  const [box] = p.layout.lanes;
+  const nextOfRow = [];
+  for (let b = faults.count - 1; b >= 0; b--) {
+    const extent = p.extent(faults.start[b], faults.end[b], 3);
+    if (!extent) continue;
+    const [left, row] = [Math.max(extent[0], GUTTER), faults.row[b]];
+    const y = box.base + row * box.row;
+    g.fillStyle = '#e9c98a';
+    g.fillRect(left, y, extent[1] - left, box.row - 1);
+    const text = p.fitted(faults.label(b), (nextOfRow[row] ?? view.width) - left - 12, 11, 600);
+    p.words(text, left + 9, y + box.row / 2, { colour: '#573a05', weight: 600 });
+    nextOfRow[row] = left;
+  }
+}
+
+function paintStates(p) {
+  const { g, view, layout, run: { roles } } = p;
+  roles.within(view.first, view.last, (b) => {
+    const extent = p.extent(roles.start[b], roles.end[b], 2);
+    if (!extent) return;
+    const [left, right] = [Math.max(extent[0], GUTTER), extent[1]];
+    const { line } = layout.lanes[roles.lane[b]];
+    const [state, role] = [roles.what(b), roles.label(b)];
+    g.fillStyle = role ? roleColour(roles.number[b]) : (Object.hasOwn(STATE_COLOURS, state) && STATE_COLOURS[state]) || '#d9d2ea';
+    g.fillRect(left, line - STATE_HEIGHT / 2, right - left, STATE_HEIGHT);
+    const text = role && state !== 'running' ? `${role} (${state})` : role || state;
+    const weight = role ? 700 : 400;
+    p.words(p.fitted(text, right - left - 12, 11, weight), left + 9, line + 0.5, { colour: role ? '#fff' : INK, weight });
+  });
+}
+
+function paintLogTicks({ g, run, view, layout }) {
+  g.fillStyle = INK;
+  run.outputOf.forEach(({ x }, lane) => {
+    for (let at = firstNotBelow(x, view.first); x[at] <= view.last; at = firstNotBelow(x, x[at] + 2 * view.scale, at + 1)) {
+      g.fillRect(view.x(x[at]) - 0.5, layout.lanes[lane].line - STATE_HEIGHT / 2 - 8, 1, 6);
+    }
+  });
+}
+
+/** Mark the affected and cited operations on top of all others, so that no neighbour can cover them. */
+function paintEvidence(p) {
+  const { g, run, layout } = p;
+  const { operations } = run;
+  const reached = new Map();
+  const labels = [];
+  g.fillStyle = BAD;
+  for (const b of run.evidence) {
+    const extent = p.extent(operations.start[b], operations.end[b], 2);
+    if (!extent) continue;
+    const [left] = extent;
+    const box = layout.lanes[operations.lane[b]];
+    if (operations.number[b]) labels.push({ box, left, text: `#${operations.number[b]}` });
+    const y = box.base + operations.row[b] * box.row;
+    if (operations.what(b) !== 'affected' || left < reached.get(y) + 1) continue;
+    reached.set(y, left);
+    affectedMark(g, left, y, Math.max(2, box.row - 1.5));
+  }
+  const free = new Map();
+  for (const { box, left, text } of labels) { // neighbouring labels move aside, because each is in the report's table
+    const x = Math.max(left - 2, free.get(box) ?? GUTTER);
+    p.words(text, x, box.links - 4, { colour: BAD, size: 10, weight: 700, halo: '#fff' });
+    free.set(box, x + p.wide(text, 10, 700) + 3);
+  }
+}
+
+/** Draw a pin, which differs from an ordinary operation in shape as well as in colour. */
+function affectedMark(g, x, y, height) {
+  g.fillStyle = BAD;
+  g.fillRect(x, y, 2, height);
+  g.fillRect(x - 1, y - 3, 4, 4);
+}
+
+function restartMark(g, x, y) {
+  g.fillStyle = INK;
+  g.beginPath();
+  g.moveTo(x, y - 7);
+  g.lineTo(x + 8, y);
+  g.lineTo(x, y + 7);
+  g.fill();
+}
+
+/** Name the rows of a member's lane, in the gutter. */
+function nameMemberRows(p, lane) {
+  const { traffic } = p.run;
+  const box = p.layout.lanes[lane];
+  const label = (text, y) => p.words(p.fitted(text, GUTTER - 14, 10), GUTTER - 7, y, { colour: SOFT, size: 10, align: 'right' });
+  if (box.rows) label('client', box.base + 6);
+  if (p.figures.mode !== 'density') return;
+  traffic.linksOf[lane].forEach((link, row) => {
+    label(link.source < 0 ? '← a service' : `→ ${traffic.name(link.target)}`, box.links + (row + 1) * box.linkRow - 6);
+  });
+}
+
+/** Return the [text, paint] entries of the legend that apply to this system. */
+function systemLegend(run) {
+  const { operations, traffic } = run;
+  const box = (colour) => (g) => { g.fillStyle = colour; g.fillRect(7, 1, 6, 10); };
+  const outcomes = new Set(Array.from({ length: operations.count }, (_, b) => operations.what(b)));
+  const entries = [['acked', 'operation ok'], ['refused', 'failed'], ['unknown', 'outcome unknown']]
+    .filter(([outcome]) => outcomes.has(outcome)).map(([outcome, text]) => [text, box(SYSTEM_OP_COLOURS[outcome])]);
+  if (outcomes.has('affected')) entries.push(['affected by the violation', (g) => affectedMark(g, 9, 3, 9)]);
+  entries.push(['log line', (g) => { g.fillStyle = INK; g.fillRect(10, 3, 1, 6); }]);
+  if (run.restarts.size) entries.push(['restart', (g) => restartMark(g, 6, 6)]);
+  if (!traffic) return entries;
+  const seen = new Set(traffic.links.flatMap((link) => link.series.map((series) => series.outcome))).add('open');
+  for (const [outcome, { colour, dash, text }] of Object.entries(PACKET_STYLES)) {
+    if (seen.has(outcome)) entries.push([outcome === 'delivered' ? 'packet delivered' : text, outcome === 'dropped' ? stubIcon : (g) => stroke(g, colour, dash)]);
+  }
+  if (traffic.gaps.length) entries.push(['not captured', (g) => gapBox(g, 1, 1, 18, 10)]);
+  return entries;
+}

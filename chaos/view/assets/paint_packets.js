@@ -1,0 +1,167 @@
+// Draw the traffic of a system under test: an arrow for each packet or, if they are too many, a strip for each link.
+// Everything that is drawn is also added to `p.targets`, so that the pointer finds exactly what the reader sees.
+
+const PACKET_ARROWS_MAX = 250;
+const PACKET_LABELS_MAX = 60;
+const BUCKET_PIXELS = 5;
+const PACKET_STYLES = {
+  delivered: { colour: '#7d91a5', dash: [], text: 'delivered' },
+  delayed: { colour: '#c77700', dash: [], text: 'delayed' },
+  dropped: { colour: BAD, dash: [], text: 'dropped' },
+  unknown: { colour: '#55524a', dash: [2, 3], text: 'fate unknown' },
+  open: { colour: '#0b8686', dash: [7, 2], text: 'connection opened' },
+  reset: { colour: '#9b2fae', dash: [7, 2], text: 'refused or reset' },
+};
+
+/** Draw the traffic in view, and return how many packets were drawn as arrows. */
+function paintTraffic(p) {
+  const { view, figures, run: { traffic } } = p;
+  const visible = [];
+  const kept = traffic.spans.within(view.first, view.last, (index) => { if (visible.length < PACKET_ARROWS_MAX) visible.push(index); });
+  // Late packets from before the view do not count, or no zoom would reveal the arrows of a link with a long delay.
+  const [first, last] = [view.first, view.last].map((us) => firstNotBelow(traffic.sent, us));
+  const countedOnly = traffic.counted.filter(([start, end]) => start <= view.last && end >= view.first);
+  const dense = last - first > PACKET_ARROWS_MAX;
+  figures.mode = dense || countedOnly.length ? 'density' : 'arrows';
+  figures.countedOnly = countedOnly.length > 0;
+  figures.inView = countedOnly.length ? traffic.links.reduce((sum, link) => sum + traffic.count(link, view.first, view.last).all, 0) : kept;
+  for (const gap of traffic.gaps) paintGap(p, gap);
+  if (figures.mode === 'density') paintLinks(p);
+  for (const [start, end] of countedOnly) paintCountedOnly(p, start, end);
+  if (dense) return 0;
+  const indexes = new Set(visible);
+  for (let index = first; index < last; index++) indexes.add(index);
+  const arrows = [...indexes].map((index) => paintPacket(p, traffic.packet(index)));
+  if (arrows.length <= PACKET_LABELS_MAX) namePackets(p, arrows);
+  return arrows.length;
+}
+
+function paintGap(p, { lane, start, end, why }) {
+  const extent = p.extent(start, end, 2);
+  if (!extent) return;
+  const box = p.layout.lanes[lane];
+  const left = Math.max(extent[0], GUTTER);
+  const area = [left, box.links, extent[1] - left, box.top + box.height - box.links - 2];
+  gapBox(p.g, ...area);
+  const text = `not captured: ${why}`;
+  p.words(p.fitted(text, area[2] - 8, 10), left + 4, box.links + area[3] / 2, { colour: SOFT, size: 10 });
+  p.targets.push({ area, describe: () => text });
+}
+
+function gapBox(g, ...area) {
+  g.fillStyle = '#eeeeea';
+  g.fillRect(...area);
+  g.strokeStyle = '#8b8b83';
+  g.lineWidth = 1;
+  g.setLineDash([2, 3]);
+  g.strokeRect(...area);
+  g.setLineDash([]);
+}
+
+function paintCountedOnly(p, start, end) {
+  const [left, right] = p.extent(start, end, 2);
+  const y = p.view.scroll + p.view.height - 15;
+  p.g.fillStyle = '#e3e8ed';
+  p.g.fillRect(left, y, right - left, 15);
+  p.words(p.fitted('counts only', right - left - 8, 10), Math.max(left, GUTTER) + 4, y + 8, { size: 10 });
+}
+
+/** Draw each link's packets as columns, stacked by outcome. All links share one scale. */
+function paintLinks(p) {
+  const { g, view, layout, run: { traffic } } = p;
+  const step = traffic.bin * Math.ceil((BUCKET_PIXELS * view.scale) / traffic.bin);
+  const bucketOf = (us) => Math.floor(us / step) * step;
+  const columns = [];
+  let most = 1;
+  layout.lanes.forEach((box, lane) => traffic.linksOf[lane].forEach((link, row) => {
+    const top = box.links + row * box.linkRow;
+    if (top + box.linkRow < view.scroll || top > view.scroll + view.height) return;
+    const foot = top + box.linkRow - 1;
+    g.fillStyle = '#1c273318';
+    g.fillRect(GUTTER, foot, view.width, 1);
+    for (let us = bucketOf(view.first); us < view.us(view.width); us += step) {
+      const counts = traffic.count(link, us, us + step);
+      if (counts.all) columns.push({ us, foot, counts, room: box.linkRow - 2 });
+      most = Math.max(most, counts.all);
+    }
+    const describe = (us) => describeBucket(traffic, link, bucketOf(us), step);
+    p.targets.push({ area: [GUTTER, top, view.width, box.linkRow], link, describe });
+  }));
+  g.globalAlpha = 0.62; // the roles and the operations come first
+  for (const [outcome, { colour }] of Object.entries(PACKET_STYLES)) {
+    g.fillStyle = colour;
+    for (const column of columns.filter(({ counts }) => counts[outcome])) {
+      const { us, counts, room } = column;
+      const whole = 3 + (room - 3) * Math.sqrt(counts.all / most);
+      const height = Math.max(2, (whole * counts[outcome]) / counts.all); // one drop in a thousand stays visible
+      column.foot -= height;
+      g.fillRect(view.x(us), column.foot, step / view.scale - 1, height);
+    }
+  }
+  g.globalAlpha = 1;
+}
+
+function describeBucket(traffic, link, us, step) {
+  const counts = traffic.count(link, us, us + step);
+  const parts = Object.entries(PACKET_STYLES).filter(([outcome]) => counts[outcome]).map(([outcome, { text }]) => `${counts[outcome]} ${text}`);
+  return `${traffic.route(link)}: ${parts.join(', ') || 'no packets'}\nin ${duration(step)} from ${clock(us)} · click to zoom in`;
+}
+
+/** Return the [x1, y1, x2, y2] of a packet's arrow. One that was not seen to arrive ends on the way. */
+function packetLine({ view, layout }, { source, target, sent, flight_us: flight }) {
+  const lineOf = (lane, other) => (lane < 0 ? layout.lanes[Math.max(other, 0)].line + 56 : layout.lanes[lane].line);
+  const [from, to] = [lineOf(source, target), lineOf(target === source ? -1 : target, source)];
+  const edge = (Math.sign(to - from) * STATE_HEIGHT) / 2;
+  const x = view.x(sent);
+  if (flight === null) return [x, from + edge, x + 5, from + Math.sign(to - from) * Math.min(90, 26 + Math.abs(to - from) * 0.17)];
+  return [x, from + edge, view.x(sent + Math.max(0, flight)), to - edge];
+}
+
+function paintPacket(p, packet) {
+  const { g, view, state, run: { traffic } } = p;
+  const opens = packet.outcome === 'delivered' && ['open', 'accept'].includes(packet.kind);
+  const { colour, dash } = PACKET_STYLES[opens ? 'open' : packet.outcome];
+  const line = packetLine(p, packet);
+  const [x1, y1, x2, y2] = line;
+  const picked = state.packet === packet.index;
+  const path = new Path2D();
+  arrow(path, line, packet.flight_us !== null);
+  g.strokeStyle = colour;
+  g.lineWidth = picked ? 3 : 1;
+  g.setLineDash(x2 - x1 < 4 * view.width ? dash : []); // the browser also computes the dashes outside the canvas
+  g.stroke(path);
+  g.setLineDash([]);
+  g.fillStyle = colour;
+  g.fillRect(x1 - 2, y1 - 3, 4, 6); // tells an arrow that starts on a lane from one that crosses it
+  if (packet.fate === 'dropped') p.cross(x2, y2, 3);
+  if (packet.fate === 'unknown') p.words('?', x2, y2 + Math.sign(y2 - y1) * 5, { colour, weight: 700, align: 'center' });
+  if (picked && packet.flight_us !== null) {
+    const error = traffic.clockError / view.scale;
+    g.fillStyle = '#1c273355';
+    g.fillRect(x2 - error, y2 - 3, 2 * error, 6);
+  }
+  p.targets.push({ line, packet, describe: () => `${traffic.describe(packet)}\n${packet.text}`.trim() });
+  return { line, packet, colour };
+}
+
+/** Return the x at which a line passes a row of text at height `y`, or NaN if it does not. */
+function crossingAt([x1, y1, x2, y2], y) {
+  return y < Math.min(y1, y2) - 6 || y > Math.max(y1, y2) + 6 ? NaN : x1 + ((x2 - x1) * (y - y1)) / (y2 - y1);
+}
+
+/** Label the arrows that have room for it, with their payload or their kind. */
+function namePackets(p, arrows) {
+  const taken = [];
+  for (const { line: [x1, y1, x2, y2], packet, colour } of arrows) {
+    const along = packet.flight_us === null ? 1 : Math.min(1, (y2 > y1 ? 48 : 30) / Math.abs(y2 - y1));
+    const [x, y] = [x1 + (x2 - x1) * along + 6, y1 + (y2 - y1) * along];
+    const crossing = arrows.map((other) => crossingAt(other.line, y)).filter((at) => at > x);
+    const room = Math.min(240, ...crossing.map((at) => at - x - 5));
+    const text = p.fitted(packet.kind === 'data' ? packet.text || `${packet.payload_bytes} B` : packet.kind, room, 10);
+    if (!text) continue;
+    const right = x + p.wide(text, 10) + 6;
+    if (x < GUTTER || right > p.view.width || taken.some((other) => Math.abs(other.y - y) < 12 && x < other.right && right > other.x)) continue;
+    taken.push({ x, y, right });
+    p.words(text, x, y, { size: 10, colour: packet.outcome === 'delivered' ? SOFT : colour, halo: '#ffffffd0' });
+  }
+}

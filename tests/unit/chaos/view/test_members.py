@@ -1,0 +1,69 @@
+"""The data of the timeline of a system under test."""
+
+from __future__ import annotations
+
+from collections import Counter
+from itertools import accumulate
+
+import pytest
+
+from chaos.explain.summary import explain_trace
+from chaos.traffic.reader import traffic_of
+from chaos.view.members import MemberTimeline
+from chaos.view.page_data import PageData, system_data
+from chaos.view.timeline import timeline_of
+from tests.support.traces.system_runs import LOST_MS, busy_traffic, lossy_run, packet, unix_us
+
+
+def data_of(packets=(), events_max: int = 10_000) -> PageData:
+    trace, result = lossy_run(packets)
+    timeline = MemberTimeline(timeline_of(trace), "r", result.history, (), events_max)
+    return system_data(timeline, trace.derive(traffic_of), explain_trace(trace, "r"), result.claims, "r")
+
+
+@pytest.mark.parametrize("events_max", [5, 10_000])
+def test_every_affected_operation_is_marked_whatever_the_limit(events_max):
+    data = data_of(events_max=events_max)
+    bars = data.operations
+    marked = [
+        bars.words[label] for what, label in zip(bars.what, bars.label, strict=True) if bars.words[what] == "affected"
+    ]
+    assert marked == [f"add {ms}" for ms in LOST_MS]
+    assert bool(data.system.caveats) == (events_max == 5)
+
+
+def test_faults_are_drawn_on_the_lanes_of_their_members():
+    data = data_of()
+    assert [name for name, _ in data.lanes] == ["faults", "db.0", "db.1", "db.2"]
+    assert [band.sides for band in data.bands] == [((1,), (2, 3)), ()]
+    assert (data.absences.lane, data.absences.length) == ([3], [1_000_000])
+
+
+@pytest.mark.parametrize(("limit", "value"), [("PACKETS_MAX", 1000), ("TEXT_CHARACTERS_MAX", 10_000)])
+def test_all_packets_are_counted_and_those_near_faults_roles_and_violations_are_kept(monkeypatch, limit, value):
+    monkeypatch.setattr(f"chaos.view.packets.{limit}", value)
+    packets = busy_traffic(10_000, 10)
+    data = data_of(packets)
+    table = data.system.traffic
+    counts = {
+        (data.lanes[link.source][0], data.lanes[link.target][0], link.outcome): sum(link.counts) for link in table.links
+    }
+    assert counts == Counter((sent.source, sent.target, sent.fate) for sent in packets)
+    kept = set(accumulate(table.sent))
+    assert 900 < len(kept) <= 1000
+    for sent in packets:
+        run_us = sent.sent_us - unix_us(0)
+        is_kept = data.zero + run_us in kept
+        assert is_kept != any(start <= data.zero + run_us <= end for start, end in table.counted)
+        assert is_kept or all(abs(run_us - 1000 * ms) > 10_000 for ms in (2000, 2100, 3000, 5000, 6000))
+
+
+def test_link_with_only_refusals_does_not_look_healthy():
+    assert [link.outcome for link in data_of([packet(1, kind="refuse")]).system.traffic.links] == ["reset"]
+
+
+def test_time_before_the_capture_is_a_gap_too():
+    assert [gap[1:] for gap in data_of().system.traffic.gaps if gap[0] == 2] == [
+        (9_000_000, 9_500_000, "the buffer was full"),
+        (0, 1_000_000, "the capture had not started"),
+    ]
