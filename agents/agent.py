@@ -19,6 +19,7 @@ import uvloop
 from msgspec.structs import replace
 
 from agents import fingerprint, lease
+from agents.capture.recorder import Captures
 from agents.data_dir import DataDir
 from agents.downward import DownwardApi
 from agents.errors import BadFrame, ForeignDirectory, NotAdmitted, SessionRejected, run_in_task, unwrap_group
@@ -683,6 +684,7 @@ async def _run(settings: AgentSettings, stop: asyncio.Event) -> int:
             async with contextlib.AsyncExitStack() as stack:
                 network = await stack.enter_async_context(contextlib.aclosing(NodeNetwork(settings)))
                 packets = await stack.enter_async_context(contextlib.aclosing(PacketFaults(network)))
+                captures = stack.enter_context(contextlib.closing(Captures(network)))
                 faults = FaultTable(packets, lambda: agent.sandboxer(), tracer.emit)
                 address = NodeAddress(settings, lambda changed: agent.set_address(changed), network.set_private_address)
                 agent: Agent = Agent(
@@ -701,10 +703,12 @@ async def _run(settings: AgentSettings, stop: asyncio.Event) -> int:
                     cached_images=images.store.names,
                     pulls=images.store.pulls,
                     local_volumes=local,
-                    fault_hooks=(packets, faults) if settings.chaos_listen else (),
+                    fault_hooks=(captures, packets, faults) if settings.chaos_listen else (),
                 )
                 if settings.chaos_listen:
-                    endpoint = ChaosEndpoint(settings.chaos_token, faults, agent.reconciler, network.addresses)
+                    endpoint = ChaosEndpoint(
+                        settings.chaos_token, faults, agent.reconciler, network.addresses, captures
+                    )
                     await stack.enter_async_context(endpoint.serving(settings.chaos_listen))
                 await agent.run(stop, credentials)
             tracer.emit("note", text="agent ended")

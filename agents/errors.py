@@ -117,3 +117,9 @@ async def run_in_task(work: Coroutine[Any, Any, _T]) -> _T:
             task.exception()  # mark any exception as retrieved; the cancellation wins
         raise
     return task.result()
+
+
+class CaptureFailed(AgentError):
+    """The node cannot record packets for a chaos experiment."""
+
+    code = "capture-failed"

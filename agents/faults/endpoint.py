@@ -6,6 +6,8 @@
 | GET /v1/faults | Each `LeasedFault` by its ID |
 | PUT /v1/faults/ID with a `LeasedFault` | `FaultReport` |
 | DELETE /v1/faults/ID, with ``?by-hand`` unless the harness injected it | The final `FaultReport` |
+| PUT /v1/captures/ID with a `CaptureRequest` | The next `CaptureBatch` |
+| DELETE /v1/captures/ID | null |
 | POST /v1/probe?allocation=ID | Why a new run of its readiness probes failed, or "" |
 | GET /v1/exec?allocation=ID | A WebSocket; see `Command` |
 
@@ -23,11 +25,13 @@ import socket
 from collections import Counter, defaultdict
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
-from typing import Final
+from typing import Final, TypeVar
 
 import msgspec
 from aiohttp import WSMsgType, web
 
+from agents.capture.protocol import CaptureRequest
+from agents.capture.recorder import Captures
 from agents.errors import NotRunning
 from agents.exec import ExecSession
 from agents.faults.listening import is_listening
@@ -60,17 +64,23 @@ COMMANDS_PER_ALLOCATION_MAX: Final = 12
 """Below the sandboxer's limit, which leaves room for probes."""
 WAIT_MS: Final = 5_000
 _FAULT_PATH: Final = re.compile(r"/v1/faults/([0-9A-Za-z-]{1,128})")
+_CAPTURE_PATH: Final = re.compile(r"/v1/captures/([0-9A-Za-z-]{1,128})")
+
+T = TypeVar("T")
 
 
 class ChaosEndpoint:
     """Serve one node's chaos endpoint to the holders of `token`."""
 
-    def __init__(self, token: str, table: FaultTable, reconciler: Reconciler, addresses: AddressPool) -> None:
+    def __init__(
+        self, token: str, table: FaultTable, reconciler: Reconciler, addresses: AddressPool, captures: Captures
+    ) -> None:
         assert token, "the settings require a token"
         self._authorization = f"Bearer {token}".encode()
         self._table = table
         self._reconciler = reconciler
         self._addresses = addresses
+        self._captures = captures
         self._commands: Counter[str] = Counter()
 
     @contextlib.asynccontextmanager
@@ -100,6 +110,7 @@ class ChaosEndpoint:
 
     async def _respond(self, request: web.BaseRequest) -> object:
         fault_path = _FAULT_PATH.fullmatch(request.path)
+        capture_path = _CAPTURE_PATH.fullmatch(request.path)
         match request.method:
             case "GET" if request.path == "/v1/allocations":
                 return await self._allocations()
@@ -108,9 +119,14 @@ class ChaosEndpoint:
             case "POST" if request.path == "/v1/probe":
                 return await self._probe(request.query.get("allocation", ""))
             case "PUT" if fault_path:
-                return await self._table.put(fault_path[1], await _read_fault(request))
+                return await self._table.put(fault_path[1], await _read_body(request, LeasedFault, "fault"))
             case "DELETE" if fault_path:
                 return await self._table.remove(fault_path[1], by_hand="by-hand" in request.query)
+            case "PUT" if capture_path:
+                return self._captures.read(capture_path[1], await _read_body(request, CaptureRequest, "capture"))
+            case "DELETE" if capture_path:
+                self._captures.remove(capture_path[1])
+                return None
         raise NotFound(f"the chaos endpoint has no {request.method} {request.path[:200]}", hint="check the request")
 
     async def _allocations(self) -> NodeReport:
@@ -265,15 +281,15 @@ async def _relay(channel: web.WebSocketResponse, session: ExecSession, timeout_s
         await asyncio.gather(*tasks, return_exceptions=True)
 
 
-async def _read_fault(request: web.BaseRequest) -> LeasedFault:
+async def _read_body(request: web.BaseRequest, body_type: type[T], noun: str) -> T:
     length = request.content_length
     if length is None or length > BODY_BYTES_MAX:
-        raise BodyTooLarge(f"a fault needs a Content-Length of at most {BODY_BYTES_MAX}", hint="use fewer links")
+        raise BodyTooLarge(f"a {noun} needs a Content-Length of at most {BODY_BYTES_MAX}", hint="use fewer links")
     try:
         async with asyncio.timeout(READ_TIMEOUT_S):
-            return msgspec.json.decode(await request.content.readexactly(length), type=LeasedFault)
+            return msgspec.json.decode(await request.content.readexactly(length), type=body_type)
     except (msgspec.MsgspecError, UnicodeError, RecursionError, OSError, EOFError) as error:
-        raise BadRequest(f"invalid fault: {error}", hint="use the same version as the agent") from None
+        raise BadRequest(f"invalid {noun}: {error}", hint="use the same version as the agent") from None
 
 
 def _bind(path: Path) -> socket.socket:

@@ -11,6 +11,7 @@ from typing import Any, Literal, Protocol
 
 from msgspec import Struct
 
+from agents.capture.protocol import CaptureBatch, CaptureRequest
 from chaos.backends.simulator import Simulator
 from chaos.faults.links import LinkMatrix
 from chaos.trace.events import Event
@@ -258,6 +259,11 @@ class Workloads(Protocol):
     `heal`, and follows its allocations when they restart or move. Injection raises `SkerryError` if it fails.
     """
 
+    @property
+    def nodes(self) -> list[str]:
+        """The nodes that have a chaos endpoint."""
+        ...
+
     async def allocations(self) -> list[Allocation]:
         """Return the allocations, sorted by ID. For an agent that does not respond, its last response is used."""
         ...
@@ -292,6 +298,14 @@ class Workloads(Protocol):
 
     async def active(self) -> list[WorkloadFault]:
         """Return the faults that are in effect, from any injector."""
+        ...
+
+    async def read_capture(self, node: str, request: CaptureRequest) -> CaptureBatch:
+        """Start or renew the capture of a namespace on a node, and take its next packets. Raises ChaosError."""
+        ...
+
+    async def end_capture(self, node: str, namespace: str) -> None:
+        """End a capture before its lease does. Raises ChaosError."""
         ...
 
     async def probe(self, allocation: str) -> str:

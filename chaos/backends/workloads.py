@@ -22,6 +22,7 @@ from typing import Any, Final, TypeVar
 import aiohttp
 import msgspec
 
+from agents.capture.protocol import CaptureBatch, CaptureRequest
 from agents.errors import FaultHealed
 from agents.faults import protocol as wire
 from chaos.backends.leases import LeaseHolder
@@ -206,6 +207,11 @@ class AgentWorkloads:
         self._numbers = itertools.count(1)
         self._unhealed: dict[tuple[str, str], float] = {}
         """The (node, path) of each heal that is still to be delivered, and when its lease ends anyway."""
+
+    @property
+    def nodes(self) -> list[str]:
+        """See `Workloads.nodes`."""
+        return list(self._agents)
 
     async def allocations(self) -> list[Allocation]:
         """See `Workloads.allocations`. Raises AgentRefused if the token is wrong."""
@@ -448,6 +454,15 @@ class AgentWorkloads:
             return [(agent, fault_id, fault) for fault_id, fault in faults.items()]
 
         return list(itertools.chain.from_iterable(await asyncio.gather(*map(faults_of, self._agents.values()))))
+
+    async def read_capture(self, node: str, request: CaptureRequest) -> CaptureBatch:
+        """See `Workloads.read_capture`."""
+        path = f"/v1/captures/{self._holder.id}-{request.namespace}"
+        return await self._agents[node].request("PUT", path, CaptureBatch, request)
+
+    async def end_capture(self, node: str, namespace: str) -> None:
+        """See `Workloads.end_capture`."""
+        await self._agents[node].request("DELETE", f"/v1/captures/{self._holder.id}-{namespace}", type(None))
 
     async def probe(self, allocation: str) -> str:
         """See `Workloads.probe`."""

@@ -6,6 +6,7 @@ runs/20260102T030405-minority-leader-seed2/
     trace/*.jsonl   the trace
     report.html     the report
     history.*       with a ``[system]``: the clients' history, and in ``output/`` the allocations' logs
+    traffic.pcapng  with a ``[system]``: the packets between its members
     junit.xml       the verdict, for CI
     result.json     the `RunResult`; written last, so it exists only for finished runs
 ```

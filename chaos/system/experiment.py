@@ -31,6 +31,7 @@ from chaos.history.jepsen import Verdict
 from chaos.history.wording import operation_rows
 from chaos.scenario.results import OUTPUT_DIRECTORY
 from chaos.scenario.schema import Scenario
+from chaos.system.capture import TrafficRecorder
 from chaos.system.clients import ClientPool
 from chaos.system.convergence import FinalReads
 from chaos.system.deployment import READY_POLL_S, Deployment, Incarnations, OutputLine
@@ -39,6 +40,7 @@ from chaos.system.waiting import Obstacle, Wait
 from chaos.trace.events import Trace
 from chaos.trace.members import member_name
 from chaos.trace.operations import numbered_operations
+from chaos.trace.reader import CAPTURE_FILE
 from chaos.verdict.claims import CONVERGED, RECOVERED, STATUS_OF, Claim
 from chaos.verdict.exits import OBSERVATION_ENDED, MemberExits
 from chaos.verdict.stalls import Deadline, StallMeter
@@ -90,6 +92,7 @@ class SystemExperiment:
         self._claims: list[Claim] = []
         self._why_reads_not_final = "the final reads did not take place"
         self._deployment = Deployment(system, bundle, backend.api, backend.workloads, run)
+        self._traffic = TrafficRecorder(backend.workloads, run, has_payloads=system.capture == "payloads")
         self._per_rng = Random(f"per:{scenario.seed}")  # noqa: S311
         self._pool = None
         if scenario.clients is not None:
@@ -116,6 +119,8 @@ class SystemExperiment:
     async def start(self) -> bool:
         """Deploy the system, and wait until it and its clients work. Return whether the experiment can begin."""
         self._say(f"deploying {', '.join(self._deployment.jobs)}")
+        if self._system.capture != "off":
+            await self._traffic.start()
         if error := await self._deployment.create():
             self.unknowns.append(f"the system could not be deployed: {error}")
             return False
@@ -303,6 +308,7 @@ class SystemExperiment:
 
     async def remove(self) -> None:
         """Remove the system from the cluster."""
+        await self._traffic.stop()
         self._say("removing the system")
         if self._pool is not None:
             await self._pool.aclose()
@@ -351,8 +357,9 @@ class SystemExperiment:
         return history, [claim, *claims]
 
     def export(self, directory: Path) -> None:
-        """Write the history and the logs into the run's directory."""
+        """Write the history, the packets and the logs into the run's directory."""
         write_histories(self._pool.history if self._pool else [], directory)
+        self.notes += self._traffic.export(directory / CAPTURE_FILE)
         (directory / OUTPUT_DIRECTORY).mkdir(exist_ok=True)
         texts: dict[str, list[str]] = {}
         for line in self._output:

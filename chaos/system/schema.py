@@ -52,6 +52,8 @@ class System(Struct, frozen=True, forbid_unknown_fields=True):
     start_period: Duration = "0s"
     """The longest wait before the run for the members without a readiness check to open a port or complete."""
     roles: Annotated[dict[str, Command], Meta(max_length=8)] = field(default_factory=dict)
+    capture: Literal["headers", "payloads", "off"] = "headers"
+    """What ``traffic.pcapng`` keeps of the packets between the members."""
 
     def ready_command(self, job: str) -> str | None:
         """Return the `ready` command for the allocations of a job."""

@@ -1,0 +1,1 @@
+"""Record the packets of one namespace's workloads for the chaos harness."""
