@@ -51,6 +51,7 @@ async def run_scenario(
         with run.stalls.measuring():
             await run.execute()
     if out is not None and run.system is not None:
+        run.notes += await asyncio.to_thread(run.system.export_traffic, out)
         run.system.export(out)
     await asyncio.sleep(FLUSH_MS / 1000)  # let the running cluster flush its last events
     await cluster.collect_trace()

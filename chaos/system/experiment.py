@@ -356,10 +356,13 @@ class SystemExperiment:
             history = replace(history, ok=None, summary=claim.summary)
         return history, [claim, *claims]
 
+    def export_traffic(self, directory: Path) -> list[str]:
+        """Write the packets into the run's directory, and return notes on their gaps. This can take seconds of CPU."""
+        return self._traffic.export(directory / CAPTURE_FILE)
+
     def export(self, directory: Path) -> None:
-        """Write the history, the packets and the logs into the run's directory."""
+        """Write the history and the logs into the run's directory."""
         write_histories(self._pool.history if self._pool else [], directory)
-        self.notes += self._traffic.export(directory / CAPTURE_FILE)
         (directory / OUTPUT_DIRECTORY).mkdir(exist_ok=True)
         texts: dict[str, list[str]] = {}
         for line in self._output:

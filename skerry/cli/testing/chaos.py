@@ -40,6 +40,7 @@ from chaos.scenario.results import (
 from chaos.scenario.schema import Scenario, builtin_scenarios
 from chaos.search.results import BASE_FILE, MINIMAL_FILE, STATE_FILE, SearchOptions, SearchState, read_state, summarize
 from chaos.search.space import Limits, Space
+from chaos.trace.reader import CAPTURE_FILE
 from scheduler.jobspec.local_files import shared_paths
 from skerry.base.errors import SkerryError
 from skerry.cli.admin.daemons import break_option
@@ -71,7 +72,7 @@ from skerry.lab.experiments.search import SearchDirectory, base_scenario
 from skerry.lab.experiments.sweep import DEFAULT_METRICS, check_metrics, prepare_sweep, run_sweep, table, write_sweep
 
 DASHBOARD_RUNS_VARIABLE = "SKERRY_DASHBOARD_RUNS"
-DASHBOARD_FILES = (REPORT_FILE, MINIMAL_FILE, STATE_FILE, RESULT_FILE)
+DASHBOARD_FILES = (REPORT_FILE, CAPTURE_FILE, MINIMAL_FILE, STATE_FILE, RESULT_FILE)
 SEED_MAX = (1 << 63) - 1
 EXIT_BY_VERDICT = {"pass": OK, "fail": FAILED, "unknown": UNKNOWN}
 EXIT_BY_OUTCOME = {"nothing-found": OK, "found": FAILED, "fails-without-faults": FAILED, "inconclusive": UNKNOWN}

@@ -118,6 +118,10 @@ class Cluster:
     async def wait_for_start(self, allocations):
         return {}
 
+    @property
+    def nodes(self):
+        return []
+
     def unreached(self, nodes):
         return []
 
