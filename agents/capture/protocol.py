@@ -44,7 +44,7 @@ class Frontend(Struct, frozen=True):
 
 
 class CaptureBatch(Struct, frozen=True, kw_only=True):
-    """The packets since the previous batch. The other fields are cumulative, because a response can be lost."""
+    """The packets since the previous batch. Overflows, attempts and frontends are repeated, in case one is lost."""
 
     packets: bytes
     """A list of `Record` in MessagePack, which the harness decodes only after the run."""
@@ -58,6 +58,8 @@ class CaptureBatch(Struct, frozen=True, kw_only=True):
     frontends: tuple[tuple[Frontend, Interval], ...] = ()
     node_addresses: tuple[str, ...] = ()
     """The source addresses of the packets that this node masquerades."""
+    placements: tuple[tuple[str, str], ...] = ()
+    """The (allocation, node) pairs that the catalog now has for the namespace. Some nodes may record nothing."""
 
 
 def now_us() -> int:

@@ -10,8 +10,10 @@ from __future__ import annotations
 import asyncio
 import socket
 import time
+from collections.abc import Iterator
 from functools import cache
 from ipaddress import IPv4Network
+from itertools import islice
 from typing import Final
 
 import msgspec
@@ -141,16 +143,19 @@ class _Recorder:
         for key in self._owners.values():
             self._attempts[key] = replace(self._attempts[key], address_until_us=at_us)
 
-        frontends = self._find_frontends(list(members.values()))
+        # No hook announces a service, so it may have been in use since the last call.
+        frontends = dict.fromkeys(self._service_frontends(), self._followed_us)
+        for member in members.values():
+            for port in member.ports:
+                frontends |= dict.fromkeys(_at_addresses(self._published_at(), port.protocol, port.host_port), at_us)
         for frontend in self._frontends.keys() - frontends:
             self._past_frontends.append((frontend, (self._frontends[frontend], at_us)))
-        # No hook announces a service, so it may have been in use since the last call.
-        self._frontends = {frontend: self._frontends.get(frontend, self._followed_us) for frontend in frontends}
+        self._frontends = {frontend: self._frontends.get(frontend, new_us) for frontend, new_us in frontends.items()}
         self._owners, self._followed_us = owners, at_us
         if len(self._attempts) + len(self._frontends) + len(self._past_frontends) > ENTRIES_MAX:
             raise OSError(f"the namespace has had more than {ENTRIES_MAX} attempts, services and published ports")
 
-    def _find_frontends(self, members: list[LocalWorkload]) -> set[Frontend]:
+    def _service_frontends(self) -> set[Frontend]:
         catalog = self._network.catalog
         frontends: set[Frontend] = set()
         for service in catalog.services.values():
@@ -160,9 +165,6 @@ class _Recorder:
                     if port.node_port:
                         addresses = [*self._published_at(), *(node.address for node in catalog.nodes.values())]
                         frontends |= _at_addresses(addresses, port.protocol, port.node_port)
-        for member in members:
-            for mapping in member.ports:
-                frontends |= _at_addresses(self._published_at(), mapping.protocol, mapping.host_port)
         return frontends
 
     def _published_at(self) -> list[str]:
@@ -183,6 +185,7 @@ class _Recorder:
             self._note_overflow(self._read_us or at_us, now_us())
         self._read_us = at_us
         current = [(frontend, (began_us, at_us)) for frontend, began_us in self._frontends.items()]
+        own_addresses = (node.address, node.private_address, node.gateway, str(node.subnet.network_address))
         return CaptureBatch(
             packets=msgspec.msgpack.encode(records),
             covers=(since_us, self._covered_us),
@@ -191,8 +194,15 @@ class _Recorder:
             overflows=tuple(self._overflows),
             attempts=tuple(self._attempts.values()),
             frontends=(*self._past_frontends, *current),
-            node_addresses=tuple(filter(is_ipv4, (node.address, node.gateway, str(node.subnet.network_address)))),
+            node_addresses=tuple(filter(is_ipv4, own_addresses)),
+            placements=tuple(islice(self._placements(), ENTRIES_MAX)),
         )
+
+    def _placements(self) -> Iterator[tuple[str, str]]:
+        prefix = f"{self.request.namespace}/"
+        for job, endpoints in self._network.catalog.endpoints.items():
+            if job.startswith(prefix):
+                yield from ((endpoint.allocation, endpoint.node) for endpoint in endpoints.values())
 
     def _take_packets(self) -> tuple[list[Record], bool]:
         """Return as many packets as the limits allow, and whether those were all."""

@@ -34,6 +34,15 @@ _FRAME: Final = struct.Struct("=4xII2xHII12xi2xB")
 """Parts of ``tpacket2_hdr``, and of the ``sockaddr_ll`` after it."""
 
 
+def probe_capture() -> str:
+    """Return a problem if this process cannot capture packets, or "". Its socket has no protocol, and receives none."""
+    try:
+        socket.socket(socket.AF_PACKET, socket.SOCK_DGRAM).close()
+    except OSError as error:
+        return f"experiments cannot record packets: {error.strerror}"
+    return ""
+
+
 class PacketRing:
     """Receive the packets from and to some local addresses. Raises OSError."""
 

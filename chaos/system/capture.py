@@ -23,7 +23,7 @@ from agents.capture.protocol import CaptureBatch, CaptureRequest, Record, clock_
 from chaos.backends.protocols import Workloads
 from chaos.errors import AgentRefused, ChaosError
 from chaos.trace.members import member_name
-from chaos.traffic.coverage import NodeCoverage, describe
+from chaos.traffic.batches import NodeCoverage, describe
 from chaos.traffic.model import Capture
 from chaos.traffic.pcapng import write_capture
 from chaos.traffic.selection import MemberTraffic
@@ -48,6 +48,7 @@ class TrafficRecorder:
         self._nodes = [NodeCoverage(name) for name in workloads.nodes]
         self._spool = _Spool()
         self._members: set[str] = set()
+        self._hosting_nodes: set[str] = set()
         self._tasks: list[asyncio.Task[None]] = []
         self._stopping = asyncio.Event()
         self._since_us = self._until_us = 0
@@ -102,13 +103,18 @@ class TrafficRecorder:
         node.clock.add(sent_us, batch.now_us, now_us(), is_same_kernel=batch.clock_id == clock_id() != "")
         if self._spool.add(node.name, batch.packets):
             node.add(batch)
+        for allocation, name in batch.placements:
+            self._members.add(member_name(allocation))
+            self._hosting_nodes.add(name)
         return batch
 
     def export(self, path: Path) -> list[str]:
         """Write the file after `stop`, and return notes on what it lacks. A million packets take several seconds."""
         if not self._until_us:
             return []
-        info = describe(self._nodes, self._members, self._since_us, self._until_us)
+        unreached = sorted(self._hosting_nodes.difference(self._workloads.nodes))
+        nodes = self._nodes + [NodeCoverage(name, f"{name} has no chaos endpoint") for name in unreached]
+        info = describe(nodes, self._members, self._since_us, self._until_us)
         info = replace(info, has_payloads=self._request.has_payloads)
         frontends = [frontend for node in self._nodes for frontend in node.frontends()]
         node_addresses = [address for node in self._nodes for address in node.node_addresses]

@@ -1,163 +1,49 @@
-"""Work out from the nodes' batches what a capture covers. No I/O.
-
-Only a batch proves that a time was recorded. All other time is a gap, whether the agent was dead, refused the capture
-or sent a response that got lost.
-"""
+"""Look up which member had an address, and whether a capture covers a member at some time."""
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator, Sequence
-from typing import Final
+import contextlib
+from bisect import bisect_right
+from ipaddress import IPv4Address
+from operator import attrgetter, itemgetter
 
-from msgspec.structs import replace
+from chaos.traffic.model import Address, CaptureInfo
 
-from agents.capture.protocol import Attempt, CaptureBatch, Frontend, Interval
-from chaos.trace.members import member_name
-from chaos.traffic.model import Address, CaptureInfo, Gap
-
-GAPS_MAX: Final = 16_384
-"""Each member gets an equal share, and its last gap absorbs any further ones."""
-REASON_LENGTH_MAX: Final = 300
+_SINCE = attrgetter("since_us")
+_START = itemgetter(0)
 
 
-class ClockOffset:
-    """How far a node's clock is ahead of the harness's. Each request bounds that from both sides, as in NTP."""
+class Coverage:
+    """An index of a `CaptureInfo`."""
 
-    def __init__(self) -> None:
-        self.offset_us = 0
-        self.error_us = 0
-        self._at_least_us, self._at_most_us, self._round_trip_us = -(1 << 63), 1 << 63, 1 << 63
+    def __init__(self, info: CaptureInfo) -> None:
+        self._info = info
+        self._owners: dict[int, list[Address]] = {}
+        for address in sorted(info.addresses, key=_SINCE):
+            with contextlib.suppress(ValueError):
+                self._owners.setdefault(int(IPv4Address(address.address)), []).append(address)
+        self._gaps: dict[str, list[tuple[int, int]]] = {}
+        """Disjoint and in order. Those of all members together are under ""."""
+        for gap in sorted(info.gaps, key=_SINCE):
+            for member in (gap.member, ""):
+                gaps = self._gaps.setdefault(member, [])
+                if gaps and gap.since_us <= gaps[-1][1]:
+                    gaps[-1] = gaps[-1][0], max(gaps[-1][1], gap.until_us)
+                else:
+                    gaps.append((gap.since_us, gap.until_us))
 
-    def add(self, sent_us: int, node_us: int, received_us: int, *, is_same_kernel: bool) -> None:
-        """Take the node's time from the response to a request."""
-        self._at_least_us = low_us = max(self._at_least_us, node_us - received_us)
-        self._at_most_us = high_us = min(self._at_most_us, node_us - sent_us)
-        self._round_trip_us = min(self._round_trip_us, abs(received_us - sent_us))
-        if is_same_kernel and low_us <= 0 <= high_us:  # clones of a virtual machine have one boot ID, but two clocks
-            return
-        self.offset_us = (low_us + high_us) // 2
-        self.error_us = abs(high_us - low_us) // 2 + 1
-        if low_us > high_us:  # a clock has drifted or was set
-            self.error_us += self._round_trip_us
+    def owner(self, address: int, at_us: int) -> str:
+        """Return the last member that had the address, or "". Peers keep sending to a member that has died."""
+        owners = self._owners.get(address, ())
+        index = bisect_right(owners, at_us, key=_SINCE)
+        return owners[index - 1].member if index else ""
 
-    def convert(self, since_us: int, until_us: int) -> Interval:
-        """Convert an interval from the node's clock to the harness's."""
-        return since_us - self.offset_us, max(since_us, until_us) - self.offset_us
-
-
-class NodeCoverage:
-    """What one node has reported. It stores times on the node's clock, and returns them on the harness's."""
-
-    def __init__(self, name: str) -> None:
-        self.name = name
-        self.clock = ClockOffset()
-        self.node_addresses: set[str] = set()
-        self.failure = ""
-        """Why there has been no batch since the last one."""
-        self._covered: list[tuple[int, int, str]] = []
-        """Each interval has the reason for the gap before it."""
-        self._overflows: dict[int, int] = {}
-        self._attempts: dict[tuple[str, int, str], Attempt] = {}
-        self._frontends: dict[tuple[Frontend, int], int] = {}
-
-    def add(self, batch: CaptureBatch) -> None:
-        """Take a batch whose packets have been stored."""
-        (since_us, until_us), why = batch.covers, self.failure
-        if self._covered and self._covered[-1][1] == since_us:
-            since_us, _, why = self._covered.pop()
-        self._covered.append((since_us, until_us, why))
-        self.failure = ""
-        self._overflows.update(batch.overflows)
-        self.node_addresses.update(batch.node_addresses)
-        for frontend, (since_us, until_us) in batch.frontends:
-            self._frontends[frontend, since_us] = until_us
-        for attempt in batch.attempts:
-            # An attempt that has outlived an agent has kept its address in between.
-            key = (attempt.allocation, attempt.epoch, attempt.address)
-            self._attempts[key] = replace(attempt, since_us=self._attempts.get(key, attempt).since_us)
-
-    def frontends(self) -> Iterator[tuple[Frontend, Interval]]:
-        """Yield the namespace's frontends, and when it had them."""
-        for (frontend, since_us), until_us in self._frontends.items():
-            yield frontend, self.clock.convert(since_us, until_us)
-
-    def addresses(self) -> Iterator[Address]:
-        """Yield the addresses that members had on this node."""
-        for attempt in self._attempts.values():
-            if attempt.address:
-                interval = self.clock.convert(attempt.since_us, attempt.address_until_us)
-                yield Address(member_name(attempt.allocation), attempt.address, *interval)
-
-    def stays(self) -> Iterator[tuple[str, str, Interval]]:
-        """Yield the member and address of each attempt, and when it is known to have been on this node."""
-        for attempt in self._attempts.values():
-            interval = self.clock.convert(attempt.since_us, attempt.until_us)
-            yield member_name(attempt.allocation), attempt.address, interval
-
-    def outages(self, since_us: int, until_us: int) -> Iterator[tuple[Interval, str]]:
-        """Yield the parts of an interval that no batch covers, each with its reason."""
-        interrupted = f"the capture on {self.name} was interrupted"
-        for node_since_us, node_until_us, why in self._covered:
-            start_us, end_us = self.clock.convert(node_since_us, node_until_us)
-            if start_us > since_us:
-                yield (since_us, start_us), why or interrupted
-            since_us = max(since_us, end_us)
-        if since_us < until_us:
-            yield (since_us, until_us), self.failure or interrupted
-
-    def overflows(self) -> list[Interval]:
-        """Return when packets came faster than they were read."""
-        return [self.clock.convert(*interval) for interval in self._overflows.items()]
-
-
-def describe(nodes: Sequence[NodeCoverage], members: Collection[str], since_us: int, until_us: int) -> CaptureInfo:
-    """Combine the nodes' reports. `members` adds the members that no capture may have seen."""
-    stays: dict[str, list[tuple[str, str, Interval]]] = {member: [] for member in members}
-    for node in nodes:
-        for member, address, interval in node.stays():
-            stays.setdefault(member, []).append((node.name, address, interval))
-    gaps: list[Gap] = []
-    for member in sorted(stays):
-        own = [
-            Gap(member, max(start_us, since_us), min(end_us, until_us), why[:REASON_LENGTH_MAX])
-            for (start_us, end_us), why in sorted(_gaps_of(stays[member], nodes, since_us, until_us))
-            if start_us < until_us and end_us > since_us
-        ]
-        last = GAPS_MAX // len(stays)
-        if own[last:]:
-            own[last:] = [replace(own[last], until_us=max(gap.until_us for gap in own[last:]))]
-        gaps += own
-    addresses = tuple(address for node in nodes for address in node.addresses())
-    errors_us = sorted(node.clock.error_us for node in nodes)
-    return CaptureInfo(since_us, until_us, addresses, tuple(gaps), clock_error_us=sum(errors_us[-2:]))
-
-
-def _gaps_of(
-    stays: list[tuple[str, str, Interval]], nodes: Sequence[NodeCoverage], since_us: int, until_us: int
-) -> Iterator[tuple[Interval, str]]:
-    """Yield the gaps of a member, given the node, address and time of each of its attempts."""
-    if not all(address for _, address, _ in stays):
-        yield (since_us, until_us), "packets on the host network are not recorded"
-        return
-    for node in nodes:
-        here = [interval for name, _, interval in stays if name == node.name]
-        elsewhere = [interval for name, _, interval in stays if name != node.name]
-        for overflow in node.overflows():
-            if _touches(overflow, here):
-                yield overflow, f"packets came faster than {node.name} could record them"
-        for outage, why in node.outages(since_us, until_us):
-            # A member may have come and gone during the outage, unless it is known to have been elsewhere.
-            for part in [outage] if _touches(outage, here) else _without(outage, elsewhere):
-                yield part, why
-
-
-def _touches(interval: Interval, others: Iterable[Interval]) -> bool:
-    return any(since_us <= interval[1] and interval[0] <= until_us for since_us, until_us in others)
-
-
-def _without(interval: Interval, others: Iterable[Interval]) -> Iterator[Interval]:
-    since_us, until_us = interval
-    for start_us, end_us in sorted([*others, (until_us, until_us)]):
-        if since_us < min(start_us, until_us):
-            yield since_us, min(start_us, until_us)
-        since_us = max(since_us, end_us)
+    def is_complete(self, member: str, since_us: int, until_us: int) -> bool:
+        """Return whether all packets of `member` in this time were recorded. "" stands for every member."""
+        since_us -= self._info.clock_error_us
+        until_us += self._info.clock_error_us
+        if since_us < self._info.since_us or until_us > self._info.until_us:
+            return False
+        gaps = self._gaps.get(member, ())
+        index = bisect_right(gaps, until_us, key=_START)
+        return not index or gaps[index - 1][1] < since_us

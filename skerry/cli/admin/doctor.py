@@ -24,6 +24,7 @@ from urllib.parse import urlsplit
 import click
 import msgspec
 
+from agents.capture.ring import probe_capture
 from agents.faults.netfilter import probe_queue
 from agents.images.pull import TOOLS
 from agents.network.host import OPENED_WITH, blocking_chains, probe_conntrack
@@ -210,6 +211,8 @@ def check_modules() -> Iterator[Finding]:
     problems = (missing and f"network faults cannot act on jobs: {missing}", probe_queue(), probe_conntrack())
     for problem in filter(None, (*problems, _probe_overlay())):
         yield Finding("kernel modules", "warning", problem, LOAD_MODULE)
+    if problem := probe_capture():
+        yield Finding("packet capture", "warning", problem, "give the agent CAP_NET_RAW, and load the module af_packet")
 
 
 def _module_remedy(problem: str) -> str:
