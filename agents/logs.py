@@ -288,7 +288,10 @@ def _read_stream(
     lines = []
     for piece, mark in zip(pieces, marks, strict=True):
         earliest = mark.earliest if mark.latest - mark.earliest > ACCURACY_S else None
-        lines.append(LogLine(mark.latest, stream, piece.text, earliest=earliest, partial=piece.partial))
+        skipped = 0 if lines else offset - requested
+        lines.append(LogLine(mark.latest, stream, piece.text, b"", skipped, earliest, piece.partial))
+    if not lines:
+        offset = requested  # stay before a hole until there is a line that can report it
     return lines, StreamPosition(info.st_ino, offset + consumed), at_end
 
 

@@ -1,16 +1,15 @@
-"""Deploy the system under test in a namespace of its own, wait for it, read its logs, and remove it."""
+"""Deploy the system under test in a namespace of its own, wait for it, and remove it."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
 import itertools
-from collections import defaultdict, deque
+from collections import defaultdict
 from collections.abc import AsyncIterator, Collection
 from typing import Any, Final
 
 import msgspec
-from msgspec import Struct
 
 from chaos.backends.protocols import LiveApi, NoResponse, NotSent, Workloads
 from chaos.errors import ChaosError
@@ -18,6 +17,7 @@ from chaos.faults.parameters import DURATION_S_MAX
 from chaos.faults.selectors import job_of
 from chaos.scenario.cluster_status import StatusReader, until
 from chaos.system.connections import excerpt
+from chaos.system.logs import last_lines
 from chaos.system.schema import System
 from chaos.system.waiting import Obstacle, Wait
 from chaos.verdict.stalls import Deadline, now_s
@@ -38,10 +38,6 @@ RESTARTS_EXCUSED: Final = 3
 """A member that needs more restarts during one wait is in a crash loop, and its backoffs count."""
 REMOVE_TIMEOUT_S: Final = 30.0
 """In addition to the jobs' grace period."""
-LOGS_TIMEOUT_S: Final = 15.0
-LOG_LINES_MAX: Final = 20_000
-"""For all allocations together. Each gets an equal share."""
-LOG_LINE_LENGTH_MAX: Final = 1000
 LAST_LINES: Final = 5
 """Of an allocation that crashed. The cause is often not in the very last line."""
 
@@ -61,16 +57,6 @@ Write = tuple[str, str, Any]
 """The method, path and body of an idempotent API request."""
 
 
-class OutputLine(Struct, frozen=True):
-    """A line that an allocation wrote, at `at` in Unix seconds."""
-
-    allocation: str
-    attempt: int
-    stream: str
-    text: str
-    at: float
-
-
 class Deployment:
     """The objects of one system in the cluster.
 
@@ -78,7 +64,6 @@ class Deployment:
         jobs: The system's jobs, by ID.
         servers: The jobs that must not complete. See `identify_servers`.
         listeners: The allocations that are ready only with an open port.
-        logs_since_s: For each allocation, the Unix time from which `read_output` returned all its lines.
     """
 
     def __init__(self, system: System, bundle: Bundle, api: LiveApi, workloads: Workloads, namespace: str) -> None:
@@ -90,7 +75,6 @@ class Deployment:
         self._resources = bundle.resources
         self.servers: set[str] = set()
         self.listeners: set[str] = set()
-        self.logs_since_s: dict[str, float] = {}
         self._probed: set[str] = set()
         """The jobs for which a node has reported a readiness probe. Only nodes see an image's health check."""
         self._had_open_port: set[str] = set()
@@ -293,8 +277,8 @@ class Deployment:
         details = [allocation.get("probe_failure"), job.get("progress", {}).get(allocation["id"])]
         if ended := next((each["exit"] for each in (allocation, *allocation["previous"]) if each["exit"]), None):
             details.append(f"last exit: {describe_exit(msgspec.convert(ended, Exit))}")
-            if lines := await self._read_logs(allocation, LAST_LINES):
-                details.append(f"last output: {' | '.join(excerpt(line.text.encode()) for line in lines)}")
+            if lines := await last_lines(self._status, allocation, LAST_LINES):
+                details.append(f"last output: {' | '.join(excerpt(line.encode()) for line in lines)}")
         text = "; ".join([f"{allocation['id']} is {allocation['state']} and not ready", *filter(None, details)])
         is_unplaced = job["counts"]["waiting"] > job["counts"]["backing_off"] and allocation["waiting"]
         # A node that shuts down stops its workloads, and one without a restart policy then stays down.
@@ -330,46 +314,6 @@ class Deployment:
             )
         output = excerpt(done.stderr or done.stdout)
         return Obstacle(f"the ready command exited with {done.code} in {allocation}: {output}") if done.code else None
-
-    async def read_output(self) -> list[OutputLine] | None:
-        """Return the last lines of every allocation's last two attempts, or None if that takes too long."""
-        lines: list[OutputLine] = []
-        since_s: defaultdict[str, float] = defaultdict(float)
-        try:
-            async with asyncio.timeout(LOGS_TIMEOUT_S):
-                jobs = [await self._status.get(f"/v1/jobs/{id}") for id in self.jobs]
-                placed = [each for job in jobs if job for each in job["allocations"] if each["node"]]
-                for allocation in placed:
-                    spec = self.jobs[job_of(allocation["id"])]
-                    others = [other["name"] for other in (*spec.get("initContainers", ()), *spec.get("containers", ()))]
-                    lines_max = LOG_LINES_MAX // len(placed) // (1 + len(others))
-                    for container in ("", *others):
-                        kept = await self._read_logs(allocation, lines_max, container)
-                        cut_s = kept[0].at if kept and len(kept) == lines_max else 0
-                        since_s[allocation["id"]] = max(since_s[allocation["id"]], cut_s)
-                        lines += kept
-        except TimeoutError:
-            return None
-        self.logs_since_s = dict(since_s)
-        return sorted(lines, key=lambda line: line.at)
-
-    async def _read_logs(self, allocation: Json, lines_max: int, container: str = "") -> list[OutputLine]:
-        id, lines = allocation["id"], deque[OutputLine](maxlen=lines_max)
-        earlier = [] if allocation["waiting"] else allocation["previous"][:1]
-        prefix, selection = (f"[{container}] ", f"&container={container}") if container else ("", "")
-        for attempt in (*earlier, allocation):
-            query = path = f"/v1/logs/{id}?epoch={attempt['epoch']}{selection}"
-            while page := await self._status.get(query):
-                lines.extend(
-                    OutputLine(
-                        id, attempt["attempt"], line["stream"], prefix + line["text"][:LOG_LINE_LENGTH_MAX], line["t"]
-                    )
-                    for line in page["lines"]
-                )
-                if page["current"] or not page["lines"]:
-                    break
-                query = f"{path}&cursor={page['cursor']}"
-        return list(lines)
 
     async def remove(self) -> bool:
         """Stop the jobs, and remove the volumes and all other objects. Return whether everything is gone."""

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable
 from pathlib import Path
@@ -29,12 +30,15 @@ from chaos.history.check import MODELS, check_history
 from chaos.history.formats import write_histories
 from chaos.history.jepsen import Verdict
 from chaos.history.wording import operation_rows
+from chaos.scenario.cluster_status import StatusReader
 from chaos.scenario.results import OUTPUT_DIRECTORY
 from chaos.scenario.schema import Scenario
 from chaos.system.capture import TrafficRecorder
 from chaos.system.clients import ClientPool
 from chaos.system.convergence import FinalReads
-from chaos.system.deployment import READY_POLL_S, Deployment, Incarnations, OutputLine
+from chaos.system.deployment import READY_POLL_S, Deployment, Incarnations
+from chaos.system.log_limits import OutputLine
+from chaos.system.logs import LogCollector
 from chaos.system.schema import System
 from chaos.system.waiting import Obstacle, Wait
 from chaos.trace.events import Trace
@@ -43,7 +47,7 @@ from chaos.trace.operations import numbered_operations
 from chaos.trace.reader import CAPTURE_FILE
 from chaos.verdict.claims import CONVERGED, RECOVERED, STATUS_OF, Claim
 from chaos.verdict.exits import OBSERVATION_ENDED, MemberExits
-from chaos.verdict.stalls import Deadline, StallMeter
+from chaos.verdict.stalls import Deadline, StallMeter, now_s
 
 PROCESSES_MAX: Final = 128
 STABLE_S: Final = 5.0
@@ -105,6 +109,8 @@ class SystemExperiment:
         self._possible_tasks: set[str] = set()
         """The members that may be one-off tasks even if a network fault aims at them, because a pattern chose them."""
         self._is_ready = False
+        self._proofs: Callable[[], Iterable[Proof]] = tuple
+        self._logs = LogCollector(StatusReader(backend.api), self._deployment.jobs, self._fault_times_s)
         self._output: list[OutputLine] = []
         self.members = MemberWatcher(backend.workloads, self._deployment.jobs, system.roles, backend.tracer, run)
         self.unknowns: list[str] = []
@@ -124,6 +130,7 @@ class SystemExperiment:
         if error := await self._deployment.create():
             self.unknowns.append(f"the system could not be deployed: {error}")
             return False
+        self._logs.start()
         if not await self._prepare(
             self._set_up, f"the system was not ready within {self._system.timeout} of its deployment"
         ):
@@ -208,6 +215,7 @@ class SystemExperiment:
 
     async def run(self, stop: asyncio.Event, healed: asyncio.Event, proofs: Callable[[], Iterable[Proof]]) -> None:
         """Run the clients until `stop` is set. Once `healed` is set too, wait for recovery and convergence."""
+        self._proofs = proofs
         pool, done = self._pool, asyncio.Event()
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self.members.run(done))
@@ -298,11 +306,15 @@ class SystemExperiment:
         self._why_reads_not_final = reads.why_not_final
         return claim
 
+    def _fault_times_s(self) -> list[float]:
+        unix_offset_s = time.time() - now_s()
+        return [at + unix_offset_s for proof in self._proofs() for at in (proof.began_s, proof.ended_s) if at]
+
     async def collect_output(self) -> None:
         """Read the allocations' logs, and trace them."""
-        if (output := await self._deployment.read_output()) is None:
-            self.notes.append("the system's logs were not collected, because reading them took too long")
-        self._output = output or []
+        self._output = await self._logs.finish()
+        if jobs := sorted(self._logs.unlisted_jobs):
+            self.notes.append(f"logs may be missing, because no replica returned {', '.join(jobs)}")
         for line in self._output:
             self._tracer.emit("output", run=self._run, **asdict(line))
 
@@ -335,7 +347,7 @@ class SystemExperiment:
             return None, []
         exits = MemberExits(trace, self._run, self._deployment.jobs, self._deployment.servers)
         excuse = exits.interference() or unhealed
-        claims = [exits.claim(stall, self._deployment.logs_since_s), *(claim.excused(excuse) for claim in self._claims)]
+        claims = [exits.claim(stall, self._logs.is_complete), *(claim.excused(excuse) for claim in self._claims)]
         if self._clients is None or self._pool is None:
             return None, claims
         model = MODELS[self._clients.model]()

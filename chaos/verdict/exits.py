@@ -7,7 +7,7 @@ import math
 import re
 import signal
 from collections import Counter
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from typing import Any, Final, Literal
 
 from agents.sandboxer.protocol import MAIN
@@ -68,18 +68,18 @@ class MemberExits:
         events = (event for event in earlier if self._blame(event) == "skerry")
         return next((f"Skerry disturbed the system: {self._describe(event)}" for event in events), "")
 
-    def claim(self, stall: str, logs_since_s: Mapping[str, float]) -> Claim:
+    def claim(self, stall: str, has_log: Callable[[str, float, float], bool]) -> Claim:
         """Return the claim that no member crashed.
 
         Args:
             stall: Describes a stall that can make probes time out.
-            logs_since_s: The Unix time from which the trace has each allocation's log.
+            has_log: Tells whether the trace has all that an allocation logged between two Unix times.
         """
         crashes = [event for event in self._exits if self._blame(event) == "system"]
         if not crashes:
             if member := self._restarted_without_exit():
                 return Claim(NO_CRASH, "safety", "undecided", f"{member} restarted, and the trace lacks its exit")
-            if doubt := self._doubtful_stop(logs_since_s):
+            if doubt := self._doubtful_stop(has_log):
                 return Claim(NO_CRASH, "safety", "undecided", doubt)
             evidence = filter(None, [self.interference()])
             return Claim(NO_CRASH, "safety", "held", "no member exited by itself", tuple(evidence))
@@ -150,12 +150,12 @@ class MemberExits:
         restarts = (fault for fault in self._faults if fault.node_effect.stopped and fault.fault.hlc < event.hlc)
         return max((fault.since_s for fault in restarts if fault.touches(event.text("allocation"))), default=None)
 
-    def _doubtful_stop(self, logs_since_s: Mapping[str, float]) -> str:
+    def _doubtful_stop(self, has_log: Callable[[str, float, float], bool]) -> str:
         """Describe a graceful stop that may have been a crash, or return ""."""
         for event in self._exits:
             if (since_s := self._unclean_stop_began_s(event)) is None:
                 continue
-            if logs_since_s.get(event.text("allocation"), math.inf) > since_s:
+            if not has_log(event.text("allocation"), since_s, event.t + LOG_DELAY_S):
                 return f"{self._describe(event)}, and its log of that time is missing"
             if any(map(_MAYBE_HANDLED_ERROR.search, self._lines_before(event, since_s))):
                 return f"{self._describe(event)}, and it had logged an error that it may have handled"

@@ -287,7 +287,7 @@ class LogLine(Struct, frozen=True, gc=False, array_like=True):
     data: bytes = b""
     """For a raw request, a piece of the stream instead of `text`."""
     skipped: int = 0
-    """For a raw request, how many bytes before `data` were trimmed."""
+    """How many bytes before `text` or `data` were trimmed."""
     earliest: float | None = None
     """Set if the time is less certain. The line was then written between this time, which may be 0, and `t`."""
     partial: bool = False

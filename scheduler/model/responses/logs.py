@@ -19,7 +19,7 @@ class Line(Struct, frozen=True, omit_defaults=True):
     data: bytes = b""
     """Raw output, instead of `text`."""
     skipped: int = 0
-    """How many bytes before `data` were trimmed."""
+    """How many bytes before `text` or `data` were trimmed."""
     earliest: float | None = None
     """If the time is known only roughly, the line was written between this and `t`."""
     partial: bool = False

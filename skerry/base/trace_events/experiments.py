@@ -151,6 +151,9 @@ class Output(Declaration, frozen=True, tag="output"):
     allocation: str
     attempt: int
     stream: str
+    """`stdout`, `stderr`, or `skerry` for a mark in the place of missing lines."""
     text: str
     at: float
-    """Unix seconds."""
+    """Unix seconds, up to 0.2 s late."""
+    earliest: float | None = None
+    """If the time is less certain, the line was written between this and `at`."""

@@ -146,6 +146,7 @@ def test_punched_hole_is_skipped_up_to_the_next_whole_line(node):
         pytest.skip("this file system has no holes")
     reply = node.read()
     assert texts(reply) == ["whole"]
+    assert reply.lines[0].skipped == 4 * block + len("tail of a cut line\n")
     node.write(b"more\n")
     assert texts(node.read(reply.cursor)) == ["more"]
 

@@ -78,14 +78,14 @@ class Cluster:
         if method:
             self.writes.append(path)
         allocation = {"node": "a1", "ready": True, "attempt": 0, "epoch": 1, "waiting": False, "previous": []}
-        allocation |= {"state": "running", "exit": None}
+        allocation |= {"state": "running", "exit": None, "placed_ms": 0}
         document = {"available": True, "leader": "n1", "term": 1, "nodes": [{"id": "a1"}], "jobs": []}
         document |= {"allocations": [allocation | {"id": id} for id in IDS]}
         document |= {"volumes": [{"name": "data", "node": "a1", "state": "ready"}]}
         document |= {"state": "running", "counts": {"waiting": 0, "backing_off": 0}}
-        return ApiResponse(
-            200, document | {"replicas": 2 if "/jobs/" in path else [], "lines": self.log, "current": True}
-        )
+        lines = self.log[int(path.partition("cursor=")[2] or 0) :]
+        document |= {"lines": lines, "cursor": str(len(self.log)), "current": True, "ended": False, "errors": {}}
+        return ApiResponse(200, document | {"replicas": 2 if "/jobs/" in path else []})
 
     async def faults(self):
         return []
@@ -672,7 +672,7 @@ def test_fault_explains_only_the_exit_that_it_causes(run, fault, reason, signal,
         (2, "panic: close of closed channel", 0, "fail"),
         (1, "Traceback (most recent call last):\n  File x\nKeyError", 0, "fail"),
         (1, "Traceback (most recent call last):\n  File x\nKeyError\nshutdown complete", 0, "unknown"),
-        pytest.param(2, "GET /\n" * 10_000, 1, "unknown", id="log is cut"),
+        pytest.param(2, "GET /\n" * 11_000, 0, "unknown", id="log is cut"),
         (1, "non-fatal error: connection closed", 0, "pass"),
         (139, "Segmentation fault", 0, "fail"),
         (1, "received SIGTERM", 0, "pass"),

@@ -1,0 +1,206 @@
+"""Follow the logs of a system's members during a run.
+
+Reading them at the end would lose the first crash: the cluster remembers only an allocation's last few attempts, and a
+node trims a log that grows too large.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+from collections import deque
+from collections.abc import AsyncIterator, Callable, Collection
+from dataclasses import dataclass, field
+from typing import Any, Final
+
+from chaos.scenario.cluster_status import StatusReader
+from chaos.system.log_limits import Log, Omission, OutputLine, shorten
+
+POLL_S: Final = 2.0
+FINISH_TIMEOUT_S: Final = 15.0
+PAGES_PER_POLL: Final = 4
+"""For each attempt, so that reading a noisy member does not take the CPU from the experiment."""
+PAGES_MAX: Final = 1000
+PAGE_LINES: Final = 5000
+READERS_MAX: Final = 8
+LINES_MAX: Final = 20_000
+"""For all allocations together."""
+LINE_LENGTH_MAX: Final = 1000
+
+Json = dict[str, Any]
+
+
+@dataclass(slots=True)
+class _Progress:
+    """How far one container's log of one attempt has been read."""
+
+    number: int
+    placed_s: float
+    cursor: str = ""
+    exits: int = 0
+    last_line_s: dict[str, float] = field(default_factory=dict)
+    """By stream."""
+    is_current: bool = False
+    has_ended: bool = False
+
+
+class LogCollector:
+    """Collects the output of all containers and attempts of some jobs.
+
+    Args:
+        jobs: Their specifications, by ID.
+        faults_s: Returns the Unix times at which faults have begun or ended so far.
+    """
+
+    def __init__(self, status: StatusReader, jobs: dict[str, Json], faults_s: Callable[[], Collection[float]]) -> None:
+        self._status = status
+        self._jobs = jobs
+        self._faults_s = faults_s
+        self._logs: dict[tuple[str, str], Log] = {}
+        self._progress: dict[Log, dict[int, _Progress]] = {}
+        """By epoch."""
+        self._readers = asyncio.Semaphore(READERS_MAX)
+        self._following: asyncio.Task[None] | None = None
+        self._lines_added = 0
+        self.unlisted_jobs = set(jobs)
+        """The jobs that no replica returned at the end. They may have attempts of which nothing is known."""
+
+    def start(self) -> None:
+        """Follow the logs until `finish`."""
+        self._following = asyncio.create_task(self._follow())
+
+    async def finish(self) -> list[OutputLine]:
+        """Read the rest. Return the lines that are kept and the marks for the others, in order of time."""
+        if self._following is not None:
+            self._following.cancel()
+            await asyncio.wait([self._following])
+            if not self._following.cancelled():
+                self._following.result()
+        self.unlisted_jobs = set(self._jobs)
+        for attempts in self._progress.values():
+            for progress in attempts.values():
+                progress.is_current = progress.has_ended
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(FINISH_TIMEOUT_S):
+                await self._poll(PAGES_MAX)
+        for log, attempts in self._progress.items():
+            log.entries += _unread(attempts.values())
+        self._shorten()
+        return sorted((line for log in self._logs.values() for line in log.lines()), key=lambda line: line.at)
+
+    def is_complete(self, allocation: str, since_s: float, until_s: float) -> bool:
+        """Return whether `finish` returned everything that the allocation wrote between two Unix times."""
+        logs = [log for log in self._logs.values() if log.allocation == allocation]
+        omissions = (entry for log in logs for entry in log.entries if isinstance(entry, Omission))
+        return bool(logs) and not any(entry.at <= until_s and since_s <= entry.until for entry in omissions)
+
+    async def _follow(self) -> None:
+        while True:
+            await asyncio.sleep(POLL_S)
+            await self._poll(PAGES_PER_POLL)
+
+    async def _poll(self, pages_max: int) -> None:
+        async with asyncio.TaskGroup() as tasks:
+            for id, spec in self._jobs.items():
+                job = await self._status.get(f"/v1/jobs/{id}")
+                if job is None:
+                    continue
+                self.unlisted_jobs.discard(id)
+                others = [other["name"] for other in (*spec.get("initContainers", ()), *spec.get("containers", ()))]
+                attempts = [attempt for newest in job["allocations"] for attempt in (newest, *newest["previous"])]
+                for attempt in reversed(attempts):
+                    for container in ("", *others) if attempt["node"] else ():
+                        log, progress = self._track(attempt, container)
+                        if not progress.has_ended:
+                            tasks.create_task(self._read(log, progress, attempt, others, pages_max))
+
+    def _track(self, attempt: Json, container: str) -> tuple[Log, _Progress]:
+        log = self._logs.setdefault((attempt["id"], container), Log(attempt["id"], container))
+        unread = _Progress(attempt["attempt"], attempt["placed_ms"] / 1000)
+        return log, self._progress.setdefault(log, {}).setdefault(attempt["epoch"], unread)
+
+    async def _read(self, log: Log, progress: _Progress, attempt: Json, others: list[str], pages_max: int) -> None:
+        async with self._readers:
+            for status in attempt.get("containers", ()):
+                container = status["name"] if status["name"] in others else ""
+                exits = status["restarts"]
+                if container == log.container and exits > progress.exits:
+                    last_run = await _tail(self._status, _path(log, "previous=true"), 1)
+                    log.exits_s += [line["t"] for line in last_run]
+                    progress.exits = exits
+            async for page in _pages(self._status, _path(log, f"epoch={attempt['epoch']}"), progress.cursor, pages_max):
+                for line in page["lines"]:
+                    self._add(log, progress, line)
+                progress.cursor, progress.is_current = page["cursor"], page["current"]
+                # A node also calls a log ended if the attempt has yet to start.
+                progress.has_ended = bool(page["ended"] and attempt["exit"])
+                if self._lines_added > LINES_MAX:
+                    self._shorten()
+
+    def _add(self, log: Log, progress: _Progress, line: Json) -> None:
+        stream, text, at = line["stream"], line["text"], line["t"]
+        if line.get("skipped"):
+            since_s = min(at, progress.last_line_s.get(stream, progress.placed_s))
+            log.entries.append(Omission(progress.number, since_s, at, why_unread=f"the node had trimmed {stream}"))
+        if len(text) > LINE_LENGTH_MAX:
+            text = f"{text[:LINE_LENGTH_MAX]} [skerry: {len(text) - LINE_LENGTH_MAX} more characters]"
+        earliest = line.get("earliest")
+        log.entries.append(OutputLine(log.allocation, progress.number, stream, log.prefix + text, at, earliest))
+        progress.last_line_s[stream] = at
+        self._lines_added += 1
+
+    def _shorten(self) -> None:
+        shorten(list(self._logs.values()), self._faults_s(), LINES_MAX)
+        self._lines_added = 0
+
+
+async def last_lines(status: StatusReader, allocation: Json, count: int) -> list[str]:
+    """Return the last lines of an allocation's main container, also if it has just been restarted."""
+    log = Log(allocation["id"], "")
+    earlier = [] if allocation["waiting"] else allocation["previous"][:1]
+    lines: list[Json] = []
+    for attempt in (*earlier, allocation):
+        lines += await _tail(status, _path(log, f"epoch={attempt['epoch']}"), count)
+    return [line["text"] for line in lines[-count:]]
+
+
+def _unread(attempts: Collection[_Progress]) -> list[Omission]:
+    """Return an omission for each attempt that was not read to its end, or that came and went between two polls."""
+    ordered = sorted(attempts, key=lambda progress: progress.number)
+    ends_s = [*(progress.placed_s for progress in ordered[1:]), math.inf]
+    omissions = []
+    next_number, read_until_s = 1, ordered[0].placed_s
+    for progress, end_s in zip(ordered, ends_s, strict=True):
+        if progress.number > next_number:
+            why = f"the cluster no longer listed the attempts before attempt {progress.number}"
+            omissions.append(Omission(next_number, read_until_s, progress.placed_s, why_unread=why))
+        next_number = progress.number + 1
+        read_until_s = max(progress.last_line_s.values(), default=progress.placed_s)
+        if not progress.is_current:
+            why = f"the log of attempt {progress.number} could not be read to its end"
+            omissions.append(Omission(progress.number, read_until_s, end_s, why_unread=why))
+    return omissions
+
+
+def _path(log: Log, selection: str) -> str:
+    container = f"&container={log.container}" if log.container else ""
+    return f"/v1/logs/{log.allocation}?{selection}{container}&lines_max={PAGE_LINES}"
+
+
+async def _tail(status: StatusReader, path: str, count: int) -> list[Json]:
+    lines = deque[Json](maxlen=count)
+    async for page in _pages(status, path, "", PAGES_MAX):
+        lines.extend(page["lines"])
+    return list(lines)
+
+
+async def _pages(status: StatusReader, path: str, cursor: str, pages_max: int) -> AsyncIterator[Json]:
+    for _ in range(pages_max):
+        page = await status.get(f"{path}&cursor={cursor}" if cursor else path)
+        if page is None or page["errors"]:
+            return
+        yield page
+        if page["current"]:
+            return
+        cursor = page["cursor"]
