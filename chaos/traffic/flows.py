@@ -1,7 +1,7 @@
 """Track what one socket has sent, and which of its TCP sequence numbers have arrived.
 
 Segments are split and merged on the way, and a retransmission may have other boundaries than the original. A message is
-therefore the range of sequence numbers that a segment carried for the first time. It arrives with its last missing byte.
+therefore the range of sequence numbers that a segment carried for the first time. It arrives when all of it has.
 """
 
 from __future__ import annotations

@@ -1,0 +1,221 @@
+"""Match captures that a model network produces, and compare the result with what the model did."""
+
+from __future__ import annotations
+
+import socket
+from itertools import pairwise
+
+import dpkt
+import pytest
+from dpkt.tcp import TH_ACK, TH_FIN, TH_RST, TH_SYN
+from hypothesis import given
+from hypothesis import strategies as st
+
+from chaos.trace.events import Trace
+from chaos.traffic import flows
+from chaos.traffic.matching import match
+from chaos.traffic.model import Address, Capture, CaptureInfo, Gap, Sighting
+from chaos.traffic.pcapng import write_capture
+from chaos.traffic.reader import traffic_of
+from scheduler.model.catalog import SERVICE_RANGE
+
+SECOND = 1_000_000
+END = 100 * SECOND
+A, B, C = ("10.1.0.2", 40_000), ("10.1.0.3", 7000), ("10.1.0.4", 7000)
+SERVICE, PUBLISHED, MASQUERADED = (SERVICE_RANGE.partition("/")[0], 80), ("192.0.2.2", 30_080), ("192.0.2.1", 1500)
+ADDRESSES = (Address("a", A[0], 0, END), Address("b", B[0], 0, END), Address("c", C[0], 0, 10 * SECOND))
+ROUTES = st.sampled_from([(B, A), (SERVICE, A), (PUBLISHED, MASQUERADED)])
+"""The endpoint that A calls, and the endpoint from which B sees the call come."""
+
+
+def ip(source, target, protocol, body, **fields):
+    addresses = {"src": socket.inet_aton(source[0]), "dst": socket.inet_aton(target[0])}
+    return bytes(dpkt.ip.IP(p=protocol, data=body, **addresses, **fields))
+
+
+def tcp(source, target, sequence, size=0, flags=TH_ACK, ack=77, id=0):
+    body = dpkt.tcp.TCP(sport=source[1], dport=target[1], seq=sequence % 2**32, ack=ack, flags=flags, data=b"x" * size)
+    return ip(source, target, 6, body, id=id % 2**16)
+
+
+def udp(source, target, id=0):
+    return ip(source, target, 17, dpkt.udp.UDP(sport=source[1], dport=target[1], ulen=12, data=b"hi\r\n"), id=id)
+
+
+def sent(at_s, member, data):
+    return Sighting(round(at_s * SECOND), member, True, data[:128], len(data))
+
+
+def received(at_s, member, data):
+    return Sighting(round(at_s * SECOND), member, False, data[:128], len(data))
+
+
+def passed(at_s, data, source="a", target="b"):
+    return [sent(at_s, source, data), received(at_s, target, data)]
+
+
+def capture(sightings, **info):
+    return Capture(CaptureInfo(0, END, ADDRESSES, **info), sorted(sightings, key=lambda sighting: sighting.at_us))
+
+
+def summary(sightings, **info):
+    return [
+        f"{packet.source}>{packet.target} {packet.kind} {'forged' if packet.is_forged else packet.fate}"
+        for packet in match(capture(sightings, **info)).packets
+    ]
+
+
+@given(st.data(), ROUTES, st.sampled_from([5, 2**31 - 9, 2**32 - 9]), st.integers(0, 14), st.integers(0, 3))
+def test_tcp_agrees_with_a_model_that_tracks_every_byte(data, route, initial, gap_start_s, gap_s):
+    called, caller = route
+    sightings, messages, in_flight, arrived_s, next_byte = [], [], set(), {}, 0
+    for second in range(1, 13):
+        start = data.draw(st.just(next_byte) | st.integers(0, next_byte))
+        end = start + data.draw(st.integers(2, 9))
+        sightings.append(sent(second, "a", tcp(A, called, initial + start, end - start, id=second)))
+        for message in messages:
+            message["copies"] += bool(message["bytes"].intersection(range(start, end)))
+        if end > next_byte:
+            messages.append({"sent_s": second, "bytes": set(range(next_byte, end)), "copies": 0})
+            next_byte = end
+        in_flight.update(range(start, end))
+        # The network cuts what is under way into new segments, and delivers, loses or holds each.
+        for low, high in pairwise(sorted({0, start, end} | data.draw(st.sets(st.integers(0, next_byte), max_size=3)))):
+            low = min((byte for byte in in_flight if low <= byte < high), default=low)  # noqa: PLW2901
+            action = data.draw(st.sampled_from(["deliver", "lose", "hold"]))
+            if action == "deliver" and in_flight.issuperset(range(low, high)):
+                sightings.append(received(second, "b", tcp(caller, B, initial + low, high - low, id=second)))
+                arrived_s = dict.fromkeys(range(low, high), second) | arrived_s
+            if action != "hold":
+                in_flight.difference_update(range(low, high))
+    if not arrived_s and called != B:
+        return  # nothing shows that the endpoint leads to a member
+
+    packets = match(capture(sightings)).packets
+    for packet, message in zip(packets, messages, strict=True):
+        assert (packet.target, packet.target_port, packet.payload_bytes) == ("b", B[1], len(message["bytes"]))
+        assert packet.retransmissions == message["copies"]
+        if message["bytes"] <= arrived_s.keys():
+            complete_s = max(arrived_s[byte] for byte in message["bytes"])
+            assert packet.received_us == complete_s * SECOND
+            assert packet.fate == ("delivered" if complete_s == message["sent_s"] else "delayed")
+        else:
+            assert (packet.fate, packet.received_us) == ("dropped", None)
+
+    gap = Gap("b", gap_start_s * SECOND, (gap_start_s + gap_s) * SECOND, "overflow")
+    recorded = [each for each in sightings if each.is_sent or not gap.since_us <= each.at_us <= gap.until_us]
+    fates = {packet.sent_us: packet.fate for packet in packets}
+    for packet in match(capture(recorded, gaps=(gap,)), delay_us_max=12 * SECOND).packets:
+        assert packet.fate in ("unknown", fates[packet.sent_us])
+
+
+@given(ROUTES, st.lists(st.sampled_from(["delivered", "dropped", "delayed"])), st.booleans(), st.integers(-2000, 2000))
+def test_udp_agrees_with_a_model(route, later_fates, has_ids, skew_us):
+    called, caller = route
+    fates, sightings = ["delivered", *later_fates], []
+    for number, fate in enumerate(fates):
+        at_s, id = 1 + number / 10, number * has_ids
+        sightings.append(sent(at_s, "a", udp(A, called, id)))
+        if fate != "dropped":
+            sightings.append(received(at_s + skew_us / SECOND + 0.25 * (fate == "delayed"), "b", udp(caller, B, id)))
+    packets = match(capture(sightings, clock_error_us=abs(skew_us), has_payloads=True), delay_us_max=250_000).packets
+    assert [(packet.target, packet.fate, packet.text) for packet in packets] == [("b", fate, "hi..") for fate in fates]
+
+
+def test_fragments_are_one_datagram_even_if_they_are_cut_anew():
+    datagram = bytes(dpkt.udp.UDP(sport=A[1], dport=B[1], ulen=3008, data=b"x" * 3000))
+    sightings = [
+        see(1, member, ip(A, B, 17, datagram[start : start + size], _flags_offset=start // 8))
+        for see, member, size in ((sent, "a", 1480), (received, "b", 1000))
+        for start in range(0, len(datagram), size)
+    ]
+    (packet,) = match(capture(sightings)).packets
+    assert (packet.payload_bytes, packet.fate) == (3000, "delivered")
+
+
+@pytest.mark.parametrize(("arriving_id", "fate"), [(65_535, "delivered"), (0, "delayed")])
+def test_fast_retransmission_counts_only_if_the_original_did_not_arrive(arriving_id, fate):
+    copies = [sent(1, "a", tcp(A, B, 1, 5, id=65_535)), sent(1.001, "a", tcp(A, B, 1, 5, id=0))]
+    assert summary([*copies, received(1.002, "b", tcp(A, B, 1, 5, id=arriving_id))]) == [f"a>b data {fate}"]
+
+
+def test_keep_alives_are_left_out_and_a_fin_is_a_packet_of_its_own():
+    segments = [tcp(A, B, 1, 5), tcp(A, B, 5), tcp(A, B, 5, 1), tcp(A, B, 6, 2, TH_ACK | TH_FIN)]
+    packets = match(capture(sighting for segment in segments for sighting in passed(1, segment))).packets
+    assert [(packet.kind, packet.payload_bytes) for packet in packets] == [("data", 5), ("data", 2), ("close", 0)]
+    assert not any(packet.retransmissions for packet in packets)
+
+
+def test_reused_port_is_a_new_connection_that_may_reach_another_member():
+    sightings = [sent(3, "a", tcp(A, SERVICE, 3, flags=TH_SYN))]
+    for number, member, backend in ((1, "b", B), (2, "c", C)):
+        sightings += [
+            sent(number, "a", tcp(A, SERVICE, number, flags=TH_SYN)),
+            received(number, member, tcp(A, backend, number, flags=TH_SYN)),
+            sent(number + 0.1, "a", tcp(A, SERVICE, number + 1, 50)),
+        ]
+    expected = ["a>b open delivered", "a>b data dropped", "a>c open delivered", "a>c data dropped", "a> open dropped"]
+    assert summary(sightings) == expected
+
+
+@pytest.mark.parametrize(
+    ("kind", "response"),
+    [
+        ("reset", tcp(B, A, 77, flags=TH_RST)),
+        ("refuse", tcp(B, A, 0, flags=TH_RST | TH_ACK)),
+        ("refuse", ip(B, A, 1, bytes([3, 3, 0, 0, 0, 0, 0, 0]) + udp(A, B))),
+    ],
+)
+def test_peer_is_blamed_only_for_what_it_sent(kind, response):
+    arrival = received(5, "a", response)
+    assert summary([sent(5, "b", response), arrival]) == [f"b>a {kind} delivered"]
+    assert summary([sent(1, "b", response), arrival]) == [f"b>a {kind} dropped", f"b>a {kind} forged"]
+    assert summary([arrival], gaps=(Gap("b", 4 * SECOND, 6 * SECOND, "overflow"),)) == []
+
+
+@pytest.mark.parametrize(
+    ("at_s", "target", "expected"),
+    [
+        pytest.param(20, C, ["a>c data dropped"], id="dead member"),
+        pytest.param(99.5, B, ["a>b data unknown"], id="end of the capture"),
+        pytest.param(1, SERVICE, ["a> data unknown"], id="service with unknown backends"),
+        pytest.param(1, ("10.1.0.1", 53), [], id="no member"),
+    ],
+)
+def test_packet_without_an_arrival(at_s, target, expected):
+    assert summary([sent(at_s, "a", udp(A, target))]) == expected
+
+
+@given(st.lists(st.tuples(st.booleans(), st.booleans(), st.integers(0, 44), st.binary(max_size=3), st.integers(0, 99))))
+def test_malformed_packets_do_no_damage(mutations):
+    sightings = []
+    for is_tcp, is_sent, offset, noise, length in mutations:
+        data = bytearray(tcp(A, B, 1, 5) if is_tcp else udp(A, B))
+        data[offset : offset + len(noise)] = noise
+        sightings.append(Sighting(SECOND, "a" if is_sent else "b", is_sent, bytes(data[:length]), length))
+    traffic = match(capture(sightings, has_payloads=True))
+    assert not traffic.damage
+    assert all(packet.payload_bytes >= 0 for packet in traffic.packets)
+
+
+def test_quadratic_work_is_cut_short(monkeypatch):
+    monkeypatch.setattr(flows, "STEPS_AT_START", 0)
+    sightings = [sent(1, "a", tcp(A, B, byte, 1)) for byte in range(500)] + [sent(2, "a", tcp(A, B, 0, 500))] * 500
+    traffic = match(capture(sightings))
+    assert "overlap" in traffic.damage
+    assert {packet.fate for packet in traffic.packets} == {"unknown"}
+
+
+def test_truncated_file_is_reported_and_shows_no_loss(tmp_path):
+    trace = Trace([])
+    assert traffic_of(trace) is None
+    trace.capture = tmp_path / "traffic.pcapng"
+    write_capture(trace.capture, capture(each for at_s in (1, 5, 9) for each in passed(at_s, udp(A, B, at_s))))
+    assert not traffic_of(trace).damage
+    whole = trace.capture.read_bytes()
+    for length in range(0, len(whole), 2):
+        trace.capture.write_bytes(whole[:length])
+        traffic = traffic_of(trace)
+        assert traffic.damage
+        assert "dropped" not in {packet.fate for packet in traffic.packets}
+    assert [packet.fate for packet in traffic.packets] == ["delivered", "delivered", "unknown"]
