@@ -4,14 +4,14 @@ Addresses and ports may be translated between the two sightings. A TCP segment i
 acknowledgement numbers, and any other packet by its IP ID and size. The first match links the two sockets, which also
 gives a target to their packets that never arrive.
 
-A packet counts as dropped only if its target was recorded for as long as the packet could have been under way.
+Every packet in a capture was meant for a member (see `selection`). It counts as dropped only if its target was recorded
+for as long as the packet could have been under way.
 """
 
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 from collections import deque
-from ipaddress import IPv4Address, IPv4Network
 from itertools import islice
 from operator import attrgetter
 from typing import Final
@@ -23,7 +23,6 @@ from chaos.traffic.coverage import Coverage
 from chaos.traffic.flows import MOVES_PER_STEP, Budget, Flow, Message
 from chaos.traffic.headers import ACK, SYN, Endpoint, Header, Protocol, read_header
 from chaos.traffic.model import Capture, CaptureInfo, Fate, Packet, Sighting, Traffic
-from scheduler.model.catalog import SERVICE_RANGE
 
 PROMPT_US: Final = 1_000
 """A packet that nothing holds back usually arrives within this time."""
@@ -35,7 +34,6 @@ STEPS_PER_SIGHTING: Final = 20
 SENDERS_MAX: Final = 32
 """How many sockets with identical datagrams under way are compared with a translated datagram."""
 
-_SERVICES: Final = IPv4Network(SERVICE_RANGE)
 _SENT: Final = attrgetter("sent_us")
 
 Fingerprint = tuple[object, ...]
@@ -75,8 +73,6 @@ class _Matcher:
         self._by_tcp_number: dict[int, Flow] = {}
         self._datagrams: dict[Fingerprint, dict[Flow, list[Message]]] = {}
         """The UDP datagrams, resets and refusals that have not arrived."""
-        self._member_endpoints: set[Endpoint] = set()
-        """The endpoints through which a member has been reached, such as a service or a published port."""
 
     def add(self, sighting: Sighting) -> None:
         """Take the next sighting."""
@@ -130,7 +126,6 @@ class _Matcher:
         sender = deliver(header, sighting.at_us, receiver, untranslated)
         if sender is not None:
             sender.peer, receiver.peer = receiver, sender
-            self._member_endpoints.add(sender.target)
         elif header.kind in ("refuse", "reset"):
             self._add_forged(header, sighting.at_us, receiver)
 
@@ -190,8 +185,6 @@ class _Matcher:
         """Record a reset or refusal that no member was seen to send, unless the capture may have missed the sending."""
         assert header.kind is not None
         source, port = self._remote_end(receiver, receiver.peer, at_us)
-        if not (source or header.source in self._member_endpoints or _is_service(header.source)):
-            return
         if source == receiver.member:
             return
         if self._coverage.is_complete(source, at_us - self._delay_us_max - DELAYED_US, at_us):
@@ -237,19 +230,13 @@ class _Matcher:
                 target, port = self._remote_end(flow, peer, message.sent_us)
             if target == flow.member:
                 continue
-            if target or flow.target in self._member_endpoints:
-                fate = self._fate(message, target, coverage, transit_us_max)
-            elif _is_service(flow.target):
-                fate = "unknown"  # its backends may be outside the system, where nothing is recorded
-            else:
-                continue
             packet = Packet(
                 source=flow.member,
                 target=target,
                 sent_us=message.sent_us,
                 received_us=received_us,
                 kind=message.kind,
-                fate=fate,
+                fate=self._fate(message, target, coverage, transit_us_max),
                 protocol=flow.protocol,
                 source_port=flow.source[1],
                 target_port=port,
@@ -279,7 +266,3 @@ def _tcp_number(header: Header) -> int:
 
 def _fingerprint(header: Header) -> Fingerprint:
     return header.kind, header.ip_id, header.payload_bytes, header.text, header.sequence, header.acknowledged
-
-
-def _is_service(endpoint: Endpoint) -> bool:
-    return IPv4Address(endpoint[0]) in _SERVICES

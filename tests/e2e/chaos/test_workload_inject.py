@@ -4,12 +4,16 @@ from __future__ import annotations
 
 import json
 import os
+import subprocess
 import time
 from collections.abc import Iterator
 
 import pytest
 
+from chaos.trace.reader import read_trace
+from chaos.traffic.reader import traffic_of
 from tests.support.isolated_cluster import IsolatedCluster, injected, isolated_cluster
+from tests.support.numbered_traffic import compare_with_own_record, write_scenario
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
 
@@ -114,3 +118,28 @@ def test_allocation_does_not_start_while_its_pattern_is_paused(cluster: Isolated
         time.sleep(1)
         assert cluster.json("job", "show", "right-new")["state"] == "starting"
     output_with(cluster, "started", "logs", "right-new")
+
+
+def test_trace_agrees_with_a_program_that_numbers_its_messages(cluster: IsolatedCluster, tmp_path) -> None:
+    ran = cluster.run("chaos", "run", str(write_scenario(tmp_path)), "--out", str(tmp_path / "run"))
+    assert ran.returncode == 0, ran.stdout + ran.stderr
+    trace = read_trace(tmp_path / "run")
+    traffic = traffic_of(trace)
+    assert (traffic.damage, traffic.info.gaps) == ("", ())
+
+    fates = compare_with_own_record(trace, traffic)
+    assert len(fates) == 8
+    for channel, seen in fates.items():
+        assert {"delivered", "delayed"} <= seen, channel
+        assert "tcp" in channel or "dropped" in seen, channel
+    refusals = (packet for packet in traffic.packets if (packet.kind, packet.target) == ("refuse", "far.0"))
+    assert {(packet.protocol, packet.is_forged) for packet in refusals} == {
+        ("udp", False),
+        ("tcp", False),
+        ("tcp", True),
+    }
+
+    first_fragments = 'frame.interface_name == "source.0" && udp && !icmp'
+    command = ["tshark", "-n", "-o", "ip.defragment:false", "-r", trace.capture, "-Y", first_fragments]
+    listed = subprocess.run(command, capture_output=True, check=True).stdout.splitlines()
+    assert len(listed) == sum((packet.source, packet.protocol) == ("source.0", "udp") for packet in traffic.packets)

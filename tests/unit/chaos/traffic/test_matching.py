@@ -7,6 +7,7 @@ from itertools import pairwise
 
 import dpkt
 import pytest
+from chaos.traffic.pcapng import write_capture
 from dpkt.tcp import TH_ACK, TH_FIN, TH_RST, TH_SYN
 from hypothesis import given
 from hypothesis import strategies as st
@@ -15,7 +16,6 @@ from chaos.trace.events import Trace
 from chaos.traffic import flows
 from chaos.traffic.matching import match
 from chaos.traffic.model import Address, Capture, CaptureInfo, Gap, Sighting
-from chaos.traffic.pcapng import write_capture
 from chaos.traffic.reader import traffic_of
 from scheduler.model.catalog import SERVICE_RANGE
 
@@ -81,7 +81,7 @@ def test_tcp_agrees_with_a_model_that_tracks_every_byte(data, route, initial, ga
         in_flight.update(range(start, end))
         # The network cuts what is under way into new segments, and delivers, loses or holds each.
         for low, high in pairwise(sorted({0, start, end} | data.draw(st.sets(st.integers(0, next_byte), max_size=3)))):
-            low = min((byte for byte in in_flight if low <= byte < high), default=low)  # noqa: PLW2901
+            low = min((byte for byte in in_flight if low <= byte < high), default=low)
             action = data.draw(st.sampled_from(["deliver", "lose", "hold"]))
             if action == "deliver" and in_flight.issuperset(range(low, high)):
                 sightings.append(received(second, "b", tcp(caller, B, initial + low, high - low, id=second)))
@@ -89,7 +89,7 @@ def test_tcp_agrees_with_a_model_that_tracks_every_byte(data, route, initial, ga
             if action != "hold":
                 in_flight.difference_update(range(low, high))
     if not arrived_s and called != B:
-        return  # nothing shows that the endpoint leads to a member
+        return  # nothing shows to which member the endpoint leads
 
     packets = match(capture(sightings)).packets
     for packet, message in zip(packets, messages, strict=True):
@@ -178,8 +178,7 @@ def test_peer_is_blamed_only_for_what_it_sent(kind, response):
     [
         pytest.param(20, C, ["a>c data dropped"], id="dead member"),
         pytest.param(99.5, B, ["a>b data unknown"], id="end of the capture"),
-        pytest.param(1, SERVICE, ["a> data unknown"], id="service with unknown backends"),
-        pytest.param(1, ("10.1.0.1", 53), [], id="no member"),
+        pytest.param(1, SERVICE, ["a> data dropped"], id="service"),
     ],
 )
 def test_packet_without_an_arrival(at_s, target, expected):
