@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import functools
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Mapping
 from pathlib import Path
 from typing import Any, Protocol
 
@@ -56,6 +56,8 @@ class Cluster(Protocol):
     """Token for the proxy's API, or None if it needs none."""
     trace: Path
     """Local directory for the run's trace."""
+    checkpoint: Path
+    """Where runs on this cluster keep their `chaos.trace.checkpoint.Checkpoint`."""
     netns: dict[str, Any] | None
     """The cluster's `Topology` if it runs in network namespaces, where it has no proxy."""
     gateway_url: str | None
@@ -75,6 +77,10 @@ class Cluster(Protocol):
 
     async def faults(self) -> list[str]:
         """Describe the active faults on processes, from any injector."""
+        ...
+
+    def skip_trace(self, offsets: Mapping[str, int]) -> Mapping[str, int]:
+        """Let `collect_trace` leave out these many bytes at the start of each file. Return what it will leave out."""
         ...
 
     async def collect_trace(self) -> None:

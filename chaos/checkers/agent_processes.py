@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import Any
 
 from chaos.checkers.base import ORDER_TOLERANCE_S, Finding, Verdict
-from chaos.trace.attempts import Attempt, attempts, overlap_candidates, overlap_ms, powered_off
+from chaos.trace.attempts import SHUTDOWN_NOTE, Attempt, attempts, overlap_candidates, overlap_ms, powered_off
 from chaos.trace.capacity import Allocatable
 from chaos.trace.events import Event, Trace
 from chaos.trace.faults import FaultInterval, fault_intervals, timing_fault
@@ -18,8 +18,6 @@ from chaos.trace.provisional import NOT_ADOPTED, fork_events, is_adopted_between
 from scheduler.model.provisional import is_provisional
 from scheduler.state.apply.surplus import DEFERRAL_MS_MAX
 
-SHUTDOWN_NOTE = "sandboxer stops its workloads"
-"""The note that a sandboxer traces before it stops all workloads on shutdown."""
 GRANT_ACTIONS = ("grant", "renew")
 STOPPING_JOB = ("submit", "stop", "collect")
 STOPPING_NODE = ("lost", "state")

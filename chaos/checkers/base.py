@@ -60,7 +60,10 @@ class Verdict:
         self._unknown_detail = ""
 
     def violated(self, detail: str, *events: Event) -> None:
-        """Record a violation and the events that prove it."""
+        """Record a violation and the events that prove it, unless they all precede the run."""
+        if events and all(event.is_past for event in events):
+            self.checked = max(0, self.checked - 1)
+            return
         self.violations += 1
         if not self._detail:
             self._detail = detail

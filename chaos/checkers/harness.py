@@ -31,7 +31,10 @@ def trace_complete(trace: Trace) -> Finding:
                 missing += event.i - before - 1
                 after_gap = after_gap or event
             before = event.i
-        if missing > trace.incarnations[incarnation].dropped and after_gap is not None:
+        info = trace.incarnations[incarnation]
+        if info.omitted:  # the first gap is then no evidence
+            missing, after_gap = missing - info.omitted, events[-1]
+        if missing > info.dropped and after_gap is not None:
             verdict.violated(f"{missing} events of {incarnation[0]} are missing before the end of its trace", after_gap)
     return verdict.finding("no events")
 

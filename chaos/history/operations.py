@@ -127,6 +127,9 @@ def job_history(trace: Trace) -> list[Operation]:
 
 def _created_jobs(trace: Trace) -> set[str] | None:
     """Return the jobs created during the trace, or None if the trace covers the log from index 1."""
+    if trace.is_compacted:  # the earlier operations on older jobs are omitted
+        older = {event.text("job") for event in trace.kind("job") if event.is_past}
+        return {event.text("job") for event in trace.kind("job") if event.number("version") == 1} - older
     if min((event.number("first") for event in trace.kind("apply")), default=1) <= 1:
         return None
     return {event.text("job") for event in trace.kind("job") if event.number("version") == 1}

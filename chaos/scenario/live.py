@@ -18,6 +18,7 @@ from chaos.scenario.cluster_status import StatusReader
 from chaos.scenario.results import RunResult
 from chaos.scenario.runner import Progress, Run, evaluate_run, no_progress
 from chaos.scenario.schema import Scenario
+from chaos.trace.checkpoint import RunTrace, load_checkpoint, save_checkpoint
 from chaos.trace.events import FLUSH_MS
 from chaos.trace.reader import read_trace
 from cluster.runtime.rng import SystemRng
@@ -31,6 +32,7 @@ async def run_scenario(
     seed: int | None = None,
     say: Progress = no_progress,
     out: Path | None = None,
+    own_trace: Path | None = None,
 ) -> RunResult:
     """Run a scenario and return its result. All faults are healed on exit, even after cancellation.
 
@@ -40,12 +42,12 @@ async def run_scenario(
         seed: Overrides the scenario's seed.
         say: Called with each line of progress output.
         out: A directory for the history and the logs of the scenario's system.
+        own_trace: A directory for the run's own part of the trace. Without it, the cluster's whole trace is checked.
     """
     chosen = scenario.seed if seed is None else seed
     # The dashboard hides jobs that are named after a run. The last letter tells them from a user's c20261229-1.
     id = f"c{new_incarnation(SystemRng())[:-1]}f"
-    if any(step.on for step in scenario.at):
-        await cluster.collect_trace()  # so that a trigger does not wait for the download of a long trace
+    run_trace = None if own_trace is None else await _begin_trace(cluster, own_trace)
     async with open_backend(cluster, scenario=scenario.name, seed=chosen) as backend:
         run = Run(replace(scenario, seed=chosen), backend, id, Random(f"scenario:{chosen}"), say)  # noqa: S311
         with run.stalls.measuring():
@@ -55,8 +57,23 @@ async def run_scenario(
         run.system.export(out)
     await asyncio.sleep(FLUSH_MS / 1000)  # let the running cluster flush its last events
     await cluster.collect_trace()
-    trace = await asyncio.to_thread(read_trace, cluster.trace)
-    return await asyncio.to_thread(evaluate_run, scenario, trace, run, str(cluster.trace))
+    if run_trace is not None:
+        checkpoint = await asyncio.to_thread(run_trace.finish, id)
+        try:
+            await asyncio.to_thread(save_checkpoint, cluster.checkpoint, checkpoint)
+        except OSError as error:
+            say(f"cannot write {cluster.checkpoint}, so the next run will read more of the trace: {error.strerror}")
+    directory = own_trace or cluster.trace
+    trace = await asyncio.to_thread(read_trace, directory)
+    return await asyncio.to_thread(evaluate_run, scenario, trace, run, str(directory))
+
+
+async def _begin_trace(cluster: Cluster, out: Path) -> RunTrace:
+    """Read what the cluster has traced since the last run. Everything after that belongs to the new run."""
+    checkpoint = await asyncio.to_thread(load_checkpoint, cluster.checkpoint)
+    skipped = cluster.skip_trace(checkpoint.offsets)
+    await cluster.collect_trace()
+    return await asyncio.to_thread(RunTrace, cluster.trace, checkpoint, skipped, out)
 
 
 async def hold_fault(

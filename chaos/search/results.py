@@ -61,7 +61,7 @@ class Trial(Struct, frozen=True, kw_only=True):
         number: Its position among all runs of the search, from 0.
         began: The cluster was healthy and the load started.
         injected: The kinds of the faults that began.
-        taints_cluster: It violated an invariant in a trace that later runs share, so they will all fail.
+        taints_cluster: It violated an invariant on a cluster that later runs share, whose state may be damaged.
         unhealed: Describes a fault that may still be in place.
     """
 

@@ -57,6 +57,7 @@ class Event(Struct, eq=False, gc=False):
         k: Event kind.
         raw: The fields specific to the kind, for code that copies, compares or shows all of them.
         lc: Lamport clock.
+        is_past: It describes the cluster's state before the run. See `chaos.trace.compaction`.
     """
 
     hlc: int
@@ -67,6 +68,7 @@ class Event(Struct, eq=False, gc=False):
     k: str
     raw: dict[str, Any]
     lc: int = 0
+    is_past: bool = False
     _marks: list[tuple[int, str]] | None = None
 
     @property
@@ -186,6 +188,8 @@ class IncarnationInfo:
         """The last line of its file is incomplete."""
         self.dropped = 0
         """Number of events that it reported as dropped."""
+        self.omitted = 0
+        """Number of events that were omitted because the run does not need them. They are not a gap."""
         self.contiguous = False
         """The incarnation's events are numbered 1..n without gaps or duplicates."""
         self.gap = False
@@ -273,6 +277,11 @@ class Trace:
         return found
 
     @property
+    def is_compacted(self) -> bool:
+        """Whether it is one run's part of a longer trace."""
+        return bool(self.events) and self.events[0].is_past
+
+    @property
     def majority(self) -> int:
         """The number of voters that form a majority."""
         return len(self.voters) // 2 + 1
@@ -310,9 +319,10 @@ def _summarise(
         info = incarnations[incarnation] = IncarnationInfo(incarnation)
         info.first_hlc, info.last_hlc, info.events = events[0].hlc, events[-1].hlc, len(events)
         numbers = [event.i for event in events if event.i > 0]
+        info.omitted = sum(max(0, event.number("omitted")) for event in events if event.k == "note")
         if numbers:
             distinct = len(set(numbers))
-            info.gap = max(numbers) != distinct or min(numbers) != 1
+            info.gap = max(numbers) > distinct + info.omitted
             info.contiguous = not info.gap and distinct == len(numbers)
         for event in events:
             if event.k == "note" and event.number("dropped") > 0:

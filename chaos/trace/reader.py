@@ -23,6 +23,8 @@ EVENTS_MAX = 10_000_000
 TOTAL_BYTES_MAX = 8 << 30
 TAIL_MS = 2_000
 """The trace files of a running cluster end within this time of each other."""
+PAST_FIELD = "past"
+"""The key of `Event.is_past` in a trace file."""
 
 _COMMON = ("i", "t", "n", "lc", "hlc", "inc", "k")
 _OLD_EFFECTS = {"kill": {"killed": True}, "pause": {"paused": True}}
@@ -73,6 +75,34 @@ def _read_directory(directory: Path, pattern: str) -> Trace:
     capture = (folder.parent if folder.name == "trace" else folder) / CAPTURE_FILE
     trace.capture = capture if capture.is_file() else None
     return trace
+
+
+def read_appended(directory: Path, offsets: dict[str, int]) -> list[Event]:
+    """Read a running cluster's files from `offsets` to their last complete lines, and advance `offsets`.
+
+    Raises:
+        TraceUnreadable: A file is unreadable or corrupt, or a limit is exceeded.
+    """
+    events: list[Event] = []
+    total_bytes = 0
+    for file in sorted(directory.glob("*.jsonl")):
+        try:
+            with file.open("rb") as stream:
+                stream.seek(offsets.setdefault(file.name, 0))
+                place = file.with_name(f"{file.name} from byte {stream.tell()}")
+                for number, line in enumerate(_lines(stream, place), 1):
+                    if not line.endswith(b"\n"):
+                        break
+                    events.append(_event(line, place, number))
+                    offsets[file.name] += len(line)
+                    total_bytes += len(line)
+                    if len(events) > EVENTS_MAX or total_bytes > TOTAL_BYTES_MAX:
+                        raise TraceUnreadable(f"{directory} has over {EVENTS_MAX} events or {TOTAL_BYTES_MAX} bytes")
+        except FileNotFoundError:
+            continue  # rotated away
+        except OSError as error:
+            raise TraceUnreadable(f"cannot read {file}: {error.strerror}") from None
+    return events
 
 
 def check_version(trace: Trace) -> None:
@@ -211,7 +241,8 @@ def _event(line: bytes, file: Path, number: int) -> Event:
     texts = all(isinstance(value, str) for value in (n, inc, k))
     if not numbers or not texts or isinstance(t, bool) or not isinstance(t, int | float):
         raise TraceUnreadable(f"{file}:{number}: a common field of the event has the wrong type")
-    event = Event(hlc, n, inc, i, float(t), k, fields, lc)
+    is_past = fields.pop(PAST_FIELD, False) is True
+    event = Event(hlc, n, inc, i, float(t), k, fields, lc, is_past)
     if _is_old_fault(event) and event.text("kind") in _OLD_EFFECTS:
         fields["node_effect"] = _OLD_EFFECTS[event.text("kind")]
     return event

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 import aiohttp
@@ -46,9 +46,16 @@ class _Listing(Struct, frozen=True):
 
 
 async def fetch_trace(
-    addresses: Sequence[str], *, token: str, out: Path, connection: Connection | None = None
+    addresses: Sequence[str],
+    *,
+    token: str,
+    out: Path,
+    connection: Connection | None = None,
+    skip: Mapping[str, int] = {},
 ) -> FetchResult:
     """Download every trace file from the replicas at `addresses` into `out`.
+
+    `skip` has, by file name, the number of bytes to leave out at the start. A file with nothing more is left empty.
 
     Raises:
         Unreachable: No replica responded, or a download was interrupted. Retry to resume.
@@ -72,7 +79,10 @@ async def fetch_trace(
             raise Unreachable(f"the trace is larger than {TOTAL_BYTES_MAX} bytes", hint="copy the directory instead")
         slots = asyncio.Semaphore(CONCURRENT_FILES_MAX)
         sizes = await asyncio.gather(
-            *(_download(session, slots, url, out / name, size) for name, (url, size) in sorted(sources.items()))
+            *(
+                _download(session, slots, url, out / name, size, skip.get(name, 0))
+                for name, (url, size) in sorted(sources.items())
+            )
         )
     unreachable = tuple(url for url, listing in zip(urls, listings, strict=True) if listing is None)
     return FetchResult(str(out), len(sources), sum(sizes), unreachable)
@@ -89,9 +99,11 @@ async def _list_files(session: aiohttp.ClientSession, url: str) -> _Listing | No
         return None
 
 
-async def _download(session: aiohttp.ClientSession, slots: asyncio.Semaphore, url: str, file: Path, size: int) -> int:
+async def _download(
+    session: aiohttp.ClientSession, slots: asyncio.Semaphore, url: str, file: Path, size: int, skip: int
+) -> int:
     """Download the missing part of `file` and return the number of bytes received."""
-    offset = await asyncio.to_thread(_size, file)
+    offset = skip + await asyncio.to_thread(_local_size, file, create=skip > 0)
     if offset >= size:
         return 0
     received = 0
@@ -112,5 +124,7 @@ async def _download(session: aiohttp.ClientSession, slots: asyncio.Semaphore, ur
     return received
 
 
-def _size(file: Path) -> int:
+def _local_size(file: Path, *, create: bool) -> int:
+    if create:
+        file.touch()
     return file.stat().st_size if file.exists() else 0

@@ -96,6 +96,8 @@ class CommitByQuorum(ConfigurationRule):
         if index <= self._highest:
             return
         self._highest = index
+        if event.is_past:  # the appends that preceded it are omitted
+            return
         self.verdict.checked += 1
         holders = self._holders(event)
         configs = self._configs.recent(event)[: 1 if self._leaders.get((event.n, event.inc)) else None]
@@ -534,11 +536,14 @@ class BoundedCatchUp(Rule):
     def __init__(self) -> None:
         super().__init__()
         self._terms: set[int] = set()
+        self._past_terms = 0
         self._probes: dict[tuple[Incarnation, int, str], list[Event]] = {}
 
     def on_role(self, event: Event) -> None:
         """Count the terms that had a leader. Only they have entries."""
-        if event.get("role") == "leader":
+        if event.is_past:  # the elections before it are omitted
+            self._past_terms = max(self._past_terms, event.number("term"))
+        elif event.get("role") == "leader":
             self._terms.add(event.number("term"))
 
     def on_recv(self, event: Event) -> None:
@@ -552,11 +557,12 @@ class BoundedCatchUp(Rule):
             return
         probes.append(event)
         self.verdict.checked += 1
-        bound = len(self._terms) + EXTRA_PROBES
+        terms = self._past_terms + len(self._terms)
+        bound = terms + EXTRA_PROBES
         if len(probes) == bound + 1:
             self.verdict.violated(
                 f"{event.n} needed {len(probes)} probes to find where the log of {key[2]} diverges, with only "
-                f"{len(self._terms)} terms",
+                f"{terms} terms",
                 probes[0],
                 *probes[-3:],
             )

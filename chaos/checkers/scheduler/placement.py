@@ -60,9 +60,17 @@ def applied_streams(trace: Trace, *kinds: str) -> dict[Incarnation, list[Event]]
 
 
 def applied_from_start(trace: Trace, *kinds: str) -> list[tuple[Incarnation, list[Event]]]:
-    """Return each incarnation's applied changes from index 1 until it exits or installs a snapshot."""
+    """Return each incarnation's applied changes from index 1 until it exits or installs a snapshot.
+
+    On a long-lived cluster, every replica may have started from a snapshot. A run's changes are then joined from all.
+    """
     views = applied_streams(trace, *kinds).items()
-    return sorted((incarnation, events) for incarnation, events in views if "#" not in incarnation[1])
+    streams = sorted((incarnation, events) for incarnation, events in views if "#" not in incarnation[1])
+    if trace.is_compacted and len(streams) < len(views) and trace.derive(has_complete_log):
+        joined = committed_changes(trace, *kinds)
+        if all(len(events) < len(joined) for _, events in streams):
+            streams.append(((joined[-1].n, joined[-1].inc), joined))
+    return streams
 
 
 def committed_changes(trace: Trace, *kinds: str) -> list[Event]:
@@ -73,7 +81,8 @@ def committed_changes(trace: Trace, *kinds: str) -> list[Event]:
     by_index: dict[int, list[Event]] = {}
     for events in applied_streams(trace, *kinds).values():
         for index, changes in groupby(events, lambda event: event.number("index")):
-            by_index.setdefault(index, list(changes))
+            # A killed replica may have traced only part of its last index.
+            by_index[index] = max(by_index.get(index, []), list(changes), key=len)
     return [event for index in sorted(by_index) for event in by_index[index]]
 
 

@@ -41,6 +41,8 @@ class Note(Declaration, frozen=True, tag="note"):
     text: str
     dropped: int = 0
     """The number of events that are missing here."""
+    omitted: int = 0
+    """The number of the process's events that a run's trace omits, because they belong to other runs."""
     index: int = 0
     """The log index of a new Raft configuration, or of a divergence."""
     voters: dict[str, str] = {}

@@ -9,8 +9,9 @@ from __future__ import annotations
 import abc
 import asyncio
 import functools
+import hashlib
 import os
-from collections.abc import Awaitable, Sequence
+from collections.abc import Awaitable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
@@ -174,6 +175,7 @@ class DevCluster(DevControl):
         self.apis: dict[str, str] = info["apis"]
         self.chaos_api: str = info["chaos_api"]
         self.trace = Path(info["trace"])
+        self.checkpoint = Path(info["dir"], "trace-checkpoint")
         self.token = Path(info["token_file"]).read_text(encoding="utf-8").strip()
         self.ca_file: str | None = info.get("ca_file")
         self.chaos_token: str | None = chaos_token(self.token)
@@ -182,8 +184,21 @@ class DevCluster(DevControl):
         self.agents = _agent_endpoints(info.get("chaos_endpoints", {}), chaos_token(self.token))
         self.workloads_unavailable = "no agent has a chaos endpoint, which `skerry dev` enables only as root"
 
+    def skip_trace(self, offsets: Mapping[str, int]) -> Mapping[str, int]:
+        """Skip nothing: `trace` has the original files."""
+        return {}
+
     async def collect_trace(self) -> None:
         """Do nothing: the processes write directly into `trace`."""
+
+
+def _checkpoint_file(apis: Mapping[str, str]) -> Path:
+    """Return where this user keeps the trace checkpoint of a remote cluster."""
+    cache = Path(os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache"), "skerry")
+    # Under Compose, only the volume of the runs outlives a command.
+    directory = os.environ.get("SKERRY_DASHBOARD_RUNS") or cache
+    cluster = hashlib.sha256(" ".join(sorted(apis.values())).encode()).hexdigest()[:16]
+    return Path(directory, f".trace-checkpoint-{os.getuid()}-{cluster}")
 
 
 def _agent_endpoints(addresses: dict[str, str], token: str) -> dict[str, AgentEndpoint]:
@@ -224,6 +239,8 @@ class RemoteCluster(ProcessControl):
         self.chaos_api = chaos_api
         self.chaos_token = chaos_token
         self.trace = trace
+        self.checkpoint = _checkpoint_file(apis)
+        self._skipped: Mapping[str, int] = {}
         self.netns: dict[str, Any] | None = None
         self.gateway_url = os.environ.get(GATEWAY_VARIABLE) or None
         self._supervisors = named_addresses(SUPERVISORS_VARIABLE)
@@ -233,10 +250,19 @@ class RemoteCluster(ProcessControl):
         self.agents = _agent_endpoints(addresses, chaos_token or "")
         self.workloads_unavailable = f"{AGENTS_VARIABLE} does not list the agents' chaos endpoints"
 
+    def skip_trace(self, offsets: Mapping[str, int]) -> Mapping[str, int]:
+        """Download each file from its offset. Call it before the first `collect_trace`."""
+        self._skipped = offsets
+        return offsets
+
     async def collect_trace(self) -> None:
         """Download the trace through the API."""
         await fetch_trace(
-            list(self.apis.values()), token=self.token, out=self.trace, connection=Connection(self.ca_file)
+            list(self.apis.values()),
+            token=self.token,
+            out=self.trace,
+            connection=Connection(self.ca_file),
+            skip=self._skipped,
         )
 
     async def request(self, op: str, name: str = "", lease: Lease | None = None) -> Reply:

@@ -13,6 +13,7 @@ DIR/prometheus.yml         a Prometheus configuration that scrapes this cluster
 DIR/n1/ … DIR/a1/          data directory of each process
 DIR/registry/              pushed images; DIR/registry-password protects them
 DIR/trace/*.jsonl          the trace
+DIR/trace-checkpoint       its compacted past, from which the next chaos run reads on
 DIR/logs/*.log             output of each process, rotated to *.log.1
 DIR/control.sock           the supervisor's control socket
 DIR/a1.sock …              each agent's chaos endpoint, if the cluster runs as root

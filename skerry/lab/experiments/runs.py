@@ -117,7 +117,7 @@ class Runner:
 
     @property
     def reuses_cluster(self) -> bool:
-        """Whether all runs share one cluster, and so one trace."""
+        """Whether all runs share one cluster."""
         return self._connect is not None
 
     def run(
@@ -135,7 +135,8 @@ class Runner:
             result = run_scenario(scenario, seed=seed, out=traces, say=self._say)
         elif self._connect is not None:
             self._build(scenario, self._home)
-            result = self._run_live(scenario, seed, self._connect(traces), traces)
+            with tempfile.TemporaryDirectory(prefix="skerry-trace-") as downloads:
+                result = self._run_live(scenario, seed, self._connect(Path(downloads)), traces)
         else:
             result = self._run_temporary(scenario, seed, directory)
         result = replace(
@@ -169,7 +170,10 @@ class Runner:
         self, scenario: Scenario, seed: int, connecting: Coroutine[Any, Any, live.Cluster], traces: Path
     ) -> RunResult:
         async def run() -> RunResult:
-            return await run_live(scenario, await connecting, seed=seed, say=self._say, out=traces.parent)
+            own_trace = traces if self.reuses_cluster else None  # the start of a temporary cluster is part of its run
+            return await run_live(
+                scenario, await connecting, seed=seed, say=self._say, out=traces.parent, own_trace=own_trace
+            )
 
         result = run_with_cleanup(run(), self._say)
         if Path(result.trace) != traces:

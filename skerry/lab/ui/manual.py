@@ -189,7 +189,7 @@ class BackgroundLoad:
         self._stop.set()
         self._tasks: set[asyncio.Task[None]] = set()
         self._run_id = ""
-        self._started_s = self._stopped_s = 0.0
+        self.started_s = self._stopped_s = 0.0
 
     @property
     def running(self) -> bool:
@@ -203,14 +203,14 @@ class BackgroundLoad:
     def run_covering(self, faults: Sequence[Injected]) -> str:
         """Return the latest load's ID in the trace if all these faults began during it, and otherwise ""."""
         end_s = math.inf if self.running else self._stopped_s
-        return self._run_id if all(self._started_s <= fault.start_s <= end_s for fault in faults) else ""
+        return self._run_id if all(self.started_s <= fault.start_s <= end_s for fault in faults) else ""
 
     def start(self, rate: int) -> None:
         """Start sending `rate` writes per second, spread over all replicas."""
         if self.running:
             raise DashboardConflict("the load is already running", hint="stop it first")
         self.rate, self._stop, self._latencies_ms, self._failed = rate, asyncio.Event(), [], 0
-        self._run_id, self._started_s = f"skerry-load-{secrets.token_hex(3)}", time.time()
+        self._run_id, self.started_s = f"skerry-load-{secrets.token_hex(3)}", time.time()
         task = asyncio.create_task(self._run(self._run_id, self._stop))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)

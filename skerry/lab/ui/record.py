@@ -1,6 +1,6 @@
 """Turn the trace of an experiment by hand into a run directory.
 
-Usage: ``python -m skerry.lab.ui.record TRACE DIRECTORY RUN``.
+Usage: ``python -m skerry.lab.ui.record TRACE DIRECTORY RUN SINCE_S``.
 """
 
 from __future__ import annotations
@@ -12,21 +12,25 @@ from chaos.checkers.runner import check_trace
 from chaos.scenario.expectations import invariant_claims
 from chaos.scenario.metrics import metrics
 from chaos.scenario.results import REPORT_FILE, SCENARIO_FILE, TRACE_DIRECTORY, RunResult, write_result
-from chaos.trace.reader import read_trace
+from chaos.trace.checkpoint import write_trace
+from chaos.trace.compaction import compact
+from chaos.trace.events import Trace
+from chaos.trace.reader import read_appended, read_trace
 from chaos.trace.writes import LOAD_STARTED, load_note
 from chaos.view.page import write_report
+from cluster.telemetry.trace import hybrid_floor
 from skerry.base.errors import SkerryError
-from skerry.lab.experiments.runs import copy_trace
 
 
-def record(source: Path, directory: Path, run: str) -> None:
-    """Copy the trace in `source`, check the invariants, and write the report and the result.
+def record(source: Path, directory: Path, run: str, since_s: float) -> None:
+    """Copy the trace in `source` from the Unix time `since_s` on, check it, and write the report and the result.
 
     `run` is the ID of the load to which the plots and metrics are limited, or "" to plot the whole trace.
     """
     (directory / SCENARIO_FILE).unlink(missing_ok=True)
     copy = directory / TRACE_DIRECTORY
-    copy_trace(source, copy)
+    whole = Trace(read_appended(source, {}))
+    write_trace(compact(whole, hybrid_floor(int(since_s * 1e9))), copy)
     trace = read_trace(copy)
     checked = check_trace(trace)
     started = load_note(trace, run, LOAD_STARTED)
@@ -50,6 +54,6 @@ def record(source: Path, directory: Path, run: str) -> None:
 
 if __name__ == "__main__":
     try:
-        record(Path(sys.argv[1]), Path(sys.argv[2]), sys.argv[3])
+        record(Path(sys.argv[1]), Path(sys.argv[2]), sys.argv[3], float(sys.argv[4]))
     except (SkerryError, OSError) as error:
         sys.exit(str(error))

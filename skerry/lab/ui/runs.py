@@ -123,10 +123,10 @@ class Library:
         """Return the report of a run, or of a search's finding. Raise DashboardNotFound if there is none."""
         return _child_of(_child_of(self.directory, id), REPORT_FILE)
 
-    async def record(self, trace: Path, run: str) -> str:
-        """Copy a trace into a new run directory, check it and write its report. Return the run's ID."""
+    async def record(self, trace: Path, run: str, since_s: float) -> str:
+        """Copy a trace from `since_s` on into a new run directory, check it and write its report. Return the run's ID."""
         directory = new_run_directory(self.directory, "dashboard")
-        process = await _spawn("skerry.lab.ui.record", str(trace), str(directory), run)
+        process = await _spawn("skerry.lab.ui.record", str(trace), str(directory), run, str(since_s))
         try:
             async with asyncio.timeout(REPORT_S):
                 _, output = await process.communicate()

@@ -87,6 +87,8 @@ _APPLICATION = f"/api/applications/{{application:{_NAME}/{_NAME}|{RUN_ID}}}"
 _READ_PARAMETERS = ("container", "cursor", "limit", "next_token", "prefix", "previous", "state")
 
 T = TypeVar("T")
+RECORDED_BEFORE_S = 2.0
+"""How long before its load or first fault the trace of an experiment by hand begins."""
 
 
 class _Job(Struct, forbid_unknown_fields=True):
@@ -433,7 +435,9 @@ class Dashboard(_Pages):
             await asyncio.sleep(FLUSH_MS / 1000)  # let the processes flush their last events
             await self._cluster.collect_trace()
             run = self._load.run_covering(self._faults.history)
-            return {"id": await self._library.record(self._cluster.trace, run)}
+            starts_s = [self._load.started_s] if run else [fault.start_s for fault in self._faults.history]
+            since_s = min(starts_s) - RECORDED_BEFORE_S if starts_s else 0.0
+            return {"id": await self._library.record(self._cluster.trace, run, since_s)}
 
     # --- scenarios and runs -------------------------------------------------------------------
 
