@@ -25,7 +25,7 @@ OUT = Path(__file__).resolve().parent.parent / "out" / "catalogue"
 REPLICAS, AGENTS = 3, 4
 COMMAND_TIMEOUT_S = 600
 RUNS_PER_CLUSTER = 5
-"""Each run copies and checks its cluster's whole trace, so runs get slower as the cluster gets older."""
+"""Limits how many runs a damaged cluster can affect."""
 
 
 def skerry(*arguments: object) -> subprocess.CompletedProcess[str]:

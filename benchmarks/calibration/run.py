@@ -25,7 +25,7 @@ from tests.support.dev_cluster import Cluster
 from tests.support.isolated_cluster import IsolatedCluster, isolated_cluster
 
 RUNS_PER_CLUSTER = 6
-"""Every run reads its cluster's whole trace, so runs get slower as the cluster ages."""
+"""Limits how many runs a damaged cluster can affect."""
 RUN_TIMEOUT_S = 300
 SPIN = "import os, sys\nwhile os.getppid() == int(sys.argv[1]): sum(range(100_000))"
 """A busy loop that ends with its parent, even after SIGKILL."""

@@ -84,7 +84,7 @@ def explain_trace(trace: Trace, run: str = "", history: Verdict | None = None) -
     """
     if not trace.events:
         return []
-    first = zero = trace.events[0]
+    first = zero = trace.first
     if (clock := run_clock(trace, run)) is not None:
         first, zero = clock.first, clock.zero
     entries = [sentence for narrator in NARRATORS for sentence in narrator(trace)] + write_outcomes(trace, first.hlc)

@@ -131,8 +131,8 @@ class Search:
                 state.notes.append("A smaller schedule failed, but not in its repeats. This is the original one.")
         if self._is_tainted:
             state.notes.append(
-                "The search ended early. The cluster's trace now has a violated invariant, so every further run on it "
-                "would fail. To shrink and repeat the failure, search again with --temporary."
+                "The search ended early. A violated invariant may have damaged the cluster, so further runs on it "
+                "would prove little. To shrink and repeat the failure, search again with --temporary."
             )
 
     def _repeat(self, finding: Finding) -> None:

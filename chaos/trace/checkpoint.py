@@ -83,9 +83,10 @@ class RunTrace:
         """Write the run's trace, and return the checkpoint for the next run."""
         own = read_appended(self._directory, self._offsets)
         trace = Trace(self._past + own)
-        # The cut comes from the events, because this machine's clock may be ahead of the cluster's. Events without a
-        # number do not count: a rotated file starts with one that is as old as its process.
-        cut_hlc = min((event.hlc for event in own if event.i), default=0)
+        # The cut comes from the events, because this machine's clock may be ahead of the cluster's. A rotated file
+        # starts with unnumbered events that are as old as its process, so those do not count.
+        known = {(event.n, event.inc) for event in self._past}
+        cut_hlc = min((event.hlc for event in own if event.i or (event.n, event.inc) not in known), default=0)
         write_trace(compact(trace, cut_hlc, run=run), self._out)
 
         last_applied_hlc = max((event.hlc for event in trace.kind("apply")), default=0)

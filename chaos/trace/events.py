@@ -7,6 +7,7 @@ missing, so that checkers know when the absence of an event is evidence.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from functools import cached_property
 from itertools import pairwise
 from operator import attrgetter
 from pathlib import Path
@@ -275,6 +276,11 @@ class Trace:
             self._derived[make] = make(self)
         found: Derived = self._derived[make]
         return found
+
+    @cached_property
+    def first(self) -> Event:
+        """The first event after the compacted past. Time axes start here. The trace must not be empty."""
+        return next((event for event in self.events if not event.is_past), self.events[0])
 
     @property
     def is_compacted(self) -> bool:

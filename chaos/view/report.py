@@ -133,7 +133,8 @@ class Report:
         self._run = result.run if result is not None else ""
         self._zero_us = timeline.zero_us(self._run)
         clock = run_clock(self._trace, self._run)
-        self._started = [clock.zero] if clock else self._trace.events[:1]
+        first = [self._trace.first] if self._trace.events else []
+        self._started = [clock.zero] if clock else first
         stopped = load_note(self._trace, self._run, LOAD_STOPPED) if self._run else None
         stopped_s = self._s(stopped) if stopped else self._seconds(timeline.end)
         self._writes = measured_writes(self._trace, self._run) if self._run else self._trace.derive(writes)

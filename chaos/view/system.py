@@ -50,7 +50,7 @@ class SystemReport:
         self._logs: dict[str, list[tuple[float, str]]] = {}
         for event in trace.kind("output"):
             if event.text("run") == run and isinstance(at := event.get("at"), int | float) and 0 < at < 1e12:
-                at_s = at - trace.events[0].ms / 1000 - self._zero_us / 1e6
+                at_s = at - trace.first.ms / 1000 - self._zero_us / 1e6
                 line = at_s, event.text("text")[:LINE_CHARACTERS_MAX]
                 self._logs.setdefault(member_name(event.text("allocation")), []).append(line)
         self._cited = cited_operations(self.operations, verdict)

@@ -105,7 +105,7 @@ def time_axis(trace: Trace) -> list[int]:
     """
     if not trace.events:
         return []
-    start = trace.events[0].ms * 1000
+    start = trace.first.ms * 1000
     reached: dict[tuple[str, str], int] = {}
     placed = []
     for event in trace.events:
@@ -170,7 +170,7 @@ class Timeline:
     def zero_us(self, run: str) -> int:
         """Return where on the axis a run's clock shows 0. Without a run, that is the start of the trace."""
         clock = run_clock(self.trace, run)
-        return 0 if clock is None else min(1000 * (clock.zero.ms - self.trace.events[0].ms), AXIS_US_MAX)
+        return 0 if clock is None else min(1000 * (clock.zero.ms - self.trace.first.ms), AXIS_US_MAX)
 
     def lane(self, event: Event) -> int:
         """Return the event's lane: the client's lane if there is a client, otherwise the node's."""
@@ -247,6 +247,7 @@ def absences(timeline: Timeline) -> list[Bar]:
         for before, after in pairwise(sorted(incarnations, key=lambda events: events[0].hlc)):
             start, end = timeline.us(before[-1]), timeline.us(after[0])
             found.append(Bar(number, start, max(start, end), "away", timeline.at(before[-1]), timeline.at(after[0])))
+    found = [bar for bar in found if bar.last < 0 or not timeline.trace.events[bar.last].is_past]
     return sorted(found, key=lambda bar: (bar.start, bar.lane))
 
 

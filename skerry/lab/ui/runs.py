@@ -124,7 +124,7 @@ class Library:
         return _child_of(_child_of(self.directory, id), REPORT_FILE)
 
     async def record(self, trace: Path, run: str, since_s: float) -> str:
-        """Copy a trace from `since_s` on into a new run directory, check it and write its report. Return the run's ID."""
+        """Save a trace from `since_s` on as a new run, check it and write its report. Return the run's ID."""
         directory = new_run_directory(self.directory, "dashboard")
         process = await _spawn("skerry.lab.ui.record", str(trace), str(directory), run, str(since_s))
         try:

@@ -21,10 +21,12 @@ from chaos.faults.engine import Engine
 from chaos.faults.steps import ScheduledFault, Step
 from chaos.scenario.cluster_status import StatusReader
 from chaos.scenario.live import run_scenario
+from chaos.scenario.results import RunResult
 from chaos.scenario.runner import ended_early
 from chaos.scenario.schema import parse_scenario
+from chaos.trace.checkpoint import Checkpoint, RunTrace, save_checkpoint
 from chaos.trace.faults import fault_intervals
-from chaos.trace.reader import read_trace
+from chaos.trace.reader import damage, read_trace
 from skerry.lab.dev.control import DevCluster, RemoteCluster
 from tests.support.dev_cluster import Cluster
 from tests.support.toxiproxy import stock_toxiproxy
@@ -166,8 +168,22 @@ async def test_stock_toxiproxy_server_gets_a_verdict(cluster: DevCluster, tmp_pa
             cluster.apis, token=cluster.token, chaos_api=url, chaos_token=cluster.chaos_token, trace=tmp_path
         )
         remote.ca_file = cluster.ca_file
-        result = await run_scenario(parse_scenario(EXTERNAL, "external.toml"), remote)
+        remote.checkpoint = tmp_path / "checkpoint"
+        earlier = RunTrace(cluster.trace, Checkpoint(), {}, tmp_path / "earlier").finish("earlier")
+        save_checkpoint(remote.checkpoint, earlier)
+        result = await run_scenario(parse_scenario(EXTERNAL, "external.toml"), remote, own_trace=tmp_path / "own")
     assert (result.verdict, result.reasons) == ("pass", ())
+    assert_only_own_trace(result)
+    assert not read_trace(remote.trace).kind("store"), "the start of a replica was downloaded again"
+
+
+def assert_only_own_trace(result: RunResult) -> None:
+    trace = read_trace(Path(result.trace))
+    assert [meta.text("scenario") for meta in trace.kind("meta") if meta.text("scenario")] == [result.scenario]
+    assert all(result.run in event.text("id") for event in trace.kind("fault"))
+    assert all(result.run in event.text("key") for event in trace.kind("op"))
+    assert damage(trace) == []
+    assert {"commit-by-quorum", "deterministic-apply"} <= {finding.name for finding in result.invariants if finding.ok}
 
 
 @pytest.mark.parametrize(
@@ -208,12 +224,14 @@ async def test_fault_of_another_client_makes_a_run_unknown(
         if when == "past":
             await engine.heal_all()
         try:
-            result = await run_scenario(parse_scenario(BRIEF, "brief.toml"), cluster)
+            result = await run_scenario(parse_scenario(BRIEF, "brief.toml"), cluster, own_trace=tmp_path / "own")
         finally:
             await engine.heal_all()
             await heal_everything(cluster)
     assert result.verdict == ("pass" if when == "past" else "unknown"), result.reasons
     assert when == "past" or result.reasons[0].startswith("another client's fault")
+    if when == "past":
+        assert_only_own_trace(result)
 
 
 async def test_process_without_a_supervisor_is_rejected_before_any_fault(cluster: DevCluster, tmp_path: Path) -> None:

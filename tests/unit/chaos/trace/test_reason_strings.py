@@ -17,7 +17,7 @@ COVERAGE = "chaos/trace/coverage.py"
     ("text", "reader", "writer"),
     [
         ("hands its leadership over", "chaos/checkers/raft/reads.py", "raft/core/election.py"),
-        ('"sandboxer stops its workloads"', "chaos/checkers/agent_processes.py", "agents/sandboxer/runtime.py"),
+        ('"sandboxer stops its workloads"', "chaos/trace/attempts.py", "agents/sandboxer/runtime.py"),
         ('"no majority answered within', COVERAGE, "raft/core/replication.py"),
         ('"its own write hangs', COVERAGE, "raft/core/replication.py"),
         ('"a majority refused its vote', COVERAGE, "raft/core/election.py"),
