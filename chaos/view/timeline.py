@@ -147,7 +147,7 @@ class Timeline:
         self.lanes = lanes
         self.axis = axis
         self.end = max(axis, default=0)
-        self.origin_us = trace.events[0].ms * 1000 if trace.events else 0
+        self.origin_us = trace.first.ms * 1000 if trace.events else 0
         """The Unix time at which the axis starts."""
         self.number = {lane.name: number for number, lane in enumerate(lanes)}
         self.position = {id(event): at for at, event in enumerate(trace.events)}
