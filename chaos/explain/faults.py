@@ -132,9 +132,9 @@ def _network_fault(trace: Trace, burst: list[FaultInterval]) -> DescribedFault:
 
 def _describe_links(fault: FaultInterval, links: Collection[Pair], leader: str) -> str:
     if fault.link_state == HEALTHY:
-        return f"Traffic {_routes(links, leader)} got a {fault.kind} {'toxic' if fault.is_toxic else 'fault'}"
+        return f"Traffic {routes(links, leader)} got a {fault.kind} {'toxic' if fault.is_toxic else 'fault'}"
     if fault.link_state != LinkEffect(cut=True):
-        return f"Traffic {_routes(links, leader)} {_effect(fault.link_state)}"
+        return f"Traffic {routes(links, leader)} {_effect(fault.link_state)}"
     shape = shape_of(sorted({node for pair in links for node in pair}), links)
     if shape.kind == "ring" and not shape.isolated:
         return f"{_names(shape.groups[0], leader)} were cut off from all but their two neighbours"
@@ -173,7 +173,7 @@ def _effect(state: LinkEffect) -> str:
     return join_names(clauses)
 
 
-def _blocks(links: Collection[Pair]) -> list[tuple[list[str], list[str], bool]]:
+def link_blocks(links: Collection[Pair]) -> list[tuple[list[str], list[str], bool]]:
     """Cover links with few (sources, targets, both ways) blocks. Empty targets mean all links among the sources."""
     nodes = sorted({node for pair in links for node in pair})
     if len(nodes) > 2 and len(links) == len(nodes) * (len(nodes) - 1):
@@ -192,7 +192,7 @@ def _blocks(links: Collection[Pair]) -> list[tuple[list[str], list[str], bool]]:
 
 def _cuts(links: Collection[Pair], leader: str = "") -> str:
     clauses: list[str] = []
-    for sources, targets, both_ways in _blocks(links):
+    for sources, targets, both_ways in link_blocks(links):
         one, other = _names(sources, leader), _names(targets, leader)
         if both_ways:
             clauses.append(f"{one} {'was' if len(sources) == 1 else 'were'} cut off from {other or 'each other'}")
@@ -203,9 +203,10 @@ def _cuts(links: Collection[Pair], leader: str = "") -> str:
     return join_some(clauses, CLAUSES_MAX)
 
 
-def _routes(links: Collection[Pair], leader: str) -> str:
+def routes(links: Collection[Pair], leader: str = "") -> str:
+    """Name links briefly, such as ``between a and each of b and c``."""
     clauses = []
-    for sources, targets, both_ways in _blocks(links):
+    for sources, targets, both_ways in link_blocks(links):
         one, other = _names(sources, leader), _names(targets, leader)
         if both_ways:
             clauses.append(f"between {one} and {'each of ' * (len(targets) > 1)}{other}" if other else f"among {one}")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Sequence
 
 from msgspec import Struct
@@ -13,9 +14,11 @@ from chaos.explain.causes import leader_losses, leaders, timeout_growths
 from chaos.explain.faults import describe_state, described_faults
 from chaos.explain.provisional import provisional_summary
 from chaos.explain.sentence import duration, elapsed, join_names, join_some, pluralise
-from chaos.explain.system import describe_clients, describe_roles
+from chaos.explain.system import describe_clients, describe_roles, is_only_host
 from chaos.explain.users import describe_requests
+from chaos.explain.violation import describe_violation
 from chaos.explain.workloads import disruption, workload_summary
+from chaos.history.jepsen import Verdict
 from chaos.trace.events import Trace
 from chaos.trace.http_requests import http_requests
 from chaos.trace.members import system_run
@@ -24,6 +27,7 @@ from chaos.trace.reachability import reachability
 from chaos.trace.writes import Write, measured_writes, percentile_ms
 
 ITEMS_MAX = 3
+FAULT_NAMES_MAX = 12
 LEADERS_MAX = 5
 DURABLE = " No acknowledged write was lost."
 
@@ -36,7 +40,12 @@ class Headline(Struct, frozen=True):
 
 
 def headlines(
-    trace: Trace, findings: Sequence[Finding] | None = None, *, since_s: float = 0, run: str = ""
+    trace: Trace,
+    findings: Sequence[Finding] | None = None,
+    *,
+    since_s: float = 0,
+    run: str = "",
+    history: Verdict | None = None,
 ) -> list[Headline]:
     """Return the lines. There is also one about the users of a service if the run had HTTP load.
 
@@ -47,10 +56,12 @@ def headlines(
         findings: The checkers' results, to avoid checking the trace again.
         since_s: Ignore what happened before this Unix time, such as earlier runs on the same cluster.
         run: Measure only the load of this run.
+        history: The verdict on the run's clients.
     """
     sent = measured_writes(trace, run, since_s)
     requests = [each for each in trace.derive(http_requests) if each.event.t >= since_s and run in ("", each.run)]
-    safety = _safety(trace.derive(check_trace).invariants if findings is None else findings)
+    findings = trace.derive(check_trace).invariants if findings is None else findings
+    safety = _safety(findings)
     lines = {"Faults": _faults(trace, since_s), "Users": describe_requests(requests) if requests else ""}
     own = {
         "Leadership": _leadership(trace, since_s),
@@ -61,8 +72,10 @@ def headlines(
     }
     if system := system_run(trace, run):
         lines |= {"Allocations": describe_roles(trace, system), "Clients": describe_clients(trace, system)}
+        lines["Violation"] = describe_violation(trace, system, history)
     if system and not any(write.run for write in sent):
         has_news = any(loss.ended.t >= since_s for loss in trace.derive(leader_losses))
+        has_news = has_news and not is_only_host(trace, run, findings)
         # Readers would take a sentence about Skerry's writes for one about those of their own clients.
         parts = (own["Leadership"] if has_news else "", disruption(trace, since_s), safety.removesuffix(DURABLE))
         own = {"Skerry": " ".join(filter(None, parts))}
@@ -72,17 +85,20 @@ def headlines(
 def _faults(trace: Trace, since_s: float) -> str:
     found = [each for each in trace.derive(described_faults) if each.healed is None or each.healed.t >= since_s]
     told = [f"{each.text} ({elapsed(each.began, each.healed) if each.healed else 'not healed'})" for each in found]
-    text = f"{'. '.join(told[:ITEMS_MAX])}{_more(len(told) - ITEMS_MAX)}." if found else "No fault was injected."
+    text = f"{'. '.join(told)}." if found else "No fault was injected."
+    if len(found) > ITEMS_MAX:  # any of them may be the decisive one, so shorten them all
+        counts = Counter(fault.name for fault in found)
+        names = [name if count == 1 else f"{name} ({count} times)" for name, count in counts.items()]
+        if len(names) > FAULT_NAMES_MAX:
+            kinds = Counter(fault.intervals[0].kind for fault in found)
+            names = [pluralise(count, f"{kind} fault") for kind, count in kinds.items()]
+        text = f"{len(found)} faults: {'; '.join(names)}."
     combined = [p for p in trace.derive(reachability) if len(p.faults) > 1 and p.began.t >= since_s and p.cuts]
     longest = max(combined, key=lambda phase: phase.until_ms - phase.since_ms, default=None)
     if longest is None or longest.shape.kind == "connected":
         return text
     state = f"{describe_state(longest)}, for {duration(longest.until_ms - longest.since_ms)}."
-    return (
-        f"{len(found)} faults. Their longest overlap: {state}"
-        if len(found) > ITEMS_MAX
-        else f"{text} Together: {state}"
-    )
+    return f"{text} Their longest overlap: {state}" if len(found) > ITEMS_MAX else f"{text} Together: {state}"
 
 
 def _leadership(trace: Trace, since_s: float) -> str:

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from datetime import UTC, datetime
+from typing import TypeVar
 
 from msgspec import Struct
 
 from chaos.trace.events import Event
 
 REFS_MAX = 40
+
+T = TypeVar("T")
 
 
 class Sentence(Struct, frozen=True):
@@ -51,6 +54,16 @@ def sentence_at(
         if len(refs) < REFS_MAX:
             refs.setdefault(event.ref)
     return TimedSentence(at.hlc, rank, Sentence(text, tuple(refs)), topic, lasted_ms)
+
+
+def bursts(items: Iterable[T], time: Callable[[T], int], length: int) -> list[list[T]]:
+    """Sort items by time, and group those that can share a sentence. No group spans more than `length`."""
+    groups: list[list[T]] = []
+    for item in sorted(items, key=time):
+        if not groups or time(item) - time(groups[-1][0]) > length:
+            groups.append([])
+        groups[-1].append(item)
+    return groups
 
 
 def join_names(names: Sequence[str]) -> str:

@@ -27,10 +27,13 @@ from chaos.explain.raft import (
     trace_gaps,
 )
 from chaos.explain.relays import relayed_routes
-from chaos.explain.sentence import Sentence, TimedSentence, duration, elapsed, sentence_at
-from chaos.explain.system import client_outcomes, member_changes
+from chaos.explain.sentence import REFS_MAX, Sentence, TimedSentence, duration, elapsed, sentence_at
+from chaos.explain.system import client_outcomes, is_only_host, member_changes
+from chaos.explain.traffic import traffic_story
 from chaos.explain.users import http_outcomes
+from chaos.explain.violation import affected_operations
 from chaos.explain.workloads import (
+    exits_by_faults,
     lease_expiries,
     moves,
     node_losses,
@@ -42,6 +45,8 @@ from chaos.explain.workloads import (
 from chaos.history.jepsen import Verdict
 from chaos.trace.clock import run_clock
 from chaos.trace.events import Event, Trace
+from chaos.trace.members import system_run
+from chaos.trace.operations import numbered_operations
 
 NARRATORS: tuple[Callable[[Trace], list[TimedSentence]], ...] = (
     overview,
@@ -63,6 +68,7 @@ NARRATORS: tuple[Callable[[Trace], list[TimedSentence]], ...] = (
     placements,
     moves,
     workloads,
+    exits_by_faults,
     lease_expiries,
     node_losses,
     forks,
@@ -73,6 +79,8 @@ NARRATORS: tuple[Callable[[Trace], list[TimedSentence]], ...] = (
     member_changes,
     client_outcomes,
 )
+SYSTEM_NARRATORS = (faults, exits_by_faults, http_outcomes, member_changes, client_outcomes)
+"""The narrators that are never background."""
 REPEATS_MIN = 3
 """An event that repeats this often during a flap is reported once, with a count."""
 
@@ -80,20 +88,36 @@ REPEATS_MIN = 3
 def explain_trace(trace: Trace, run: str = "", history: Verdict | None = None) -> list[Sentence]:
     """Return the summary in chronological order. Each sentence starts with its time.
 
-    With `run`, times are on that run's clock, and the cluster's past is left out.
+    With `run`, times are on that run's clock, and the cluster's past is left out. `history` is the verdict on the
+    run's clients.
     """
     if not trace.events:
         return []
     first = zero = trace.first
     if (clock := run_clock(trace, run)) is not None:
         first, zero = clock.first, clock.zero
-    entries = [sentence for narrator in NARRATORS for sentence in narrator(trace)] + write_outcomes(trace, first.hlc)
+    is_host = is_only_host(trace, run, trace.derive(check_trace).invariants)
+
+    def about_skerry(sentences: list[TimedSentence]) -> list[TimedSentence]:
+        return [replace(entry, sentence=replace(entry.sentence, is_background=is_host)) for entry in sentences]
+
+    entries = []
+    for narrator in NARRATORS:
+        entries += narrator(trace) if narrator in SYSTEM_NARRATORS else about_skerry(narrator(trace))
+    entries += about_skerry(write_outcomes(trace, first.hlc))
+    if system := system_run(trace, run):
+        entries += traffic_story(trace, system) + affected_operations(trace, system, history)
     entries = _fold_repeats(trace, sorted(entries, key=lambda each: (each.hlc, each.rank)))
     if first.ms > trace.events[0].ms:
         text = f"The run began. The {elapsed(trace.events[0], first)} of the trace before it are left out."
-        entries = [sentence_at(first, text, [first]), *(each for each in entries if each.hlc >= first.hlc)]
+        entries = about_skerry([sentence_at(first, text, [first])]) + [
+            each for each in entries if each.hlc >= first.hlc
+        ]
     story = [_timed(each, zero.ms) for each in entries]
-    return story + [each.sentence for each in _closing(trace, first)]
+    if history is not None and history.ok is False:
+        refs = tuple(operation.ended.ref for operation in numbered_operations(trace, run, history.affected[:REFS_MAX]))
+        story.append(Sentence(f"VIOLATED: {history.summary}", refs))
+    return story + [each.sentence for each in about_skerry(_closing(trace, first))]
 
 
 def _fold_repeats(trace: Trace, entries: list[TimedSentence]) -> list[TimedSentence]:

@@ -4,13 +4,37 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Sequence
-from itertools import pairwise
+from itertools import groupby, pairwise
 
-from chaos.explain.faults import DescribedFault, described_faults
-from chaos.explain.sentence import TimedSentence, duration, join_names, join_some, pluralise, sentence_at
+from msgspec.structs import replace
+
+from chaos.checkers import Finding
+from chaos.explain.faults import TOGETHER_MS, DescribedFault, described_faults
+from chaos.explain.sentence import (
+    TimedSentence,
+    bursts,
+    duration,
+    elapsed,
+    join_names,
+    join_some,
+    pluralise,
+    sentence_at,
+)
+from chaos.explain.workloads import describe_exit, disruption, distinct_exits
 from chaos.trace.events import Event, Trace
-from chaos.trace.members import member_histories, member_name, member_restarts, member_roles, member_starts
+from chaos.trace.faults import fault_intervals
+from chaos.trace.members import (
+    member_histories,
+    member_name,
+    member_restarts,
+    member_roles,
+    member_starts,
+    observed_period_s,
+    system_run,
+    usual_holders,
+)
 from chaos.trace.operations import ClientOperation, ClientOutage, client_operations, measured_outages
+from chaos.trace.writes import measured_writes
 
 ITEMS_MAX = 5
 SHARED_MIN_MS = 2000
@@ -19,16 +43,64 @@ OUTAGES_MAX = 20
 """The most outages that are told for one client, or for all together. The longest ones are chosen."""
 
 
+def is_only_host(trace: Trace, run: str, findings: Sequence[Finding]) -> bool:
+    """Return whether Skerry only hosted a run's system: no load, fault, lost node or violation concerned Skerry."""
+    if not run or not system_run(trace, run) or any(finding.ok is False for finding in findings):
+        return False
+    since_s, until_s = observed_period_s(trace, run)
+    for fault in trace.derive(fault_intervals):
+        # Only the IDs of allocations have a namespace.
+        hits_skerry = fault.links or (not fault.on_links and any("/" not in node for node in fault.nodes))
+        if hits_skerry and fault.overlaps(since_s, until_s):
+            return False
+    return not disruption(trace, since_s) and not any(write.run for write in measured_writes(trace, run))
+
+
 def member_changes(trace: Trace) -> list[TimedSentence]:
     """Tell when an allocation gained or lost a role, exited or restarted."""
     restarts = trace.derive(member_restarts)
-    narration = [_restart(trace, before, after) for after, before in restarts.items()]
-    for (_, allocation), events in trace.derive(member_histories).items():
+    narration = []
+    by_change: dict[str, list[Event]] = {}
+    all_exits = distinct_exits(trace)
+    for (run, allocation), events in trace.derive(member_histories).items():
+        since_s, until_s = observed_period_s(trace, run)
+        exits = [
+            event for event in all_exits if event.text("allocation") == allocation and since_s <= event.t <= until_s
+        ]
+        series = _exit_series(exits)
+        narration += map(_exits, series)
         for before, after in zip([None, *events], events, strict=False):
-            if changes := _changes(before, after, has_restarted=after in restarts):
-                text = f"{member_name(allocation)} {join_names(changes)}."
-                narration.append(sentence_at(after, text, [after], rank=1, topic=text))
+            if after in restarts:
+                restart = _restart(trace, restarts[after], after)
+                is_in_loop = any(part[0].hlc < restart.hlc < part[-1].hlc for part in series)
+                if not is_in_loop and not (series and after.text("state") == "exited"):
+                    narration.append(restart)
+            changes = _changes(before, after, has_restarted=after in restarts)
+            if exits and "exited" in changes:  # the node's own record is more precise
+                changes.remove("exited")
+            if changes:
+                by_change.setdefault(join_names(changes), []).append(after)
+    for change, events in by_change.items():
+        for group in bursts(events, lambda event: event.ms, TOGETHER_MS):
+            names = sorted({member_name(event.text("allocation")) for event in group})
+            text = f"{join_names(names)} {change.replace('was ', 'were ') if len(names) > 1 else change}."
+            narration.append(sentence_at(group[0], text, group, rank=1, topic=text))
     return narration
+
+
+def _exit_series(exits: Sequence[Event]) -> list[list[Event]]:
+    """Group a member's successive exits of the same kind, as in a crash loop. Leave out those that a fault caused."""
+    groups = groupby(exits, key=lambda event: (event.mapping("exit").get("reason"), describe_exit(event)))
+    return [list(group) for (reason, _), group in groups if reason != "killed"]
+
+
+def _exits(series: Sequence[Event]) -> TimedSentence:
+    first, *later = series
+    reason = first.mapping("exit").get("reason")
+    text = describe_exit(first) + (" by itself." if reason in ("exited", "signaled") else f" ({reason}).")
+    if later:
+        text += f" It restarted and exited {pluralise(len(later), 'more time')} within {elapsed(first, later[-1])}."
+    return sentence_at(first, text, series)
 
 
 def _restart(trace: Trace, before: Event, after: Event) -> TimedSentence:
@@ -62,7 +134,11 @@ def describe_roles(trace: Trace, run: str) -> str:
         if event in trace.derive(member_restarts):
             restarted[name] = None
     told = []
+    usual = usual_holders(trace, run)
     for role, names in holders.items():
+        if usual[role] > 1:
+            told.append(f"Seen as {role}: {join_some(sorted(set(names)), ITEMS_MAX, ', ')}.")
+            continue
         told.append(f"Seen as {role}, in order: {join_some(names, ITEMS_MAX, ', ')}.")
         if (shared_ms := _shared_ms(trace, run, role)) >= SHARED_MIN_MS:
             told.append(f"For {duration(shared_ms)}, several were seen as {role} at once.")
@@ -88,13 +164,26 @@ def client_outcomes(trace: Trace) -> list[TimedSentence]:
     for run, operations in trace.derive(client_operations).items():
         outages = trace.derive(measured_outages)[run]
         for client, found in outages.items():
-            longest = sorted(found, key=lambda outage: -outage.duration_ms)[:OUTAGES_MAX]
-            for outage in longest:
+            series: dict[tuple[Event, ...] | None, list[ClientOutage]] = {}
+            for outage in found:
                 if not client or not any(_covers(shared, outage) for shared in outages[""]):
-                    narration.append(_outage(trace, outage, client))
+                    faults = tuple(fault.began for fault in _faults_during(trace, outage))
+                    series.setdefault(None if _predates_faults(trace, outage) else faults, []).append(outage)
+            told = [_longest_outage(trace, group, client) for group in series.values()]
+            narration += sorted(told, key=lambda sentence: -sentence.lasted_ms)[:OUTAGES_MAX]
         last = max((operation.ended for operation in operations), key=lambda event: event.hlc)
         narration.append(sentence_at(last, _totals(operations), [operations[0].sent, last], rank=2))
     return narration
+
+
+def _longest_outage(trace: Trace, outages: Sequence[ClientOutage], client: str) -> TimedSentence:
+    """Tell the longest of the outages under the same faults, and count them all."""
+    told = _outage(trace, max(outages, key=lambda outage: outage.duration_ms), client)
+    if len(outages) == 1:
+        return told
+    total = duration(sum(outage.duration_ms for outage in outages))
+    text = f"{told.sentence.text} It was the longest of {len(outages)} such outages, {total} in total."
+    return replace(told, sentence=replace(told.sentence, text=text))
 
 
 def _covers(shared: ClientOutage, own: ClientOutage) -> bool:

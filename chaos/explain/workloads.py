@@ -204,7 +204,7 @@ def _ooms(trace: Trace) -> list[TimedSentence]:
 
 
 def _exits(trace: Trace) -> list[TimedSentence]:
-    """Describe exits, with one sentence per job and reason. An exit that a fault caused has its own sentence."""
+    """Describe exits, with one sentence per job and reason. `exits_by_faults` tells the others."""
     ends: dict[tuple[str, str], dict[tuple[str, int, int], Event]] = {}
     for event in trace.kind("run"):
         if event.get("do") != "exit" or _is_oom(event):
@@ -222,7 +222,6 @@ def _exits(trace: Trace) -> list[TimedSentence]:
     for (job, reason), found in ends.items():
         events = list(found.values())
         if reason == "killed":
-            narration += map(_exit_by_fault, events)
             continue
         unit = "run" if any(event.has("awaits_restart") for event in events) else "attempt"
         text = f"{pluralise(len(events), unit)} of {job} ended: {reason}."
@@ -230,8 +229,23 @@ def _exits(trace: Trace) -> list[TimedSentence]:
     return narration
 
 
-def _exit_by_fault(event: Event) -> TimedSentence:
-    """Give the exit status, because a graceful `restart` has the same exit reason as a `kill`."""
+def exits_by_faults(trace: Trace) -> list[TimedSentence]:
+    """Give each exit status, because a graceful `restart` has the same exit reason as a `kill`."""
+    events = (event for event in distinct_exits(trace) if event.mapping("exit").get("reason") == "killed")
+    return [sentence_at(event, f"{describe_exit(event)}.", [event]) for event in events]
+
+
+def distinct_exits(trace: Trace) -> list[Event]:
+    """Return the first report of each exit. An agent that restarts may report one again."""
+    exits: dict[tuple[str, int, int], Event] = {}
+    for event in trace.kind("run"):
+        if event.get("do") == "exit":
+            exits.setdefault(_run_of(event), event)
+    return list(exits.values())
+
+
+def describe_exit(event: Event) -> str:
+    """Say which allocation exited, and with which signal or code."""
     result = event.mapping("exit")
     code, signal = result.get("code"), result.get("signal")
     text = f"{member_name(event.text('allocation'))} exited"
@@ -239,7 +253,7 @@ def _exit_by_fault(event: Event) -> TimedSentence:
         text += f" on {SIGNAL_NAMES.get(signal, f'signal {signal}')}"
     elif isinstance(code, int):
         text += f" with code {code}"
-    return sentence_at(event, f"{text}.", [event])
+    return text
 
 
 def lease_expiries(trace: Trace) -> list[TimedSentence]:

@@ -6,6 +6,7 @@ exceptions, and reports neither lines nor excessive nesting.
 
 from __future__ import annotations
 
+import heapq
 import json
 import re
 from collections.abc import Iterator, Sequence
@@ -23,6 +24,7 @@ from chaos.history.jepsen import ModelName, Op, hashable
 
 JSON_FILE = "history.jsonl"
 EDN_FILE = "history.edn"
+NEMESIS = "nemesis"
 BYTES_MAX = 256 << 20
 EVENTS_MAX = 2_000_000
 DEPTH_MAX = 32
@@ -37,17 +39,30 @@ _CLOSERS = {
 }
 
 
-def write_histories(ops: Sequence[Op], directory: Path) -> None:
-    """Write `history.jsonl` and `history.edn` into a directory.
+def nemesis_ops(description: str, began_ns: int, ended_ns: int | None) -> list[Op]:
+    """Return a fault's events. As in Jepsen, `start` and `stop` are each invoked and completed with an `info`."""
+    moments = [("start", began_ns)] if ended_ns is None else [("start", began_ns), ("stop", ended_ns)]
+    return [Op(NEMESIS, "info", f, description, time=time_ns) for f, time_ns in moments for _ in range(2)]
+
+
+def _time_ns(op: Op) -> int:
+    return op.time or 0
+
+
+def write_histories(ops: Sequence[Op], directory: Path, faults: Sequence[Op] = ()) -> None:
+    """Write `history.jsonl` and `history.edn` into a directory, with the `faults` merged in by time.
 
     With several keys, the EDN values are `[key value]`, as in `jepsen.independent`.
     """
-    (directory / JSON_FILE).write_bytes(msgspec.json.Encoder().encode_lines(ops))
+    events = list(heapq.merge(ops, sorted(faults, key=_time_ns), key=_time_ns))
+    (directory / JSON_FILE).write_bytes(msgspec.json.Encoder().encode_lines(events))
     independent = len({hashable(op.key) for op in ops}) > 1
     with (directory / EDN_FILE).open("w", encoding="utf-8") as file:
-        for index, op in enumerate(ops):
+        for index, op in enumerate(events):
             fields = {"index": index, "type": Keyword(op.type), "process": op.process, "f": Keyword(op.f)}
             fields["value"] = [op.key, op.value] if independent else op.value
+            if op.process == NEMESIS:
+                fields |= {"process": Keyword(NEMESIS), "value": op.value}
             optional = {"key": None if independent else op.key, "time": op.time, "node": op.node, "error": op.error}
             optional["stderr"] = op.stderr
             fields |= {name: value for name, value in optional.items() if value not in (None, "")}
@@ -77,7 +92,7 @@ def read_history(path: Path, model: ModelName) -> list[Op]:
                 raise ValueError("an operation must be a map")
             if len(ops) == EVENTS_MAX:
                 raise ValueError(f"the history has more than {EVENTS_MAX:,} events")
-            if fields.get("process") != "nemesis":
+            if fields.get("process") != NEMESIS:
                 ops.append(_op(fields))
                 offsets.append(offset)
         ops = _split_keys(ops)

@@ -15,6 +15,7 @@ from chaos.trace.attempts import Attempt, attempts, gap_ms, overlap_candidates, 
 from chaos.trace.events import Event, Trace
 from chaos.trace.faults import ROUNDING_S, fault_intervals
 from chaos.trace.http_requests import http_requests
+from chaos.trace.members import member_restarts
 from chaos.trace.operations import measured_operations, measured_outages
 from chaos.trace.outages import outages_of
 from chaos.trace.provisional import dropped_requests, is_provisional_ack, merge_decisions
@@ -325,4 +326,20 @@ def sometimes(trace: Trace, run: str) -> dict[str, bool]:
             for incarnation in trace.incarnations.values()
             if incarnation.killed_hlc
         ),
+    }
+
+
+def system_sometimes(trace: Trace, run: str) -> dict[str, bool]:
+    """Return which coverage points the members and clients of a run's system reached."""
+    own = _faults(trace, run)
+    faults = [fault for fault in trace.derive(fault_intervals) if fault.fault in own]
+    changes = [event for event in trace.kind("member") if event.text("run") == run and own and event.hlc > own[0].hlc]
+    operations = trace.derive(measured_operations).get(run, {}).get("", [])
+    acknowledged = [(write.sent, write.ended) for write in operations if write.is_write and write.outcome == "ok"]
+    return {
+        "role-changed": any(event.has("gained") for event in changes),
+        "write-during-fault": _during_fault(trace, run, acknowledged) > 0,
+        "unknown-outcome": any(operation.outcome == "info" for operation in operations),
+        "link-cut": any(fault.link_effect.cut and fault.workload_links and fault.heal for fault in faults),
+        "process-restarted": any(event in trace.derive(member_restarts) for event in changes),
     }

@@ -66,6 +66,7 @@ class RunResult(Struct, frozen=True):
         injected: The faults that began, by ID, such as ``{"f1": "isolate n2"}``.
         claims: What the run had to show. `verdict`, `reasons` and `failed` follow from them.
         differences: How a Compose system ran differently from Docker, in ways that could affect the verdict.
+        has_system: Whether the run tested a ``[system]``, which Skerry hosted.
     """
 
     scenario: str
@@ -93,6 +94,7 @@ class RunResult(Struct, frozen=True):
     injected: dict[str, str] = field(default_factory=dict)
     claims: tuple[Claim, ...] = ()
     differences: tuple[str, ...] = ()
+    has_system: bool = False
 
     def is_shown_apart(self, claim: Claim) -> bool:
         """Return whether `history` or `invariants` has the claim's evidence in a richer form."""

@@ -26,7 +26,7 @@ from chaos.scenario.cluster_status import StatusReader, until
 from chaos.scenario.expectations import budget_claim, invariant_claims
 from chaos.scenario.http_load import HttpLoadGenerator
 from chaos.scenario.load import LoadGenerator
-from chaos.scenario.metrics import client_recoveries, metrics, recovery, sides, sometimes
+from chaos.scenario.metrics import client_recoveries, metrics, recovery, sides, sometimes, system_sometimes
 from chaos.scenario.purge import purge_jobs
 from chaos.scenario.results import RunResult
 from chaos.scenario.schema import ClusterSize, Scenario, fault_schedule, parse_seconds
@@ -384,6 +384,13 @@ def evaluate_run(scenario: Scenario, trace: Trace, run: Run, where: str) -> RunR
     measured = metrics(trace, run.id)
     reached = sometimes(trace, run.id)
     expect = scenario.expect
+    if run.system is not None:
+        of_system = system_sometimes(trace, run.id)
+        if scenario.load.per_second:  # the scenario tests Skerry too, so the shared names keep their meaning
+            reached = of_system | reached
+        else:
+            expected = {name: reached[name] for name in expect.sometimes if name in reached}
+            reached = expected | {name: is_met or reached.get(name, False) for name, is_met in of_system.items()}
     stall = run.stalls.describe_if_severe(*run.load_s)
     started, ended = (load_note(trace, run.id, text) for text in (LOAD_STARTED, LOAD_STOPPED))
 
@@ -442,6 +449,7 @@ def evaluate_run(scenario: Scenario, trace: Trace, run: Run, where: str) -> RunR
         settings=scenario.settings,
         breaks=scenario.breaks,
         history=history,
+        has_system=run.system is not None,
         injected=run.injected,
         notes=tuple(dict.fromkeys([*run.notes, *idle_by_design])),
         differences=run.system.differences if run.system else (),

@@ -61,6 +61,7 @@ _RATE = re.compile(r"([0-9]{1,12}(?:\.[0-9]{1,9})?)/s")
 EVENTUALLY = ("leader", "all-placed", "state-hash-equal")
 SOMETIMES = (
     "leader-changed",
+    "role-changed",
     "write-during-fault",
     "placed-during-fault",
     "unknown-outcome",

@@ -478,8 +478,12 @@ class ClientPool:
             process.received_s = now_s()
         return is_following if self._has_begun and self._has_followed else bool(entries)
 
+    def time_ns(self, at_s: float) -> int:
+        """Convert a time of the event loop to the history's clock."""
+        return int((at_s - self._origin_s) * 1e9)
+
     def _record(self, op: Op) -> None:
-        op = replace(op, time=int((now_s() - self._origin_s) * 1e9))
+        op = replace(op, time=self.time_ns(now_s()))
         self.history.append(op)
         # A whole set can exceed the limit on a line, which would make the cluster's trace unreadable.
         fields: dict[str, Any] = {"value": abbreviate(op.value), "time": op.time if self._has_begun else None}

@@ -13,6 +13,7 @@ import msgspec
 
 from chaos.backends.protocols import LiveApi, NoResponse, NotSent, Workloads
 from chaos.errors import ChaosError
+from chaos.explain.sentence import pluralise
 from chaos.faults.parameters import DURATION_S_MAX
 from chaos.faults.selectors import job_of
 from chaos.scenario.cluster_status import StatusReader, until
@@ -279,11 +280,21 @@ class Deployment:
             details.append(f"last exit: {describe_exit(msgspec.convert(ended, Exit))}")
             if lines := await last_lines(self._status, allocation, LAST_LINES):
                 details.append(f"last output: {' | '.join(excerpt(line.encode()) for line in lines)}")
-        text = "; ".join([f"{allocation['id']} is {allocation['state']} and not ready", *filter(None, details)])
+        text = "; ".join([f"{allocation['id']} {await self._describe_state(allocation)}", *filter(None, details)])
         is_unplaced = job["counts"]["waiting"] > job["counts"]["backing_off"] and allocation["waiting"]
         # A node that shuts down stops its workloads, and one without a restart policy then stays down.
         is_lost = allocation["state"] in ("lost", "stopped") or await self._has_missing_volume(allocation["node"])
         return Obstacle(text, _SKERRY_FAILED if is_unplaced or is_lost else "")
+
+    async def _describe_state(self, allocation: Json) -> str:
+        """Ask the node, because the replicas list an attempt as running while its process exits and restarts."""
+        member = next((each for each in await self._workloads.allocations() if each.id == allocation["id"]), None)
+        if member is None:
+            return f"is {allocation['state']} and not ready"
+        restarts = f", after {pluralise(member.restarts, 'restart')}" if member.restarts else ""
+        if member.is_backing_off:
+            return f"is in a crash loop{restarts}" if restarts else "has exited and waits for its restart"
+        return ("has exited" if member.state == "exited" else f"is {member.state} and not ready") + restarts
 
     async def _has_missing_volume(self, node: str) -> bool:
         """Return whether a node has lost files of the system. It does not start a member without them."""

@@ -27,8 +27,8 @@ from chaos.faults.parameters import parse_seconds
 from chaos.faults.proof import Proof
 from chaos.faults.selectors import job_selectors
 from chaos.history.check import MODELS, check_history
-from chaos.history.formats import write_histories
-from chaos.history.jepsen import Verdict
+from chaos.history.formats import nemesis_ops, write_histories
+from chaos.history.jepsen import Op, Verdict
 from chaos.history.wording import operation_rows
 from chaos.scenario.cluster_status import StatusReader
 from chaos.scenario.results import OUTPUT_DIRECTORY
@@ -42,11 +42,11 @@ from chaos.system.logs import LogCollector
 from chaos.system.schema import System
 from chaos.system.waiting import Obstacle, Wait
 from chaos.trace.events import Trace
-from chaos.trace.members import member_name
+from chaos.trace.members import OBSERVATION_ENDED, member_name
 from chaos.trace.operations import numbered_operations
 from chaos.trace.reader import CAPTURE_FILE
 from chaos.verdict.claims import CONVERGED, RECOVERED, STATUS_OF, Claim
-from chaos.verdict.exits import OBSERVATION_ENDED, MemberExits
+from chaos.verdict.exits import MemberExits
 from chaos.verdict.stalls import Deadline, StallMeter, now_s
 
 PROCESSES_MAX: Final = 128
@@ -94,6 +94,7 @@ class SystemExperiment:
         self._say = say
         self._stalls = stalls
         self._claims: list[Claim] = []
+        self._faults: list[Op] = []
         self._why_reads_not_final = "the final reads did not take place"
         self._deployment = Deployment(system, bundle, backend.api, backend.workloads, run)
         self._traffic = TrafficRecorder(backend.workloads, run, has_payloads=system.capture == "payloads")
@@ -234,6 +235,9 @@ class SystemExperiment:
             done.set()
         if pool is not None:
             self.unknowns += await pool.problems()
+            for proof in (proof for proof in proofs() if proof.began_s):
+                ended_ns = pool.time_ns(proof.ended_s) if proof.ended_s else None
+                self._faults += nemesis_ops(proof.description, pool.time_ns(proof.began_s), ended_ns)
         self._tracer.emit("note", text=OBSERVATION_ENDED, run=self._run)
 
     async def _recover(self) -> Claim:
@@ -374,7 +378,7 @@ class SystemExperiment:
 
     def export(self, directory: Path) -> None:
         """Write the history and the logs into the run's directory."""
-        write_histories(self._pool.history if self._pool else [], directory)
+        write_histories(self._pool.history if self._pool else [], directory, self._faults)
         (directory / OUTPUT_DIRECTORY).mkdir(exist_ok=True)
         texts: dict[str, list[str]] = {}
         for line in self._output:

@@ -7,6 +7,7 @@ allocations and returns an ordinary `Phase`, so that shapes, sentences and drawi
 from __future__ import annotations
 
 from bisect import bisect_right
+from collections import Counter
 from collections.abc import Collection
 from itertools import permutations
 
@@ -15,8 +16,11 @@ from msgspec.structs import replace
 from chaos.trace.events import Event, Trace
 from chaos.trace.faults import HEALTHY, fault_intervals
 from chaos.trace.reachability import Phase
+from chaos.trace.writes import LOAD_STARTED, load_note
 from skerry.base.effects import LinkEffect, Pair
 
+OBSERVATION_ENDED = "the observation of the system has ended"
+"""The text of the note after which the harness removes the system."""
 MEMBERS_MAX = 64
 """The most allocations whose links are worked out. The work grows with the square of their number."""
 
@@ -81,11 +85,29 @@ def system_run(trace: Trace, run: str = "") -> str:
     return next((event.text("run") for event in reversed(trace.kind("member")) if run in ("", event.text("run"))), "")
 
 
+def observed_period_s(trace: Trace, run: str) -> tuple[float, float]:
+    """Return the Unix times at which a run's clock started, and at which the removal of its system began."""
+    started, ended = (load_note(trace, run, text) for text in (LOAD_STARTED, OBSERVATION_ENDED))
+    return (started or trace.first).t, (ended or trace.events[-1]).t
+
+
+def usual_holders(trace: Trace, run: str) -> Counter[str]:
+    """Count the members that had each role just before the first fault. That tells a leader from a follower."""
+    first_ms = next((fault.ms for fault in trace.kind("fault") if fault.text("id").startswith(f"{run}-")), 0)
+    return Counter(role for member in run_members_at(trace, run, first_ms).values() for role in member_roles(member))
+
+
 def members_at(trace: Trace, fault: Event, at_ms: int) -> dict[str, Event]:
-    """Return the latest event of each member in a fault's run, by ID. For a later member, return its first."""
+    """Return `run_members_at` for a fault's run."""
+    runs = (run for run, _ in trace.derive(member_histories) if fault.text("id").startswith(f"{run}-"))
+    return run_members_at(trace, next(runs, ""), at_ms)
+
+
+def run_members_at(trace: Trace, run: str, at_ms: int) -> dict[str, Event]:
+    """Return the latest event of each member of a run, by ID. For a later member, return its first."""
     found: dict[str, Event] = {}
-    for (run, allocation), events in trace.derive(member_histories).items():
-        if fault.text("id").startswith(f"{run}-") and len(found) < MEMBERS_MAX:
+    for (own, allocation), events in trace.derive(member_histories).items():
+        if own == run and len(found) < MEMBERS_MAX:
             found[allocation] = events[max(0, bisect_right(events, at_ms, key=lambda event: event.ms) - 1)]
     return found
 

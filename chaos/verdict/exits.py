@@ -14,14 +14,12 @@ from agents.sandboxer.protocol import MAIN
 from chaos.faults.selectors import job_of
 from chaos.trace.events import Event, Trace
 from chaos.trace.faults import fault_intervals
-from chaos.trace.members import member_name, member_restarts
+from chaos.trace.members import OBSERVATION_ENDED, member_name, member_restarts
 from chaos.trace.writes import LOAD_STARTED, load_note
 from chaos.verdict.claims import NO_CRASH, Claim
 from scheduler.model.task import GRACE_DEFAULT_S
 from scheduler.model.types import ExitReason
 
-OBSERVATION_ENDED: Final = "the observation of the system has ended"
-"""The text of the note after which the harness removes the system."""
 LOG_LINES: Final = 5
 LOG_LINE_LENGTH_MAX: Final = 200
 LOG_DELAY_S: Final = 0.3

@@ -37,7 +37,7 @@ def write_history_junit(verdict: Verdict, name: str, path: Path) -> None:
 def write_run_junit(result: RunResult, path: Path) -> None:
     """Write a suite with a test for the run's verdict, for each claim, and for each of Skerry's own invariants.
 
-    The invariants' names have a prefix, because Skerry's `linearizable` says nothing about a user's system.
+    A run with a system has only the claim that sums up the invariants, because they say nothing about that system.
     """
     details = [*result.reasons, *result.notes]
     problem = {"pass": None, "fail": "failure", "unknown": "error"}[result.verdict]
@@ -48,7 +48,7 @@ def write_run_junit(result: RunResult, path: Path) -> None:
         numbers[claim.name] += 1
         name = claim.name if numbers[claim.name] == 1 else f"{claim.name}-{numbers[claim.name]}"
         cases.append(_Case(name, problem, f"{claim.label}: {claim.summary}", (claim.summary, *claim.evidence)))
-    for finding in result.invariants:
+    for finding in () if result.has_system else result.invariants:
         if finding.ok is False:
             continue  # it has a claim, which also knows whether a stall explains it
         problem = None if finding.ok else "skipped"

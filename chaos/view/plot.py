@@ -11,7 +11,9 @@ Example:
 from __future__ import annotations
 
 import math
+from collections import Counter
 from collections.abc import Sequence
+from itertools import pairwise
 from typing import Literal
 
 from markupsafe import Markup
@@ -24,12 +26,15 @@ IMAGE_WIDTH = 720
 LEFT, RIGHT, TOP, BOTTOM = 96, 28, 8, 24
 """The margins around the plotting area. Plots with the same x axis line up when they are stacked."""
 LABEL_ROW = 19
-LABEL_ROWS_MAX = 3
+LABEL_ROWS_MAX = 6
 CHARACTER_WIDTH = 6.9
 BOLD_CHARACTER_WIDTH = 8.0
 """The style sheet sets the labels of "bad" bars in bold."""
 COLOURS = 6
 MARK_WIDTH = 3
+BUCKETS_MAX = 120
+EVENTS_PER_BUCKET = 10
+"""With fewer events in a bucket, a throughput plot would show mostly rounding."""
 
 Point = tuple[float, float | None]
 
@@ -106,6 +111,26 @@ class Plot(Struct, frozen=True):
     spans: Sequence[Span] = ()
     note: str = ""
     height: int = 220
+
+
+class Buckets:
+    """Divide a period with `count` events into steps of a round width, for a throughput plot."""
+
+    def __init__(self, since_s: float, until_s: float, count: int) -> None:
+        length_s = max(until_s - since_s, 0.001)
+        buckets = max(1, min(BUCKETS_MAX, count // EVENTS_PER_BUCKET))
+        widths_s = (width_s for width_s in (0.1, 0.25, 0.5, 1, 2, 5) if width_s * buckets >= 0.9 * length_s)
+        self.width_s = next(widths_s, length_s / buckets)
+        whole = max(1, int(length_s / self.width_s))
+        # The last bucket takes the remainder. A plot that ended early would look like an outage.
+        self._edges_s = [*(since_s + number * self.width_s for number in range(whole)), since_s + length_s]
+
+    def rates(self, times_s: Sequence[float]) -> list[Point]:
+        """Return the events per second in each step."""
+        edges_s = self._edges_s
+        counts = Counter(min(len(edges_s) - 2, int((at_s - edges_s[0]) / self.width_s)) for at_s in times_s)
+        steps = [(start, counts[number] / (end - start)) for number, (start, end) in enumerate(pairwise(edges_s))]
+        return [*steps, (edges_s[-1], steps[-1][1])] if times_s else []
 
 
 class Scale:
@@ -223,15 +248,20 @@ def strips(
     """Render named rows of spans in front of `shades`. `legend` holds (meaning, colour) pairs."""
     x = Scale(axis, [span.end for _, spans in rows for span in spans], LEFT, WIDTH - RIGHT)
     labels, first_top = _span_labels(shades, x)
-    bottom = first_top + len(rows) * (LABEL_ROW + 3)
-    parts = [labels, *(_shade(span, x, first_top, bottom) for span in shades)]
-    for number, (name, spans) in enumerate(rows):
-        top = first_top + number * (LABEL_ROW + 3)
-        shown = _fitted(name, LEFT - 8)
-        parts.append(_ROW_NAME.format(title=name, text=_text(shown, LEFT - 8, top + 13, "end")))
+    parts = []
+    bottom = first_top
+    for name, spans in rows:
+        if _fitted(name, LEFT - 8) == name:
+            text = _text(name, LEFT - 8, bottom + 13, "end")
+        else:  # names often differ only at their end, so a long one gets a line of its own
+            text = _text(_fitted(name, WIDTH), 0, bottom + 13)
+            bottom += LABEL_ROW
+        parts.append(_ROW_NAME.format(title=name, text=text))
+        top, bottom = bottom, bottom + LABEL_ROW + 3
         visible = [span for span in spans if span.end >= x.low and span.start <= x.high]
         parts += _marks([span for span in visible if span.track is not None], x, top)
         parts += _bars([span for span in visible if span.track is None], x, top)
+    parts = [labels, *(_shade(span, x, first_top, bottom) for span in shades), *parts]
     keys = [(name, "bar", colour) for name, colour in legend]
     return _figure(title, note, keys, NOTHING.join(parts) + _x_axis(axis, x, bottom), axis, x, bottom)
 
@@ -282,8 +312,13 @@ def _bars(spans: Sequence[Span], x: Scale, top: float) -> list[Markup]:
     labelled = sorted((span for span in spans if span.label), key=lambda span: span.start)
     limits = [*(x(span.start) for span in labelled[1:]), WIDTH]
     parts = []
+    free_from = float(LEFT)
     for span, limit in [*((span, 0.0) for span in spans if not span.label), *zip(labelled, limits, strict=False)]:
         left, width, at = x(span.start), max(1.0, round(x(span.end) - x(span.start), 1)), _label_start(span, x)
+        if span.label:
+            if limit == WIDTH:
+                at = min(at, max(free_from, _last_label_start(span)))
+            free_from = _label_end(span, x)
         text = _text(_fitted(span.label, limit - at, _character_width(span)), at, top + 12.5)
         parts.append(
             _BAR.format(
@@ -310,21 +345,31 @@ def _marks(spans: Sequence[Span], x: Scale, top: float) -> list[Markup]:
 
 def _span_labels(spans: Sequence[Span], x: Scale) -> tuple[Markup, int]:
     """Draw the labelled spans in rows, with separate rows for each colour. Also return the y below the last row."""
-    by_colour: dict[str, list[list[Span]]] = {}
-    for span in sorted((span for span in spans if span.label), key=lambda span: span.start):
-        rows = by_colour.setdefault(span.colour, [])
-        row = next((row for row in rows if _label_end(row[-1], x) <= x(span.start)), None)
-        if row is None and len(rows) < LABEL_ROWS_MAX:
-            rows.append(row := [])
-        (min(rows, key=lambda row: row[-1].end) if row is None else row).append(span)
     colours = dict.fromkeys(span.colour for span in spans)
-    rows = [row for colour in colours for row in by_colour.get(colour, ())]
+    rows = [row for colour in colours for row in label_rows([span for span in spans if span.colour == colour], x)]
     parts = [part for number, row in enumerate(rows) for part in _bars(row, x, 2 + number * LABEL_ROW)]
     return NOTHING.join(parts), TOP + len(rows) * LABEL_ROW
 
 
+def label_rows(spans: Sequence[Span], x: Scale) -> list[list[Span]]:
+    """Distribute the labelled spans over a few rows, so that their labels fit."""
+    rows: list[list[Span]] = []
+    for span in sorted((span for span in spans if span.label), key=lambda span: span.start):
+        left = min(x(span.start), _last_label_start(span))
+        row = next((row for row in rows if _label_end(row[-1], x) <= left), None)
+        if row is None and len(rows) < LABEL_ROWS_MAX:
+            rows.append(row := [])
+        (min(rows, key=lambda row: row[-1].end) if row is None else row).append(span)
+    return rows
+
+
 def _label_end(span: Span, x: Scale) -> float:
     return max(x(span.end), _label_start(span, x) + len(span.label) * _character_width(span) + 5)
+
+
+def _last_label_start(span: Span) -> float:
+    """Return the rightmost start from which a label fits into the plot."""
+    return math.floor(WIDTH - 1 - len(span.label) * _character_width(span))
 
 
 def _character_width(span: Span) -> float:

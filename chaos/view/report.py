@@ -30,7 +30,7 @@ from chaos.trace.outages import Outage, outages, outages_by_side
 from chaos.trace.writes import LOAD_STOPPED, WRITES, Write, load_note, measured_writes, percentile_ms, writes
 from chaos.view.markup import NOTHING, render_template
 from chaos.view.network import Period, bands, describe, describe_members, drawing, periods
-from chaos.view.plot import COLOURS, Axis, Plot, Point, Series, Span, figure, strips
+from chaos.view.plot import COLOURS, Axis, Buckets, Plot, Point, Series, Span, figure, strips
 from chaos.view.system import SystemReport
 from chaos.view.timeline import Timeline, roles
 
@@ -40,9 +40,6 @@ SIDES_MAX = 12
 OUTAGE_LABELS_MAX = 3
 PERIODS_MAX = 12
 PERIOD_MIN_S = 0.1
-BUCKETS_MAX = 120
-WRITES_PER_BUCKET = 10
-"""With fewer writes in a bucket, the throughput plot would show mostly rounding."""
 
 _OUTCOMES = {False: "violated", True: "held", None: "not checked"}
 _TILES = (
@@ -170,11 +167,14 @@ class Report:
             violations=[self._violation(finding, event) for finding, event in self._violations],
             reasons=self._other_reasons(),
             tiles=_tiles(metrics, result) if result else (),
-            headlines=headlines(self._trace, self._findings, since_s=since_s, run=self._run),
+            headlines=headlines(
+                self._trace, self._findings, since_s=since_s, run=self._run, history=result.history if result else None
+            ),
             network_states=len(states),
             drawings=[drawn for state in states[:DRAWINGS_MAX] for drawn in self._drawings(state)],
             network_remark=network_remark,
             lanes=self._system.lanes(self._axis, self._faults),
+            client_plots=self._system.plots(self._axis, self._faults),
             http_plot=self._users(),
             plots=[] if self._system_only else self._plots(),
             origin="run" if self._zero_us else "trace",
@@ -246,7 +246,7 @@ class Report:
         ]
 
     def _roles(self, period: Period) -> tuple[list[str], str]:
-        """Return the allocations that had the rarest role at the end of a period, and a caption."""
+        """Return the allocations that had the run's rarest role at the end of a period, and a caption."""
         holders: dict[str, list[str]] = {}
         for name, events in self._system.members.items():
             earlier = [event for event in events if self._timeline.us(event) <= period.end]
@@ -256,8 +256,8 @@ class Report:
             return [], "Links between workloads."
         at = f"at {self._seconds(period.end):.1f} s"
         told = " ".join(f"Seen as {role} {at}: {', '.join(names)}." for role, names in holders.items())
-        rarest = min(holders, key=lambda role: len(holders[role]))
-        return holders[rarest], f"Links between workloads. {told} Filled: {rarest}."
+        rarest = self._system.rarest_role
+        return holders.get(rarest, []), f"Links between workloads. {told} Filled: {rarest}."
 
     def _leadership(self, period: Period) -> tuple[list[str], str]:
         """Return the leaders at the end of a period, and a caption."""
@@ -350,20 +350,11 @@ class Report:
 
     def _throughput(self) -> Plot:
         first_s = self._s(self._writes[0].sent)
-        length_s = max(self.until_s - first_s, 0.001)
-        buckets = max(1, min(BUCKETS_MAX, len(self._writes) // WRITES_PER_BUCKET))
-        width_s = next((w for w in (0.1, 0.25, 0.5, 1, 2, 5) if w * buckets >= 0.9 * length_s), length_s / buckets)
-        whole = max(1, int(length_s / width_s))
-        # The last bucket takes the remainder. A plot that ended early would look like an outage.
-        edges_s = [*(first_s + n * width_s for n in range(whole)), first_s + length_s]
+        buckets = Buckets(first_s, self.until_s, len(self._writes))
 
         def rate(acknowledged: bool) -> list[Point]:
             ends = [each.ended for each in self._writes if each.ended and each.acknowledged == acknowledged]
-            counts = Counter(min(whole - 1, int((self._s(end) - first_s) / width_s)) for end in ends)
-            steps: list[Point] = [
-                (start, counts[n] / (end - start)) for n, (start, end) in enumerate(pairwise(edges_s))
-            ]
-            return [*steps, (edges_s[-1], steps[-1][1])] if ends else []
+            return buckets.rates([self._s(end) for end in ends])
 
         series = [Series("acknowledged", rate(True), "area", "good"), Series("failed", rate(False), "steps", "bad")]
         gaps = sorted(self._outages(self._trace.derive(outages), "outage"), key=lambda gap: gap.start - gap.end)
@@ -372,7 +363,7 @@ class Report:
             *gaps[:OUTAGE_LABELS_MAX],
             *(replace(gap, label="") for gap in gaps[OUTAGE_LABELS_MAX:]),
         ]
-        note = f"Writes per second from all clients, in steps of {width_s:.3g} s."
+        note = f"Writes per second from all clients, in steps of {buckets.width_s:.3g} s."
         if gaps:
             note += " An outage lasts from the first write that fails or stalls until the last one stops waiting."
         return Plot("Throughput", self._axis, Axis(unit="/s"), series, spans, note, 120)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from itertools import zip_longest
 
 from markupsafe import Markup
@@ -12,17 +12,38 @@ from chaos.history.check import STDERR_SHOWN
 from chaos.history.jepsen import Verdict
 from chaos.history.wording import show
 from chaos.trace.events import Event
-from chaos.trace.members import member_histories, member_name, member_restarts, member_roles
-from chaos.trace.operations import ClientOperation, by_client, client_operations, measured_outages
+from chaos.trace.members import (
+    member_histories,
+    member_name,
+    member_restarts,
+    member_roles,
+    member_state,
+    usual_holders,
+)
+from chaos.trace.operations import ClientOperation, by_client, client_operations, measured_outages, numbered_operations
 from chaos.view.markup import NOTHING
 from chaos.view.members import cited_operations
-from chaos.view.plot import Axis, Span, strips
+from chaos.view.plot import (
+    LEFT,
+    RIGHT,
+    WIDTH,
+    Axis,
+    Buckets,
+    Plot,
+    Point,
+    Scale,
+    Series,
+    Span,
+    figure,
+    label_rows,
+    strips,
+)
 from chaos.view.timeline import Timeline
 
 LANES_MAX = 24
 LINE_CHARACTERS_MAX = 300
 ROLE_COLOURS = ("c0", "c2", "c3", "c5")
-STATE_COLOURS = {"starting": "c1", "paused": "c4", "exited": "bad"}
+STATE_COLOURS = {"starting": "c1", "paused": "c4", "exited": "bad", "killed": "bad", "stopped": "bad"}
 OUTCOMES = {"ok": ("ok", "good", 0), "fail": ("fail", "soft", 1), "info": ("outcome unknown", "warn", 2)}
 """The name, colour and track of each outcome."""
 
@@ -33,6 +54,7 @@ class SystemReport:
     Attributes:
         operations: The clients' operations.
         members: The `member` events of each allocation, by its name.
+        rarest_role: The role that the fewest members had before the faults, such as the leader's.
     """
 
     def __init__(self, timeline: Timeline, run: str, verdict: Verdict | None, zero_us: int) -> None:
@@ -46,6 +68,12 @@ class SystemReport:
             for (own, allocation), events in trace.derive(member_histories).items()
             if own == run
         }
+        usual = usual_holders(trace, run)
+        self._roles = sorted(
+            {role for events in self.members.values() for event in events for role in member_roles(event)}
+        )
+        self.rarest_role = min(self._roles, key=lambda role: (role not in usual, usual[role]), default="")
+        self._affected = numbered_operations(trace, run, verdict.affected if verdict and verdict.ok is False else ())
         self._restarts = trace.derive(member_restarts)
         self._logs: dict[str, list[tuple[float, str]]] = {}
         for event in trace.kind("output"):
@@ -67,38 +95,80 @@ class SystemReport:
         clients, names = by_client(self.operations), self._names()
         if not names:
             return NOTHING
-        member_events = (event for events in self.members.values() for event in events)
-        seen = {role for event in member_events for role in member_roles(event)}
-        colours = {role: ROLE_COLOURS[number % len(ROLE_COLOURS)] for number, role in enumerate(sorted(seen))}
+        affected = set(self._affected)
+        colours = {role: ROLE_COLOURS[number % len(ROLE_COLOURS)] for number, role in enumerate(self._roles)}
         rows: list[tuple[str, Sequence[Span]]] = []
         for name in names[:LANES_MAX]:
             ticks = [Span(at_s, at_s, text, "soft", track=1) for at_s, text in self._logs.get(name, ())]
-            operations = [
-                self._operation(operation) for operation in clients.get(name, ()) if self._s(operation.ended) >= 0
-            ]
+            own = clients.get(name, [])
+            operations = [self._operation(operation) for operation in own if operation not in affected]
+            marks = [self._affected_mark(operation, axis.high or 0) for operation in own if operation in affected]
             rows.append((name, self._states(self.members.get(name, ()), colours, axis.high or 0)))
             rows += [("↳ log", ticks)] if ticks else []
-            rows += [("↳ client", operations + self._violation(name, axis.high or 0))] if operations else []
+            rows += [("↳ client", operations)] if own else []
+            rows += [("↳ affected", marks)] if marks else []
+            cited = self._violation(name, axis.high or 0)
+            rows += [("↳ examples", row) for row in label_rows(cited, Scale(axis, (), LEFT, WIDTH - RIGHT))]
         outages = [
             Span(self._s(outage.began), self._s(outage.ended), f"outage {duration(outage.duration_ms)}", "bad")
             for outage in self._outages
         ]
         rows += [("all clients", outages)] if outages else []
         legend = [*colours.items(), *((name, colour) for name, colour, _ in OUTCOMES.values() if clients)]
-        legend += [("example of the violation", "bad")] if self._cited else []
+        legend += [("violation", "bad")] if self._cited else []
         note = "Roles are probed about once per second. Point at an operation or a log line to read it."
-        note += " A numbered operation outside the plot is drawn at its edge." if self._cited else ""
+        note += " A red operation outside the plot is drawn at its edge." if self._cited else ""
         if len(names) > LANES_MAX:
             note += f" Only the first {LANES_MAX} of {len(names)} allocations are shown."
         return strips("Allocations and clients", axis, rows, legend, note, faults)
 
+    def plots(self, axis: Axis, faults: Sequence[Span]) -> list[Markup]:
+        """Plot the latency and throughput of the clients' operations."""
+        until_s, affected = axis.high or 0, set(self._affected)
+        visible = [operation for operation in self.operations if 0 <= self._s(operation.sent) <= until_s]
+        if not visible:
+            return []
+
+        def latencies(operations: Iterable[ClientOperation]) -> list[Point]:
+            return [
+                (self._s(operation.sent), 1000 * (operation.ended.t - operation.sent.t)) for operation in operations
+            ]
+
+        buckets = Buckets(0, until_s, len(visible))
+        latency, throughput = [], []
+        for outcome, (name, colour, _) in OUTCOMES.items():
+            group = [operation for operation in visible if operation.outcome == outcome]
+            if outcome == "ok":  # reads that go on must not hide an outage of writes
+                writes = [operation for operation in group if operation.is_write]
+                reads = [operation for operation in group if not operation.is_write]
+                parts = [("read", "c0", reads), ("write", colour, writes)]
+            else:
+                parts = [(name, colour, group)]
+            for label, shade, operations in parts:
+                latency.append(Series(label, latencies(operations), "dots" if outcome == "ok" else "crosses", shade))
+                ends_s = [self._s(operation.ended) for operation in operations]
+                rates = buckets.rates([end_s for end_s in ends_s if end_s <= until_s])
+                throughput.append(Series(label, rates, "area" if label == "write" else "steps", shade))
+        marked = latencies(operation for operation in visible if operation in affected)
+        latency.append(Series("affected by the violation", marked, "dots", "bad"))
+        latency_note = "Each mark is one operation, at the time it was sent. Log scale."
+        rate_note = f"Completed operations per second from all clients, in steps of {buckets.width_s:.3g} s."
+        return [
+            figure(Plot("Latency", axis, Axis(log=True, unit="ms"), latency, faults, latency_note, 160)),
+            figure(Plot("Throughput", axis, Axis(unit="/s"), throughput, faults, rate_note, 120)),
+        ]
+
+    def _affected_mark(self, operation: ClientOperation, until_s: float) -> Span:
+        span = self._operation(operation)
+        return Span(min(max(0, span.start), until_s), min(max(0, span.end), until_s), span.label, "bad", track=1)
+
     def _states(self, events: Sequence[Event], colours: dict[str, str], until_s: float) -> list[Span]:
         spans = []
         for event, following in zip_longest(events, events[1:]):
-            roles, state = member_roles(event), event.text("state")
+            roles, state = member_roles(event), member_state(self._timeline.trace, event)
             label = ", ".join(roles) or state
             if event in self._restarts:
-                label = f"restarted on {event.text('node')}: {label}"
+                label = f"{label}, restarted on {event.text('node')}"
             colour = colours[roles[0]] if roles else STATE_COLOURS.get(state, "soft")
             spans.append(Span(self._s(event), self._s(following) if following else until_s, label, colour))
         return spans

@@ -115,9 +115,10 @@ def fetch(target: Target, out: Path) -> int:
 
 @trace.command()
 @click.argument("directory", type=click.Path(path_type=Path))
+@click.option("--skerry", "with_skerry", is_flag=True, help="In a run with a [system], also tell Skerry's own story.")
 @output_option
 @verbose_option
-def explain(directory: Path, output: str, verbose: bool) -> int:
+def explain(directory: Path, with_skerry: bool, output: str, verbose: bool) -> int:
     """Summarize the trace in DIRECTORY in a few lines, then tell the whole run in plain sentences.
 
     The story states every fault and outage. It names a cause only if the trace supports it. With --verbose, each
@@ -130,8 +131,11 @@ def explain(directory: Path, output: str, verbose: bool) -> int:
     found = _read(directory)
     result = read_result(directory.parent if directory.name == TRACE_DIRECTORY else directory)
     run, started_s = ("", None) if result is None else (result.run, result.started_s)
-    summary = headlines(found, since_s=run_since_s(found, run, started_s), run=run)
-    sentences = explain_trace(found, run)
+    history = None if result is None else result.history
+    summary = headlines(found, since_s=run_since_s(found, run, started_s), run=run, history=history)
+    sentences = [
+        sentence for sentence in explain_trace(found, run, history) if with_skerry or not sentence.is_background
+    ]
     if output == "json":
         print_json(msgspec.to_builtins({"summary": summary, "sentences": sentences}))
         return OK
@@ -140,7 +144,8 @@ def explain(directory: Path, output: str, verbose: bool) -> int:
     print()
     for sentence in sentences:
         more = f" +{len(sentence.refs) - REFS_SHOWN}" if len(sentence.refs) > REFS_SHOWN else ""
-        print(f"{sentence.text}  [{', '.join(sentence.refs[:REFS_SHOWN])}{more}]" if verbose else sentence.text)
+        evidence = ", ".join(sentence.refs[:REFS_SHOWN])
+        print(f"{sentence.text}  [{evidence}{more}]" if evidence and verbose else sentence.text)
     return OK
 
 

@@ -118,7 +118,11 @@ def test_store_that_forgets_fails_and_leaves_the_users_job_alone(cluster, scenar
     assert json.loads((tmp_path / "run" / "result.json").read_text())["history"]["counts"]["lost"] > 0
     assert (tmp_path / "run" / "output" / "store.0.log").read_text() == "starting with tmp\n" * 2
     assert "<failure" in (tmp_path / "run" / "junit.xml").read_text()
-    assert (tmp_path / "run" / "history.edn").stat().st_size
+    assert ":process :nemesis" in (tmp_path / "run" / "history.edn").read_text()
+    story = cluster.run("trace", "explain", str(tmp_path / "run")).stdout
+    assert re.search("Affected: .* acknowledged in store.0", story)
+    assert "Skerry's own API" not in story
+    assert "Skerry's own API" in cluster.run("trace", "explain", "--skerry", str(tmp_path / "run")).stdout
     assert cluster.json("job", "show", "store")["state"] == "running"
     assert_removed(cluster)
 
@@ -157,7 +161,8 @@ def test_slow_role_probe_patterns_and_samples_select_across_jobs(cluster, tmp_pa
     assert len(minority) == 1
     assert sorted(minority + majority) == ["m1", "m2", "m3"]
     history = (tmp_path / "run" / "history.jsonl").read_text().splitlines()
-    assert {json.loads(line)["node"].rpartition("/")[2] for line in history} == {"m1.0", "m2.0", "m3.0"}
+    nodes = {op["node"] for op in map(json.loads, history) if op["process"] != "nemesis"}
+    assert {node.rpartition("/")[2] for node in nodes} == {"m1.0", "m2.0", "m3.0"}
 
 
 def test_system_without_clients_must_stay_up(cluster, tmp_path):

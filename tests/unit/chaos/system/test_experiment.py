@@ -27,6 +27,8 @@ from chaos.backends.protocols import (
 )
 from chaos.errors import ChaosError
 from chaos.faults.links import LinkMatrix
+from chaos.history.check import check_history
+from chaos.history.formats import read_history
 from chaos.scenario.results import RunResult
 from chaos.scenario.runner import Run, evaluate_run
 from chaos.scenario.schema import parse_scenario
@@ -34,6 +36,7 @@ from chaos.system import check_command, clients, experiment
 from chaos.trace.reader import read_trace
 from chaos.verdict.claims import Claim, decide
 from chaos.verdict.stalls import now_s
+from chaos.view.junit import write_run_junit
 from cluster.telemetry.trace import file_tracer
 from skerry.base.effects import LinkEffect
 from tests.support.virtual_loop import run_virtually
@@ -963,3 +966,31 @@ def test_only_a_compose_service_recovers_before_its_next_regular_probe(run, tmp_
     cluster = StaysUnready()
     cluster.probe = AsyncMock(return_value="")
     assert run(cluster, "", KILL).verdict == verdict
+
+
+def test_exports_are_about_the_system_and_its_faults(run, tmp_path):
+    result = run(Cluster(), REGISTER, KILL)
+    assert [op["f"] for op in history(tmp_path) if op["process"] == "nemesis"] == ["start", "start", "stop", "stop"]
+    for name in ("history.jsonl", "history.edn"):
+        assert check_history(read_history(tmp_path / name, "register"), "register") == result.history
+    assert result.sometimes["write-during-fault"]
+    assert not result.sometimes["role-changed"]
+    assert "leader-changed" not in result.sometimes
+    write_run_junit(result, tmp_path / "junit.xml")
+    assert "skerry/" not in (tmp_path / "junit.xml").read_text()
+
+
+def test_violated_claims_have_a_moment_and_a_member(run):
+    cluster = Cluster(once("read", Completed(0, b"99999", b"")))
+    result = run(cluster, REGISTER, KILL + '[expect.budget]\n"client_availability_pct.db.1" = 100')
+    history_claim, budget = (claim for claim in result.claims if claim.status == "violated")
+    assert history_claim.member in ("db.0", "db.1")
+    assert budget.member == "db.1"
+    assert all(result.started_s <= claim.at_s <= result.ended_s for claim in (history_claim, budget))
+
+
+def test_member_in_backoff_is_not_called_running(run):
+    cluster = Cluster()
+    cluster.backing_off = lambda id: cluster.is_healed and id == IDS[1]
+    claim = claim_of(run(cluster, SET, KILL), "recovered")
+    assert "db.1 has exited and waits for its restart" in claim.summary

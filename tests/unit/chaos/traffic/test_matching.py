@@ -7,7 +7,6 @@ from itertools import pairwise
 
 import dpkt
 import pytest
-from chaos.traffic.pcapng import write_capture
 from dpkt.tcp import TH_ACK, TH_FIN, TH_RST, TH_SYN
 from hypothesis import given
 from hypothesis import strategies as st
@@ -16,6 +15,7 @@ from chaos.trace.events import Trace
 from chaos.traffic import flows
 from chaos.traffic.matching import match
 from chaos.traffic.model import Address, Capture, CaptureInfo, Gap, Sighting
+from chaos.traffic.pcapng import write_capture
 from chaos.traffic.reader import traffic_of
 from scheduler.model.catalog import SERVICE_RANGE
 

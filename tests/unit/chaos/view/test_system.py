@@ -15,6 +15,7 @@ from chaos.scenario.results import RunResult
 from chaos.trace.events import Event, Trace
 from chaos.trace.operations import client_operations, client_outages
 from chaos.trace.writes import LOAD_STARTED, LOAD_STOPPED
+from chaos.traffic.model import CaptureInfo, Gap, Packet, Traffic
 from chaos.view.network import matrix
 from chaos.view.page_data import page_data
 from chaos.view.plot import Axis, Span, strips
@@ -124,7 +125,7 @@ def test_member_has_restarted_only_when_its_process_runs(counter):
     assert "restarted" not in (story(made) + report(made.trace())).lower()
     member(made, 9000, 1, **counter)
     assert "9.000 s  db.1 restarted on a1" in story(made)
-    assert "restarted on a1: running" in report(made.trace())
+    assert "running, restarted on a1" in report(made.trace())
 
 
 def test_story_tells_each_restart_once_and_at_the_time_that_the_node_recorded():
@@ -271,3 +272,114 @@ def test_bold_label_ends_before_the_next_outage():
     spans = [Span(0, 70, "outage 612 ms", "bad"), Span(96, 170, "outage 675 ms", "bad")]
     drawn = strips("", Axis(low=0, high=1076), [("all clients", spans)], [])
     assert re.findall(r">(outage[^<]*)</text>", drawn) == ["outage 612…", "outage 675 ms"]
+
+
+def unix_us(ms: int) -> int:
+    return 1000 * (START_MS + ms)
+
+
+def packet(sent_ms: int, received_ms: int | None, kind: str = "data", **fields) -> Packet:
+    fate = "dropped" if received_ms is None else "delivered"
+    received_us = received_ms and unix_us(received_ms)
+    return Packet("db.1", "db.0", unix_us(sent_ms), received_us, kind, fate, "tcp", 80, sent_ms, 1, **fields)
+
+
+def isolated_leader(monkeypatch, packets: list[Packet], gap_ms: tuple[int, ...] = ()) -> Made:
+    gaps = (Gap("db.0", *map(unix_us, gap_ms), "overflow"),) if gap_ms else ()
+    traffic = Traffic(CaptureInfo(unix_us(0), unix_us(9000), gaps=gaps), [packet(500, 501), *packets])
+    monkeypatch.setattr("chaos.traffic.links.traffic_of", lambda trace: traffic)
+    made = system()
+    fault(made, "isolate", "r/db.0", on_links("r/db.0=r/db.1 r/db.0~r/db.2", "workload_links"), {})
+    write(made, 8000, 5, 1)
+    return made
+
+
+DROPPED = [packet(1100, None), packet(2100, None)]
+
+
+@pytest.mark.parametrize(
+    ("packets", "gap_ms", "told", "untold"),
+    [
+        ([*DROPPED, packet(4000, 4100)], (), "1.100 s  db.0 stopped hearing from db.1, for 3.0 s", "vice versa"),
+        ([packet(4000, 4100)], (), "flowed again from db.1 to db.0, 1.1 s after", "hearing"),
+        (DROPPED[:1], (), "nothing new was sent", "hearing"),
+        ([*DROPPED, packet(4000, None)], (), "despite new attempts", "flowed"),
+        (DROPPED, (1500, 5000), "the capture is incomplete", "hearing"),
+        ([*DROPPED, packet(6000, 6100)], (3500, 5000), "at most 3.1 s after", "for 5.0 s"),
+        ([packet(ms, ms, "refuse") for ms in (4000, 4500)], (), "db.1 refused 2 connections from db.0", "flowed"),
+        ([packet(4000, 4000, "reset", is_forged=True)], (), "The network reset 1 connection", "db.1 reset"),
+    ],
+)
+def test_story_tells_only_what_the_capture_shows(monkeypatch, packets, gap_ms, told, untold):
+    text = story(isolated_leader(monkeypatch, packets, gap_ms))
+    assert told in text
+    assert untold not in text
+
+
+@pytest.mark.parametrize(
+    ("packets", "gap_ms", "is_alone"), [([], (), True), ([packet(1501, 1502)], (), False), ([], (1400, 1600), False)]
+)
+def test_story_and_plots_show_every_affected_operation(monkeypatch, packets, gap_ms, is_alone):
+    made = isolated_leader(monkeypatch, packets, gap_ms)
+    for ms in (500, 1500, 2000, 2500):
+        write(made, ms, 5, 0)
+    history = Verdict(False, "set", "Lost.", affected=(1, 2, 3))
+    (text,) = (line.text for line in explain_trace(made.trace(), "r", history) if "Affected" in line.text)
+    assert "1.505 s  Affected: 3 writes" in text
+    assert "db.0 was seen as leader, and was cut off from db.1, and could not send to db.2." in text
+    assert ("answered alone" in text) == is_alone
+    page = report(made.trace(), history=history)
+    assert (page.count("mark bad"), page.count("mark good")) == (3, 2)
+    for expected in ("The first came during the isolate fault", "<h3>Latency", "<h3>Throughput"):
+        assert expected in page
+
+
+@pytest.mark.parametrize(("target", "has_background"), [("r/db.0", True), ("n1", False)])
+def test_skerrys_story_is_background_unless_a_fault_hits_skerry(target, has_background):
+    made = system()
+    fault(made, "pause", target, PAUSED, {})
+    assert any(sentence.is_background for sentence in explain_trace(made.trace(), "r")) == has_background
+
+
+def test_killed_member_is_not_shown_as_starting():
+    made = system()
+    fault(made, "kill", "r/db.1", KILLED, {})
+    member(made, 1500, 1, state="starting")
+    assert "<title>killed</title>" in report(made.trace())
+
+
+def test_crash_loop_is_told_once():
+    made = system()
+    for restarts in range(5):
+        run = {"allocation": "r/db.1", "epoch": 7, "restarts": restarts}
+        made.at(1000 * restarts + 500, "a1", "run", do="exit", exit={"reason": "exited", "code": 3}, **run)
+        member(made, 1000 * restarts + 600, 1, state="exited", restarts=restarts)
+    assert re.findall("db.1.*", story(made)) == [
+        "db.1 exited with code 3 by itself. It restarted and exited 4 more times within 4.0 s."
+    ]
+
+
+def test_summary_names_the_last_of_many_faults():
+    made = system()
+    for ms in (1000, 2000, 3000):
+        made.fault(ms, ms + 500, "pause", target="r/db.1", **PAUSED)
+    made.fault(5000, 6000, "kill", target="r/db.0", **KILLED)
+    assert headlines(made.trace())[0].text == "4 faults: the pause fault on db.1 (3 times); the kill fault on db.0."
+
+
+def test_followers_are_neither_a_split_brain_nor_filled():
+    made = system()
+    for index in (1, 2):
+        member(made, 20, index, roles=["follower"])
+    fault(made, "isolate", "r/db.0", on_links("r/db.0~a1", "workload_links"), {})
+    member(made, 2500, 1, roles=["leader"])
+    member(made, 3500, 0, roles=["follower"])
+    page = report(made.trace())
+    assert "at once" not in page
+    assert "Filled: leader." in page
+
+
+def test_long_row_name_and_label_at_the_edge_are_not_clipped():
+    drawn = strips("", Axis(low=0, high=10), [("a-rather-long-name.0", [])], [], shades=[Span(9.9, 10, "kill db.0")])
+    assert ">a-rather-long-name.0</text>" in drawn
+    assert ">kill db.0</text>" in drawn
