@@ -152,7 +152,7 @@ class SystemReport:
         marked = latencies(operation for operation in visible if operation in affected)
         latency.append(Series("affected by the violation", marked, "dots", "bad"))
         latency_note = "Each mark is one operation, at the time it was sent. Log scale."
-        rate_note = f"Completed operations per second from all clients, in steps of {buckets.width_s:.3g} s."
+        rate_note = f"Completed operations per second, in steps of {buckets.width_s:.3g} s."
         return [
             figure(Plot("Latency", axis, Axis(log=True, unit="ms"), latency, faults, latency_note, 160)),
             figure(Plot("Throughput", axis, Axis(unit="/s"), throughput, faults, rate_note, 120)),
