@@ -36,7 +36,8 @@ _OPTION_HEAD: Final = struct.Struct("<HH")
 _PACKET_HEAD: Final = struct.Struct("<5I")
 _SECTION_HEAD: Final = struct.Struct("<8sq")
 _LITTLE_ENDIAN_VERSION_1: Final = struct.pack("<IHH", 0x1A2B3C4D, 1, 0)
-_RAW_IP_INTERFACE: Final = struct.pack("<HHI", 101, 0, 0)
+_IPV4_INTERFACE: Final = struct.pack("<HHI", 228, 0, 0)
+"""LINKTYPE_IPV4, because tcpdump cannot read a file that has several interfaces with LINKTYPE_RAW."""
 
 
 def write_capture(path: Path, capture: Capture) -> None:
@@ -65,7 +66,7 @@ def _section_body(capture: Capture) -> Iterator[bytes]:
 
     def add_interface(member: str) -> bytes:
         interfaces[member] = len(interfaces)
-        return _block(_INTERFACE, _RAW_IP_INTERFACE + _options([(_INTERFACE_NAME, member.encode())]))
+        return _block(_INTERFACE, _IPV4_INTERFACE + _options([(_INTERFACE_NAME, member.encode())]))
 
     # libpcap rejects a file without an interface.
     yield from map(add_interface, sorted({address.member for address in capture.info.addresses}) or ["none"])
@@ -156,8 +157,8 @@ def _read_sightings(path: Path, start: int, end: int) -> Iterator[Sighting]:
                     raise ValueError("its packets are not in order of time")
                 previous_us = at_us
                 yield Sighting(at_us, members[interface], is_sent, body[_PACKET_HEAD.size : data_end], size_bytes)
-            elif kind == _INTERFACE and body.startswith(_RAW_IP_INTERFACE):
-                name = _read_option(body[len(_RAW_IP_INTERFACE) :], _INTERFACE_NAME)
+            elif kind == _INTERFACE:
+                name = _read_option(body[len(_IPV4_INTERFACE) :], _INTERFACE_NAME)
                 if len(members) >= MEMBERS_MAX or not 0 < len(name) <= NAME_BYTES_MAX:
                     raise ValueError("it has too many interfaces, or one without a valid name")
                 members.append(name.decode())
@@ -180,7 +181,8 @@ def _read_blocks(file: BinaryIO) -> Iterator[tuple[int, bytes]]:
 
 def _read_option(options: bytes, wanted: int) -> bytes:
     """Return the joined values of the options at the start that have this code."""
-    values, offset = [], 0
+    values: list[bytes] = []
+    offset = 0
     while True:
         code, size = _OPTION_HEAD.unpack_from(options, offset)
         if code != wanted or not size:

@@ -21,6 +21,7 @@ import pytest
 from chaos.scenario.results import RunResult
 from skerry.lab.ui.access import login_token
 from tests.support.browser import PageLog, chromium, load, press, shows, tab, wait_for_script
+from tests.support.captures import assert_captured
 from tests.support.compose_cluster import (
     SERVICES,
     ComposeCluster,
@@ -150,6 +151,8 @@ def test_etcd_services_survive_isolation_and_kill_started_from_the_host(
         if run["scenario"] == "etcd-leader"
     )
     assert (run["verdict"], run["has_report"]) == ("pass", True)
+    assert_captured(report.parent, members=3)
+    cluster.command("docker", "exec", cluster.container("ui"), "test", "-r", f"{run['directory']}/traffic.pcapng")
 
 
 def test_generated_scenario_builds_on_the_host_and_finds_a_crash(

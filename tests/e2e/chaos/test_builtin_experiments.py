@@ -11,6 +11,7 @@ import pytest
 
 from chaos.scenario.schema import load_scenario
 from tests.support.budget import sample
+from tests.support.captures import assert_captured
 from tests.support.experiments import CONTROLS, experiment_cluster, run, run_mixed, surprises
 from tests.support.isolated_cluster import IsolatedCluster
 
@@ -31,6 +32,7 @@ def test_experiment_and_its_control_give_the_documented_results(
     control = run(cluster, name, tmp_path, "--param", CONTROLS[name])
     assert not surprises(experiment, control), (experiment.reasons, control.reasons)
     assert surprises(control, experiment)
+    assert_captured(Path(control.trace).parent, members=3)
 
 
 @pytest.mark.soak

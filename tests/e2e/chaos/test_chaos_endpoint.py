@@ -10,6 +10,7 @@ import json
 import os
 import signal
 import sys
+from collections import Counter
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 
@@ -22,8 +23,11 @@ from chaos.backends.protocols import AgentEndpoint, Allocation, Completed, NoRes
 from chaos.errors import AgentRefused
 from chaos.faults.steps import Step
 from chaos.scenario.live import hold_fault
+from chaos.system.capture import TrafficRecorder
+from chaos.traffic.pcapng import read_capture
 from skerry.base.effects import LinkEffect, NodeEffect
 from skerry.lab.dev.control import DevCluster
+from tests.support.captures import tshark
 from tests.support.isolated_cluster import IsolatedCluster, isolated_cluster
 from tests.support.polling import eventually
 
@@ -97,7 +101,13 @@ async def test_requests_need_the_nodes_own_token_and_a_valid_body(cluster: Isola
     async with aiohttp.ClientSession("http://agent", connector=aiohttp.UnixConnector(a1.address)) as session:
         for token in (None, "", "é", target.token, target.agents["a2"].token):
             headers = {} if token is None else {"Authorization": f"Bearer {token}"}
-            for method, path in (("GET", "allocations"), ("PUT", "faults/x"), ("GET", f"exec?allocation={FIRST}")):
+            for method, path in (
+                ("GET", "allocations"),
+                ("PUT", "faults/x"),
+                ("PUT", "captures/x"),
+                ("DELETE", "captures/x"),
+                ("GET", f"exec?allocation={FIRST}"),
+            ):
                 async with session.request(method, f"/v1/{path}", headers=headers) as response:
                     assert response.status == 401
         kill = {"name": "f", "ttl_ms": 1, "processes": {"kind": "kill", "allocations": []}}
@@ -296,6 +306,78 @@ async def test_cut_holds_from_the_first_packet_when_both_ends_restart(cluster: I
         assert evidence.total > 0
 
 
+ECHO = """
+import socket
+server = socket.socket(type=socket.SOCK_DGRAM)
+server.bind(("", 7000))
+while True:
+    server.sendto(*server.recvfrom(9000))
+"""
+CALL = """
+import socket, sys
+while True:
+    client = socket.socket(type=socket.SOCK_DGRAM)
+    client.settimeout(0.2)
+    try:
+        client.sendto(sys.argv[1].encode(), (sys.argv[2], int(sys.argv[3])))
+        client.recv(9000)
+        break
+    except OSError:
+        pass
+"""
+
+
+def echo_job(namespace: str, name: str, node: str, host_port: int) -> str:
+    port = {"containerPort": 7000, "hostPort": host_port, "protocol": "UDP"}
+    job = {"namespace": namespace, "name": name, "kind": "service", "command": ["python3", "-c", ECHO], "ports": [port]}
+    return json.dumps(job | {"nodeSelector": {"skerry/node": node}, "terminationGracePeriodSeconds": 0})
+
+
+async def test_capture_has_every_path_between_members_and_no_other_namespace(
+    cluster: IsolatedCluster, tmp_path: Path
+) -> None:
+    jobs = [("own", "left", "a1", 7001), ("own", "right", "a2", 7002), ("other", "left", "a2", 7003)]
+    ports = [{"port": 7000, "nodePort": 30007, "protocol": "UDP"}]
+    service = {"apiVersion": "v1", "kind": "Service", "metadata": {"namespace": "own", "name": "front"}}
+    service["spec"] = {"type": "NodePort", "selector": {"skerry/job": "right"}, "ports": ports}
+    text = "\n---\n".join([*itertools.starmap(echo_job, jobs), json.dumps(service)])
+    async with harness(cluster) as workloads:
+        recorder = TrafficRecorder(workloads, "own", has_payloads=True)
+        await recorder.start()
+        ran = await asyncio.to_thread(cluster.run, "run", "-", stdin=text)
+        assert ran.returncode == 0, ran.stderr
+        left, right, stranger = [await in_state(workloads, f"{job[0]}/{job[1]}.0", "running") for job in jobs]
+
+        async def call(caller: Allocation, text: str, host: str, port: int) -> None:
+            done = await workloads.run(caller.id, ["python3", "-c", CALL, text, host, str(port)], timeout_s=30)
+            assert done.code == 0, done.stderr
+
+        a2 = cluster.address_of("a2")
+        paths = {
+            "direct": (right.address, 7000),
+            "service": ("right.own", 7000),
+            "host port": (a2, 7002),
+            "node port": (a2, 30007),
+            "hairpin": ("left.own", 7000),
+        }
+        for name, target in paths.items():
+            await call(stranger, "foreign", *target)
+            await call(left, name, *target)
+        for target in ((stranger.address, 7000), ("left.other", 7000), (a2, 7003)):
+            await call(left, "foreign", *target)
+        await recorder.stop()
+    file = tmp_path / "traffic.pcapng"
+    assert recorder.export(file) == []
+    assert b"foreign" not in file.read_bytes()
+    seen = Counter((s.data[28:].decode(), s.member, s.is_sent) for s in read_capture(file).sightings if s.data[9] == 17)
+    hairpin = {("hairpin", "left.0", is_sent) for is_sent in (True, False)}
+    assert seen.keys() == hairpin.union(
+        itertools.product(paths.keys() - {"hairpin"}, ("left.0", "right.0"), (True, False))
+    )
+    assert all(seen[key] >= 2 for key in hairpin)
+    assert "right.0\tleft.0" in tshark(file, "-Nnd", "-Tfields", "-eframe.interface_name", "-eip.src_host")
+
+
 async def test_pause_freezes_until_its_last_fault_is_healed(cluster: IsolatedCluster) -> None:
     async with harness(cluster) as workloads:
         await workloads.hold("f1", [FIRST, "default/absent.0"], NodeEffect(paused=True))
@@ -334,18 +416,25 @@ async def test_killed_harness_leaves_no_fault(cluster: IsolatedCluster) -> None:
         assert not is_frozen(cluster, FIRST)
 
 
-async def test_pause_ends_with_a_killed_agent_and_returns_after_its_restart(cluster: IsolatedCluster) -> None:
+async def test_pause_ends_with_a_killed_agent_and_returns_after_its_restart(
+    cluster: IsolatedCluster, tmp_path: Path
+) -> None:
     control = DevCluster(cluster.info)
     async with harness(cluster, LEASE_MS) as workloads:
         node = (await in_state(workloads, FIRST, "running")).node
         await workloads.hold("f1", [FIRST], NodeEffect(paused=True))
         await eventually(lambda: is_frozen(cluster, FIRST))
+        recorder = TrafficRecorder(workloads, "default", has_payloads=False)
+        await recorder.start()
         await control.kill(node)
         await eventually(lambda: not is_frozen(cluster, FIRST))
         await control.start(node)
         await eventually(lambda: is_frozen(cluster, FIRST))
         assert (await workloads.heal("f1")).lapsed == (node,)
         assert not is_frozen(cluster, FIRST)
+        await recorder.stop()
+    assert node in recorder.export(tmp_path / "capture")[0]
+    assert "idle.0" in {gap.member for gap in read_capture(tmp_path / "capture").info.gaps}
 
 
 @pytest.mark.soak

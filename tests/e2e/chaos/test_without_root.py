@@ -14,13 +14,15 @@ from pathlib import Path
 import pytest
 
 from agents.sandboxer.linux.syscalls import CLONE_NEWNET, CLONE_NEWUSER
+from chaos.traffic.pcapng import read_capture
 from tests.support.budget import sample
+from tests.support.captures import assert_captured
 from tests.support.unprivileged import CHECKOUT, UID
 
 pytestmark = [pytest.mark.root, pytest.mark.netns]
 
 PROGRAM = """#!/usr/bin/env python3
-import os, signal, subprocess, time
+import contextlib, os, signal, socket, subprocess, time
 assert os.getuid() == os.stat("/data").st_uid == 70
 own_stop = subprocess.Popen(["sleep", "600"])
 own_stop.send_signal(signal.SIGSTOP)
@@ -31,9 +33,12 @@ if os.fork() == 0:
         os._exit(0)
     name = "daemon"
 open("/data/ready", "w").close()
+sender = socket.socket(type=socket.SOCK_DGRAM)
 before = time.monotonic()
 while True:
     time.sleep(0.05)
+    with contextlib.suppress(OSError):
+        sender.sendto(b"payload", ("app", 7000))
     now = time.monotonic()
     if now - before > 1:
         state = open(f"/proc/{own_stop.pid}/stat").read().split()[2]
@@ -44,6 +49,7 @@ JOB = """
 name: app
 replicas: 2
 command: [ticker]
+ports: [{containerPort: 7000, protocol: UDP}]
 securityContext: {runAsUser: 70, fsGroup: 71}
 volumes: [{name: data, emptyDir: {}}]
 volumeMounts: [{name: data, mountPath: /data}]
@@ -111,6 +117,8 @@ def test_program_in_the_home_directory_is_killed_and_paused_with_its_daemon(home
     trace = "".join(file.read_text() for file in home.glob("out/trace/*.jsonl"))
     for name in ("main", "daemon"):
         assert f"{name} was paused, and sleep is in state T" in trace
+    assert_captured(home / "out", members=2)
+    assert b"payload" not in b"".join(seen.data for seen in read_capture(home / "out/traffic.pcapng").sightings)
     assert {path.stat().st_uid for path in (home / "out").rglob("*")} == {UID}
     assert not leftovers(home)
 

@@ -1,0 +1,28 @@
+"""Check the ``traffic.pcapng`` of a live run."""
+
+from __future__ import annotations
+
+import shutil
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from chaos.trace.reader import CAPTURE_FILE
+from chaos.traffic.pcapng import read_capture
+
+
+def tshark(file: Path, *options: str) -> list[str]:
+    """Return the lines that tshark prints for a file."""
+    if not shutil.which("tshark"):
+        pytest.skip("needs tshark")
+    ran = subprocess.run(["tshark", "-r", str(file), *options], capture_output=True, text=True, timeout=60)
+    assert ran.returncode == 0, ran.stderr
+    return ran.stdout.splitlines()
+
+
+def assert_captured(directory: Path, members: int) -> None:
+    """Assert that a run's capture has no gap, and that at least this many members sent and received packets."""
+    capture = read_capture(directory / CAPTURE_FILE)
+    assert (capture.info.gaps, capture.info.clock_error_us) == ((), 0)
+    assert len({(sighting.member, sighting.is_sent) for sighting in capture.sightings}) >= 2 * members
