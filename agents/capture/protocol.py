@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-import time
-from functools import cache
-from pathlib import Path
 from typing import Annotated
 
 from msgspec import Meta, Struct
@@ -60,17 +57,3 @@ class CaptureBatch(Struct, frozen=True, kw_only=True):
     """The source addresses of the packets that this node masquerades."""
     placements: tuple[tuple[str, str], ...] = ()
     """The (allocation, node) pairs that the catalog now has for the namespace. Some nodes may record nothing."""
-
-
-def now_us() -> int:
-    """Return the time on the clock with which the kernel stamps packets."""
-    return time.time_ns() // 1000
-
-
-@cache
-def clock_id() -> str:
-    """Identify the kernel, whose real-time clock all its containers share. Return "" if that is not possible."""
-    try:
-        return Path("/proc/sys/kernel/random/boot_id").read_text().strip()
-    except OSError:
-        return ""

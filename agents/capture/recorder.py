@@ -20,8 +20,9 @@ import msgspec
 import structlog
 from msgspec.structs import replace
 
+from agents.capture.clock import clock_id, now_us
 from agents.capture.headers import DESTINATION, IP_HEADER_BYTES, SOURCE, TCP, UDP, without_payload
-from agents.capture.protocol import Attempt, CaptureBatch, CaptureRequest, Frontend, Interval, Record, clock_id, now_us
+from agents.capture.protocol import Attempt, CaptureBatch, CaptureRequest, Frontend, Interval, Record
 from agents.capture.ring import HEADER_FRAME_BYTES, PAYLOAD_FRAME_BYTES, PacketRing
 from agents.errors import CaptureFailed
 from agents.hooks import Launch

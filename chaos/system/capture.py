@@ -19,7 +19,8 @@ from typing import IO, Final
 import msgspec
 from msgspec.structs import replace
 
-from agents.capture.protocol import CaptureBatch, CaptureRequest, Record, clock_id, now_us
+from agents.capture.clock import clock_id, now_us
+from agents.capture.protocol import CaptureBatch, CaptureRequest, Record
 from chaos.backends.protocols import Workloads
 from chaos.errors import AgentRefused, ChaosError
 from chaos.trace.members import member_name

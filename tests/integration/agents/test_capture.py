@@ -15,7 +15,8 @@ import msgspec
 import pytest
 
 from agents.capture import recorder as node_module
-from agents.capture.protocol import CaptureRequest, now_us
+from agents.capture.clock import now_us
+from agents.capture.protocol import CaptureRequest
 from agents.capture.recorder import Captures
 from agents.errors import CaptureFailed
 from agents.network.policy import LocalWorkload

@@ -11,8 +11,9 @@ import msgspec
 from hypothesis import given
 from hypothesis import strategies as st
 
+from agents.capture.clock import now_us
 from agents.capture.headers import without_payload
-from agents.capture.protocol import Attempt, CaptureBatch, Frontend, now_us
+from agents.capture.protocol import Attempt, CaptureBatch, Frontend
 from chaos.system.capture import TrafficRecorder
 from chaos.traffic.batches import ClockOffset
 from chaos.traffic.model import Address, CaptureInfo
