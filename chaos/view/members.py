@@ -10,7 +10,7 @@ from itertools import zip_longest
 
 from msgspec.structs import replace
 
-from chaos.history.jepsen import Verdict, pair_calls
+from chaos.history.jepsen import Op, Verdict, pair_calls
 from chaos.history.wording import show
 from chaos.trace.events import Event, Trace
 from chaos.trace.faults import fault_intervals
@@ -87,7 +87,7 @@ class MemberTimeline(Timeline):
     def _place(self, event: Event) -> int:
         """Return an event's position on the axis. Logs are traced when they are collected, long after the fact."""
         written_s = event.get("at") if event.k == "output" else None
-        if isinstance(written_s, int | float) and written_s > 0:
+        if isinstance(written_s, int | float) and 0 < written_s < 1e12:
             return self.host.place(written_s)
         return self.host.us(event)
 
@@ -192,7 +192,22 @@ def cited_operations(operations: Sequence[ClientOperation], verdict: Verdict | N
     """Return the operations that a verdict shows, in its order. None stands for one that the trace lacks."""
     if verdict is None:
         return []
-    by_start: dict[tuple[int | str, int | None], ClientOperation] = {
-        (operation.sent.number("process"), operation.sent.number("time")): operation for operation in operations
-    }
-    return [by_start.get((call.invocation.process, call.invocation.time)) for call in pair_calls(verdict.operations)]
+    return [_find_operation(operations, call.invocation) for call in pair_calls(verdict.operations)]
+
+
+def _find_operation(operations: Sequence[ClientOperation], invocation: Op) -> ClientOperation | None:
+    own = [operation for operation in operations if operation.sent.get("process") == invocation.process]
+    exact = next((operation for operation in own if operation.sent.get("time") == invocation.time), None)
+    if exact is not None or invocation.time is None:
+        return exact
+    # The warm-up is traced before the clients' clock starts, so its events have no time. Later ones reveal that clock.
+    timed = (operation.sent for operation in operations if 0 <= operation.sent.number("time") < 1 << 63)
+    origin_s = next((sent.t - sent.number("time") / 1e9 for sent in timed), 0)
+    invoked_s = origin_s + invocation.time / 1e9
+    alike = [
+        operation
+        for operation in own
+        if operation.sent.get("time") is None and operation.sent.text("f") == invocation.f
+        if show(operation.sent.get("value")) == show(invocation.value)
+    ]
+    return min(alike, key=lambda operation: abs(operation.sent.t - invoked_s), default=None)

@@ -10,6 +10,11 @@ class MergedLog {
     if (!run.system) return;
     this.all = Array.from(run.x.keys()).filter((e) => run.name(e) !== 'operation').sort((a, b) => run.x[a] - run.x[b] || a - b);
     this.texts = [];
+    this.owners = new Map();
+    for (const e of run.roles.first) {
+      const address = run.field(e, 'address');
+      this.owners.set(address, (this.owners.get(address) ?? new Set()).add(run.node(e)));
+    }
     $('log-find').oninput = () => this.#filter();
     $('log-lines').onscroll = () => this.#render();
     this.#filter();
@@ -24,7 +29,13 @@ class MergedLog {
     this.#reveal();
   }
 
-  #text(e) { return this.run.name(e) === 'output' ? plain(this.run.field(e, 'text') ?? '') : eventWords(this.run, e); }
+  #text(e) { return this.run.name(e) === 'output' ? this.#withNames(plain(this.run.field(e, 'text') ?? '')) : eventWords(this.run, e); }
+
+  /** Put the member's name after each of its addresses, because programs log their peers by address. */
+  #withNames(text) {
+    return text.replace(/\b(\d{1,3}(?:\.\d{1,3}){3})(?::\d+)?\b/g, (whole, address) => (
+      this.owners.has(address) ? `${whole}‹${[...this.owners.get(address)].join(' or ')}›` : whole));
+  }
 
   /** Whether the event stands for lines that are missing. A search shows it, because those lines might have matched. */
   #isOmission(e) { return this.run.field(e, 'stream') === 'skerry'; }

@@ -180,8 +180,12 @@ function present(runs, run, before) {
 
   /** Put the cursor on the moment of a violated claim, and show all operations that it affects. */
   function visitClaim(claim) {
-    const [first, last] = [claim.since, claim.until];
-    const margin = Math.max(2e6, (last - first) * 0.12);
+    const { roles } = run;
+    const first = claim.since;
+    let last = claim.until;
+    // The member's next change often completes the picture, as when an old primary steps down.
+    roles.within(last, last + (last - first), (b) => { if (roles.lane[b] === claim.lane) last = Math.max(last, roles.start[b]); });
+    const margin = Math.max(2e6, (last - first) * 0.08);
     view.show(first - margin, last - first + 2 * margin);
     if (claim.lane >= 0) showLane(claim.lane);
     point(claim.x);

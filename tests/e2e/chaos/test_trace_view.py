@@ -399,7 +399,7 @@ async def test_claim_leads_to_every_affected_operation_also_on_the_last_of_many_
 async def test_merged_log_follows_the_cursor_and_moves_it(page, written):
     await load(page, written(*lossy_run([], text=EVIL)))
     current = await _after_pressing(page, "Show in the timeline", "#log [aria-current=true]")
-    assert current.split("\n") == ["2.100", "db.0", f"line 2100.{EVIL}"]
+    assert current.split("\n") == ["2.100", "db.0", f"line 2100 from 10.0.0.1:80‹db.1›{EVIL}"]
     await page.get_by_label("Search the log").press_sequentially("db.2 restart")
     await page.locator("#log-rows button").click()
     await settle(page)

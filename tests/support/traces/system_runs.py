@@ -68,7 +68,7 @@ def lossy_run(
         made.at(ZERO_MS + ms, "client", kind, **fields)
 
     def member(ms: int, index: int, **fields) -> None:
-        defaults = {"node": "a1", "attempt": 1, "state": "running", "roles": []}
+        defaults = {"node": "a1", "address": f"10.0.0.{index}", "attempt": 1, "state": "running", "roles": []}
         emit(ms, "member", run="r", allocation=f"r/db.{index}", **(defaults | fields))
 
     for index in range(members):
@@ -89,7 +89,14 @@ def lossy_run(
         emit(ms, "operation", type="invoke", time=ms * 10**6, **fields)
         emit(ms + 20, "operation", type="ok", time=(ms + 20) * 10**6, **fields)
     for ms in range(0, 10_000, 10):
-        emit(10_000, "output", run="r", allocation=f"r/db.{ms % 3}", text=f"line {ms}.{text}", at=unix_us(ms) / 1e6)
+        emit(
+            10_000,
+            "output",
+            run="r",
+            allocation=f"r/db.{ms % 3}",
+            text=f"line {ms} from 10.0.0.1:80{text}",
+            at=unix_us(ms) / 1e6,
+        )
 
     trace = made.trace()
     gap = Gap("db.1", unix_us(8000), unix_us(8500), f"the buffer was full{text}")

@@ -8,11 +8,15 @@ from itertools import accumulate
 import pytest
 
 from chaos.explain.summary import explain_trace
+from chaos.history.jepsen import Op, Verdict
+from chaos.trace.operations import client_operations
 from chaos.traffic.reader import traffic_of
-from chaos.view.members import MemberTimeline
+from chaos.view.members import MemberTimeline, cited_operations
+from chaos.view.page import render
 from chaos.view.page_data import PageData, system_data
 from chaos.view.timeline import timeline_of
 from tests.support.traces.system_runs import LOST_MS, busy_traffic, lossy_run, packet, unix_us
+from tests.support.traces.view_runs import Made
 
 
 def data_of(packets=(), events_max: int = 10_000) -> PageData:
@@ -30,6 +34,24 @@ def test_every_affected_operation_is_marked_whatever_the_limit(events_max):
     ]
     assert marked == [f"add {ms}" for ms in LOST_MS]
     assert bool(data.system.caveats) == (events_max == 5)
+
+
+def test_cited_operation_is_found_in_the_warm_up_too():
+    made = Made()
+    for ms, time_ns in ((100, None), (400, None), (700, None), (1500, 500_000_000)):
+        for phase in ("invoke", "ok"):
+            made.at(ms, "client", "operation", run="r", process=0, type=phase, f="read", time=time_ns)
+    operations = client_operations(made.trace())["r"]
+    verdict = Verdict(False, "set", "", (Op(0, "invoke", "read", time=-600_000_000),))
+    assert cited_operations(operations, verdict) == [operations[1]]
+
+
+@pytest.mark.parametrize("value", [None, "faults", 1e308, 10**400, [[]]], ids=lambda value: type(value).__name__)
+def test_malformed_fields_of_a_system_still_give_a_page(value):
+    trace, result = lossy_run([packet(1)])
+    for number, event in enumerate(trace.kind("member", "operation", "output")):
+        event.raw[list(event.raw)[number % len(event.raw)]] = value
+    assert render(trace, result, title="")
 
 
 def test_faults_are_drawn_on_the_lanes_of_their_members():
