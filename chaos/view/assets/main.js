@@ -58,7 +58,6 @@ function present(runs, run, before) {
     if (run.system && !traffic) what = 'this run has no packet capture';
     else if (figures.countedOnly) what += ': where it says “counts only”, the packets are in traffic.pcapng';
     else if (figures.mode === 'density') what += ': too many for arrows, zoom in to see them';
-    else if (traffic && figures.arrows < figures.inView) what += `, ${figures.arrows} drawn`;
     const place = affected.indexOf(run.operationOf?.get(state.picked));
     $('affected-count').textContent = `${place < 0 ? '' : `${place + 1} of `}${affected.length.toLocaleString('en')} affected`;
     const text = run.count ? `${duration(span)} shown from ${clock(Math.max(view.first, 0), Math.max(span / 100, 1))} · ${what}` : 'nothing was recorded';
@@ -76,10 +75,12 @@ function present(runs, run, before) {
     moved();
   }
 
-  function pickPacket(packet) {
-    point(packet.sent);
+  /** Select a packet, with the cursor at one of its ends. By default, that is the first one in view. */
+  function pickPacket(packet, us) {
+    const inView = (end) => end >= view.first && end <= view.last;
+    point(us ?? [packet.sent, packet.sent + packet.flight_us].find(inView) ?? packet.sent);
     state.packet = packet.index;
-    if (packet.sent + packet.flight_us < view.first || packet.sent > view.last) view.centre(packet.sent);
+    if (!inView(state.cursor)) view.centre(state.cursor);
     panel.packet(packet);
     panel.open('event');
   }
@@ -89,14 +90,14 @@ function present(runs, run, before) {
     if (e >= 0) pick(e);
     else if (target?.packet) pickPacket(target.packet);
     else if (x >= GUTTER) point(view.us(x));
-    if (e < 0 && target?.link) view.zoom(Math.min(0.25, PACKET_LABELS_MAX / painter.figures.inView), x);
+    if (e < 0 && target?.link) view.zoom(Math.min(0.25, PACKET_ARROWS_MAX / 4 / painter.figures.inView), x);
   }
 
   /** Select the next or the previous affected operation, counting from the selected one or else from the cursor. */
   function nextAffected(step) {
     if (!affected.length) return;
     const place = affected.indexOf(run.operationOf.get(state.picked));
-    const earlier = affected.filter((b) => operations.end[b] < state.cursor).length;
+    const earlier = affected.filter((b) => operations.end[b] + 1000 < state.cursor).length; // a claim's moment is rounded
     const next = place >= 0 ? place + step : earlier + Math.min(step, 0);
     pick(operations.first[affected.at(next % affected.length)], true);
   }
@@ -375,7 +376,7 @@ function present(runs, run, before) {
   }
 
   const { summary } = run;
-  const facts = run.system ? [counted(operations.count, 'operation'), traffic ? counted(traffic.total, 'packet') : 'no capture']
+  const facts = run.system ? [traffic ? counted(traffic.total, 'packet') : 'no capture']
     : [counted(summary.events, 'event'), counted(summary.messages, 'message'), duration(summary.seconds * 1e6), ...summary.scenarios];
   $('facts').textContent = facts.join(' · ');
   $('facts').title = $('facts').textContent;

@@ -123,7 +123,7 @@ function systemLegend(run) {
   const outcomes = new Set(Array.from({ length: operations.count }, (_, b) => operations.what(b)));
   const entries = [['acked', 'operation ok'], ['refused', 'failed'], ['unknown', 'outcome unknown']]
     .filter(([outcome]) => outcomes.has(outcome)).map(([outcome, text]) => [text, box(SYSTEM_OP_COLOURS[outcome])]);
-  if (outcomes.has('affected')) entries.push(['affected by the violation', (g) => affectedMark(g, 9, 3, 9)]);
+  if (outcomes.has('affected')) entries.push(['affected by violation', (g) => affectedMark(g, 9, 3, 9)]);
   entries.push(['log line', (g) => { g.fillStyle = INK; g.fillRect(10, 3, 1, 6); }]);
   if (run.restarts.size) entries.push(['restart', (g) => restartMark(g, 6, 6)]);
   if (!traffic) return entries;

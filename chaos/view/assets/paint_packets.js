@@ -2,38 +2,33 @@
 // Everything that is drawn is also added to `p.targets`, so that the pointer finds exactly what the reader sees.
 
 const PACKET_ARROWS_MAX = 250;
-const PACKET_LABELS_MAX = 60;
+const FLIGHT_PIXELS_MAX = 300; // a longer arrow would be too flat to follow, so only its two ends are drawn
 const BUCKET_PIXELS = 5;
 const PACKET_STYLES = {
   delivered: { colour: '#7d91a5', dash: [], text: 'delivered' },
   delayed: { colour: '#c77700', dash: [], text: 'delayed' },
   dropped: { colour: BAD, dash: [], text: 'dropped' },
   unknown: { colour: '#55524a', dash: [2, 3], text: 'fate unknown' },
-  open: { colour: '#0b8686', dash: [7, 2], text: 'connection opened' },
+  open: { colour: '#0b8686', dash: [7, 2], text: 'opened' },
   reset: { colour: '#9b2fae', dash: [7, 2], text: 'refused or reset' },
 };
 
 /** Draw the traffic in view, and return how many packets were drawn as arrows. */
 function paintTraffic(p) {
   const { view, figures, run: { traffic } } = p;
-  const visible = [];
-  const kept = traffic.spans.within(view.first, view.last, (index) => { if (visible.length < PACKET_ARROWS_MAX) visible.push(index); });
-  // Late packets from before the view do not count, or no zoom would reveal the arrows of a link with a long delay.
-  const [first, last] = [view.first, view.last].map((us) => firstNotBelow(traffic.sent, us));
+  const visible = traffic.within(view.first, view.last, PACKET_ARROWS_MAX);
   const countedOnly = traffic.counted.filter(([start, end]) => start <= view.last && end >= view.first);
-  const dense = last - first > PACKET_ARROWS_MAX;
-  figures.mode = dense || countedOnly.length ? 'density' : 'arrows';
+  figures.mode = !visible || countedOnly.length ? 'density' : 'arrows';
   figures.countedOnly = countedOnly.length > 0;
-  figures.inView = countedOnly.length ? traffic.links.reduce((sum, link) => sum + traffic.count(link, view.first, view.last).all, 0) : kept;
+  figures.inView = figures.mode === 'density' ? traffic.links.reduce((sum, link) => sum + traffic.count(link, view.first, view.last).all, 0) : visible.length;
   for (const gap of traffic.gaps) paintGap(p, gap);
   if (figures.mode === 'density') paintLinks(p);
   for (const [start, end] of countedOnly) paintCountedOnly(p, start, end);
-  if (dense) return 0;
-  const indexes = new Set(visible);
-  for (let index = first; index < last; index++) indexes.add(index);
-  const arrows = [...indexes].map((index) => paintPacket(p, traffic.packet(index)));
-  if (arrows.length <= PACKET_LABELS_MAX) namePackets(p, arrows);
-  return arrows.length;
+  if (!visible) return 0;
+  const arrows = visible.flatMap((index) => arrowsOf(p, traffic.packet(index)));
+  for (const each of arrows) paintPacket(p, each);
+  namePackets(p, arrows);
+  return visible.length;
 }
 
 function paintGap(p, { lane, start, end, why }) {
@@ -107,41 +102,48 @@ function describeBucket(traffic, link, us, step) {
   return `${traffic.route(link)}: ${parts.join(', ') || 'no packets'}\nin ${duration(step)} from ${clock(us)} · click to zoom in`;
 }
 
-/** Return the [x1, y1, x2, y2] of a packet's arrow. One that was not seen to arrive ends on the way. */
-function packetLine({ view, layout }, { source, target, sent, flight_us: flight }) {
+/** Return a packet's arrow, or the two ends of a long one. A packet that was not seen to arrive ends on the way. */
+function arrowsOf({ view, layout }, packet) {
+  const { source, target, sent, flight_us: flight } = packet;
   const lineOf = (lane, other) => (lane < 0 ? layout.lanes[Math.max(other, 0)].line + 56 : layout.lanes[lane].line);
   const [from, to] = [lineOf(source, target), lineOf(target === source ? -1 : target, source)];
   const edge = (Math.sign(to - from) * STATE_HEIGHT) / 2;
-  const x = view.x(sent);
-  if (flight === null) return [x, from + edge, x + 5, from + Math.sign(to - from) * Math.min(90, 26 + Math.abs(to - from) * 0.17)];
-  return [x, from + edge, view.x(sent + Math.max(0, flight)), to - edge];
-}
-
-function paintPacket(p, packet) {
-  const { g, view, state, run: { traffic } } = p;
+  const reach = Math.sign(to - from) * Math.min(90, 26 + Math.abs(to - from) * 0.17);
+  const [x1, x2] = [view.x(sent), view.x(sent + Math.max(0, flight))];
   const opens = packet.outcome === 'delivered' && ['open', 'accept'].includes(packet.kind);
   const { colour, dash } = PACKET_STYLES[opens ? 'open' : packet.outcome];
-  const line = packetLine(p, packet);
+  const label = packet.kind === 'data' ? packet.text || `${packet.payload_bytes} B` : packet.kind;
+  const whole = { packet, colour, dash, label, departs: true, arrives: true, line: [x1, from + edge, x2, to - edge] };
+  const departure = { ...whole, arrives: false, line: [x1, from + edge, x1 + 8, from + reach] };
+  if (flight === null) return [departure];
+  if (x2 - x1 <= FLIGHT_PIXELS_MAX) return [whole];
+  return [
+    { ...departure, label: `arrives in ${duration(flight)}: ${label}` },
+    { ...whole, departs: false, label: `sent ${duration(flight)} ago: ${label}`, line: [x2 - 8, to - reach, x2, to - edge] },
+  ];
+}
+
+function paintPacket(p, { packet, line, colour, dash, departs, arrives }) {
+  const { g, view, state, run: { traffic } } = p;
   const [x1, y1, x2, y2] = line;
   const picked = state.packet === packet.index;
   const path = new Path2D();
-  arrow(path, line, packet.flight_us !== null);
+  arrow(path, line, arrives);
   g.strokeStyle = colour;
   g.lineWidth = picked ? 3 : 1;
-  g.setLineDash(x2 - x1 < 4 * view.width ? dash : []); // the browser also computes the dashes outside the canvas
+  g.setLineDash(dash);
   g.stroke(path);
   g.setLineDash([]);
   g.fillStyle = colour;
-  g.fillRect(x1 - 2, y1 - 3, 4, 6); // tells an arrow that starts on a lane from one that crosses it
+  if (departs) g.fillRect(x1 - 2, y1 - 3, 4, 6); // tells an arrow that starts on a lane from one that crosses it
   if (packet.fate === 'dropped') p.cross(x2, y2, 3);
   if (packet.fate === 'unknown') p.words('?', x2, y2 + Math.sign(y2 - y1) * 5, { colour, weight: 700, align: 'center' });
-  if (picked && packet.flight_us !== null) {
+  if (picked && arrives) {
     const error = traffic.clockError / view.scale;
     g.fillStyle = '#1c273355';
     g.fillRect(x2 - error, y2 - 3, 2 * error, 6);
   }
   p.targets.push({ line, packet, describe: () => `${traffic.describe(packet)}\n${packet.text}`.trim() });
-  return { line, packet, colour };
 }
 
 /** Return the x at which a line passes a row of text at height `y`, or NaN if it does not. */
@@ -152,13 +154,13 @@ function crossingAt([x1, y1, x2, y2], y) {
 /** Label the arrows that have room for it, with their payload or their kind. */
 function namePackets(p, arrows) {
   const taken = [];
-  for (const { line: [x1, y1, x2, y2], packet, colour } of arrows) {
-    const along = packet.flight_us === null ? 1 : Math.min(1, (y2 > y1 ? 48 : 30) / Math.abs(y2 - y1));
+  for (const { line: [x1, y1, x2, y2], packet, colour, label, arrives } of arrows) {
+    const along = !arrives ? 1 : Math.min(1, (y2 > y1 ? 48 : 30) / Math.abs(y2 - y1));
     const [x, y] = [x1 + (x2 - x1) * along + 6, y1 + (y2 - y1) * along];
     const crossing = arrows.map((other) => crossingAt(other.line, y)).filter((at) => at > x);
-    const room = Math.min(240, ...crossing.map((at) => at - x - 5));
-    const text = p.fitted(packet.kind === 'data' ? packet.text || `${packet.payload_bytes} B` : packet.kind, room, 10);
-    if (!text) continue;
+    const room = Math.min(280, p.view.width - x - 8, ...crossing.map((at) => at - x - 5));
+    if (room < Math.min(60, 6 * label.length)) continue; // a few letters would only add clutter
+    const text = p.fitted(label, room, 10);
     const right = x + p.wide(text, 10) + 6;
     if (x < GUTTER || right > p.view.width || taken.some((other) => Math.abs(other.y - y) < 12 && x < other.right && right > other.x)) continue;
     taken.push({ x, y, right });

@@ -63,9 +63,17 @@ class Panel {
   packet(packet) {
     const { traffic } = this.run;
     const row = element('div', { class: 'row' });
-    for (const [text, index] of [['‹ previous packet', packet.index - 1], ['next packet ›', packet.index + 1]]) {
-      if (index < 0 || index >= traffic.sent.length) continue;
-      row.appendChild(element('button', { type: 'button' }, text)).onclick = () => this.actions.pickPacket(traffic.packet(index));
+    const link = (text, index, us) => {
+      if (index < 0 || index >= traffic.sent.length) return;
+      const button = element('button', { type: 'button' }, text);
+      button.onclick = () => this.actions.pickPacket(traffic.packet(index), us);
+      row.append(button);
+    };
+    link('‹ before', packet.index - 1);
+    link('after ›', packet.index + 1);
+    if (packet.flight_us !== null) {
+      link('↖ departure', packet.index, packet.sent);
+      link('↘ arrival', packet.index, packet.sent + packet.flight_us);
     }
     $('pane-event').replaceChildren(element('div', { class: 'event' }, row, element('h2', {}, traffic.describe(packet)), fieldTable(traffic.details(packet))));
   }

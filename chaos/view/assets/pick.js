@@ -141,7 +141,9 @@ function describeProcess(run, e) {
 
 function describeMember(run, e) {
   const roles = [run.field(e, 'roles') ?? []].flat().map(plain).join(', ');
-  return `${run.restarts?.has(e) ? 'restarted, and ' : ''}was seen ${plain(run.field(e, 'state'))}${roles ? ` as ${roles}` : ', without a role'}`;
+  const earlier = run.roles.label(run.roles.last.indexOf(e));
+  const lost = earlier ? `, no longer as ${earlier}` : '';
+  return `${run.restarts?.has(e) ? 'restarted, and ' : ''}was seen ${plain(run.field(e, 'state'))}${roles ? ` as ${roles}` : lost}`;
 }
 
 /** Describe an event without its lane's name. */

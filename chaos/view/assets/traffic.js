@@ -14,7 +14,9 @@ class Traffic {
     this.columns = Object.entries(raw.columns).map(([name, column]) => [name, readColumn(column)]);
     this.sent = sums(raw.sent);
     const flight = readColumn(raw.columns.flight_us);
-    this.spans = new Spans(this.sent, this.sent.map((sent, index) => sent + Math.max(0, flight(index))));
+    const received = this.sent.map((sent, index) => sent + Math.max(0, flight(index)));
+    this.byArrival = Uint32Array.from(received.keys()).sort((a, b) => received[a] - received[b]);
+    this.arrivals = Float64Array.from(this.byArrival, (index) => received[index]);
     const links = new Map();
     for (const { source, target, outcome, bins, counts } of raw.links) {
       const key = `${source} ${target}`;
@@ -30,6 +32,14 @@ class Traffic {
     const packet = { index, sent: this.sent[index] };
     for (const [name, read] of this.columns) packet[name] = read(index);
     return packet;
+  }
+
+  /** Return the indexes of the packets that were sent or received in a period, or null if either are more than `most`. */
+  within(from, to, most) {
+    const [first, last] = [firstNotBelow(this.sent, from), firstNotBelow(this.sent, to)];
+    const arrived = this.byArrival.subarray(firstNotBelow(this.arrivals, from), firstNotBelow(this.arrivals, to));
+    if (last - first > most || arrived.length > most) return null;
+    return [...new Set([...Array.from({ length: last - first }, (_, at) => first + at), ...arrived])];
   }
 
   /** Return the number of a link's packets by outcome, in the bins that start in [from, to). */

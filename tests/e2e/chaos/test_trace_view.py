@@ -412,7 +412,7 @@ async def test_merged_log_follows_the_cursor_and_moves_it(page, written):
 async def test_click_on_an_arrow_shows_what_became_of_the_packet(page, written):
     packets = {
         "open connection, delivered": packet(500, kind="open"),
-        "14 bytes, delayed": packet(1000, flight_us=400_000, fate="delayed", retransmissions=2),
+        "14 bytes, delayed": packet(1000, flight_us=4_500_000, fate="delayed", retransmissions=2),
         "a service: 14 bytes, dropped": packet(2600, target="", flight_us=None, fate="dropped"),
         "connection refused": packet(6500, kind="refuse"),
         "connection reset by the network": packet(7500, source="", kind="reset", is_forged=True),
@@ -426,6 +426,8 @@ async def test_click_on_an_arrow_shows_what_became_of_the_packet(page, written):
     details = await page.inner_text("#pane-event")
     assert "9.000200 s, after 200 µs ± 1.50 ms" in details
     assert EVIL in details
+    await _click_target(page, "delayed")
+    assert await _after_pressing(page, "↘ arrival", "#cursor-time") == "5.500 s"
     assert await page.evaluate("window.hacked") is None
 
 
