@@ -18,7 +18,7 @@ from chaos.view.page import write_report
 from tests.support.browser import PageLog, chromium, load, press, settle, tab
 from tests.support.traces.system_runs import busy_traffic, lossy_run
 
-PAYLOAD_CHARACTERS = (0, 40, 128)
+PAYLOAD_CHARACTERS = (0, 40, 96)
 """At 40 characters, the report keeps both the most packets and the most text."""
 # The time between frames includes rasterising, which the time of `draw` alone would miss.
 FRAME_INTERVALS_MS = """async () => {

@@ -111,7 +111,7 @@ def render(trace: Trace, result: RunResult | None = None, *, title: str) -> str:
         members = MemberTimeline(trace.derive(timeline_of), system, history, peers, EVENTS_MAX)
         data.append(system_data(members, traffic, story, claims, run))
         # The first and the last event stay in any case, so that both timelines have the same axis.
-        ends = (trace.events[0], trace.events[-1])
+        ends = (trace.first, trace.events[-1])
         trace = Trace(event for event in trace if event.k not in BULK_KINDS or event in ends)
     is_cut = len(trace.events) > EVENTS_MAX
     if is_cut:

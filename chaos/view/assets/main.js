@@ -176,6 +176,7 @@ function present(runs, run, before) {
   function visitEvent(e) {
     if (e < 0) return;
     visit(run.x[e], run.x[e]);
+    if (run.system) view.zoom(0.5); // near enough to read the labels of packets
     pick(e, true);
   }
 

@@ -388,7 +388,9 @@ async def test_claim_leads_to_every_affected_operation_also_on_the_last_of_many_
         shown = await _after_pressing(page, f"{label} affected", "#pane-event h2")
         assert shown == f"db.29 add {ms}: ok, affected by the violation"
 
+    assert "n1 became leader" not in await page.text_content("#pane-story")
     await page.get_by_label("Skerry's lanes").check()
+    assert "n1 became leader" in await page.text_content("#pane-story")
     assert "n1" in await page.evaluate(PAINTED)
     assert await page.inner_text("#cursor-time") == "4.700 s"
     assert await page.is_hidden("#log")
