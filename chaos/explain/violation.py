@@ -5,7 +5,8 @@ A history says only where a client ran. The capture shows whether another member
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import re
+from collections.abc import Collection, Sequence
 
 from chaos.explain.faults import described_faults
 from chaos.explain.sentence import TimedSentence, duration, elapsed, join_names, join_some, pluralise, sentence_at
@@ -14,7 +15,7 @@ from chaos.history.wording import show
 from chaos.trace.events import Event, Trace
 from chaos.trace.faults import FaultInterval, fault_intervals
 from chaos.trace.members import member_links, member_name, member_roles, run_members_at
-from chaos.trace.operations import ClientOperation, numbered_operations
+from chaos.trace.operations import ClientOperation, client_operations, numbered_operations
 from chaos.traffic.links import links_of
 
 GROUPS_MAX = 10
@@ -37,7 +38,9 @@ def affected_operations(trace: Trace, run: str, history: Verdict | None) -> list
         return []
     first, *others = groups.values()
     others.sort(key=len, reverse=True)
-    narration = [_group(trace, run, group) for group in (first, *others[: GROUPS_MAX - 1])]
+    shown = [first, *others[: GROUPS_MAX - 1]]
+    written = {str(write.sent.get("value")) for group in groups.values() for write in group if write.is_write}
+    narration = [_group(trace, run, group, written) for group in shown]
     if rest := [operation for group in others[GROUPS_MAX - 1 :] for operation in group]:
         events = sorted(map(_moment, rest), key=lambda event: event.hlc)
         clients = join_names(sorted({operation.client for operation in rest}))
@@ -75,7 +78,7 @@ def _active_faults(trace: Trace, at: Event) -> list[FaultInterval]:
     return [fault for fault in trace.derive(fault_intervals) if fault.overlaps(at.t, at.t)]
 
 
-def _group(trace: Trace, run: str, operations: Sequence[ClientOperation]) -> TimedSentence:
+def _group(trace: Trace, run: str, operations: Sequence[ClientOperation], written: Collection[str]) -> TimedSentence:
     first, events = operations[0], list(map(_moment, operations))
     text = f"Affected: {pluralise(len(operations), first.sent.text('f'))}"
     if first.is_write:
@@ -87,6 +90,8 @@ def _group(trace: Trace, run: str, operations: Sequence[ClientOperation]) -> Tim
     if len(operations) > 1:
         text += f" over {duration(events[-1].ms - events[0].ms)}"
     parts = [f"{text}.", _situation(trace, run, first.client, events[0]), _exchanges(trace, run, operations)]
+    if not first.is_write:
+        parts.append(_matching_packet(trace, run, first, written))
     return sentence_at(events[0], " ".join(filter(None, parts)), events, rank=3)
 
 
@@ -126,7 +131,7 @@ def _exchanges(trace: Trace, run: str, operations: Sequence[ClientOperation]) ->
         (round(operation.sent.t * 1e6) - error_us, round(operation.ended.t * 1e6) + error_us)
         for operation in operations
     ]
-    if not links.is_recorded((first.client,), min(periods_us)[0], periods_us[-1][1]):
+    if not links.is_recorded(("",), min(periods_us)[0], max(until_us for _, until_us in periods_us)):
         return ""
     heard = {
         source: [links.first_data_us((source, target), *period_us) is not None for period_us in periods_us]
@@ -134,12 +139,42 @@ def _exchanges(trace: Trace, run: str, operations: Sequence[ClientOperation]) ->
         if target == first.client
     }
     sources = [source for source in heard if any(heard[source])]
+    is_poll = first.sent.text("f") == "poll"  # it may return what had arrived before it began
     if not sources:
-        # A poll may return what the client had received before it.
-        is_local = first.outcome == "ok" and first.sent.text("f") != "poll"
-        return f"No data from another member reached it meanwhile{', so it answered alone' if is_local else ''}."
+        conclusion = ", so none of them gave the answer" if first.outcome == "ok" and not is_poll else ""
+        return f"No data from other members reached it meanwhile{conclusion}."
+    if is_poll and len(heard) > 1:
+        return ""
     if len(sources) == 1 and all(heard[sources[0]]):
         situation = _situation(trace, run, sources[0], _moment(first))
         return f"Meanwhile it received data only from {sources[0]}. {situation}".strip()
+    if all(all(heard[source]) for source in sources):
+        return f"Meanwhile it received data from {join_names(sources)}."
     counts = [f"{source} during {sum(heard[source])}" for source in sources]
     return f"It received data from {join_names(counts)} of them."
+
+
+def _matching_packet(trace: Trace, run: str, read: ClientOperation, written: Collection[str]) -> str:
+    """Quote the first packet before a read's response whose payload has the digits of an affected value.
+
+    The protocol is unknown, so the digits may mean something else. The quotation lets the reader decide.
+    """
+    if (links := trace.derive(links_of)) is None or not links.traffic.info.has_payloads:
+        return ""
+    since_s = read.sent.t
+    if read.sent.text("f") == "poll":
+        operations = trace.derive(client_operations)[run]
+        polls = (other.sent for other in operations if other.sent.get("process") == read.sent.get("process"))
+        since_s = max((sent.t for sent in polls if sent.hlc < read.sent.hlc), default=since_s)
+    values = {*written, str(read.ended.get("value"))}
+    for packet in links.traffic.packets:
+        received_s = (packet.received_us or 0) / 1e6
+        if packet.target != read.client or not since_s <= received_s <= read.ended.t:
+            continue
+        if value := next((word for word in re.findall(r"\w+", packet.text) if word in values), None):
+            earlier = duration(1000 * (read.ended.t - received_s))
+            text = (
+                f'A packet from {packet.source} with the text {value} had arrived {earlier} earlier: "{packet.text}".'
+            )
+            return f"{text} {_situation(trace, run, packet.source, read.ended)}".strip()
+    return ""

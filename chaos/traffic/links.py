@@ -47,7 +47,7 @@ class Links:
         }
 
     def is_recorded(self, members: tuple[str, ...], since_us: int, until_us: int) -> bool:
-        """Return whether the capture has all packets of these members in this time."""
+        """Return whether the capture has all packets of these members in this time. "" stands for every member."""
         return all(self._coverage.is_complete(member, since_us, until_us) for member in members)
 
     def first_data_us(self, link: Pair, since_us: int, until_us: int) -> int | None:

@@ -286,7 +286,9 @@ def packet(sent_ms: int, received_ms: int | None, kind: str = "data", **fields) 
 
 def isolated_leader(monkeypatch, packets: list[Packet], gap_ms: tuple[int, ...] = ()) -> Made:
     gaps = (Gap("db.0", *map(unix_us, gap_ms), "overflow"),) if gap_ms else ()
-    traffic = Traffic(CaptureInfo(unix_us(0), unix_us(9000), gaps=gaps), [packet(500, 501), *packets])
+    traffic = Traffic(
+        CaptureInfo(unix_us(0), unix_us(9000), gaps=gaps, has_payloads=True), [packet(500, 501), *packets]
+    )
     monkeypatch.setattr("chaos.traffic.links.traffic_of", lambda trace: traffic)
     made = system()
     fault(made, "isolate", "r/db.0", on_links("r/db.0=r/db.1 r/db.0~r/db.2", "workload_links"), {})
@@ -327,7 +329,7 @@ def test_story_and_plots_show_every_affected_operation(monkeypatch, packets, gap
     (text,) = (line.text for line in explain_trace(made.trace(), "r", history) if "Affected" in line.text)
     assert "1.505 s  Affected: 3 writes" in text
     assert "db.0 was seen as leader, and was cut off from db.1, and could not send to db.2." in text
-    assert ("answered alone" in text) == is_alone
+    assert ("none of them gave the answer" in text) == is_alone
     page = report(made.trace(), history=history)
     assert (page.count("mark bad"), page.count("mark good")) == (3, 2)
     for expected in ("The first came during the isolate fault", "<h3>Latency", "<h3>Throughput"):
@@ -383,3 +385,12 @@ def test_long_row_name_and_label_at_the_edge_are_not_clipped():
     drawn = strips("", Axis(low=0, high=10), [("a-rather-long-name.0", [])], [], shades=[Span(9.9, 10, "kill db.0")])
     assert ">a-rather-long-name.0</text>" in drawn
     assert ">kill db.0</text>" in drawn
+
+
+def test_story_quotes_the_packet_that_brought_an_affected_value(monkeypatch):
+    packets = [packet(ms, ms, text=text) for ms, text in ((3500, "OLD 74"), (4001, "MSG 174"), (4002, "MSG 74"))]
+    made = isolated_leader(monkeypatch, packets)
+    for ms, phase in ((4000, "invoke"), (4005, "ok")):
+        made.at(ms, "client", "operation", run="r", process=1, type=phase, f="read", value=74, node="r/db.0")
+    sentences = explain_trace(made.trace(), "r", Verdict(False, "register", "Stale.", affected=(0,)))
+    assert any('from db.1 with the text 74 had arrived 3 ms earlier: "MSG 74"' in line.text for line in sentences)
