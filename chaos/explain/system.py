@@ -59,7 +59,7 @@ def is_only_host(trace: Trace, run: str, findings: Sequence[Finding]) -> bool:
 def member_changes(trace: Trace) -> list[TimedSentence]:
     """Tell when an allocation gained or lost a role, exited or restarted."""
     restarts = trace.derive(member_restarts)
-    narration = []
+    narration: list[TimedSentence] = []
     by_change: dict[str, list[Event]] = {}
     all_exits = distinct_exits(trace)
     for (run, allocation), events in trace.derive(member_histories).items():

@@ -7,6 +7,7 @@ from collections.abc import Collection, Sequence
 from chaos.explain.faults import CLAUSES_MAX, DescribedFault, described_faults, link_blocks, routes
 from chaos.explain.sentence import Sentence, TimedSentence, bursts, duration, join_names, join_some, pluralise
 from chaos.trace.events import Trace
+from chaos.trace.faults import fault_intervals
 from chaos.trace.members import member_links, member_name, members_at, observed_period_s
 from chaos.traffic.links import Links, Silence, links_of
 from chaos.traffic.model import Packet, Traffic
@@ -24,6 +25,7 @@ def traffic_story(trace: Trace, run: str) -> list[TimedSentence]:
         return []
     since_us, until_us = (round(at_s * 1e6) for at_s in observed_period_s(trace, run))
     silences = [silence for silence in links.silences() if since_us <= silence.since_us <= until_us]
+    silences = [silence for silence in silences if not _is_target_down(trace, silence)]
     groups = bursts(silences, lambda silence: silence.since_us, SILENT_TOGETHER_US)
     failures = [
         packet
@@ -37,6 +39,13 @@ def traffic_story(trace: Trace, run: str) -> list[TimedSentence]:
     for fault in faults:
         narration += _after_heal(trace, links, fault, min(until_us, links.traffic.info.until_us))
     return narration
+
+
+def _is_target_down(trace: Trace, silence: Silence) -> bool:
+    _, target = silence.link
+    at_s = silence.since_us / 1e6
+    faults = (fault for fault in trace.derive(fault_intervals) if fault.overlaps(at_s, at_s))
+    return any(fault.node_effect.is_down and target in map(member_name, fault.nodes) for fault in faults)
 
 
 def _at(at_us: int, text: str, topic: str = "") -> TimedSentence:

@@ -394,3 +394,8 @@ def test_story_quotes_the_packet_that_brought_an_affected_value(monkeypatch):
         made.at(ms, "client", "operation", run="r", process=1, type=phase, f="read", value=74, node="r/db.0")
     sentences = explain_trace(made.trace(), "r", Verdict(False, "register", "Stale.", affected=(0,)))
     assert any('from db.1 with the text 74 had arrived 3 ms earlier: "MSG 74"' in line.text for line in sentences)
+
+
+def test_killed_member_does_not_stop_hearing(monkeypatch):
+    made = isolated_leader(monkeypatch, DROPPED).fault(900, 3000, "kill", target="r/db.0", **KILLED)
+    assert "hearing" not in story(made)
