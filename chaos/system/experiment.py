@@ -315,7 +315,8 @@ class SystemExperiment:
         return [at + unix_offset_s for proof in self._proofs() for at in (proof.began_s, proof.ended_s) if at]
 
     async def collect_output(self) -> None:
-        """Read the allocations' logs, and trace them."""
+        """End the capture, and then trace the allocations' logs, so that they cover every packet."""
+        await self._traffic.stop()
         self._output = await self._logs.finish()
         if jobs := sorted(self._logs.unlisted_jobs):
             self.notes.append(f"logs may be missing, because no replica returned {', '.join(jobs)}")
@@ -324,7 +325,6 @@ class SystemExperiment:
 
     async def remove(self) -> None:
         """Remove the system from the cluster."""
-        await self._traffic.stop()
         self._say("removing the system")
         if self._pool is not None:
             await self._pool.aclose()

@@ -11,7 +11,7 @@ for as long as the packet could have been under way.
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from collections import deque
+from collections import OrderedDict, deque
 from itertools import islice
 from operator import attrgetter
 from typing import Final
@@ -71,7 +71,7 @@ class _Matcher:
         self._arrivals: deque[tuple[Sighting, Header]] = deque()
         self._flows: dict[tuple[Protocol, Endpoint, Endpoint], Flow] = {}
         self._by_tcp_number: dict[int, Flow] = {}
-        self._datagrams: dict[Fingerprint, dict[Flow, list[Message]]] = {}
+        self._datagrams: dict[Fingerprint, OrderedDict[Flow, list[Message]]] = {}
         """The UDP datagrams, resets and refusals that have not arrived."""
 
     def add(self, sighting: Sighting) -> None:
@@ -107,9 +107,9 @@ class _Matcher:
         if header.kind is not None:
             message = Message(flow, flow.peer, header.kind, at_us, at_us, header.payload_bytes, header.text)
             self._messages.append(message)
-            senders = self._datagrams.setdefault(_fingerprint(header), {})
-            senders[flow] = senders.pop(flow, [])  # the latest sender comes last
-            senders[flow].append(message)
+            senders = self._datagrams.setdefault(_fingerprint(header), OrderedDict())
+            senders.setdefault(flow, []).append(message)
+            senders.move_to_end(flow)
             return
         if header.flags & SYN and header.sequence != flow.initial_sequence:
             # A new connection, possibly on the ports of an old one. A service may choose another member for it.
@@ -147,7 +147,9 @@ class _Matcher:
 
     def _deliver_datagram(self, header: Header, at_us: int, receiver: Flow, untranslated: Flow | None) -> Flow | None:
         fingerprint = _fingerprint(header)
-        senders = self._datagrams.get(fingerprint, {})
+        senders = self._datagrams.get(fingerprint)
+        if senders is None:
+            return None
         flow = untranslated if untranslated in senders else receiver.peer
         if flow not in senders:
             latest = islice(reversed(senders), SENDERS_MAX)

@@ -65,15 +65,14 @@ def packets_by_message(traffic: Traffic) -> dict[tuple[str, int], list[Packet]]:
             continue
         socket = packet.protocol, packet.source_port, packet.target
         # A stream's position follows from the sizes alone, so a byte that is counted twice or never shifts the rest.
-        if packet.protocol == "udp" or (socket not in positions and packet.text.strip()):
+        if packet.protocol == "udp" or socket not in positions:
             channel, number = packet.text.split()
             positions[socket] = channel, int(number) * MESSAGE_BYTES
-        if socket in positions:
-            channel, start = positions[socket]
-            end = start + packet.payload_bytes
-            positions[socket] = channel, end
-            for number in range(start // MESSAGE_BYTES, (end - 1) // MESSAGE_BYTES + 1):
-                carriers[channel, number].append(packet)
+        channel, start = positions[socket]
+        end = start + packet.payload_bytes
+        positions[socket] = channel, end
+        for number in range(start // MESSAGE_BYTES, (end - 1) // MESSAGE_BYTES + 1):
+            carriers[channel, number].append(packet)
     return dict(carriers)
 
 
@@ -84,12 +83,11 @@ def compare_with_own_record(trace: Trace, traffic: Traffic) -> dict[str, set[str
         action, channel, number, at_us = line.text("text").split()
         record[action][channel, int(number)] = int(at_us)
     carriers, fates, end_us = packets_by_message(traffic), defaultdict(set), traffic.info.until_us
+    last_received = {channel: number for (channel, number), at_us in record["received"].items() if at_us < end_us}
     assert carriers.keys() <= record["sent"].keys()
     for message, sent_us in record["sent"].items():
         channel, number = message
         received_us, packets = record["received"].get(message), carriers.get(message, [])
-        if sent_us < traffic.info.since_us:
-            continue
         for packet in packets:
             assert packet.target == f"{channel.partition('/')[0]}.0", (message, packet)
             assert packet.sent_us >= sent_us, (message, packet)
@@ -99,7 +97,7 @@ def compare_with_own_record(trace: Trace, traffic: Traffic) -> dict[str, set[str
             assert packets, message
             assert all(packet.fate in ("delivered", "delayed") for packet in packets), (message, packets)
             assert all(packet.received_us <= received_us for packet in packets), (message, packets)
-        elif not received_us and "udp" in channel and (channel, number + 1) in carriers:
+        elif not received_us and "udp" in channel and number < last_received[channel]:
             (packet,) = packets
             assert packet.received_us is None, (message, packet)
             assert packet.fate == "dropped" or packet.sent_us > end_us - 2_000_000, (message, packet)
