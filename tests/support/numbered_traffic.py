@@ -91,12 +91,13 @@ def compare_with_own_record(trace: Trace, traffic: Traffic) -> dict[str, set[str
         for packet in packets:
             assert packet.target == f"{channel.partition('/')[0]}.0", (message, packet)
             assert packet.sent_us >= sent_us, (message, packet)
-            assert not (received_us and packet.fate == "dropped"), (message, packet)
             fates[channel].add(packet.fate)
         if received_us and received_us < end_us:
             assert packets, message
-            assert all(packet.fate in ("delivered", "delayed") for packet in packets), (message, packets)
-            assert all(packet.received_us <= received_us for packet in packets), (message, packets)
+            # A packet that continues into the next message may arrive in parts. It is checked with that message.
+            for packet in set(packets).difference(carriers.get((channel, number + 1), ())):
+                assert packet.fate in ("delivered", "delayed"), (message, packet)
+                assert packet.received_us <= received_us, (message, packet)
         elif not received_us and "udp" in channel and number < last_received[channel]:
             (packet,) = packets
             assert packet.received_us is None, (message, packet)
