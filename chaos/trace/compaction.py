@@ -41,10 +41,10 @@ def compact(trace: Trace, cut_hlc: int, *, run: str = "", is_checkpoint: bool = 
         trace: A cluster's trace.
         cut_hlc: Where the past ends. A cut by the hybrid clock never puts an effect before its cause.
         run: If given, the logs and client operations of concurrent runs are omitted too.
-        is_checkpoint: More events will follow, so also keep the idle processes and the requests that may be retried.
+        is_checkpoint: More events will follow, so also keep idle processes, active faults and writes to be retried.
     """
     log = _Log(trace, cut_hlc)
-    past = _Past(trace, cut_hlc, log)
+    past = _Past(trace, cut_hlc, log, is_checkpoint)
     by_incarnation: dict[Incarnation, list[Event]] = {}
     for event in trace:
         by_incarnation.setdefault((event.n, event.inc), []).append(event)
@@ -54,7 +54,7 @@ def compact(trace: Trace, cut_hlc: int, *, run: str = "", is_checkpoint: bool = 
         kept = {}
         for event in events:
             if event.hlc < cut_hlc:
-                if past.needs(event) or (is_checkpoint and log.may_be_retried(event)):
+                if past.needs(event):
                     kept[event] = replace(log.ranges.get(event, event), is_past=True)
             elif event.k in _APPLIED:
                 if log.needs(event):
@@ -250,7 +250,8 @@ def _replayed(changes: Sequence[Event], cut_hlc: int) -> set[Event]:
 class _Past:
     """Decide which of the events before the cut are kept."""
 
-    def __init__(self, trace: Trace, cut_hlc: int, log: _Log) -> None:
+    def __init__(self, trace: Trace, cut_hlc: int, log: _Log, is_checkpoint: bool) -> None:
+        self._is_checkpoint = is_checkpoint
         self._log = log
         self._commit_index = max((event.number("index") for event in log.ranges), default=0)
         self._received_later = {event.text("m") for event in trace.kind("recv") if event.hlc >= cut_hlc}
@@ -258,7 +259,7 @@ class _Past:
         self._open_requests |= {
             event.text("request_id") for event in trace.kind("job") if event.number("index") > log.last_index
         }
-        self._faults = _lasting_faults(trace, cut_hlc)
+        self._faults = _lasting_faults(trace, cut_hlc, is_checkpoint)
         latest: dict[Hashable, deque[Event]] = {}
         for event in trace:
             if event.hlc < cut_hlc and (key := _state_key(event)) is not None:
@@ -267,7 +268,7 @@ class _Past:
 
     def needs(self, event: Event) -> bool:
         """Return whether a checker or the viewer may need the event to understand what follows the cut."""
-        if event in self._latest:
+        if event in self._latest or (self._is_checkpoint and self._log.may_be_retried(event)):
             return True
         is_of_kept_replica = (event.n, event.inc) in self._log.replicas
         match event.k:
@@ -292,13 +293,15 @@ class _Past:
         return event.k not in _TRANSIENT and event.k not in _SUPERSEDED
 
 
-def _lasting_faults(trace: Trace, cut_hlc: int) -> set[str]:
+def _lasting_faults(trace: Trace, cut_hlc: int, is_checkpoint: bool) -> set[str]:
     """Return the IDs of the faults that were healed after the cut, or that explain later events even so."""
     lasting = set()
     for fault in trace.derive(fault_intervals):
         # A power loss is the only record that processes ended, and a wrong clock voids the leases that it timed.
         has_aftereffects = fault.node_effect.powered_off or fault.node_effect.frozen or fault.skews_clock
-        if has_aftereffects or (fault.heal is not None and fault.heal.hlc >= cut_hlc):
+        # A run does not start under another client's fault, so a heal that is still missing then was lost.
+        is_active = is_checkpoint if fault.heal is None else fault.heal.hlc >= cut_hlc
+        if has_aftereffects or is_active:
             lasting.add(fault.fault.text("id"))
     return lasting
 

@@ -141,3 +141,14 @@ def test_checkpoint_of_a_recreated_cluster_is_ignored(cluster: Cluster) -> None:
     with recreated.run():
         recreated.place("new")
     assert list(recreated.trace.incarnations) == [("n1", "second")]
+
+
+def test_fault_is_carried_only_into_the_run_that_it_reaches(cluster: Cluster) -> None:
+    with cluster.run():
+        cluster.emit("fault", id="long")
+        cluster.emit("fault", id="short")
+        cluster.emit("heal", id="short")
+        cluster.place("job")
+    with cluster.run():
+        cluster.emit("heal", id="long")
+    assert [event.text("id") for event in cluster.trace.kind("fault")] == ["long"]
