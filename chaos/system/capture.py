@@ -38,6 +38,7 @@ STOP_TIMEOUT_S: Final = 5.0
 GAPS_SHOWN_MAX: Final = 3
 
 _TIME: Final = itemgetter(0)
+_RECORDS: Final = msgspec.msgpack.Decoder(list[Record])
 
 
 class TrafficRecorder:
@@ -132,7 +133,7 @@ class TrafficRecorder:
     def _records(self, node: NodeCoverage) -> Iterator[Record]:
         offset_us = node.clock.offset_us
         for packets in self._spool.read(node.name):
-            records = msgspec.msgpack.decode(packets, type=list[Record])
+            records = _RECORDS.decode(packets)
             for at_us, is_sent, size_bytes, data in sorted(records, key=_TIME):
                 yield at_us - offset_us, is_sent, size_bytes, data
 

@@ -31,6 +31,7 @@ _SECTION, _INTERFACE, _NAMES, _PACKET = 0x0A0D0D0A, 1, 4, 6  # block types
 _COMMENT, _INTERFACE_NAME, _FLAGS, _IPV4_NAME = 1, 2, 2, 1  # option codes
 _INBOUND, _OUTBOUND = 1, 2
 _COMMENT_BYTES: Final = 60_000
+_INFO: Final = msgspec.json.Decoder(CaptureInfo)
 _BLOCK_HEAD: Final = struct.Struct("<II")
 _OPTION_HEAD: Final = struct.Struct("<HH")
 _PACKET_HEAD: Final = struct.Struct("<5I")
@@ -111,7 +112,7 @@ def read_capture(path: Path) -> Capture:
         _, body_bytes = _SECTION_HEAD.unpack_from(body)
         if body_bytes < 0:  # packets that were filtered out would appear to be lost
             raise ValueError("another program has written it")
-        info = msgspec.json.decode(_read_option(body[_SECTION_HEAD.size :], _COMMENT), type=CaptureInfo)
+        info = _INFO.decode(_read_option(body[_SECTION_HEAD.size :], _COMMENT))
         _check_info(info)
         return Capture(info, _read_sightings(path, file.tell(), file.tell() + body_bytes))
 
