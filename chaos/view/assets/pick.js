@@ -142,8 +142,10 @@ function describeProcess(run, e) {
 function describeMember(run, e) {
   const roles = [run.field(e, 'roles') ?? []].flat().map(plain).join(', ');
   const earlier = run.roles.label(run.roles.last.indexOf(e));
+  const bar = run.roles.first.indexOf(e); // it knows whether a fault keeps a "starting" member down
+  const state = bar < 0 ? plain(run.field(e, 'state')) : run.roles.what(bar);
   const lost = earlier ? `, no longer as ${earlier}` : '';
-  return `${run.restarts?.has(e) ? 'restarted, and ' : ''}was seen ${plain(run.field(e, 'state'))}${roles ? ` as ${roles}` : lost}`;
+  return `${run.restarts?.has(e) ? 'restarted, and ' : ''}was seen ${state}${roles ? ` as ${roles}` : lost}`;
 }
 
 /** Describe an event without its lane's name. */
