@@ -99,14 +99,17 @@ class MemberTimeline(Timeline):
         """Build bars for the members' states. `label` has the roles, and `number` identifies that set of roles."""
         numbers = {"": 0}
         bars = []
-        for events in self._histories.values():
+        for events in self._state_changes():
             for event, following in zip_longest(events, events[1:]):
-                roles = ", ".join(member_roles(event))
+                if event.k == "member":
+                    state, roles = member_state(self.host.trace, event), ", ".join(member_roles(event))
+                else:
+                    state, roles = "exited" if event.text("do") == "exit" else "running", ""
                 bar = Bar(
                     lane=self.lane(event),
                     start=self.us(event),
                     end=self.us(following) if following else self.end,
-                    what=member_state(self.host.trace, event),
+                    what=state,
                     first=self.at(event),
                     last=self.at(following),
                     label=roles,
@@ -114,6 +117,15 @@ class MemberTimeline(Timeline):
                 )
                 bars.append(bar)
         return sorted(bars, key=lambda bar: bar.start)
+
+    def _state_changes(self) -> Iterable[list[Event]]:
+        """Return each member's polled states, with the exits and starts in between, which polling may miss."""
+        changes: dict[str, list[Event]] = {allocation: [] for allocation in self._histories}
+        for event in (event for event in self.trace if event.k in ("member", "run")):
+            earlier = changes[event.text("allocation")]
+            if event.k == "member" or (earlier and earlier[-1].number("attempt") == event.number("attempt")):
+                earlier.append(event)
+        return changes.values()
 
     def restarts(self) -> list[int]:
         """Return the positions of the events at which members restarted."""

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import base64
+import gzip
+import json
 import shutil
 import subprocess
 from pathlib import Path
@@ -26,3 +29,7 @@ def assert_captured(directory: Path, members: int) -> None:
     capture = read_capture(directory / CAPTURE_FILE)
     assert (capture.info.gaps, capture.info.clock_error_us) == ((), 0)
     assert len({(sighting.member, sighting.is_sent) for sighting in capture.sightings}) >= 2 * members
+    # The report, which the run wrote itself, must have those packets on the members' lanes.
+    packed = (directory / "report.html").read_text().partition('id="data">')[2].partition("<")[0]
+    timeline, _ = json.loads(gzip.decompress(base64.b64decode(packed)))
+    assert len({link["source"] for link in timeline["system"]["traffic"]["links"]}) >= members

@@ -54,6 +54,15 @@ def test_malformed_fields_of_a_system_still_give_a_page(value):
     assert render(trace, result, title="")
 
 
+@pytest.mark.parametrize(("attempt", "states"), [(2, ["running", "exited", "running"]), (1, ["running"])])
+def test_exit_between_two_polls_ends_the_state_of_its_own_attempt(attempt, states):
+    made = Made()
+    made.at(0, "client", "member", run="r", allocation="r/db.0", attempt=2, state="running")
+    for ms, do in ((100, "exit"), (200, "start")):
+        made.at(ms, "a1", "run", do=do, allocation="r/db.0", attempt=attempt)
+    assert [bar.what for bar in MemberTimeline(made.line(), "r", None, (), 10).states()] == states
+
+
 def test_faults_are_drawn_on_the_lanes_of_their_members():
     data = data_of()
     assert [name for name, _ in data.lanes] == ["faults", "db.0", "db.1", "db.2"]
