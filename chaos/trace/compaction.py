@@ -59,6 +59,8 @@ def compact(trace: Trace, cut_hlc: int, *, run: str = "", is_checkpoint: bool = 
             elif event.k in _APPLIED:
                 if log.needs(event):
                     kept[event] = replace(event, is_past=event in log.replayed)
+            elif event.k == "catalog":  # a late one describes the state at an index in the past
+                kept[event] = replace(event, is_past=event.number("index") < log.last_index)
             elif not (run and event.k in _OF_ONE_RUN and event.text("run") != run):
                 kept[event] = event
         if kept or is_checkpoint:
