@@ -23,6 +23,8 @@ from chaos.history.check import valid_calls
 from chaos.history.jepsen import ModelName, Op, hashable
 
 JSON_FILE = "history.jsonl"
+CLIENTS_FILE = "history-clients.jsonl"
+"""The history without faults, for `expect.check`. A check may take every event for a client's."""
 EDN_FILE = "history.edn"
 NEMESIS = "nemesis"
 BYTES_MAX = 256 << 20
@@ -50,12 +52,13 @@ def _time_ns(op: Op) -> int:
 
 
 def write_histories(ops: Sequence[Op], directory: Path, faults: Sequence[Op] = ()) -> None:
-    """Write `history.jsonl` and `history.edn` into a directory, with the `faults` merged in by time.
+    """Write `history.jsonl` and `history.edn` with the `faults` merged in by time, and `CLIENTS_FILE` without.
 
     With several keys, the EDN values are `[key value]`, as in `jepsen.independent`.
     """
     events = list(heapq.merge(ops, sorted(faults, key=_time_ns), key=_time_ns))
     (directory / JSON_FILE).write_bytes(msgspec.json.Encoder().encode_lines(events))
+    (directory / CLIENTS_FILE).write_bytes(msgspec.json.Encoder().encode_lines(ops))
     independent = len({hashable(op.key) for op in ops}) > 1
     with (directory / EDN_FILE).open("w", encoding="utf-8") as file:
         for index, op in enumerate(events):

@@ -9,6 +9,7 @@ import signal
 from pathlib import Path
 from typing import Final
 
+from chaos.history.formats import CLIENTS_FILE
 from chaos.scenario.results import RunResult
 from chaos.system.connections import EXCERPT_LENGTH_MAX, excerpt
 from chaos.verdict.claims import UNDISTURBED, Claim
@@ -38,7 +39,7 @@ async def _run(command: str, home: Path, directory: Path) -> tuple[int | None, b
     process = await asyncio.create_subprocess_shell(
         command,
         cwd=home,
-        env=os.environ | {"HISTORY": str(directory / "history.jsonl"), "RUN_DIRECTORY": str(directory)},
+        env=os.environ | {"HISTORY": str(directory / CLIENTS_FILE), "RUN_DIRECTORY": str(directory)},
         stdin=asyncio.subprocess.DEVNULL,
         stdout=asyncio.subprocess.PIPE,
         stderr=asyncio.subprocess.STDOUT,

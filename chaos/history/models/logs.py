@@ -18,7 +18,7 @@ from itertools import accumulate
 from msgspec.structs import replace
 
 from chaos.history.jepsen import Call, KeyVerdict
-from chaos.history.models.sets import SetModel, check_losses, check_sources
+from chaos.history.models.sets import SetModel, check_losses, check_sources, final_reads
 from chaos.history.operations import NEVER
 from chaos.history.wording import client, interval, key_of, show
 
@@ -65,8 +65,7 @@ class LogModel(SetModel):
         counts |= {"checked": len(log.before), "lost": lost.counts["lost"], "duplicates": log.duplicates}
         counts["unread"] = sum(append.outcome == "ok" and append.value not in log.first_reader for append in appends)
         if problem := log.duplicate or log.disagreement:
-            # Of two readers that disagree, blame the one that differs from the latest read.
-            streams = sorted(filter(None, _streams(calls)), key=_authority, reverse=True)
+            streams = _by_credibility(calls)
             return KeyVerdict(False, counts, *problem, affected=[*_Log(by_entry, streams).affected, *lost.affected])
         if problem := log.order_problem():
             return KeyVerdict(False, counts, *problem, affected=[*log.affected, *lost.affected])
@@ -89,9 +88,21 @@ def _streams(calls: Sequence[Call]) -> Iterator[Stream]:
     yield from polled.values()
 
 
-def _authority(stream: Stream) -> tuple[bool, float]:
-    _, reader = stream[-1]
-    return reader.f == "read", reader.end
+def _by_credibility(calls: Sequence[Call]) -> list[Stream]:
+    """Order the streams so that, of two that disagree, the later one is to blame.
+
+    Final reads come first. A reader that skipped an entry has fewer, and one that reordered them has less support.
+    """
+    streams = list(filter(None, _streams(calls)))
+    finals = set(final_reads(calls))
+    support = Counter(tuple(entry for entry, _ in stream) for stream in streams)
+
+    def credibility(stream: Stream) -> tuple[float, ...]:
+        entries = tuple(entry for entry, _ in stream)
+        _, reader = stream[-1]
+        return reader in finals, reader.f == "read", len(set(entries)), support[entries], reader.end
+
+    return sorted(streams, key=credibility, reverse=True)
 
 
 def _received(reader: Call, previous: Hashable, entry: Hashable) -> str:

@@ -252,7 +252,8 @@ def _stale_reads(key: _Key) -> list[tuple[Call, float]]:
         writers = key.writers.get(value, [])
         starts = [call.start for call in writers]
         ends = list(accumulate((call.end if call.outcome == "ok" else NEVER for call in writers), max, initial=-1.0))
-        first_seen = min(call.end for call in observers) if key.is_unique(value) else NEVER
+        sightings = (call.end for call in observers if not key.is_unwritten(call))
+        first_seen = min(sightings, default=NEVER) if key.is_unique(value) else NEVER
         for call in observers:
             last_write[call] = min(first_seen, ends[bisect_left(starts, call.end)])
     stale: dict[Call, float] = {}
@@ -262,8 +263,8 @@ def _stale_reads(key: _Key) -> list[tuple[Call, float]]:
     for call in key.acknowledged:
         while completions[-1].end < call.start:
             done = completions.pop()
-            if done.f == "read" and done in stale:  # it would make the correct reads after it look stale
-                continue
+            if done.f == "read" and (done in stale or key.is_unwritten(done)):
+                continue  # it would make the correct reads after it look stale
             if _result(done) == result:
                 latest = max(latest, done.start)
             elif done.start > latest:

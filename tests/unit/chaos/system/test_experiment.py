@@ -827,7 +827,7 @@ def test_error_output_is_kept_with_its_operation(run, tmp_path):
 @pytest.mark.parametrize(
     ("before", "command", "after", "text"),
     [
-        ("pass", 'test "$HISTORY" = "$RUN_DIRECTORY/history.jsonl" && echo fine', "pass", "passed: fine"),
+        ("pass", 'test "$HISTORY" = "$RUN_DIRECTORY/history-clients.jsonl" && echo fine', "pass", "passed: fine"),
         ("unknown", "true", "unknown", "passed"),
         ("pass", "echo first; echo 3 lost; exit 1", "fail", "failed: 3 lost"),
         ("pass", "echo 'ImportError: no yaml'; exit 1", "unknown", "exited with 1"),
@@ -994,3 +994,9 @@ def test_member_in_backoff_is_not_called_running(run):
     cluster.backing_off = lambda id: cluster.is_healed and id == IDS[1]
     claim = claim_of(run(cluster, SET, KILL), "recovered")
     assert "db.1 has exited and waits for its restart" in claim.summary
+
+
+def test_check_does_not_take_a_fault_for_an_unknown_outcome(run, tmp_path):
+    result = run(Cluster(), REGISTER, KILL)
+    command = 'grep -q invoke "$HISTORY" && ! grep nemesis "$HISTORY"'
+    assert asyncio.run(check_command.apply_check(result, command, tmp_path, tmp_path)).verdict == "pass"
