@@ -41,6 +41,8 @@ class _Progress:
     exits: int = 0
     last_line_s: dict[str, float] = field(default_factory=dict)
     """By stream."""
+    read_until_s: float = 0.0
+    """All streams have been read up to this time."""
     is_current: bool = False
     has_ended: bool = False
 
@@ -132,6 +134,11 @@ class LogCollector:
             async for page in _pages(self._status, _path(log, f"epoch={attempt['epoch']}"), progress.cursor, pages_max):
                 for line in page["lines"]:
                     self._add(log, progress, line)
+                # A flooded stream falls behind the other. A stream that is absent from a page had no more lines.
+                if page["current"]:
+                    progress.read_until_s = max(progress.last_line_s.values(), default=0.0)
+                elif page["lines"]:
+                    progress.read_until_s = min(progress.last_line_s[line["stream"]] for line in page["lines"])
                 progress.cursor, progress.is_current = page["cursor"], page["current"]
                 # A node also calls a log ended if the attempt has yet to start.
                 progress.has_ended = bool(page["ended"] and attempt["exit"])
@@ -176,7 +183,7 @@ def _unread(attempts: Collection[_Progress]) -> list[Omission]:
             why = f"the cluster no longer listed the attempts before attempt {progress.number}"
             omissions.append(Omission(next_number, read_until_s, progress.placed_s, why_unread=why))
         next_number = progress.number + 1
-        read_until_s = max(progress.last_line_s.values(), default=progress.placed_s)
+        read_until_s = progress.read_until_s or progress.placed_s
         if not progress.is_current:
             why = f"the log of attempt {progress.number} could not be read to its end"
             omissions.append(Omission(progress.number, read_until_s, end_s, why_unread=why))

@@ -82,3 +82,16 @@ def test_lines_that_cannot_be_read_are_marked(attempts, trouble, expected):
     texts, collector = collect(cluster)
     assert re.fullmatch(expected, " ".join(texts))
     assert not collector.is_complete("run/db.0", 1, 3)
+
+
+def test_recent_line_of_one_stream_does_not_hide_the_unread_lines_of_the_other(monkeypatch):
+    class Flooding(Cluster):
+        async def get(self, path):
+            response = await super().get(path)
+            response.get("lines", []).append({"stream": "stderr", "text": "900", "t": 900})
+            return response
+
+    monkeypatch.setattr(logs, "PAGES_MAX", 1)
+    _, collector = collect(Flooding(range(1000)))
+    assert collector.is_complete("run/db.0", 0, 40)
+    assert not collector.is_complete("run/db.0", 100, 200)
