@@ -23,6 +23,7 @@ from chaos.trace.events import FLUSH_MS
 from chaos.trace.reader import read_trace
 from cluster.runtime.rng import SystemRng
 from cluster.telemetry.trace import new_incarnation
+from skerry.base.errors import SkerryError
 
 
 async def run_scenario(
@@ -56,7 +57,16 @@ async def run_scenario(
         run.notes += await asyncio.to_thread(run.system.export_traffic, out)
         run.system.export(out)
     await asyncio.sleep(FLUSH_MS / 1000)  # let the running cluster flush its last events
-    await cluster.collect_trace()
+    try:
+        await cluster.collect_trace()
+        if run_trace is not None:
+            await asyncio.to_thread(run_trace.mark_end)
+            await asyncio.sleep(FLUSH_MS / 1000)
+            await cluster.collect_trace()
+    except SkerryError:
+        if run_trace is not None:  # nobody else has the run's faults and operations, and the download is temporary
+            await asyncio.to_thread(run_trace.finish, id)
+        raise
     if run_trace is not None:
         checkpoint = await asyncio.to_thread(run_trace.finish, id)
         try:

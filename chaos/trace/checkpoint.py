@@ -7,33 +7,39 @@ from there. A checkpoint is only a cache. Without one, a run reads the whole tra
 from __future__ import annotations
 
 import contextlib
+import math
 import os
 import tempfile
 from collections.abc import Iterable, Mapping
+from itertools import islice
 from pathlib import Path
 from typing import Final
 from urllib.parse import quote
 
 import msgspec
 from msgspec import Struct
+from msgspec.structs import replace
 
+from chaos.errors import TraceUnreadable
 from chaos.trace.compaction import compact
 from chaos.trace.events import Event, Incarnation, Trace
-from chaos.trace.reader import FILES_MAX, PAST_FIELD, read_appended
+from chaos.trace.reader import EVENTS_MAX, FILES_MAX, PAST_FIELD, read_appended
 
-FORMAT: Final = 1
+FORMAT: Final = 2
 """Raise it when `compact` begins to keep more, because older checkpoints lack those events."""
 BYTES_MAX: Final = 1 << 30
+BATCH_EVENTS: Final = 100_000
 UNCOMPACTED_MS: Final = 1_000
 """A checkpoint keeps its last events as they are, because other processes may not have flushed theirs yet."""
 
 
 class Checkpoint(Struct, frozen=True):
-    """The compacted `events` of the first `offsets[name]` bytes of each trace file."""
+    """The `events` of the first `offsets[name]` bytes of each trace file, compacted up to `cut_hlc`."""
 
     format: int = FORMAT
     offsets: dict[str, int] = {}
     events: list[Event] = []
+    cut_hlc: int = 0
 
 
 def load_checkpoint(file: Path) -> Checkpoint:
@@ -57,6 +63,26 @@ def save_checkpoint(file: Path, checkpoint: Checkpoint) -> None:
         new.replace(file)
 
 
+def advance(checkpoint: Checkpoint, directory: Path, cut_hlc_max: float = math.inf) -> Checkpoint:
+    """Add what was traced since the checkpoint. Compact it in batches, because that may be weeks of events.
+
+    Raises:
+        TraceUnreadable: A file is unreadable or corrupt, or too many events cannot be compacted.
+    """
+    offsets, events, cut_hlc = dict(checkpoint.offsets), checkpoint.events, checkpoint.cut_hlc
+    appended = read_appended(directory, offsets)
+    while batch := list(islice(appended, BATCH_EVENTS)):
+        events = events + batch
+        # The batch itself stays, because it shows which earlier messages and requests are still open.
+        next_cut_hlc = int(min(batch[0].hlc - (UNCOMPACTED_MS << 16), cut_hlc_max))
+        if len(batch) == BATCH_EVENTS and next_cut_hlc > cut_hlc:
+            cut_hlc = next_cut_hlc
+            events = compact(Trace(events), cut_hlc, is_checkpoint=True)
+        if len(events) > EVENTS_MAX:
+            raise TraceUnreadable(f"{directory} has more than {EVENTS_MAX} events that cannot be compacted")
+    return Checkpoint(FORMAT, offsets, events, cut_hlc)
+
+
 class RunTrace:
     """Separate what a cluster traces after this object is created from its past.
 
@@ -76,23 +102,42 @@ class RunTrace:
         self._directory = directory
         self._out = out
         self._skipped = skipped
-        self._offsets = {name: offset - skipped.get(name, 0) for name, offset in checkpoint.offsets.items()}
-        self._past = checkpoint.events + read_appended(directory, self._offsets)
+        offsets = {name: offset - skipped.get(name, 0) for name, offset in checkpoint.offsets.items()}
+        self._past = advance(replace(checkpoint, offsets=offsets), directory)
+        self._own = Checkpoint(offsets=self._past.offsets)
+
+    def mark_end(self) -> None:
+        """End the run with the events that the files have now. Let the processes flush before calling `finish`."""
+        self._own = advance(self._own, self._directory, cut_hlc_max=0)
 
     def finish(self, run: str) -> Checkpoint:
         """Write the run's trace, and return the checkpoint for the next run."""
-        own = read_appended(self._directory, self._offsets)
-        trace = Trace(self._past + own)
+        # Processes flush at different moments, so on a busy cluster the files end with effects that lack their causes.
+        # The second read adds those causes. A client's hybrid clock is unrelated to the cluster's.
+        end_hlc = max((event.hlc for event in self._own.events if event.n != "client"), default=math.inf)
+        past = self._past.events
+        own = advance(self._own, self._directory, cut_hlc_max=0)
+        trace = Trace(past + [event for event in own.events if event.hlc <= end_hlc or event.n == "client"])
         # The cut comes from the events, because this machine's clock may be ahead of the cluster's. A rotated file
         # starts with unnumbered events that are as old as its process, so those do not count.
-        known = {(event.n, event.inc) for event in self._past}
-        cut_hlc = min((event.hlc for event in own if event.i or (event.n, event.inc) not in known), default=0)
-        write_trace(compact(trace, cut_hlc, run=run), self._out)
+        known = {(event.n, event.inc) for event in past}
+        clocks = (event.hlc for event in own.events if event.i or (event.n, event.inc) not in known)
+        # A slow clock, or a file that appears late, must not move the cut into what is already compacted.
+        earliest_hlc = max(self._past.cut_hlc, _settled_hlc(past))
+        cut_hlc = min((hlc for hlc in clocks if hlc >= earliest_hlc), default=earliest_hlc)
+        # Replicas follow each other's hybrid clocks, so their early events did precede the run.
+        lagging = {event for event in own.events if event.hlc < cut_hlc and event.i and event.n not in trace.voters}
+        write_trace(compact(trace, cut_hlc, run=run, lagging=lagging), self._out)
 
-        last_applied_hlc = max((event.hlc for event in trace.kind("apply")), default=0)
-        events = compact(trace, max(cut_hlc, last_applied_hlc - (UNCOMPACTED_MS << 16)), is_checkpoint=True)
-        offsets = {name: offset + self._skipped.get(name, 0) for name, offset in self._offsets.items()}
-        return Checkpoint(FORMAT, offsets, events) if len(offsets) <= FILES_MAX else Checkpoint()
+        cut_hlc = max(cut_hlc, _settled_hlc(trace))
+        events = compact(Trace(past + own.events), cut_hlc, is_checkpoint=True)
+        offsets = {name: offset + self._skipped.get(name, 0) for name, offset in own.offsets.items()}
+        return Checkpoint(FORMAT, offsets, events, cut_hlc) if len(offsets) <= FILES_MAX else Checkpoint()
+
+
+def _settled_hlc(events: Iterable[Event]) -> int:
+    """Return a time on the replicas' clock before which all events should have been flushed."""
+    return max((event.hlc for event in events if event.k == "apply"), default=0) - (UNCOMPACTED_MS << 16)
 
 
 def write_trace(events: Iterable[Event], directory: Path) -> None:

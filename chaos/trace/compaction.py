@@ -11,7 +11,7 @@ still tell them from lost ones.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Hashable, Iterator, Sequence
+from collections.abc import Container, Hashable, Iterator, Sequence
 from typing import Final
 
 from msgspec.structs import replace
@@ -34,13 +34,16 @@ _SUPERSEDED: Final = frozenset({"meta", "note", "store", "role", "vote", "digest
 _ELECTION_MESSAGES: Final = ("vote-request", "vote-reply", "timeout-now")
 
 
-def compact(trace: Trace, cut_hlc: int, *, run: str = "", is_checkpoint: bool = False) -> list[Event]:
+def compact(
+    trace: Trace, cut_hlc: int, *, run: str = "", lagging: Container[Event] = (), is_checkpoint: bool = False
+) -> list[Event]:
     """Return the events from `cut_hlc` on, and the compacted past. The trace may have been compacted before.
 
     Args:
         trace: A cluster's trace.
         cut_hlc: Where the past ends. A cut by the hybrid clock never puts an effect before its cause.
         run: If given, the logs and client operations of concurrent runs are omitted too.
+        lagging: Events that followed the cut although their clocks precede it.
         is_checkpoint: More events will follow, so also keep idle processes, active faults and writes to be retried.
     """
     log = _Log(trace, cut_hlc)
@@ -53,7 +56,7 @@ def compact(trace: Trace, cut_hlc: int, *, run: str = "", is_checkpoint: bool = 
     for events in by_incarnation.values():
         kept = {}
         for event in events:
-            if event.hlc < cut_hlc:
+            if event.hlc < cut_hlc and event not in lagging:
                 if past.needs(event):
                     kept[event] = replace(log.ranges.get(event, event), is_past=True)
             elif event.k in _APPLIED:

@@ -282,10 +282,10 @@ class Trace:
         """The first event after the compacted past. Time axes start here. The trace must not be empty."""
         return next((event for event in self.events if not event.is_past), self.events[0])
 
-    @property
+    @cached_property
     def is_compacted(self) -> bool:
         """Whether it is one run's part of a longer trace."""
-        return bool(self.events) and self.events[0].is_past
+        return any(event.is_past for event in self.events)
 
     @property
     def majority(self) -> int:

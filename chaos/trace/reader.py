@@ -7,6 +7,8 @@ the file and line. `damage` lists what is missing from a trace that could be rea
 from __future__ import annotations
 
 import contextlib
+import heapq
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, BinaryIO
 
@@ -21,6 +23,7 @@ FILES_MAX = 10_000
 LINE_BYTES_MAX = 1 << 20
 EVENTS_MAX = 10_000_000
 TOTAL_BYTES_MAX = 8 << 30
+CHUNK_BYTES = 16 << 10
 TAIL_MS = 2_000
 """The trace files of a running cluster end within this time of each other."""
 PAST_FIELD = "past"
@@ -77,32 +80,49 @@ def _read_directory(directory: Path, pattern: str) -> Trace:
     return trace
 
 
-def read_appended(directory: Path, offsets: dict[str, int]) -> list[Event]:
-    """Read a running cluster's files from `offsets` to their last complete lines, and advance `offsets`.
+def read_appended(directory: Path, offsets: dict[str, int]) -> Iterator[Event]:
+    """Merge a running cluster's files from `offsets` to their last complete lines now, and advance `offsets`.
 
     Raises:
-        TraceUnreadable: A file is unreadable or corrupt, or a limit is exceeded.
+        TraceUnreadable: A file is unreadable or corrupt.
     """
-    events: list[Event] = []
-    total_bytes = 0
+    streams = []
     for file in sorted(directory.glob("*.jsonl")):
-        try:
-            with file.open("rb") as stream:
-                stream.seek(offsets.setdefault(file.name, 0))
-                place = file.with_name(f"{file.name} from byte {stream.tell()}")
-                for number, line in enumerate(_lines(stream, place), 1):
-                    if not line.endswith(b"\n"):
-                        break
-                    events.append(_event(line, place, number))
-                    offsets[file.name] += len(line)
-                    total_bytes += len(line)
-                    if len(events) > EVENTS_MAX or total_bytes > TOTAL_BYTES_MAX:
-                        raise TraceUnreadable(f"{directory} has over {EVENTS_MAX} events or {TOTAL_BYTES_MAX} bytes")
-        except FileNotFoundError:
-            continue  # rotated away
-        except OSError as error:
-            raise TraceUnreadable(f"cannot read {file}: {error.strerror}") from None
-    return events
+        with _unless_rotated_away(file):
+            streams.append(_appended_events(file, file.stat().st_size, offsets))
+    return heapq.merge(*streams, key=lambda event: event.hlc)
+
+
+def _appended_events(file: Path, size: int, offsets: dict[str, int]) -> Iterator[Event]:
+    name, number = file.name, 0
+    place = file.with_name(f"{name} from byte {offsets.setdefault(name, 0)}")
+    while offsets[name] < size:
+        lines = []
+        # The file is closed between chunks, because a trace may have more files than a process can open.
+        with _unless_rotated_away(file), file.open("rb") as stream:
+            stream.seek(offsets[name])
+            bytes_left = min(CHUNK_BYTES, size - offsets[name])
+            for line in _lines(stream, place):
+                if bytes_left <= 0 or not line.endswith(b"\n"):
+                    break
+                lines.append(line)
+                bytes_left -= len(line)
+        if not lines:
+            return
+        for line in lines:
+            number += 1
+            offsets[name] += len(line)
+            yield _event(line, place, number)
+
+
+@contextlib.contextmanager
+def _unless_rotated_away(file: Path) -> Iterator[None]:
+    try:
+        yield
+    except FileNotFoundError:
+        pass
+    except OSError as error:
+        raise TraceUnreadable(f"cannot read {file}: {error.strerror}") from None
 
 
 def check_version(trace: Trace) -> None:

@@ -75,7 +75,7 @@ async def fetch_trace(
             for file in listing.files if listing is not None else ():
                 if FILE_NAME.fullmatch(file.name):
                     sources.setdefault(file.name, (url, file.bytes))
-        if sum(size for _, size in sources.values()) > TOTAL_BYTES_MAX:
+        if sum(max(0, size - skip.get(name, 0)) for name, (_, size) in sources.items()) > TOTAL_BYTES_MAX:
             raise Unreachable(f"the trace is larger than {TOTAL_BYTES_MAX} bytes", hint="copy the directory instead")
         slots = asyncio.Semaphore(CONCURRENT_FILES_MAX)
         sizes = await asyncio.gather(
@@ -110,6 +110,8 @@ async def _download(
     async with slots:
         try:
             async with session.get(f"{url}/v1/trace/{file.name}", params={"offset": str(offset)}) as response:
+                if response.status == 404:  # rotated away since the listing; the next file has a note about that
+                    return 0
                 if response.status != 200:
                     raise to_api_error(response.status, await response.read(), url)
                 with file.open("ab") as stream:

@@ -12,10 +12,10 @@ from chaos.checkers.runner import check_trace
 from chaos.scenario.expectations import invariant_claims
 from chaos.scenario.metrics import metrics
 from chaos.scenario.results import REPORT_FILE, SCENARIO_FILE, TRACE_DIRECTORY, RunResult, write_result
-from chaos.trace.checkpoint import write_trace
+from chaos.trace.checkpoint import Checkpoint, advance, write_trace
 from chaos.trace.compaction import compact
 from chaos.trace.events import Trace
-from chaos.trace.reader import read_appended, read_trace
+from chaos.trace.reader import read_trace
 from chaos.trace.writes import LOAD_STARTED, load_note
 from chaos.view.page import write_report
 from cluster.telemetry.trace import hybrid_floor
@@ -29,8 +29,9 @@ def record(source: Path, directory: Path, run: str, since_s: float) -> None:
     """
     (directory / SCENARIO_FILE).unlink(missing_ok=True)
     copy = directory / TRACE_DIRECTORY
-    whole = Trace(read_appended(source, {}))
-    write_trace(compact(whole, hybrid_floor(int(since_s * 1e9))), copy)
+    cut_hlc = hybrid_floor(int(since_s * 1e9))
+    whole = Trace(advance(Checkpoint(), source, cut_hlc).events)
+    write_trace(compact(whole, cut_hlc), copy)
     trace = read_trace(copy)
     checked = check_trace(trace)
     started = load_note(trace, run, LOAD_STARTED)

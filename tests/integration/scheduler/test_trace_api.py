@@ -6,10 +6,12 @@ import asyncio
 import json
 from collections.abc import AsyncIterator
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import pytest
 
-from skerry.client.trace_fetch import fetch_trace
+from skerry.client import trace_fetch
+from skerry.client.trace_fetch import TOTAL_BYTES_MAX, fetch_trace
 from skerry.errors import ApiError, Unreachable
 from tests.support.replicas import ProblemResponse, ReplicaCluster
 
@@ -63,6 +65,17 @@ async def test_fetched_trace_matches_the_files_and_fetching_resumes(cluster: Rep
         assert original.startswith(data)
         assert len(data) >= sizes[path.name]
         assert all(isinstance(json.loads(line), dict) for line in data.splitlines())
+
+
+@pytest.mark.parametrize("skipped", [0, TOTAL_BYTES_MAX])
+async def test_rotated_file_and_skipped_bytes_do_not_fail_a_fetch(
+    cluster: ReplicaCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, skipped: int
+) -> None:
+    gone = trace_fetch._File(name="a9-0badcafe.jsonl", bytes=skipped + 1)
+    monkeypatch.setattr(trace_fetch, "_list_files", AsyncMock(return_value=trace_fetch._Listing((gone,))))
+    skip = {gone.name: skipped}
+    result = await fetch_trace([cluster.url("n1")], token=cluster.api_token, out=tmp_path / "out", skip=skip)
+    assert result.new_bytes == 0
 
 
 async def test_only_trace_files_are_served(cluster: ReplicaCluster, tmp_path: Path) -> None:

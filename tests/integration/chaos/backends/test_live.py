@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from random import Random
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -27,6 +28,7 @@ from chaos.scenario.schema import parse_scenario
 from chaos.trace.checkpoint import Checkpoint, RunTrace, save_checkpoint
 from chaos.trace.faults import fault_intervals
 from chaos.trace.reader import damage, read_trace
+from skerry.errors import Unreachable
 from skerry.lab.dev.control import DevCluster, RemoteCluster
 from tests.support.dev_cluster import Cluster
 from tests.support.toxiproxy import stock_toxiproxy
@@ -175,6 +177,15 @@ async def test_stock_toxiproxy_server_gets_a_verdict(cluster: DevCluster, tmp_pa
     assert (result.verdict, result.reasons) == ("pass", ())
     assert_only_own_trace(result)
     assert not read_trace(remote.trace).kind("store"), "the start of a replica was downloaded again"
+
+
+async def test_failed_download_keeps_the_events_at_hand(
+    cluster: DevCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(cluster, "collect_trace", AsyncMock(side_effect=[None, Unreachable("interrupted")]))
+    with pytest.raises(Unreachable):
+        await run_scenario(parse_scenario(BRIEF, "brief.toml"), cluster, own_trace=tmp_path / "own")
+    assert read_trace(tmp_path / "own").incarnations_of("client")
 
 
 def assert_only_own_trace(result: RunResult) -> None:

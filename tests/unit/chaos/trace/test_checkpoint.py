@@ -13,9 +13,10 @@ from typing import Any
 import pytest
 
 from chaos.checkers.runner import check_trace
+from chaos.trace import checkpoint, reader
 from chaos.trace.checkpoint import RunTrace, load_checkpoint, save_checkpoint
 from chaos.trace.events import Trace
-from chaos.trace.reader import read_trace
+from chaos.trace.reader import damage, read_trace
 from chaos.view.timeline import timeline_of
 
 
@@ -56,10 +57,10 @@ class Cluster:
             self.apply(kind, **fields)
 
     @contextlib.contextmanager
-    def run(self) -> Iterator[None]:
+    def run(self) -> Iterator[RunTrace]:
         shutil.rmtree(self.home / "run", ignore_errors=True)
         own = RunTrace(self.home / "cluster", load_checkpoint(self.home / "checkpoint"), {}, self.home / "run")
-        yield
+        yield own
         save_checkpoint(self.home / "checkpoint", own.finish("own"))
         self.trace = read_trace(self.home / "run")
 
@@ -152,3 +153,42 @@ def test_fault_is_carried_only_into_the_run_that_it_reaches(cluster: Cluster) ->
     with cluster.run():
         cluster.emit("heal", id="long")
     assert [event.text("id") for event in cluster.trace.kind("fault")] == ["long"]
+
+
+def test_past_may_have_more_events_than_fit_in_memory(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(reader, "EVENTS_MAX", 100)
+    monkeypatch.setattr(checkpoint, "EVENTS_MAX", 100, raising=False)
+    monkeypatch.setattr(checkpoint, "BATCH_EVENTS", 20, raising=False)
+    cluster.place("old")
+    for _ in range(1000):
+        cluster.emit("note", text="idle")
+    with cluster.run():
+        cluster.place("new")
+    assert cluster.violated == ["capacity"]
+    assert damage(cluster.trace) == []
+
+
+@pytest.mark.parametrize(("kind", "number"), [("meta", 0), ("operation", 1)], ids=["late file", "slow clock"])
+def test_event_with_an_old_clock_does_not_undo_the_checkpoint(cluster: Cluster, kind: str, number: int) -> None:
+    with cluster.run():
+        cluster.emit("note", text="idle")
+    with cluster.run():
+        event = {"i": number, "t": 0, "lc": 0, "hlc": 1, "n": "client", "inc": "other", "k": kind, "run": "own"}
+        (cluster.home / "cluster" / "client-other.jsonl").write_text(json.dumps(event) + "\n")
+        cluster.place("job")
+    assert cluster.violated == []
+    assert len(cluster.trace.kind("operation")) == number
+
+
+def test_all_files_of_a_run_end_at_the_same_moment(cluster: Cluster) -> None:
+    with cluster.run() as own:
+        cluster.place("old")
+        own.mark_end()
+        flushed_late = {"i": 1, "t": 3, "lc": 0, "hlc": 3000 << 16, "n": "a1", "inc": "first", "k": "note"}
+        (cluster.home / "cluster" / "a1-first.jsonl").write_text(json.dumps(flushed_late) + "\n")
+        cluster.place("later")
+    assert cluster.trace.incarnations_of("a1")
+    assert [event.text("job") for event in cluster.trace.kind("place")] == ["old"]
+    with cluster.run():
+        cluster.emit("note", text="idle")
+    assert [event.text("job") for event in cluster.trace.kind("place")] == ["old", "later"]
