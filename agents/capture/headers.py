@@ -26,6 +26,16 @@ def is_later_fragment(packet: bytes) -> bool:
     return bool(packet[6] & 0x1F or packet[7])
 
 
+def peer_address(packet: bytes, *, is_sent: bool) -> bytes:
+    """Return the other end of a packet. A node may send an ICMP error, so the packet that it quotes decides."""
+    if packet[9] == ICMP and not is_later_fragment(packet):
+        message = packet[ip_header_bytes(packet) :]
+        quoted = message[ICMP_HEADER_BYTES:]
+        if len(quoted) >= IP_HEADER_BYTES and message[0] in ICMP_ERRORS:
+            return quoted[SOURCE if is_sent else DESTINATION]
+    return packet[DESTINATION if is_sent else SOURCE]
+
+
 def without_payload(packet: bytes, *, is_quoted: bool = False) -> bytes:
     """Return a packet's headers. The transport checksum becomes 0, because it gives a short payload away."""
     if len(packet) < IP_HEADER_BYTES:

@@ -51,6 +51,8 @@ class CaptureBatch(Struct, frozen=True, kw_only=True):
     clock_id: str
     overflows: tuple[Interval, ...] = ()
     """When the kernel had no room for packets."""
+    withheld: tuple[tuple[str, Interval], ...] = ()
+    """The peers whose packets this batch omits, because the node takes them for another namespace's."""
     attempts: tuple[Attempt, ...] = ()
     frontends: tuple[tuple[Frontend, Interval], ...] = ()
     node_addresses: tuple[str, ...] = ()

@@ -1,8 +1,8 @@
 """The leased captures of one node.
 
 Packets wait in the kernel's ring until the harness asks for them, so the agent buffers nothing and writes no file.
-A node records all that the namespace's workloads send and receive. It cannot tell in time whether a remote address has
-just gone to one of them, so the harness decides that after the run, from the attempts that all nodes have reported.
+A node withholds the packets whose peer it knows to be in another namespace. An unknown address may just have gone to a
+member on another node, so the harness decides on those after the run, from the attempts that all nodes have reported.
 """
 
 from __future__ import annotations
@@ -21,7 +21,8 @@ import structlog
 from msgspec.structs import replace
 
 from agents.capture.clock import clock_id, now_us
-from agents.capture.headers import DESTINATION, IP_HEADER_BYTES, SOURCE, TCP, UDP, without_payload
+from agents.capture.foreign import ForeignAddresses
+from agents.capture.headers import DESTINATION, IP_HEADER_BYTES, SOURCE, TCP, UDP, peer_address, without_payload
 from agents.capture.protocol import Attempt, CaptureBatch, CaptureRequest, Frontend, Interval, Record
 from agents.capture.ring import HEADER_FRAME_BYTES, PAYLOAD_FRAME_BYTES, PacketRing
 from agents.errors import CaptureFailed
@@ -111,6 +112,7 @@ class _Recorder:
         self._network = network
         self._node = network.require_node()
         self._bridge = Bridge(self._node.cluster, self._node.name)
+        self._foreign = ForeignAddresses(request.namespace, self._node.name)
         self._attempts: dict[Key, Attempt] = {}
         self._owners: dict[str, Key] = {}
         """The last attempt at each watched address."""
@@ -138,6 +140,7 @@ class _Recorder:
         if owners.keys() != self._owners.keys():
             self._ring.watch(owners)
         at_us = now_us()
+        self._foreign.follow_workloads(self._network.workloads, at_us)
         for key, member in members.items():
             attempt = self._attempts.get(key) or Attempt(*key, member.address, at_us, at_us, at_us)
             self._attempts[key] = replace(attempt, until_us=at_us)
@@ -182,6 +185,7 @@ class _Recorder:
         records, is_drained = self._take_packets()
         last_us = records[-1][0] if records else since_us
         self._covered_us = at_us if is_drained else min(at_us, max(since_us, last_us))
+        records, withheld = self._withhold_foreign(records)
         if self._ring.take_drops():
             self._note_overflow(self._read_us or at_us, now_us())
         self._read_us = at_us
@@ -193,6 +197,7 @@ class _Recorder:
             now_us=at_us,
             clock_id=clock_id(),
             overflows=tuple(self._overflows),
+            withheld=tuple(withheld.items()),
             attempts=tuple(self._attempts.values()),
             frontends=(*self._past_frontends, *current),
             node_addresses=tuple(filter(is_ipv4, own_addresses)),
@@ -220,6 +225,20 @@ class _Recorder:
             if self._allowance_bytes <= 0:
                 return records, False
         return records, True
+
+    def _withhold_foreign(self, records: list[Record]) -> tuple[list[Record], dict[str, Interval]]:
+        """Return the records that may leave the node, and the peers and times of the others."""
+        self._foreign.follow_catalog(self._network.catalog)
+        kept = []
+        withheld: dict[str, Interval] = {}
+        for record in records:
+            at_us, is_sent, _, data = record
+            if peer := self._foreign.find(peer_address(data, is_sent=is_sent), at_us):
+                since_us, until_us = withheld.get(peer, (at_us, at_us))
+                withheld[peer] = min(since_us, at_us), max(until_us, at_us)
+            else:
+                kept.append(record)
+        return kept, withheld
 
     def _is_own_veth(self, interface: int, address: bytes) -> bool:
         """Return False for a forged source address, which the socket sees before the firewall drops the packet."""

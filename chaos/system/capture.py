@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import heapq
+import shutil
 import tempfile
 import weakref
 from collections.abc import Iterator
@@ -31,6 +32,7 @@ from chaos.traffic.selection import MemberTraffic
 
 BYTES_MAX: Final = 320 << 20
 """Enough for the headers of a million TCP segments and as many acknowledgements, each seen at both ends."""
+FILE_BYTES_PER_BATCH_BYTE_MAX: Final = 2
 LEASE_MS: Final = 15_000
 POLL_S: Final = 0.25
 BACKLOG_POLL_S: Final = 0.05
@@ -122,6 +124,7 @@ class TrafficRecorder:
         node_addresses = [address for node in self._nodes for address in node.node_addresses]
         records = heapq.merge(*map(self._records, self._nodes), key=_TIME)
         try:
+            _check_space(path.parent, FILE_BYTES_PER_BATCH_BYTE_MAX * self._spool.size_bytes)
             write_capture(path, Capture(info, MemberTraffic(info, frontends, node_addresses).select(records)))
         except (OSError, msgspec.MsgspecError) as error:
             return [f"{path.name} was not written: {error}"]
@@ -138,21 +141,28 @@ class TrafficRecorder:
                 yield at_us - offset_us, is_sent, size_bytes, data
 
 
+def _check_space(directory: Path, size_bytes: int, written_bytes: int = 0) -> None:
+    """Raise OSError unless a file leaves half of the free space. The cluster and the verdict may need the same disk."""
+    if size_bytes > (shutil.disk_usage(directory).free + written_bytes) // 2:
+        raise OSError(f"{directory} has too little free space")
+
+
 class _Spool:
     """The batches of all nodes. `failure` says why it takes no more."""
 
     def __init__(self) -> None:
         self.failure = ""
         self._file: IO[bytes] | None = None
-        self._size_bytes = 0
+        self.size_bytes = 0
         self._places: dict[str, list[tuple[int, int]]] = {}
 
     def add(self, node: str, packets: bytes) -> bool:
-        if self._size_bytes + len(packets) > BYTES_MAX:
+        if self.size_bytes + len(packets) > BYTES_MAX:
             self.failure = f"the capture reached its limit of {BYTES_MAX >> 20} MiB"
         if self.failure:
             return False
         try:
+            _check_space(Path(tempfile.gettempdir()), self.size_bytes + len(packets), self.size_bytes)
             if self._file is None:
                 self._file = tempfile.TemporaryFile(buffering=0)  # noqa: SIM115
                 weakref.finalize(self, self._file.close)  # an interrupted run is not exported
@@ -161,8 +171,8 @@ class _Spool:
         except OSError as error:
             self.failure = f"the packets could not be stored: {error.strerror or error}"
             return False
-        self._places.setdefault(node, []).append((self._size_bytes, len(packets)))
-        self._size_bytes += len(packets)
+        self._places.setdefault(node, []).append((self.size_bytes, len(packets)))
+        self.size_bytes += len(packets)
         return True
 
     def read(self, node: str) -> Iterator[bytes]:

@@ -6,7 +6,7 @@ or sent a response that got lost.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Final
 
 from msgspec.structs import replace
@@ -57,6 +57,7 @@ class NodeCoverage:
         self._covered: list[tuple[int, int, str]] = []
         """Each interval has the reason for the gap before it."""
         self._overflows: dict[int, int] = {}
+        self._withheld: dict[str, Interval] = {}
         self._attempts: dict[tuple[str, int, str], Attempt] = {}
         self._frontends: dict[tuple[Frontend, int], int] = {}
 
@@ -68,6 +69,9 @@ class NodeCoverage:
         self._covered.append((since_us, until_us, why))
         self.failure = ""
         self._overflows.update(batch.overflows)
+        for peer, interval in batch.withheld:
+            times_us = (*interval, *self._withheld.get(peer, ()))
+            self._withheld[peer] = min(times_us), max(times_us)
         self.node_addresses.update(batch.node_addresses)
         for frontend, (since_us, until_us) in batch.frontends:
             self._frontends[frontend, since_us] = until_us
@@ -105,9 +109,16 @@ class NodeCoverage:
         if since_us < until_us:
             yield (since_us, until_us), self.failure or interrupted
 
-    def overflows(self) -> list[Interval]:
-        """Return when packets came faster than they were read."""
-        return [self.clock.convert(*interval) for interval in self._overflows.items()]
+    def omissions(self, addresses: Iterable[Address]) -> Iterator[tuple[Interval, str]]:
+        """Yield when and why the batches lack packets between members, given the addresses of all members."""
+        for overflow in self._overflows.items():
+            yield self.clock.convert(*overflow), f"packets came faster than {self.name} could record them"
+        for address in addresses:
+            if withheld := self._withheld.get(address.address):
+                since_us, until_us = self.clock.convert(*withheld)
+                since_us, until_us = max(since_us, address.since_us), min(until_us, address.until_us)
+                if since_us <= until_us:
+                    yield (since_us, until_us), f"{self.name} took {address.member}'s address for another namespace's"
 
 
 def describe(nodes: Sequence[NodeCoverage], members: Collection[str], since_us: int, until_us: int) -> CaptureInfo:
@@ -116,35 +127,39 @@ def describe(nodes: Sequence[NodeCoverage], members: Collection[str], since_us: 
     for node in nodes:
         for member, address, interval in node.stays():
             stays.setdefault(member, []).append((node.name, address, interval))
+    addresses = tuple(address for node in nodes for address in node.addresses())
+    omissions = {node: list(node.omissions(addresses)) for node in nodes}
     gaps: list[Gap] = []
     for member in sorted(stays):
         own = [
             Gap(member, max(start_us, since_us), min(end_us, until_us), why[:REASON_LENGTH_MAX])
-            for (start_us, end_us), why in sorted(_gaps_of(stays[member], nodes, since_us, until_us))
+            for (start_us, end_us), why in sorted(_gaps_of(stays[member], omissions, since_us, until_us))
             if start_us < until_us and end_us > since_us
         ]
         last = GAPS_MAX // len(stays)
         if own[last:]:
             own[last:] = [replace(own[last], until_us=max(gap.until_us for gap in own[last:]))]
         gaps += own
-    addresses = tuple(address for node in nodes for address in node.addresses())
     errors_us = sorted(node.clock.error_us for node in nodes)
     return CaptureInfo(since_us, until_us, addresses, tuple(gaps), clock_error_us=sum(errors_us[-2:]))
 
 
 def _gaps_of(
-    stays: list[tuple[str, str, Interval]], nodes: Sequence[NodeCoverage], since_us: int, until_us: int
+    stays: list[tuple[str, str, Interval]],
+    omissions: Mapping[NodeCoverage, list[tuple[Interval, str]]],
+    since_us: int,
+    until_us: int,
 ) -> Iterator[tuple[Interval, str]]:
     """Yield the gaps of a member, given the node, address and time of each of its attempts."""
     if not all(address for _, address, _ in stays):
         yield (since_us, until_us), "packets on the host network are not recorded"
         return
-    for node in nodes:
+    for node, omitted in omissions.items():
         here = [interval for name, _, interval in stays if name == node.name]
         elsewhere = [interval for name, _, interval in stays if name != node.name]
-        for overflow in node.overflows():
-            if _touches(overflow, here):
-                yield overflow, f"packets came faster than {node.name} could record them"
+        for interval, why in omitted:
+            if _touches(interval, here):
+                yield interval, why
         for outage, why in node.outages(since_us, until_us):
             # A member may have come and gone during the outage, unless it is known to have been elsewhere.
             for part in [outage] if _touches(outage, here) else _without(outage, elsewhere):

@@ -42,9 +42,10 @@ _IPV4_INTERFACE: Final = struct.pack("<HHI", 228, 0, 0)
 
 
 def write_capture(path: Path, capture: Capture) -> None:
-    """Write a capture atomically. Raises OSError."""
+    """Write a capture atomically. Payloads may hold passwords, so only the owner can read them. Raises OSError."""
     partial = path.with_name(f"{path.name}.new")
     try:
+        partial.touch(0o600 if capture.info.has_payloads else 0o666)
         with partial.open("wb") as file:
             header_bytes = file.write(_section(capture.info, 0))
             file.writelines(_section_body(capture))

@@ -27,7 +27,7 @@ from chaos.errors import AgentRefused, AgentUnreachable
 from chaos.system import capture as harness_module
 from chaos.system.capture import TrafficRecorder
 from chaos.traffic.pcapng import read_capture
-from scheduler.model.catalog import Catalog, Endpoint
+from scheduler.model.catalog import Catalog, Endpoint, Service
 from tests.support.isolated_cluster import isolated_network
 from tests.support.polling import eventually
 
@@ -51,6 +51,7 @@ class Machine:
         self.workloads, self.namespaces, self.catalog = [], {}, Catalog()
         self.captures = stack.enter_context(contextlib.closing(Captures(self)))
         self.responses_to_lose = 0
+        self.transferred = b""
 
     def require_node(self):
         subnet = IPv4Network("10.192.0.0/24")
@@ -67,6 +68,7 @@ class Machine:
         if self.responses_to_lose:
             self.responses_to_lose -= 1
             raise AgentUnreachable("timed out", hint="")
+        self.transferred += batch.packets
         return batch
 
     async def end_capture(self, node, namespace):
@@ -173,6 +175,48 @@ async def test_reused_and_forged_addresses_are_left_out_but_first_packets_are_no
         ("a.0", False, b"moved"),
     ]
     assert not machine.gaps
+    assert b"foreign" not in machine.transferred
+
+
+async def test_packets_with_remote_workloads_and_services_of_other_namespaces_stay_on_the_node(machine):
+    workload, service, unknown = "10.192.1.2", "10.96.0.9", "10.192.1.3"
+    machine.catalog.endpoints["other/c"] = {("other/c.0", 1): Endpoint("other/c.0", 1, workload, "a2", "", (), True)}
+    machine.catalog.services["other/c"] = Service("other", "c", service, (), ())
+    async with machine.recording(has_payloads=True):
+        for address, data in ((workload, b"foreign"), (service, b"foreign"), (unknown, b"new member")):
+            machine.socket(A).sendto(data, (address, 9))  # without a route, the node quotes it in an ICMP error
+    assert b"foreign" not in machine.transferred
+    assert b"new member" in machine.transferred
+    assert not machine.gaps
+
+
+async def test_packet_withheld_because_of_a_stale_catalog_is_a_gap(machine):
+    machine.catalog.endpoints["other/c"] = {("other/c.0", 1): Endpoint("other/c.0", 1, A, "a2", "", (), True)}
+    async with machine.recording():
+        machine.send(A, B, b"x")
+    assert any(gap.member == "b.0" and "another namespace" in gap.why for gap in machine.gaps)
+
+
+@pytest.mark.parametrize("is_temporary", [True, False])
+async def test_capture_leaves_room_on_a_disk_that_is_nearly_full(machine, monkeypatch, is_temporary):
+    def disk_usage(directory):
+        return Mock(free=10_000 if (directory != machine.file.parent) == is_temporary else 1 << 30)
+
+    monkeypatch.setattr("shutil.disk_usage", disk_usage)
+    recorder = TrafficRecorder(machine, "own", has_payloads=False)
+    await recorder.start()
+    await machine.start("own/a.0", A)
+    await machine.start("own/b.0", B)
+    machine.send(A, B, b"x", times=100)
+    await recorder.stop()
+    assert "too little free space" in "".join(recorder.export(machine.file))
+    assert machine.file.exists() == is_temporary
+
+
+async def test_file_with_payloads_is_private(machine):
+    async with machine.recording(has_payloads=True):
+        machine.send(A, B, b"password")
+    assert machine.file.stat().st_mode & 0o077 == 0
 
 
 async def test_flood_is_a_gap(machine):
