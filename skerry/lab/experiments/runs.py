@@ -151,8 +151,10 @@ class Runner:
                 write_report(read_trace(traces), result, directory / REPORT_FILE)
             else:
                 result = replace(result, report="")
-        except TraceUnreadable as error:
-            self._say(f"no report was written: {error.message}")
+        except (TraceUnreadable, OSError, MemoryError) as error:  # a large capture must not cost the verdict
+            (directory / REPORT_FILE).unlink(missing_ok=True)
+            why = error.message if isinstance(error, TraceUnreadable) else str(error) or "out of memory"
+            self._say(f"no report was written: {why}")
             result = replace(result, report="")
         copy.write_text(experiment.text, encoding="utf-8")
         write_run_junit(result, directory / JUNIT_FILE)
